@@ -48,85 +48,85 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Show what needs attention in the cluster, why, and what to do.
-    Status(commands::status::StatusArgs),
+    Status(commands::inspect::status::StatusArgs),
     /// Run a master.
-    Master(Box<commands::master::MasterArgs>),
+    Master(Box<commands::servers::master::MasterArgs>),
     /// Run an agent.
-    Agent(Box<commands::agent::AgentArgs>),
+    Agent(Box<commands::servers::agent::AgentArgs>),
     /// Run a cluster on this host until Ctrl-C.
-    Local(commands::local::LocalArgs),
+    Local(commands::servers::local::LocalArgs),
     /// Run a streaming job on a local cluster, kill its leader, driver and agent, and verify the output.
     Demo(DemoArgs),
     /// Run one command as a task and stream its output.
-    Run(Box<commands::run::RunArgs>),
+    Run(Box<commands::work::run::RunArgs>),
     /// Run and manage services, batch jobs and scheduled jobs.
-    Job(Box<commands::job::JobArgs>),
+    Job(Box<commands::work::job::JobArgs>),
     /// Submit a streaming job, or any command, as a supervised driver.
-    Submit(Box<commands::submit::SubmitArgs>),
+    Submit(Box<commands::work::submit::SubmitArgs>),
     /// Inspect and manage streaming jobs.
-    Stream(commands::stream::StreamArgs),
+    Stream(commands::work::stream::StreamArgs),
     /// Run Apache Spark applications.
-    Spark(Box<commands::spark::SparkArgs>),
+    Spark(Box<commands::work::spark::SparkArgs>),
     /// Run Apache Flink jobs.
-    Flink(Box<commands::flink::FlinkArgs>),
+    Flink(Box<commands::work::flink::FlinkArgs>),
     /// List supervised drivers, or show one in detail.
-    Drivers(commands::drivers::DriversArgs),
+    Drivers(commands::work::drivers::DriversArgs),
     /// Terminate a supervised driver without restarting it.
-    KillDriver(commands::drivers::kill::KillDriverArgs),
+    KillDriver(commands::work::drivers::kill::KillDriverArgs),
     /// Terminate a supervised driver and launch its next generation. Does not count toward the restart limit.
-    RestartDriver(commands::drivers::restart::RestartDriverArgs),
+    RestartDriver(commands::work::drivers::restart::RestartDriverArgs),
     /// Show a summary of the cluster, or its full state with --output json.
-    State(commands::state::StateArgs),
+    State(commands::inspect::state::StateArgs),
     /// List agents, or drain, deactivate, reactivate or permanently remove one.
-    Agents(commands::agents::AgentsArgs),
+    Agents(commands::admin::agents::AgentsArgs),
     /// Schedule, start and end machine maintenance.
-    Maintenance(commands::maintenance::MaintenanceArgs),
+    Maintenance(commands::admin::maintenance::MaintenanceArgs),
     /// List frameworks.
-    Frameworks(commands::frameworks::FrameworksArgs),
+    Frameworks(commands::inspect::frameworks::FrameworksArgs),
     /// Explain why a framework is not receiving offers.
-    Explain(commands::explain::ExplainArgs),
+    Explain(commands::inspect::explain::ExplainArgs),
     /// List tasks.
-    Tasks(commands::tasks::TasksArgs),
+    Tasks(commands::inspect::tasks::TasksArgs),
     /// Show a task with its host, ports, health, problems and status updates.
-    Describe(commands::task::TaskArgs),
+    Describe(commands::inspect::task::TaskArgs),
     /// Kill a task of any framework. The framework may replace it.
-    Kill(commands::task::TaskArgs),
+    Kill(commands::inspect::task::TaskArgs),
     /// Show the CPU and memory that tasks use.
-    Top(commands::top::TopArgs),
+    Top(commands::inspect::top::TopArgs),
     /// Print the timeline of cluster events, such as failovers, lost agents and failed tasks.
-    Events(commands::events::EventsArgs),
+    Events(commands::inspect::events::EventsArgs),
     /// List roles with their weights, allocations, reservations and quotas.
-    Roles(commands::roles::ListArgs),
+    Roles(commands::admin::roles::ListArgs),
     /// List, set or remove the guarantees and limits of roles.
-    Quota(commands::roles::QuotaArgs),
+    Quota(commands::admin::roles::QuotaArgs),
     /// List or set the weights of roles.
-    Weights(commands::roles::WeightsArgs),
+    Weights(commands::admin::roles::WeightsArgs),
     /// List, add or remove reservations of agents' resources.
-    Reservations(commands::reservations::ReservationsArgs),
+    Reservations(commands::admin::reservations::ReservationsArgs),
     /// Print the output of a task, a driver or all tasks of a framework.
-    Logs(commands::logs::LogsArgs),
+    Logs(commands::inspect::logs::LogsArgs),
     /// Run a command or a shell in the container of a running task.
-    Exec(commands::exec::ExecArgs),
+    Exec(commands::inspect::exec::ExecArgs),
     /// Attach to the output of a running task, and to its input if it has a terminal.
-    Attach(commands::attach::AttachArgs),
+    Attach(commands::inspect::attach::AttachArgs),
     /// Inspect and manage the masters' Raft cluster: membership, leadership, backup and recovery.
-    Raft(commands::raft::RaftArgs),
+    Raft(commands::admin::raft::RaftArgs),
     /// Manage the client file's contexts: the secure clusters that you use, and your tokens for them.
-    Context(commands::context::ContextArgs),
+    Context(commands::access::context::ContextArgs),
     /// Create, list and revoke the tokens of hosts and users.
-    Token(Box<commands::token::Args>),
+    Token(Box<commands::access::token::Args>),
     /// Show your identity and check your permissions.
-    Auth(commands::auth::Args),
+    Auth(commands::access::auth::Args),
     /// Set, list and delete the secrets that tasks can receive.
-    Secret(commands::secret::Args),
+    Secret(commands::access::secret::Args),
     /// Show the security mode, or secure a running cluster.
-    Security(commands::security::Args),
+    Security(commands::access::security::Args),
     /// Show or rotate the cluster's certificate authority.
-    Ca(commands::ca::Args),
+    Ca(commands::access::ca::Args),
     /// Check whether this host can run an agent, and report missing features.
-    Doctor(commands::doctor::DoctorArgs),
+    Doctor(commands::servers::doctor::DoctorArgs),
     /// Inspect the settings of a master or an agent.
-    Config(commands::config::ConfigArgs),
+    Config(commands::servers::config::ConfigArgs),
     /// Show the builds of this program and of the masters.
     Version(commands::about::VersionArgs),
     /// Print a shell completion script.
@@ -135,19 +135,19 @@ pub(crate) enum Command {
     Man(commands::about::ManArgs),
     /// Run the shim of one container (started by the agent).
     #[command(hide = true)]
-    Supervise(commands::shim::ShimArgs),
+    Supervise(commands::servers::shim::ShimArgs),
     /// Run the default executor for task groups (started by the agent).
     #[command(hide = true)]
-    Executor(commands::executor::ExecutorArgs),
+    Executor(commands::servers::executor::ExecutorArgs),
     /// Run the driver of one principal's services and batch jobs (started by the masters' supervisor).
     #[command(hide = true)]
     JobDriver(LogArgs),
     /// Run the driver of a streaming job (started by the masters' supervisor).
     #[command(hide = true)]
-    StreamDriver(commands::stream::process::ProcessArgs),
+    StreamDriver(commands::work::stream::process::ProcessArgs),
     /// Run an executor of a streaming job (started by its driver).
     #[command(hide = true)]
-    StreamExecutor(commands::stream::process::ProcessArgs),
+    StreamExecutor(commands::work::stream::process::ProcessArgs),
 }
 
 /// Flags shared by all commands that contact a cluster.
@@ -251,7 +251,7 @@ pub(crate) fn parse_bytes_usize(text: &str) -> anyhow::Result<usize> {
 pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     // A busy host runs one shim per task, so the shim saves memory by not starting a runtime.
     if let Command::Supervise(args) = cli.command {
-        return Ok(commands::shim::run(args));
+        return Ok(commands::servers::shim::run(args));
     }
     tepui_sdk::transport::install_crypto();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
@@ -280,54 +280,56 @@ async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Resul
         _ => LogArgs { log: std::env::var("TEPUI_LOG").ok(), ..LogArgs::default() }.start("warn")?,
     };
     match command {
-        Command::Master(args) => Box::pin(commands::master::run(*args, verbosity)).await,
-        Command::Agent(args) => Box::pin(commands::agent::run(*args, verbosity)).await,
-        Command::Local(args) => Box::pin(commands::local::run(args)).await,
+        Command::Master(args) => Box::pin(commands::servers::master::run(*args, verbosity)).await,
+        Command::Agent(args) => Box::pin(commands::servers::agent::run(*args, verbosity)).await,
+        Command::Local(args) => Box::pin(commands::servers::local::run(args)).await,
         Command::Demo(args) => Box::pin(crate::demo::run(args)).await,
-        Command::Run(args) => Box::pin(commands::run::run(*args)).await,
-        Command::Job(args) => Box::pin(commands::job::run(*args)).await,
+        Command::Run(args) => Box::pin(commands::work::run::run(*args)).await,
+        Command::Job(args) => Box::pin(commands::work::job::run(*args)).await,
         Command::JobDriver(_) => Box::pin(tepui_jobs::driver::run()).await.map(|()| ExitCode::SUCCESS),
-        Command::Submit(args) => Box::pin(commands::submit::run(*args)).await,
-        Command::Drivers(args) => Box::pin(commands::drivers::run(args)).await,
-        Command::Stream(args) => Box::pin(commands::stream::run(args)).await,
-        Command::Spark(args) => Box::pin(commands::spark::run(*args)).await,
-        Command::Flink(args) => Box::pin(commands::flink::run(*args)).await,
-        Command::KillDriver(args) => Box::pin(commands::drivers::kill::run(args)).await,
-        Command::RestartDriver(args) => Box::pin(commands::drivers::restart::run(args)).await,
-        Command::State(args) => Box::pin(commands::state::run(args)).await,
-        Command::Agents(args) => Box::pin(commands::agents::run(args)).await,
-        Command::Maintenance(args) => Box::pin(commands::maintenance::run(args)).await,
-        Command::Frameworks(args) => Box::pin(commands::frameworks::run(args)).await,
-        Command::Explain(args) => Box::pin(commands::explain::run(args)).await,
-        Command::Tasks(args) => Box::pin(commands::tasks::run(args)).await,
-        Command::Logs(args) => Box::pin(commands::logs::run(args)).await,
-        Command::Exec(args) => Box::pin(commands::exec::run(args)).await,
-        Command::Attach(args) => Box::pin(commands::attach::run(args)).await,
-        Command::Raft(args) => Box::pin(commands::raft::run(args)).await,
-        Command::Context(args) => Box::pin(commands::context::run(args)).await,
-        Command::Token(args) => Box::pin(commands::token::run(*args)).await,
-        Command::Auth(args) => Box::pin(commands::auth::run(args)).await,
-        Command::Secret(args) => Box::pin(commands::secret::run(args)).await,
-        Command::Security(args) => Box::pin(commands::security::run(args)).await,
-        Command::Ca(args) => Box::pin(commands::ca::run(args)).await,
-        Command::Status(args) => Box::pin(commands::status::run(args)).await,
-        Command::Describe(args) => Box::pin(commands::task::describe(args)).await,
-        Command::Kill(args) => Box::pin(commands::task::kill(args)).await,
-        Command::Events(args) => Box::pin(commands::events::run(args)).await,
-        Command::Quota(args) => Box::pin(commands::roles::run_quota(args)).await,
-        Command::Weights(args) => Box::pin(commands::roles::run_weights(args)).await,
-        Command::Reservations(args) => Box::pin(commands::reservations::run(args)).await,
+        Command::Submit(args) => Box::pin(commands::work::submit::run(*args)).await,
+        Command::Drivers(args) => Box::pin(commands::work::drivers::run(args)).await,
+        Command::Stream(args) => Box::pin(commands::work::stream::run(args)).await,
+        Command::Spark(args) => Box::pin(commands::work::spark::run(*args)).await,
+        Command::Flink(args) => Box::pin(commands::work::flink::run(*args)).await,
+        Command::KillDriver(args) => Box::pin(commands::work::drivers::kill::run(args)).await,
+        Command::RestartDriver(args) => Box::pin(commands::work::drivers::restart::run(args)).await,
+        Command::State(args) => Box::pin(commands::inspect::state::run(args)).await,
+        Command::Agents(args) => Box::pin(commands::admin::agents::run(args)).await,
+        Command::Maintenance(args) => Box::pin(commands::admin::maintenance::run(args)).await,
+        Command::Frameworks(args) => Box::pin(commands::inspect::frameworks::run(args)).await,
+        Command::Explain(args) => Box::pin(commands::inspect::explain::run(args)).await,
+        Command::Tasks(args) => Box::pin(commands::inspect::tasks::run(args)).await,
+        Command::Logs(args) => Box::pin(commands::inspect::logs::run(args)).await,
+        Command::Exec(args) => Box::pin(commands::inspect::exec::run(args)).await,
+        Command::Attach(args) => Box::pin(commands::inspect::attach::run(args)).await,
+        Command::Raft(args) => Box::pin(commands::admin::raft::run(args)).await,
+        Command::Context(args) => Box::pin(commands::access::context::run(args)).await,
+        Command::Token(args) => Box::pin(commands::access::token::run(*args)).await,
+        Command::Auth(args) => Box::pin(commands::access::auth::run(args)).await,
+        Command::Secret(args) => Box::pin(commands::access::secret::run(args)).await,
+        Command::Security(args) => Box::pin(commands::access::security::run(args)).await,
+        Command::Ca(args) => Box::pin(commands::access::ca::run(args)).await,
+        Command::Status(args) => Box::pin(commands::inspect::status::run(args)).await,
+        Command::Describe(args) => Box::pin(commands::inspect::task::describe(args)).await,
+        Command::Kill(args) => Box::pin(commands::inspect::task::kill(args)).await,
+        Command::Events(args) => Box::pin(commands::inspect::events::run(args)).await,
+        Command::Quota(args) => Box::pin(commands::admin::roles::run_quota(args)).await,
+        Command::Weights(args) => Box::pin(commands::admin::roles::run_weights(args)).await,
+        Command::Reservations(args) => Box::pin(commands::admin::reservations::run(args)).await,
         Command::Version(args) => Box::pin(commands::about::print_versions(args)).await,
-        Command::Roles(args) => Box::pin(commands::roles::list(&args, commands::roles::Listing::Roles)).await,
+        Command::Roles(args) => {
+            Box::pin(commands::admin::roles::list(&args, commands::admin::roles::Listing::Roles)).await
+        }
         Command::Completions(args) => commands::about::print_completions(&args),
         Command::Man(args) => commands::about::write_man_pages(&args),
-        Command::Top(args) => Box::pin(commands::top::run(args)).await,
-        Command::Doctor(args) => commands::doctor::run(args),
-        Command::Config(args) => commands::config::run(args, config),
-        Command::Supervise(args) => Ok(commands::shim::run(args)),
-        Command::Executor(_) => Box::pin(commands::executor::run()).await,
-        Command::StreamDriver(_) => Box::pin(commands::stream::process::driver()).await,
-        Command::StreamExecutor(_) => Box::pin(commands::stream::process::executor()).await,
+        Command::Top(args) => Box::pin(commands::inspect::top::run(args)).await,
+        Command::Doctor(args) => commands::servers::doctor::run(args),
+        Command::Config(args) => commands::servers::config::run(args, config),
+        Command::Supervise(args) => Ok(commands::servers::shim::run(args)),
+        Command::Executor(_) => Box::pin(commands::servers::executor::run()).await,
+        Command::StreamDriver(_) => Box::pin(commands::work::stream::process::driver()).await,
+        Command::StreamExecutor(_) => Box::pin(commands::work::stream::process::executor()).await,
     }
 }
 

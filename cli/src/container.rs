@@ -14,7 +14,7 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
 
 use crate::agent_client::AgentClient;
-use crate::commands::logs;
+use crate::commands::inspect::logs;
 
 /// How long to wait for a just-launched task to get a container ID from its agent and report it to the masters.
 const START_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! args, settings   command-line definition; environment and settings file
-//! commands/        one module per command
+//! commands/        one module per command, grouped by task
 //! output/          table and JSON output
 //! cluster/, live   local clusters of child processes; a live view of a cluster
 //! demo/            the end-to-end demo
@@ -48,8 +48,8 @@ pub(crate) const ORIGIN: Origin = Origin {
 /// Parses this process's command line and runs the command.
 pub fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
-    if arguments.next().is_some_and(|command| command == commands::shim::NAME) {
-        return commands::shim::run_raw(arguments);
+    if arguments.next().is_some_and(|command| command == commands::servers::shim::NAME) {
+        return commands::servers::shim::run_raw(arguments);
     }
     tepui_http::process::set_build_time(env!("TEPUI_BUILD_DATE"), env!("TEPUI_BUILD_TIME"));
     let cli = match settings::parse(std::env::args_os()) {

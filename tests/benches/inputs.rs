@@ -150,7 +150,7 @@ pub(super) async fn receivers(settings: &Settings) -> anyhow::Result<Vec<Figure>
     let (mut acknowledged, mut end_to_end) = (Vec::new(), Vec::new());
     for run in 0..if settings.short { 1 } else { 3 } {
         let job = receiver_job(&format!("events-{run}"), dir.path())?;
-        tepui::commands::submit::submit_job(&cluster.masters(), &job).await?;
+        tepui::commands::work::submit::submit_job(&cluster.masters(), &job).await?;
         let open = || async { Some(receiver_addresses(&job)).filter(|addresses| addresses.len() == 2) };
         let addresses = eventually("two receivers", open).await?;
         // Warm-up: once one request is committed, the whole pipeline is up.

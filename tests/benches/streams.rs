@@ -57,7 +57,7 @@ pub(super) async fn start_cluster(settings: &Settings, dir: &Path) -> anyhow::Re
 
 /// Runs a job to completion. Returns its records per second and the latency of each commit in milliseconds.
 pub(super) async fn run(cluster: &LocalCluster, job: &Job) -> anyhow::Result<(f64, Vec<f64>)> {
-    tepui::commands::submit::submit_job(&cluster.masters(), job).await?;
+    tepui::commands::work::submit::submit_job(&cluster.masters(), job).await?;
     let client = tepui_sdk::operator::Client::new(cluster.masters())?;
     let deadline = Instant::now() + WAIT_TIMEOUT * 5;
     let register: Register = loop {

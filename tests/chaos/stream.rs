@@ -11,7 +11,7 @@ use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use tepui::commands::submit::submit_job;
+use tepui::commands::work::submit::submit_job;
 use tepui::demo;
 use tepui_proto::tepui::operator::DriverState;
 use tepui_sdk::operator::Client;

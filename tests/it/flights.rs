@@ -34,7 +34,7 @@ impl FlightsStream {
         let text = std::fs::read_to_string(&files.job)?;
         let job =
             tepui_streaming::Job::from_toml_str(&text.replace("interval_ms = 500", "interval_ms = 200"))?;
-        tepui::commands::submit::submit_job(&test.cluster.masters(), &job).await?;
+        tepui::commands::work::submit::submit_job(&test.cluster.masters(), &job).await?;
         let live = LiveView::follow(test.cluster.masters());
         let mut streaming = FlightsStream { test, live, files, _dir: dir };
         streaming.wait_past_batch("the first batches", 5).await?;

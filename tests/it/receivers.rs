@@ -94,7 +94,7 @@ async fn acknowledged_records_count_once_despite_host_driver_and_leader_crashes(
     let mut test = harness::start(harness::options(TEPUI, 3, 3)).await?;
     let dir = tempfile::tempdir()?;
     let job = job(dir.path())?;
-    tepui::commands::submit::submit_job(&test.cluster.masters(), &job).await?;
+    tepui::commands::work::submit::submit_job(&test.cluster.masters(), &job).await?;
     let mut live = LiveView::follow(test.cluster.masters());
     let (mut senders, done) = (JoinSet::new(), Arc::new(AtomicBool::new(false)));
     for sender in 0..SENDERS {

@@ -1,40 +1,8 @@
-//! Subcommands of `tepui`. Each module defines one command's flags and its implementation.
+//! Subcommands of `tepui`, grouped by task. Each module of a group has one command's flags and implementation.
 
 pub(crate) mod about;
-pub mod agent;
-pub mod agents;
-pub mod attach;
-pub mod auth;
-pub mod ca;
-pub mod config;
-pub mod context;
-pub mod doctor;
-pub mod drivers;
-pub(crate) mod events;
-pub mod exec;
-pub mod executor;
-pub mod explain;
-pub mod flink;
-pub mod frameworks;
-pub mod job;
-pub mod local;
-pub mod logs;
-pub mod maintenance;
-pub mod master;
-mod pull_flags;
-pub mod raft;
-pub(crate) mod reservations;
-pub(crate) mod roles;
-pub mod run;
-pub mod secret;
-pub mod security;
-pub mod shim;
-pub mod spark;
-pub mod state;
-pub(crate) mod status;
-pub mod stream;
-pub mod submit;
-pub(crate) mod task;
-pub mod tasks;
-pub mod token;
-pub(crate) mod top;
+pub mod access;
+pub mod admin;
+pub mod inspect;
+pub mod servers;
+pub mod work;

@@ -162,7 +162,7 @@ async fn run_scenario(cluster: &mut LocalCluster, args: &DemoArgs) -> anyhow::Re
 }
 
 async fn submit(cluster: &LocalCluster, job: &tepui_streaming::Job) -> anyhow::Result<()> {
-    crate::commands::submit::submit_job(&cluster.masters(), job).await.map(|_response| ())
+    crate::commands::work::submit::submit_job(&cluster.masters(), job).await.map(|_response| ())
 }
 
 /// Waits until a condition holds in the live view.

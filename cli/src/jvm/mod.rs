@@ -21,7 +21,7 @@ pub(crate) mod text_file;
 
 use std::path::PathBuf;
 
-pub(crate) use crate::commands::drivers::web_ui::web_ui_url;
+pub(crate) use crate::commands::work::drivers::web_ui::web_ui_url;
 pub(crate) use installation::{Engine, Installation};
 pub(crate) use jdk::Jdk;
 pub(crate) use submission::{DriverArgs, Submission, engine_of};

@@ -12,9 +12,9 @@ use tepui_sdk::v1::{self, command_info::Uri};
 
 use super::Installation;
 use crate::args::{ClientArgs, parse_duration};
-use crate::commands::secret::SecretFlags;
-use crate::commands::submit::{self, Policy};
-use crate::commands::{drivers, run};
+use crate::commands::access::secret::SecretFlags;
+use crate::commands::work::submit::{self, Policy};
+use crate::commands::work::{drivers, run};
 use crate::files::{self, LocalFile};
 
 const ENGINE_LABEL: &str = "tepui.engine";

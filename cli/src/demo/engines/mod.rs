@@ -16,7 +16,7 @@ use super::data::{DemoFiles, RECORDS};
 use super::live_view::{self, StreamProgress};
 use super::report;
 use crate::cluster::{CLUSTER_VARIABLE, LocalCluster};
-use crate::commands::{flink, spark};
+use crate::commands::work::{flink, spark};
 use crate::live::LiveView;
 use files::JobFiles;
 

@@ -20,7 +20,7 @@ use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
 use super::run_view::{ProgressLine, format_count, render_preview};
-use crate::commands::submit::read_job;
+use crate::commands::work::submit::read_job;
 use crate::exit::INTERRUPTED;
 use crate::output::{self, Format, print_status};
 use crate::signals::ShutdownSignals;

@@ -9,7 +9,7 @@ use tepui_jobs_core::{JobState, JobStatus};
 use tepui_sdk::operator::Client;
 
 use super::target::DriverArgs;
-use crate::commands::logs::merged::TaskLog;
+use crate::commands::inspect::logs::merged::TaskLog;
 use crate::output::{Format, print_status};
 use crate::sandbox::{SandboxFile, SandboxId};
 

@@ -34,8 +34,8 @@ pub struct DriversArgs {
 }
 
 #[derive(Serialize)]
-pub(super) struct DriverList {
-    pub(super) drivers: Vec<Driver>,
+pub(crate) struct DriverList {
+    pub(crate) drivers: Vec<Driver>,
     /// By framework ID.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     web_ui_urls: BTreeMap<String, String>,
@@ -54,11 +54,16 @@ pub async fn run(args: DriversArgs) -> anyhow::Result<ExitCode> {
         .await
 }
 
-pub(super) async fn render(client: &Client, name: Option<&str>, format: Format) -> anyhow::Result<String> {
+pub(crate) async fn render(client: &Client, name: Option<&str>, format: Format) -> anyhow::Result<String> {
     let list = fetch(client, name, format).await?;
     let problems = match name {
         Some(name) => {
-            super::status::describe_problems(client, format, &[("kind", "driver"), ("id", name)]).await
+            crate::commands::inspect::status::describe_problems(
+                client,
+                format,
+                &[("kind", "driver"), ("id", name)],
+            )
+            .await
         }
         None => String::new(),
     };
@@ -71,7 +76,7 @@ pub(super) async fn render(client: &Client, name: Option<&str>, format: Format) 
     })
 }
 
-pub(super) async fn fetch(client: &Client, name: Option<&str>, format: Format) -> anyhow::Result<DriverList> {
+pub(crate) async fn fetch(client: &Client, name: Option<&str>, format: Format) -> anyhow::Result<DriverList> {
     let drivers = client.get_drivers(name).await.context("get the drivers")?;
     if let Some(name) = name {
         anyhow::ensure!(!drivers.is_empty(), "driver {name:?} not found");
@@ -124,7 +129,7 @@ fn queued_reason(driver: &Driver) -> Option<String> {
     Some(format!("waiting for an agent with {resources} free for role {}", spec.role()))
 }
 
-pub(super) fn render_overview(list: &DriverList) -> String {
+pub(crate) fn render_overview(list: &DriverList) -> String {
     let headings = ["NAME", "STATE", "GENERATION", "RESTARTS", "HOST", "TASK", "NOTE"];
     let mut table = Table::new(headings, "no drivers");
     for driver in &list.drivers {

@@ -7,7 +7,7 @@ use tepui_streaming::checkpoint;
 
 use super::savepoint::find_job;
 use crate::args::ClientArgs;
-use crate::commands::drivers;
+use crate::commands::work::drivers;
 use crate::output;
 
 /// Flags of `tepui stream purge`.

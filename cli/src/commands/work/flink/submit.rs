@@ -17,7 +17,7 @@ use super::job::{JobRecord, RunState, SUBMISSION_LABEL};
 use super::manage::MAX_TASK_MANAGERS;
 use super::script::{self, Statement};
 use super::settings::{parse_location, parse_setting};
-use crate::commands::drivers;
+use crate::commands::work::drivers;
 use crate::jvm::{DriverArgs, Installation, Jdk, Submission};
 use crate::output;
 

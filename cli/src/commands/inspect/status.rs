@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use tepui_jobs_core::schedule::format_utc;
 use tepui_sdk::operator::Client;
 
-use super::drivers;
 use crate::api::{self, items, to_text};
 use crate::args::ClientArgs;
+use crate::commands::work::drivers;
 use crate::output::{self, Format, format_fields, megabytes, quantity};
 use crate::watch::WatchFlag;
 
@@ -89,7 +89,7 @@ async fn fetch_report(args: &ClientArgs, client: &Client) -> anyhow::Result<Valu
 }
 
 /// Returns the problems of one object, to append to its table. Older masters report none.
-pub(super) async fn describe_problems(client: &Client, format: Format, object: &[(&str, &str)]) -> String {
+pub(crate) async fn describe_problems(client: &Client, format: Format, object: &[(&str, &str)]) -> String {
     if format == Format::Json {
         return String::new();
     }
@@ -128,7 +128,7 @@ fn format_report(report: &Value) -> String {
 }
 
 /// Formats a list of problems, each followed by an empty line.
-pub(super) fn format_problems(problems: &Value) -> String {
+pub(crate) fn format_problems(problems: &Value) -> String {
     let format_problem = |problem: &Value| {
         format_fields(&[
             (

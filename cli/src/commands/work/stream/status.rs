@@ -17,7 +17,7 @@ use tepui_streaming::receiver::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
 
 use super::summary::{Backlog, StreamSummary};
 use crate::args::ClientArgs;
-use crate::commands::drivers;
+use crate::commands::work::drivers;
 use crate::output::{self, Table, milliseconds, quantity};
 use crate::watch::WatchFlag;
 

@@ -11,7 +11,7 @@ use tepui_sdk::v1::{Task, TaskState};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::commands::drivers;
+use crate::commands::work::drivers;
 use crate::jvm::engine_of;
 
 /// Label of the driver that tells one submission of a name from the next.

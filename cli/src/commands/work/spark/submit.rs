@@ -17,9 +17,10 @@ use super::uploads::Uploads;
 use crate::jvm::{DriverArgs, Submission};
 use crate::output;
 
-const START_SCRIPT: &str = include_str!("../../../../framework-sdk/jvm/spark/resources/tepui/spark/start.sh");
+const START_SCRIPT: &str =
+    include_str!("../../../../../framework-sdk/jvm/spark/resources/tepui/spark/start.sh");
 const SETTING_RULES: &str =
-    include_str!("../../../../framework-sdk/jvm/spark/resources/tepui/spark/settings.txt");
+    include_str!("../../../../../framework-sdk/jvm/spark/resources/tepui/spark/settings.txt");
 const SCRIPT_FILE: &str = "tepui-spark.sh";
 pub(super) const SETTINGS_FILE: &str = "tepui-spark.conf";
 const PLUGIN_FILE: &str = "tepui-spark.jar";

@@ -11,7 +11,7 @@ use tepui_jobs_core::{Command, JobState, JobStatus, JobSummary, Response};
 
 use super::target::{DriverArgs, JobHandle, UNEXPECTED_RESPONSE, describe_missing, ensure_one_role};
 use crate::api::{self, items, to_text};
-use crate::commands::status::describe_problems;
+use crate::commands::inspect::status::describe_problems;
 use crate::output::{self, Format, Table};
 
 /// How long `endpoints` waits for a driver to confirm that a job without endpoints exists.

@@ -10,8 +10,8 @@ use tepui_proto::v1::value::Scalar;
 use tepui_sdk::leader_call::CallError;
 use tepui_sdk::operator::{Client, OperatorError};
 
-use super::drivers::{self, web_ui};
 use crate::args::ClientArgs;
+use crate::commands::work::drivers::{self, web_ui};
 use crate::output::{self, Table, milliseconds, quantity};
 
 /// Flags of `tepui explain`.

@@ -1,7 +1,7 @@
 //! `tepui logs`: prints or follows a file in a task's sandbox. Also resolves task IDs and driver names for other
 //! commands.
 
-pub(super) mod merged;
+pub(crate) mod merged;
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -123,7 +123,7 @@ async fn report_earlier_failure(client: &Client, name: &str) {
 }
 
 /// Describes how a task terminated. Returns `None` if it has not.
-pub(super) fn termination_message(task: &v1::Task) -> Option<String> {
+pub(crate) fn termination_message(task: &v1::Task) -> Option<String> {
     let state = Some(task.state()).filter(|state| state.is_terminal())?;
     let id = task.task_id.as_ref().map_or("", v1::TaskId::value);
     // The masters learn the state before they store its update if the framework has not acknowledged an earlier one.

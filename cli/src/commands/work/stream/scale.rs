@@ -7,7 +7,7 @@ use tepui_streaming::submit;
 
 use super::savepoint;
 use crate::args::ClientArgs;
-use crate::commands::drivers;
+use crate::commands::work::drivers;
 use crate::output;
 
 /// Flags of `tepui stream scale`.

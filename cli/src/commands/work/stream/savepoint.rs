@@ -12,7 +12,7 @@ use tepui_streaming::Job;
 use tepui_streaming::{savepoint, submit};
 
 use crate::args::ClientArgs;
-use crate::commands::drivers;
+use crate::commands::work::drivers;
 use crate::output;
 
 /// How long to wait for a batch's output to be published to the sink.

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use serde::Serialize;
 use tepui_streaming::job::{Guarantee, Step};
 
-use crate::commands::submit::read_job;
+use crate::commands::work::submit::read_job;
 use crate::output::{self, Format, Table};
 
 /// Flags of `tepui stream plan`.

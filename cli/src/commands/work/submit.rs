@@ -21,10 +21,10 @@ use tepui_streaming::submit::{
     ensure_resumable, inherit_default_resources, inherit_memory, inherit_savepoint, list_sharing_warnings,
 };
 
-use super::secret::SecretFlags;
 use super::stream::savepoint;
 use super::{drivers, run};
 use crate::args::{ClientArgs, parse_duration};
+use crate::commands::access::secret::SecretFlags;
 use crate::{files, fit, output};
 
 /// The demo submits while its cluster is still coming up.

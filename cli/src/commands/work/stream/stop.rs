@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::savepoint;
 use crate::args::ClientArgs;
-use crate::commands::drivers;
+use crate::commands::work::drivers;
 use crate::output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -1,0 +1,7 @@
+//! Commands that administer agents, roles and the masters' Raft cluster.
+
+pub mod agents;
+pub mod maintenance;
+pub mod raft;
+pub(crate) mod reservations;
+pub(crate) mod roles;

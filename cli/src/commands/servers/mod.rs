@@ -1,0 +1,10 @@
+//! Commands that run and configure masters and agents, and the processes that an agent starts.
+
+pub mod agent;
+pub mod config;
+pub mod doctor;
+pub mod executor;
+pub mod local;
+pub mod master;
+mod pull_flags;
+pub mod shim;
