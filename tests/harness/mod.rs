@@ -99,8 +99,6 @@ pub async fn wait_for_followers(cluster: &LocalCluster) -> anyhow::Result<()> {
 /// # Errors
 /// If the directories cannot be created or the ports cannot be reserved.
 pub fn prepare(options: Options) -> anyhow::Result<TestCluster> {
-    tepui_testkit::balance_cpu_weight();
-
     let lock = MachineLock::shared()?;
     let dir = tempfile::Builder::new().prefix("tepui-test-").tempdir()?;
     let cluster = LocalCluster::prepare(Options { dir: dir.path().join("cluster"), ..options })?;
