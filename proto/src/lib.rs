@@ -17,40 +17,28 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 
 pub mod address;
 pub mod artifact;
-pub mod basic;
-#[cfg(feature = "connections")]
-pub mod connections;
-pub mod decoded_size;
-pub mod discovery;
 pub mod drain;
+mod drivers;
 pub mod duration;
-pub mod fencing;
-pub mod final_exit;
+mod encoding;
+mod http;
 pub mod ids;
-pub mod job_driver;
-pub mod json;
-pub mod lines;
-pub mod media_type;
-pub mod origin;
 pub mod payload;
-pub mod plain;
-pub mod process;
-pub mod recordio;
 pub mod redact;
-pub mod registers;
 pub mod resources;
-pub mod restarts;
 pub mod role;
-pub mod routes;
 pub mod secret;
 pub mod size;
 pub mod state_digest;
-pub mod stream_status;
 mod task_state;
 pub mod text;
-pub mod wire;
 
+pub use drivers::{discovery, fencing, final_exit, job_driver, registers, restarts, stream_status};
+pub use encoding::{decoded_size, json, media_type, recordio, wire};
 pub use generated::{google, mesos, tepui};
+#[cfg(feature = "connections")]
+pub use http::connections;
+pub use http::{basic, lines, origin, plain, process, routes};
 pub use media_type::MediaType;
 pub use mesos::v1;
 

@@ -1,0 +1,9 @@
+//! Conventions between supervised drivers and the masters: names, labels, exit codes and register contents.
+
+pub mod discovery;
+pub mod fencing;
+pub mod final_exit;
+pub mod job_driver;
+pub mod registers;
+pub mod restarts;
+pub mod stream_status;
