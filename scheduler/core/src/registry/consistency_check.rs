@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::state_hash::StateDigest;
+use super::encoding::state_hash::StateDigest;
 
 /// Marks a log position at which every replica hashes its state, and carries the hashes reported for an earlier one.
 #[derive(Clone, PartialEq, prost::Message)]

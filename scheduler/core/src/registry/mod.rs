@@ -4,14 +4,10 @@
 //! [`Registry::apply`] of committed envelopes, which is total and deterministic: any decodable envelope gives the same
 //! result on every replica. Connections, offers and timers are not part of the registry.
 
-mod agent_digest;
-mod agent_index;
-mod amounts;
 mod apply;
-mod charges;
-mod codec;
 mod consistency_check;
-mod fields;
+mod derived;
+mod encoding;
 mod fleet;
 mod invariants;
 mod levels;
@@ -23,27 +19,26 @@ mod scope;
 mod security;
 mod settings;
 mod shared;
-mod state_hash;
 mod supervision;
 mod tables;
-mod task_loader;
 mod task_row;
 mod tombstones;
 
 #[cfg(test)]
 mod tests;
 
-pub use agent_index::AgentIndex;
-pub use amounts::unallocated;
 pub use apply::{
     MAX_COMPLETED_FRAMEWORKS, MAX_GONE_AGENTS, MAX_HISTORY, MAX_STATUSES, MAX_UNREACHABLE_TASKS,
     conversions::MAX_AGENT_RESOURCES, conversions::MAX_DESTROYED_VOLUMES, conversions::MAX_OPERATIONS,
     drivers::MAX_ATTEMPTS, drivers::MAX_DRIVERS, frameworks::failover_timeout_ms, state_store::MAX_KEY_BYTES,
     state_store::MAX_REGISTER_BYTES, state_store::MAX_REGISTERS,
 };
-pub use charges::{AgentCharges, Client, role_of};
-pub use codec::{CodecError, decode_envelope, encode_envelope};
 pub use consistency_check::{ConsistencyCheck, ConsistencyVerdict, HashReport};
+pub use derived::agent_index::AgentIndex;
+pub use derived::amounts::unallocated;
+pub use derived::charges::{AgentCharges, Client, role_of};
+pub use encoding::codec::{CodecError, decode_envelope, encode_envelope};
+pub use encoding::state_hash::{STATE_HASH_VERSION, StateDigest, StateHash};
 pub use fleet::*;
 pub use invariants::InvariantChecker;
 pub use levels::{
@@ -58,7 +53,6 @@ pub use scope::ScopeRecord;
 pub use security::*;
 pub use settings::*;
 pub use shared::Shared;
-pub use state_hash::{STATE_HASH_VERSION, StateDigest, StateHash};
 pub use supervision::*;
 pub(crate) use tables::changed_keys;
 pub use tables::{OperationKey, RegisterKey, Registry};

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use tepui_proto::{secret, v1};
 
-use super::charges::role_of;
+use super::derived::charges::role_of;
 use super::tables::Registry;
 use crate::ids::{AgentId, FrameworkId};
 

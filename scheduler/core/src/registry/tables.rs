@@ -5,9 +5,9 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet, Vector};
 
-use super::agent_index::AgentIndex;
-use super::amounts;
-use super::charges::AgentCharges;
+use super::derived::agent_index::AgentIndex;
+use super::derived::amounts;
+use super::derived::charges::AgentCharges;
 use super::fleet::{Machine, MachineKey, MaintenanceRecord};
 use super::lineage::FormerCluster;
 use super::records::{

@@ -16,7 +16,7 @@ use tepui_proto::json::packed::{Value, fields};
 use tepui_proto::v1::{Task, TaskState, TaskStatus};
 
 use super::apply::MAX_STATUSES;
-use super::fields::{field, head, messages, without};
+use super::encoding::fields::{field, head, messages, without};
 use super::operation::LaunchItem;
 use super::records::TaskRecord;
 use crate::ids::{self, AgentId, ExecutorId, ExecutorKey, TaskKey};

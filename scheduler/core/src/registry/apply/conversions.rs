@@ -15,7 +15,7 @@ use tepui_proto::v1::OperationState;
 use super::ApplyContext;
 use crate::conversion;
 use crate::ids::{AgentId, FrameworkId};
-use crate::registry::amounts;
+use crate::registry::derived::amounts;
 use crate::registry::operation::{
     Convert, ObservedOperationAcknowledgement, ObservedResources, Operate, operate_step,
 };

@@ -11,8 +11,8 @@ use tepui_proto::v1::{self, TaskState};
 
 use super::{ApplyContext, MAX_HISTORY};
 use crate::ids::{self, AgentId, FrameworkId, TaskId, TaskKey};
-use crate::registry::amounts;
-use crate::registry::charges::{AgentCharges, Client, role_of};
+use crate::registry::derived::amounts;
+use crate::registry::derived::charges::{AgentCharges, Client, role_of};
 use crate::registry::operation::{Launch, LaunchItem, MarkKill};
 use crate::registry::outcome::{Change, Outcome, RejectReason};
 use crate::registry::records::{KillMarker, TaskRecord};

@@ -8,24 +8,24 @@ use prost::encoding::{self, WireType};
 use tepui_proto::json::packed::fields;
 
 /// Returns the encoded messages in the fields with tag `tag`.
-pub(super) fn messages(message: &[u8], tag: u32) -> impl Iterator<Item = &[u8]> {
+pub(in crate::registry) fn messages(message: &[u8], tag: u32) -> impl Iterator<Item = &[u8]> {
     fields(message).filter(move |(number, _)| *number == tag).map(|(_, value)| value.bytes)
 }
 
 /// Returns the encoded fields of a message, except those with these tags.
-pub(super) fn without<'a>(message: &'a [u8], excluded: &[u32]) -> Vec<&'a [u8]> {
+pub(in crate::registry) fn without<'a>(message: &'a [u8], excluded: &[u32]) -> Vec<&'a [u8]> {
     fields(message).filter(|(number, _)| !excluded.contains(number)).map(|(_, value)| value.field).collect()
 }
 
 /// Encodes `message` as a field with this tag.
-pub(super) fn field(number: u32, message: &impl Message) -> Vec<u8> {
+pub(in crate::registry) fn field(number: u32, message: &impl Message) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(encoding::message::encoded_len(number, message));
     encoding::message::encode(number, message, &mut bytes);
     bytes
 }
 
 /// Returns the key and length prefix of a message field with this tag and length.
-pub(super) fn head(number: u32, length: usize) -> Vec<u8> {
+pub(in crate::registry) fn head(number: u32, length: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     encoding::encode_key(number, WireType::LengthDelimited, &mut bytes);
     encoding::encode_varint(length as u64, &mut bytes);

@@ -11,9 +11,9 @@ use tepui_proto::resources::{Amount, Millis, Resources};
 use tepui_proto::v1;
 
 use super::amounts;
-use super::records::ExecutorRecord;
-use super::task_row::TaskRow;
 use crate::ids::{self, ExecutorId, FrameworkId};
+use crate::registry::records::ExecutorRecord;
+use crate::registry::task_row::TaskRow;
 
 /// A framework in one of its roles.
 pub type Client = (FrameworkId, Arc<str>);
@@ -50,7 +50,7 @@ impl AgentCharges {
         self.executors.contains(&(framework.clone(), executor.clone()))
     }
 
-    pub(super) fn charge_executor(&mut self, record: &ExecutorRecord) {
+    pub(in crate::registry) fn charge_executor(&mut self, record: &ExecutorRecord) {
         let key = record.key();
         if self.executors.insert((key.framework.clone(), key.executor)) {
             let (role, amounts) = executor_amounts(record.info.as_ref());
@@ -61,7 +61,7 @@ impl AgentCharges {
         }
     }
 
-    pub(super) fn release_executor(&mut self, record: &ExecutorRecord) {
+    pub(in crate::registry) fn release_executor(&mut self, record: &ExecutorRecord) {
         let key = record.key();
         if self.executors.remove(&(key.framework.clone(), key.executor)) {
             let (role, amounts) = executor_amounts(record.info.as_ref());
@@ -70,17 +70,17 @@ impl AgentCharges {
     }
 
     /// Returns whether charges overlap, so that releasing a task requires a recount.
-    pub(super) fn overlaps(&self) -> bool {
+    pub(in crate::registry) fn overlaps(&self) -> bool {
         self.overlaps
     }
 
-    pub(super) fn charge(&mut self, row: &TaskRow) {
+    pub(in crate::registry) fn charge(&mut self, row: &TaskRow) {
         let (client, amounts) = task_charge(row);
         self.add(&client, &amounts);
     }
 
     /// Returns what each framework holds in each role, excluding these tasks. Valid only if no charges overlap.
-    pub(super) fn without<'a>(
+    pub(in crate::registry) fn without<'a>(
         &self,
         ended: impl Iterator<Item = &'a Arc<TaskRow>>,
     ) -> BTreeMap<Client, Resources> {
@@ -92,7 +92,7 @@ impl AgentCharges {
         held
     }
 
-    pub(super) fn release(&mut self, row: &TaskRow) {
+    pub(in crate::registry) fn release(&mut self, row: &TaskRow) {
         let (client, amounts) = task_charge(row);
         if mutant!("released-twice") {
             self.subtract(&client, &amounts);
@@ -102,7 +102,7 @@ impl AgentCharges {
 
     /// Returns whether the free part of `total` covers a task's `needs`, plus its executor unless that is already
     /// running.
-    pub(super) fn has_room_for(
+    pub(in crate::registry) fn has_room_for(
         &self,
         needs: &Resources,
         framework: &FrameworkId,
@@ -120,7 +120,7 @@ impl AgentCharges {
             || free.less(needs).covers(&amounts::unallocated(&info.resources))
     }
 
-    pub(super) fn add(&mut self, client: &Client, amounts: &Resources) {
+    pub(in crate::registry) fn add(&mut self, client: &Client, amounts: &Resources) {
         if !amounts.is_empty() {
             match self.by_client.get_mut(client) {
                 Some(held) => *held += amounts,
@@ -165,7 +165,7 @@ fn subtract(held: &mut BTreeMap<Client, Resources>, client: &Client, amounts: &R
 
 impl TaskRow {
     /// Returns whether this task holds resources on its agent.
-    pub(super) fn is_charged(&self) -> bool {
+    pub(in crate::registry) fn is_charged(&self) -> bool {
         self.unreachable_wall_ms.is_none() && !self.state().is_terminal()
     }
 }
@@ -176,7 +176,7 @@ pub fn role_of(resources: &[v1::Resource]) -> Arc<str> {
     Arc::from(role.unwrap_or("*"))
 }
 
-pub(super) fn task_charge(row: &TaskRow) -> (Client, Resources) {
+pub(in crate::registry) fn task_charge(row: &TaskRow) -> (Client, Resources) {
     let resources: Vec<v1::Resource> =
         row.resources().filter_map(|bytes| v1::Resource::decode(bytes).ok()).collect();
     ((row.key.framework.clone(), role_of(&resources)), amounts::unallocated(&resources))

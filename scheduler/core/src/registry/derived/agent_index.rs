@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use imbl::OrdSet;
 
-use super::records::AgentRecord;
-use super::tables::Registry;
 use crate::ids::AgentId;
+use crate::registry::records::AgentRecord;
+use crate::registry::tables::Registry;
 
 /// Secondary indexes over the agent table.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -5,23 +5,27 @@ use std::sync::Arc;
 
 use prost::DecodeError;
 
-use super::apply::tasks::{undelivered_key, unreachable_key};
-use super::charges::task_charge;
-use super::tables::Registry;
-use super::task_row::TaskRow;
 use crate::ids::AgentId;
+use crate::registry::apply::tasks::{undelivered_key, unreachable_key};
+use crate::registry::derived::charges::task_charge;
+use crate::registry::tables::Registry;
+use crate::registry::task_row::TaskRow;
 
 /// Maximum number of distinct task sizes whose parsed resources are kept.
 const MAX_CACHED_SIZES: usize = 1024;
 
 /// The tasks that are in the task table, but not yet in the derived tables.
 #[derive(Default)]
-pub(super) struct TaskLoader {
+pub(in crate::registry) struct TaskLoader {
     by_agent: BTreeMap<AgentId, Vec<Arc<TaskRow>>>,
 }
 
 impl TaskLoader {
-    pub(super) fn add(&mut self, registry: &mut Registry, record: &[u8]) -> Result<(), DecodeError> {
+    pub(in crate::registry) fn add(
+        &mut self,
+        registry: &mut Registry,
+        record: &[u8],
+    ) -> Result<(), DecodeError> {
         let row = Arc::new(registry.restore_row(record)?);
         if let Some(replaced) = registry.tasks.insert(row.key(), row.clone()) {
             self.by_agent.entry(replaced.agent_id()).or_default().retain(|other| other.key != row.key);
@@ -30,7 +34,7 @@ impl TaskLoader {
         Ok(())
     }
 
-    pub(super) fn finish(self, registry: &mut Registry) {
+    pub(in crate::registry) fn finish(self, registry: &mut Registry) {
         let mut sizes = BTreeMap::new();
         for (agent, rows) in self.by_agent.iter().filter(|(_, rows)| !rows.is_empty()) {
             registry.undelivered.extend(rows.iter().filter_map(|row| undelivered_key(row)));
@@ -53,7 +57,7 @@ impl TaskLoader {
 
 impl Registry {
     /// Builds a row from its snapshot record, with the IDs that are already in the tables.
-    pub(super) fn restore_row(&self, record: &[u8]) -> Result<TaskRow, DecodeError> {
+    pub(in crate::registry) fn restore_row(&self, record: &[u8]) -> Result<TaskRow, DecodeError> {
         let mut row = TaskRow::from_encoded(record)?;
         if let Some((known, _)) = self.frameworks.get_key_value(&row.key.framework) {
             row.key.framework = known.clone();

@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use tepui_proto::state_digest::{AgentFacts, StateDigest, TaskFacts};
 
-use super::tables::Registry;
 use crate::ids::AgentId;
+use crate::registry::tables::Registry;
 
 impl Registry {
     /// Returns the state digest expected from an agent that is in sync with the registry.

@@ -17,19 +17,21 @@ use bytes::Bytes;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::fleet::MaintenanceRecord;
-use super::lineage::FormerCluster;
-use super::operation::{Envelope, FORMAT};
-use super::records::{
+use super::state_hash::{STATE_HASH_VERSION, StateDigest, StateHash};
+use super::task_loader::TaskLoader;
+use crate::registry::fleet::MaintenanceRecord;
+use crate::registry::lineage::FormerCluster;
+use crate::registry::operation::{Envelope, FORMAT};
+use crate::registry::records::{
     AgentRecord, DriverRecord, ExecutorRecord, FrameworkRecord, LeaderRecord, OperationRecord,
     RegisterRecord, TaskRecord,
 };
-use super::security::{HostRecord, SecretRecord, SecuritySettings, TokenRecord, UserRecord, secret_key};
-use super::settings::{QuotaRecord, WeightRecord};
-use super::state_hash::{STATE_HASH_VERSION, StateDigest, StateHash};
-use super::tables::{RegisterKey, Registry};
-use super::task_loader::TaskLoader;
-use super::task_row::TaskRow;
+use crate::registry::security::{
+    HostRecord, SecretRecord, SecuritySettings, TokenRecord, UserRecord, secret_key,
+};
+use crate::registry::settings::{QuotaRecord, WeightRecord};
+use crate::registry::tables::{RegisterKey, Registry};
+use crate::registry::task_row::TaskRow;
 
 const MAGIC: &[u8; 8] = b"TEPUIREG";
 const TRAILER: u8 = 0;
@@ -70,7 +72,7 @@ pub enum CodecError {
 /// The registry's fields that are not tables. A snapshot contains this record twice: first, and again at the end with
 /// the state hash.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Meta {
+pub(in crate::registry) struct Meta {
     #[prost(string, tag = "1")]
     cluster_id: String,
     #[prost(uint64, tag = "2")]
@@ -100,14 +102,14 @@ pub(super) struct Meta {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct GoneAgent {
+pub(in crate::registry) struct GoneAgent {
     #[prost(string, tag = "1")]
-    pub(super) agent_id: String,
+    pub(in crate::registry) agent_id: String,
     #[prost(uint64, tag = "2")]
-    pub(super) at_ms: u64,
+    pub(in crate::registry) at_ms: u64,
 }
 
-pub(super) mod kind {
+pub(in crate::registry) mod kind {
     pub(in crate::registry) const META: u8 = 1;
     pub(in crate::registry) const AGENT: u8 = 2;
     pub(in crate::registry) const GONE_AGENT: u8 = 3;
@@ -203,7 +205,7 @@ impl Registry {
     }
 
     /// Returns the fields that are not tables.
-    pub(super) fn meta(&self) -> Meta {
+    pub(in crate::registry) fn meta(&self) -> Meta {
         Meta {
             cluster_id: self.cluster_id.to_string(),
             epoch: self.epoch,

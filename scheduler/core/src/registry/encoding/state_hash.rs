@@ -19,9 +19,9 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::codec::{GoneAgent, kind};
-use super::settings::WeightRecord;
-use super::tables::Registry;
-use super::task_row::TaskRow;
+use crate::registry::settings::WeightRecord;
+use crate::registry::tables::Registry;
+use crate::registry::task_row::TaskRow;
 
 /// Version of the hash algorithm in this build. Hashes of different versions are never compared.
 pub const STATE_HASH_VERSION: u32 = 1;

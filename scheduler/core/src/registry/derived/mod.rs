@@ -1,0 +1,6 @@
+//! Values derived from the registry's records: indexes, resource usage and agents' digests.
+
+pub(super) mod agent_digest;
+pub(super) mod agent_index;
+pub(super) mod amounts;
+pub(super) mod charges;

@@ -1,0 +1,6 @@
+//! The registry as bytes: log entries, snapshots and the state hash.
+
+pub(super) mod codec;
+pub(super) mod fields;
+pub(super) mod state_hash;
+pub(super) mod task_loader;
