@@ -1,41 +1,11 @@
 //! Tests of the leading master, driven through the test harness.
 
-mod accept;
-mod access;
-mod admission;
 mod agents;
-mod backpressure;
-mod display_state;
-mod drains;
-mod executors;
-mod feature_level;
-mod frameworks;
-mod kills;
-mod leadership;
-mod lost_acknowledgements;
-mod maintenance;
-mod metrics;
-mod offers;
-mod operation_errors;
-mod operations;
-mod operator_resources;
-mod proposals;
-mod reconciliation;
-mod registration;
-mod removal_limits;
-mod reregistration;
-mod role_list;
-mod settings;
-mod size_limits;
-mod standby;
-mod statuses;
-mod suppression;
-mod unreachable;
-mod updates;
-mod views;
-mod volumes;
+mod operator;
+mod replication;
+mod scheduling;
+mod tasks;
 mod walk;
-mod warnings;
 
 use tepui_proto::v1::TaskState;
 

@@ -2,7 +2,7 @@
 
 use tepui_proto::v1::TaskState;
 
-use super::running;
+use crate::master::tests::running;
 use crate::master::view;
 use crate::testing::{Harness, uuid};
 

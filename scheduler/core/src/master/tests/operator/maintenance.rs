@@ -8,7 +8,7 @@ use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{self, TaskState};
 
 use super::drains::fleet_call;
-use super::running;
+use crate::master::tests::running;
 use crate::master::{Config, FleetCall};
 use crate::testing::{AgentPeer, FrameworkPeer, Harness};
 
@@ -21,18 +21,18 @@ fn unavailability_at(start: i64) -> v1::Unavailability {
 }
 
 /// Schedules maintenance for the machines of these agents.
-pub(super) fn schedule(harness: &mut Harness, agents: &[&AgentPeer], start: i64) -> u16 {
+pub(crate) fn schedule(harness: &mut Harness, agents: &[&AgentPeer], start: i64) -> u16 {
     let machine_ids: Vec<_> = agents.iter().map(|agent| machine(agent)).collect();
     let window = Window { machine_ids, unavailability: Some(unavailability_at(start)) };
     let windows = if agents.is_empty() { Vec::new() } else { vec![window] };
     fleet_call(harness, FleetCall::UpdateSchedule(Schedule { windows }))
 }
 
-pub(super) fn start(harness: &mut Harness, agent: &AgentPeer) -> u16 {
+pub(crate) fn start(harness: &mut Harness, agent: &AgentPeer) -> u16 {
     fleet_call(harness, FleetCall::StartMaintenance(vec![machine(agent)]))
 }
 
-pub(super) fn stop(harness: &mut Harness, agent: &AgentPeer) -> u16 {
+pub(crate) fn stop(harness: &mut Harness, agent: &AgentPeer) -> u16 {
     fleet_call(harness, FleetCall::StopMaintenance(vec![machine(agent)]))
 }
 
@@ -179,7 +179,7 @@ fn frameworks_on_scheduled_agents_get_inverse_offers_and_responses_are_recorded(
 #[test]
 fn inverse_offers_time_out_and_end_with_the_agents_connection() {
     let mut harness = Harness::with(Config { offer_timeout_ms: 3_000, ..Config::default() });
-    let (mut agent, peer) = super::launched(&mut harness);
+    let (mut agent, peer) = crate::master::tests::launched(&mut harness);
     harness.take_launch(&mut agent);
     schedule(&mut harness, &[&agent], 7);
     let first = inverse_offers(&mut harness, &peer).remove(0);

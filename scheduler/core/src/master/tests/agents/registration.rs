@@ -4,9 +4,9 @@ use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
 use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{self, TaskState};
 
-use super::{launched, running};
 use crate::ids::TaskKey;
 use crate::master::Input;
+use crate::master::tests::{launched, running};
 use crate::testing::{Harness, equals_resources, framework_info, task, uuid};
 
 #[test]

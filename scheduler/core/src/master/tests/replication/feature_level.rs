@@ -4,7 +4,7 @@ use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
 use tepui_proto::tepui::agent_link::{Call, call};
 use tepui_proto::v1::TaskState;
 
-use super::running;
+use crate::master::tests::running;
 use crate::master::{Config, Input};
 use crate::registry::{
     BOOTSTRAP_LEVEL, Bootstrap, CONSISTENCY_CHECK_LEVEL, ConsistencyCheck, Envelope, FAST_REREGISTER_LEVEL,

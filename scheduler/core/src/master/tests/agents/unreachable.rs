@@ -5,9 +5,9 @@ use tepui_proto::v1::scheduler::{Call, call, event};
 use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{self, OperationState, TaskState};
 
-use super::drains::fleet_call;
-use super::operations::states;
 use crate::master::FleetCall;
+use crate::master::tests::operator::drains::fleet_call;
+use crate::master::tests::scheduling::operations::states;
 use crate::testing::{AgentPeer, FrameworkPeer, Harness, executor_task, framework_info, launch, task, uuid};
 
 fn on_agent(agent: &AgentPeer, mut info: v1::TaskInfo) -> v1::TaskInfo {

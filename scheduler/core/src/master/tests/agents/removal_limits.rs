@@ -113,7 +113,7 @@ fn a_disconnect_loses_the_tasks_of_frameworks_without_checkpointing() {
 
 #[test]
 fn a_leader_change_does_not_count_as_a_disconnect() {
-    let (mut harness, _, peer) = super::running();
+    let (mut harness, _, peer) = crate::master::tests::running();
     // The tasks survive regardless of the framework's checkpoint setting.
     harness.elect();
     let peer = harness.resubscribe(&peer);
@@ -152,7 +152,7 @@ fn the_oldest_unreachable_agents_are_pruned_by_count_and_by_age() {
 fn a_task_pruned_with_its_agent_is_reported_when_the_agent_reregisters() {
     let config = Config { registry_gc_interval_ms: 1_000, registry_max_agent_count: 0, ..Config::default() };
     let mut harness = Harness::with(config);
-    let (mut agent, peer) = super::launched(&mut harness);
+    let (mut agent, peer) = crate::master::tests::launched(&mut harness);
     harness.take_launch(&mut agent);
     harness.report(&mut agent, "t", TaskState::TaskRunning, uuid(1));
     harness.advance(200);

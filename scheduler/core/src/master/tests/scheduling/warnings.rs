@@ -4,8 +4,8 @@
 use tepui_proto::v1;
 use tepui_proto::v1::scheduler::{Call, call};
 
-use super::{launched, running};
 use crate::master::Reply;
+use crate::master::tests::{launched, running};
 use crate::testing::{FrameworkPeer, Harness, uuid};
 
 fn warning(harness: &mut Harness, peer: &FrameworkPeer, call: Call) -> Option<String> {

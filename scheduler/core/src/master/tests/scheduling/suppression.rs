@@ -5,8 +5,8 @@ use tepui_proto::v1;
 use tepui_proto::v1::framework_info::{Capability, capability};
 use tepui_proto::v1::scheduler::{Call, call};
 
-use super::running;
 use crate::master::Config;
+use crate::master::tests::running;
 use crate::testing::{FrameworkPeer, Harness, framework_info, status_code};
 use crate::validation::RejectionKind;
 

@@ -3,7 +3,7 @@
 use tepui_proto::v1::TaskState;
 use tepui_proto::v1::scheduler::call;
 
-use super::running;
+use crate::master::tests::running;
 use crate::master::{Input, Master, Now, OperatorCall, Reply};
 use crate::registry::{Envelope, Operation, TakeLead};
 use crate::testing::{Harness, equals_resources, framework_info, uuid};
@@ -32,7 +32,7 @@ fn a_new_leader_has_all_committed_state_and_no_connections() {
 #[test]
 fn a_state_that_was_acknowledged_but_not_committed_is_learned_from_the_agent() {
     let mut harness = Harness::new();
-    let (mut agent, peer) = super::launched(&mut harness);
+    let (mut agent, peer) = crate::master::tests::launched(&mut harness);
     harness.take_launch(&mut agent);
     harness.hold();
     harness.report(&mut agent, "t", TaskState::TaskRunning, uuid(1));

@@ -5,8 +5,8 @@ use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
 use tepui_proto::v1::TaskState;
 use tepui_proto::v1::scheduler::event::Type as EventType;
 
-use super::running;
 use crate::ids::TaskKey;
+use crate::master::tests::running;
 use crate::master::{Config, FleetCall, Input, OperatorCall};
 use crate::registry::{Operation, decode_envelope};
 use crate::testing::{AgentPeer, Harness, equals_resources, uuid};
@@ -316,7 +316,7 @@ fn agents_receive_the_master_list_on_registration_and_on_change() {
 #[test]
 fn a_matching_digest_confirms_a_launch_whose_acceptance_was_not_committed() {
     let mut harness = Harness::new();
-    let (mut agent, peer) = super::launched(&mut harness);
+    let (mut agent, peer) = crate::master::tests::launched(&mut harness);
     harness.take_launch(&mut agent);
     harness.hold();
     harness.report(&mut agent, "t", TaskState::TaskRunning, uuid(1));

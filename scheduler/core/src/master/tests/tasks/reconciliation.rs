@@ -4,8 +4,8 @@ use tepui_proto::v1::framework_info::{Capability, capability};
 use tepui_proto::v1::task_status::{Reason, Source};
 use tepui_proto::v1::{self, TaskState};
 
-use super::{launched, running};
 use crate::master::Config;
+use crate::master::tests::{launched, running};
 use crate::testing::{FrameworkPeer, Harness, framework_info, uuid};
 
 fn aware_framework(harness: &mut Harness) -> FrameworkPeer {

@@ -26,7 +26,7 @@ fn framework_with(harness: &mut Harness, role: &str, more: &[CapabilityType]) ->
     harness.framework_with(info)
 }
 
-pub(super) fn setup() -> (Harness, AgentPeer, FrameworkPeer) {
+pub(crate) fn setup() -> (Harness, AgentPeer, FrameworkPeer) {
     let mut harness = Harness::new();
     let agent = harness.agent("cpus:4;mem:1024;disk:1000");
     let peer = framework(&mut harness, "web");
@@ -44,7 +44,7 @@ fn total(harness: &Harness, agent: &AgentPeer) -> String {
 }
 
 /// Returns the operation statuses received. Panics on any other event except OFFERS, RESCIND and FAILURE.
-pub(super) fn statuses(harness: &mut Harness, peer: &FrameworkPeer) -> Vec<v1::OperationStatus> {
+pub(crate) fn statuses(harness: &mut Harness, peer: &FrameworkPeer) -> Vec<v1::OperationStatus> {
     let mut statuses = Vec::new();
     for event in harness.events(peer) {
         match event.r#type() {
@@ -58,7 +58,7 @@ pub(super) fn statuses(harness: &mut Harness, peer: &FrameworkPeer) -> Vec<v1::O
     statuses
 }
 
-pub(super) fn states(harness: &mut Harness, peer: &FrameworkPeer) -> Vec<(String, OperationState)> {
+pub(crate) fn states(harness: &mut Harness, peer: &FrameworkPeer) -> Vec<(String, OperationState)> {
     let received = statuses(harness, peer);
     received
         .iter()
@@ -66,7 +66,7 @@ pub(super) fn states(harness: &mut Harness, peer: &FrameworkPeer) -> Vec<(String
         .collect()
 }
 
-pub(super) fn acknowledge(harness: &mut Harness, peer: &FrameworkPeer, status: &v1::OperationStatus) {
+pub(crate) fn acknowledge(harness: &mut Harness, peer: &FrameworkPeer, status: &v1::OperationStatus) {
     let acknowledgement = call::AcknowledgeOperationStatus {
         agent_id: status.agent_id.clone(),
         uuid: status.uuid.as_ref().and_then(|uuid| uuid.value.clone()),

@@ -25,7 +25,7 @@ fn proposals_do_not_wait_for_each_other() {
 
 #[test]
 fn failed_proposals_are_retried_after_a_delay() {
-    let (mut harness, mut agent, peer) = super::running();
+    let (mut harness, mut agent, peer) = crate::master::tests::running();
     let mut other = harness.agent("cpus:1;mem:64");
     let mut info = crate::testing::framework_info("volatile");
     info.failover_timeout = None;
@@ -56,7 +56,7 @@ fn failed_proposals_are_retried_after_a_delay() {
 
 #[test]
 fn the_log_order_matches_the_order_of_inputs() {
-    let (mut harness, mut agent, peer) = super::running();
+    let (mut harness, mut agent, peer) = crate::master::tests::running();
     let before = harness.log.len();
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     harness.bare_call(&peer, tepui_proto::v1::scheduler::call::Type::Teardown);

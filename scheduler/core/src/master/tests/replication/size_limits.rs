@@ -3,7 +3,7 @@
 use tepui_proto::tepui::agent_link::AgentTask;
 use tepui_proto::v1::{self, TaskState};
 
-use super::running;
+use crate::master::tests::running;
 use crate::registry::{Operation, decode_envelope};
 use crate::testing::{AgentPeer, Harness, MAX_ENTRY_BYTES, resources, task, uuid};
 

@@ -5,8 +5,8 @@ use tepui_proto::v1::framework_info::{Capability, capability};
 use tepui_proto::v1::scheduler::{Call, call, event};
 use tepui_proto::v1::{self, TaskState};
 
-use super::running;
 use crate::ids::FrameworkId;
+use crate::master::tests::running;
 use crate::master::{OperatorCall, Reply};
 use crate::testing::{Harness, framework_info, task, uuid};
 use crate::validation::RejectionKind;

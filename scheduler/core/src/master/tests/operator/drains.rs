@@ -6,13 +6,13 @@ use tepui_proto::v1::scheduler::event;
 use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{self, TaskState};
 
-use super::running;
 use crate::ids::AgentId;
+use crate::master::tests::running;
 use crate::master::{FleetCall, Input, OperatorCall, Reply};
 use crate::testing::{AgentPeer, FrameworkPeer, Harness, framework_info, launch, status_code, task, uuid};
 
 /// Makes a fleet call and returns its HTTP status.
-pub(super) fn fleet_call(harness: &mut Harness, call: FleetCall) -> u16 {
+pub(crate) fn fleet_call(harness: &mut Harness, call: FleetCall) -> u16 {
     match harness.operator(OperatorCall::Fleet(call), None) {
         Some(Reply::Ok) => 200,
         Some(Reply::Rejected { kind, .. }) => status_code(kind),
@@ -173,7 +173,7 @@ fn a_launch_in_flight_is_dropped_with_reason_draining() {
 #[test]
 fn an_undelivered_launch_is_dropped_when_the_draining_agent_reregisters() {
     let mut harness = Harness::new();
-    let (mut agent, peer) = super::launched(&mut harness);
+    let (mut agent, peer) = crate::master::tests::launched(&mut harness);
     harness.break_stream(agent.connection);
     drain(&mut harness, &agent, None, false);
     harness.events(&peer);

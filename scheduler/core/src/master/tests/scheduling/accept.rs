@@ -39,7 +39,7 @@ fn a_task_is_committed_then_sent_and_the_rest_is_offered_again() {
 
 #[test]
 fn the_resources_of_an_ended_task_are_free_at_once() {
-    let (mut harness, mut agent, peer) = super::running();
+    let (mut harness, mut agent, peer) = crate::master::tests::running();
     harness.hold();
     harness.report(&mut agent, "t", TaskState::TaskFinished, uuid(2));
     harness.events(&peer);

@@ -3,7 +3,7 @@
 use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1::TaskState;
 
-use super::running;
+use crate::master::tests::running;
 use crate::testing::{AgentPeer, FrameworkPeer, Harness, uuid};
 
 /// Lets task `t` finish and the framework acknowledge that. The acknowledgement is not committed yet.

@@ -5,7 +5,7 @@ use tepui_proto::tepui::agent_link::{Call, call};
 use tepui_proto::v1::scheduler::event;
 use tepui_proto::v1::{self, TaskState};
 
-use super::{launched, running};
+use crate::master::tests::{launched, running};
 use crate::registry::{Operation, decode_envelope};
 use crate::testing::{Harness, uuid};
 

@@ -6,10 +6,10 @@ use tepui_proto::tepui::agent_link::{Event, event};
 use tepui_proto::v1::scheduler::call;
 use tepui_proto::v1::{self, OperationState, TaskState};
 
-use super::drains::fleet_call;
-use super::operations::{setup, statuses};
-use super::running;
 use crate::master::FleetCall;
+use crate::master::tests::operator::drains::fleet_call;
+use crate::master::tests::running;
+use crate::master::tests::scheduling::operations::{setup, statuses};
 use crate::testing::{AgentPeer, FrameworkPeer, Harness, reserve, reserved, uuid, with_id};
 
 /// Reserves one CPU for `web` with this operation ID and returns the operation's status.
@@ -24,7 +24,7 @@ fn reserve_named(harness: &mut Harness, peer: &FrameworkPeer, id: &str) -> v1::O
 
 /// Acknowledges an operation status and waits until the change reaches the agent.
 fn acknowledge(harness: &mut Harness, peer: &FrameworkPeer, status: &v1::OperationStatus) {
-    super::operations::acknowledge(harness, peer, status);
+    crate::master::tests::scheduling::operations::acknowledge(harness, peer, status);
     harness.advance(200);
 }
 

@@ -5,8 +5,8 @@ use tepui_proto::v1::scheduler::{Call, call};
 use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{self, TaskState};
 
-use super::maintenance::{schedule, start, stop};
-use super::{launched, running};
+use crate::master::tests::operator::maintenance::{schedule, start, stop};
+use crate::master::tests::{launched, running};
 use crate::testing::{Harness, task};
 
 #[test]

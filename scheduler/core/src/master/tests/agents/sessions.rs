@@ -7,7 +7,7 @@ use tepui_proto::v1::scheduler::event;
 use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{self, TaskState};
 
-use super::running;
+use crate::master::tests::running;
 use crate::registry::encode_envelope;
 use crate::testing::{Harness, framework_info, launch, task, uuid};
 

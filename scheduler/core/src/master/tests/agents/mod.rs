@@ -1,0 +1,8 @@
+//! Tests of agents: registration, sessions, unreachability and removal.
+
+mod display_state;
+mod registration;
+mod removal_limits;
+mod reregistration;
+mod sessions;
+mod unreachable;

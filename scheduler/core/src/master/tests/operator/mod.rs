@@ -1,0 +1,9 @@
+//! Tests of what operators change and read.
+
+pub(super) mod drains;
+pub(super) mod maintenance;
+mod metrics;
+mod resources;
+mod role_list;
+mod settings;
+mod views;

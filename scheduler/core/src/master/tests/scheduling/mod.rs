@@ -1,0 +1,13 @@
+//! Tests of frameworks and their offers: subscription, admission of calls, and offer operations.
+
+mod accept;
+mod access;
+mod admission;
+mod backpressure;
+mod frameworks;
+mod offers;
+mod operation_errors;
+pub(super) mod operations;
+mod suppression;
+mod volumes;
+mod warnings;
