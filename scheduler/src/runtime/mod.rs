@@ -3,19 +3,16 @@
 //!
 //! Everything that waits or reads a clock is here. Decisions about the cluster are made in the core.
 
-pub(crate) mod announcer;
 pub(crate) mod applied_state;
+pub(crate) mod background;
 pub(crate) mod commit;
-pub(crate) mod consistency_check;
 pub(crate) mod effects;
 pub(crate) mod event_loop;
 pub(crate) mod events;
-pub(crate) mod feature_level;
 pub(crate) mod handle;
 pub(crate) mod launch_gate;
 pub(crate) mod operator_events;
 pub(crate) mod read_view;
-pub(crate) mod regions;
 pub(crate) mod register_waiters;
 pub(crate) mod registrar;
 pub(crate) mod replica;
@@ -23,8 +20,6 @@ pub(crate) mod request_relay;
 pub(crate) mod role;
 pub(crate) mod streams;
 pub(crate) mod timers;
-pub(crate) mod verbosity;
-pub(crate) mod whitelist;
 pub(crate) mod wording;
 
 #[cfg(test)]

@@ -14,8 +14,8 @@ use tepui_scheduler_core::{Operation, Outcome, Registry};
 
 use crate::offline::replay::{self, check_level};
 use crate::runtime::applied_state::{AppliedState, ProposalOutcome, PublishedRegistry};
+use crate::runtime::background::consistency_check::{CheckResults, ConsistencyChecker};
 use crate::runtime::commit::{DIRECT_PROPOSAL, encode_outcome};
-use crate::runtime::consistency_check::{CheckResults, ConsistencyChecker};
 
 /// Applies entries for one replica.
 pub(crate) struct Registrar {

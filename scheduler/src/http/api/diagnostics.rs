@@ -18,8 +18,8 @@ use crate::http::legacy::codec::{self, to_json};
 use crate::http::response::error;
 use crate::http::response::{render, respond};
 use crate::http::route::Diagnostic;
+use crate::runtime::background::verbosity::FixedVerbosity;
 use crate::runtime::read_view::ReadView;
-use crate::runtime::verbosity::FixedVerbosity;
 use crate::view;
 
 /// Handles one request to a diagnostic endpoint.

@@ -23,7 +23,7 @@ use crate::http::App;
 use crate::http::middleware::admission;
 use crate::http::response::error;
 use crate::http::route::Route;
-use crate::runtime::announcer::EncodedLeaderUpdate;
+use crate::runtime::background::announcer::EncodedLeaderUpdate;
 
 /// The last record is repeated at this interval, so that a subscriber can distinguish an idle master from a dead one.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);

@@ -11,7 +11,7 @@ use tepui_proto::tepui::masters::News;
 use tepui_proto::wire;
 
 use super::fixture::Fixture;
-use crate::runtime::announcer::EncodedLeaderUpdate;
+use crate::runtime::background::announcer::EncodedLeaderUpdate;
 
 const PATH: &str = "/tepui/v1/masters";
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
