@@ -10,8 +10,8 @@ use tepui_proto::v1::master;
 use tepui_proto::v1::scheduler::{Call, Event, event};
 use tepui_proto::wire;
 
-use super::core_fixture::{CoreFixture, encodings};
-use super::fixture::{Fixture, json, text};
+use crate::http::tests::core_fixture::{CoreFixture, encodings};
+use crate::http::tests::fixture::{Fixture, json, text};
 
 const PATH: &str = "/api/v1/scheduler";
 

@@ -16,9 +16,9 @@ use tepui_scheduler_core::registry::FrameworkRecord;
 
 use super::contract_tables::{CALLS, ContractCase};
 use super::contract_values::VALUES;
-use super::core_fixture::{CoreFixture, encodings};
-use super::fixture::{BODY_LIMIT, Fixture, json, serving, text};
 use crate::config::Authentication;
+use crate::http::tests::core_fixture::{CoreFixture, encodings};
+use crate::http::tests::fixture::{BODY_LIMIT, Fixture, json, serving, text};
 use crate::rate_limits::parse_rate_limits;
 use crate::runtime::handle::MAX_BATCH_CALLS;
 

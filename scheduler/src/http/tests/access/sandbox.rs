@@ -3,7 +3,7 @@
 
 use hyper::{Method, StatusCode};
 
-use super::fixture::{Fixture, text};
+use crate::http::tests::fixture::{Fixture, text};
 
 #[tokio::test]
 async fn every_master_looks_up_the_requested_agent() {

@@ -9,8 +9,10 @@ use serde_json::json;
 use tepui_scheduler_core::registry::SecurityMode;
 use tepui_scheduler_core::{Change, Registry};
 
-use super::fixture::{Fixture, json, text};
-use super::secure_fixture::{Header, PASSWORD, TEPUI_API, add_workloads, anonymous, bearer, registry, start};
+use crate::http::tests::fixture::{Fixture, json, text};
+use crate::http::tests::secure_fixture::{
+    Header, PASSWORD, TEPUI_API, add_workloads, anonymous, bearer, registry, start,
+};
 use crate::runtime::applied_state::PublishedRegistry;
 
 /// Returns each view that shows the fixture's workloads, with its name.

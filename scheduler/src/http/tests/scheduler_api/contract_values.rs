@@ -3,7 +3,7 @@
 use super::contract_tables::ContractCase;
 
 /// Calls sent with the stream ID of the live framework, as in `CALLS`.
-pub(super) const VALUES: &[ContractCase] = &[
+pub(crate) const VALUES: &[ContractCase] = &[
     // JSON mapping: one case for each kind of value.
     ("a number for a call", "7", 400, &["an object", "a number"]),
     ("a boolean for a call", "true", 400, &["an object", "a boolean"]),

@@ -6,8 +6,8 @@ use hyper::{Method, StatusCode};
 use tepui_proto::basic::{Credentials, authorization};
 use tepui_scheduler_core::{OperatorCall, Registry, Reply};
 
-use super::fixture::{Fixture, serving, text};
 use crate::config::Authentication;
+use crate::http::tests::fixture::{Fixture, serving, text};
 use crate::runtime::handle::Message;
 use crate::runtime::role::Role;
 

@@ -8,9 +8,11 @@ use tepui_checkpoints::protocol::PATH;
 use tepui_checkpoints::{REGISTER_KEY, StoreRecord};
 use tepui_scheduler_core::registry::{RegisterKey, RegisterRecord, SecurityMode};
 
-use super::fixture::Fixture;
-use super::secure_fixture::{PASSWORD, TEPUI_API, anonymous, basic, bearer, driver_token, registry, start};
 use crate::checkpoints::{PEER_HEADER, derive_peer_token};
+use crate::http::tests::fixture::Fixture;
+use crate::http::tests::secure_fixture::{
+    PASSWORD, TEPUI_API, anonymous, basic, bearer, driver_token, registry, start,
+};
 use crate::view::registers::to_redacted_json;
 
 fn encode_record() -> Vec<u8> {

@@ -8,7 +8,7 @@ use tepui_proto::tepui::agent_link;
 use tepui_proto::v1::scheduler;
 use tepui_scheduler_core::{OperatorCall, RejectionKind, Reply};
 
-use super::fixture::{BODY_LIMIT, Fixture, serving, text};
+use crate::http::tests::fixture::{BODY_LIMIT, Fixture, serving, text};
 use crate::runtime::handle::{Message, OpenedStream};
 use crate::runtime::role::Role;
 use crate::runtime::streams::{QueueLimits, StreamTable};

@@ -8,8 +8,8 @@ use tepui_proto::v1::FrameworkInfo;
 use tepui_scheduler_core::registry::FrameworkRecord;
 use tepui_scheduler_core::{Registry, Reply};
 
-use super::fixture::{Fixture, json, text};
 use crate::config::Authentication;
+use crate::http::tests::fixture::{Fixture, json, text};
 use crate::rate_limits::parse_rate_limits;
 use crate::runtime::handle::Message;
 

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use tepui_proto::recordio::frame;
 use tokio::time::timeout;
 
-use super::core_fixture::CoreFixture;
-use super::fixture::{self, Fixture};
+use crate::http::tests::core_fixture::CoreFixture;
+use crate::http::tests::fixture::{self, Fixture};
 use crate::runtime::role::Role;
 
 /// The clock is paused, so this passes only when nothing else can happen.

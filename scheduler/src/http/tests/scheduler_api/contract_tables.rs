@@ -1,10 +1,10 @@
 //! Contract test cases for the scheduler API: each kind of input with its expected response.
 
 /// A test case: its description, the call, the expected status, and words that the reason must contain.
-pub(super) type ContractCase = (&'static str, &'static str, u16, &'static [&'static str]);
+pub(crate) type ContractCase = (&'static str, &'static str, u16, &'static [&'static str]);
 
 /// Calls other than SUBSCRIBE, sent with the stream ID of the live framework.
-pub(super) const CALLS: &[ContractCase] = &[
+pub(crate) const CALLS: &[ContractCase] = &[
     // Bodies that do not decode to a call.
     ("an empty body", "", 400, &[]),
     ("no JSON", "{", 400, &[]),
@@ -334,7 +334,7 @@ pub(super) const CALLS: &[ContractCase] = &[
 ];
 
 /// Invalid SUBSCRIBE calls: rejected with an HTTP status, or in the stream (200 and an ERROR that names the field).
-pub(super) const SUBSCRIPTIONS: &[ContractCase] = &[
+pub(crate) const SUBSCRIPTIONS: &[ContractCase] = &[
     ("no subscribe field", r#"{"type":"SUBSCRIBE"}"#, 400, &["'subscribe'"]),
     ("no framework", r#"{"type":"SUBSCRIBE","subscribe":{}}"#, 400, &["subscribe.framework_info"]),
     (

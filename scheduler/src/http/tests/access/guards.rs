@@ -9,12 +9,12 @@ use tepui_proto::v1::master;
 use tepui_scheduler_core::registry::{Preset, SecurityMode, TokenKind, TokenRecord};
 use tepui_tls::JoinToken;
 
-use super::fixture::{json, text};
-use super::secure_fixture::{
-    REACHED_CORE, TEPUI_API, anonymous, basic, bearer, driver_token, registry, start, token,
-};
 use crate::http::access::guard::{self, Guard};
 use crate::http::route::{self, Route};
+use crate::http::tests::fixture::{json, text};
+use crate::http::tests::secure_fixture::{
+    REACHED_CORE, TEPUI_API, anonymous, basic, bearer, driver_token, registry, start, token,
+};
 use crate::runtime::role::Role;
 
 const WHOAMI: &str = "/tepui/v1/auth/whoami";
@@ -191,7 +191,7 @@ async fn only_a_valid_user_token_authenticates_and_only_the_leader_rejects_one()
     let wrong = JoinToken { secret: token("bob").secret, ..token("admin") };
     let standby = |leader: Option<&str>| Role::Following { leader: leader.map(str::to_owned) };
     for (role, status) in
-        [(super::fixture::serving(), 401), (standby(Some("b:1")), 307), (standby(None), 503)]
+        [(crate::http::tests::fixture::serving(), 401), (standby(Some("b:1")), 307), (standby(None), 503)]
     {
         master.role.send_replace(role);
         for client in [bearer("ana"), basic("admin", &token("ana").encode())] {

@@ -7,9 +7,9 @@ use tepui_proto::MediaType;
 use tepui_proto::basic::{Credentials, authorization};
 use tepui_proto::v1::scheduler::Call;
 
-use super::core_fixture::{CoreFixture, encodings};
-use super::fixture::{BODY_LIMIT, Fixture, serving, text};
 use crate::config::Authentication;
+use crate::http::tests::core_fixture::{CoreFixture, encodings};
+use crate::http::tests::fixture::{BODY_LIMIT, Fixture, serving, text};
 use crate::runtime::role::Role;
 
 const PATH: &str = "/api/v1/scheduler?a=%2F&b";

@@ -11,9 +11,9 @@ use tepui_proto::wire;
 
 use super::contract_tables::{CALLS, SUBSCRIPTIONS};
 use super::contract_values::VALUES;
-use super::core_fixture::{CoreFixture, encodings};
-use super::fixture::{Fixture, serving, text};
 use crate::config::Authentication;
+use crate::http::tests::core_fixture::{CoreFixture, encodings};
+use crate::http::tests::fixture::{Fixture, serving, text};
 
 const PATH: &str = "/api/v1/scheduler";
 
