@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 use tepui_proto::v1::{self, TaskState as State};
 
 use self::host::{TestNode, docker, run_isolated, run_shell, task};
+use crate::containers::nested::call;
 use crate::fixture::{wait_for, wait_for_lines};
 use crate::mock_executor::MockExecutor;
 use crate::mock_master::TEST_TIMEOUT;
-use crate::nested::call;
 
 /// Serves the container's `/etc` on port 8080.
 const SERVER: &str = "exec busybox httpd -f -p 8080 -h /etc";

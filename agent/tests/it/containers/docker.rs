@@ -11,9 +11,9 @@ use tepui_proto::v1::{self, TaskState as State};
 use tepui_testkit::container_tools::require;
 use tepui_testkit::image::{BUSYBOX, Layer, TestImage};
 
+use crate::containers::nested::call;
 use crate::fixture::{TestAgent, wait_for_lines};
 use crate::mock_master::{Master, shell};
-use crate::nested::call;
 
 /// Prints the effective and bounding capabilities, `no_new_privs` and the seccomp mode.
 const RIGHTS: &str =
@@ -202,7 +202,11 @@ async fn checks_and_nested_containers_get_no_more_rights_than_their_container() 
     assert!(executable.flags().contains(FsFlags::ST_RDONLY));
     for (name, container, expected) in [
         ("same", json!({"type": "MESOS"}), Some(DOCKER_RIGHTS)),
-        ("image", json!(crate::namespaces::image_container("app", Vec::new())), Some(DOCKER_RIGHTS)),
+        (
+            "image",
+            json!(crate::containers::namespaces::image_container("app", Vec::new())),
+            Some(DOCKER_RIGHTS),
+        ),
         ("fewer", with_capability("CHOWN"), Some("1 1 1 2")),
         ("more", with_capability("SYS_ADMIN"), None),
         ("privileged", as_root("", "privileged=true")["container"].take(), None),

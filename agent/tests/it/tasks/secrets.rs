@@ -5,9 +5,9 @@ use std::fs;
 use tepui_proto::v1;
 use v1::TaskState as State;
 
+use crate::containers::namespaces::{container, host_program_volumes, image_container, is_root, save_image};
 use crate::fixture::{TestAgent, wait_for_lines};
 use crate::mock_master::{Master, shell};
-use crate::namespaces::{container, host_program_volumes, image_container, is_root, save_image};
 
 fn secret(data: &'static [u8]) -> Option<v1::Secret> {
     let value = Some(v1::secret::Value { data: Some(data.into()) });

@@ -9,8 +9,8 @@ use tepui_proto::v1::{self, TaskState};
 use tepui_testkit::container_tools::require;
 use tepui_testkit::image::{BUSYBOX, TestImage};
 
+use crate::containers::isolation::{cgroup_root, has_limits, skipped, with_resource};
 use crate::fixture::{TestAgent, wait_for, wait_for_lines};
-use crate::isolation::{cgroup_root, has_limits, skipped, with_resource};
 use crate::mock_master::{Master, TEST_TIMEOUT, shell};
 
 async fn wait_for_statistics(agent: &TestAgent, task: &str, is_ready: fn(&Value) -> bool) -> Value {

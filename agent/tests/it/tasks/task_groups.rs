@@ -18,12 +18,12 @@ use v1::task_status::Reason;
 use v1::volume::source::{self, sandbox_path};
 use v1::volume::{Mode, Source};
 
+use crate::containers::isolation::{cgroup_root, has_limits, with_resource};
+use crate::containers::namespaces::{host_program_volumes, image_container, is_root, save_image, volume};
+use crate::containers::nested::call;
 use crate::fixture::{TestAgent, wait_for, wait_for_lines};
-use crate::isolation::{cgroup_root, has_limits, with_resource};
 use crate::mock_executor;
 use crate::mock_master::{Master, TEST_TIMEOUT, shell};
-use crate::namespaces::{host_program_volumes, image_container, is_root, save_image, volume};
-use crate::nested::call;
 
 /// An executor that runs as `nobody`, and the agent that launched it.
 struct Pod {
@@ -299,20 +299,21 @@ async fn a_group_task_cannot_write_to_a_read_only_volume() {
     for (name, mode, line) in
         [("writes", Mode::Rw, writes), ("reads", Mode::Ro, reads), ("again", Mode::Rw, writes)]
     {
-        let mut resource = crate::executor_state::volume("v", "data");
+        let mut resource = crate::api::executor_state::volume("v", "data");
         resource.disk.as_mut().unwrap().volume.as_mut().unwrap().set_mode(mode);
-        let container = Some(crate::namespaces::container(vec![shared_volume("in", mode)]));
+        let container = Some(crate::containers::namespaces::container(vec![shared_volume("in", mode)]));
         let info = v1::TaskInfo { resources: vec![resource], container, ..shell(name, line) };
         pod.run_task(info).wait_for_state(State::TaskFinished).await;
     }
     let mut below = shared_volume("out", Mode::Rw);
     below.source.as_mut().unwrap().sandbox_path.as_mut().unwrap().path = Some("shared/out".to_owned());
-    let container = Some(crate::namespaces::container(vec![shared_volume("in", Mode::Ro), below]));
+    let container =
+        Some(crate::containers::namespaces::container(vec![shared_volume("in", Mode::Ro), below]));
     pod.run_task(v1::TaskInfo { container, ..shell("both", "touch out/file") })
         .wait_for_state(State::TaskFinished)
         .await;
     // Other executors do not create the symlinks themselves.
-    let container = crate::namespaces::container(vec![shared_volume("deep/in", Mode::Ro)]);
+    let container = crate::containers::namespaces::container(vec![shared_volume("deep/in", Mode::Ro)]);
     let command = json!({"value": "grep word deep/in/file && ! touch deep/in/file"});
     std::os::unix::fs::chown(pod.sandbox.join("containers"), Some(65534), Some(65534)).unwrap();
     let launch = json!({"container_id": pod.id("t"), "command": command, "container": container});

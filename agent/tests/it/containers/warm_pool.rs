@@ -12,8 +12,8 @@ use tepui_proto::v1;
 use v1::TaskState as State;
 use v1::task_status::Reason;
 
+use crate::containers::isolation::{cgroup_root, has_limits, with_resource};
 use crate::fixture::{TestAgent, wait_for, wait_for_lines};
-use crate::isolation::{cgroup_root, has_limits, with_resource};
 use crate::mock_master::{Master, TEST_TIMEOUT, shell};
 
 /// An agent that runs many short commands in a row.

@@ -36,7 +36,7 @@ fn reexec_test(name: &str) {
 #[tokio::test]
 async fn a_command_inherits_no_secret_and_no_open_file() {
     if std::env::var_os(REEXEC_VARIABLE).is_none() {
-        reexec_test("inherited::a_command_inherits_no_secret_and_no_open_file");
+        reexec_test("tasks::inherited::a_command_inherits_no_secret_and_no_open_file");
         return;
     }
     let master = Master::start().await;

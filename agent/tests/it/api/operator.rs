@@ -108,7 +108,7 @@ async fn every_read_call_responds_in_both_encodings() {
 
 #[tokio::test]
 async fn a_container_with_its_own_network_namespace_reports_its_traffic() {
-    if !crate::namespaces::is_root() {
+    if !crate::containers::namespaces::is_root() {
         return;
     }
     let master = Master::start().await;

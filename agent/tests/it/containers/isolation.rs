@@ -16,8 +16,8 @@ use v1::r_limit_info::{RLimit, r_limit::Type as RLimitType};
 use v1::task_status::Reason;
 
 use crate::fixture::{TestAgent, wait_for, wait_for_lines};
-use crate::host_failures::is_running;
 use crate::mock_master::{Master, shell};
+use crate::recovery::host_failures::is_running;
 
 /// Returns the directory under which agents create the cgroups of one controller, in either cgroup version. `limits` is
 /// the name of the `tepui doctor` check.

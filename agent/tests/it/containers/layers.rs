@@ -4,9 +4,9 @@ use tepui_proto::v1::{self, TaskState};
 use tepui_testkit::container_tools::require;
 use tepui_testkit::image::{BUSYBOX, Compression, Layer, TestImage};
 
+use crate::containers::namespaces::image_container;
 use crate::fixture::{TestAgent, wait_for_lines};
 use crate::mock_master::{Master, shell};
-use crate::namespaces::image_container;
 
 #[tokio::test]
 async fn a_task_sees_the_merged_layers_and_cannot_open_their_devices() {

@@ -12,7 +12,7 @@ use v1::resource::disk_info::Persistence;
 use v1::resource::{DiskInfo, ReservationInfo, reservation_info};
 use v1::task_status::Reason;
 
-use crate::drain_and_operations::eventually;
+use crate::api::drain_and_operations::eventually;
 use crate::fixture::{TestAgent, wait_for, wait_for_lines};
 use crate::mock_executor::{MockExecutor, task};
 use crate::mock_master::{Master, TEST_TIMEOUT, framework};

@@ -13,10 +13,10 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use tepui_proto::v1::TaskState as State;
 
-use crate::fetcher::{RAW_RESPONSE, uri, with_uris};
+use crate::containers::isolation::skipped;
 use crate::fixture::{TestAgent, wait_for_lines, wrap_shim_command};
-use crate::isolation::skipped;
 use crate::mock_master::{Master, shell};
+use crate::tasks::fetcher::{RAW_RESPONSE, uri, with_uris};
 
 /// Returns a key and a self-signed certificate for this IP address, as PEM.
 fn identity(name: &str, ip: &str) -> Option<Vec<u8>> {

@@ -5,7 +5,7 @@ use tepui_proto::tepui::agent_link::event::{Type as EventType, UpdateDrain, Upda
 use tepui_proto::v1;
 use v1::offer::operation;
 
-use crate::executor_state::call_ok;
+use crate::api::executor_state::call_ok;
 use crate::fixture::TestAgent;
 use crate::mock_master::{Master, TEST_TIMEOUT, framework};
 

@@ -272,7 +272,7 @@ async fn a_command_cannot_write_to_a_read_only_persistent_volume() {
     master.registration(1).await;
     let lines = [(Mode::Rw, "echo word > data/file"), (Mode::Ro, "grep word data/file && ! touch data/file")];
     for ((mode, line), number) in lines.into_iter().zip(1..) {
-        let mut resource = crate::executor_state::volume("v", "data");
+        let mut resource = crate::api::executor_state::volume("v", "data");
         resource.disk.as_mut().unwrap().volume.as_mut().unwrap().set_mode(mode);
         let mut task = v1::TaskInfo { resources: vec![resource], ..shell(mode.as_str_name(), line) };
         task.command.as_mut().unwrap().user = Some("root".to_owned());
