@@ -4,47 +4,24 @@
 //! They share one executable so that they overlap while waiting, because Cargo runs test executables sequentially.
 //! Tests start in alphabetical order, so one that takes a minute should not come last.
 
+mod api;
 mod artifacts;
 mod basics;
-mod batched_calls;
 mod benches;
 mod chaos;
 mod cli_reference;
 mod clients;
-mod cluster_checkpoints;
+mod commands;
 mod compat;
 mod conformance;
-mod dashboard;
-mod disk_corruption;
-mod disk_faults;
-mod driver_crashes;
-mod driver_memory;
 mod drivers;
-mod failover;
-mod failure_matrix;
-mod flights;
+mod exactly_once;
 mod hosts;
-mod interrupts;
-mod invalid_input;
-mod jobs;
 mod kafka;
-mod logs;
-mod master_replacement;
-mod membership;
-mod membership_changes;
-mod memory_corruption;
+mod masters;
 mod pods;
-mod programs;
-mod rate_limits;
-mod receivers;
-mod recovery;
-mod rolling_restart;
-mod runbook;
-mod s3_files;
-mod savepoints;
-mod standby_reads;
 mod stored_files;
-mod terminals;
+mod streams;
 
 /// The binary under test.
 const TEPUI: &str = env!("CARGO_BIN_EXE_tepui-under-test");

@@ -18,7 +18,7 @@ use tepui_tests::harness::{
 use super::interface::Interface;
 use super::previous_build;
 use crate::TEPUI;
-use crate::jobs::SubmittedJob;
+use crate::streams::fixture::SubmittedJob;
 
 const FIXTURE: &str = "endpoints.txt";
 

@@ -26,7 +26,7 @@ use tepui_tests::harness::{
 
 use super::power_loss::{data_path, master_address, on_each_fixture, options, record_after_power_loss, run};
 use super::previous_build;
-use crate::jobs::{DRIVER, process_state, signal};
+use crate::streams::fixture::{DRIVER, process_state, signal};
 
 const FIXTURE: &str = "streams.gz";
 const ROWS_PER_FILE: u64 = 1_000;

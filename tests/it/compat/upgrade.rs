@@ -11,8 +11,8 @@ use tepui_tests::harness::{self, WAIT_TIMEOUT, eventually};
 use super::previous_build;
 use crate::TEPUI;
 use crate::drivers::run_tepui;
-use crate::jobs::{DRIVER, EXECUTOR, SubmittedJob, ensure_exactly_once};
-use crate::rolling_restart::{restart_master, restart_order};
+use crate::masters::rolling_restart::{restart_master, restart_order};
+use crate::streams::fixture::{DRIVER, EXECUTOR, SubmittedJob, ensure_exactly_once};
 
 fn is_running(pid: i32, executable: &Path) -> bool {
     fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|path| path == executable)
@@ -58,7 +58,7 @@ async fn a_rolling_upgrade_under_a_running_stream_counts_each_record_once() -> a
     stream.wait_for_progress().await?;
     assert!(stream.processes(DRIVER).await?.iter().all(|pid| is_running(*pid, &new)));
     let executors = stream.processes(EXECUTOR).await?;
-    crate::jobs::signal(&executors, nix::sys::signal::Signal::SIGKILL);
+    crate::streams::fixture::signal(&executors, nix::sys::signal::Signal::SIGKILL);
     eventually("new executors", || async {
         let now = stream.processes(EXECUTOR).await.ok()?;
         now.iter().all(|pid| !executors.contains(pid) && is_running(*pid, &new)).then_some(())

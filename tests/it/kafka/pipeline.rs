@@ -17,7 +17,7 @@ use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT};
 use toml::Value;
 
 use crate::TEPUI;
-use crate::jobs::{DRIVER, SubmittedJob, signal};
+use crate::streams::fixture::{DRIVER, SubmittedJob, signal};
 
 const JOB: &str = "clicks";
 const PAGES: usize = 7;

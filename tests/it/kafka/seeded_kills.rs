@@ -19,7 +19,7 @@ use tepui_streaming::testing::{Apache, Broker, Postgres, recount_lines, seeds};
 use tepui_tests::harness::{TestCluster, WAIT_TIMEOUT};
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::jobs::{self, DRIVER, EXECUTOR, SubmittedJob, ensure_exactly_once, signal};
+use crate::streams::fixture::{self, DRIVER, EXECUTOR, SubmittedJob, ensure_exactly_once, signal};
 
 /// Number of records per request.
 const RECORDS_PER_REQUEST: u64 = 10;
@@ -160,7 +160,7 @@ fn print_line(line: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn topic_and_table_have_each_record_once_despite_kills() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut test = jobs::start_cluster().await?;
+    let mut test = fixture::start_cluster().await?;
     let (Some(apache), Some(database)) = (Apache::start(), Postgres::start().await) else { return Ok(()) };
     let (broker, mut runs) = (Broker::Apache(apache), Vec::new());
     for seed in seeds(2) {

@@ -9,7 +9,7 @@ use tepui_streaming::Job;
 use tepui_streaming::testing::{Apache, Broker, Postgres, recount_lines};
 use tepui_tests::harness::TestCluster;
 
-use crate::jobs::{self, SubmittedJob, ensure_exactly_once};
+use crate::streams::fixture::{self, SubmittedJob, ensure_exactly_once};
 
 /// Starts a job of numbered records. Returns it after its first driver, paused with a batch half published, has been
 /// replaced and then resumed.
@@ -24,7 +24,7 @@ async fn start_with_zombie_driver(
          [executors]\ncount = 1\n[checkpoint]\npath = '{}/{name}'\n[batch]\ninterval_ms = 200\n[sink]\n{sink}",
         root.display()
     ))?;
-    let spec = jobs::spec_with_fail_points(&job, &["MidPublish:3:pause"])?;
+    let spec = fixture::spec_with_fail_points(&job, &["MidPublish:3:pause"])?;
     let stream = SubmittedJob::with_spec(test, job, spec).await?;
     let (successor, log) = stream.resume_after_replacement(test).await.context(name.to_owned())?;
     assert!(successor > 1 && log.contains("the stream stops"), "{log}");
@@ -34,7 +34,7 @@ async fn start_with_zombie_driver(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replaced_driver_adds_nothing_to_topic_or_table() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let test = jobs::start_cluster().await?;
+    let test = fixture::start_cluster().await?;
     let (Some(apache), Some(database)) = (Apache::start(), Postgres::start().await) else { return Ok(()) };
     let mut broker = Broker::Apache(apache);
 

@@ -10,7 +10,7 @@ use tepui_sdk::tepui::operator::DriverState;
 use tepui_tests::harness::eventually;
 
 use super::StreamCluster;
-use crate::membership::join_master;
+use crate::masters::membership::join_master;
 
 /// Returns `ID=HOST:PEER_PORT/API_PORT` of the first master.
 fn first_master(cluster: &StreamCluster) -> String {

@@ -5,7 +5,7 @@ use std::fs;
 use tepui_tests::harness::{eventually, wait_for_text};
 
 use super::StreamCluster;
-use crate::membership::join_master;
+use crate::masters::membership::join_master;
 
 /// Repeats a command, which must fail, until it gives this reason.
 async fn expect_wait(cluster: &StreamCluster, line: &str, reason: &str) -> anyhow::Result<()> {

@@ -13,7 +13,7 @@ use tepui_testkit::recount;
 use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT, eventually};
 
 use crate::TEPUI;
-use crate::jobs::ensure_exactly_once;
+use crate::streams::fixture::ensure_exactly_once;
 
 /// One row for each record, from keyed state that the masters keep.
 const JOB: &str = "name = 'numbers'

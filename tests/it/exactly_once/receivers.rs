@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 
 use crate::TEPUI;
 use crate::drivers::run_tepui;
-use crate::jobs::SubmittedJob;
+use crate::streams::fixture::SubmittedJob;
 
 const JOB: &str = "events";
 const SENDERS: u64 = 3;

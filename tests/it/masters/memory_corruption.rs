@@ -10,8 +10,8 @@ use tepui_sdk::v1::TaskState::TaskRunning;
 use tepui_tests::harness::{self, TestFramework, WAIT_TIMEOUT, task};
 
 use crate::TEPUI;
-use crate::membership::{raft_succeeds, run_task, wait_for_master_exit};
-use crate::membership_changes::wait_for_catch_up;
+use crate::masters::membership::{raft_succeeds, run_task, wait_for_master_exit};
+use crate::masters::membership_changes::wait_for_catch_up;
 
 /// The agent's real attribute value, and the corrupt value that one master will hold instead.
 const ORIGINAL: &[u8] = b"a-word-that-every-master-knows";

@@ -8,7 +8,7 @@ use tepui_sdk::v1::TaskState::TaskFinished;
 use tepui_tests::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT, task};
 
 use crate::TEPUI;
-use crate::membership::{raft_succeeds, wait_for_voters};
+use crate::masters::membership::{raft_succeeds, wait_for_voters};
 
 /// Returns the largest file under a directory whose path contains `pattern`.
 fn largest_file(dir: &Path, pattern: &str) -> Option<PathBuf> {

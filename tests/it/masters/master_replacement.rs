@@ -11,7 +11,9 @@ use tepui_sdk::v1::TaskState::{TaskFinished, TaskRunning, TaskStaging, TaskStart
 use tepui_tests::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT, task};
 
 use crate::TEPUI;
-use crate::membership::{join_master, raft_succeeds, run_task, wait_for_master_exit, wait_for_voters};
+use crate::masters::membership::{
+    join_master, raft_succeeds, run_task, wait_for_master_exit, wait_for_voters,
+};
 
 /// Returns the sorted IDs of all active agents.
 async fn active_agent_ids(operator: &Client) -> anyhow::Result<Vec<String>> {

@@ -16,7 +16,7 @@ use tepui_sdk::v1::master::call::{Type, UpdateWeights};
 use tepui_tests::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT, task};
 
 use crate::TEPUI;
-use crate::runbook::Runbook;
+use crate::masters::runbook::Runbook;
 
 const BACKUP: &str = "tepui raft backup /backup/before-upgrade --masters m1:5050,m2:5050,m3:5050";
 const ROLE: &str = "rolling";

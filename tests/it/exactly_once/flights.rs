@@ -12,7 +12,7 @@ use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT};
 
 use crate::TEPUI;
 use crate::drivers::run_tepui;
-use crate::jobs::signal;
+use crate::streams::fixture::signal;
 
 const JOB: &str = "flights";
 /// With the strongest back-pressure that the job allows, it needs about 160 batches.

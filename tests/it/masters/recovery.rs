@@ -11,8 +11,8 @@ use tepui_sdk::v1::TaskState::{TaskFinished, TaskRunning};
 use tepui_tests::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT, task};
 
 use crate::TEPUI;
-use crate::membership::leader_status;
-use crate::runbook::Runbook;
+use crate::masters::membership::leader_status;
+use crate::masters::runbook::Runbook;
 
 const BACKUP: &str = "tepui raft backup /backup/tepui --masters m1:5050,m2:5050,m3:5050";
 const VERIFY: &str = "tepui raft backup --verify /backup/tepui --output json";

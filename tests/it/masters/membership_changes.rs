@@ -13,7 +13,7 @@ use tepui_sdk::v1::master::call::{Type, UpdateWeights};
 use tepui_tests::harness::{self, TestCluster, TestFramework, task};
 
 use crate::TEPUI;
-use crate::membership::{
+use crate::masters::membership::{
     join_master, leader_status, raft_fails, raft_succeeds, run_task, wait_for_master_exit, wait_for_voters,
 };
 

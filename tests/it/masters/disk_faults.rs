@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use tepui_tests::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT};
 
 use crate::TEPUI;
-use crate::membership::{run_task, wait_for_master_exit};
-use crate::membership_changes::wait_for_catch_up;
+use crate::masters::membership::{run_task, wait_for_master_exit};
+use crate::masters::membership_changes::wait_for_catch_up;
 
 /// Returns the path of a master's `--disk-faults` control file.
 fn fault_file(test: &TestCluster, master: usize) -> PathBuf {

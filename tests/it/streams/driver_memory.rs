@@ -7,7 +7,7 @@ use tepui_streaming::Job;
 use tepui_tests::harness;
 
 use crate::TEPUI;
-use crate::jobs::{SubmittedJob, spec_with_fail_points};
+use crate::streams::fixture::{SubmittedJob, spec_with_fail_points};
 
 /// Long keys make the state large at little CPU time.
 const KEY_BYTES: usize = 50_000;

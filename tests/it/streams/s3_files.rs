@@ -10,7 +10,7 @@ use tepui_streaming::testing::{Minio, recount};
 use tepui_tests::harness;
 
 use crate::TEPUI;
-use crate::jobs::{SubmittedJob, ensure_exactly_once, signal};
+use crate::streams::fixture::{SubmittedJob, ensure_exactly_once, signal};
 
 const RECORDS: u64 = 30;
 

@@ -10,7 +10,7 @@ use tepui_sdk::v1::TaskState::{TaskFinished, TaskRunning};
 use tepui_tests::harness::{self, TestFramework, task};
 
 use crate::TEPUI;
-use crate::terminals::tty_task;
+use crate::commands::terminals::tty_task;
 
 /// Runs a `run_tepui` command to completion.
 fn run_tepui(masters: &[String], arguments: &[&str]) -> anyhow::Result<Output> {

@@ -11,7 +11,7 @@ use tepui_streaming::testing::recount;
 use tepui_tests::harness;
 
 use crate::TEPUI;
-use crate::jobs::{ensure_exactly_once, spec_with_fail_points};
+use crate::streams::fixture::{ensure_exactly_once, spec_with_fail_points};
 
 const PARTITIONS: u64 = 3;
 /// Number of records per partition.

@@ -13,7 +13,7 @@ use tepui_streaming::job::edit;
 use tepui_streaming::testing::{EACH_ONCE, Minio, recount};
 use tepui_tests::harness::{TestCluster, eventually, was_logged};
 
-use crate::jobs::{self, EXECUTOR, SubmittedJob, ensure_exactly_once, signal, wait_for_exit};
+use crate::streams::fixture::{self, EXECUTOR, SubmittedJob, ensure_exactly_once, signal, wait_for_exit};
 
 const GENERATOR_SOURCE: &str =
     "kind = 'generator'\npartitions = 1\nrecords_per_second = 100\n[executors]\ncount = 1";
@@ -227,7 +227,7 @@ async fn unreachable_wals_are_reported(test: &TestCluster, root: &Path) -> anyho
 
 async fn the_commit_of_a_replaced_driver_is_fenced(test: &TestCluster, root: &Path) -> anyhow::Result<()> {
     let job = job(root, "zombie", GENERATOR_SOURCE)?;
-    let spec = jobs::spec_with_fail_points(&job, &["BeforeCommit:3:pause"])?;
+    let spec = fixture::spec_with_fail_points(&job, &["BeforeCommit:3:pause"])?;
     let stream = SubmittedJob::with_spec(test, job, spec).await?;
     let (successor, log) = stream.resume_after_replacement(test).await?;
     let fenced = format!("generation 1 of this driver has been replaced by generation {successor}");
@@ -238,7 +238,7 @@ async fn the_commit_of_a_replaced_driver_is_fenced(test: &TestCluster, root: &Pa
 #[tokio::test(flavor = "multi_thread")]
 async fn each_stream_failure_has_its_documented_outcome() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let (test, root) = (&jobs::start_cluster().await?, dir.path());
+    let (test, root) = (&fixture::start_cluster().await?, dir.path());
     tokio::try_join!(
         Box::pin(a_stalled_executor_is_replaced(test, root)),
         Box::pin(a_commit_whose_response_is_lost_counts_once(test, root)),

@@ -1,0 +1,12 @@
+//! Tests of replicated masters: failover, membership, corruption and recovery.
+
+mod disk_corruption;
+mod disk_faults;
+mod failover;
+mod master_replacement;
+pub(super) mod membership;
+pub(super) mod membership_changes;
+mod memory_corruption;
+mod recovery;
+pub(super) mod rolling_restart;
+pub(super) mod runbook;

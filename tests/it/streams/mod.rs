@@ -1,0 +1,8 @@
+//! Tests of the features of streams on real processes. `exactly_once` covers their failures.
+
+mod cluster_checkpoints;
+mod driver_memory;
+pub(super) mod fixture;
+mod programs;
+mod s3_files;
+mod savepoints;
