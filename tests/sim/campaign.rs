@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nix::time::{ClockId, clock_gettime};
 
-use super::invariants::Violation;
+use super::checks::invariants::Violation;
 use super::trace::{Trace, TraceLines};
 use super::world::World;
 use super::{Report, Settings};

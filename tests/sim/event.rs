@@ -6,9 +6,9 @@ use tepui_proto::v1;
 use tepui_scheduler_core as core;
 use tepui_scheduler_testing::status_code;
 
-use super::executors::ExecutorEvent;
-use super::network::Endpoint;
-use super::replication::RaftMessage;
+use super::cluster::network::Endpoint;
+use super::cluster::replication::RaftMessage;
+use super::workloads::executors::ExecutorEvent;
 
 /// A scheduled event.
 #[derive(Debug)]

@@ -1,9 +1,9 @@
 //! Fault catalog and fault scheduler of the simulation. Every fault is recoverable: when the fault phase ends, all of
 //! them are healed.
 
+use super::cluster::network::Endpoint;
 use super::event::Event;
 use super::event_queue::{MS, SECOND};
-use super::network::Endpoint;
 use super::world::World;
 
 /// A fault's relative weight, its name in the report, and the function that injects it.

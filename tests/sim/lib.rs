@@ -27,36 +27,17 @@ macro_rules! mutant {
     };
 }
 
-mod agents;
 mod campaign;
-mod deletes;
-mod drivers;
+mod checks;
+mod cluster;
 mod event;
 mod event_queue;
-mod executors;
-mod failover_grace;
 mod faults;
-mod frameworks;
-mod ground_truth;
-mod invariants;
-mod job_driver;
-mod job_workload;
-mod log;
-mod maintenance;
-mod master_replacement;
-mod masters;
 #[cfg(feature = "mutants")]
 pub mod mutants;
-mod network;
-mod operators;
-mod quotas;
 pub mod raft;
-mod replication;
-mod stateful_frameworks;
-mod streams;
-mod tasks;
 mod trace;
-mod volumes;
+mod workloads;
 mod world;
 
 use std::collections::BTreeMap;
@@ -65,7 +46,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 pub use campaign::{CampaignOutcome, Plan, campaign, run};
-pub use invariants::Violation;
+pub use checks::invariants::Violation;
 
 /// Size and duration of a run.
 #[derive(Clone, Debug)]

@@ -9,23 +9,23 @@ use tepui_scheduler_core as core;
 use tepui_scheduler_core::Envelope;
 use tepui_scheduler_testing::status_code;
 
-use super::agents::SimAgent;
-use super::drivers::SimDriver;
+use super::checks::ground_truth::GroundTruth;
+use super::checks::invariants::{ClusterChecker, FULL_CHECK_INTERVAL, Violation};
+use super::cluster::agents::SimAgent;
+use super::cluster::log::VoterSet;
+use super::cluster::master_replacement::Replacement;
+use super::cluster::masters::SimMaster;
+use super::cluster::network::{Endpoint, Network};
 use super::event::Event;
 use super::event_queue::{EventQueue, MS, Micros, SECOND};
-use super::executors::SimExecutor;
-use super::frameworks::SimFramework;
-use super::ground_truth::GroundTruth;
-use super::invariants::{ClusterChecker, FULL_CHECK_INTERVAL, Violation};
-use super::job_driver::JobDriver;
-use super::job_workload::JobWorkload;
-use super::log::VoterSet;
-use super::master_replacement::Replacement;
-use super::masters::SimMaster;
-use super::network::{Endpoint, Network};
-use super::operators::SimOperator;
-use super::tasks::TaskLedger;
 use super::trace::Trace;
+use super::workloads::drivers::SimDriver;
+use super::workloads::executors::SimExecutor;
+use super::workloads::frameworks::SimFramework;
+use super::workloads::job_driver::JobDriver;
+use super::workloads::job_workload::JobWorkload;
+use super::workloads::operators::SimOperator;
+use super::workloads::tasks::TaskLedger;
 use super::{Report, Settings, SimRng};
 
 /// A simulated cluster.
@@ -174,7 +174,7 @@ impl World {
             return Err(self.violation(error));
         }
         self.report.simulated_ms = self.now_ms();
-        let state = match super::masters::snapshot_round_trip(self.registry()) {
+        let state = match super::cluster::masters::snapshot_round_trip(self.registry()) {
             Ok((read, state)) if read == *self.registry() => state,
             Ok(_) => return Err(self.violation("the final snapshot does not round-trip".to_owned())),
             Err(error) => return Err(self.violation(format!("the final snapshot: {error}"))),
@@ -288,7 +288,7 @@ impl World {
 
     /// Submits the run's supervised driver.
     fn submit(&mut self) -> Result<(), String> {
-        let mut spec = super::drivers::spec(self.report.seed);
+        let mut spec = super::workloads::drivers::spec(self.report.seed);
         spec.max_registers = self.settings.jobs.then_some(tepui_proto::registers::MAX_SCOPE_REGISTERS as u32);
         self.last_call_number += 1;
         let number = self.last_call_number;

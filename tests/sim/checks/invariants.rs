@@ -10,14 +10,14 @@ use tepui_proto::v1;
 use tepui_scheduler_core as core;
 use tepui_scheduler_core::registry::{Change, InvariantChecker, StateHash, unallocated};
 
-use super::agents::milli_cpus;
-use super::deletes::DeleteChecker;
-use super::drivers::{DRIVER_NAME, parse_counter};
-use super::event_queue::Micros;
 use super::failover_grace::FailoverGraceChecker;
-use super::log::LogEntry;
 use super::quotas::QuotaChecker;
-use super::world::World;
+use crate::cluster::agents::milli_cpus;
+use crate::cluster::log::LogEntry;
+use crate::event_queue::Micros;
+use crate::workloads::deletes::DeleteChecker;
+use crate::workloads::drivers::{DRIVER_NAME, parse_counter};
+use crate::world::World;
 
 /// Number of log entries between comparisons of whole registries.
 const COMPARE_INTERVAL_ENTRIES: usize = 200;
@@ -221,7 +221,7 @@ impl World {
                 node.checked.check_capacity();
             }
         }
-        self.agents.iter_mut().for_each(super::agents::SimAgent::check_invariants);
+        self.agents.iter_mut().for_each(crate::cluster::agents::SimAgent::check_invariants);
     }
 
     /// Checks the cores' invariants from scratch, including everything that the masters have applied.
@@ -245,7 +245,7 @@ impl World {
             && self.replacement.is_none()
             && self.masters_settled()
             && (0..self.agents.len()).all(|agent| self.is_agent_registered(agent))
-            && self.frameworks.iter().all(super::frameworks::SimFramework::is_done)
+            && self.frameworks.iter().all(crate::workloads::frameworks::SimFramework::is_done)
             && self.is_driver_running()
             && self.workload.is_done()
             && self.fleet_settled().is_ok()

@@ -8,11 +8,11 @@ use tepui_agent_core::{ExecutorKey, Exit, ExposeVolumes, Input, LaunchExecutor, 
 use tepui_proto::v1;
 use tepui_proto::v1::executor::{Event as AgentEvent, call, event};
 
-use super::agents::{KILLED, TERMINATED, milli_cpus};
-use super::event::Event;
-use super::event_queue::{MS, Micros, SECOND};
 use super::tasks::{self, TaskBehavior};
-use super::world::World;
+use crate::cluster::agents::{KILLED, TERMINATED, milli_cpus};
+use crate::event::Event;
+use crate::event_queue::{MS, Micros, SECOND};
+use crate::world::World;
 
 /// An executor without tasks exits after this time.
 const IDLE_TIMEOUT: Micros = 3 * SECOND;

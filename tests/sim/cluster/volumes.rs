@@ -8,8 +8,8 @@ use tepui_proto::v1;
 use tepui_scheduler_core::registry::unallocated;
 use tepui_scheduler_core::{conversion, ids};
 
-use super::ground_truth::VolumeKey;
-use super::world::World;
+use crate::checks::ground_truth::VolumeKey;
+use crate::world::World;
 
 /// Contents of a volume: the incarnations in which a task wrote to it.
 pub(crate) type VolumeContents = BTreeSet<u64>;

@@ -9,12 +9,12 @@ use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::registry::unallocated;
 use tepui_scheduler_testing as make;
 
-use super::event::Event;
-use super::event_queue::MS;
-use super::ground_truth::label_with_call_number;
-use super::network::Endpoint;
 use super::stateful_frameworks::STATEFUL_ROLE;
-use super::world::World;
+use crate::checks::ground_truth::label_with_call_number;
+use crate::cluster::network::Endpoint;
+use crate::event::Event;
+use crate::event_queue::MS;
+use crate::world::World;
 
 /// The intent of a pending operator call.
 #[derive(Clone, Debug)]

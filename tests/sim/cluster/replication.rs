@@ -8,11 +8,11 @@ use std::rc::Rc;
 
 use tepui_scheduler_core::{Envelope, Operation};
 
-use super::event::Event;
-use super::event_queue::{MS, Micros, SECOND};
 use super::log::{LogEntry, Payload, Snapshot, VoterSet};
 use super::network::Endpoint;
-use super::world::World;
+use crate::event::Event;
+use crate::event_queue::{MS, Micros, SECOND};
+use crate::world::World;
 
 /// A leader without contact to a majority steps down after this time.
 const CONTACT_TIMEOUT: Micros = SECOND;

@@ -7,10 +7,10 @@ use tepui_proto::v1::scheduler::{Call, call, event};
 use tepui_scheduler_core::OperatorCall;
 
 use super::drivers::{DRIVER_NAME, FENCED_EXIT_CODE};
-use super::event::{Event, ToClient, ToMaster};
-use super::event_queue::{MS, Micros};
-use super::network::Endpoint;
-use super::world::World;
+use crate::cluster::network::Endpoint;
+use crate::event::{Event, ToClient, ToMaster};
+use crate::event_queue::{MS, Micros};
+use crate::world::World;
 
 pub(crate) struct JobDriver {
     scheduler: JobScheduler,

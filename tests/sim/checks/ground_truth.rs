@@ -8,8 +8,8 @@ use tepui_scheduler_core as core;
 use tepui_scheduler_core::registry::{Convert, Launch, operate_step};
 use tepui_scheduler_core::{Operation, Outcome, conversion};
 
-use super::maintenance::FleetTruth;
-use super::tasks::QualifiedId;
+use crate::workloads::maintenance::FleetTruth;
+use crate::workloads::tasks::QualifiedId;
 
 /// Agent ID, role and persistence ID.
 pub(crate) type VolumeKey = (String, String, String);
@@ -124,7 +124,7 @@ impl GroundTruth {
             if task
                 .task_id
                 .as_ref()
-                .is_some_and(|id| id.value().starts_with(super::frameworks::STALE_TASK_PREFIX))
+                .is_some_and(|id| id.value().starts_with(crate::workloads::frameworks::STALE_TASK_PREFIX))
             {
                 return Err("a replaced framework instance launched a task".to_owned());
             }

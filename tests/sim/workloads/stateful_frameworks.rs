@@ -9,10 +9,10 @@ use tepui_scheduler_core::conversion::{self, without_volume};
 use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_testing as make;
 
-use super::event::Event;
-use super::event_queue::MS;
 use super::frameworks::KnownTask;
-use super::world::World;
+use crate::event::Event;
+use crate::event_queue::MS;
+use crate::world::World;
 
 /// The role of all stateful frameworks.
 pub(crate) const STATEFUL_ROLE: &str = "keepers";

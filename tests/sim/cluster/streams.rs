@@ -3,10 +3,10 @@
 
 use tepui_proto::tepui::agent_link::event::Type as OrderType;
 
-use super::event::{Event, ToClient, ToMaster};
-use super::event_queue::{MS, SECOND};
 use super::network::Endpoint;
-use super::world::World;
+use crate::event::{Event, ToClient, ToMaster};
+use crate::event_queue::{MS, SECOND};
+use crate::world::World;
 
 impl World {
     /// Opens a stream and sends its first call.

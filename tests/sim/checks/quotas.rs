@@ -10,7 +10,7 @@ use tepui_scheduler_core as core;
 use tepui_scheduler_core::Operation;
 use tepui_scheduler_core::registry::operate_step::Step;
 
-use super::stateful_frameworks::amount;
+use crate::workloads::stateful_frameworks::amount;
 
 /// An offer made before such an exempt increase is used within this time or never.
 const OFFER_LIFETIME_MS: u64 = 5_000;

@@ -10,13 +10,13 @@ use tepui_proto::tepui::agent_link;
 use tepui_proto::v1;
 use tepui_scheduler_testing as make;
 
-use super::event::{Event, ToClient, ToMaster};
-use super::event_queue::{MS, Micros, SECOND};
-use super::maintenance::machine;
 use super::network::Endpoint;
-use super::tasks::{self, SimProcess, TaskBehavior};
 use super::volumes::VolumeContents;
-use super::world::World;
+use crate::event::{Event, ToClient, ToMaster};
+use crate::event_queue::{MS, Micros, SECOND};
+use crate::workloads::maintenance::machine;
+use crate::workloads::tasks::{self, SimProcess, TaskBehavior};
+use crate::world::World;
 
 /// Returns whether this call opens a stream.
 pub(crate) fn opens_stream(call: &agent_link::Call) -> bool {
@@ -57,7 +57,7 @@ pub(crate) struct SimAgent {
 }
 
 impl SimAgent {
-    pub(crate) fn new(_index: usize, _rng: &mut super::SimRng) -> Self {
+    pub(crate) fn new(_index: usize, _rng: &mut crate::SimRng) -> Self {
         SimAgent {
             up: false,
             instance: 0,
@@ -544,7 +544,7 @@ pub(crate) fn milli_cpus(resources: &[v1::Resource]) -> u64 {
     let cpus = resources
         .iter()
         .filter(|resource| resource.name() == "cpus")
-        .map(super::stateful_frameworks::amount)
+        .map(crate::workloads::stateful_frameworks::amount)
         .sum::<f64>();
     (cpus * 1000.0).round() as u64
 }

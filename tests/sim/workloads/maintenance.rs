@@ -12,7 +12,7 @@ use tepui_scheduler_core::{FleetCall, Operation, OperatorCall, Outcome, Registry
 use super::frameworks::STATELESS_ROLE;
 use super::operators::CallIntent;
 use super::stateful_frameworks::STATEFUL_ROLE;
-use super::world::World;
+use crate::world::World;
 
 /// Maximum number of agents and machines that the operator takes out of service at once.
 const MAX_OUT_OF_SERVICE: usize = 2;

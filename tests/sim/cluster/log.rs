@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use tepui_scheduler_core::{Envelope, Registry};
 
-use super::SimRng;
+use crate::SimRng;
 
 /// The voters, by index.
 pub(crate) type VoterSet = BTreeSet<usize>;

@@ -7,12 +7,12 @@ use std::rc::Rc;
 use tepui_proto::tepui::agent_link::{Call, call::Type as Kind};
 use tepui_scheduler_core as core;
 
-use super::event::{Event, ToClient, ToMaster};
-use super::event_queue::{MS, Micros, SECOND};
 use super::log::{Payload, ReplicaLog, Snapshot, VoterSet};
 use super::network::Endpoint;
 use super::replication::LeaderState;
-use super::world::World;
+use crate::event::{Event, ToClient, ToMaster};
+use crate::event_queue::{MS, Micros, SECOND};
+use crate::world::World;
 
 /// One in this many snapshots is serialized and parsed when it is loaded. The others are cloned, which is equivalent
 /// and much cheaper.
@@ -127,7 +127,7 @@ fn describe_input(input: &core::Input) -> String {
 }
 
 /// Round-trips a registry through a snapshot. Returns the result and the snapshot's bytes.
-pub(super) fn snapshot_round_trip(registry: &core::Registry) -> Result<(core::Registry, Vec<u8>), String> {
+pub(crate) fn snapshot_round_trip(registry: &core::Registry) -> Result<(core::Registry, Vec<u8>), String> {
     let mut bytes = Vec::new();
     registry.write_snapshot(&mut bytes).map_err(|error| format!("failed to write: {error}"))?;
     let read = core::Registry::read_snapshot(&mut bytes.as_slice());
@@ -135,7 +135,7 @@ pub(super) fn snapshot_round_trip(registry: &core::Registry) -> Result<(core::Re
 }
 
 /// Returns the registry that a replica gets by loading this snapshot.
-pub(super) fn load_snapshot(snapshot: &Snapshot) -> Result<core::Registry, String> {
+pub(crate) fn load_snapshot(snapshot: &Snapshot) -> Result<core::Registry, String> {
     if snapshot.length / SNAPSHOT_ENTRIES % SNAPSHOT_PARSE_INTERVAL == 1 {
         return snapshot_round_trip(&snapshot.registry).map(|(read, _)| read);
     }
@@ -447,7 +447,7 @@ impl World {
         }
         let stream_id = format!("stream-{stream}");
         let opens = match &message {
-            ToMaster::Framework { call, .. } => call.r#type() == super::frameworks::SUBSCRIBE,
+            ToMaster::Framework { call, .. } => call.r#type() == crate::workloads::frameworks::SUBSCRIBE,
             ToMaster::Agent(call) => super::agents::opens_stream(call),
         };
         if self.nodes[node].leading.is_none() || !self.nodes[node].core.is_serving() {

@@ -9,12 +9,12 @@ use tepui_proto::v1::scheduler::{Call, Event as MasterEvent, call, event};
 
 use tepui_scheduler_testing as make;
 
-use super::Settings;
-use super::event::{Event, ToClient, ToMaster};
-use super::event_queue::{MS, SECOND};
-use super::network::Endpoint;
 use super::stateful_frameworks::KnownOperation;
-use super::world::World;
+use crate::Settings;
+use crate::cluster::network::Endpoint;
+use crate::event::{Event, ToClient, ToMaster};
+use crate::event_queue::{MS, SECOND};
+use crate::world::World;
 
 pub(crate) const SUBSCRIBE: call::Type = call::Type::Subscribe;
 
@@ -431,7 +431,7 @@ impl World {
                     name: Some(id.clone()),
                     task_id: Some(v1::TaskId { value: Some(id) }),
                     agent_id: offer.agent_id.clone(),
-                    resources: super::agents::resources(0.5, 64.0),
+                    resources: crate::cluster::agents::resources(0.5, 64.0),
                     command: Some(super::tasks::command(100, 0)),
                     ..v1::TaskInfo::default()
                 };
@@ -462,7 +462,7 @@ impl World {
         let agent = offer.agent_id.as_ref().and_then(|id| id.value.clone()).unwrap_or_default();
         let mut infos = Vec::new();
         for _ in 0..count.min(capacity) {
-            let needs = super::agents::resources(0.5, 64.0);
+            let needs = crate::cluster::agents::resources(0.5, 64.0);
             infos.push(self.new_task(framework, &agent, needs));
         }
         let executor = executor.map(|id| super::executors::executor_info(&id));

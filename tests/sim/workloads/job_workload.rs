@@ -10,10 +10,10 @@ use tepui_jobs_core::spec::{HealthCheck, JobKind, JobSpec, PersistentVolume};
 use tepui_jobs_core::{Command, Effect, Input, JobState, JobStatus, Rejection, Response};
 use tepui_proto::{discovery, v1};
 
-use super::event::Event;
-use super::event_queue::{MS, SECOND};
 use super::tasks::env_var;
-use super::world::World;
+use crate::event::Event;
+use crate::event_queue::{MS, SECOND};
+use crate::world::World;
 
 /// Attempts of one index of one run share this prefix of their task IDs.
 type IndexId = String;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use tepui_proto::v1;
 
-use super::event_queue::Micros;
+use crate::event_queue::Micros;
 
 /// Framework ID and task ID.
 pub(crate) type QualifiedId = (String, String);

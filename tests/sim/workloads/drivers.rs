@@ -6,11 +6,11 @@ use tepui_proto::tepui::operator;
 use tepui_proto::v1;
 use tepui_scheduler_core as core;
 
-use super::event::{Event, ToClient, ToMaster};
-use super::event_queue::{MS, Micros, SECOND};
-use super::network::Endpoint;
 use super::tasks::env_var;
-use super::world::World;
+use crate::cluster::network::Endpoint;
+use crate::event::{Event, ToClient, ToMaster};
+use crate::event_queue::{MS, Micros, SECOND};
+use crate::world::World;
 
 /// Name of the run's supervised driver.
 pub(crate) const DRIVER_NAME: &str = "counter";
@@ -67,7 +67,7 @@ pub(crate) fn spec(seed: u64) -> operator::DriverSpec {
     operator::DriverSpec {
         name: Some(DRIVER_NAME.to_owned()),
         command: Some(v1::CommandInfo { value: Some("driver".to_owned()), ..v1::CommandInfo::default() }),
-        resources: super::agents::resources(0.5, 64.0),
+        resources: crate::cluster::agents::resources(0.5, 64.0),
         supervise: Some(operator::Supervise {
             policy: Some(operator::supervise::Policy::Always as i32),
             max_restarts: Some(MAX_RESTARTS),

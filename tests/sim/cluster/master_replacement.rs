@@ -3,10 +3,10 @@
 //!
 //! The current leader makes one membership change at a time. Node IDs are never reused.
 
-use super::event::Event;
 use super::log::{Payload, VoterSet};
 use super::masters::SimMaster;
-use super::world::World;
+use crate::event::Event;
+use crate::world::World;
 
 /// Once a run has had this many masters, faults trigger no more replacements.
 const MAX_MASTERS: usize = 9;

@@ -1,0 +1,6 @@
+//! Invariants of a run, and the ground truth against which they are checked.
+
+pub(super) mod failover_grace;
+pub(super) mod ground_truth;
+pub(super) mod invariants;
+pub(super) mod quotas;

@@ -1,0 +1,12 @@
+//! Modeled users of the cluster: frameworks, drivers, their processes, and the operator.
+
+pub(super) mod deletes;
+pub(super) mod drivers;
+pub(super) mod executors;
+pub(super) mod frameworks;
+pub(super) mod job_driver;
+pub(super) mod job_workload;
+pub(super) mod maintenance;
+pub(super) mod operators;
+pub(super) mod stateful_frameworks;
+pub(super) mod tasks;
