@@ -42,6 +42,12 @@ fn packages_depend_only_on_what_they_may() {
             &["tepui-http", "tepui-tls", "tepui-raft-store", "tepui-sdk", "tepui-scheduler", "tepui-agent"],
         );
     }
+    for reader in
+        ["scheduler/Cargo.toml", "scheduler/core/Cargo.toml", "framework-sdk/jobs/status/Cargo.toml"]
+    {
+        assert_never(reader, &["tepui-jobs", "tepui-jobs-core"]);
+    }
+    assert_never("framework-sdk/jobs/status/Cargo.toml", &io_crates);
     assert_never("scheduler/core/Cargo.toml", &["tepui-agent-core"]);
     assert_never("agent/core/Cargo.toml", &["tepui-scheduler-core"]);
     assert_never("proto/Cargo.toml", &["tokio", "axum", "reqwest"]);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tepui_jobs_core::JobState;
+use tepui_jobs_status::JobState;
 use tepui_proto::resources::Millis;
 use tepui_proto::tepui::operator::DriverState;
 use tepui_raft_store::Status;

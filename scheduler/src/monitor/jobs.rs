@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use serde::Deserialize;
 use serde_json::json;
-use tepui_jobs_core::JobSummary;
+use tepui_jobs_status::JobSummary;
 use tepui_proto::job_driver;
 use tepui_proto::tepui::operator::DriverState;
 use tepui_scheduler_core::Registry;

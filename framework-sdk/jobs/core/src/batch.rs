@@ -2,12 +2,13 @@
 //!
 //! A success is final. Every attempt that may have run counts against `retries`, whether it failed or was lost.
 
+use tepui_jobs_status::{Counts, JobState, RunStatus};
+
 use crate::command::Rejection;
 use crate::context::{Context, Deadlines};
 use crate::indexes::{FAILED, INDEXES_PER_PAGE, IndexTable, SUCCEEDED};
 use crate::job::{Job, backoff_ms};
-use crate::records::{RecordId, RunRecord, StopCause, TaskRecord};
-use crate::status::{Counts, JobState, RunStatus};
+use crate::storage::records::{RecordId, RunRecord, StopCause, TaskRecord};
 use crate::tasks::TaskOutcome;
 
 /// Runs that a job remembers, including the active ones.

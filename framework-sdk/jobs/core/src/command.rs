@@ -1,9 +1,9 @@
 //! Users' commands and their responses.
 
 use serde::{Deserialize, Serialize};
+use tepui_jobs_status::{JobStatus, JobSummary, Plan};
 
 use crate::spec::JobSpec;
-use crate::status::{JobStatus, JobSummary, Plan};
 
 /// A request to the job scheduler.
 #[derive(Debug, Clone, Serialize, Deserialize)]

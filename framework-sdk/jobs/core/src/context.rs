@@ -7,8 +7,8 @@ use tepui_proto::resources::Resources;
 use tepui_proto::v1::scheduler::call::reconcile;
 
 use crate::io::{Config, Effect};
-use crate::records::SchedulerRecord;
-use crate::store::RecordStore;
+use crate::storage::records::SchedulerRecord;
+use crate::storage::store::RecordStore;
 
 pub(crate) type JobName = Arc<str>;
 

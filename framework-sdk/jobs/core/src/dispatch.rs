@@ -6,10 +6,10 @@ use std::ops::Bound;
 use crate::command::{Applied, Command, Rejection, Response};
 use crate::context::{Context, JobName};
 use crate::job::Job;
-use crate::records::{RecordId, hash, push_bounded};
 use crate::scheduler::JobScheduler;
 use crate::spec::{JobKind, JobSpec, MAX_SERVICE_COUNT};
-use crate::store::DEFINITION_LIMIT_PERCENT;
+use crate::storage::records::{RecordId, hash, push_bounded};
+use crate::storage::store::DEFINITION_LIMIT_PERCENT;
 
 const MAX_JOBS: usize = 4_000;
 const JOBS_PER_PAGE: usize = 250;

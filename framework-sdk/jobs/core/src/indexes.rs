@@ -4,9 +4,8 @@
 
 use std::collections::BTreeSet;
 
+use tepui_jobs_status::Counts;
 use tepui_proto::resources::Ranges;
-
-use crate::status::Counts;
 
 pub(crate) const INDEXES_PER_PAGE: u32 = 8192;
 /// Final results. Any other value is the number of failed attempts of an unfinished index.

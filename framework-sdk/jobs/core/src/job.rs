@@ -3,17 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use tepui_jobs_status::JobEvent;
 use tepui_proto::discovery::{self, Instance, Service, ServicePort};
 use tepui_proto::text::truncate;
 
 use crate::context::{Context, Deadlines, JobName};
 use crate::indexes::IndexTable;
 use crate::placement::Demand;
-use crate::records::{JobRecord, PINS_PER_PAGE, PinRecord, RecordId, TASKS_PER_PAGE, encode, push_bounded};
 use crate::service::ServiceState;
 use crate::spec::{JobKind, JobSpec, RestartPolicy};
-use crate::status::JobEvent;
-use crate::store::{Change, HISTORY_LIMIT_PERCENT, RecordStore};
+use crate::storage::records::{
+    JobRecord, PINS_PER_PAGE, PinRecord, RecordId, TASKS_PER_PAGE, encode, push_bounded,
+};
+use crate::storage::store::{Change, HISTORY_LIMIT_PERCENT, RecordStore};
 use crate::tasks::{Task, format_task_id};
 
 pub(crate) const MAX_MESSAGE_BYTES: usize = 400;

@@ -17,14 +17,11 @@ mod io;
 mod job;
 mod offers;
 mod placement;
-mod records;
-mod recovery;
 pub mod schedule;
 mod scheduler;
 mod service;
 pub mod spec;
-mod status;
-mod store;
+mod storage;
 pub mod task_info;
 mod tasks;
 #[cfg(test)]
@@ -36,8 +33,8 @@ mod volumes;
 pub use calls::framework_info;
 pub use command::{Applied, Command, Rejection, Response};
 pub use io::{Config, Effect, Input, Write};
-pub use records::{RECORD_PREFIX, RecordError};
 pub use scheduler::JobScheduler;
-pub use status::{
+pub use storage::records::{RECORD_PREFIX, RecordError};
+pub use tepui_jobs_status::{
     Counts, Endpoint, JobDemand, JobEvent, JobState, JobStatus, JobSummary, Plan, RunStatus, TaskSummary,
 };

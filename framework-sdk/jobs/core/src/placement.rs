@@ -5,6 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
+use tepui_jobs_status::JobDemand;
 use tepui_proto::drain::NOTICE_LABEL;
 use tepui_proto::resources::Resources;
 use tepui_proto::v1;
@@ -12,9 +13,8 @@ use tepui_proto::v1;
 use crate::context::{Context, Deadlines, JobName};
 use crate::job::Job;
 use crate::offers::{AgentOffer, OfferPool, count_fitting, select_resources};
-use crate::records::{PinRecord, TaskRecord, hash};
 use crate::spec::{JobKind, JobSpec, attribute_value};
-use crate::status::JobDemand;
+use crate::storage::records::{PinRecord, TaskRecord, hash};
 use crate::task_info::{self, TaskLaunch};
 use crate::tasks::{RETRY_INTERVAL_MS, format_task_id};
 use crate::volumes::take_volumes;

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use tepui_jobs_status::JobState;
 use tepui_proto::v1;
 use tepui_proto::v1::scheduler::call;
 
@@ -14,10 +15,9 @@ use crate::io::{Config, Effect, Input};
 use crate::job::Job;
 use crate::offers::{OfferPool, is_imminent};
 use crate::placement::QueueKey;
-use crate::records::{RecordError, SCHEDULER_KEY, SchedulerRecord, encode, hash, push_bounded};
 use crate::spec::JobSpec;
-use crate::status::JobState;
-use crate::store::LAUNCH_LIMIT_PERCENT;
+use crate::storage::records::{RecordError, SCHEDULER_KEY, SchedulerRecord, encode, hash, push_bounded};
+use crate::storage::store::LAUNCH_LIMIT_PERCENT;
 use crate::tasks::{TaskOutcome, parse_task_id};
 use crate::volumes::PROBE_LAUNCH;
 
@@ -61,7 +61,7 @@ impl JobScheduler {
     pub fn recover(config: Config, records: Vec<(String, Bytes)>, now_ms: u64) -> Result<Self, RecordError> {
         let next_port = hash(&format!("{config:?}{now_ms}")) as u16;
         let mut context = Context { config, now_ms, next_port, ..Context::default() };
-        let jobs = crate::recovery::load_jobs(&mut context, records)?;
+        let jobs = crate::storage::recovery::load_jobs(&mut context, records)?;
         let (changed, saved_record) = (jobs.keys().cloned().collect(), context.record.clone());
         Ok(Self { context, jobs, changed, saved_record, ..Self::default() })
     }

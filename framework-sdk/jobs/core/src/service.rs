@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::context::{Context, Deadlines};
 use crate::job::{Job, backoff_ms};
-use crate::records::{StopCause, TaskRecord};
 use crate::spec::JobSpec;
+use crate::storage::records::{StopCause, TaskRecord};
 use crate::tasks::{Task, TaskOutcome};
 
 /// Failures of a new version's tasks that fail its rollout.

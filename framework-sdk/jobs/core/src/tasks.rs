@@ -8,8 +8,8 @@ use tepui_proto::v1::{TaskState, TaskStatus};
 use crate::calls;
 use crate::context::{Context, Deadlines};
 use crate::job::{Job, MAX_MESSAGE_BYTES};
-use crate::records::{RecordId, StopCause, TASKS_PER_PAGE, TaskRecord};
 use crate::spec::JobKind;
+use crate::storage::records::{RecordId, StopCause, TASKS_PER_PAGE, TaskRecord};
 
 /// Interval at which a kill or a reconciliation without effect is repeated.
 pub(crate) const RETRY_INTERVAL_MS: u64 = 15_000;

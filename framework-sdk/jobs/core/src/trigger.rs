@@ -7,7 +7,7 @@ use crate::batch::MAX_RUNS;
 use crate::context::{Context, Deadlines};
 use crate::job::Job;
 use crate::schedule::{MissedPolicy, OverlapPolicy, Schedule};
-use crate::store::LAUNCH_LIMIT_PERCENT;
+use crate::storage::store::LAUNCH_LIMIT_PERCENT;
 use crate::tasks::RETRY_INTERVAL_MS;
 
 /// A run that is later than this was missed. An election or a restart of the driver takes less.

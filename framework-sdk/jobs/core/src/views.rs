@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use tepui_jobs_status::{Counts, Endpoint, JobState, JobStatus, JobSummary, Plan, RunStatus, TaskSummary};
+
 use crate::context::Context;
 use crate::job::Job;
 use crate::placement::STORE_FULL;
-use crate::records::{RunRecord, TaskRecord};
 use crate::spec::{JobKind, JobSpec};
-use crate::status::{Counts, Endpoint, JobState, JobStatus, JobSummary, Plan, RunStatus, TaskSummary};
-use crate::store::LAUNCH_LIMIT_PERCENT;
+use crate::storage::records::{RunRecord, TaskRecord};
+use crate::storage::store::LAUNCH_LIMIT_PERCENT;
 use crate::tasks::format_task_id;
 
 const MAX_LISTED_ITEMS: usize = 1_000;

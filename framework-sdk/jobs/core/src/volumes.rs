@@ -16,8 +16,8 @@ use crate::context::{Context, Deadlines};
 use crate::io::Config;
 use crate::job::Job;
 use crate::offers::{AgentOffer, OfferPool};
-use crate::records::{PINS_PER_PAGE, PinRecord, RecordId, TaskRecord};
 use crate::spec::PersistentVolume;
+use crate::storage::records::{PINS_PER_PAGE, PinRecord, RecordId, TaskRecord};
 use crate::tasks::{RETRY_INTERVAL_MS, format_task_id};
 
 const RESERVATION_LABEL: &str = "tepui.job_volume";

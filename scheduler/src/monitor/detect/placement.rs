@@ -5,7 +5,7 @@
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 
-use tepui_jobs_core::spec::{Constraint, offer_attributes};
+use tepui_jobs_status::constraint::{Constraint, offer_attributes};
 use tepui_proto::resources::{Millis, Resources, ValueKind};
 use tepui_proto::v1;
 use tepui_scheduler_core::ids::AgentId;

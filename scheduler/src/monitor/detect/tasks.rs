@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tepui_jobs_core::{JobState, JobSummary};
+use tepui_jobs_status::{JobState, JobSummary};
 use tepui_proto::json::packed::fields;
 use tepui_proto::v1::{TaskState, TaskStatus};
 use tepui_scheduler_core::Registry;

@@ -1,6 +1,6 @@
 //! Problems of drivers, streams, jobs and frameworks.
 
-use tepui_jobs_core::JobSummary;
+use tepui_jobs_status::JobSummary;
 use tepui_proto::resources::{Millis, Resources};
 use tepui_proto::tepui::operator::DriverState;
 use tepui_scheduler_core::ids::{AgentId, FrameworkId};

@@ -2,7 +2,6 @@
 //!
 //! The serialized form is stored in registers: a field may be added, with a default, but never renamed.
 
-mod constraint;
 mod validate;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +11,7 @@ use tepui_proto::resources::Millis;
 
 use crate::schedule::Schedule;
 
-pub use constraint::{Constraint, ConstraintError, attribute_value, offer_attributes};
+pub use tepui_jobs_status::constraint::{Constraint, ConstraintError, attribute_value, offer_attributes};
 pub use validate::{MAX_BATCH_COUNT, MAX_SERVICE_COUNT, MAX_SPEC_BYTES, SpecError};
 
 /// Whether tasks run until they are stopped or until they exit.

@@ -6,15 +6,15 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use tepui_jobs_status::JobState;
 
 use crate::context::{Context, JobName};
 use crate::indexes::IndexTable;
 use crate::job::Job;
-use crate::records::{
+use crate::spec::JobSpec;
+use crate::storage::records::{
     PinRecord, RECORD_PREFIX, RecordError, RecordId, SCHEDULER_KEY, StopCause, TaskRecord, decode,
 };
-use crate::spec::JobSpec;
-use crate::status::JobState;
 
 pub(crate) fn load_jobs(
     context: &mut Context,

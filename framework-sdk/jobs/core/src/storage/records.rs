@@ -8,9 +8,9 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tepui_jobs_status::{JobEvent, RunStatus, TaskSummary};
 
 use crate::command::Applied;
-use crate::status::{JobEvent, RunStatus, TaskSummary};
 
 /// Prefix of the keys of all records except the published endpoints.
 pub const RECORD_PREFIX: &str = "job.";

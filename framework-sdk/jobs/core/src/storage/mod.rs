@@ -1,0 +1,5 @@
+//! Persistence of jobs in registers: the stored format, the write queue and recovery.
+
+pub(crate) mod records;
+pub(crate) mod recovery;
+pub(crate) mod store;

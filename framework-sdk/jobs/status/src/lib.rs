@@ -1,0 +1,10 @@
+//! Status types of the job framework: what a job driver reports, and the constraints that its reports contain.
+//!
+//! Masters and the CLI read these reports. The scheduler that writes them is in `tepui-jobs-core`.
+
+pub mod constraint;
+mod views;
+
+pub use views::{
+    Counts, Endpoint, JobDemand, JobEvent, JobState, JobStatus, JobSummary, Plan, RunStatus, TaskSummary,
+};
