@@ -180,6 +180,9 @@ async fn a_supervised_command_is_restarted_followed_and_killed() {
     let killed = tepui(&cluster, &["kill-driver", "job", "--grace", "100ms"]).await;
     assert!(killed.status.success(), "{}", text(&killed.stderr));
     run_until(&cluster, &["drivers"], |out| out.contains("KILLED")).await;
+    let repeated = tepui(&cluster, &["kill-driver", "job"]).await;
+    let message = format!("{}{}", text(&repeated.stdout), text(&repeated.stderr));
+    assert!(repeated.status.success() && message.contains("driver job is already KILLED"), "{message}");
     let followed =
         tokio::task::spawn_blocking(move || following.wait_with_output()).await.expect("the command exits");
     assert_eq!(text(&followed.expect("the command exits").stdout), "generation 2\n");

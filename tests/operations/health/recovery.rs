@@ -49,7 +49,8 @@ async fn work_that_waits_or_keeps_failing_is_explained() -> Result<()> {
     site.run("job stop hog").await?;
     site.wait_until_healthy().await?;
     site.test.cluster.kill_agent(0);
-    site.wait_for_problem("agent_disconnected", "is disconnected").await?;
+    let lost = site.wait_for_problem("agent_disconnected", "is disconnected").await?;
+    assert!(lost["what"].as_str().unwrap().contains(lost["object"]["id"].as_str().unwrap()), "{lost}");
     site.test.cluster.start_agent(0)?;
     site.wait_until_healthy().await.map(drop)
 }
