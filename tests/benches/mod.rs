@@ -1,34 +1,14 @@
 //! Benchmark suite behind `docs/benchmarks.md`. Each figure has an ID, a target and a measurement. Results are
 //! reported, never asserted.
 
-mod allocator;
-mod commands;
 mod cpu_time;
-mod dashboard;
-mod elections;
-mod failover;
-mod fleet_launches;
-mod handshakes;
-mod hosts;
-mod images;
-mod inputs;
-mod jobs;
-mod launches;
 mod machine;
+mod masters;
 mod memory;
-mod nexmark;
 mod plot;
-mod raft;
-mod reads;
-mod recovery;
-mod registry;
-mod snapshots;
+mod scheduling;
 mod spark;
-mod storm;
-mod stream_scale;
-mod streams;
-mod synthetic_registry;
-mod takeover;
+mod streaming;
 
 use serde::Serialize;
 
@@ -152,44 +132,46 @@ pub fn resolve(name_or_id: &str) -> Option<&'static str> {
 /// When the measurement cannot be carried out.
 pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec<Figure>>> {
     Ok(Some(match id {
-        "P1" => run_blocking(settings, allocator::full_cycles).await?,
-        "P2" => run_blocking(settings, allocator::quotas).await?,
-        "P3" => run_blocking(settings, allocator::reoffer_latency).await?,
-        "P4" => failover::kill(settings, false).await?,
-        "tls-failover" => failover::kill(settings, true).await?,
-        "handshakes" => Box::pin(handshakes::cost(settings)).await?,
-        "P5" => storm::storm(settings).await?,
-        "P6" => failover::leadership_transfer(settings).await?,
-        "elections" => elections::spurious(settings).await?,
-        "P7" => launches::rate(settings).await?,
-        "fleet-launches" => Box::pin(fleet_launches::rate(settings)).await?,
-        "P8" => Box::pin(fleet_launches::million(settings)).await?,
-        "overload" => Box::pin(fleet_launches::overload(settings)).await?,
-        "P10" => commands::commands(settings).await?,
-        "images" => Box::pin(images::start_times(settings)).await?,
-        "P11" => reads::state(settings).await?,
-        "dashboard" => Box::pin(dashboard::views(settings)).await?,
+        "P1" => run_blocking(settings, scheduling::allocator::full_cycles).await?,
+        "P2" => run_blocking(settings, scheduling::allocator::quotas).await?,
+        "P3" => run_blocking(settings, scheduling::allocator::reoffer_latency).await?,
+        "P4" => masters::failover::kill(settings, false).await?,
+        "tls-failover" => masters::failover::kill(settings, true).await?,
+        "handshakes" => Box::pin(masters::handshakes::cost(settings)).await?,
+        "P5" => masters::storm::storm(settings).await?,
+        "P6" => masters::failover::leadership_transfer(settings).await?,
+        "elections" => masters::elections::spurious(settings).await?,
+        "P7" => scheduling::launches::rate(settings).await?,
+        "fleet-launches" => Box::pin(scheduling::fleet_launches::rate(settings)).await?,
+        "P8" => Box::pin(scheduling::fleet_launches::million(settings)).await?,
+        "overload" => Box::pin(scheduling::fleet_launches::overload(settings)).await?,
+        "P10" => scheduling::commands::commands(settings).await?,
+        "images" => Box::pin(scheduling::images::start_times(settings)).await?,
+        "P11" => masters::reads::state(settings).await?,
+        "dashboard" => Box::pin(masters::dashboard::views(settings)).await?,
         "P12" => memory::idle(settings).await?,
-        "P13" => raft::throughput(settings).await?,
-        "P14" => streams::throughput(settings).await?,
-        "P15" => recovery::pauses(settings).await?,
-        "stream-peers" => Box::pin(stream_scale::compare(settings)).await?,
-        "stream-state" => Box::pin(stream_scale::state(settings)).await?,
-        "small-files" => Box::pin(stream_scale::small_files(settings)).await?,
-        "checkpoints" => Box::pin(stream_scale::checkpoints(settings)).await?,
-        "power-cuts" => hosts::run(settings, hosts::power_cuts).await?,
-        "restarts" => hosts::run(settings, hosts::restarts_beside_busy_loops).await?,
-        "state-restarts" => hosts::run(settings, hosts::restarts_with_large_state).await?,
-        "busy-streams" => hosts::run(settings, hosts::busy_streams).await?,
-        "jobs" => Box::pin(jobs::compare(settings)).await?,
-        "job-memory" => Box::pin(jobs::memory(settings)).await?,
-        "kafka" => inputs::kafka(settings).await?,
-        "receivers" => inputs::receivers(settings).await?,
-        "nexmark" => nexmark::queries(settings).await?,
-        "registry" => run_blocking(settings, registry::registry).await?,
-        "snapshots" => snapshots::pauses(settings).await?,
+        "P13" => masters::raft::throughput(settings).await?,
+        "P14" => streaming::streams::throughput(settings).await?,
+        "P15" => streaming::recovery::pauses(settings).await?,
+        "stream-peers" => Box::pin(streaming::stream_scale::compare(settings)).await?,
+        "stream-state" => Box::pin(streaming::stream_scale::state(settings)).await?,
+        "small-files" => Box::pin(streaming::stream_scale::small_files(settings)).await?,
+        "checkpoints" => Box::pin(streaming::stream_scale::checkpoints(settings)).await?,
+        "power-cuts" => streaming::hosts::run(settings, streaming::hosts::power_cuts).await?,
+        "restarts" => streaming::hosts::run(settings, streaming::hosts::restarts_beside_busy_loops).await?,
+        "state-restarts" => {
+            streaming::hosts::run(settings, streaming::hosts::restarts_with_large_state).await?
+        }
+        "busy-streams" => streaming::hosts::run(settings, streaming::hosts::busy_streams).await?,
+        "jobs" => Box::pin(scheduling::jobs::compare(settings)).await?,
+        "job-memory" => Box::pin(scheduling::jobs::memory(settings)).await?,
+        "kafka" => streaming::inputs::kafka(settings).await?,
+        "receivers" => streaming::inputs::receivers(settings).await?,
+        "nexmark" => streaming::nexmark::queries(settings).await?,
+        "registry" => run_blocking(settings, masters::registry::registry).await?,
+        "snapshots" => masters::snapshots::pauses(settings).await?,
         "spark" => Box::pin(spark::compare(settings)).await?,
-        "soak" => commands::soak(settings).await?,
+        "soak" => scheduling::commands::soak(settings).await?,
         _later => return Ok(None),
     }))
 }
@@ -223,8 +205,8 @@ async fn run_blocking(
     Ok(tokio::task::spawn_blocking(move || measure(&settings)).await?)
 }
 
-pub use allocator::peak as allocator_peak;
-pub use raft::node as raft_node;
+pub use masters::raft::node as raft_node;
+pub use scheduling::allocator::peak as allocator_peak;
 pub use tepui_fleet::simulated_agents;
 
 #[cfg(test)]

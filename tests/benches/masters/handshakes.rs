@@ -15,12 +15,12 @@ use tepui_tls::{Alpn, Expect, MaybeTls, PrivateKey, Tls};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::{Figure, Settings, cpu_time};
+use crate::benches::{Figure, Settings, cpu_time};
 use crate::harness::{MachineLock, WAIT_TIMEOUT, pss};
 
 const CONCURRENT_HANDSHAKES: usize = 256;
 
-pub(super) async fn cost(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn cost(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let (_, max_files) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, max_files, max_files)?;

@@ -18,7 +18,8 @@ use tepui_scheduler_testing::agent_info;
 use tepui_sdk::scheduler::Event;
 use tokio::task::JoinSet;
 
-use super::{Figure, Settings, cpu_time, fleet_launches};
+use super::fleet_launches;
+use crate::benches::{Figure, Settings, cpu_time};
 use crate::harness::{MachineLock, TestFramework, WAIT_TIMEOUT, eventually, slow_timers, task};
 use tepui_fleet::MAX_BATCH_CALLS;
 
@@ -142,7 +143,7 @@ fn running_update(run: &event::RunTask, agent_id: Option<v1::AgentId>) -> call::
     }
 }
 
-pub(super) async fn rate(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn rate(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let mut options = Options::new(&settings.executable, dir.path().join("cluster"));

@@ -10,17 +10,17 @@ use anyhow::Context;
 use tepui::cluster::{LocalCluster, Options};
 use tepui_sdk::operator::Client;
 
-use super::{Figure, Settings};
+use crate::benches::{Figure, Settings};
 use crate::harness::{MachineLock, WAIT_TIMEOUT};
 
 /// Interval at which the term is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// CPU-bound processes that run until dropped.
-pub(super) struct BusyLoops(Vec<Child>);
+pub(crate) struct BusyLoops(Vec<Child>);
 
 impl BusyLoops {
-    pub(super) fn start(count: usize) -> anyhow::Result<Self> {
+    pub(crate) fn start(count: usize) -> anyhow::Result<Self> {
         let mut loops = BusyLoops(Vec::new());
         for _ in 0..count {
             let shell = Command::new("sh")
@@ -45,7 +45,7 @@ impl Drop for BusyLoops {
 }
 
 /// Counts the elections of a healthy cluster, idle and next to busy loops.
-pub(super) async fn spurious(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn spurious(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let mut options = Options::new(&settings.executable, dir.path().join("cluster"));

@@ -16,7 +16,7 @@ use tepui_raft_store::{Config, Entry, Lead, Leadership, Peer, RaftStore, StateMa
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinSet;
 
-use super::{Figure, Settings};
+use crate::benches::{Figure, Settings};
 use crate::harness::{MachineLock, WAIT_TIMEOUT};
 
 const COMMAND_BYTES: usize = 256;
@@ -146,7 +146,7 @@ async fn measure_throughput(store: &RaftStore, lead: &Lead, seconds: u64) -> any
     Ok(rates)
 }
 
-pub(super) async fn throughput(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn throughput(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let ports = [(); 3].map(|()| tepui_testkit::reserve_port().to_string()).join(",");

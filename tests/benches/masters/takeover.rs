@@ -20,7 +20,7 @@ const BATCH_SIZE: usize = 64;
 
 type Line = (String, &'static str, &'static str, Vec<f64>);
 
-pub(super) struct TakeoverBench {
+pub(crate) struct TakeoverBench {
     size: ClusterSize,
     master: Master,
     registry: Registry,
@@ -32,7 +32,7 @@ pub(super) struct TakeoverBench {
 }
 
 impl TakeoverBench {
-    pub(super) fn new(cluster: SyntheticCluster, size: ClusterSize) -> TakeoverBench {
+    pub(crate) fn new(cluster: SyntheticCluster, size: ClusterSize) -> TakeoverBench {
         let registry = cluster.into_registry();
         TakeoverBench {
             size,
@@ -46,7 +46,7 @@ impl TakeoverBench {
     }
 
     /// Measures the phases in sequence.
-    pub(super) fn run(mut self) -> Vec<Line> {
+    pub(crate) fn run(mut self) -> Vec<Line> {
         let mut lines = Vec::new();
         let size = self.size.name();
         self.phase(&mut lines, &format!("elected, until it serves, {size}"), |bench| {

@@ -12,7 +12,7 @@ use tepui_proto::v1::{AgentInfo, FrameworkInfo};
 use tepui_scheduler_core::allocator::{Allocation, Allocator, Amounts};
 use tepui_scheduler_core::ids::{AgentId, FrameworkId};
 
-use super::{Figure, Settings};
+use crate::benches::{Figure, Settings};
 
 /// Resources of each agent.
 const AGENT_RESOURCES: &str = "cpus:24;mem:4096;disk:4096;ports:[31000-32000]";
@@ -187,7 +187,7 @@ fn cycles(settings: &Settings) -> usize {
 }
 
 /// P1: one role, no filters.
-pub(super) fn full_cycles(settings: &Settings) -> Vec<Figure> {
+pub(crate) fn full_cycles(settings: &Settings) -> Vec<Figure> {
     let grid: &[(usize, usize, &str)] = if settings.short {
         &[(1_000, 100, "")]
     } else {
@@ -248,7 +248,7 @@ fn suppressing(settings: &Settings, agents: usize, frameworks: usize) -> Figure 
 }
 
 /// P2: one role per framework, with no, small and large quotas.
-pub(super) fn quotas(settings: &Settings) -> Vec<Figure> {
+pub(crate) fn quotas(settings: &Settings) -> Vec<Figure> {
     let size = if settings.short { 300 } else { 3_000 };
     let mut figures = Vec::new();
     let mut medians = Vec::new();
@@ -290,7 +290,7 @@ pub(super) fn quotas(settings: &Settings) -> Vec<Figure> {
 }
 
 /// P3: time from a task's termination on a full cluster until its resources are offered again.
-pub(super) fn reoffer_latency(settings: &Settings) -> Vec<Figure> {
+pub(crate) fn reoffer_latency(settings: &Settings) -> Vec<Figure> {
     let (agents, frameworks) = if settings.short { (1_000, 100) } else { (50_000, 6_000) };
     let mut bench = Bench::new(agents, frameworks, false);
     bench.cycle();

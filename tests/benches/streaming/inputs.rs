@@ -15,7 +15,8 @@ use tepui_streaming::register::{REGISTER_KEY, Register};
 use tepui_testkit::KafkaServer;
 use tokio::task::JoinSet;
 
-use super::{Figure, Settings, streams};
+use super::streams;
+use crate::benches::{Figure, Settings};
 use crate::harness::{MachineLock, WAIT_TIMEOUT, eventually, eventually_within, receiver_addresses};
 
 const TOPIC: &str = "in";
@@ -70,7 +71,7 @@ fn kafka_job(name: &str, brokers: &str, steps: &str, sink: &str, root: &Path) ->
 }
 
 /// Runs the `kafka` benchmark. If Apache Kafka is not installed, reports the skip and returns no figures.
-pub(super) async fn kafka(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn kafka(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let Some(server) = tokio::task::spawn_blocking(KafkaServer::start).await? else { return Ok(Vec::new()) };
     let kafka = Kafka::builder(server.address()).connect().await?;
@@ -141,7 +142,7 @@ async fn wait_for_records(client: &Client, name: &str, records: u64) -> anyhow::
     .await
 }
 
-pub(super) async fn receivers(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn receivers(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let cluster = streams::start_cluster(settings, dir.path()).await?;

@@ -13,7 +13,7 @@ use tepui_proto::tepui::operator::response::GetRaft;
 use tepui_sdk::operator::Client;
 
 use super::synthetic_registry::{ClusterSize, SyntheticCluster, bootstrap_master};
-use super::{Figure, Settings};
+use crate::benches::{Figure, Settings};
 use crate::harness::MachineLock;
 
 /// Generous, because four masters with this state share two cores.
@@ -64,7 +64,7 @@ async fn measure_write_gaps<T>(
     Ok((Figure { value: figure.max, ..figure }, done))
 }
 
-pub(super) async fn pauses(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn pauses(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let size = if settings.short { ClusterSize::short() } else { ClusterSize::full() };
     let registry = tokio::task::spawn_blocking(move || {

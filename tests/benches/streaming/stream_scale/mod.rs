@@ -17,7 +17,8 @@ use tepui_proto::resources::Resources;
 use tepui_streaming::Job;
 use tepui_streaming::register::REGISTER_KEY;
 
-use super::{Figure, Settings, streams};
+use super::streams;
+use crate::benches::{Figure, Settings};
 use crate::harness::{MachineLock, Watchdog};
 use usage::Usage;
 use workload::Workload;
@@ -47,7 +48,7 @@ const TUNING: &str = "slots = 2
     executors = { count = 2, cpus = 1, mem = 1024 }";
 
 /// Runs `stream-peers`. Engines take turns, in reverse order in every other round.
-pub(super) async fn compare(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn compare(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let (engines, _lock) = (select_engines(&settings.engines)?, MachineLock::exclusive()?);
     let (rows, mut figures) = (if settings.short { 100_000 } else { 10_000_000 }, Vec::new());
     for (keys, lead) in [(1_000, ">= 6"), (rows / 10, ">= 3")] {
@@ -83,7 +84,7 @@ pub(super) async fn compare(settings: &Settings) -> anyhow::Result<Vec<Figure>> 
 }
 
 /// Runs `stream-state`. The baseline of the driver's memory is a job with as many rows and few groups.
-pub(super) async fn state(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn state(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let (_lock, mut figures) = (MachineLock::exclusive()?, Vec::new());
     for groups in if settings.short { [50_000, 500_000] } else { [1_000_000, 10_000_000] } {
         let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
@@ -105,7 +106,7 @@ pub(super) async fn state(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
 }
 
 /// Runs `checkpoints`. The two kinds take turns, in reverse order in every other round.
-pub(super) async fn checkpoints(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn checkpoints(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let rows = if settings.short { 100_000 } else { 10_000_000 };
     let mut figures = Vec::new();
@@ -134,7 +135,7 @@ pub(super) async fn checkpoints(settings: &Settings) -> anyhow::Result<Vec<Figur
 }
 
 /// Runs `small-files`.
-pub(super) async fn small_files(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn small_files(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let (_lock, mut figures) = (MachineLock::exclusive()?, Vec::new());
     let sizes =
         if settings.short { [(300, ""), (3_000, "")] } else { [(10_000, "<= 10"), (100_000, "<= 100")] };

@@ -5,13 +5,13 @@ use std::time::Duration;
 use anyhow::Context;
 use tepui::cluster::Options;
 
-use super::{Figure, Settings};
+use crate::benches::{Figure, Settings};
 use crate::harness::{MachineLock, SteadyStream, Victim};
 
 /// For a pause at least this long, the benchmark prints what the processes logged during it.
 const LONG_PAUSE: Duration = Duration::from_secs(3);
 
-pub(super) async fn pauses(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn pauses(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let mut options = Options::new(&settings.executable, dir.path().join("cluster"));

@@ -16,7 +16,7 @@ use tepui_scheduler_core::registry::TaskRow;
 use tokio::task::JoinSet;
 
 use super::synthetic_registry::{ClusterSize, SyntheticCluster, bootstrap_master};
-use super::{Figure, Settings};
+use crate::benches::{Figure, Settings};
 use crate::harness::MachineLock;
 
 const POLLERS: usize = 20;
@@ -147,7 +147,7 @@ fn with_history(size: ClusterSize) -> Registry {
     registry
 }
 
-pub(super) async fn state(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn state(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let bench = Arc::new(Bench::start(settings).await?);
     let tasks = bench.size.agents * bench.size.tasks_per_agent;

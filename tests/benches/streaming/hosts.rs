@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use tepui_testkit::hosts::{Site, is_available};
 
-use super::elections::BusyLoops;
-use super::{Figure, Settings};
+use crate::benches::masters::elections::BusyLoops;
+use crate::benches::{Figure, Settings};
 use crate::harness::MachineLock;
 use crate::hosts::{HostCluster, Pipeline, flights, run_in_site};
 
@@ -33,7 +33,7 @@ struct Outage {
 }
 
 /// Runs one of this module's benchmarks, unless hosts cannot run here.
-pub(super) async fn run(
+pub(crate) async fn run(
     settings: &Settings,
     measure: fn(&Settings) -> anyhow::Result<Vec<Figure>>,
 ) -> anyhow::Result<Vec<Figure>> {
@@ -46,7 +46,7 @@ pub(super) async fn run(
 }
 
 /// Runs `power-cuts`. Each cut has a new cluster, whose output is recounted.
-pub(super) fn power_cuts(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) fn power_cuts(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let mut figures = Vec::new();
     for roles in VICTIMS {
         let mut commits = Vec::new();
@@ -102,7 +102,7 @@ async fn cut_power(site: &Arc<Site>, roles: &[Role]) -> anyhow::Result<Outage> {
 }
 
 /// Runs `restarts`.
-pub(super) fn restarts_beside_busy_loops(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) fn restarts_beside_busy_loops(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     run_in_site(&settings.executable, async |site| {
         let mut pipeline = Pipeline::start(&site).await?;
         pipeline.feed(flights::generate()).await?;
@@ -119,7 +119,7 @@ pub(super) fn restarts_beside_busy_loops(settings: &Settings) -> anyhow::Result<
 }
 
 /// Runs `state-restarts`: a job creates its keys as fast as it can, and then keeps updating them.
-pub(super) fn restarts_with_large_state(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) fn restarts_with_large_state(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let keys = if settings.short { 200_000 } else { 10_000_000 };
     run_in_site(&settings.executable, async |site| {
         let cluster = HostCluster::deploy(&site).await?;
@@ -143,7 +143,7 @@ pub(super) fn restarts_with_large_state(settings: &Settings) -> anyhow::Result<V
 }
 
 /// Runs `busy-streams`: first with many small batches, then with as many records as the machine can process.
-pub(super) fn busy_streams(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) fn busy_streams(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let mut figures = Vec::new();
     for pace in ["batch.interval_ms = 100", "source.paced = false"] {
         figures.extend(run_in_site(&settings.executable, async |site| {

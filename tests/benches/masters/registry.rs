@@ -9,12 +9,12 @@ use tepui_scheduler_core::registry::Registry;
 
 use super::synthetic_registry::{ClusterSize, SyntheticCluster};
 use super::takeover::TakeoverBench;
-use super::{Figure, Settings};
+use crate::benches::{Figure, Settings};
 
 const CLONES: usize = 100_000;
 
 /// Runs all measurements in sequence, because each needs the state that the previous one built.
-pub(super) fn registry(settings: &Settings) -> Vec<Figure> {
+pub(crate) fn registry(settings: &Settings) -> Vec<Figure> {
     let size = if settings.short { ClusterSize::short() } else { ClusterSize::full() };
     let mut figures = Vec::new();
     let before_mb = resident_mb();
@@ -96,7 +96,7 @@ fn time_snapshots(registry: &Registry) -> Vec<(&'static str, &'static str, f64)>
 }
 
 /// Returns the RSS of this process in megabytes.
-pub(super) fn resident_mb() -> f64 {
+pub(crate) fn resident_mb() -> f64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or_default();
     let kib: f64 = line.trim().trim_end_matches("kB").trim().parse().unwrap_or(f64::NAN);

@@ -7,10 +7,10 @@ use tepui_testkit::container_tools::require;
 use tepui_testkit::image::{BUSYBOX, TestImage};
 use tepui_testkit::registry::{self, Access, Registry};
 
-use super::{Figure, Settings};
+use crate::benches::{Figure, Settings};
 use crate::harness;
 
-pub(super) async fn start_times(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn start_times(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     if !require(&[BUSYBOX, registry::PROGRAM, "curl"]) {
         return Ok(Vec::new());
     }

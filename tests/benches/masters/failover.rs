@@ -17,7 +17,7 @@ use tepui_proto::wire;
 use tepui_sdk::operator::Client;
 use tepui_tls::{Expect, Tls};
 
-use super::{Figure, Settings};
+use crate::benches::{Figure, Settings};
 use crate::harness::{MachineLock, WAIT_TIMEOUT, eventually, find_peer, task};
 
 const DRIVER_NAME: &str = "bench";
@@ -156,7 +156,7 @@ impl Bench {
 }
 
 /// P4: failover after the leader is killed, in turns with etcd if `.ci/peers etcd` has installed it.
-pub(super) async fn kill(settings: &Settings, secure: bool) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn kill(settings: &Settings, secure: bool) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let mut bench = Bench::start(settings, secure).await?;
     let program = (!secure && !settings.short).then(|| find_peer("etcd")).flatten();
@@ -190,7 +190,7 @@ pub(super) async fn kill(settings: &Settings, secure: bool) -> anyhow::Result<Ve
 }
 
 /// P6: leadership transfer after the leader receives SIGTERM.
-pub(super) async fn leadership_transfer(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn leadership_transfer(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let mut bench = Bench::start(settings, false).await?;
     let mut samples = Vec::new();

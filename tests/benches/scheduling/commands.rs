@@ -14,7 +14,7 @@ use tepui_proto::v1;
 use tepui_proto::v1::TaskState::{TaskFinished, TaskRunning};
 use tepui_sdk::scheduler::Event;
 
-use super::{Figure, Settings, plot};
+use crate::benches::{Figure, Settings, plot};
 use crate::harness::{MachineLock, TestFramework, WAIT_TIMEOUT, pss, slow_timers, task};
 
 /// Maximum number of tasks in flight (launched but not yet terminal).
@@ -146,7 +146,7 @@ impl CommandBench {
 }
 
 /// P10: throughput, launch latency and memory overhead of command tasks.
-pub(super) async fn commands(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn commands(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let mut bench = CommandBench::start(settings, &[]).await?;
     let (rounds, each, singles, kept) = if settings.short { (2, 200, 5, 5) } else { (5, 1_000, 100, 100) };
     bench.run(each / 4).await?;
@@ -299,7 +299,7 @@ fn sparkline(samples: &[f64]) -> String {
 
 /// Runs 100,000 tasks and returns one figure per quantity that could leak. Prints each time series to stderr, as a
 /// sparkline and as numbers.
-pub(super) async fn soak(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn soak(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     // Sandboxes must be garbage-collected during the run.
     let mut bench = CommandBench::start(settings, &["--gc-delay", "1mins"]).await?;
     let (steps, each) = if settings.short { (3, 200) } else { (20, SOAK_STEP) };

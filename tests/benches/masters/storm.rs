@@ -18,7 +18,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::{Figure, Settings, cpu_time};
+use crate::benches::{Figure, Settings, cpu_time};
 use crate::harness::{MachineLock, TestFramework, WAIT_TIMEOUT, eventually, task};
 
 const FRAMEWORKS: usize = 4;
@@ -70,7 +70,7 @@ fn size(settings: &Settings) -> Size {
     Size { spawn_agents: 10_000.min(room).min(room * PROCESSES / 3), tasks: 100_000, rounds: 5 }
 }
 
-pub(super) async fn storm(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn storm(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let size = size(settings);
     let (_, max) = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE)?;

@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
 use self::framework::Workload;
-use super::{Figure, Settings, cpu_time};
+use crate::benches::{Figure, Settings, cpu_time};
 use crate::harness::{MachineLock, WAIT_TIMEOUT};
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(250);
@@ -62,17 +62,17 @@ fn size(settings: &Settings) -> (usize, usize) {
     if settings.short { (200, 20_000) } else { (2_000, 200_000) }
 }
 
-pub(super) async fn rate(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn rate(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let run = measure(settings, size(settings), None).await?;
     Ok(run.figures("fleet-launches", &[("launches", ">= 6000"), ("leader CPU per task", "<= 150")]))
 }
 
-pub(super) async fn million(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn million(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let size = if settings.short { (50, 10_000) } else { (5_000, 1_000_000) };
     Ok(measure(settings, size, None).await?.figures("P8", &[("all tasks run", "<= 200")]))
 }
 
-pub(super) async fn overload(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn overload(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let calm = measure(settings, size(settings), Some(1)).await?;
     let greedy = measure(settings, size(settings), Some(256)).await?;
     let mut figures = calm.figures("overload", &[]);
@@ -173,7 +173,7 @@ async fn write_weights(leader: &str, longest: &mut Duration) -> anyhow::Result<(
     Ok(())
 }
 
-pub(super) fn peak_rss_mb(pid: i32) -> anyhow::Result<f64> {
+pub(crate) fn peak_rss_mb(pid: i32) -> anyhow::Result<f64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
     Ok(kib.context("the process has no VmHWM")?.parse::<f64>()? * 1_024.0 / 1e6)

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 
 use super::synthetic_registry::{ClusterSize, SyntheticCluster, bootstrap_master};
-use super::{Figure, Settings};
+use crate::benches::{Figure, Settings};
 use crate::harness::MachineLock;
 
 const ID: &str = "dashboard";
@@ -90,7 +90,7 @@ fn list_first_view() -> anyhow::Result<Vec<String>> {
     Ok(paths)
 }
 
-pub(super) async fn views(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn views(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let (agents, frameworks, rounds) = if settings.short { (200, 10, 2) } else { (10_000, 250, 10) };
     let size = ClusterSize { agents, tasks_per_agent: 20, frameworks, reregistering: 0 };

@@ -17,7 +17,7 @@ use tepui_scheduler_core::registry::{
 use tepui_scheduler_core::status::task_view;
 use tepui_scheduler_testing as testing;
 
-use super::Settings;
+use crate::benches::Settings;
 use crate::harness::WAIT_TIMEOUT;
 
 /// Observations per batch.
@@ -25,33 +25,33 @@ const BATCH_SIZE: usize = 1_000;
 
 /// Size of the synthetic cluster.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ClusterSize {
-    pub(super) agents: usize,
-    pub(super) tasks_per_agent: usize,
-    pub(super) frameworks: usize,
+pub(crate) struct ClusterSize {
+    pub(crate) agents: usize,
+    pub(crate) tasks_per_agent: usize,
+    pub(crate) frameworks: usize,
     /// Number of agents that re-register after a leader change.
-    pub(super) reregistering: usize,
+    pub(crate) reregistering: usize,
 }
 
 impl ClusterSize {
-    pub(super) fn full() -> ClusterSize {
+    pub(crate) fn full() -> ClusterSize {
         ClusterSize { agents: 50_000, tasks_per_agent: 10, frameworks: 300, reregistering: 10_000 }
     }
 
-    pub(super) fn short() -> ClusterSize {
+    pub(crate) fn short() -> ClusterSize {
         ClusterSize { agents: 500, tasks_per_agent: 10, frameworks: 30, reregistering: 100 }
     }
 
-    pub(super) fn name(self) -> String {
+    pub(crate) fn name(self) -> String {
         let tasks = self.agents * self.tasks_per_agent;
         format!("{} agents, {tasks} tasks, {} frameworks", self.agents, self.frameworks)
     }
 }
 
 /// Apply times in microseconds, by kind of operation.
-pub(super) type ApplyTimes = Vec<(&'static str, Vec<f64>)>;
+pub(crate) type ApplyTimes = Vec<(&'static str, Vec<f64>)>;
 
-pub(super) struct SyntheticCluster {
+pub(crate) struct SyntheticCluster {
     size: ClusterSize,
     registry: Registry,
     /// The clone that readers see. While it is alive, every change causes a copy-on-write.
@@ -59,15 +59,15 @@ pub(super) struct SyntheticCluster {
     now_ms: u64,
 }
 
-pub(super) fn agent_id(number: usize) -> AgentId {
+pub(crate) fn agent_id(number: usize) -> AgentId {
     AgentId::from(format!("5f0b6e1c-33a1-4f5f-9f2e-0c4b7a1d2e3f-S{number}"))
 }
 
-pub(super) fn framework_id(number: usize) -> FrameworkId {
+pub(crate) fn framework_id(number: usize) -> FrameworkId {
     FrameworkId::from(format!("5f0b6e1c-33a1-4f5f-9f2e-0c4b7a1d2e3f-{number:04}"))
 }
 
-pub(super) fn agent_info(number: usize) -> v1::AgentInfo {
+pub(crate) fn agent_info(number: usize) -> v1::AgentInfo {
     let mut info = testing::agent_info(
         &format!("host-{number:05}.rack-{:03}.example.com", number / 40),
         "cpus:24;mem:65536;disk:1000000;ports:[31000-32000]",
@@ -77,7 +77,7 @@ pub(super) fn agent_info(number: usize) -> v1::AgentInfo {
 }
 
 /// Returns an agent's task with index `index`, and the framework that owns it.
-pub(super) fn task(size: ClusterSize, agent: usize, index: usize) -> (FrameworkId, v1::TaskInfo) {
+pub(crate) fn task(size: ClusterSize, agent: usize, index: usize) -> (FrameworkId, v1::TaskInfo) {
     let framework = (agent * 7 + index * 13) % size.frameworks;
     let mut info = testing::task(&format!("service-{framework}.instance-{agent}-{index}"), "cpus:1;mem:2048");
     info.agent_id = Some(agent_id(agent).to_proto());
@@ -88,7 +88,7 @@ pub(super) fn task(size: ClusterSize, agent: usize, index: usize) -> (FrameworkI
     (framework_id(framework), info)
 }
 
-pub(super) fn status(info: &v1::TaskInfo, state: TaskState) -> v1::TaskStatus {
+pub(crate) fn status(info: &v1::TaskInfo, state: TaskState) -> v1::TaskStatus {
     v1::TaskStatus {
         task_id: info.task_id.clone(),
         state: Some(state as i32),
@@ -101,15 +101,15 @@ pub(super) fn status(info: &v1::TaskInfo, state: TaskState) -> v1::TaskStatus {
 }
 
 impl SyntheticCluster {
-    pub(super) fn new(size: ClusterSize) -> SyntheticCluster {
+    pub(crate) fn new(size: ClusterSize) -> SyntheticCluster {
         SyntheticCluster { size, registry: Registry::default(), published: Registry::default(), now_ms: 0 }
     }
 
-    pub(super) fn registry(&self) -> &Registry {
+    pub(crate) fn registry(&self) -> &Registry {
         &self.registry
     }
 
-    pub(super) fn into_registry(self) -> Registry {
+    pub(crate) fn into_registry(self) -> Registry {
         self.registry
     }
 
@@ -155,7 +155,7 @@ impl SyntheticCluster {
     }
 
     /// Populates the registry and returns the cost of each kind of operation.
-    pub(super) fn build(&mut self) -> ApplyTimes {
+    pub(crate) fn build(&mut self) -> ApplyTimes {
         let size = self.size;
         self.commit(Operation::TakeLead(TakeLead { node_id: 1, ..Default::default() }));
         let agents = (0..size.agents).map(|number| {
@@ -212,7 +212,7 @@ impl SyntheticCluster {
     }
 
     /// Finishes some tasks and launches replacements.
-    pub(super) fn churn(&mut self) -> ApplyTimes {
+    pub(crate) fn churn(&mut self) -> ApplyTimes {
         let size = self.size;
         let (mut ends, mut launches) = (Vec::new(), Vec::new());
         let agents: Vec<usize> = (0..size.reregistering).map(|number| number * 37 % size.agents).collect();
@@ -264,7 +264,7 @@ fn observed(framework: &FrameworkId, info: &v1::TaskInfo, state: TaskState) -> O
 
 /// Bootstraps one real master from this registry and waits until it is the leader. Its agents and frameworks never
 /// connect; long failover grace periods keep them in the registry.
-pub(super) async fn bootstrap_master(
+pub(crate) async fn bootstrap_master(
     settings: &Settings,
     root: &Path,
     registry: Registry,

@@ -16,27 +16,28 @@ use tepui_streaming::job::{Job, edit};
 use tepui_streaming::local;
 use toml::{Table, Value};
 
-use super::{Figure, Settings, streams};
+use super::streams;
+use crate::benches::{Figure, Settings};
 use crate::harness::MachineLock;
 
 /// A baseline: computes a query's rows from the files in a directory and returns the number of input records.
 type Baseline = fn(&Path, &mut BufWriter<File>) -> anyhow::Result<u64>;
 
-const WORDS: &str = include_str!("../../examples/words.toml");
-const Q0: &str = include_str!("../../examples/nexmark/q0.toml");
+const WORDS: &str = include_str!("../../../examples/words.toml");
+const Q0: &str = include_str!("../../../examples/nexmark/q0.toml");
 
 /// Description, job file, target and baseline of each query.
 const QUERIES: [(&str, &str, &str, Baseline); 7] = [
     ("q0, events as they are", Q0, ">= 500000", q0),
-    ("q1, prices in another currency", include_str!("../../examples/nexmark/q1.toml"), ">= 500000", q1),
-    ("q2, bids for some auctions", include_str!("../../examples/nexmark/q2.toml"), ">= 500000", q2),
-    ("q5, hottest auctions", include_str!("../../examples/nexmark/q5.toml"), ">= 200000", q5),
-    ("q7, highest bids", include_str!("../../examples/nexmark/q7.toml"), ">= 200000", q7),
-    ("q8, new sellers", include_str!("../../examples/nexmark/q8.toml"), ">= 150000", q8),
+    ("q1, prices in another currency", include_str!("../../../examples/nexmark/q1.toml"), ">= 500000", q1),
+    ("q2, bids for some auctions", include_str!("../../../examples/nexmark/q2.toml"), ">= 500000", q2),
+    ("q5, hottest auctions", include_str!("../../../examples/nexmark/q5.toml"), ">= 200000", q5),
+    ("q7, highest bids", include_str!("../../../examples/nexmark/q7.toml"), ">= 200000", q7),
+    ("q8, new sellers", include_str!("../../../examples/nexmark/q8.toml"), ">= 150000", q8),
     ("words, lines of ten", WORDS, "", words),
 ];
 
-pub(super) async fn queries(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn queries(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let root = dir.path();

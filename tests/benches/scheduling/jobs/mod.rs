@@ -12,14 +12,14 @@ use tepui_testkit::peak_rss;
 use tokio::process::Command;
 
 use self::nomad::NomadCluster;
-use super::{Figure, Settings};
+use crate::benches::{Figure, Settings};
 use crate::harness::{self, TestCluster, eventually, find_peer};
 
 const TASKS: usize = 1000;
 const WEB_SERVER: &str = "exec python3 -m http.server -b 127.0.0.1";
 
 /// Alternates between the two systems. Each has room for about 200 tasks at a time.
-pub(super) async fn compare(settings: &Settings) -> Result<Vec<Figure>> {
+pub(crate) async fn compare(settings: &Settings) -> Result<Vec<Figure>> {
     let test = start_cluster(settings).await?;
     let cluster = &test.cluster;
     let nomad = match find_peer("nomad") {
@@ -55,7 +55,7 @@ pub(super) async fn compare(settings: &Settings) -> Result<Vec<Figure>> {
         .collect())
 }
 
-pub(super) async fn memory(settings: &Settings) -> Result<Vec<Figure>> {
+pub(crate) async fn memory(settings: &Settings) -> Result<Vec<Figure>> {
     let (tasks, jobs, agents) = if settings.short { (5000, 100, 10) } else { (100_000, 2000, 100) };
     let scheduled = "kind = 'batch'\ncommand = 'true'\nschedule = { cron = '0 3 29 2 *' }";
     let test = start_cluster(settings).await?;

@@ -11,7 +11,7 @@ use tepui::cluster::{LocalCluster, Options};
 use tepui_streaming::Job;
 use tepui_streaming::register::{REGISTER_KEY, Register};
 
-use super::{Figure, Settings};
+use crate::benches::{Figure, Settings};
 use crate::harness::{MachineLock, WAIT_TIMEOUT};
 
 const KEYS: u64 = 1_000;
@@ -43,7 +43,7 @@ fn job(name: &str, root: &Path, rest: &str) -> anyhow::Result<Job> {
 }
 
 /// Starts three masters and two agents under `dir`. A job spreads its two executors over the two agents.
-pub(super) async fn start_cluster(settings: &Settings, dir: &Path) -> anyhow::Result<LocalCluster> {
+pub(crate) async fn start_cluster(settings: &Settings, dir: &Path) -> anyhow::Result<LocalCluster> {
     let mut options = Options::new(&settings.executable, dir.join("cluster"));
     options.agents = 2;
     // Enough for the driver and both executors, plus those of the previous job, which may still be exiting.
@@ -56,7 +56,7 @@ pub(super) async fn start_cluster(settings: &Settings, dir: &Path) -> anyhow::Re
 }
 
 /// Runs a job to completion. Returns its records per second and the latency of each commit in milliseconds.
-pub(super) async fn run(cluster: &LocalCluster, job: &Job) -> anyhow::Result<(f64, Vec<f64>)> {
+pub(crate) async fn run(cluster: &LocalCluster, job: &Job) -> anyhow::Result<(f64, Vec<f64>)> {
     tepui::commands::work::submit::submit_job(&cluster.masters(), job).await?;
     let client = tepui_sdk::operator::Client::new(cluster.masters())?;
     let deadline = Instant::now() + WAIT_TIMEOUT * 5;
@@ -135,7 +135,7 @@ fn window_baseline(dir: &Path) -> anyhow::Result<f64> {
     Ok(records as f64 / start.elapsed().as_secs_f64())
 }
 
-pub(super) async fn throughput(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn throughput(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let records = if settings.short { 100_000 } else { 4_000_000 };

@@ -1,0 +1,8 @@
+//! Benchmarks of streams: throughput, latency and recovery.
+
+pub(super) mod hosts;
+pub(super) mod inputs;
+pub(super) mod nexmark;
+pub(super) mod recovery;
+pub(super) mod stream_scale;
+pub(super) mod streams;
