@@ -69,7 +69,9 @@ fn describe_lost(registry: &Registry, group: &[&AgentRecord]) -> Problem {
     let cause = Cause::new(&why, remedy, "tepui agents");
     if group.len() == 1 {
         let since_ms = first.unreachable_ms.map_or(0, |_| first.unreachable_wall_ms);
-        return Problem::new(kind, Subject::agent(first), &format!("is {state}"), cause).since(since_ms);
+        // A wiped host returns under the same name, so only the ID tells which agent to mark gone.
+        let predicate = format!("is {state} (ID {})", first.id().as_str());
+        return Problem::new(kind, Subject::agent(first), &predicate, cause).since(since_ms);
     }
     let mut problem = Problem::new(kind, Subject::cluster(), "", cause);
     problem.subject.related.extend(group.iter().map(|agent| ObjectRef::agent(agent)));
