@@ -4,7 +4,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
+use tepui_sdk::leader_call::CallError;
+use tepui_sdk::operator::OperatorError;
 
+use super::{is_terminal, state_name};
 use crate::args::{ClientArgs, parse_duration};
 use crate::output;
 
@@ -28,13 +31,27 @@ pub struct KillDriverArgs {
 /// # Errors
 /// Fails if no leading master responds or the driver does not exist.
 pub async fn run(args: KillDriverArgs) -> anyhow::Result<ExitCode> {
+    let client = args.client.client()?;
+    let describe_failure = || format!("kill the driver {}", args.name);
+
+    let before = match client.get_drivers(Some(&args.name)).await {
+        Err(error @ OperatorError::Call(CallError::Unreachable(_))) => {
+            return Err(error).with_context(describe_failure);
+        }
+        // A user may be allowed to kill a driver, but not to view it.
+        drivers => drivers.unwrap_or_default(),
+    };
+    let message = match before.first() {
+        Some(driver) if is_terminal(driver) => {
+            format!("driver {} is already {}", args.name, state_name(driver))
+        }
+        _ => format!("driver {} is being killed", args.name),
+    };
+
     let grace_ms = args.grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
-    args.client
-        .client()?
-        .kill_driver(&args.name, grace_ms)
-        .await
-        .with_context(|| format!("kill the driver {}", args.name))?;
+    client.kill_driver(&args.name, grace_ms).await.with_context(describe_failure)?;
+
     let result = serde_json::json!({"action": "kill", "name": args.name});
-    output::confirm(args.client.output, &result, &format!("driver {} is being killed", args.name))?;
+    output::confirm(args.client.output, &result, &message)?;
     Ok(ExitCode::SUCCESS)
 }
