@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use tepui_testkit::Wait;
 
-use super::consistency::ConsistencyChecker;
+use super::checks::consistency::ConsistencyChecker;
 use super::network::{LinkFault, NetworkFaults, Site, between, links};
 use super::run::Campaign;
-use super::writer::lock_ledger;
+use super::workloads::writer::lock_ledger;
 use super::{Direction, Fault, host_faults};
 use crate::harness::{WAIT_TIMEOUT, eventually};
 
@@ -276,20 +277,16 @@ impl Campaign {
     /// Waits until a master has either exited or applied a new entry. A master whose log has failed takes a while to
     /// exit and lags only slightly until then, so it would pass for healthy and never be restarted.
     async fn wait_for_exit_or_progress(&mut self, master: usize) -> anyhow::Result<()> {
-        let (address, start, mut last_index) =
-            (self.cluster.masters().swap_remove(master), Instant::now(), None);
+        let address = self.cluster.masters().swap_remove(master);
+        let wait = Wait::up_to(WAIT_TIMEOUT).every(Duration::from_millis(10));
+        let mut last_index = None;
         while !self.cluster.master_has_exited(master) {
             if let Ok(raft) = self.operator.get_raft(&address).await
                 && raft.applied_index() > *last_index.get_or_insert(raft.last_log_index())
             {
                 break;
             }
-            anyhow::ensure!(
-                start.elapsed() < WAIT_TIMEOUT,
-                "master {} neither exited nor progressed",
-                master + 1
-            );
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            wait.retry(|| format!("master {} neither exited nor progressed", master + 1)).await?;
         }
         Ok(())
     }

@@ -15,20 +15,14 @@
 //!
 //! A campaign passes or fails on correctness only, never on recovery time.
 
-mod clients;
-mod consistency;
-mod drivers;
+mod checks;
 mod endurance;
 mod faults;
 mod flapping;
-mod health;
-mod history;
 mod host_faults;
 mod inject;
 pub mod isolation;
-mod ledger;
 mod membership;
-mod monitor;
 mod namespaces;
 pub(crate) mod network;
 mod origin;
@@ -36,17 +30,15 @@ mod partition;
 pub(crate) mod proxy;
 mod report;
 mod run;
-mod stream;
-mod tasks;
-mod writer;
+mod workloads;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use checks::history::Counts;
 pub use endurance::{EnduranceReport, KillRecord, ProgressReport, run_endurance};
 pub use faults::{Direction, Fault};
 pub use flapping::{FlappingReport, run_flapping};
-pub use history::Counts;
 pub use partition::AgentPartition;
 pub use report::{Cycle, Report, Totals};
 pub use run::run;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 
-use super::history::Counts;
+use super::checks::history::Counts;
 use super::{Fault, Settings};
 use crate::benches::Figure;
 

@@ -11,18 +11,18 @@ use rand::{Rng, SeedableRng};
 use tepui::cluster::{LocalCluster, Options, Placement};
 use tepui_sdk::operator::Client;
 
-use super::clients::Clients;
-use super::consistency::ConsistencyChecker;
-use super::drivers::Drivers;
+use super::checks::consistency::ConsistencyChecker;
+use super::checks::ledger::Ledger;
+use super::checks::monitor::InvariantMonitor;
 use super::faults::FaultScope;
 use super::host_faults::{Clocks, SmallDisk};
 use super::isolation;
-use super::ledger::Ledger;
-use super::monitor::InvariantMonitor;
 use super::network::Network;
-use super::stream::StreamWorkload;
-use super::tasks::TaskWorkload;
-use super::writer::{RegisterClient, SharedLedger, lock_ledger, zombie_is_fenced};
+use super::workloads::clients::Clients;
+use super::workloads::drivers::Drivers;
+use super::workloads::stream::StreamWorkload;
+use super::workloads::tasks::TaskWorkload;
+use super::workloads::writer::{RegisterClient, SharedLedger, lock_ledger, zombie_is_fenced};
 use super::{Cycle, Fault, Report, Settings};
 use crate::harness::{MachineLock, WAIT_TIMEOUT, eventually};
 

@@ -17,19 +17,19 @@ use crate::harness::{WAIT_TIMEOUT, task};
 
 /// Generation and token of one launch of the driver.
 #[derive(Clone, Debug)]
-pub(super) struct Launch {
-    pub(super) generation: u64,
-    pub(super) token: String,
+pub(crate) struct Launch {
+    pub(crate) generation: u64,
+    pub(crate) token: String,
 }
 
 /// All launches so far and their writers.
-pub(super) struct Drivers {
+pub(crate) struct Drivers {
     dir: PathBuf,
     registers: RegisterClient,
     ledger: SharedLedger,
     writers: JoinSet<()>,
     stop: CancellationToken,
-    pub(super) launches: Vec<Launch>,
+    pub(crate) launches: Vec<Launch>,
 }
 
 impl Drivers {
@@ -37,7 +37,7 @@ impl Drivers {
     ///
     /// # Errors
     /// When it is not launched in time.
-    pub(super) async fn submit(
+    pub(crate) async fn submit(
         operator: &Client,
         dir: &Path,
         registers: RegisterClient,
@@ -78,7 +78,7 @@ impl Drivers {
     }
 
     /// Returns the generation of the latest launch detected so far.
-    pub(super) fn newest(&self) -> u64 {
+    pub(crate) fn newest(&self) -> u64 {
         self.launches.last().map_or(0, |launch| launch.generation)
     }
 
@@ -86,7 +86,7 @@ impl Drivers {
     ///
     /// # Errors
     /// When there is none in time.
-    pub(super) async fn wait_for(&mut self, generation: u64) -> anyhow::Result<()> {
+    pub(crate) async fn wait_for(&mut self, generation: u64) -> anyhow::Result<()> {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         while self.newest() < generation {
             self.detect_launches()?;
@@ -100,7 +100,7 @@ impl Drivers {
     }
 
     /// Detects new launches and starts their writers. The writers of older launches continue until they are fenced.
-    pub(super) fn detect_launches(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn detect_launches(&mut self) -> anyhow::Result<()> {
         let mut new_launches = Vec::new();
         for entry in std::fs::read_dir(&self.dir)? {
             let path = entry?.path();
@@ -128,7 +128,7 @@ impl Drivers {
     }
 
     /// Sends SIGKILL to all processes of the latest launch. Returns the time of the kill.
-    pub(super) fn kill_newest(&self) -> Instant {
+    pub(crate) fn kill_newest(&self) -> Instant {
         let token = self.launches.last().map(|launch| PathBuf::from(&launch.token)).unwrap_or_default();
         let pids = tepui::cluster::find_processes(&[("TEPUI_DRIVER_TOKEN", token.as_path())]);
         let at = Instant::now();
@@ -139,7 +139,7 @@ impl Drivers {
     }
 
     /// Stops all writers.
-    pub(super) async fn stop(mut self) {
+    pub(crate) async fn stop(mut self) {
         self.stop.cancel();
         while self.writers.join_next().await.is_some() {}
     }

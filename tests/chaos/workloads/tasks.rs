@@ -16,18 +16,18 @@ use crate::harness::{WAIT_TIMEOUT, task};
 
 /// What the framework learned about one task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct TaskOutcome {
-    pub(super) ran: bool,
-    pub(super) terminal_state: Option<TaskState>,
+pub(crate) struct TaskOutcome {
+    pub(crate) ran: bool,
+    pub(crate) terminal_state: Option<TaskState>,
     /// The launch definitely had no effect.
-    pub(super) not_launched: bool,
+    pub(crate) not_launched: bool,
 }
 
 /// All tasks by ID.
-pub(super) type TaskOutcomes = BTreeMap<String, TaskOutcome>;
+pub(crate) type TaskOutcomes = BTreeMap<String, TaskOutcome>;
 
 /// Handle to the workload's framework.
-pub(super) struct TaskWorkload {
+pub(crate) struct TaskWorkload {
     outcomes: Arc<Mutex<TaskOutcomes>>,
     requests: mpsc::UnboundedSender<String>,
     work: JoinSet<()>,
@@ -45,7 +45,7 @@ impl TaskWorkload {
     ///
     /// # Errors
     /// When the scheduler driver cannot be created.
-    pub(super) fn start(masters: Vec<String>, marks: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn start(masters: Vec<String>, marks: &Path) -> anyhow::Result<Self> {
         let info = v1::FrameworkInfo {
             user: Some("root".to_owned()),
             name: Some("short tasks".to_owned()),
@@ -79,7 +79,7 @@ impl TaskWorkload {
     }
 
     /// Requests a new task after every `pause`, while enabled by [`TaskWorkload::set_steady`].
-    pub(super) fn launch_steadily(&mut self, pause: Duration) {
+    pub(crate) fn launch_steadily(&mut self, pause: Duration) {
         let (outcomes, requests, steady) =
             (self.outcomes.clone(), self.requests.clone(), self.steady.clone());
         self.work.spawn(async move {
@@ -95,19 +95,19 @@ impl TaskWorkload {
     }
 
     /// Enables or disables steady launches.
-    pub(super) fn set_steady(&self, steady: bool) {
+    pub(crate) fn set_steady(&self, steady: bool) {
         self.steady.store(steady, Ordering::Relaxed);
     }
 
     /// Requests the launch of a task.
-    pub(super) fn launch(&self, id: &str) {
+    pub(crate) fn launch(&self, id: &str) {
         lock(&self.outcomes).insert(id.to_owned(), TaskOutcome::default());
         // Fails only if the framework has stopped, which the next `wait_for_outcomes` detects.
         let _ended = self.requests.send(id.to_owned());
     }
 
     /// Returns the IDs under which the framework has subscribed so far.
-    pub(super) fn ids(&self) -> BTreeSet<String> {
+    pub(crate) fn ids(&self) -> BTreeSet<String> {
         self.ids.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -115,7 +115,7 @@ impl TaskWorkload {
     ///
     /// # Errors
     /// On timeout. The error lists the tasks without an outcome.
-    pub(super) async fn wait_for_outcomes(&self) -> anyhow::Result<()> {
+    pub(crate) async fn wait_for_outcomes(&self) -> anyhow::Result<()> {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let pending: Vec<String> = lock(&self.outcomes)
@@ -138,7 +138,7 @@ impl TaskWorkload {
     ///
     /// # Errors
     /// When the file cannot be read or cleared.
-    pub(super) fn check(&self, agent_died: bool) -> anyhow::Result<(Tally, Vec<String>)> {
+    pub(crate) fn check(&self, agent_died: bool) -> anyhow::Result<(Tally, Vec<String>)> {
         let text = std::fs::read_to_string(&self.marks).unwrap_or_default();
         let outcomes = std::mem::take(&mut *lock(&self.outcomes));
         std::fs::write(&self.marks, "")?;
@@ -146,17 +146,17 @@ impl TaskWorkload {
     }
 
     /// Stops the framework's scheduler in this process.
-    pub(super) async fn stop(mut self) {
+    pub(crate) async fn stop(mut self) {
         self.work.shutdown().await;
     }
 }
 
 /// Number of tasks by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Tally {
-    pub(super) finished: usize,
+pub(crate) struct Tally {
+    pub(crate) finished: usize,
     /// Reported as never run.
-    pub(super) dropped: usize,
+    pub(crate) dropped: usize,
 }
 
 /// Compares the reported states with the tasks that actually ran.

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use serde_json::Value;
 use tepui_proto::tepui::operator::RaftMember;
+use tepui_testkit::Wait;
 
-use super::run::Campaign;
-use super::writer::lock_ledger;
+use crate::chaos::run::Campaign;
+use crate::chaos::workloads::writer::lock_ledger;
 use crate::harness::WAIT_TIMEOUT;
 
 /// Maximum lag, in log entries, of a follower that counts as caught up.
@@ -30,8 +31,9 @@ impl Campaign {
     ///
     /// # Errors
     /// When the cluster does not become healthy in time.
-    pub(super) async fn wait_until_healthy(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn wait_until_healthy(&mut self) -> anyhow::Result<()> {
         let since = Instant::now();
+        let wait = Wait::up_to(WAIT_TIMEOUT).every(Duration::from_millis(10));
         loop {
             self.detect_launches()?;
             let writes = lock_ledger(&self.ledger).first_since(since, self.drivers.newest()).is_some();
@@ -40,12 +42,13 @@ impl Campaign {
                 (_, Some(missing)) => missing,
                 (false, None) => "a write by the driver's latest launch".to_owned(),
             };
-            anyhow::ensure!(
-                since.elapsed() < WAIT_TIMEOUT,
-                "not healthy after {WAIT_TIMEOUT:?}: still waiting for {missing}; violations so far: {:?}",
-                lock_ledger(&self.ledger).violations
-            );
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            let describe = || {
+                format!(
+                    "waiting for {missing}; violations so far: {:?}",
+                    lock_ledger(&self.ledger).violations
+                )
+            };
+            wait.retry(describe).await?;
         }
     }
 
@@ -53,7 +56,7 @@ impl Campaign {
     ///
     /// # Errors
     /// When their directory cannot be read.
-    pub(super) fn detect_launches(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn detect_launches(&mut self) -> anyhow::Result<()> {
         self.drivers.detect_launches()?;
         if let Some(launch) = self.drivers.launches.last() {
             self.clients.shared.set_launch(launch);
@@ -62,7 +65,7 @@ impl Campaign {
     }
 
     /// Returns what the cluster still lacks to be healthy, if anything.
-    pub(super) async fn unmet_condition(&self) -> Option<String> {
+    pub(crate) async fn unmet_condition(&self) -> Option<String> {
         let masters = self.cluster.masters();
         let Some(leader) = self.cluster.leader().await else { return Some("a leader".to_owned()) };
         let Ok(raft) = self.operator.get_raft(&masters[leader]).await else {
@@ -85,7 +88,7 @@ impl Campaign {
     }
 
     /// Waits until all masters report the same local state. Returns a description of the differences on timeout.
-    pub(super) async fn wait_for_convergence(&self) -> Option<String> {
+    pub(crate) async fn wait_for_convergence(&self) -> Option<String> {
         let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
         loop {
             // Query concurrently: streams start and finish in the meantime, and responses may be slow.

@@ -19,10 +19,10 @@ const TOLERANCE: f64 = 0.000_5;
 
 /// Observations so far.
 #[derive(Debug, Default)]
-pub(super) struct Observations {
+pub(crate) struct Observations {
     epochs: BTreeMap<String, u64>,
-    pub(super) checks: u64,
-    pub(super) violations: Vec<String>,
+    pub(crate) checks: u64,
+    pub(crate) violations: Vec<String>,
 }
 
 impl Observations {
@@ -49,7 +49,7 @@ impl Observations {
 }
 
 /// The monitor, which runs until it is dropped.
-pub(super) struct InvariantMonitor {
+pub(crate) struct InvariantMonitor {
     observations: Arc<Mutex<Observations>>,
     _work: JoinSet<()>,
 }
@@ -59,7 +59,7 @@ impl InvariantMonitor {
     ///
     /// # Errors
     /// When the HTTP client cannot be created.
-    pub(super) fn start(masters: Vec<String>, agents: Vec<String>) -> anyhow::Result<Self> {
+    pub(crate) fn start(masters: Vec<String>, agents: Vec<String>) -> anyhow::Result<Self> {
         let observations = Arc::<Mutex<Observations>>::default();
         let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(1)).build()?;
         let operator = Client::new(masters)?.retry_timeout(Duration::from_secs(2));
@@ -90,7 +90,7 @@ impl InvariantMonitor {
     }
 
     /// Returns the violations since the last call and the total number of checks.
-    pub(super) fn take(&self) -> (Vec<String>, u64) {
+    pub(crate) fn take(&self) -> (Vec<String>, u64) {
         let mut observations = self.observations.lock().unwrap_or_else(PoisonError::into_inner);
         (std::mem::take(&mut observations.violations), observations.checks)
     }

@@ -17,8 +17,8 @@ use tepui_proto::wire;
 use tokio::task::JoinSet;
 
 use super::drivers::Launch;
-use super::history::{Action, Histories, OpResult, Outcome};
 use super::writer::DRIVER_NAME;
+use crate::chaos::checks::history::{Action, Histories, OpResult, Outcome};
 
 /// Number of registers, and of clients per register.
 const REGISTERS: usize = 3;
@@ -29,7 +29,7 @@ const OPERATION_INTERVAL: Duration = Duration::from_millis(15);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// State shared by all clients.
-pub(super) struct SharedState {
+pub(crate) struct SharedState {
     histories: Mutex<Histories>,
     launch: Mutex<Option<Launch>>,
     file: Option<Mutex<std::io::BufWriter<std::fs::File>>>,
@@ -49,12 +49,12 @@ struct LogLine<'a> {
 
 impl SharedState {
     /// Locks and returns the histories recorded so far.
-    pub(super) fn histories(&self) -> MutexGuard<'_, Histories> {
+    pub(crate) fn histories(&self) -> MutexGuard<'_, Histories> {
         self.histories.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes the clients write with this launch's token and generation from now on.
-    pub(super) fn set_launch(&self, launch: &Launch) {
+    pub(crate) fn set_launch(&self, launch: &Launch) {
         *self.launch.lock().unwrap_or_else(PoisonError::into_inner) = Some(launch.clone());
     }
 
@@ -72,8 +72,8 @@ impl SharedState {
 }
 
 /// The client tasks, which run until this is dropped.
-pub(super) struct Clients {
-    pub(super) shared: Arc<SharedState>,
+pub(crate) struct Clients {
+    pub(crate) shared: Arc<SharedState>,
     _work: JoinSet<()>,
 }
 
@@ -82,7 +82,7 @@ impl Clients {
     ///
     /// # Errors
     /// When the operation log or an HTTP client cannot be created.
-    pub(super) fn start(masters: &[String], record: Option<&Path>) -> anyhow::Result<Self> {
+    pub(crate) fn start(masters: &[String], record: Option<&Path>) -> anyhow::Result<Self> {
         let file = record.map(std::fs::File::create).transpose()?;
         let shared = Arc::new(SharedState {
             histories: Mutex::default(),

@@ -12,10 +12,10 @@ use sha2::{Digest, Sha256};
 
 /// One value of the register.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Write {
+pub(crate) struct Write {
     /// Position of the write, which is also the register's version after it.
-    pub(super) version: u64,
-    pub(super) generation: u64,
+    pub(crate) version: u64,
+    pub(crate) generation: u64,
     /// Chain hash of the previous write.
     before: String,
     chain: String,
@@ -23,7 +23,7 @@ pub(super) struct Write {
 
 impl Write {
     /// Returns the write that follows `last`, or the first write.
-    pub(super) fn after(last: Option<&Write>, generation: u64) -> Self {
+    pub(crate) fn after(last: Option<&Write>, generation: u64) -> Self {
         let version = last.map_or(1, |last| last.version + 1);
         let before = last.map_or_else(String::new, |last| last.chain.clone());
         let digest = Sha256::digest(format!("{before} {version} {generation}"));
@@ -32,7 +32,7 @@ impl Write {
     }
 
     /// Serializes the write as the register's value.
-    pub(super) fn value(&self) -> String {
+    pub(crate) fn value(&self) -> String {
         format!("{} {} {} {}", self.version, self.generation, self.chain, self.before)
     }
 
@@ -51,28 +51,28 @@ impl Write {
 
 /// Timing of an acknowledged write.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Acknowledged {
+pub(crate) struct Acknowledged {
     /// When the acknowledged request was sent.
-    pub(super) sent: Instant,
-    pub(super) at: Instant,
-    pub(super) generation: u64,
+    pub(crate) sent: Instant,
+    pub(crate) at: Instant,
+    pub(crate) generation: u64,
 }
 
 /// All writes of one register.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(crate) struct Ledger {
     attempted: BTreeMap<u64, Vec<Write>>,
     acknowledged: BTreeMap<u64, Write>,
     /// Acknowledgements since the last call of [`Ledger::clear_times`].
     times: Vec<Acknowledged>,
     /// Generations that received a FENCED response.
-    pub(super) fenced: Vec<u64>,
-    pub(super) violations: Vec<String>,
+    pub(crate) fenced: Vec<u64>,
+    pub(crate) violations: Vec<String>,
 }
 
 impl Ledger {
     /// Records a write before it is sent.
-    pub(super) fn record_attempt(&mut self, write: &Write) {
+    pub(crate) fn record_attempt(&mut self, write: &Write) {
         let attempted = self.attempted.entry(write.version).or_default();
         if !attempted.contains(write) {
             attempted.push(write.clone());
@@ -80,7 +80,7 @@ impl Ledger {
     }
 
     /// Records that a write returned OK.
-    pub(super) fn acknowledge(&mut self, write: &Write, sent: Instant) {
+    pub(crate) fn acknowledge(&mut self, write: &Write, sent: Instant) {
         if let Some(other) = self.acknowledged.get(&write.version).filter(|other| *other != write) {
             self.violations.push(format!(
                 "position {} was acknowledged to generation {} and to generation {}",
@@ -96,7 +96,7 @@ impl Ledger {
     }
 
     /// Records a violation: a write returned CONFLICT although its writer knows of no newer generation.
-    pub(super) fn conflict(&mut self, write: &Write, version: u64) {
+    pub(crate) fn conflict(&mut self, write: &Write, version: u64) {
         self.violations.push(format!(
             "generation {} tried to write position {}, but the register is at {version}",
             write.generation, write.version
@@ -104,7 +104,7 @@ impl Ledger {
     }
 
     /// Checks the result of a read. `floor` is the highest position that was acknowledged before the read was sent.
-    pub(super) fn read(&mut self, floor: u64, version: u64, value: &[u8]) -> Option<Write> {
+    pub(crate) fn read(&mut self, floor: u64, version: u64, value: &[u8]) -> Option<Write> {
         if version < floor {
             self.violations
                 .push(format!("position {floor} was acknowledged, but the register is at {version}"));
@@ -148,23 +148,23 @@ impl Ledger {
     }
 
     /// Returns the highest acknowledged position.
-    pub(super) fn position(&self) -> u64 {
+    pub(crate) fn position(&self) -> u64 {
         self.last().map_or(0, |last| last.version)
     }
 
     /// Returns the number of acknowledged writes.
-    pub(super) fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.acknowledged.len()
     }
 
     /// Returns the first acknowledgement of a write that was sent at or after `instant` by `generation` or a later one.
-    pub(super) fn first_since(&self, instant: Instant, generation: u64) -> Option<Acknowledged> {
+    pub(crate) fn first_since(&self, instant: Instant, generation: u64) -> Option<Acknowledged> {
         let is_match = |ack: &&Acknowledged| ack.sent >= instant && ack.generation >= generation;
         self.times.iter().filter(is_match).min_by_key(|ack| ack.at).copied()
     }
 
     /// Clears the timings of the acknowledgements, but keeps the acknowledged writes.
-    pub(super) fn clear_times(&mut self) {
+    pub(crate) fn clear_times(&mut self) {
         self.times.clear();
     }
 }

@@ -12,10 +12,10 @@ use tepui_proto::tepui::operator::{Call, Response, call, response::state_cas};
 use tepui_proto::wire;
 use tokio_util::sync::CancellationToken;
 
-use super::ledger::{Ledger, Write};
+use crate::chaos::checks::ledger::{Ledger, Write};
 
 /// The driver's name, which is also the scope of its register.
-pub(super) const DRIVER_NAME: &str = "chaos";
+pub(crate) const DRIVER_NAME: &str = "chaos";
 /// Key of the register.
 const KEY: &str = "position";
 /// Pause between two writes.
@@ -29,16 +29,16 @@ const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// The ledger, shared by all writers.
-pub(super) type SharedLedger = Arc<Mutex<Ledger>>;
+pub(crate) type SharedLedger = Arc<Mutex<Ledger>>;
 
 /// Locks the ledger. Ignores poisoning, which is safe because the ledger is append-only.
-pub(super) fn lock_ledger(ledger: &SharedLedger) -> MutexGuard<'_, Ledger> {
+pub(crate) fn lock_ledger(ledger: &SharedLedger) -> MutexGuard<'_, Ledger> {
     ledger.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
 /// Register client that tries the masters in turn.
 #[derive(Clone, Debug)]
-pub(super) struct RegisterClient {
+pub(crate) struct RegisterClient {
     http: reqwest::Client,
     masters: Vec<String>,
     /// Index of the master that responded last.
@@ -46,7 +46,7 @@ pub(super) struct RegisterClient {
 }
 
 impl RegisterClient {
-    pub(super) fn new(masters: Vec<String>) -> anyhow::Result<Self> {
+    pub(crate) fn new(masters: Vec<String>) -> anyhow::Result<Self> {
         tepui_sdk::transport::install_crypto();
         let http = reqwest::Client::builder()
             .no_proxy()
@@ -86,7 +86,7 @@ impl RegisterClient {
     }
 
     /// Reads the register and checks the value against the ledger.
-    pub(super) async fn read(&mut self, ledger: &SharedLedger) -> Option<Write> {
+    pub(crate) async fn read(&mut self, ledger: &SharedLedger) -> Option<Write> {
         let floor = lock_ledger(ledger).position();
         let state_get = call::StateGet { scope: Some(DRIVER_NAME.to_owned()), key: Some(KEY.to_owned()) };
         let call =
@@ -128,16 +128,16 @@ enum Outcome {
 }
 
 /// The register writer of one launch of the driver.
-pub(super) struct Writer {
-    pub(super) registers: RegisterClient,
-    pub(super) ledger: SharedLedger,
-    pub(super) generation: u64,
-    pub(super) token: String,
+pub(crate) struct Writer {
+    pub(crate) registers: RegisterClient,
+    pub(crate) ledger: SharedLedger,
+    pub(crate) generation: u64,
+    pub(crate) token: String,
 }
 
 impl Writer {
     /// Writes consecutive positions until it is fenced or stopped.
-    pub(super) async fn run(mut self, stop: CancellationToken) {
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
         let work = async {
             let mut last = self.registers.read(&self.ledger).await;
             loop {
@@ -173,7 +173,7 @@ impl Writer {
 }
 
 /// Writes once with the token of a superseded launch. Returns true if the write is fenced, as it must be.
-pub(super) async fn zombie_is_fenced(
+pub(crate) async fn zombie_is_fenced(
     mut registers: RegisterClient,
     ledger: &SharedLedger,
     generation: u64,

@@ -24,16 +24,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Observations of all streams so far.
 #[derive(Debug, Default)]
-pub(super) struct StreamTracker {
+pub(crate) struct StreamTracker {
     /// Name of the running stream.
     name: String,
     batch: u64,
     records: u64,
     /// Number of times that the position advanced.
-    pub(super) progress: u64,
+    pub(crate) progress: u64,
     /// Number of streams that finished and were recounted.
-    pub(super) counted: u64,
-    pub(super) violations: Vec<String>,
+    pub(crate) counted: u64,
+    pub(crate) violations: Vec<String>,
 }
 
 impl StreamTracker {
@@ -73,7 +73,7 @@ impl StreamTracker {
 }
 
 /// The stream workload, which runs until it is dropped.
-pub(super) struct StreamWorkload {
+pub(crate) struct StreamWorkload {
     tracker: Arc<Mutex<StreamTracker>>,
     cluster: PathBuf,
     _work: JoinSet<()>,
@@ -84,7 +84,7 @@ impl StreamWorkload {
     ///
     /// # Errors
     /// When the client cannot be created.
-    pub(super) fn start(masters: Vec<String>, cluster: &Path, dir: PathBuf) -> anyhow::Result<Self> {
+    pub(crate) fn start(masters: Vec<String>, cluster: &Path, dir: PathBuf) -> anyhow::Result<Self> {
         let tracker = Arc::<Mutex<StreamTracker>>::default();
         let operator = Client::new(masters.clone())?;
         let mut work = JoinSet::new();
@@ -102,13 +102,13 @@ impl StreamWorkload {
     }
 
     /// Locks and returns the observations so far.
-    pub(super) fn tracker(&self) -> MutexGuard<'_, StreamTracker> {
+    pub(crate) fn tracker(&self) -> MutexGuard<'_, StreamTracker> {
         lock(&self.tracker)
     }
 
     /// Sends SIGKILL to the processes of this kind (`stream-driver` or `stream-executor`): to one if `only_one` is set,
     /// otherwise to all.
-    pub(super) fn kill(&self, kind: &str, only_one: bool) {
+    pub(crate) fn kill(&self, kind: &str, only_one: bool) {
         let pids = stream_processes(&self.cluster, kind);
         for pid in pids.into_iter().take(if only_one { 1 } else { usize::MAX }) {
             let _gone = kill(Pid::from_raw(pid), Signal::SIGKILL);

@@ -16,7 +16,7 @@ const DIVERGED_MESSAGE: &str = "differs from that of the majority";
 
 /// The state hashes reported so far, by checkpoint, each with the masters that reported it.
 #[derive(Debug, Default)]
-pub(super) struct ConsistencyChecker {
+pub(crate) struct ConsistencyChecker {
     hashes: BTreeMap<u64, BTreeMap<String, Vec<String>>>,
     violations: Vec<String>,
 }
@@ -37,7 +37,7 @@ impl ConsistencyChecker {
     }
 
     /// Returns the number of checkpoints at which at least `masters` masters reported the same hash.
-    pub(super) fn shared_by(&self, masters: usize) -> u64 {
+    pub(crate) fn shared_by(&self, masters: usize) -> u64 {
         let same = |hashes: &&BTreeMap<String, Vec<String>>| {
             hashes.values().any(|reporters| reporters.len() >= masters)
         };
@@ -52,7 +52,7 @@ impl ConsistencyChecker {
     }
 
     /// Polls every master and returns the newly found mismatches.
-    pub(super) async fn poll(&mut self, operator: &Client, cluster: &LocalCluster) -> Vec<String> {
+    pub(crate) async fn poll(&mut self, operator: &Client, cluster: &LocalCluster) -> Vec<String> {
         for master in cluster.masters() {
             // A master that does not respond is polled again after the next cycle.
             let Ok(raft) = operator.get_raft(&master).await else { continue };
@@ -64,12 +64,12 @@ impl ConsistencyChecker {
     }
 
     /// Returns whether a master has exited because its state diverged.
-    pub(super) fn has_diverged(cluster: &LocalCluster, master: usize) -> bool {
+    pub(crate) fn has_diverged(cluster: &LocalCluster, master: usize) -> bool {
         cluster.log(&format!("master-{}", master + 1)).contains(DIVERGED_MESSAGE)
     }
 
     /// Waits until all masters have passed a checkpoint newer than any reported so far. Returns the violations.
-    pub(super) async fn wait_for_next_check(
+    pub(crate) async fn wait_for_next_check(
         &mut self,
         operator: &Client,
         cluster: &LocalCluster,

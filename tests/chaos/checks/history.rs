@@ -19,7 +19,7 @@ const MAX_CANDIDATES: usize = 20_000;
 
 /// An operation on a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Action {
+pub(crate) enum Action {
     Read,
     /// Writes a unique value if the register is at the expected version.
     Cas {
@@ -30,7 +30,7 @@ pub(super) enum Action {
 
 /// The response to an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum OpResult {
+pub(crate) enum OpResult {
     /// A read returned this version and value. Both are 0 if the register does not exist.
     Found { version: u64, value: u64 },
     /// A write succeeded and produced this version.
@@ -41,7 +41,7 @@ pub(super) enum OpResult {
 
 /// Outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Ok(OpResult),
     /// The operation definitely had no effect.
     Failed,
@@ -50,7 +50,7 @@ pub(super) enum Outcome {
 }
 
 /// ID of an operation on a register.
-pub(super) type Id = u64;
+pub(crate) type Id = u64;
 
 /// A candidate state: the result of one possible linearization of the history so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -94,11 +94,11 @@ struct Register {
 
 /// Checker state of all registers.
 #[derive(Debug, Default)]
-pub(super) struct Histories {
+pub(crate) struct Histories {
     registers: BTreeMap<String, Register>,
     next: Id,
-    pub(super) violations: Vec<String>,
-    pub(super) counts: Counts,
+    pub(crate) violations: Vec<String>,
+    pub(crate) counts: Counts,
 }
 
 /// Number of operations by outcome.
@@ -117,7 +117,7 @@ impl fmt::Display for Counts {
 
 impl Histories {
     /// Records an invocation. Must be called before the request is sent.
-    pub(super) fn invoke(&mut self, key: &str, action: Action) -> Id {
+    pub(crate) fn invoke(&mut self, key: &str, action: Action) -> Id {
         self.next += 1;
         let id = self.next;
         let register = self.registers.entry(key.to_owned()).or_default();
@@ -127,7 +127,7 @@ impl Histories {
     }
 
     /// Records that an operation returned or that its client timed out.
-    pub(super) fn complete(&mut self, key: &str, id: Id, outcome: Outcome) {
+    pub(crate) fn complete(&mut self, key: &str, id: Id, outcome: Outcome) {
         match outcome {
             Outcome::Ok(_) => self.counts.ok += 1,
             Outcome::Failed => self.counts.failed += 1,
@@ -153,7 +153,7 @@ impl Histories {
 impl Histories {
     /// Records that a read at log index `index` returned `version`. Versions must be monotonic in the log index,
     /// whichever masters serve the reads.
-    pub(super) fn record_read_index(&mut self, key: &str, index: u64, version: u64) {
+    pub(crate) fn record_read_index(&mut self, key: &str, index: u64, version: u64) {
         let Some(register) = self.registers.get_mut(key) else { return };
         let before =
             register.versions_by_index.range(..=index).next_back().map(|(at, version)| (*at, *version));
