@@ -82,6 +82,29 @@ fn a_role_at_its_bound_stops_no_other_role() {
 }
 
 #[test]
+fn concurrent_writes_are_bounded_for_each_job_and_for_all_jobs_together() {
+    let drivers = ["web-a", "web-b", "web-c", "web-d", "ops-a"];
+    let record = StoreRecord::new("1".to_owned(), String::new());
+    let registers = drivers.map(|driver| (driver, record.encode())).into();
+    let state = CommittedState { registers, ..Default::default() };
+    let master = SimulatedMaster::new(CheckpointLimits::default());
+    let begin = |driver: &str, batch: u32| {
+        let file: FileId = format!("{driver}.1/state/b{batch}").parse().unwrap();
+        master.local.begin_write(&file, Checksum::of(b""), WriteOrigin::Client(&record), &state, NOW)
+    };
+
+    let mut writers = Vec::new();
+    for driver in &drivers[..4] {
+        writers.extend((0..64).map(|batch| begin(driver, batch).unwrap()));
+        assert!(matches!(begin(driver, 64), Err(Refusal::Unavailable(_))));
+    }
+    assert!(matches!(begin("ops-a", 0), Err(Refusal::Unavailable(_))));
+
+    drop(writers.pop());
+    assert!(matches!(begin("ops-a", 0), Ok(Some(_))));
+}
+
+#[test]
 fn a_purge_succeeds_at_the_file_bound_and_on_a_full_disk() {
     let fixture = Fixture::new();
     for name in ["a", "b", "c"] {
