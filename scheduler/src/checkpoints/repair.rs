@@ -101,7 +101,7 @@ impl CheckpointStore {
         missing.insert(self.node_id, report.missing);
         *lock(&self.missing) = missing;
 
-        self.fetch_files(&peers, plan, &mut report).await;
+        self.fetch_files(&peers, order_fetches(plan, kind), &mut report).await;
         Ok(report)
     }
 
@@ -123,8 +123,13 @@ impl CheckpointStore {
         inventories
     }
 
-    async fn fetch_files(&self, peers: &PeerClient, plan: RepairPlan, report: &mut SyncReport) {
-        let mut waiting = plan.missing.into_iter();
+    async fn fetch_files(
+        &self,
+        peers: &PeerClient,
+        files: Vec<(FileId, Vec<NodeId>)>,
+        report: &mut SyncReport,
+    ) {
+        let mut waiting = files.into_iter();
         let mut running = FuturesUnordered::new();
         loop {
             while running.len() < MAX_CONCURRENT_FETCHES
@@ -183,10 +188,34 @@ impl CheckpointStore {
     }
 }
 
+/// Returns the missing files, each with the masters that have it, in the order in which a pass fetches them.
+fn order_fetches(plan: RepairPlan, _kind: PassKind) -> Vec<(FileId, Vec<NodeId>)> {
+    plan.missing.into_iter().collect()
+}
+
 pub(super) fn report_fault(file: &FileId, checked: Result<(), Refusal>) {
     match checked {
         // An absent file has been collected in the meantime.
         Ok(()) | Err(Refusal::Absent) => {}
         Err(error) => tracing::warn!(%file, %error, "a checkpoint file needs repair"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlapping_passes_start_at_opposite_ends() {
+        let find_first = |kind| {
+            let mut plan = RepairPlan::default();
+            for path in ["job.1/dead-letters/b1", "job.1/dead-letters/b2", "job.1/state/b2"] {
+                plan.missing.insert(path.parse().unwrap(), vec![1]);
+            }
+            order_fetches(plan, kind)[0].0.to_string()
+        };
+
+        assert_eq!(find_first(PassKind::Periodic), "job.1/state/b2");
+        assert_eq!(find_first(PassKind::Complete), "job.1/dead-letters/b1");
     }
 }
