@@ -261,20 +261,23 @@ impl Context {
         let changed: Vec<_> = weights.into_iter().filter(|info| info.weight() != 1.0).collect();
         if !changed.is_empty() {
             let roles: Vec<_> = changed.iter().map(|info| (info.role(), 1.0)).collect();
-            scenarios::h_quota::set_weights(self, &roles).await?;
+            scenarios::operator_api::quota::set_weights(self, &roles).await?;
         }
-        let quotas = scenarios::h_quota::quotas(self).await?;
+        let quotas = scenarios::operator_api::quota::quotas(self).await?;
         if !quotas.is_empty() {
-            let none = quotas.iter().map(|quota| scenarios::h_quota::quota_config(quota.role(), &[], &[]));
-            scenarios::h_quota::set_quota(self, none.collect()).await?;
+            let none = quotas
+                .iter()
+                .map(|quota| scenarios::operator_api::quota::quota_config(quota.role(), &[], &[]));
+            scenarios::operator_api::quota::set_quota(self, none.collect()).await?;
         }
         let status = self.query(Type::GetMaintenanceStatus).await?.get_maintenance_status.unwrap_or_default();
         let status = status.status.unwrap_or_default();
         if !status.down_machines.is_empty() {
-            self.operator_call(&scenarios::h_maintenance::stop_call(status.down_machines)).await?;
+            self.operator_call(&scenarios::operator_api::maintenance::stop_call(status.down_machines))
+                .await?;
         }
         if !status.draining_machines.is_empty() {
-            self.operator_call(&scenarios::h_maintenance::schedule_call(Vec::new())).await?;
+            self.operator_call(&scenarios::operator_api::maintenance::schedule_call(Vec::new())).await?;
         }
         for agent in self.agents().await?.iter().filter(|agent| agent.deactivated()) {
             let id = agent.agent_info.as_ref().map_or("", |info| info.id.as_str());

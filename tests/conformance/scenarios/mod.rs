@@ -1,42 +1,11 @@
-//! Scenario implementations, prefixed by their section. Each is a function of a [`Context`](super::Context) whose error
+//! Scenario implementations, one directory per section. Each is a function of a [`Context`](super::Context) whose error
 //! reports what it observed.
 
-pub(crate) mod a_authentication;
-pub(crate) mod a_masters;
-pub(crate) mod a_protocol;
-pub(crate) mod a_subscribe;
-pub(crate) mod b_accept;
-pub(crate) mod b_allocation;
-pub(crate) mod b_filters;
-pub(crate) mod b_offers;
-pub(crate) mod c_containers;
-pub(crate) mod c_executors;
-pub(crate) mod c_kills;
-pub(crate) mod c_tasks;
-pub(crate) mod c_validation;
-pub(crate) mod d_frameworks;
-pub(crate) mod d_reconnect;
-pub(crate) mod e_operations;
-pub(crate) mod e_reconciliation;
-pub(crate) mod f_agents;
-pub(crate) mod f_partitions;
-pub(crate) mod f_removal;
-pub(crate) mod f_reservations;
-pub(crate) mod f_restarts;
-pub(crate) mod g_failover;
-pub(crate) mod g_leaders;
-pub(crate) mod g_operator_state;
-pub(crate) mod h_agent_endpoints;
-pub(crate) mod h_authorization;
-pub(crate) mod h_drain;
-pub(crate) mod h_endpoints;
-pub(crate) mod h_events;
-pub(crate) mod h_files;
-pub(crate) mod h_health;
-pub(crate) mod h_maintenance;
-pub(crate) mod h_nested;
-pub(crate) mod h_quota;
-pub(crate) mod h_reservations;
-pub(crate) mod h_subscribers;
-pub(crate) mod h_summary;
-pub(crate) mod h_volumes;
+pub(crate) mod agents;
+pub(crate) mod frameworks;
+pub(crate) mod masters;
+pub(crate) mod offers;
+pub(crate) mod operator_api;
+pub(crate) mod protocol;
+pub(crate) mod reconciliation;
+pub(crate) mod tasks;

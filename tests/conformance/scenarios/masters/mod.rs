@@ -1,0 +1,5 @@
+//! Section G: master failover.
+
+pub(crate) mod failover;
+pub(crate) mod leaders;
+pub(crate) mod operator_state;

@@ -1,0 +1,4 @@
+//! Section E: reconciliation.
+
+pub(crate) mod operations;
+pub(crate) mod tasks;
