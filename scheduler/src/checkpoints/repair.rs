@@ -189,8 +189,14 @@ impl CheckpointStore {
 }
 
 /// Returns the missing files, each with the masters that have it, in the order in which a pass fetches them.
-fn order_fetches(plan: RepairPlan, _kind: PassKind) -> Vec<(FileId, Vec<NodeId>)> {
-    plan.missing.into_iter().collect()
+///
+/// A joining master runs both kinds at once, and a pass skips only finished copies. In the same order, both would fetch
+/// every file. From opposite ends, they divide the work.
+fn order_fetches(plan: RepairPlan, kind: PassKind) -> Vec<(FileId, Vec<NodeId>)> {
+    match kind {
+        PassKind::Periodic => plan.missing.into_iter().rev().collect(),
+        PassKind::Complete => plan.missing.into_iter().collect(),
+    }
 }
 
 pub(super) fn report_fault(file: &FileId, checked: Result<(), Refusal>) {
