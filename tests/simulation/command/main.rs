@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use tepui_sim::{self as sim, Plan, Settings, raft};
+use tepui_cluster_model::{self as sim, Plan, Settings, raft};
 
 #[derive(Parser)]
 #[command(about = "Runs simulated clusters under faults and checks their invariants")]

@@ -4,7 +4,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use tepui_sim::mutants::{all, run_mutant};
+use tepui_cluster_model::mutants::{all, run_mutant};
 
 #[derive(Parser)]
 #[command(about = "Enables known bugs in the cores and the Raft store, and checks that each one is detected")]

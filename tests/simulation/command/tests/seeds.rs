@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use tepui_sim::{self as sim, Plan, Settings};
+use tepui_cluster_model::{self as sim, Plan, Settings};
 
 const FIXED_SEEDS: u64 = 200;
 
