@@ -53,7 +53,7 @@ pub(crate) enum Shape {
 
 #[derive(Clone, PartialEq)]
 pub(crate) enum Kind {
-    /// Name of a codec in `src/json/kinds.rs`.
+    /// Name of a codec in `src/encoding/json/kinds.rs`.
     Plain(&'static str),
     Enum(String),
     Message(String),

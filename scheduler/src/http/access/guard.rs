@@ -1,6 +1,6 @@
 //! Guards: what protects each route and call, and the scope of a driver's tokens.
 //!
-//! The tables have no wildcard, so a new route or call does not compile without a guard. `tests/guards.rs` sends each
+//! The tables have no wildcard, so a new route or call does not compile without a guard. A router test sends each
 //! one as a principal without rights.
 
 use tepui_proto::plain;

@@ -1,7 +1,7 @@
 //! Leader discovery stream, `GET /tepui/v1/masters`: reports the leader and the member list whenever they change.
 //!
 //! Every master serves it, without authentication, like `/redirect`. The number of subscribers is limited.
-//! `runtime/announcer.rs` produces the content.
+//! `runtime/background/announcer.rs` produces the content.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Scenario tests on a minimal cluster model. `tests/sim` runs the scheduler against the real cores.
+//! Scenario tests on a minimal cluster model. `tests/simulation` runs the scheduler against the real cores.
 
 mod batch;
 mod services;

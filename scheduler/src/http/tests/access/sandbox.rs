@@ -1,4 +1,4 @@
-//! Tests of the sandbox proxy's checks before it contacts an agent. `tests/it/logs.rs` covers the rest, with real
+//! Tests of the sandbox proxy's checks before it contacts an agent. `tests/it/commands` covers the rest, with real
 //! agents.
 
 use hyper::{Method, StatusCode};
