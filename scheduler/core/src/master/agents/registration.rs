@@ -35,19 +35,7 @@ pub(super) enum RegistrationError {
 
 impl Master {
     pub(crate) fn on_agent_register(&mut self, connection: ConnectionId, stream_id: String, call: Call) {
-        if !self.is_serving() {
-            self.close(connection);
-            return;
-        }
-        let id: AgentId = ids::from_wire(call.agent_id.as_ref());
-        if let Err(error) = self.register(connection, stream_id, call) {
-            self.log(
-                LogLevel::Warn,
-                "agent registration rejected",
-                vec![("agent_id", id.to_string()), ("reason", error.to_string())],
-            );
-            self.close(connection);
-        }
+        self.admit_or_close(connection, call, |master, call| master.register(connection, stream_id, call));
     }
 
     fn register(
@@ -78,18 +66,49 @@ impl Master {
         }
         let is_new = id.as_str().is_empty();
         let id = if is_new { self.generate_agent_id() } else { id };
-        self.connections.insert(connection, Peer::Agent(id.clone()));
-        self.failure_detector.record_call(&id);
-        let session = AgentSession::new(connection, stream_id, call.disk_fault);
         if !request.boot_id().is_empty() {
             self.pending_boot_ids.insert(request.boot_id().to_owned(), id.clone());
         }
+
+        self.open_agent_session(&id, AgentSession::new(connection, stream_id, call.disk_fault));
+        self.propose_registration(&id, connection, is_new, accepted_launch_seq, request);
+        Ok(())
+    }
+
+    /// Passes the first call of an agent's stream to `admit`. Closes the stream if this master is not serving, or if
+    /// the call is rejected.
+    pub(super) fn admit_or_close(
+        &mut self,
+        connection: ConnectionId,
+        call: Call,
+        admit: impl FnOnce(&mut Self, Call) -> Result<(), RegistrationError>,
+    ) {
+        if !self.is_serving() {
+            self.close(connection);
+            return;
+        }
+
+        let id: AgentId = ids::from_wire(call.agent_id.as_ref());
+        if let Err(error) = admit(self, call) {
+            self.log_rejected_registration(&id, &error);
+            self.close(connection);
+        }
+    }
+
+    fn log_rejected_registration(&mut self, id: &AgentId, error: &dyn std::fmt::Display) {
+        let fields = vec![("agent_id", id.to_string()), ("reason", error.to_string())];
+        self.log(LogLevel::Warn, "agent registration rejected", fields);
+    }
+
+    /// Makes `session` the agent's only session.
+    pub(super) fn open_agent_session(&mut self, id: &AgentId, session: AgentSession) {
+        self.connections.insert(session.connection, Peer::Agent(id.clone()));
+        self.failure_detector.record_call(id);
+
         if let Some(old) = self.agents.insert(id.clone(), session) {
             // The agent has abandoned its previous stream.
             self.close(old.connection);
         }
-        self.propose_registration(&id, connection, is_new, accepted_launch_seq, request);
-        Ok(())
     }
 
     /// Handles the full state (TELL) of an agent that connected with ATTACH.
@@ -163,11 +182,7 @@ impl Master {
         let operations = match self.build_registration(id, is_new, accepted, request) {
             Ok(operations) => operations,
             Err(error) => {
-                self.log(
-                    LogLevel::Warn,
-                    "agent registration rejected",
-                    vec![("agent_id", id.to_string()), ("reason", error.to_string())],
-                );
+                self.log_rejected_registration(id, &error);
                 self.on_registration_failed(id, connection);
                 return;
             }

@@ -69,19 +69,7 @@ pub(crate) struct Reregistrations {
 impl Master {
     /// Handles an agent that opened its stream with ATTACH.
     pub(crate) fn on_agent_reregister(&mut self, connection: ConnectionId, stream_id: String, call: Call) {
-        if !self.is_serving() {
-            self.close(connection);
-            return;
-        }
-        let id: AgentId = ids::from_wire(call.agent_id.as_ref());
-        if let Err(error) = self.reregister(connection, stream_id, call) {
-            self.log(
-                LogLevel::Warn,
-                "agent registration rejected",
-                vec![("agent_id", id.to_string()), ("reason", error.to_string())],
-            );
-            self.close(connection);
-        }
+        self.admit_or_close(connection, call, |master, call| master.reregister(connection, stream_id, call));
     }
 
     fn reregister(
@@ -104,14 +92,9 @@ impl Master {
         if record.is_some() {
             self.validate_domain(info.and_then(|info| info.domain.as_ref()))?;
         }
-        self.connections.insert(connection, Peer::Agent(id.clone()));
-        self.failure_detector.record_call(&id);
-        if let Some(old) =
-            self.agents.insert(id.clone(), AgentSession::new(connection, stream_id, call.disk_fault))
-        {
-            // The agent has abandoned its previous stream.
-            self.close(old.connection);
-        }
+
+        self.open_agent_session(&id, AgentSession::new(connection, stream_id, call.disk_fault));
+
         let digest = request.standing.unwrap_or_default();
         let digest_matches = || self.registry.agent_state_digest(&id).is_some_and(|known| known == digest);
         // `apply` always compares the digests. Comparing here too saves one log entry for an agent that differs, but

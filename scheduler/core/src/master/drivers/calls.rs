@@ -78,9 +78,7 @@ impl Supervisor {
     pub(crate) fn kill(&mut self, cx: &mut Context<'_>, request: RequestId, call: call::KillDriver) {
         let name = call.name().to_owned();
         match cx.registry.driver(&name) {
-            None => {
-                reject(cx, request, RejectionKind::NotFound, format!("there is no driver named '{name}'"))
-            }
+            None => reject_unknown_driver(cx, request, &name),
             // Killing is idempotent: the driver has already ended.
             Some(driver) if driver.has_ended() => respond(cx, request, kill_response()),
             Some(_) => {
@@ -102,17 +100,11 @@ impl Supervisor {
             Outcome::Done | Outcome::Rejected(RejectReason::DriverEnded) => {
                 respond(cx, request, kill_response())
             }
-            Outcome::Rejected(RejectReason::UnknownDriver) => {
-                reject(cx, request, RejectionKind::NotFound, format!("there is no driver named '{name}'"));
-            }
+            Outcome::Rejected(RejectReason::UnknownDriver) => reject_unknown_driver(cx, request, name),
             other => reject_outcome(cx, request, other),
         }
-        if let Some(driver) = cx.registry.driver(name).cloned() {
-            if *outcome == Outcome::Done {
-                self.force_kill_request(cx, &driver);
-            }
-            self.reconcile(cx, &driver);
-        }
+
+        self.reconcile_after_stop(cx, name, outcome);
     }
 
     /// Proposes a validated and authorized spec for an existing driver.
@@ -151,9 +143,7 @@ impl Supervisor {
             Outcome::Done => {
                 respond(cx, request, operator::Response { r#type: Some(kind as i32), ..Default::default() });
             }
-            Outcome::Rejected(RejectReason::UnknownDriver) => {
-                reject(cx, request, RejectionKind::NotFound, format!("there is no driver named '{name}'"));
-            }
+            Outcome::Rejected(RejectReason::UnknownDriver) => reject_unknown_driver(cx, request, name),
             Outcome::Rejected(RejectReason::DriverEnded) => {
                 reject(
                     cx,
@@ -164,12 +154,18 @@ impl Supervisor {
             }
             other => reject_outcome(cx, request, other),
         }
-        if let Some(driver) = cx.registry.driver(name).cloned() {
-            if *outcome == Outcome::Done {
-                self.force_kill_request(cx, &driver);
-            }
-            self.reconcile(cx, &driver);
+
+        self.reconcile_after_stop(cx, name, outcome);
+    }
+
+    /// Acts on an applied kill, update or restart, each of which stops the driver's current attempt.
+    fn reconcile_after_stop(&mut self, cx: &mut Context<'_>, name: &str, outcome: &Outcome) {
+        let Some(driver) = cx.registry.driver(name).cloned() else { return };
+
+        if *outcome == Outcome::Done {
+            self.force_kill_request(cx, &driver);
         }
+        self.reconcile(cx, &driver);
     }
 
     pub(crate) fn state_cas(
@@ -448,6 +444,10 @@ fn respond(cx: &mut Context<'_>, request: RequestId, response: operator::Respons
 fn reject(cx: &mut Context<'_>, request: RequestId, kind: RejectionKind, reason: impl Into<String>) {
     let reply = Reply::Rejected { kind, reason: reason.into() };
     cx.requests.push(Request::Reply { request, reply });
+}
+
+fn reject_unknown_driver(cx: &mut Context<'_>, request: RequestId, name: &str) {
+    reject(cx, request, RejectionKind::NotFound, format!("there is no driver named '{name}'"));
 }
 
 fn reject_outcome(cx: &mut Context<'_>, request: RequestId, outcome: &Outcome) {
