@@ -237,6 +237,11 @@ impl Fleet {
         self.desired.saturating_sub(count)
     }
 
+    /// Returns whether the job lacks executors in a way that its status should report.
+    pub(super) fn has_shortage(&self, now_ms: u64) -> bool {
+        self.missing(now_ms) > 0
+    }
+
     /// Returns the tasks to kill: those that did not connect in time, and connected ones above the desired count. Each
     /// is returned once.
     pub(super) fn take_surplus(&mut self, now_ms: u64) -> Vec<KillTarget> {
@@ -366,6 +371,18 @@ mod tests {
         assert_eq!(names(fleet.take_duplicates()), [duplicate]);
         assert_eq!(fleet.missing(20), 1);
         assert!(fleet.take_duplicates().is_empty());
+    }
+
+    #[test]
+    fn an_extra_executor_for_a_dead_disk_is_no_shortage() {
+        let mut fleet = Fleet::new("job", 1, 2);
+        fleet.set_desired(3);
+        connect(&mut fleet, 0, &["a", "b"]);
+        assert_eq!(fleet.missing(0), 1, "the disk gets an executor when its host returns");
+        assert!(!fleet.has_shortage(0));
+
+        connect(&mut fleet, 0, &["a"]);
+        assert!(fleet.has_shortage(0));
     }
 
     #[test]

@@ -104,6 +104,8 @@ pub(crate) struct FrameworkScheduler {
     launch_after: Option<Instant>,
     /// Since when executors have been missing.
     missing_since: Option<Instant>,
+    /// Since when the fleet has had a shortage.
+    shortage_since: Option<Instant>,
     /// Offers have been revived for the current shortage.
     revived: bool,
     /// When the receivers' disks were last counted.
@@ -137,6 +139,7 @@ impl FrameworkScheduler {
             started_at: Instant::now(),
             launch_after: None,
             missing_since: None,
+            shortage_since: None,
             revived: false,
             disks_counted_at: None,
             agents_probed_at: Instant::now(),
@@ -297,7 +300,10 @@ impl FrameworkScheduler {
 
     /// Describes the executor shortage, if no offer has fit the missing executors for a while.
     fn shortage(&self) -> Option<String> {
-        self.missing_since.filter(|since| since.elapsed() >= SHORTAGE_REPORT_DELAY)?;
+        if self.shortage_since?.elapsed() < SHORTAGE_REPORT_DELAY {
+            return None;
+        }
+
         let (running, wanted) = (self.connected.executors().len(), self.fleet.desired());
         let agent = if self.has_receivers() { "no other agent" } else { "no agent" };
         Some(format!(
@@ -331,6 +337,13 @@ impl FrameworkScheduler {
             info!(task, "killing executor that is surplus or did not connect");
             self.kill(&task, agent).await?;
         }
+
+        if !self.fleet.has_shortage(now_ms) {
+            self.shortage_since = None;
+        } else if self.may_launch() {
+            self.shortage_since.get_or_insert_with(Instant::now);
+        }
+
         if self.fleet.missing(now_ms) == 0 {
             self.missing_since = None;
             self.revived = false;
