@@ -50,6 +50,9 @@ pub(crate) type KillTarget = (String, Option<String>);
 pub(crate) struct Fleet {
     job: String,
     generation: u64,
+    /// The job's `executors.count`.
+    configured: u32,
+    /// Exceeds `configured` if more agents than that have a WAL disk.
     desired: u32,
     launched: u64,
     startup_timeout_ms: u64,
@@ -71,6 +74,7 @@ impl Fleet {
         Self {
             job: job.to_owned(),
             generation,
+            configured: desired,
             desired,
             launched: 0,
             startup_timeout_ms: STARTUP_TIMEOUT_MS,
@@ -237,9 +241,10 @@ impl Fleet {
         self.desired.saturating_sub(count)
     }
 
-    /// Returns whether the job lacks executors in a way that its status should report.
+    /// Returns whether fewer executors run or start than the job file asks for.
     pub(super) fn has_shortage(&self, now_ms: u64) -> bool {
-        self.missing(now_ms) > 0
+        let extra = self.desired.saturating_sub(self.configured);
+        self.missing(now_ms) > extra
     }
 
     /// Returns the tasks to kill: those that did not connect in time, and connected ones above the desired count. Each

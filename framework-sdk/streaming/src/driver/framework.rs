@@ -304,7 +304,8 @@ impl FrameworkScheduler {
             return None;
         }
 
-        let (running, wanted) = (self.connected.executors().len(), self.fleet.desired());
+        let running = self.connected.executors().len();
+        let wanted = self.job.executors.count;
         let agent = if self.has_receivers() { "no other agent" } else { "no agent" };
         Some(format!(
             "{running} of {wanted} executors run: {agent} offers `executors.cpus` and `executors.mem`"
