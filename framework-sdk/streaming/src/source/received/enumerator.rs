@@ -172,6 +172,10 @@ impl WalEnumerator {
     /// Returns a message that names the unreachable agents, if any. Changes nothing on their disks.
     pub(crate) async fn check_availability(&mut self) -> Option<String> {
         let listing = list_wals(&self.client).await.ok()?;
+        self.describe_outage(&listing)
+    }
+
+    fn describe_outage(&mut self, listing: &WalListing) -> Option<String> {
         self.report_unreadable(&listing.unreachable, None)
     }
 
@@ -378,4 +382,37 @@ pub(crate) fn sequence_numbers(position: &Position) -> std::collections::BTreeMa
         .iter()
         .filter_map(|(name, at)| Some((name.strip_prefix(super::SENDER_PREFIX)?, at.offset)))
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::job::Input;
+
+    fn create_enumerator(copies: u64) -> WalEnumerator {
+        let text = format!(
+            "name = 'a'\nsink.kind = 'stdout'\n[source]\nkind = 'http'\nlisten = '127.0.0.1:0'\nwal = '/wal'\n\
+             copies = {copies}\ncolumns = [{{ name = 'n' }}]\n"
+        );
+        let job = Job::from_toml_str(&text).unwrap();
+        let Input::Received(receiver) = &job.source.input else { panic!("the job has no receivers") };
+        WalEnumerator::new(&job, receiver)
+    }
+
+    fn list_servers(reachable: usize, unreachable: usize) -> WalListing {
+        WalListing {
+            reachable: vec![WalEndpoint::default(); reachable],
+            unreachable: vec![WalEndpoint::default(); unreachable],
+            ..WalListing::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn a_batch_is_stalled_only_if_all_replicas_of_a_wal_may_be_unreachable() {
+        let cases = [(2, 3, 0, false), (2, 2, 1, false), (2, 1, 2, true), (2, 0, 1, true), (1, 2, 1, true)];
+        for (copies, reachable, unreachable, is_stalled) in cases {
+            let outage = create_enumerator(copies).describe_outage(&list_servers(reachable, unreachable));
+            assert_eq!(outage.is_some(), is_stalled, "{copies} copies, {reachable} up, {unreachable} down");
+        }
+    }
 }
