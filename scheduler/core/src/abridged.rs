@@ -22,7 +22,10 @@ pub(crate) fn abridge(executor: &mut ExecutorInfo) {
     {
         *data = sha256(data);
     }
-    executor.resources.iter_mut().for_each(upgrade_format);
+
+    for resource in &mut executor.resources {
+        upgrade_format(resource);
+    }
     for text in [&mut executor.name, &mut executor.source] {
         *text = text.take().filter(|text| text.len() <= MAX_TEXT_BYTES);
     }
@@ -42,9 +45,12 @@ pub(crate) fn is_same_executor(known: &ExecutorInfo, given: &ExecutorInfo) -> bo
     if known == given {
         return true;
     }
-    let (known, given) = (&normalize(known.clone()), &normalize(given.clone()));
+
+    let known = &normalize(known.clone());
+    let given = &normalize(given.clone());
     let mut abridged = given.clone();
     abridge(&mut abridged);
+
     if known.data.is_none() {
         abridged.data = None;
         let without_data = ExecutorInfo { data: None, ..given.clone() };
@@ -55,7 +61,9 @@ pub(crate) fn is_same_executor(known: &ExecutorInfo, given: &ExecutorInfo) -> bo
 
 /// Normalizes an executor for comparison: clears the ignored fields and sorts the unordered lists.
 fn normalize(mut executor: ExecutorInfo) -> ExecutorInfo {
-    (executor.labels, executor.shutdown_grace_period) = (None, None);
+    executor.labels = None;
+    executor.shutdown_grace_period = None;
+
     if let Ok(resources) = Resources::from_proto(&executor.resources) {
         executor.resources = resources.to_proto();
     }

@@ -27,11 +27,13 @@ pub fn to_stack_format(list: &[Resource]) -> Result<Vec<Resource>, ResourceError
 
 /// Converts the legacy `role` and `reservation` fields to a reservation stack, in place.
 pub fn upgrade_format(resource: &mut Resource) {
-    let (role, old) = (resource.role.take(), resource.reservation.take());
+    let role = resource.role.take();
+    let old = resource.reservation.take();
     let Some(role) = role.filter(|role| role != tepui_proto::role::ANY) else { return };
     if !resource.reservations.is_empty() {
         return;
     }
+
     let kind = match old {
         Some(_) => reservation_info::Type::Dynamic,
         None => reservation_info::Type::Static,

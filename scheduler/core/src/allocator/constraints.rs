@@ -163,6 +163,8 @@ fn check_budget(constraints: &OfferConstraints) -> Result<(), ConstraintsError> 
         if pattern.len() > MAX_REGEX_BYTES {
             break;
         }
+
+        // The cost of parsing is charged first, because parsing itself can be slow.
         remaining = remaining
             .checked_sub(patterns::estimate_parse_cost(pattern))
             .ok_or(ConstraintsError::OverBudget)?;
@@ -183,6 +185,7 @@ pub(super) fn compile_stored(
         if count > MAX_CONSTRAINTS {
             return Err(ConstraintsError::TooMany);
         }
+
         let for_role =
             compile_role(wire).map_err(|problem| ConstraintsError::Role { role: role.clone(), problem })?;
         compiled.insert(Arc::from(role.as_str()), Arc::new(for_role));
@@ -194,6 +197,7 @@ fn compile_role(wire: &WireRoleConstraints) -> Result<RoleConstraints, Constrain
     if wire.groups.is_empty() {
         return Err(ConstraintProblem::NoGroups);
     }
+
     let mut groups = Vec::new();
     for group in &wire.groups {
         if group.attribute_constraints.is_empty() {
@@ -217,6 +221,7 @@ fn compile_constraint(wire: &AttributeConstraint) -> Result<Constraint, Constrai
         },
         None => return Err(ConstraintProblem::EmptySelector),
     };
+
     let predicate = wire.predicate.as_ref().and_then(|predicate| predicate.predicate.as_ref());
     let predicate = predicate.ok_or(ConstraintProblem::UnknownPredicate)?;
     Ok(Constraint { selector, predicate: compile_predicate(predicate)? })
@@ -254,8 +259,10 @@ fn parse_regex(pattern: &str) -> Result<(String, usize), ConstraintProblem> {
     if pattern.len() > MAX_REGEX_BYTES {
         return Err(ConstraintProblem::RegexTooLong { bytes: pattern.len() });
     }
+
     let mut syntax = ast::parse::ParserBuilder::new().nest_limit(MAX_NESTING).build();
     syntax.parse(pattern).map_err(|error| convert_regex_error(pattern, &error))?;
+
     let rewritten = patterns::use_ascii_classes(pattern);
     let parse = |unicode: bool| {
         let mut parser = ParserBuilder::new();
@@ -263,6 +270,7 @@ fn parse_regex(pattern: &str) -> Result<(String, usize), ConstraintProblem> {
         parser.parse(&rewritten).map_err(|error| convert_regex_error(pattern, &error))
     };
     let tree = parse(true)?;
+
     // The limit applies to the byte-oriented program. A pattern that requires Unicode is measured in Unicode mode.
     let steps = patterns::program_size(parse(false).as_ref().unwrap_or(&tree), false);
     if steps > MAX_PROGRAM_SIZE {
@@ -301,7 +309,8 @@ pub fn excluded_agents<'a>(
     let excluded = |role: &String| {
         let Some(for_role) = compiled.get(role.as_str()) else { return (role.clone(), Vec::new()) };
         let rejected = agents.clone().filter(|info| {
-            let (hostname, domain) = (info.hostname(), info.domain.as_ref());
+            let hostname = info.hostname();
+            let domain = info.domain.as_ref();
             !for_role.allows(&AgentProperties { hostname, domain, attributes: &info.attributes })
         });
         (role.clone(), rejected.map(|info| ids::from_wire(info.id.as_ref())).collect())
@@ -338,6 +347,7 @@ impl Constraint {
                 }
             }
         };
+
         self.predicate.matches(&selected)
     }
 }

@@ -97,9 +97,12 @@ impl AllocationCycle {
         if self.remaining() > 0 {
             return;
         }
+
         let dirty = std::mem::take(&mut self.dirty);
         let all = std::mem::take(&mut self.all_dirty);
         let mut order = if all { all_agents(&dirty) } else { dirty.into_iter().collect() };
+
+        // With guarantees, the cycle visits every agent twice: once in each stage, in independent orders.
         self.guarantee_steps = 0;
         if guarantees {
             self.guarantee_steps = order.len();
@@ -108,6 +111,7 @@ impl AllocationCycle {
             self.shuffle(first);
         }
         self.shuffle(&mut order[self.guarantee_steps..]);
+
         self.order = order;
         self.completed = 0;
         self.cycles_started += 1;

@@ -168,13 +168,20 @@ impl Allocator {
             explanation.framework.push(NoOfferReason::UnknownFramework);
             return explanation;
         };
-        let conditions = [
-            (state.roles.contains(role), NoOfferReason::NotSubscribed),
-            (state.active, NoOfferReason::NotConnected),
-            (!state.suppressed.contains(role), NoOfferReason::Suppressed),
-            (!state.paused, NoOfferReason::Backpressure),
-        ];
-        explanation.framework.extend(conditions.iter().filter(|(met, _)| !met).map(|(_, reason)| *reason));
+
+        if !state.roles.contains(role) {
+            explanation.framework.push(NoOfferReason::NotSubscribed);
+        }
+        if !state.active {
+            explanation.framework.push(NoOfferReason::NotConnected);
+        }
+        if state.suppressed.contains(role) {
+            explanation.framework.push(NoOfferReason::Suppressed);
+        }
+        if state.paused {
+            explanation.framework.push(NoOfferReason::Backpressure);
+        }
+
         let scratch = Planner::new(self, now_ms);
         let Some(position) = self.ledger.find(framework.as_str(), role) else { return explanation };
         let node = scratch.ledger.node(position.node);
@@ -182,6 +189,7 @@ impl Allocator {
         if !explanation.framework.is_empty() {
             return explanation;
         }
+
         let allowance = scratch.allowance(position.node);
         for agent in self.agents.values() {
             let supply = AgentSupply::new(self, agent);
@@ -193,6 +201,7 @@ impl Allocator {
                 let result = scratch.offerable(&supply, node, client, allowance.as_ref());
                 result.err().unwrap_or(NoOfferReason::Waiting)
             };
+
             let group = explanation.agents.entry(reason).or_default();
             group.agents += 1;
             if reason == NoOfferReason::Refused {
@@ -211,11 +220,13 @@ impl Allocator {
         for agent in self.agents.values().filter(|agent| agent.is_offerable()) {
             largest = largest.at_least(&supply::known_quantities(&agent.free, &self.kinds));
         }
+
         let (filters, filters_end_ms) = self.filters.summary(framework.as_str(), role, now_ms);
         let position = self.ledger.find(framework.as_str(), role);
         let client = position.and_then(|position| self.ledger.node(position.node).client(position.slot));
         let minimum = client.map_or(&self.minimum, |client| &client.properties.minimum);
         let (weight, share) = self.ledger.weight_and_share(role);
+
         RoleStats {
             weight,
             share,

@@ -14,6 +14,7 @@ impl FilterCounts {
         if before == after {
             return;
         }
+
         let current = self.0.get(role).copied().unwrap_or_default();
         let count = current.saturating_add(after as u64).saturating_sub(before as u64);
         if count == 0 {

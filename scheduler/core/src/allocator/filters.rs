@@ -61,6 +61,7 @@ pub fn refuse_ms(refuse_seconds: Option<f64>, minimum_ms: u64) -> u64 {
     if seconds == 0.0 {
         return 0;
     }
+
     let ms = (seconds * 1000.0).min(MAX_REFUSE_MS as f64) as u64;
     ms.max(minimum_ms)
 }
@@ -72,12 +73,14 @@ impl DeclineFilters {
         let role = client.1.clone();
         let filters = agent.by_client.entry(client).or_default();
         let before = filters.len();
+
         // Drop filters that the new one covers and outlasts.
         filters.retain(|old| !(old.until_ms <= until_ms && declined.contains(&old.declined)));
         if filters.len() == MAX_PER_AGENT_AND_CLIENT {
             filters.sort_by_key(|old| old.until_ms);
             filters.remove(0);
         }
+
         filters.push(DeclineFilter { declined, until_ms });
         self.active.update(&role, before, filters.len());
         self.deadlines.insert((until_ms, agent_id.clone()));
@@ -94,6 +97,7 @@ impl DeclineFilters {
             if *until_ms > now_ms {
                 break;
             }
+
             let Some((_, agent_id)) = self.deadlines.pop_first() else { break };
             if let Some(agent) = self.by_agent.get_mut(&agent_id) {
                 agent.retain(&mut self.active, |filter| filter.until_ms > now_ms);
@@ -131,6 +135,7 @@ impl DeclineFilters {
             });
             !agent.by_client.is_empty()
         });
+
         let by_agent = &self.by_agent;
         self.deadlines.retain(|(_, agent_id)| by_agent.contains_key(agent_id));
     }

@@ -69,6 +69,7 @@ impl Framework {
     fn own_minimum(&self, role: &str) -> Option<Minimum> {
         let filter = self.info.offer_filters.get(role)?;
         let minimums = filter.min_allocatable_resources.as_ref()?;
+
         let amounts = |minimum: &v1::offer_filters::ResourceQuantities| {
             let amount = |(name, scalar): (&String, &v1::value::Scalar)| {
                 (Arc::from(name.as_str()), Millis::from_f64(scalar.value()).unwrap_or(Millis(i64::MAX)))
@@ -111,6 +112,7 @@ impl Allocator {
             new.raw_constraints.clone_from(&old.raw_constraints);
             new.constraints.clone_from(&old.constraints);
         }
+
         let old = self.frameworks.insert(id.clone(), new.clone());
         if let Some(old) = &old {
             for role in &old.roles {
@@ -124,6 +126,7 @@ impl Allocator {
                 }
             }
         }
+
         for role in &new.roles {
             self.ledger.set_client(new.traits(id, role, &self.minimum), new.wants_offers(role));
         }
@@ -139,8 +142,10 @@ impl Allocator {
         else {
             return;
         };
+
         framework.raw_constraints = raw.cloned();
         framework.constraints = raw.and_then(|raw| constraints::compile_stored(raw).ok()).unwrap_or_default();
+
         let framework = framework.clone();
         for role in &framework.roles {
             self.ledger.set_client(framework.traits(id, role, &self.minimum), framework.wants_offers(role));
@@ -180,6 +185,7 @@ impl Allocator {
     pub fn set_paused(&mut self, id: &FrameworkId, paused: bool) {
         let Some(framework) = self.frameworks.get_mut(id) else { return };
         framework.paused = paused;
+
         for role in &framework.roles {
             self.ledger.set_client(framework.traits(id, role, &self.minimum), framework.wants_offers(role));
         }
@@ -224,6 +230,7 @@ impl Allocator {
             self.headroom_tracker.record_full_pass(now_ms);
             self.mark_all();
         }
+
         for agent in self.filters.expire(now_ms) {
             self.mark(&agent);
         }
@@ -259,6 +266,7 @@ impl Allocator {
         if let Some(position) = self.ledger.find(id.as_str(), role) {
             return position;
         }
+
         let traits = ClientProperties {
             key: (id.clone(), Arc::from(role)),
             name: Arc::from(id.as_str()),
@@ -285,12 +293,15 @@ impl Allocator {
     fn set_suppressed(&mut self, id: &FrameworkId, role: &str, suppressed: bool) {
         let Some(framework) = self.frameworks.get_mut(id) else { return };
         let Some(role) = framework.roles.get(role).cloned() else { return };
+
         if suppressed {
             framework.suppressed.insert(role.clone());
         } else {
             framework.suppressed.remove(&role);
         }
-        let (traits, wants) = (framework.traits(id, &role, &self.minimum), framework.wants_offers(&role));
+
+        let traits = framework.traits(id, &role, &self.minimum);
+        let wants = framework.wants_offers(&role);
         self.ledger.set_client(traits, wants);
     }
 }

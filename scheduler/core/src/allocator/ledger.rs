@@ -232,26 +232,38 @@ impl Ledger {
     /// Applies a quota-related change to a top-level role and updates the sum of unmet guarantees.
     fn update_top_role(&mut self, node: usize, change: impl FnOnce(&mut RoleNode)) {
         let before = self.nodes[node].unmet_guarantee();
-        let guaranteed =
+        let has_guarantee =
             |node: &RoleNode| node.quota.as_ref().is_some_and(|quota| !quota.guarantees.is_zero());
-        self.guaranteed_count -= usize::from(guaranteed(&self.nodes[node]));
+        if has_guarantee(&self.nodes[node]) {
+            self.guaranteed_count -= 1;
+        }
         let consumed = self.nodes[node].consumed();
+
         change(self.node_mut(node));
+
         self.consumption_fell |= self.nodes[node].has_consumption_fallen(&consumed);
-        self.guaranteed_count += usize::from(guaranteed(&self.nodes[node]));
+        if has_guarantee(&self.nodes[node]) {
+            self.guaranteed_count += 1;
+        }
+
         self.update_unmet_guarantees(node, before);
         self.unpark_subtree(node);
     }
 
     fn update_unmet_guarantees(&mut self, node: usize, before: Option<Quantities>) {
         let after = self.nodes[node].unmet_guarantee();
+
         if let Some(before) = before {
             self.required = self.required.minus(&before);
-            self.unmet_count -= usize::from(!before.is_zero());
+            if !before.is_zero() {
+                self.unmet_count -= 1;
+            }
         }
         if let Some(after) = after {
             self.required = self.required.plus(&after);
-            self.unmet_count += usize::from(!after.is_zero());
+            if !after.is_zero() {
+                self.unmet_count += 1;
+            }
         }
     }
 
@@ -271,22 +283,33 @@ impl Ledger {
                 slot
             }
         };
-        let mut own_minimums = usize::from(properties.own_minimum);
-        let mut old_minimums = 0;
-        let (allocated, allocations) = match &mut entry.clients[slot] {
-            Some(old) => {
-                old_minimums = usize::from(old.properties.own_minimum);
-                if let Some(rank) = old.rank.take() {
-                    entry.queue.remove(&rank);
-                }
-                (old.allocated, old.allocations)
-            }
-            None => (Quantities::default(), 0),
+
+        // A client that is replaced keeps its allocation, and leaves the queue.
+        let has_own_minimum = properties.own_minimum;
+        let mut had_own_minimum = false;
+        let mut client = Client {
+            properties: Arc::new(properties),
+            allocated: Quantities::default(),
+            allocations: 0,
+            rank: None,
         };
-        entry.clients[slot] =
-            Some(Client { properties: Arc::new(properties), allocated, allocations, rank: None });
-        own_minimums += self.own_minimums;
-        self.own_minimums = own_minimums - old_minimums;
+        if let Some(old) = entry.clients[slot].take() {
+            had_own_minimum = old.properties.own_minimum;
+            client.allocated = old.allocated;
+            client.allocations = old.allocations;
+            if let Some(rank) = old.rank {
+                entry.queue.remove(&rank);
+            }
+        }
+        entry.clients[slot] = Some(client);
+
+        if has_own_minimum {
+            self.own_minimums += 1;
+        }
+        if had_own_minimum {
+            self.own_minimums -= 1;
+        }
+
         let position = ClientPosition { node, slot };
         if active {
             self.enqueue(position);
@@ -301,15 +324,20 @@ impl Ledger {
         let Some(position) = self.find(framework_id, role) else { return };
         let entry = self.node_mut(position.node);
         let Some(client) = &mut entry.clients[position.slot] else { return };
+
         if let Some(rank) = client.rank.take() {
             entry.queue.remove(&rank);
         }
+
         if client.allocated.is_zero() {
             let own_minimum = client.properties.own_minimum;
             entry.clients[position.slot] = None;
             entry.slots.remove(framework_id);
-            self.own_minimums -= usize::from(own_minimum);
+            if own_minimum {
+                self.own_minimums -= 1;
+            }
         }
+
         self.resort_upwards(position.node);
         self.prune(position.node);
     }
@@ -389,6 +417,7 @@ impl Ledger {
     /// Adds resources to a client's allocation, and `allocations` to its allocation count.
     pub(crate) fn charge(&mut self, position: ClientPosition, counted: &ChargedAmounts, allocations: u64) {
         self.charge_shared(position, &counted.shared);
+
         let amounts = &counted.all;
         let entry = self.node_mut(position.node);
         if let Some(client) = &mut entry.clients[position.slot] {
@@ -397,6 +426,8 @@ impl Ledger {
         }
         entry.own_allocated = entry.own_allocated.plus(amounts);
         entry.own_allocations += allocations;
+
+        // The role and each of its ancestors count the allocations of their whole subtree.
         let mut node = Some(position.node);
         while let Some(index) = node {
             let before = self.nodes[index].unmet_guarantee();
@@ -409,6 +440,7 @@ impl Ledger {
                 self.update_unmet_guarantees(index, before);
             }
         }
+
         self.requeue(position);
         self.resort_upwards(position.node);
     }
@@ -416,12 +448,14 @@ impl Ledger {
     /// Subtracts resources from a client's allocation.
     pub(crate) fn release(&mut self, position: ClientPosition, counted: &ChargedAmounts) {
         self.release_shared(position, &counted.shared);
+
         let amounts = &counted.all;
         let entry = self.node_mut(position.node);
         if let Some(client) = &mut entry.clients[position.slot] {
             client.allocated = client.allocated.minus(amounts);
         }
         entry.own_allocated = entry.own_allocated.minus(amounts);
+
         let mut node = Some(position.node);
         while let Some(index) = node {
             let before = self.nodes[index].unmet_guarantee();
@@ -436,6 +470,7 @@ impl Ledger {
                 self.update_unmet_guarantees(index, before);
             }
         }
+
         self.requeue(position);
         self.resort_upwards(position.node);
         self.unpark_subtree(self.nodes[position.node].top);
@@ -446,6 +481,7 @@ impl Ledger {
         if !std::mem::take(&mut self.stale) {
             return;
         }
+
         for node in 1..self.nodes.len() {
             let slots: Vec<usize> = self.nodes[node].queue.values().copied().collect();
             for slot in slots {
@@ -465,6 +501,7 @@ impl Ledger {
         if let Some(node) = self.by_path.get(role) {
             return *node;
         }
+
         let ends = role.match_indices('/').map(|(end, _)| end).chain([role.len()]);
         let mut node = ROOT;
         for end in ends {
@@ -482,11 +519,13 @@ impl Ledger {
         let index = self.free_nodes.pop().unwrap_or(self.nodes.len());
         let top = if parent == ROOT { index } else { self.nodes[parent].top };
         let node = RoleNode::new(path.clone(), Some(parent), top);
+
         if index == self.nodes.len() {
             self.nodes.push(node);
         } else {
             self.nodes[index] = node;
         }
+
         self.node_mut(parent).children += 1;
         self.by_path.insert(path, index);
         index
@@ -502,6 +541,7 @@ impl Ledger {
             if used || entry.quota.is_some() || entry.weight != Weight::ONE || entry.has_reservations() {
                 return;
             }
+
             let path = entry.path.clone();
             self.by_path.remove(&path);
             self.nodes[index] = RoleNode::new(Arc::from(""), None, ROOT);
@@ -515,6 +555,7 @@ impl Ledger {
         let totals = self.totals;
         let entry = self.node_mut(position.node);
         let Some(client) = &mut entry.clients[position.slot] else { return };
+
         let rank = Rank {
             share: Share::dominant(&client.allocated, &totals, Weight::ONE),
             allocations: client.allocations,
@@ -549,6 +590,7 @@ impl Ledger {
         if let Some(rank) = entry.own_rank.take() {
             entry.order.remove(&rank);
         }
+
         if entry.is_waiting() {
             let share = Share::dominant(&entry.own_allocated, &totals, Weight::ONE);
             let rank = Rank { share, allocations: entry.own_allocations, name: entry.virtual_path.clone() };
@@ -562,6 +604,7 @@ impl Ledger {
         let totals = self.totals;
         let entry = self.node_mut(node);
         let Some(parent) = entry.parent else { return };
+
         let old = entry.rank.take();
         if !entry.order.is_empty() {
             entry.rank = Some(Rank {
@@ -571,6 +614,7 @@ impl Ledger {
             });
         }
         let new = entry.rank.clone();
+
         let parent_node = self.node_mut(parent);
         if let Some(rank) = old {
             parent_node.order.remove(&rank);

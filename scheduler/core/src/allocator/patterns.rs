@@ -15,7 +15,8 @@ const UTF8_COST: usize = 8;
 /// Restricts `\d`, `\s`, `\w`, `\b` and their negations in a valid pattern to ASCII, as in RE2. The Unicode `\w` has
 /// hundreds of ranges. Classes nest, so the replacements are also valid inside brackets.
 pub(super) fn use_ascii_classes(pattern: &str) -> String {
-    let (mut rewritten, mut chars) = (String::new(), pattern.chars());
+    let mut rewritten = String::new();
+    let mut chars = pattern.chars();
     while let Some(ch) = chars.next() {
         let escaped = if ch == '\\' { chars.next() } else { None };
         match escaped {
@@ -37,12 +38,14 @@ pub(super) fn use_ascii_classes(pattern: &str) -> String {
 pub(super) fn estimate_parse_cost(pattern: &str) -> usize {
     let count = |parts: &[&str]| parts.iter().map(|part| pattern.matches(part).count()).sum::<usize>();
     let properties = count(&[r"\p", r"\P"]);
+
     let has_flag_i = |rest: &str| rest.chars().take_while(char::is_ascii_alphabetic).any(|flag| flag == 'i');
     let ignores_case = pattern.split('?').skip(1).any(has_flag_i);
     let has_wide_class = !pattern.is_ascii()
         || properties + count(&[r"\x", r"\u", r"\U", r"\D", r"\S", r"\W"]) > 0
         || pattern.split_once('[').is_some_and(|(_, rest)| rest.contains('[') && rest.contains('^'));
     let folds = if ignores_case && has_wide_class { properties + count(&["[", "&&", "--", "~~"]) } else { 0 };
+
     BASE_COST + pattern.len() / 4 + properties * PROPERTY_COST + folds * FOLD_COST
 }
 

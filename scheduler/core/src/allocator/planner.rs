@@ -84,6 +84,7 @@ impl Allocator {
         if self.options.role_sorter == Sorter::Random {
             planner.probabilities = planner.ledger.probabilities();
         }
+
         let mut allocations = Vec::new();
         // The resources that the guarantee stage leaves on each agent, for the second stage.
         let mut remaining: BTreeMap<&AgentId, Resources> = BTreeMap::new();
@@ -96,17 +97,21 @@ impl Allocator {
                 if let Some(rest) = remaining.remove(&agent.id) {
                     supply.remaining = rest;
                 }
+
                 let before = allocations.len();
-                (planner.sorter_seed, planner.role_order) = (step.sorter_seed, None);
+                planner.sorter_seed = step.sorter_seed;
+                planner.role_order = None;
                 planner.plan_agent(&mut supply, step.stage, &mut allocations);
                 if step.stage == Stage::Guarantees && allocations.len() > before {
                     remaining.insert(&agent.id, supply.remaining);
                 }
             }
+
             if planner.cost >= budget {
                 break;
             }
         }
+
         (planner.finish(), done, allocations)
     }
 
@@ -179,11 +184,13 @@ impl<'a> Planner<'a> {
                 self.ledger.to_mut().set_parked(role, false);
             }
         }
+
         self.meet_demands(supply, allocations);
         while self.has_usable_resources(supply) {
             let Some(grant) = self.next_grant(supply, stage) else { return };
             self.apply_grant(supply, &grant);
             self.cost = self.cost.saturating_add(OFFER_COST);
+
             let (framework, role) = grant.properties.key.clone();
             let agent = supply.agent.id.clone();
             allocations.push(Allocation { agent, framework, role, resources: grant.resources, driver: None });
@@ -207,12 +214,14 @@ impl<'a> Planner<'a> {
                 next += 1;
                 continue;
             }
+
             self.demands.remove(next);
             let counted = supply::charged_amounts(&demand.resources, &self.allocator.kinds, &supply.agent.id);
             self.headroom = self.headroom.minus(&counted.unreserved);
             if let Some(position) = self.ledger.find(demand.framework.as_str(), &demand.role) {
                 self.ledger.to_mut().charge(position, &counted, 0);
             }
+
             supply.remaining = supply.remaining.less(&demand.resources);
             allocations.push(Allocation {
                 agent: supply.agent.id.clone(),
@@ -228,10 +237,12 @@ impl<'a> Planner<'a> {
         if demand.excluded_agent.as_ref() == Some(&supply.agent.id) {
             return false;
         }
+
         let eligibility = Eligibility { role: &demand.role, revocable: false, shared: false, refined: true };
         if !supply.eligible(eligibility).contains(&demand.resources) {
             return false;
         }
+
         let Some(node) = self.ledger.nearest_node(&demand.role) else { return true };
         let Some((top, quota)) = self.ledger.quota_of(node) else { return true };
         let required = supply::headroom(&demand.resources, &self.allocator.kinds);
@@ -242,13 +253,16 @@ impl<'a> Planner<'a> {
     /// out.
     fn next_grant(&mut self, supply: &AgentSupply<'_>, stage: Stage) -> Option<Grant> {
         self.draw_roles();
-        let (mut checks, mut to_park) = (0, Vec::new());
+        let mut checks = 0;
+        let mut to_park = Vec::new();
         let available = match stage {
             Stage::Guarantees => supply::headroom(&supply.remaining, &self.allocator.kinds),
             Stage::All => Quantities::default(),
         };
+
         let visit = |index: usize, node: &RoleNode| {
             checks += 1;
+            // This stage serves only roles with an unmet guarantee to which the agent can contribute.
             if stage == Stage::Guarantees {
                 let unmet = self.unmet_guarantee(index);
                 if unmet.is_zero() {
@@ -258,6 +272,7 @@ impl<'a> Planner<'a> {
                     return ControlFlow::Continue(());
                 }
             }
+
             let allowance = self.allowance(index);
             let mut try_grant = |(slot, client): (usize, &Client)| {
                 checks += 1;
@@ -275,31 +290,42 @@ impl<'a> Planner<'a> {
                     random_sorter::uniform_order(seed, node.queue()).into_iter().find_map(&mut try_grant)
                 }
             };
+
             if let Some(grant) = grant {
                 return ControlFlow::Break(grant);
             }
+            // No framework of this role takes anything. The role is parked only after the walk, which reads the order
+            // that parking changes.
             if allowance.is_some_and(|max| self.is_exhausted(index, node, &max)) {
                 to_park.push(index);
             }
             ControlFlow::Continue(())
         };
+
         let grant = match &self.role_order {
             None => self.ledger.walk(visit),
             Some(roles) => self.ledger.visit_in_order(roles, visit),
         };
+
         self.cost = self.cost.saturating_add(checks * CHECK_COST + to_park.len() * PARK_COST);
-        for role in to_park {
+        self.park_roles(to_park, stage);
+        grant
+    }
+
+    /// Takes roles that can get nothing out of the sorter's order, so that later searches skip them.
+    fn park_roles(&mut self, roles: Vec<usize>, stage: Stage) {
+        for role in roles {
             if self.is_at_limit(role) {
                 self.ledger.to_mut().park_at_limit(role);
                 continue;
             }
+
             self.ledger.to_mut().set_parked(role, true);
             match stage {
                 Stage::Guarantees => self.parked_for_stage.push(role),
                 Stage::All => self.parked.push(role),
             }
         }
-        grant
     }
 
     /// Draws the role order for the current agent, if the role sorter is random and the order has not been drawn yet.
@@ -320,10 +346,8 @@ impl<'a> Planner<'a> {
         allowance: Option<&Quantities>,
     ) -> Result<Resources, NoOfferReason> {
         let properties = &*client.properties;
-        if !properties.gpus
-            && self.allocator.options.filter_gpus
-            && supply.agent.total_amounts.get(GPUS_INDEX) > 0
-        {
+        let has_gpus = supply.agent.total_amounts.get(GPUS_INDEX) > 0;
+        if has_gpus && self.allocator.options.filter_gpus && !properties.gpus {
             return Err(NoOfferReason::GpuAgent);
         }
         if supply.remote && !properties.region_aware {
@@ -332,6 +356,7 @@ impl<'a> Planner<'a> {
         if supply.remaining.is_empty() {
             return Err(NoOfferReason::NothingFree);
         }
+
         let eligibility = Eligibility {
             role: &node.path,
             revocable: properties.revocable,
@@ -342,25 +367,27 @@ impl<'a> Planner<'a> {
         if resources.is_empty() {
             return Err(NoOfferReason::ReservedForOthers);
         }
+
         // Shared resources are never used up, so an offer of only those would repeat forever.
         let only_shared =
             |part: &Resources| !supply.plain && part.iter().all(|(identity, _)| identity.is_shared());
         if only_shared(&resources) || !properties.minimum.is_met_by(&resources) {
             return Err(NoOfferReason::TooSmall);
         }
+
         if let Some(allowance) = allowance {
             resources = supply::shrink(&resources, allowance, &self.allocator.kinds);
             if only_shared(&resources) || !properties.minimum.is_met_by(&resources) {
                 return Err(NoOfferReason::Quota);
             }
         }
-        if properties
-            .constraints
-            .as_ref()
-            .is_some_and(|constraints| !constraints.allows(&supply.agent.properties()))
+
+        if let Some(constraints) = &properties.constraints
+            && !constraints.allows(&supply.agent.properties())
         {
             return Err(NoOfferReason::Constraints);
         }
+
         let hidden =
             supply.filters.and_then(|filters| filters.hidden_until(&properties.key, &resources, self.now_ms));
         match hidden {
@@ -375,6 +402,7 @@ impl<'a> Planner<'a> {
         if quota.is_none() && !self.has_guarantees {
             return None;
         }
+
         let mut max = Quantities([u64::MAX; MAX_KINDS]);
         if self.has_guarantees {
             let required = self.ledger.required_headroom();
@@ -383,6 +411,7 @@ impl<'a> Planner<'a> {
                 max.0[kind] = surplus.get(kind);
             }
         }
+
         if let Some((top, quota)) = quota {
             max = max.at_most(&quota.below_limit(&top.consumed()));
         }
@@ -425,7 +454,8 @@ impl<'a> Planner<'a> {
 impl Agent {
     /// Returns the agent properties that constraints can select.
     fn properties(&self) -> constraints::AgentProperties<'_> {
-        let (hostname, domain) = (self.hostname.as_str(), self.domain.as_ref());
+        let hostname = self.hostname.as_str();
+        let domain = self.domain.as_ref();
         constraints::AgentProperties { hostname, domain, attributes: &self.attributes }
     }
 

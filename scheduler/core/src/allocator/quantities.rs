@@ -44,6 +44,7 @@ impl ResourceKinds {
         if self.names.len() >= capacity {
             return None;
         }
+
         self.names.push(name.to_owned());
         Some(self.names.len() - 1)
     }

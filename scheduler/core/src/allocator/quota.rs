@@ -24,6 +24,7 @@ impl Quota {
         if mutant!("no-limit") {
             return Self::UNLIMITED;
         }
+
         let mut remaining = self.limits;
         for (kind, left) in remaining.0.iter_mut().enumerate() {
             if *left != u64::MAX {

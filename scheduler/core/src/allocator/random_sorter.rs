@@ -44,11 +44,13 @@ fn exponential_sample(uniform: u64) -> f64 {
     let halvings = uniform.leading_zeros();
     // Between 1 and 2.
     let mantissa = (uniform << halvings) as f64 / (1_u64 << 63) as f64;
+
     // ln(rest) = 2 artanh(s), and s is at most a third.
     let s = (mantissa - 1.0) / (mantissa + 1.0);
     let square = s * s;
     let series = [19.0, 17.0, 15.0, 13.0, 11.0, 9.0, 7.0, 5.0, 3.0, 1.0];
     let artanh = series.into_iter().fold(0.0, |sum: f64, odd: f64| sum * square + 1.0 / odd) * s;
+
     (f64::from(halvings + 1) * LN_2 - 2.0 * artanh).max(0.0)
 }
 

@@ -48,6 +48,7 @@ impl Allocator {
         if role.contains('/') {
             return Err(InvalidSetting::NestedQuota);
         }
+
         let mut quota = Quota { guarantees: Quantities::default(), limits: Quota::UNLIMITED };
         for (given, amounts) in [(guarantees, &mut quota.guarantees), (limits, &mut quota.limits)] {
             for (name, milli) in given {
@@ -55,6 +56,7 @@ impl Allocator {
                 amounts.0[kind.ok_or_else(|| InvalidSetting::Quota(name.clone()))?] = *milli;
             }
         }
+
         let is_empty = guarantees.is_empty() && limits.is_empty();
         self.ledger.set_quota(role, (!is_empty).then_some(quota));
         self.mark_all();

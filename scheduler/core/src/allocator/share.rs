@@ -44,6 +44,7 @@ impl Share {
                 largest = largest.max((u128::from(*held) << FRACTION_BITS) / u128::from(*all));
             }
         }
+
         let weighted = largest * u128::from(Weight::ONE.0) / u128::from(weight.0);
         Share(u64::try_from(weighted).unwrap_or(u64::MAX))
     }

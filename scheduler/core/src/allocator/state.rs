@@ -102,11 +102,15 @@ impl Allocator {
         // Invalid resources are rejected at registration. An agent without resources is never offered.
         let total = Resources::from_proto(&info.resources).unwrap_or_default().unallocated();
         let total_amounts = supply::quantities(&total, &mut self.kinds);
+
+        // A known agent keeps its allocations. It leaves the cluster's sums here, and rejoins them below.
         let mut agent = match self.agents.remove(id) {
             Some(old) => {
                 self.totals = self.totals.minus(&old.total_amounts);
                 self.headroom = self.headroom.minus(&old.headroom);
-                self.revocable_agents -= usize::from(old.revocable);
+                if old.revocable {
+                    self.revocable_agents -= 1;
+                }
                 if old.total != total || old.attributes != info.attributes {
                     self.filters.remove_agent(id.as_str());
                 }
@@ -130,16 +134,21 @@ impl Allocator {
                 revocable: false,
             },
         };
+
         agent.active = true;
         agent.listed = self.whitelist.as_ref().is_none_or(|hosts| hosts.contains(info.hostname()));
         info.hostname().clone_into(&mut agent.hostname);
         agent.domain.clone_from(&info.domain);
+
         agent.revocable = total.iter().any(|(identity, _)| identity.is_revocable());
-        self.revocable_agents += usize::from(agent.revocable);
-        if agent.revocable && self.revocable_agents == 1 {
-            // Revocable resources do not count toward limits.
-            self.ledger.unpark_all();
+        if agent.revocable {
+            self.revocable_agents += 1;
+            if self.revocable_agents == 1 {
+                // Revocable resources do not count toward limits.
+                self.ledger.unpark_all();
+            }
         }
+
         let reserved = supply::reservations(&total, &mut self.kinds);
         for (role, amounts) in &reserved {
             self.ledger.add_reserved(role, amounts);
@@ -147,10 +156,12 @@ impl Allocator {
         for (role, amounts) in std::mem::replace(&mut agent.reserved, reserved) {
             self.ledger.remove_reserved(&role, &amounts);
         }
+
         agent.total = total;
         agent.total_amounts = total_amounts;
         agent.attributes.clone_from(&info.attributes);
         agent.recompute_free(&self.kinds);
+
         self.totals = self.totals.plus(&agent.total_amounts);
         self.headroom = self.headroom.plus(&agent.headroom);
         self.sync_totals();
@@ -164,15 +175,18 @@ impl Allocator {
         let total_amounts = supply::quantities(&total, &mut self.kinds);
         let reserved = supply::reservations(&total, &mut self.kinds);
         let Some(agent) = self.agents.get_mut(id) else { return };
+
         for (role, amounts) in &reserved {
             self.ledger.add_reserved(role, amounts);
         }
         for (role, amounts) in std::mem::replace(&mut agent.reserved, reserved) {
             self.ledger.remove_reserved(&role, &amounts);
         }
+
         let before = std::mem::replace(&mut agent.total_amounts, total_amounts);
         self.totals = self.totals.minus(&before).plus(&total_amounts);
         self.sync_totals();
+
         self.update_agent(id, |agent| agent.total = total);
         self.cycle.mark(id);
     }
@@ -199,13 +213,17 @@ impl Allocator {
         for ((framework, role), resources) in &agent.holders {
             self.release(framework, role, id, resources);
         }
+
         self.totals = self.totals.minus(&agent.total_amounts);
         self.headroom = self.headroom.minus(&agent.headroom);
-        self.revocable_agents -= usize::from(agent.revocable);
+        if agent.revocable {
+            self.revocable_agents -= 1;
+        }
         for (role, amounts) in &agent.reserved {
             self.ledger.remove_reserved(role, amounts);
         }
         self.sync_totals();
+
         self.filters.remove_agent(id.as_str());
         self.cycle.unmark(id.as_str());
     }
@@ -216,6 +234,7 @@ impl Allocator {
         if amounts.is_empty() || !self.agents.contains_key(agent) {
             return;
         }
+
         let position = self.ensure_client(framework, role);
         let counted = supply::charged_amounts(&amounts, &self.kinds, agent);
         self.ledger.charge(position, &counted, 0);
@@ -228,6 +247,7 @@ impl Allocator {
         let Some(entry) = self.agents.get_mut(agent) else { return };
         let key = (framework.clone(), Arc::from(role));
         let Some(held) = entry.holders.get_mut(&key) else { return };
+
         let left = held.saturating_sub(&amounts);
         let returned = held.saturating_sub(&left);
         if left.is_empty() {
@@ -235,14 +255,18 @@ impl Allocator {
         } else {
             *held = left;
         }
+
         let has_non_scalars = returned.iter().any(|(identity, _)| identity.kind() != ValueKind::Scalar);
         self.update_agent(agent, |entry| {
             entry.held = entry.held.saturating_sub(&returned);
             // Two holders may have the same port; it stays allocated while either holds it.
-            for other in entry.holders.values().filter(|_| has_non_scalars) {
-                entry.held += &other.filter(|identity| identity.kind() != ValueKind::Scalar);
+            if has_non_scalars {
+                for other in entry.holders.values() {
+                    entry.held += &other.filter(|identity| identity.kind() != ValueKind::Scalar);
+                }
             }
         });
+
         self.release(framework, role, agent, &returned);
         self.cycle.mark(agent);
     }
@@ -253,6 +277,7 @@ impl Allocator {
         if Arc::ptr_eq(&demands, &self.demands) {
             return;
         }
+
         let new = demands.iter().any(|demand| !self.demands.contains(demand));
         self.demands = demands;
         if new {
@@ -278,22 +303,28 @@ impl Allocator {
             self.ensure_client(framework, role);
         }
         self.ledger.refresh();
+
         if self.cycle.is_complete() && self.has_headroom_grown() {
             self.headroom_tracker.mark_grown();
         }
+
         let candidates = |dirty: &BTreeSet<AgentId>| {
             let has_free = |agent: &&Agent| agent.is_offerable() && !agent.free.is_empty();
             let agents = self.agents.values().filter(|agent| has_free(agent) || dirty.contains(&agent.id));
             agents.map(|agent| agent.id.clone()).collect()
         };
         self.cycle.begin(self.ledger.has_unmet_guarantees(), candidates);
+
+        // The planner changes the ledger while it reads the rest of the allocator.
         let ledger = std::mem::replace(&mut self.ledger, Ledger::new());
         let (ledger, done, allocations) = self.plan_steps(ledger, self.cycle.steps(), now_ms, budget);
         self.ledger = ledger;
         self.cycle.completed(done);
+
         for Allocation { agent, framework, role, resources, .. } in &allocations {
             self.hold(framework, role, agent, resources);
         }
+
         if !self.cycle.has_work() {
             self.headroom_tracker.record_plan(self.headroom, self.ledger.required_headroom());
         }
@@ -365,7 +396,8 @@ impl Allocator {
     /// Panics if the indexes contradict each other. For tests.
     pub fn check_invariants(&self) {
         let mut by_client: BTreeMap<(FrameworkId, Arc<str>), Quantities> = BTreeMap::new();
-        let (mut totals, mut headroom) = (Quantities::default(), Quantities::default());
+        let mut totals = Quantities::default();
+        let mut headroom = Quantities::default();
         for agent in self.agents.values() {
             let mut held = Resources::new();
             for (client, resources) in &agent.holders {
@@ -381,6 +413,7 @@ impl Allocator {
         }
         assert_eq!(totals, self.totals, "totals");
         assert_eq!(headroom, self.headroom, "headroom");
+
         for (client, amounts) in &by_client {
             let Some(position) = self.ledger.find(client.0.as_str(), &client.1) else {
                 // A framework that left a role holding only ports, which do not count toward shares, needs no ledger
@@ -395,6 +428,7 @@ impl Allocator {
                 .expect("a ledger position has a client");
             assert_eq!(recorded.allocated, *amounts, "{client:?}");
         }
+
         self.ledger.check_invariants();
         let planner = Planner::new(self, 0);
         for role in self.ledger.parked_roles() {

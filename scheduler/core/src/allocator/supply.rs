@@ -32,10 +32,12 @@ impl Minimum {
         if resources.is_empty() {
             return false;
         }
+
         match self {
             Minimum::Default => {
                 // Sum both in one pass, because this runs for every offer.
-                let (mut cpus, mut mem) = (Millis::ZERO, Millis::ZERO);
+                let mut cpus = Millis::ZERO;
+                let mut mem = Millis::ZERO;
                 for (identity, amount) in resources.iter() {
                     match identity.name() {
                         "cpus" => cpus += amount.total(),
@@ -56,6 +58,7 @@ impl Minimum {
 impl std::fmt::Display for Minimum {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Minimum::AnyOf(sets) = self else { return f.write_str("cpus:0.01|mem:32") };
+
         for (nth, set) in sets.iter().enumerate() {
             if nth > 0 {
                 f.write_str("|")?;
@@ -134,7 +137,10 @@ pub(crate) fn charged_amounts(
             continue;
         }
         let Some(kind) = kinds.index_of(identity.name()) else { continue };
-        if let (true, Amount::Pieces(pieces)) = (identity.is_shared(), amount) {
+
+        if identity.is_shared()
+            && let Amount::Pieces(pieces) = amount
+        {
             for (size, copies) in pieces {
                 let mut amounts = Quantities::default();
                 amounts.add(kind, milli(*size));
@@ -143,6 +149,7 @@ pub(crate) fn charged_amounts(
             }
             continue;
         }
+
         let milli = milli(amount.total());
         counted.all.add(kind, milli);
         if counts_for_quota(identity) {
@@ -177,11 +184,13 @@ pub(crate) fn reservations(total: &Resources, kinds: &mut ResourceKinds) -> Vec<
         if identity.kind() != ValueKind::Scalar || identity.is_revocable() {
             continue;
         }
+
         let top = role.split('/').next().unwrap_or(role);
         let amounts = kinds.quantities([(identity.name(), milli(amount.total()))]);
         let sum = by_role.entry(top).or_default();
         *sum = sum.plus(&amounts);
     }
+
     by_role.into_iter().map(|(role, amounts)| (Arc::from(role), amounts)).collect()
 }
 
@@ -191,11 +200,12 @@ pub(crate) fn shrink(resources: &Resources, max: &Quantities, kinds: &ResourceKi
     let mut left = *max;
     let mut kept = Resources::new();
     for (identity, amount) in resources.iter() {
-        let kind = kinds.index_of(identity.name()).filter(|_| counts_for_quota(identity));
+        let kind = if counts_for_quota(identity) { kinds.index_of(identity.name()) } else { None };
         let Some(kind) = kind else {
             kept.insert(identity.clone(), amount.clone());
             continue;
         };
+
         let requested = milli(amount.total());
         if requested <= left.0[kind] {
             kept.insert(identity.clone(), amount.clone());

@@ -72,6 +72,7 @@ impl Acls {
                 acls.permissive = permissive.ok_or_else(|| invalid(&key, "expected true or false"))?;
                 continue;
             }
+
             let action = Action::from_name(&key).ok_or_else(|| {
                 invalid(&format!("{key:?}"), "unknown action; `tepui auth actions` lists the known ones")
             })?;
@@ -125,6 +126,7 @@ fn parse_rule(location: &str, action: Action, json: &Node) -> Result<Rule, AclsE
     let field = action.object_field();
     let [principals, objects] = parse_fields(location, json, ["principals", field])?;
     let principals = parse_entity(&format!("'principals' in {location}"), principals)?;
+
     let location = format!("'{field}' in {location}");
     let mut objects = parse_entity(&location, objects)?;
     if let Entity::Values(values) = &mut objects {
@@ -135,6 +137,7 @@ fn parse_rule(location: &str, action: Action, json: &Node) -> Result<Rule, AclsE
             *value = parse_value(&location, action, value)?.to_owned();
         }
     }
+
     Ok(Rule { principals, objects })
 }
 
@@ -158,12 +161,14 @@ fn parse_value<'a>(location: &str, action: Action, value: &'a str) -> Result<&'a
 fn parse_entity(location: &str, json: Option<&Node>) -> Result<Entity, AclsError> {
     let json = json.ok_or_else(|| invalid(location, "the key is missing"))?;
     let [kind, values] = parse_fields(location, json, ["type", "values"])?;
+
     let values = match values {
         None => Some(Vec::new()),
         Some(Node::List(list)) => list.iter().map(|value| value.as_text().map(str::to_owned)).collect(),
         Some(_) => None,
     };
     let values = values.ok_or_else(|| invalid(location, "'values' must be a list of strings"))?;
+
     match kind.map(Node::as_text) {
         None | Some(Some("SOME")) => Ok(Entity::Values(values)),
         Some(Some("ANY")) => Ok(Entity::Any),
@@ -188,6 +193,7 @@ fn parse_fields<'a>(
 
 fn parse_object<'a>(location: &str, json: &'a Node) -> Result<BTreeMap<String, &'a Node>, AclsError> {
     let Node::Entries(entries) = json else { return Err(invalid(location, "expected a JSON object")) };
+
     let mut fields = BTreeMap::new();
     for (key, value) in entries {
         if fields.insert(key.clone(), value).is_some() {

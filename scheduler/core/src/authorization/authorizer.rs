@@ -33,7 +33,8 @@ impl<'a> Authorizer<'a> {
     /// Sets the principal of a `FrameworkInfo`. As in Mesos, rules match it without authentication. It never selects a
     /// preset, and counts for nothing in mode `strict`.
     pub(crate) fn with_declared(self, declared: Option<&'a str>) -> Self {
-        Self { declared: declared.filter(|_| self.principal.is_none()), ..self }
+        let declared = if self.principal.is_none() { declared } else { None };
+        Self { declared, ..self }
     }
 
     /// Decides whether the principal may perform `action` on `object`.
@@ -86,7 +87,9 @@ impl<'a> Authorizer<'a> {
 
     /// Keeps enforcing what mode `off` did, and reports what mode `strict` would add.
     fn decide_mixed(&self, action: Action, object: &Object<'_>) -> Decision {
-        let (off, strict) = (self.decide_off(action, object), self.decide_strict(action, object));
+        let off = self.decide_off(action, object);
+        let strict = self.decide_strict(action, object);
+
         // Replacing a driver's command would give the client the submitter's access to secrets.
         let is_enforced = needs_credentials(action)
             || self.is_revoked()
@@ -105,12 +108,14 @@ impl<'a> Authorizer<'a> {
         if self.principal.is_none() && needs_credentials(action) {
             return Decision::new(false, Basis::Anonymous);
         }
+
         if let Some(decision) = self.decide_by_rule(self.principal, action, object) {
             return decision;
         }
         if let Some(user) = self.user {
             return Decision::new(presets::allows(user, action, object), Basis::Preset(user.preset()));
         }
+
         if self.is_privileged(action, object) {
             return Decision::new(false, Basis::Privileged);
         }
@@ -133,9 +138,11 @@ impl<'a> Authorizer<'a> {
 
     fn decide_by_permissive(&self, action: Action) -> Decision {
         // Mesos has no action for these reads, so a file written for it cannot have a rule that allows them.
-        match self.acls.filter(|_| action != Action::ViewCluster) {
-            Some(acls) => Decision::new(acls.permissive, Basis::Permissive(acls.permissive)),
-            None => Decision::new(true, Basis::AllowedByDefault),
+        match self.acls {
+            Some(acls) if action != Action::ViewCluster => {
+                Decision::new(acls.permissive, Basis::Permissive(acls.permissive))
+            }
+            Some(_) | None => Decision::new(true, Basis::AllowedByDefault),
         }
     }
 

@@ -98,6 +98,7 @@ impl fmt::Display for AuditEvent {
             Some(principal) => write!(formatter, "principal '{principal}'")?,
             None => formatter.write_str("an anonymous client")?,
         }
+
         let (state, decided) = match self.verdict {
             Verdict::Allow => ("is", "allowed"),
             Verdict::WouldDeny => ("in mode strict would not be", "denied"),

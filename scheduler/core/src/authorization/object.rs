@@ -70,6 +70,7 @@ impl<'a> Object<'a> {
             }
             None => info.principal.as_deref(),
         };
+
         let is_multi_role = id == DRIVERS_FRAMEWORK
             || info.capabilities.iter().any(|capability| capability.r#type() == Capability::MultiRole);
         let role = (!is_multi_role).then(|| info.role.as_deref().unwrap_or(tepui_proto::role::ANY));
@@ -109,6 +110,7 @@ impl<'a> Object<'a> {
             };
             info.map_or(Object::ANY, |info| Object::framework(registry, info))
         };
+
         let only_role = match defaults.roles {
             [role] => Some(role.as_str()),
             _ => defaults.role,
@@ -143,6 +145,7 @@ impl fmt::Display for Object<'_> {
             ("role", self.role.or(self.roles.first().map(String::as_str))),
             ("owner", self.owner),
         ];
+
         let mut separator = "";
         for (name, value) in attributes {
             let Some(value) = value else { continue };

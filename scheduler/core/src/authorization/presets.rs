@@ -55,6 +55,7 @@ fn allows_submitter(user: &UserRecord, action: Action, object: &Object<'_>) -> b
     let may_run_as = |name: &str| !is_root(name) && user.unix_users.iter().any(|own| own == name);
     let in_scope = in_role && object.user.is_some_and(may_run_as);
     let is_roleless = object.role.is_none() && object.roles.is_empty();
+
     match action {
         Action::UploadArtifacts | Action::DownloadArtifacts => true,
         // A framework without roles gets no offers.

@@ -23,6 +23,7 @@ pub fn task_requirements<'a>(task: &'a v1::TaskInfo, base: Object<'a>) -> Vec<Re
         collector.add_process(executor.command.as_ref(), executor.container.as_ref());
     }
     collector.add_process(task.command.as_ref(), task.container.as_ref());
+
     let health_check = task.health_check.as_ref().and_then(|check| check.command.as_ref());
     let check = task.check.as_ref().and_then(|check| check.command.as_ref()?.command.as_ref());
     for command in health_check.into_iter().chain(check) {
@@ -65,6 +66,7 @@ impl<'a> Collector<'a> {
         for path in command.uris.iter().filter_map(|uri| local_path(uri.value())) {
             self.add_host_path(path);
         }
+
         for variable in command.environment.iter().flat_map(|environment| &environment.variables) {
             if let Some(path) = variable.name().strip_prefix(tepui_proto::secret::FILE_PREFIX) {
                 self.add_if_escaping(path);
@@ -79,8 +81,10 @@ impl<'a> Collector<'a> {
         if let Some(image) = container.mesos.as_ref().and_then(|mesos| mesos.image.as_ref()) {
             self.add_image(image);
         }
+
         for volume in &container.volumes {
             self.add_volume(volume);
+
             // A task's own files, mounted over a directory such as /etc, would control setuid programs. A Docker
             // container has its own root and `no_new_privs`, but a secret's file is linked from outside it.
             let is_docker =
@@ -96,6 +100,7 @@ impl<'a> Collector<'a> {
         if let Some(image) = &volume.image {
             self.add_image(image);
         }
+
         if let Some(source) = &volume.source {
             if let Some(host_path) = &source.host_path {
                 self.add_host_path(host_path.path());
@@ -106,6 +111,7 @@ impl<'a> Collector<'a> {
             if let Some(docker_volume) = &source.docker_volume {
                 self.add_if_escaping(docker_volume.name());
             }
+
             let is_external = source.docker_volume.as_ref().is_some_and(|volume| {
                 let has_options =
                     volume.driver_options.as_ref().is_some_and(|options| !options.parameter.is_empty());
@@ -114,6 +120,7 @@ impl<'a> Collector<'a> {
             if is_external || source.csi_volume.is_some() {
                 self.add(Action::AccessHostPaths, Object::ANY);
             }
+
             self.add_secret(source.secret.as_ref().is_some_and(|secret| secret.reference.is_some()));
         }
     }
@@ -182,6 +189,7 @@ pub(crate) fn operation_requirements<'a>(
             return Vec::new();
         }
     };
+
     let mut requirements = Vec::new();
     for resource in resources {
         let unreserved = Object::role(tepui_proto::role::ANY);
@@ -192,6 +200,7 @@ pub(crate) fn operation_requirements<'a>(
         }
         requirements.push((action, object));
     }
+
     if action == Action::ReserveResources && has_source {
         // Moving a reservation unreserves down to the common ancestor, then reserves up to the target.
         let depth = common_reservation_depth(checked);

@@ -14,17 +14,21 @@ impl Ledger {
             self.unmet_count,
             "roles with an unmet guarantee"
         );
+
         let clients = self.nodes.iter().flat_map(|node| node.clients.iter().flatten());
         assert_eq!(clients.filter(|client| client.properties.own_minimum).count(), self.own_minimums);
+
         let overlaps = self.check_copies();
         for (index, node) in self.nodes.iter().enumerate() {
             let (client_overlap, child_overlap) = &overlaps[index];
             let clients: Vec<&Client> = node.clients.iter().flatten().collect();
             let own = clients.iter().fold(Quantities::default(), |sum, client| sum.plus(&client.allocated));
             assert_eq!(own.minus(client_overlap), node.own_allocated, "own allocation of '{}'", node.path);
+
             let children = self.nodes.iter().filter(|child| child.parent == Some(index));
             let sum = children.fold(node.own_allocated, |sum, child| sum.plus(&child.allocated));
             assert_eq!(sum.minus(child_overlap), node.allocated, "allocation of '{}'", node.path);
+
             assert_eq!(node.queue.len(), clients.iter().filter(|client| client.rank.is_some()).count());
             let is_waiting = !node.queue.is_empty() && !node.parked;
             assert_eq!(node.own_rank.is_some(), is_waiting, "virtual leaf of '{}'", node.path);

@@ -8,6 +8,7 @@ impl Ledger {
     /// A role gets a fraction of its parent's probability: its weight divided by the total weight of the parent's
     /// children that have a queued framework in their subtree. The parent's own frameworks count as one such child.
     pub(crate) fn probabilities(&self) -> Vec<(usize, f64)> {
+        // For each role, sum the weights of its waiting children.
         let mut is_waiting = vec![false; self.nodes.len()];
         let mut sums = vec![0.0; self.nodes.len()];
         for (index, _) in self.nodes.iter().enumerate().filter(|(_, node)| !node.queue.is_empty()) {
@@ -22,6 +23,8 @@ impl Ledger {
                 }
             }
         }
+
+        // A role's probability is the product of its fractions on the path to the root.
         let waiting = self.nodes.iter().enumerate().filter(|(_, node)| !node.queue.is_empty());
         waiting
             .map(|(index, _)| {

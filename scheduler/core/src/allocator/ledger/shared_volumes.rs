@@ -103,6 +103,7 @@ impl Ledger {
             Holder::Own(node) => Some(&mut self.nodes[node].own_allocated),
             Holder::Subtree(node) => Some(&mut self.nodes[node].allocated),
         };
+
         if let Some(sum) = sum {
             *sum = update(sum);
         }
@@ -128,12 +129,14 @@ impl Ledger {
                 },
             };
             let Some(parent_holder) = parent_holder else { continue };
+
             let sum = sums.entry((parent_holder, volume.clone())).or_default();
             if *sum > 0 {
                 *overlap = overlap.plus(&held.amounts);
             }
             *sum += held.copies;
         }
+
         for ((holder, volume), held) in &self.copies.0 {
             if !matches!(holder, Holder::Client(_)) {
                 let sum = sums.get(&(*holder, volume.clone()));

@@ -22,11 +22,13 @@ impl<'a> Collector<'a> {
                 self.add_capability(capability.map_or("", |capability| capability.as_str_name()));
             }
         }
+
         let Some(docker) = &container.docker else { return };
         let seccomp = linux.and_then(|linux| linux.seccomp.as_ref());
         if docker.privileged() || seccomp.is_some_and(v1::SeccompInfo::unconfined) {
             self.add_privileged_mode();
         }
+
         self.add_if_escaping(docker.image());
         for parameter in &docker.parameters {
             self.add_parameter(parameter.key(), parameter.value());
