@@ -44,6 +44,8 @@ pub(crate) struct WalEnumerator {
     healthy_since: Option<Instant>,
     /// The sequence gaps found in the last scan.
     gaps: BTreeSet<(String, u64)>,
+    /// Whether the last scan found data that it could not read.
+    is_stalled: bool,
     warned_at: Option<Instant>,
 }
 
@@ -58,6 +60,7 @@ impl WalEnumerator {
             missing: GraceTimers::default(),
             healthy_since: None,
             gaps: BTreeSet::new(),
+            is_stalled: false,
             warned_at: None,
         }
     }
@@ -104,7 +107,8 @@ impl WalEnumerator {
 
         // An unreachable server holds nothing up while the others have all of its data.
         let unreadable = self.report_unreadable(&unreachable, gap.as_ref());
-        let stall_reason = if hidden || gap.is_some() { unreadable } else { None };
+        self.is_stalled = hidden || gap.is_some();
+        let stall_reason = if self.is_stalled { unreadable } else { None };
         updates.extend(unseen_update(position, hidden && self.job.uses_watermark()));
 
         let mut closings = Vec::new();
@@ -169,14 +173,16 @@ impl WalEnumerator {
         Ok(is_waiting)
     }
 
-    /// Returns a message that names the unreachable agents, if any. Changes nothing on their disks.
+    /// Returns a message that names the unreachable agents, if they may hold up the job. Changes no disk.
     pub(crate) async fn check_availability(&mut self) -> Option<String> {
         let listing = list_wals(&self.client).await.ok()?;
         self.describe_outage(&listing)
     }
 
     fn describe_outage(&mut self, listing: &WalListing) -> Option<String> {
-        self.report_unreadable(&listing.unreachable, None)
+        let may_hide_wal = listing.unreachable.len() as u64 >= self.copies || listing.reachable.is_empty();
+        let unreadable = self.report_unreadable(&listing.unreachable, None);
+        if may_hide_wal || self.is_stalled { unreadable } else { None }
     }
 
     /// Re-replicates the unread data that only one disk has, and extends the cursors over it.
@@ -405,6 +411,15 @@ mod tests {
             unreachable: vec![WalEndpoint::default(); unreachable],
             ..WalListing::default()
         }
+    }
+
+    #[tokio::test]
+    async fn the_stall_of_a_scan_lasts_until_the_server_returns() {
+        let mut enumerator = create_enumerator(2);
+        enumerator.is_stalled = true;
+
+        assert!(enumerator.describe_outage(&list_servers(2, 1)).is_some());
+        assert_eq!(enumerator.describe_outage(&list_servers(3, 0)), None);
     }
 
     #[tokio::test]
