@@ -53,6 +53,7 @@ impl Subject {
                 if is_barred { Decision::NO_ROOT_SUBMISSIONS } else { authorizer.decide(*action, object) };
             (*action, object, decision)
         });
+
         let (action, object, decision) = decisions.rev().max_by_key(|(_, _, decision)| decision.verdict)?;
         (decision.verdict >= threshold).then(|| authorizer.audit_event(action, object, decision))
     }
@@ -127,6 +128,8 @@ impl Master {
             Verdict::Deny => Err(Rejection::with_kind(RejectionKind::Forbidden, event.to_string())),
             Verdict::Allow | Verdict::WouldDeny => Ok(()),
         };
+
+        // A denial that repeats the previous one is audited only once per interval.
         if event.verdict != Verdict::Allow {
             let now_ms = self.now.cluster_ms;
             if self.last_denial.as_ref().is_some_and(|(last, until_ms)| *last == event && now_ms < *until_ms)
@@ -135,6 +138,7 @@ impl Master {
             }
             self.last_denial = Some((event.clone(), now_ms + REPEATED_DENIAL_INTERVAL_MS));
         }
+
         self.effects.push(Effect::Audit(Box::new(event)));
         result
     }

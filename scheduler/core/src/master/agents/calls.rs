@@ -19,24 +19,27 @@ impl Master {
             self.reject(request, RejectionKind::Unavailable, "this master is not the leader");
             return;
         }
-        match self.admit_agent_call(stream_id, &call) {
-            Err(rejection) => self.reject(request, rejection.kind, rejection.reason),
-            Ok(id) => {
-                self.reply(request, Reply::Accepted);
-                if let Some(session) = self.agents.get_mut(&id) {
-                    session.record_activity();
-                }
-                self.cancel_removal(&id);
-                self.clear_suspicion(&id);
-                self.on_disk_report(&id, call.disk_fault.take());
-                let more = std::mem::take(&mut call.more);
-                for call in std::iter::once(call).chain(more) {
-                    if let Some(launch_seq) = call.accepted_launch_seq {
-                        self.report_accepted_launches(&id, launch_seq);
-                    }
-                    self.dispatch_agent_call(&id, call);
-                }
+
+        let id = match self.admit_agent_call(stream_id, &call) {
+            Ok(id) => id,
+            Err(rejection) => return self.reject(request, rejection.kind, rejection.reason),
+        };
+        self.reply(request, Reply::Accepted);
+
+        // Any call shows that the agent is alive.
+        if let Some(session) = self.agents.get_mut(&id) {
+            session.record_activity();
+        }
+        self.cancel_removal(&id);
+        self.clear_suspicion(&id);
+        self.on_disk_report(&id, call.disk_fault.take());
+
+        let more = std::mem::take(&mut call.more);
+        for call in std::iter::once(call).chain(more) {
+            if let Some(launch_seq) = call.accepted_launch_seq {
+                self.report_accepted_launches(&id, launch_seq);
             }
+            self.dispatch_agent_call(&id, call);
         }
     }
 
@@ -47,6 +50,7 @@ impl Master {
             let kind = call.r#type().as_str_name();
             return Err(Rejection::new(format!("{kind} is only valid as the call that opens a stream")));
         }
+
         let id: AgentId = ids::from_wire(call.agent_id.as_ref());
         let Some(session) = self.agents.get(&id) else {
             return Err(Rejection::new(format!("agent {id} is not registered with this master")));
@@ -54,11 +58,14 @@ impl Master {
         if stream_id != Some(session.stream_id.as_str()) {
             return Err(Rejection::new(format!("stream id is not that of agent {id}'s stream")));
         }
+
         if call.r#type() == Type::Tell {
-            let expected = session.awaits_full_state.then_some(id);
-            return expected
-                .ok_or_else(|| Rejection::new("unexpected TELL: the master has not sent TELL_ALL"));
+            if !session.awaits_full_state {
+                return Err(Rejection::new("unexpected TELL: the master has not sent TELL_ALL"));
+            }
+            return Ok(id);
         }
+
         if !session.registered {
             return Err(Rejection::with_kind(
                 RejectionKind::Unavailable,
@@ -114,6 +121,7 @@ impl Master {
     pub(crate) fn on_framework_message(&mut self, id: &FrameworkId, message: scheduler::call::Message) {
         let agent: AgentId = ids::from_wire(message.agent_id.as_ref());
         self.warn_if_unknown_target("message", id, &agent, message.executor_id.as_ref());
+
         self.send_to_agent(
             &agent,
             Event {
@@ -141,6 +149,7 @@ impl Master {
             self.warn(format!("'{call}.agent_id' names '{agent}', which is not registered now: ignored"));
             return;
         }
+
         let executor_id = executor.map_or("", v1::ExecutorId::value);
         // A command task runs under an executor whose ID is the task ID.
         let uses_executor = |row: &TaskRow| match row.executor_key() {
@@ -158,6 +167,7 @@ impl Master {
     pub(crate) fn on_shutdown_executor(&mut self, id: &FrameworkId, shutdown: scheduler::call::Shutdown) {
         let agent: AgentId = ids::from_wire(shutdown.agent_id.as_ref());
         self.warn_if_unknown_target("shutdown", id, &agent, shutdown.executor_id.as_ref());
+
         self.send_to_agent(
             &agent,
             Event {

@@ -26,6 +26,7 @@ impl Master {
         let Some(session) = self.agents.get_mut(id).filter(|session| session.disk_fault != fault) else {
             return;
         };
+
         let affects_offers = session.disk_fault.is_some() != fault.is_some();
         session.disk_fault = fault;
         if affects_offers && session.registered {
@@ -46,8 +47,10 @@ impl Master {
             }
             return false;
         };
+
         if self.view.disk_faults.insert(id.clone(), fault.clone()).is_none() {
-            let (path, cause) = (fault.path().to_owned(), fault.cause().to_owned());
+            let path = fault.path().to_owned();
+            let cause = fault.cause().to_owned();
             let fields = vec![("agent_id", id.to_string()), ("path", path), ("cause", cause)];
             self.log(LogLevel::Warn, "agent gets no new tasks until its disk recovers", fields);
         }

@@ -43,6 +43,7 @@ impl OperationIndex {
                 DiffItem::Remove(key, record) => (Some((key, record)), None),
                 DiffItem::Update { old, new } => (Some(old), Some(new)),
             };
+
             if let Some((key, record)) = old {
                 let agent = AgentId::from(record.agent_id.as_str());
                 if let Some(keys) = self.by_agent.get_mut(&agent) {
@@ -53,6 +54,7 @@ impl OperationIndex {
                 }
                 changed.push((agent, key.clone()));
             }
+
             if let Some((key, record)) = new {
                 let agent = AgentId::from(record.agent_id.as_str());
                 self.by_agent.entry(agent.clone()).or_default().insert(key.clone());
@@ -69,6 +71,7 @@ impl Master {
         if self.operation_index.indexed.ptr_eq(&self.registry.operations) {
             return;
         }
+
         for (agent, key) in self.operation_index.update(&self.registry.operations) {
             if self.agents.get(&agent).is_some_and(|session| session.registered().is_some()) {
                 self.operation_index.unsent.entry(agent).or_default().insert(key);
@@ -87,6 +90,7 @@ impl Master {
                     None => events.add_settled(&key),
                 }
             }
+
             for update in events.updates {
                 self.send_operations(&agent, update);
             }
@@ -98,6 +102,7 @@ impl Master {
         self.operation_index.unsent.remove(id);
         let drain = self.unfinished_drain(id);
         self.send_drain(id, drain);
+
         let mut events = EventBuilder::default();
         let mut budget = MAX_RESET_BYTES;
         for key in self.operation_index.by_agent.get(id).into_iter().flatten() {
@@ -107,6 +112,8 @@ impl Master {
             budget = remaining;
             events.add(operation);
         }
+
+        // The first event resets the agent's list, so one is sent even without operations.
         if events.updates.is_empty() {
             events.updates.push(event::UpdateOperations::default());
         }
@@ -135,6 +142,7 @@ impl Master {
         if let Some(session) = self.agents.get_mut(id) {
             session.sent_drain.clone_from(&drain);
         }
+
         let update = event::UpdateDrain {
             start_wall_ms: drain.as_ref().map(|drain| drain.start_wall_ms),
             config: drain.and_then(|drain| drain.info().config),

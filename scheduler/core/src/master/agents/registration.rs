@@ -49,21 +49,24 @@ impl Master {
         let request = call.register.unwrap_or_default();
         self.validate_cluster(request.cluster_id(), request.epoch())?;
         self.validate_domain(request.agent_info.as_ref().and_then(|info| info.domain.as_ref()))?;
+
         let given: AgentId = ids::from_wire(call.agent_id.as_ref());
         let boot = request.boot_id();
-        let known = self.pending_boot_ids.get(boot).or_else(|| {
-            let known = self.registry.agent_by_boot_id(boot);
-            known.filter(|_| !boot.is_empty())
-        });
+        let mut known = self.pending_boot_ids.get(boot);
+        if known.is_none() && !boot.is_empty() {
+            known = self.registry.agent_by_boot_id(boot);
+        }
         let id = match known {
             // The agent was admitted earlier but missed the response.
             Some(known) if given.as_str().is_empty() => known.clone(),
             _ => given,
         };
+
         let hostname = request.agent_info.as_ref().map_or("", |info| info.hostname());
         if self.shut_down_if_barred(&id, hostname, request.ip(), connection) {
             return Ok(());
         }
+
         let is_new = id.as_str().is_empty();
         let id = if is_new { self.generate_agent_id() } else { id };
         if !request.boot_id().is_empty() {
@@ -116,6 +119,7 @@ impl Master {
         let Some(session) = self.agents.get_mut(id) else { return };
         session.awaits_full_state = false;
         let connection = session.connection;
+
         let accepted = call.accepted_launch_seq.unwrap_or_default();
         let request = call.register.unwrap_or_default();
         if !request.boot_id().is_empty() {
@@ -157,6 +161,7 @@ impl Master {
             self.shut_down_agent(connection, "the agent was removed from the cluster");
             return true;
         }
+
         let down = self.registry.machine_at(hostname, ip).is_some_and(|machine| machine.down);
         if down && !mutant!("machine-down-and-agent-taken") {
             self.shut_down_agent(connection, "the agent's machine is down for maintenance");
@@ -179,6 +184,7 @@ impl Master {
         if !request.tasks.is_empty() {
             self.lost_kill_agents().insert(id.clone());
         }
+
         let operations = match self.build_registration(id, is_new, accepted, request) {
             Ok(operations) => operations,
             Err(error) => {
@@ -187,6 +193,7 @@ impl Master {
                 return;
             }
         };
+
         let count = operations.len();
         for (number, operation) in (1..).zip(operations) {
             let last = number == count;
@@ -205,10 +212,12 @@ impl Master {
         else {
             return false;
         };
+
         let key = task_key(task);
         if self.registry.tasks.contains_key(&key) {
             return self.reports.is_acknowledged(uuid);
         }
+
         let mut history = self.registry.history.get(&key.framework).into_iter().flatten().rev();
         history.any(|row| row.key == key && *row.status_uuid() == **uuid)
     }
@@ -222,11 +231,15 @@ impl Master {
     ) -> Result<Vec<Operation>, SplitError> {
         let mut info = request.agent_info.unwrap_or_default();
         info.id = Some(id.to_proto());
-        let (info, version) = (Some(info), request.version.unwrap_or_default());
-        let (boot_id, ip) = (request.boot_id.unwrap_or_default(), request.ip.unwrap_or_default());
+        let info = Some(info);
+        let version = request.version.unwrap_or_default();
+        let boot_id = request.boot_id.unwrap_or_default();
+        let ip = request.ip.unwrap_or_default();
+
         if is_new && request.tasks.is_empty() && request.executors.is_empty() && accepted == 0 {
             return Ok(vec![Operation::AdmitAgent(AdmitAgent { info, version, boot_id, ip })]);
         }
+
         registration_split::split(ReregisterAgent {
             info,
             version,
@@ -270,10 +283,12 @@ impl Master {
         let Outcome::Reregistered(difference) = outcome else {
             return self.on_registration_applied(id, connection, outcome);
         };
+
         self.usage.mark_dirty(id);
         for key in &difference.returned {
             self.send_returned_task_status(key);
         }
+
         if let Some(session) = self.agents.get_mut(id).filter(|session| session.connection == connection) {
             session.difference.missing.extend(difference.missing);
             session.difference.foreign.extend(difference.foreign);
@@ -304,12 +319,14 @@ impl Master {
         outcome: Outcome,
         is_ready: bool,
     ) {
-        let current = self.agents.get(id).is_some_and(|session| session.connection == connection);
+        let is_current_stream = self.agents.get(id).is_some_and(|session| session.connection == connection);
         if let Outcome::Rejected(rejection) = &outcome {
             self.log(LogLevel::Warn, "agent registration rejected", vec![("reason", rejection.to_string())]);
             self.on_registration_failed(id, connection);
             return;
         }
+
+        // The registry has changed, whether or not the agent is still connected.
         self.remove_pending_boot_id(id);
         self.refresh_machine_of(id);
         if !is_ready {
@@ -323,17 +340,19 @@ impl Master {
             }
         }
         self.arm_framework_deadlines_on(id);
-        if !current {
+
+        if !is_current_stream {
             // The stream has closed. If there is a newer one, its registration is in flight.
             if !self.agents.contains_key(id) {
                 self.disconnect_agent(id);
             }
             return;
         }
-        let mut earlier = Reregistered::default();
+
+        let mut earlier_parts = Reregistered::default();
         if let Some(session) = self.agents.get_mut(id) {
             session.registered = true;
-            earlier = std::mem::take(&mut session.difference);
+            earlier_parts = std::mem::take(&mut session.difference);
         }
         self.timers.cancel(&Timer::Agent(id.clone()));
         self.cancel_removal(id);
@@ -341,16 +360,43 @@ impl Master {
             Outcome::Reregistered(_) => self.view.counters.reregistrations += 1,
             _ => self.view.counters.registrations += 1,
         }
+
         self.reregistrations.connected.insert(id.clone());
+        self.resume_offers_on(id, is_ready);
+
+        self.log(LogLevel::Info, "agent registered", vec![("agent_id", id.to_string())]);
+        self.notify_changed(LocalChange::Agent(id.clone()));
+
+        self.send_registered(id);
+        self.send_resources(id);
+        self.log_orphaned_volumes(id);
+        self.arm_ping(connection);
+
+        if let Outcome::Reregistered(mut difference) = outcome {
+            self.send_display_state(id);
+            difference.missing.extend(earlier_parts.missing);
+            difference.foreign.extend(earlier_parts.foreign);
+            self.reconcile_agent_tasks(id, difference);
+            self.kill_drained_tasks(id);
+        }
+
+        self.queue_inverse_offers(id);
+        self.release_reconcile_requests(id);
+    }
+
+    /// Rescinds the offers from an agent's previous session, and lets the allocator make new ones if it may.
+    fn resume_offers_on(&mut self, id: &AgentId, is_ready: bool) {
         self.rescind_offers_on(id);
+
         let is_offered = |record: &Arc<AgentRecord>| !record.deactivated && record.unreachable_ms.is_none();
         if is_ready && !self.publish_disk_fault(id) && self.registry.agents.get(id).is_some_and(is_offered) {
             self.allocator.activate_agent(id);
         } else {
             self.sync_allocator_agent(id);
         }
-        self.log(LogLevel::Info, "agent registered", vec![("agent_id", id.to_string())]);
-        self.notify_changed(LocalChange::Agent(id.clone()));
+    }
+
+    fn send_registered(&mut self, id: &AgentId) {
         let former = self.registry.former_clusters.iter();
         let registered = event::Registered {
             agent_id: Some(id.to_proto()),
@@ -361,6 +407,7 @@ impl Master {
             masters: self.reregistrations.masters.clone(),
             calls_together: Some(validation::MAX_AGENT_BATCH_CALLS),
         };
+
         self.send_to_agent(
             id,
             Event {
@@ -369,20 +416,6 @@ impl Master {
                 ..Default::default()
             },
         );
-        self.send_resources(id);
-        self.log_orphaned_volumes(id);
-        self.arm_ping(connection);
-        if matches!(outcome, Outcome::Reregistered(_)) {
-            self.send_display_state(id);
-        }
-        if let Outcome::Reregistered(mut difference) = outcome {
-            difference.missing.extend(earlier.missing);
-            difference.foreign.extend(earlier.foreign);
-            self.reconcile_agent_tasks(id, difference);
-            self.kill_drained_tasks(id);
-        }
-        self.queue_inverse_offers(id);
-        self.release_reconcile_requests(id);
     }
 
     /// Arms the failover deadline of disconnected frameworks with tasks on this agent, including frameworks that only
@@ -392,6 +425,7 @@ impl Master {
         let mut frameworks: Vec<FrameworkId> = keys.map(|key| key.framework.clone()).collect();
         // The keys are sorted.
         frameworks.dedup();
+
         for framework in frameworks {
             let live = self.frameworks.get(&framework).is_some_and(|session| session.stream.is_some());
             if !live {
@@ -409,6 +443,7 @@ impl Master {
             self.agents.remove(id);
             self.close(connection);
         }
+
         if let Some(record) = self.registry.agents.get(id)
             && self.registry.is_agent_connected(record)
         {
@@ -428,9 +463,12 @@ impl Master {
         for record in missing {
             self.reconcile_missing_task(id, &record);
         }
+
         for key in difference.foreign {
             self.send_to_agent(id, kill_event(&key, None));
         }
+
+        // Repeat the kills that the agent may have missed.
         let mut gone = std::collections::BTreeSet::<FrameworkId>::new();
         let mut to_kill = Vec::new();
         for row in self.registry.rows_on(id) {
@@ -446,6 +484,8 @@ impl Master {
             }
         }
         self.resend_lost_kills(id);
+
+        // Shut down what still runs for removed frameworks.
         let executors = self.registry.executors_on(id).map(|(key, _)| &key.framework);
         gone.extend(executors.filter(|id| !self.registry.frameworks.contains_key(*id)).cloned());
         for framework in gone {
@@ -460,7 +500,10 @@ impl Master {
         let accepted = self.registry.agents.get(id).map_or(0, |agent| agent.accepted_launch_seq);
         let info = record.info.as_deref().cloned().or_else(|| self.large_tasks.get(&key).cloned());
         let undelivered = record.launch_seq > accepted && !self.registry.is_orphan(&key);
-        match info.filter(|_| undelivered && record.unreachable_wall_ms.is_none()) {
+
+        let is_launch_pending = undelivered && record.unreachable_wall_ms.is_none();
+        let pending_launch = if is_launch_pending { info } else { None };
+        match pending_launch {
             Some(_) if self.is_killed_with_its_group(record) => {
                 self.report_killed_before_launch(&key, record.agent_id())
             }
@@ -493,7 +536,8 @@ impl Master {
     }
 
     fn is_killed_with_its_group(&self, record: &TaskRecord) -> bool {
-        let (framework, agent) = (record.key().framework, record.agent_id());
+        let framework = record.key().framework;
+        let agent = record.agent_id();
         let mut group = self.registry.tasks_between(&framework, &agent);
         let same = |other: &TaskRow| record.group_seq != 0 && other.group_seq == record.group_seq;
         record.kill.is_some() || group.any(|other| same(other) && other.kill_requested)
@@ -507,9 +551,11 @@ impl Master {
         if state.is_terminal() || state == TaskState::TaskStaging {
             return;
         }
+
         let agent = Some(record.agent_id().to_proto());
         let mut status =
             self.build_status(key, agent, state, Reason::AgentReregistered, "agent re-registered");
+
         // Copy health, check and container status from the last status with this state.
         let known =
             record.task.iter().flat_map(|task| &task.statuses).rfind(|earlier| earlier.state() == state);
@@ -518,6 +564,7 @@ impl Master {
             status.check_status = known.check_status;
             status.container_status = known.container_status.clone();
         }
+
         self.send_update(&key.framework, status, state);
     }
 }

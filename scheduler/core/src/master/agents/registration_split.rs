@@ -40,11 +40,17 @@ pub(crate) enum SplitError {
 
 /// Splits a registration that is too large for one log entry. The first operation is always the registration itself.
 pub(crate) fn split(mut registration: ReregisterAgent) -> Result<Vec<Operation>, SplitError> {
-    registration.tasks.iter_mut().for_each(trim_task);
-    registration.executors.iter_mut().for_each(trim_executor);
+    for task in &mut registration.tasks {
+        trim_task(task);
+    }
+    for executor in &mut registration.executors {
+        trim_executor(executor);
+    }
     if registration.encoded_len() <= MAX_PART_BYTES {
         return Ok(vec![Operation::ReregisterAgent(registration)]);
     }
+
+    // The first part keeps only the names of the tasks and executors.
     registration.named_tasks = group_by_framework(registration.tasks.iter().map(|reported| {
         let id: TaskId = ids::from_wire(reported.task.as_ref().and_then(|task| task.task_id.as_ref()));
         (ids::from_wire(reported.framework_id.as_ref()), id.as_str().to_owned())
@@ -54,6 +60,8 @@ pub(crate) fn split(mut registration: ReregisterAgent) -> Result<Vec<Operation>,
             ids::from_wire(reported.executor.as_ref().and_then(|info| info.executor_id.as_ref()));
         (ids::from_wire(reported.framework_id.as_ref()), id.as_str().to_owned())
     }));
+
+    // Their descriptions move to further parts, after those of their frameworks.
     let mut parts = PartBuilder {
         agent_id: registration
             .info
@@ -80,10 +88,12 @@ pub(crate) fn split(mut registration: ReregisterAgent) -> Result<Vec<Operation>,
         let too_large = || SplitError::Task { id: ids::from_wire(id), bytes };
         parts.reserve(bytes).ok_or_else(too_large)?.tasks.push(reported);
     }
+
     let bytes = registration.encoded_len();
     if bytes > MAX_COMMAND_BYTES {
         return Err(SplitError::FirstPart { bytes });
     }
+
     let more = parts.parts.into_iter().map(Operation::ReregisterMore);
     Ok(std::iter::once(Operation::ReregisterAgent(registration)).chain(more).collect())
 }
@@ -103,6 +113,7 @@ impl PartBuilder {
         if bytes > MAX_COMMAND_BYTES {
             return None;
         }
+
         let bytes = bytes + ELEMENT_OVERHEAD;
         if self.parts.is_empty() || self.bytes + bytes > MAX_PART_BYTES {
             self.bytes = 0;
@@ -112,6 +123,7 @@ impl PartBuilder {
                 ..ReregisterMore::default()
             });
         }
+
         self.bytes += bytes;
         self.parts.last_mut()
     }
@@ -122,6 +134,7 @@ fn group_by_framework(names: impl Iterator<Item = (FrameworkId, String)>) -> Vec
     for (framework, name) in names {
         by_framework.entry(framework).or_default().push(name);
     }
+
     let named = |(framework, names): (FrameworkId, Vec<String>)| NamedTasks {
         framework_id: framework.as_str().to_owned(),
         names,
@@ -134,15 +147,21 @@ fn trim_task(reported: &mut AgentTask) {
     if let Some(info) = &mut reported.task {
         payload::strip(info);
         if info.encoded_len() > MAX_TASK_BYTES {
-            (info.labels, info.discovery, info.container) = (None, None, None);
-            (info.health_check, info.check) = (None, None);
+            info.labels = None;
+            info.discovery = None;
+            info.container = None;
+            info.health_check = None;
+            info.check = None;
             if let Some(name) = &mut info.name {
                 let end = (0..=MAX_NAME_BYTES.min(name.len())).rev().find(|end| name.is_char_boundary(*end));
                 name.truncate(end.unwrap_or_default());
             }
-            info.executor.iter_mut().for_each(abridge);
+            if let Some(executor) = &mut info.executor {
+                abridge(executor);
+            }
         }
     }
+
     for status in [&mut reported.unacknowledged, &mut reported.latest_status].into_iter().flatten() {
         trim_status(status);
     }
