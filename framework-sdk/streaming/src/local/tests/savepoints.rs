@@ -280,6 +280,33 @@ async fn an_incompatible_job_is_rejected_with_the_differing_keys() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_without_the_secret_of_a_bucket_checks_only_the_other_directories() {
+    let fixture = Fixture::new();
+    fixture.run_to_savepoint().await;
+    let savepoint = Savepoint::open(&fixture.savepoint()).unwrap();
+    let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("http://{}", server.local_addr().unwrap());
+
+    for (section, other_key, used) in
+        [("checkpoint", "sink.path", "out"), ("sink", "checkpoint.path", "state")]
+    {
+        let keys = ["path", "endpoint", "credentials_secret"].map(|key| format!("{section}.{key}"));
+        let create_job = |other_dir: &str| {
+            fixture.job(&[
+                ("name", text("second")),
+                (keys[0].as_str(), text("s3://bucket/second")),
+                (keys[1].as_str(), text(&endpoint)),
+                (keys[2].as_str(), text("s3")),
+                (other_key, text(other_dir)),
+            ])
+        };
+
+        savepoint.check(&create_job("unused")).unwrap();
+        assert!(matches!(savepoint.check(&create_job(used)), Err(SavepointError::Used(_))));
+    }
+}
+
 #[tokio::test]
 async fn corrupt_or_invalid_savepoints_are_rejected() {
     let fixture = Fixture::new();
