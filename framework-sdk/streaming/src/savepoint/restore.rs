@@ -68,13 +68,13 @@ impl Savepoint {
         }
     }
 
-    /// Checks that `job` can start from this savepoint.
+    /// Checks that `job` can start from this savepoint. A bucket whose secret this host lacks is left to the driver.
     ///
     /// # Errors
     /// If the job's topology is incompatible, or its directories are in use.
     pub fn check(&self, job: &Job) -> Result<(), SavepointError> {
         self.check_compatible(job)?;
-        shared_dirs::find_used_dir(job)?.map_or(Ok(()), |dir| Err(SavepointError::Used(dir)))
+        shared_dirs::find_used_dir_as_client(job)?.map_or(Ok(()), |dir| Err(SavepointError::Used(dir)))
     }
 
     /// Returns whether this is a savepoint of `job` from when its checkpoint was somewhere else.
@@ -175,7 +175,12 @@ impl Savepoint {
     ) -> Result<(Register, RegisterExtension), SavepointError> {
         match moved {
             Some(register) => self.check_move(job, register)?,
-            None => self.check(job)?,
+            None => {
+                self.check_compatible(job)?;
+                if let Some(dir) = shared_dirs::find_used_dir(job)? {
+                    return Err(SavepointError::Used(dir));
+                }
+            }
         }
 
         let batch = moved.map_or(0, |register| register.committed.batch);

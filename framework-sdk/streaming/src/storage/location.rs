@@ -17,6 +17,15 @@ pub(crate) enum Storage {
     Cluster(Arc<ClusterStorage>),
 }
 
+impl Storage {
+    /// Returns the file that this process lacks to open a bucket with `credentials_secret`. Only tasks are given it.
+    pub(crate) fn find_missing_secret(&self) -> Option<&Path> {
+        let Self::Bucket(bucket) = self else { return None };
+        let file = bucket.config.credentials_file.as_deref()?;
+        (bucket.config.has_secret && !file.exists()).then_some(file)
+    }
+}
+
 /// A directory, or a prefix in another kind of storage.
 #[derive(Clone, Debug)]
 pub(crate) struct StorageLocation {

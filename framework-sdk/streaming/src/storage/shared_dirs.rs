@@ -157,6 +157,18 @@ type IsUsed = fn(&str) -> bool;
 /// For a job that has run no batch, returns a directory that already contains batch files. They would conflict with the
 /// job's own files, or be swept by it.
 pub(crate) fn find_used_dir(job: &Job) -> Result<Option<PathBuf>, FileFault> {
+    find_used_dir_among(job, |_| true)
+}
+
+/// Like [`find_used_dir`], but skips the buckets whose secret only the job's tasks have.
+pub(crate) fn find_used_dir_as_client(job: &Job) -> Result<Option<PathBuf>, FileFault> {
+    find_used_dir_among(job, |dir| dir.storage.find_missing_secret().is_none())
+}
+
+fn find_used_dir_among(
+    job: &Job,
+    is_selected: fn(&StorageLocation) -> bool,
+) -> Result<Option<PathBuf>, FileFault> {
     // Files from an earlier start attempt belong to batch 0.
     let is_batch_file: IsUsed = |name| names::batch_of(name).is_some_and(|batch| batch > 0);
     let sink = FileSink::new(job, Disk::DURABLE);
@@ -167,7 +179,7 @@ pub(crate) fn find_used_dir(job: &Job) -> Result<Option<PathBuf>, FileFault> {
         (sink.root().clone(), |name| name.starts_with("batch=")),
     ];
     // A store in the cluster belongs to one register.
-    for (dir, is_used) in dirs.into_iter().filter(|(dir, _)| dir.cluster().is_none()) {
+    for (dir, is_used) in dirs.into_iter().filter(|(dir, _)| dir.cluster().is_none() && is_selected(dir)) {
         let names = match dir.list() {
             Err(error) if error.is_absent() => continue,
             names => names?,

@@ -63,9 +63,7 @@ impl Checkpoint {
 
     /// Returns the file that this process lacks to open a bucket with `credentials_secret`. Only tasks are given it.
     pub fn find_missing_secret(&self) -> Option<&Path> {
-        let Storage::Bucket(bucket) = &self.storage else { return None };
-        let file = bucket.config.credentials_file.as_deref()?;
-        (bucket.config.has_secret && !file.exists()).then_some(file)
+        self.storage.find_missing_secret()
     }
 
     pub(crate) fn cluster(&self) -> Option<&ClusterStorage> {
