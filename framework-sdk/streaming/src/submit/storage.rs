@@ -57,7 +57,8 @@ pub async fn attach_savepoint(
         ) => {
             let error = anyhow::Error::from(error);
             warnings.push(format!(
-                "every agent must be able to read {}, which was not uploaded: {error:#}",
+                "every agent must be able to read {}, which was not uploaded: {error:#}; if the job runs as another \
+                 user, give that user access to the directory with chgrp or setfacl",
                 dir.display()
             ));
         }
