@@ -122,6 +122,12 @@ async fn a_job_that_is_behind_its_marker_stops() {
 
     let error = fixture.run(&job).await.unwrap_err();
     assert!(error.contains("already has batch 9"), "{error}");
+
+    assert!(error.contains(topic), "{error}");
+    let rewound = error[error.find('{').unwrap()..=error.find('}').unwrap()].to_owned();
+    let _written = producer.send(Record::new(topic, rewound.into_bytes())).await.unwrap();
+    fixture.run(&job).await.unwrap();
+    assert_eq!(fixture.read_output().await.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
