@@ -98,15 +98,12 @@ impl Publisher {
         let batch = register.committed.batch;
         if marked > batch {
             let remedy = match self {
-                Self::Postgres(_) => {
-                    format!("set `batch` to {batch} in the job's row of tepui_stream_commit and submit it again")
-                }
-                _ => "unless it has receivers, take a savepoint with `tepui stream stop` and start it under a new name"
-                    .to_owned(),
+                Self::Kafka(sink) => sink.describe_rewind(register),
+                _ => format!("set `batch` to {batch} in the job's row of tepui_stream_commit"),
             };
             let message = format!(
                 "it already has batch {marked}, but the job is at batch {batch}, so the job was restored from older \
-                 state; {remedy}, which repeats the output after batch {batch}"
+                 state; {remedy} and submit the job again, which repeats the output after batch {batch}"
             );
             return Err(Refused { key: "sink", message }.into());
         }

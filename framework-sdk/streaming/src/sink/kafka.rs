@@ -169,6 +169,16 @@ impl KafkaPublisher {
         Ok(self.published_batch)
     }
 
+    /// Tells an operator how to set the marker back to the last committed batch.
+    pub(crate) fn describe_rewind(&self, register: &Register) -> String {
+        let marker = CommitMarker { run: register.run().to_owned(), batch: register.committed.batch };
+        let marker = serde_json::to_string(&marker).unwrap_or_default();
+        format!(
+            "write the message {marker} with the key `{}` to partition 0 of {}",
+            self.job, self.marker_topic
+        )
+    }
+
     /// Commits the open transaction.
     pub(crate) async fn commit(&mut self, register: &Register) -> Result<(), PublishError> {
         let lost = || PublishError::Transient("the transaction is no longer open".to_owned());
