@@ -54,14 +54,17 @@ impl Publisher {
                 job,
                 table,
                 staging,
-                !disk.allows_overwrite(),
+                disk.publishes_idempotently(),
             ))),
             SinkTarget::Webhook(webhook) => Self::Webhook(WebhookPublisher::new(webhook, staging)),
             SinkTarget::Table(key) => Self::Table(TablePublisher::new(key, staging)),
             SinkTarget::Stdout => Self::Stdout(StdoutPublisher::new(staging)),
-            SinkTarget::Kafka(target) => {
-                Self::Kafka(Box::new(KafkaPublisher::new(job, target, staging, !disk.allows_overwrite())))
-            }
+            SinkTarget::Kafka(target) => Self::Kafka(Box::new(KafkaPublisher::new(
+                job,
+                target,
+                staging,
+                disk.publishes_idempotently(),
+            ))),
         }
     }
 

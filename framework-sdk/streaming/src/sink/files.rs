@@ -179,7 +179,7 @@ impl FileSink {
         }
 
         self.disk.create_dir(dir)?;
-        if self.disk.allows_overwrite() {
+        if !self.disk.publishes_idempotently() {
             return fs::rename(&staged, &target)
                 .or_else(|_| target.metadata().map(drop))
                 .map_err(FileFault::io("publish", &target));

@@ -13,8 +13,8 @@ use super::{FileFault, FileRef, StorageLocation, hex_sha256};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Disk {
     pub(super) sync: bool,
-    /// Allow replacing published files. Only for negative-control tests.
-    overwrites: bool,
+    /// Only negative-control tests disable this.
+    publishes_idempotently: bool,
     /// Hard links are available. Tests disable this to mimic file systems without them.
     hard_links: bool,
     /// `RENAME_NOREPLACE` is available. Tests disable this too.
@@ -27,7 +27,7 @@ impl Disk {
     /// Every file and directory change is fsynced.
     pub const DURABLE: Self = Self {
         sync: true,
-        overwrites: false,
+        publishes_idempotently: true,
         hard_links: true,
         rename_noreplace: true,
         min_part_bytes: 8 << 20,
@@ -37,7 +37,7 @@ impl Disk {
     #[cfg(test)]
     pub(crate) const WITH_SMALL_PARTS: Self = Self { min_part_bytes: 100, ..Self::VOLATILE };
     #[cfg(test)]
-    pub(crate) const OVERWRITING: Self = Self { overwrites: true, ..Self::VOLATILE };
+    pub(crate) const OVERWRITING: Self = Self { publishes_idempotently: false, ..Self::VOLATILE };
     #[cfg(test)]
     pub(crate) const WITHOUT_LINKS: Self = Self { hard_links: false, ..Self::VOLATILE };
     #[cfg(test)]
@@ -99,9 +99,9 @@ impl Disk {
         })
     }
 
-    /// Returns whether existing files may be replaced.
-    pub(crate) fn allows_overwrite(self) -> bool {
-        self.overwrites
+    /// Returns whether sinks guard against a repeated publication: files are never replaced, and markers are read.
+    pub(crate) fn publishes_idempotently(self) -> bool {
+        self.publishes_idempotently
     }
 
     /// Fsyncs the content of an open file.
