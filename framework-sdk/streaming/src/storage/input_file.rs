@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 
-use super::bucket::ObjectReader;
+use super::backends::bucket::ObjectReader;
 use super::{Storage, StorageLocation};
 
 /// An open input file.

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::backend::Backend;
-use super::cluster::ClusterStorage;
-use super::directory::Directory;
+use super::backends::Backend;
+use super::backends::cluster::ClusterStorage;
+use super::backends::directory::Directory;
 use super::{Bucket, FileFault, StoredFile};
-use crate::stall::StallTracker;
+use crate::storage::stall::StallTracker;
 
 /// A kind of storage, with its client.
 #[derive(Clone, Debug)]

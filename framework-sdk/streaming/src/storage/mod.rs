@@ -14,21 +14,23 @@
 //! shared_dirs.rs   checks that the job's processes see the same directories
 //! ```
 
-mod backend;
-pub(crate) mod bucket;
-pub(crate) mod cluster;
-mod directory;
+pub(crate) mod backends;
 mod disk;
 mod error;
 mod file_ref;
 mod input_file;
 mod location;
 pub(crate) mod names;
+pub(crate) mod position;
 mod read_ahead;
+pub mod register;
 pub(crate) mod shared_dirs;
+pub(crate) mod stall;
+pub(crate) mod state;
+pub(crate) mod wal;
 
-pub(crate) use backend::StoredFile;
-pub(crate) use bucket::{Bucket, BucketConfig};
+pub(crate) use backends::StoredFile;
+pub(crate) use backends::bucket::{Bucket, BucketConfig};
 pub use disk::Disk;
 pub(crate) use disk::{is_plain_name, remove_if_present};
 pub use error::FileFault;

@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 use tepui_proto::final_exit;
 use tracing::debug;
 
-use crate::job::{Input, Job};
-use crate::register::RegisterSummary;
-use crate::sink::files::FileSink;
+use crate::connectors::sink::files::FileSink;
+use crate::language::job::{Input, Job};
+use crate::storage::register::RegisterSummary;
 use crate::storage::{Disk, FileFault, StorageLocation, names};
 
 /// A directory that the driver and its executors must share.

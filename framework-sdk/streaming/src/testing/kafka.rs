@@ -90,7 +90,9 @@ impl Broker {
         let kafka = self.connect().await;
         let (producer, mut count) = (kafka.producer().build().await.unwrap(), 0);
         for topic in topics {
-            for found in crate::kafka::describe_topic(&kafka.admin(), topic).await.unwrap().partitions {
+            for found in
+                crate::connectors::kafka::describe_topic(&kafka.admin(), topic).await.unwrap().partitions
+            {
                 let _ = producer.send(Record::new(topic, SENTINEL).partition(found.partition)).await.unwrap();
                 count += 1;
             }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tepui_testkit::child_process;
 
-use crate::job::{Job, edit};
+use crate::language::job::{Job, edit};
 use crate::storage::{Disk, StorageLocation};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);

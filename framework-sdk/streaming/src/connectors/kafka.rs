@@ -1,0 +1,150 @@
+//! Kafka client helpers shared by source and sink: connecting, and classifying errors as transient or permanent.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use krafka::admin::{
+    AdminClient, DescribeTopicsOptions, ListOffsetsOptions, OffsetSpec, TopicDescription, TopicPartition,
+};
+use krafka::auth::{AuthConfig, TlsConfig};
+use krafka::error::{ErrorCode, KrafkaError};
+use krafka::{Kafka, ProtocolErrorKind};
+use tepui_sdk::transport::install_crypto;
+
+use crate::language::job::{KafkaCluster, KafkaMechanism, load_password};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// An error from a Kafka cluster or client.
+#[derive(Debug, thiserror::Error)]
+#[error("kafka: {message}")]
+pub struct KafkaFault {
+    pub(crate) message: String,
+    /// Another attempt may succeed.
+    pub(crate) transient: bool,
+}
+
+impl From<KrafkaError> for KafkaFault {
+    fn from(error: KrafkaError) -> Self {
+        let mut message = error.to_string();
+        if let Some((_, remedy)) = PERMANENT_ERRORS.iter().find(|(code, _)| has_code(&error, *code)) {
+            message = format!("{message}; {remedy}");
+        }
+        Self { transient: !is_permanent(&error), message }
+    }
+}
+
+/// Connects to the cluster, with the job's name in the client ID.
+pub(crate) async fn connect(cluster: &KafkaCluster, job: &str) -> Result<Kafka, KafkaFault> {
+    install_crypto();
+    let builder = Kafka::builder(&cluster.brokers)
+        .client_id(format!("tepui-{job}"))
+        .connect_timeout(CONNECT_TIMEOUT)
+        .request_timeout(REQUEST_TIMEOUT);
+    let builder = match auth_config(cluster).await? {
+        Some(security) => builder.security(security),
+        None => builder,
+    };
+    builder.connect().await.map_err(|error| {
+        // Authentication errors are permanent only here, for a new client. An older one may have a rotated password and
+        // is rebuilt.
+        let rejected = matches!(error, KrafkaError::Auth { .. }) || error.is_fatal();
+        KafkaFault { transient: !rejected && !is_permanent(&error), message: error.to_string() }
+    })
+}
+
+async fn auth_config(cluster: &KafkaCluster) -> Result<Option<AuthConfig>, KafkaFault> {
+    let tls = cluster.tls.then(|| match &cluster.ca_file {
+        Some(path) => TlsConfig::new().with_ca_cert(path.display().to_string()),
+        None => TlsConfig::new(),
+    });
+    let Some(login) = &cluster.login else { return Ok(tls.map(AuthConfig::ssl)) };
+    let password = load_password(&login.password_file)
+        .await
+        .map_err(|error| KafkaFault { message: error.to_string(), transient: false })?;
+    let password = password.as_str();
+    let sasl = match login.mechanism {
+        KafkaMechanism::Plain => AuthConfig::sasl_plain(&login.user, password),
+        KafkaMechanism::ScramSha256 => AuthConfig::sasl_scram_sha256(&login.user, password),
+        KafkaMechanism::ScramSha512 => AuthConfig::sasl_scram_sha512(&login.user, password),
+    };
+    Ok(Some(match tls {
+        Some(tls) => sasl.with_tls(tls),
+        None => sasl,
+    }))
+}
+
+/// Broker error codes that need an operator's action, each with that action.
+const PERMANENT_ERRORS: [(ErrorCode, &str); 10] = [
+    (ErrorCode::InvalidTopic, "correct `topic`"),
+    (ErrorCode::MessageTooLarge, "raise the topic's `max.message.bytes`"),
+    (ErrorCode::RecordListTooLarge, "raise the topic's `segment.bytes`"),
+    (ErrorCode::InvalidRecord, "if the topic is compacted, set `sink.key` to columns that are never null"),
+    (ErrorCode::PolicyViolation, "create the marker topic in advance"),
+    (ErrorCode::TopicAuthorizationFailed, "grant this user access to the topic"),
+    (ErrorCode::ClusterAuthorizationFailed, "check this user's ACLs"),
+    (ErrorCode::TransactionalIdAuthorizationFailed, "grant this user the transactional ID `tepui-<job>`"),
+    (ErrorCode::UnsupportedSaslMechanism, "correct `mechanism`"),
+    (ErrorCode::InvalidTransactionTimeout, "raise the brokers' `transaction.max.timeout.ms` to 300000"),
+];
+
+fn has_code(error: &KrafkaError, wanted: ErrorCode) -> bool {
+    match error {
+        KrafkaError::Broker { code, .. } => *code == wanted,
+        // The cause of an abortable transaction error is available only as text.
+        KrafkaError::TransactionAbortable { message } => message.contains(&format!("{wanted:?}")),
+        _ => false,
+    }
+}
+
+/// Returns whether the error needs an operator's action. All others are retried, with a new client if necessary.
+fn is_permanent(error: &KrafkaError) -> bool {
+    match error {
+        KrafkaError::Config { .. } | KrafkaError::Compression { .. } | KrafkaError::Serialization { .. } => {
+            true
+        }
+        KrafkaError::Protocol { kind, .. } => {
+            matches!(kind, ProtocolErrorKind::CrcMismatch | ProtocolErrorKind::UnknownApiVersion)
+        }
+        _ => PERMANENT_ERRORS.iter().any(|(code, _)| has_code(error, *code)),
+    }
+}
+
+/// Describes a topic, which must exist. It is not auto-created.
+pub(crate) async fn describe_topic(admin: &AdminClient, topic: &str) -> Result<TopicDescription, KafkaFault> {
+    let mut described = admin.describe_topics([topic], DescribeTopicsOptions::default()).await?;
+    let unknown = || KafkaFault {
+        message: format!("topic `{topic}` does not exist; create it, or correct `topic`"),
+        transient: false,
+    };
+    match described.remove(topic).ok_or_else(unknown)? {
+        Err(KrafkaError::Broker { code: ErrorCode::UnknownTopicOrPartition, .. }) => Err(unknown()),
+        found => Ok(found?),
+    }
+}
+
+/// Returns the offset selected by `spec` for each partition.
+pub(crate) async fn list_offsets(
+    admin: &AdminClient,
+    topic: &str,
+    partitions: &[i32],
+    spec: OffsetSpec,
+    read_committed: bool,
+) -> Result<BTreeMap<i32, u64>, KafkaFault> {
+    let specs = partitions.iter().map(|partition| (TopicPartition::new(topic, *partition), spec));
+    let options = ListOffsetsOptions::default().read_committed(read_committed);
+    let mut offsets = BTreeMap::new();
+    for (partition, found) in admin.list_offsets(specs, options).await? {
+        if let Ok(offset) = u64::try_from(found?.offset) {
+            offsets.insert(partition.partition, offset);
+        }
+    }
+
+    // An unknown offset must not pass for an empty partition.
+    if let Some(partition) = partitions.iter().find(|partition| !offsets.contains_key(*partition)) {
+        let message = format!("the brokers returned no offset for partition {partition} of topic `{topic}`");
+        return Err(KafkaFault { message, transient: true });
+    }
+    Ok(offsets)
+}

@@ -1,0 +1,15 @@
+//! Layer 4, formats and connectors: how records enter and leave a job.
+//!
+//! ```text
+//! source/     replayable inputs, and the decoding of their formats
+//! sink/       outputs, and the encoding of their formats
+//! lookup.rs   loads the files of lookup tables
+//! kafka.rs    connections, for source and sink
+//! parquet/    Parquet, for source and sink
+//! ```
+
+pub(crate) mod kafka;
+pub(crate) mod lookup;
+pub(crate) mod parquet;
+pub mod sink;
+pub mod source;

@@ -1,0 +1,134 @@
+//! Parquet writer: one row group of optional, typed columns. The same rows always give the same bytes.
+
+use std::io;
+use std::sync::Arc;
+
+use parquet::basic::{Compression, LogicalType, Repetition, TimeUnit, Type as PhysicalType};
+use parquet::data_type::{BoolType, ByteArrayType, DataType, DoubleType, FixedLenByteArrayType, Int64Type};
+use parquet::errors::ParquetError;
+use parquet::file::properties::WriterProperties;
+use parquet::file::writer::{SerializedColumnWriter, SerializedFileWriter};
+use parquet::schema::types::Type as SchemaNode;
+
+use crate::language::job::SinkCompression;
+use crate::language::value::{Column, DECIMAL_DIGITS, Type, Value};
+
+/// The most that Spark and DuckDB read. A sum can exceed the 18 digits of a decimal in the input.
+const DECIMAL_PRECISION: i32 = 38;
+/// Number of values of a column that are encoded at a time.
+const ENCODE_ROWS: usize = 1024;
+
+/// The rows of one file, by column. They are serialized, which takes a fraction of the memory of [`Value`]s.
+#[derive(Debug, Default)]
+pub(crate) struct ColumnBuffers(Vec<Vec<u8>>);
+
+impl ColumnBuffers {
+    pub(crate) fn push(&mut self, row: &[Value]) {
+        self.0.resize_with(row.len(), Vec::new);
+        for (value, buffer) in row.iter().zip(&mut self.0) {
+            postcard::to_io(value, buffer).expect("a value always serializes into memory");
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.iter().map(Vec::len).sum()
+    }
+}
+
+/// Returns the content of a file with these rows, of which there must be at least one.
+///
+/// # Errors
+/// `Unsupported`, which no restart fixes, if a value does not fit its column, like an integer sum beyond 64 bits.
+pub(crate) fn write_file(
+    columns: &[Column],
+    rows: &ColumnBuffers,
+    compression: SinkCompression,
+) -> io::Result<Vec<u8>> {
+    let fields = columns.iter().map(|column| describe_column(column).map(Arc::new));
+    let schema = SchemaNode::group_type_builder("schema").with_fields(fields.collect::<Result<_, _>>()?);
+    let properties = WriterProperties::builder().set_compression(match compression {
+        SinkCompression::None => Compression::UNCOMPRESSED,
+        SinkCompression::Gzip => Compression::GZIP(Default::default()),
+        SinkCompression::Zstd => Compression::ZSTD(Default::default()),
+    });
+    let mut file =
+        SerializedFileWriter::new(Vec::new(), Arc::new(schema.build()?), Arc::new(properties.build()))?;
+    let mut group = file.next_row_group()?;
+    for (column, buffer) in columns.iter().zip(&rows.0) {
+        let Some(writer) = group.next_column()? else { break };
+        match column.kind {
+            Type::Text => write_column::<ByteArrayType>(writer, column, buffer, |value| match value {
+                Value::Text(text) => Some(text.into_bytes().into()),
+                _ => None,
+            }),
+            Type::Int | Type::Time => {
+                write_column::<Int64Type>(writer, column, buffer, |value| match value {
+                    Value::Int(number) | Value::Time(number) => Some(number),
+                    _ => None,
+                })
+            }
+            Type::Bool => write_column::<BoolType>(writer, column, buffer, |value| match value {
+                Value::Bool(flag) => Some(flag),
+                _ => None,
+            }),
+            Type::Decimal => write_column::<FixedLenByteArrayType>(writer, column, buffer, |value| {
+                Some(value.millionths()?.to_be_bytes().to_vec().into())
+            }),
+            Type::Float => write_column::<DoubleType>(writer, column, buffer, |value| value.to_f64()),
+        }?;
+    }
+    group.close()?;
+    Ok(file.into_inner()?)
+}
+
+fn describe_column(column: &Column) -> Result<SchemaNode, ParquetError> {
+    let node = |physical, logical| {
+        SchemaNode::primitive_type_builder(&column.name, physical).with_logical_type(logical)
+    };
+    let node = match column.kind {
+        Type::Text => node(PhysicalType::BYTE_ARRAY, Some(LogicalType::String)),
+        Type::Int => node(PhysicalType::INT64, None),
+        Type::Bool => node(PhysicalType::BOOLEAN, None),
+        Type::Float => node(PhysicalType::DOUBLE, None),
+        Type::Time => node(PhysicalType::INT64, Some(LogicalType::timestamp(true, TimeUnit::MILLIS))),
+        Type::Decimal => node(
+            PhysicalType::FIXED_LEN_BYTE_ARRAY,
+            Some(LogicalType::decimal(DECIMAL_DIGITS, DECIMAL_PRECISION)),
+        )
+        .with_length(16)
+        .with_precision(DECIMAL_PRECISION)
+        .with_scale(DECIMAL_DIGITS),
+    };
+    node.with_repetition(Repetition::OPTIONAL).build()
+}
+
+fn write_column<T: DataType>(
+    mut writer: SerializedColumnWriter<'_>,
+    column: &Column,
+    mut buffer: &[u8],
+    convert: fn(Value) -> Option<T::T>,
+) -> io::Result<()> {
+    let (mut levels, mut values) = (Vec::new(), Vec::new());
+    while !buffer.is_empty() {
+        let value: Value;
+        (value, buffer) = postcard::take_from_bytes(buffer).map_err(io::Error::other)?;
+        levels.push(i16::from(!value.is_null()));
+        if !value.is_null() {
+            values.push(convert(value).ok_or_else(|| out_of_range(column))?);
+        }
+        if levels.len() == ENCODE_ROWS || buffer.is_empty() {
+            writer.typed::<T>().write_batch(&values, Some(&levels), None)?;
+            levels.clear();
+            values.clear();
+        }
+    }
+    Ok(writer.close()?)
+}
+
+fn out_of_range(Column { name, kind }: &Column) -> io::Error {
+    let message = format!(
+        "a value of column `{name}` does not fit a Parquet {kind}; \
+         compute the column as a float, or choose another `sink.format`"
+    );
+    io::Error::new(io::ErrorKind::Unsupported, message)
+}

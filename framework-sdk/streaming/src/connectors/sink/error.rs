@@ -1,0 +1,98 @@
+//! Publish errors, transient and permanent, and the retry loop for transient ones.
+
+use std::time::Duration;
+
+use tepui_sdk::backoff::Backoff;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use crate::storage::FileFault;
+use crate::storage::stall::{StallReason, StallTracker};
+
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A permanent publish error: retrying will not help. The committed output stays staged.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{key}: {message}")]
+pub struct Refused {
+    /// The job file key to check.
+    pub key: &'static str,
+    pub message: String,
+}
+
+/// Why a publish attempt failed.
+#[derive(Debug)]
+pub(crate) enum PublishError {
+    /// A transient error.
+    Transient(String),
+    Permanent(Refused),
+}
+
+impl PublishError {
+    pub(crate) fn permanent(key: &'static str, message: impl Into<String>) -> Self {
+        Self::Permanent(Refused { key, message: message.into() })
+    }
+}
+
+/// A directory may be temporarily unavailable, but a missing or modified file is a permanent error.
+impl From<FileFault> for PublishError {
+    fn from(error: FileFault) -> Self {
+        match &error {
+            FileFault::Io { source, .. } if source.kind() != std::io::ErrorKind::NotFound => {
+                Self::Transient(error.to_string())
+            }
+            _ => {
+                Self::permanent("checkpoint.path", format!("committed output is lost from staging: {error}"))
+            }
+        }
+    }
+}
+
+/// Retries with backoff, without a limit. The stream stalls meanwhile, but the driver stays alive.
+pub(crate) struct PublishRetry {
+    backoff: Backoff,
+    since: Instant,
+    warned_at: Option<Instant>,
+    stalls: StallTracker,
+}
+
+impl PublishRetry {
+    pub(crate) fn new(stalls: &StallTracker) -> Self {
+        stalls.begin(StallReason::Sink);
+        Self {
+            backoff: Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
+            since: Instant::now(),
+            warned_at: None,
+            stalls: stalls.clone(),
+        }
+    }
+
+    /// Waits for the backoff after a failed attempt.
+    ///
+    /// # Errors
+    /// If the error is permanent.
+    pub(crate) async fn back_off(&mut self, error: PublishError) -> Result<(), Refused> {
+        let reason = match error {
+            PublishError::Permanent(permanent) => return Err(permanent),
+            PublishError::Transient(reason) => reason,
+        };
+        self.stalls.set(StallReason::Sink, Some(&reason));
+        if self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
+            let seconds = self.since.elapsed().as_secs();
+            warn!(reason, seconds, "failed to publish to the sink; the stream stalls until it recovers");
+            self.warned_at = Some(Instant::now());
+        }
+        tokio::time::sleep(self.backoff.next(rand::random())).await;
+        Ok(())
+    }
+
+    /// Ends the stall, and logs the recovery if the stall was logged.
+    pub(crate) fn finish(&self) {
+        self.stalls.set(StallReason::Sink, None);
+        if self.warned_at.is_some() {
+            info!(seconds = self.since.elapsed().as_secs(), "the sink has recovered");
+        }
+    }
+}

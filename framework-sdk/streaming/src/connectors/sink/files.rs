@@ -1,0 +1,312 @@
+//! The exactly-once file sink.
+//!
+//! ```text
+//! <sink>/.staging/b<batch>-g<generation>-<kind>-<uuid>   written by any attempt, invisible to readers
+//! <sink>/batch=<batch>/part-<n>.<ext>                     published from it after the commit that references it
+//! ```
+//!
+//! Publishing gives the staged file its published name, which fails if that name exists, and then removes the staged
+//! name. It is idempotent, so a recovering or stale driver may repeat it: a committed register references the files of
+//! only one attempt, and a published file is never replaced. S3 has no links, so a conditional write makes a copy.
+//!
+//! Readers look at `batch=*/part-*`. The files of the newest batch must stay in place, because a recovering driver
+//! expects them.
+
+use std::borrow::Cow;
+use std::fs;
+use std::io::{self, Write};
+use std::sync::{Mutex, PoisonError};
+
+use crate::connectors::sink::EncodedRows;
+use crate::connectors::sink::format::RowEncoder;
+use crate::language::job::{Job, SinkCompression, SinkFormat, SinkTarget};
+use crate::language::value::{Column, Value};
+use crate::storage::backends::bucket::CopyOutcome;
+use crate::storage::register::OutputFile;
+use crate::storage::{
+    Bucket, Disk, FileFault, FileRef, Storage, StorageLocation, is_plain_name, names, read_verified,
+};
+
+const STAGING_DIR: &str = ".staging";
+/// Objects up to this size are copied without [`MEMORY_LOCK`].
+const MAX_CONCURRENT_COPY_BYTES: u64 = 2 << 20;
+
+/// Held while a whole file is in memory. Files are published in parallel, and a driver has little memory.
+static MEMORY_LOCK: Mutex<()> = Mutex::new(());
+
+/// Writes and publishes the output files of one job.
+#[derive(Clone, Debug)]
+pub struct FileSink {
+    root: StorageLocation,
+    staging: StorageLocation,
+    encoder: RowEncoder,
+    columns: Vec<Column>,
+    compression: SinkCompression,
+    disk: Disk,
+}
+
+impl FileSink {
+    pub fn new(job: &Job, disk: Disk) -> Self {
+        let root = if matches!(job.sink.target, SinkTarget::Files) {
+            job.sink.location()
+        } else {
+            job.checkpoint.location().join("output")
+        };
+        let staging = root.join(STAGING_DIR);
+        let columns = job.output_columns();
+        let encoder =
+            RowEncoder::new(job.sink.format, &columns).with_escaped_formulas(job.sink.escape_formulas);
+        Self { root, staging, encoder, columns, compression: job.sink.compression, disk }
+    }
+
+    /// Creates the output and staging directories.
+    pub fn prepare(&self) -> Result<(), FileFault> {
+        self.disk.prepare(&self.root)?;
+        self.disk.prepare(&self.staging)
+    }
+
+    /// Adds a row to what [`FileSink::stage_encoded`] will write.
+    pub(crate) fn encode(&self, row: &[Value], rows: &mut EncodedRows) {
+        self.encoder.add(row, rows);
+    }
+
+    /// Stages the rows of part `part` of a batch. Returns `None` if there are no rows.
+    #[cfg(test)]
+    pub(crate) fn stage(
+        &self,
+        batch: u64,
+        generation: u64,
+        part: u32,
+        rows: &[Vec<Value>],
+    ) -> Result<Option<OutputFile>, FileFault> {
+        let mut encoded = EncodedRows::default();
+        rows.iter().for_each(|row| self.encode(row, &mut encoded));
+        self.stage_encoded(batch, generation, part, &encoded)
+    }
+
+    /// Stages rows that are already encoded. Returns `None` if there are no rows.
+    pub(crate) fn stage_encoded(
+        &self,
+        batch: u64,
+        generation: u64,
+        part: u32,
+        rows: &EncodedRows,
+    ) -> Result<Option<OutputFile>, FileFault> {
+        if rows.rows == 0 {
+            return Ok(None);
+        }
+        let name = names::unique(batch, generation, &format!("part{part:05}"));
+        let content =
+            self.build_file(rows).map_err(FileFault::io("encode", &self.staging.path.join(&name)))?;
+        let FileRef { name, bytes, sha256 } = self.disk.write_new(&self.staging, &name, &content)?;
+        let format = self.encoder.format;
+        // Parquet compresses its pages, not the file.
+        let suffix = if format == SinkFormat::Parquet { "" } else { self.compression.suffix() };
+        let published = format!("batch={batch:010}/part-{part:05}.{}{suffix}", format.extension());
+        Ok(Some(OutputFile { staged: name, published, rows: rows.rows, bytes, sha256 }))
+    }
+
+    /// Returns the content of a file. It depends only on the rows: the gzip header has no timestamp.
+    fn build_file<'r>(&self, rows: &'r EncodedRows) -> io::Result<Cow<'r, [u8]>> {
+        let text = rows.text.as_bytes();
+        Ok(match self.compression {
+            compression if self.encoder.format == SinkFormat::Parquet => {
+                crate::connectors::parquet::write_file(&self.columns, &rows.columns, compression)?.into()
+            }
+            SinkCompression::None => text.into(),
+            SinkCompression::Gzip => {
+                let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
+                encoder.write_all(text)?;
+                encoder.finish()?.into()
+            }
+            SinkCompression::Zstd => {
+                let mut compressor = zstd::bulk::Compressor::new(zstd::DEFAULT_COMPRESSION_LEVEL)?;
+                compressor.include_checksum(true)?;
+                compressor.compress(text)?.into()
+            }
+        })
+    }
+
+    /// Checks that files can be published here, before the first batch is committed.
+    ///
+    /// # Errors
+    /// If the file system supports neither hard links nor renaming without replacing, or S3 no conditional writes.
+    pub(crate) fn check_publishable(&self, generation: u64) -> Result<(), FileFault> {
+        let [staged, published] = ["staged", "published"].map(|what| names::unique(0, generation, what));
+        self.disk.write_new(&self.staging, &staged, b"")?;
+        if let Storage::Bucket(bucket) = &self.root.storage {
+            return self.check_conditional_writes(bucket, staged);
+        }
+
+        let [staged, published] = [staged, published].map(|name| self.staging.path.join(name));
+        let linked = self.disk.link_new(&staged, &published);
+        crate::storage::remove_if_present(&staged)?;
+        linked.map_err(FileFault::io("publish files in", &self.root.path))?;
+        crate::storage::remove_if_present(&published)
+    }
+
+    /// Tries to replace `name`, an empty staged file, and removes it.
+    fn check_conditional_writes(&self, bucket: &Bucket, name: String) -> Result<(), FileFault> {
+        let path = self.staging.path.join(&name);
+        bucket.put_if_absent(&path, b"replaced").map_err(FileFault::io("write", &path))?;
+        let is_replaced = self.staging.length(&name)? > 0;
+        self.staging.remove(&[name])?;
+
+        if is_replaced {
+            let reason = "the server ignores `If-None-Match`; use one that supports conditional writes";
+            let error = io::Error::new(io::ErrorKind::Unsupported, reason);
+            return Err(FileFault::io("publish files in", &self.root.path)(error));
+        }
+        Ok(())
+    }
+
+    /// Publishes one file of a committed batch. Idempotent.
+    ///
+    /// # Errors
+    /// If the file is neither staged nor published, or a different file has its name.
+    pub(crate) fn publish(&self, file: &OutputFile) -> Result<(), FileFault> {
+        let staged = self.staging.path.join(&file.staged);
+        let target = self.root.path.join(&file.published);
+        let plain = file.published.split('/').all(is_plain_name) && is_plain_name(&file.staged);
+        let Some(dir) = target.parent().filter(|_| plain) else {
+            return Err(FileFault::corrupt(
+                &target,
+                "the register references a file outside the sink directory",
+            ));
+        };
+        if let Storage::Bucket(bucket) = &self.root.storage {
+            return self.publish_object(bucket, file);
+        }
+
+        self.disk.create_dir(dir)?;
+        if !self.disk.publishes_idempotently() {
+            return fs::rename(&staged, &target)
+                .or_else(|_| target.metadata().map(drop))
+                .map_err(FileFault::io("publish", &target));
+        }
+        match self.disk.link_new(&staged, &target) {
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => self.verify(file)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound && target.exists() => self.verify(file)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound && self.staging.path.is_dir() => {
+                return Err(FileFault::Lost { path: target, root: self.root.path.clone() });
+            }
+            Err(error) => return Err(FileFault::io("publish", &target)(error)),
+        }
+        self.disk.sync_dir(dir)?;
+        crate::storage::remove_if_present(&staged)
+    }
+
+    fn publish_object(&self, bucket: &Bucket, file: &OutputFile) -> Result<(), FileFault> {
+        let staged = self.staging.path.join(&file.staged);
+        let target = self.root.path.join(&file.published);
+
+        let guard = (file.bytes > MAX_CONCURRENT_COPY_BYTES).then(|| MEMORY_LOCK.lock());
+        let outcome = bucket.copy_if_absent(&staged, &target, &file.sha256);
+        drop(guard);
+
+        match outcome.map_err(FileFault::io("publish", &target))? {
+            CopyOutcome::Copied => {}
+            CopyOutcome::SourceCorrupt => return Err(FileFault::corrupt(&staged, "SHA-256 mismatch")),
+            CopyOutcome::TargetExists => self.verify(file)?,
+            CopyOutcome::SourceMissing => match self.verify(file) {
+                Err(error) if error.is_absent() => {
+                    return Err(FileFault::Lost { path: target, root: self.root.path.clone() });
+                }
+                verified => verified?,
+            },
+        }
+        self.staging.remove(std::slice::from_ref(&file.staged))
+    }
+
+    fn verify(&self, file: &OutputFile) -> Result<(), FileFault> {
+        let _guard = MEMORY_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let reference =
+            FileRef { name: file.published.clone(), bytes: file.bytes, sha256: file.sha256.clone() };
+        read_verified(&self.root, &reference).map(drop)
+    }
+
+    /// Returns the highest batch that has published output.
+    pub(crate) fn find_newest_batch(&self) -> Result<Option<u64>, FileFault> {
+        Ok(self.root.list()?.iter().filter_map(|name| name.strip_prefix("batch=")?.parse().ok()).max())
+    }
+
+    pub(crate) fn root(&self) -> &StorageLocation {
+        &self.root
+    }
+
+    pub(crate) fn staging(&self) -> &StorageLocation {
+        &self.staging
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    fn sink(dir: &Path) -> FileSink {
+        sink_on(Disk::DURABLE, dir)
+    }
+
+    fn sink_on(disk: Disk, dir: &Path) -> FileSink {
+        let text = format!(
+            "name = 'a'\n[source]\nkind = 'files'\npath = '/in'\ncolumns = [{{ name = 'x' }}]\n\
+             [sink]\nkind = 'files'\npath = '{}'\n[checkpoint]\npath = '/state'\n",
+            dir.display()
+        );
+        let sink = FileSink::new(&Job::from_toml_str(&text).unwrap(), disk);
+        sink.prepare().unwrap();
+        sink
+    }
+
+    fn rows(text: &str) -> Vec<Vec<Value>> {
+        vec![vec![Value::Text(text.into())]]
+    }
+
+    #[test]
+    fn publishing_is_idempotent() {
+        for disk in [Disk::DURABLE, Disk::WITHOUT_LINKS] {
+            let dir = tempfile::tempdir().unwrap();
+            let sink = sink_on(disk, dir.path());
+            sink.check_publishable(1).unwrap();
+            assert_eq!(sink.stage(1, 1, 0, &[]).unwrap(), None);
+            let file = sink.stage(1, 1, 0, &rows("a")).unwrap().unwrap();
+            assert!(!dir.path().join(&file.published).exists());
+            for _ in 0..2 {
+                sink.publish(&file).unwrap();
+                assert_eq!(fs::read(dir.path().join(&file.published)).unwrap(), b"x\na\n");
+                assert_eq!(fs::read_dir(&sink.staging().path).unwrap().count(), 0);
+            }
+        }
+    }
+
+    #[test]
+    fn a_published_file_is_never_replaced() {
+        for disk in [Disk::DURABLE, Disk::WITHOUT_LINKS] {
+            let dir = tempfile::tempdir().unwrap();
+            let sink = sink_on(disk, dir.path());
+            sink.publish(&sink.stage(1, 1, 0, &rows("a")).unwrap().unwrap()).unwrap();
+            let other = sink.stage(1, 2, 0, &rows("b")).unwrap().unwrap();
+            assert!(matches!(sink.publish(&other), Err(FileFault::Corrupt { .. })));
+            assert_eq!(fs::read(dir.path().join(&other.published)).unwrap(), b"x\na\n");
+        }
+    }
+
+    #[test]
+    fn lost_or_foreign_files_are_errors() {
+        let dir = tempfile::tempdir().unwrap();
+        let sink = sink(dir.path());
+        let mut file = sink.stage(1, 1, 0, &rows("a")).unwrap().unwrap();
+        fs::remove_file(sink.staging().path.join(&file.staged)).unwrap();
+        assert!(matches!(sink.publish(&file), Err(FileFault::Lost { .. })));
+        // The output directory was emptied, and the job is resubmitted.
+        fs::remove_dir_all(dir.path()).unwrap();
+        sink.prepare().unwrap();
+        let lost = sink.publish(&file).unwrap_err().to_string();
+        assert!(lost.contains(dir.path().to_str().unwrap()) && lost.contains("another `name`"), "{lost}");
+        file.published = "../part".into();
+        assert!(sink.publish(&file).unwrap_err().to_string().contains("outside"));
+    }
+}

@@ -1,0 +1,266 @@
+//! Output encoding: CSV, TSV, JSON lines, plain lines, the text format of PostgreSQL's COPY, or columns for Parquet.
+//! The same rows always give the same bytes.
+
+use crate::connectors::parquet::ColumnBuffers;
+use crate::language::job::SinkFormat;
+use crate::language::value::{Column, Value};
+
+/// The rows of one output file, as encoded so far.
+#[derive(Debug, Default)]
+pub(crate) struct EncodedRows {
+    pub(crate) text: String,
+    /// Used instead of `text` for Parquet.
+    pub(crate) columns: ColumnBuffers,
+    pub(crate) rows: u64,
+    /// The last time in each of the first two CSV columns, and its text. Window bounds repeat in every row.
+    last_times: [Option<(i64, String)>; 2],
+}
+
+/// Encodes rows one at a time. A CSV or TSV file starts with a header line.
+#[derive(Clone, Debug)]
+pub(crate) struct RowEncoder {
+    pub(super) format: SinkFormat,
+    /// The column names.
+    header: Vec<Value>,
+    escapes_formulas: bool,
+    /// The `"name":` prefix of each JSON member.
+    names: Vec<String>,
+}
+
+impl RowEncoder {
+    pub(crate) fn new(format: SinkFormat, columns: &[Column]) -> Self {
+        let header = columns.iter().map(|column| Value::Text(column.name.clone())).collect();
+        let names = columns.iter().map(|column| format!("{}:", quoted(&column.name))).collect();
+        Self { format, header, escapes_formulas: false, names }
+    }
+
+    /// Sets whether CSV and TSV text that a spreadsheet would evaluate is prefixed with an apostrophe.
+    pub(crate) fn with_escaped_formulas(self, escapes_formulas: bool) -> Self {
+        Self { escapes_formulas, ..self }
+    }
+
+    /// Adds one row to a file.
+    pub(crate) fn add(&self, row: &[Value], file: &mut EncodedRows) {
+        file.rows += 1;
+        match self.format {
+            SinkFormat::Csv | SinkFormat::Tsv => {
+                let delimiter = if self.format == SinkFormat::Csv { b',' } else { b'\t' };
+                if file.rows == 1 {
+                    write_csv_line(&self.header, delimiter, self.escapes_formulas, file);
+                }
+                write_csv_line(row, delimiter, self.escapes_formulas, file);
+            }
+            SinkFormat::Lines => {
+                // Validation allows only one column.
+                row.iter().for_each(|value| value.write_text(&mut file.text));
+                file.text.push('\n');
+            }
+            SinkFormat::Parquet => file.columns.push(row),
+            SinkFormat::Jsonl => write_json_line(&self.names, row, &mut file.text),
+            SinkFormat::Copy => write_copy_line(row, &mut file.text),
+        }
+    }
+}
+
+/// The range of timestamps that PostgreSQL parses as written, less one year at each end for window bounds: 0002-01-01
+/// to 9998-12-31.
+const COPY_TIME_RANGE: std::ops::RangeInclusive<i64> = -62_104_060_800_000..=253_370_764_799_999;
+
+/// Returns why `value` cannot be written in `format`, if so. Checked before the commit, after which the record can no
+/// longer be skipped.
+pub(crate) fn rejection_reason(format: SinkFormat, value: &Value) -> Option<&'static str> {
+    match (format, value) {
+        (SinkFormat::Copy, Value::Text(text)) if text.contains('\0') => {
+            Some("a text value contains a NUL character, which PostgreSQL rejects")
+        }
+        (SinkFormat::Copy, Value::Time(at)) if !COPY_TIME_RANGE.contains(at) => {
+            Some("a timestamp is outside the years 2 to 9998")
+        }
+        (SinkFormat::Lines, Value::Text(text)) if text.contains(['\n', '\r']) => {
+            Some("a text value contains a line break; set `sink.format` to \"csv\" or \"jsonl\"")
+        }
+        _ => None,
+    }
+}
+
+// Matches the output of the `csv` crate, but does not scan numbers and times for characters that need quoting.
+fn write_csv_line(row: &[Value], delimiter: u8, escapes_formulas: bool, file: &mut EncodedRows) {
+    let EncodedRows { text, last_times, .. } = file;
+    let start = text.len();
+    for (index, value) in row.iter().enumerate() {
+        if index > 0 {
+            text.push(char::from(delimiter));
+        }
+        let is_escaped = escapes_formulas && matches!(value, Value::Text(field) if is_formula(field));
+        let needs_quotes = |byte| byte == delimiter || matches!(byte, b'"' | b'\r' | b'\n');
+        match value {
+            Value::Text(field) if is_escaped || field.bytes().any(needs_quotes) => {
+                text.push_str(if is_escaped { "\"'" } else { "\"" });
+                text.push_str(&field.replace('"', "\"\""));
+                text.push('"');
+            }
+            Value::Time(ms) if index < last_times.len() => match &mut last_times[index] {
+                Some((last_ms, formatted)) if last_ms == ms => text.push_str(formatted),
+                last => {
+                    let (last_ms, formatted) = last.get_or_insert_default();
+                    *last_ms = *ms;
+                    formatted.clear();
+                    value.write_text(formatted);
+                    text.push_str(formatted);
+                }
+            },
+            _ => value.write_text(text),
+        }
+    }
+    // Readers would skip an empty line.
+    if text.len() == start {
+        text.push_str("\"\"");
+    }
+    text.push('\n');
+}
+
+fn is_formula(field: &str) -> bool {
+    field.starts_with(['\t', '\r', '\n']) || field.trim_start().starts_with(['=', '+', '-', '@'])
+}
+
+fn write_json_line(names: &[String], row: &[Value], text: &mut String) {
+    text.push('{');
+    for (index, (name, value)) in names.iter().zip(row).enumerate() {
+        if index > 0 {
+            text.push(',');
+        }
+        text.push_str(name);
+        match value {
+            Value::Null => text.push_str("null"),
+            Value::Bool(_) | Value::Int(_) | Value::Decimal(_) | Value::Float(_) => value.write_text(text),
+            Value::Time(_) => {
+                text.push('"');
+                value.write_text(text);
+                text.push('"');
+            }
+            Value::Text(plain) => text.push_str(&quoted(plain)),
+        }
+    }
+    text.push_str("}\n");
+}
+
+fn write_copy_line(row: &[Value], text: &mut String) {
+    for (index, value) in row.iter().enumerate() {
+        if index > 0 {
+            text.push('\t');
+        }
+        match value {
+            Value::Null => text.push_str("\\N"),
+            Value::Text(plain) => {
+                for character in plain.chars() {
+                    match character {
+                        '\\' => text.push_str("\\\\"),
+                        '\t' => text.push_str("\\t"),
+                        '\n' => text.push_str("\\n"),
+                        '\r' => text.push_str("\\r"),
+                        other => text.push(other),
+                    }
+                }
+            }
+            _ => value.write_text(text),
+        }
+    }
+    text.push('\n');
+}
+
+fn quoted(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::language::value::Type;
+
+    fn encoded(format: SinkFormat, columns: &[Column], rows: &[Vec<Value>]) -> String {
+        let (encoder, mut file) = (RowEncoder::new(format, columns), EncodedRows::default());
+        rows.iter().for_each(|row| encoder.add(row, &mut file));
+        assert_eq!(file.rows, rows.len() as u64);
+        file.text
+    }
+
+    #[test]
+    fn all_formats() {
+        let columns: Vec<Column> = [("a,b", Type::Text), ("n", Type::Decimal), ("t", Type::Time)]
+            .map(|(name, kind)| Column { name: name.to_owned(), kind })
+            .to_vec();
+        let rows = [
+            vec![Value::Text("x \"y\"\n".into()), Value::Decimal(-1_500_000), Value::Time(0)],
+            vec![Value::Null, Value::Null, Value::Null],
+        ];
+        let text = |format| encoded(format, &columns, &rows);
+        assert_eq!(text(SinkFormat::Csv), "\"a,b\",n,t\n\"x \"\"y\"\"\n\",-1.5,1970-01-01T00:00:00Z\n,,\n");
+        assert_eq!(
+            text(SinkFormat::Jsonl),
+            "{\"a,b\":\"x \\\"y\\\"\\n\",\"n\":-1.5,\"t\":\"1970-01-01T00:00:00Z\"}\n{\"a,b\":null,\"n\":null,\"t\":null}\n"
+        );
+        let is_rejected = |value| rejection_reason(SinkFormat::Copy, &value).is_some();
+        assert!(is_rejected(Value::Text("a\0".into())) && is_rejected(Value::Time(-62_135_596_800_000)));
+        assert!(rows.iter().flatten().all(|value| rejection_reason(SinkFormat::Copy, value).is_none()));
+        assert_eq!(rejection_reason(SinkFormat::Csv, &Value::Text("a\0".into())), None);
+        assert_eq!(text(SinkFormat::Copy), "x \"y\"\\n\t-1.5\t1970-01-01T00:00:00Z\n\\N\t\\N\t\\N\n");
+    }
+
+    #[test]
+    fn floats_are_numbers_in_every_text_format() {
+        let columns = [Column { name: "x".to_owned(), kind: Type::Float }];
+        let rows = [-2.0, 1e300].map(|value| vec![Value::float(value).unwrap()]);
+        let text = |format| encoded(format, &columns, &rows);
+        assert_eq!([SinkFormat::Csv, SinkFormat::Tsv].map(text), ["x\n-2.0\n1e300\n"; 2]);
+        assert_eq!([SinkFormat::Copy, SinkFormat::Lines].map(text), ["-2.0\n1e300\n"; 2]);
+        assert_eq!(text(SinkFormat::Jsonl), "{\"x\":-2.0}\n{\"x\":1e300}\n");
+    }
+
+    #[test]
+    fn formulas_are_escaped_only_in_text_and_on_request() {
+        let columns =
+            [("@a", Type::Text), ("n", Type::Int)].map(|(name, kind)| Column { name: name.to_owned(), kind });
+        let rows = ["=F(\"x\")", " +1", "a,-b"].map(|text| vec![Value::Text(text.into()), Value::Int(-1)]);
+        let encoder = RowEncoder::new(SinkFormat::Csv, &columns).with_escaped_formulas(true);
+        let mut file = EncodedRows::default();
+        rows.iter().for_each(|row| encoder.add(row, &mut file));
+        assert_eq!(file.text, "\"'@a\",n\n\"'=F(\"\"x\"\")\",-1\n\"' +1\",-1\n\"a,-b\",-1\n");
+        assert_eq!(encoded(SinkFormat::Tsv, &columns, &rows[1..]), "@a\tn\n +1\t-1\na,-b\t-1\n");
+    }
+
+    fn any_value() -> impl Strategy<Value = Value> {
+        prop_oneof![
+            Just(Value::Null),
+            any::<bool>().prop_map(Value::Bool),
+            any::<i64>().prop_map(Value::Int),
+            any::<i128>().prop_map(Value::Decimal),
+            any::<i64>().prop_map(Value::Time),
+            "[a-c,;#\"'\r\n\t\\\\ é]{0,6}".prop_map(Value::Text),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn csv_output_matches_the_csv_crate(
+            names in prop::collection::vec("[a,\" ]{0,3}", 1..4),
+            rows in prop::collection::vec(prop::collection::vec(any_value(), 1..4), 1..5),
+        ) {
+            let columns: Vec<_> =
+                names.iter().map(|name| Column { name: name.clone(), kind: Type::Text }).collect();
+            let mut writer = csv::WriterBuilder::new().flexible(true).from_writer(Vec::new());
+            writer.write_record(&names).unwrap();
+            for row in &rows {
+                let texts = row.iter().map(|value| {
+                    let mut text = String::new();
+                    value.write_text(&mut text);
+                    text
+                });
+                writer.write_record(texts).unwrap();
+            }
+            let expected = String::from_utf8(writer.into_inner().unwrap_or_default()).unwrap();
+            prop_assert_eq!(encoded(SinkFormat::Csv, &columns, &rows), expected);
+        }
+    }
+}

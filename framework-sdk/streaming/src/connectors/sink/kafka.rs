@@ -1,0 +1,330 @@
+//! The exactly-once Kafka sink. Each batch is one transaction, which also writes the job's commit marker: a message
+//! with the batch number, in a separate topic.
+//!
+//! All drivers of a job share one transactional ID. A new driver therefore first aborts any transaction that its
+//! predecessor left open, and then reads the last marker to learn whether the newest batch was published. A stale
+//! driver that wakes up briefly takes the ID from its successor, reads the same marker and finds nothing to do; the
+//! successor then takes the ID back.
+
+mod limits;
+mod topics;
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesOrdered;
+use krafka::admin::OffsetSpec;
+use krafka::consumer::{AutoOffsetReset, IsolationLevel};
+use krafka::producer::TransactionalProducer;
+use krafka::{Kafka, Record};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::{PublishError, PublishRetry, Refused};
+use crate::connectors::kafka::{KafkaFault, connect, list_offsets};
+use crate::language::job::{Job, KafkaTarget};
+use crate::runtime::batch::screen::screen_output;
+use crate::storage::register::{OutputFile, Register};
+use crate::storage::stall::StallTracker;
+use crate::storage::{Disk, StorageLocation, fetch_verified};
+
+pub(crate) use limits::MessageLimits;
+use limits::message_key;
+use topics::{TopicConfig, create_marker_topic};
+
+/// Name prefix of a job's marker topic. Jobs do not share the topic, because one job's open transaction would block
+/// reading the markers of all others.
+const MARKER_TOPIC_PREFIX: &str = "tepui-stream-commit-";
+/// The brokers abort the transaction of a dead driver after this time.
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2 * 60);
+/// Maximum number of messages in flight.
+const MAX_IN_FLIGHT: usize = 10_000;
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+/// How many offsets at the end of the marker topic are read first, and the factor by which that range grows.
+const MARKER_TAIL_OFFSETS: u64 = 16;
+/// Timeout for reading the last marker.
+const MARKER_READ_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Publishes committed batches to one topic.
+pub(crate) struct KafkaPublisher {
+    job: String,
+    marker_topic: String,
+    target: KafkaTarget,
+    staging: StorageLocation,
+    producer: Option<TransactionalProducer>,
+    /// The client that reads the topic's configuration before each commit.
+    config_client: Option<Kafka>,
+    /// The newest batch that this driver knows to be published.
+    published_batch: u64,
+    /// False only in negative-control tests.
+    uses_marker: bool,
+    /// The job was begun by release 0.1.0, and keeps its encoding of message keys.
+    pub(crate) legacy: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct CommitMarker {
+    run: String,
+    batch: u64,
+}
+
+impl KafkaPublisher {
+    pub(crate) fn new(job: &Job, target: &KafkaTarget, staging: StorageLocation, uses_marker: bool) -> Self {
+        Self {
+            job: job.name.clone(),
+            marker_topic: format!("{MARKER_TOPIC_PREFIX}{}", job.name),
+            target: target.clone(),
+            staging,
+            producer: None,
+            config_client: None,
+            legacy: false,
+            published_batch: 0,
+            uses_marker,
+        }
+    }
+
+    /// Treats the staged rows that the topic would reject as bad records. Call it before `register` is committed.
+    pub(crate) async fn screen(
+        &mut self,
+        job: &Job,
+        disk: Disk,
+        register: &mut Register,
+        stalls: &StallTracker,
+    ) -> Result<(), Refused> {
+        if register.committed.outputs.is_empty() {
+            return Ok(());
+        }
+        let mut retry = PublishRetry::new(stalls);
+        while let Err(error) = self.try_screen(job, disk, register).await {
+            retry.back_off(error).await?;
+        }
+        retry.finish();
+        Ok(())
+    }
+
+    async fn try_screen(
+        &mut self,
+        job: &Job,
+        disk: Disk,
+        register: &mut Register,
+    ) -> Result<(), PublishError> {
+        let kafka = match self.config_client.take() {
+            Some(kafka) => kafka,
+            None => connect(&self.target.cluster, &self.job).await?,
+        };
+        let mut limits = TopicConfig::read(&kafka, &self.target.topic).await?.to_limits(&self.target)?;
+        limits.legacy = self.legacy;
+        self.config_client = Some(kafka);
+        if register.committed.outputs.iter().any(|file| limits.may_reject(file.bytes)) {
+            let (job, staging, staged) = (job.clone(), self.staging.clone(), register.clone());
+            let screened =
+                tokio::task::spawn_blocking(move || screen_output(&job, disk, &staging, &limits, staged));
+            *register = screened.await.map_err(|error| PublishError::Transient(error.to_string()))??;
+        }
+        Ok(())
+    }
+
+    /// Sends the last committed batch in an open transaction. Returns `false` if it is empty or already published.
+    pub(crate) async fn send(&mut self, register: &Register) -> Result<bool, PublishError> {
+        let outputs = &register.committed.outputs;
+        if outputs.is_empty() {
+            return Ok(false);
+        }
+        let producer = match self.producer.take() {
+            Some(producer) => producer,
+            None => self.open(register).await?,
+        };
+        if self.published_batch >= register.committed.batch {
+            self.producer = Some(producer);
+            return Ok(false);
+        }
+        producer.begin().map_err(KafkaFault::from)?;
+        for file in outputs {
+            let sent = self.send_part(&producer, file).await;
+            if let Err(PublishError::Permanent(_)) = &sent {
+                // Another driver may have published the batch and removed the staged files since the marker was read.
+                drop(self.open(register).await?);
+                if self.published_batch >= register.committed.batch {
+                    return Ok(false);
+                }
+            }
+            sent?;
+        }
+        let marker = CommitMarker { run: register.run().to_owned(), batch: register.committed.batch };
+        let marker =
+            serde_json::to_vec(&marker).map_err(|error| PublishError::Transient(error.to_string()))?;
+        let marker = Record::new(&self.marker_topic, marker).key(self.job.clone()).partition(0);
+        let _written = producer.send(marker).await.map_err(KafkaFault::from)?;
+        // Keep the producer only on success. After a failure a new one is built, which aborts the transaction.
+        self.producer = Some(producer);
+        Ok(true)
+    }
+
+    /// Returns the batch of the marker. Connects if no batch has needed that yet.
+    pub(crate) async fn find_marked_batch(&mut self, register: &Register) -> Result<u64, PublishError> {
+        if self.producer.is_none() {
+            self.producer = Some(self.open(register).await?);
+        }
+        Ok(self.published_batch)
+    }
+
+    /// Tells an operator how to set the marker back to the last committed batch.
+    pub(crate) fn describe_rewind(&self, register: &Register) -> String {
+        let marker = CommitMarker { run: register.run().to_owned(), batch: register.committed.batch };
+        let marker = serde_json::to_string(&marker).unwrap_or_default();
+        format!(
+            "write the message {marker} with the key `{}` to partition 0 of {}",
+            self.job, self.marker_topic
+        )
+    }
+
+    /// Commits the open transaction.
+    pub(crate) async fn commit(&mut self, register: &Register) -> Result<(), PublishError> {
+        let lost = || PublishError::Transient("the transaction is no longer open".to_owned());
+        let producer = self.producer.take().ok_or_else(lost)?;
+        producer.commit().await.map_err(KafkaFault::from)?;
+        self.producer = Some(producer);
+        self.published_batch = register.committed.batch;
+        Ok(())
+    }
+
+    async fn send_part(
+        &self,
+        producer: &TransactionalProducer,
+        file: &OutputFile,
+    ) -> Result<(), PublishError> {
+        let content = bytes::Bytes::from(fetch_verified(&self.staging, file.reference()).await?);
+        let mut in_flight = FuturesOrdered::new();
+        for line in content.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
+            let mut record = Record::new(&self.target.topic, content.slice_ref(line));
+            let key = message_key(&self.target.key, line, self.legacy)
+                .map_err(|error| PublishError::permanent("checkpoint.path", error.to_string()))?;
+            if let Some(key) = key {
+                record = record.key(key);
+            }
+            in_flight.push_back(producer.enqueue(record).await.map_err(KafkaFault::from)?);
+            if in_flight.len() > MAX_IN_FLIGHT {
+                in_flight.next().await.transpose().map_err(KafkaFault::from)?;
+            }
+        }
+        while let Some(written) = in_flight.next().await {
+            let _ = written.map_err(KafkaFault::from)?;
+        }
+        Ok(())
+    }
+
+    /// Takes over the job's transactional ID, which aborts open transactions of other drivers, and reads the last
+    /// marker.
+    async fn open(&mut self, register: &Register) -> Result<TransactionalProducer, PublishError> {
+        let kafka = connect(&self.target.cluster, &self.job).await?;
+        let config = TopicConfig::read(&kafka, &self.target.topic).await?;
+        create_marker_topic(&kafka, &self.marker_topic, &self.target.topic, &config).await?;
+        let producer = kafka
+            .producer()
+            .batch_size(config.to_limits(&self.target)?.batch_bytes())
+            .transaction_timeout(TRANSACTION_TIMEOUT)
+            .delivery_timeout(DELIVERY_TIMEOUT)
+            .metrics_push(false)
+            .build_transactional(format!("tepui-{}", self.job))
+            .await
+            .map_err(KafkaFault::from)?;
+        let marker = if self.uses_marker { read_marker(&kafka, &self.marker_topic).await? } else { None };
+        self.published_batch = match marker {
+            Some(marker) if marker.run != register.run() => {
+                return Err(PublishError::permanent(
+                    "sink.brokers",
+                    format!(
+                        "marker topic {} belongs to a different job named `{}`; to start from scratch, \
+                         submit the job with a new `name`, and a new `checkpoint.path` if it has one",
+                        self.marker_topic, self.job
+                    ),
+                ));
+            }
+            Some(marker) => marker.batch,
+            None => 0,
+        };
+        Ok(producer)
+    }
+}
+
+impl From<KafkaFault> for PublishError {
+    fn from(error: KafkaFault) -> Self {
+        if error.transient {
+            Self::Transient(error.to_string())
+        } else {
+            Self::permanent("sink", error.message)
+        }
+    }
+}
+
+/// Reads the newest marker. It searches from the end, because the topic holds every marker since its last compaction.
+async fn read_marker(kafka: &Kafka, marker_topic: &str) -> Result<Option<CommitMarker>, PublishError> {
+    let consumer = kafka
+        .consumer_without_group()
+        .isolation_level(IsolationLevel::ReadCommitted)
+        .auto_offset_reset(AutoOffsetReset::Earliest)
+        .enable_auto_commit(false)
+        .max_poll_records(10_000)
+        .max_buffered_records(20_000)
+        .metrics_push(false);
+    let read = async {
+        // Read up to the high watermark: the newest marker may follow an open transaction.
+        let ends = list_offsets(&kafka.admin(), marker_topic, &[0], OffsetSpec::Latest, false).await?;
+        let end = ends.get(&0).copied().unwrap_or_default();
+        let consumer = consumer.build().await?;
+        consumer.assign(marker_topic, vec![0]).await?;
+
+        let mut newest = None;
+        let mut start = end;
+        let mut tail = 1_u64;
+        while newest.is_none() && start > 0 {
+            tail = tail.saturating_mul(MARKER_TAIL_OFFSETS);
+            start = end.saturating_sub(tail);
+            consumer.seek(marker_topic, 0, start.cast_signed()).await?;
+
+            let mut at = start;
+            while at < end {
+                newest = consumer.poll(POLL_TIMEOUT).await?.pop().and_then(|record| record.value).or(newest);
+                let position = consumer.position(marker_topic, 0).await;
+                at = position.and_then(|next| u64::try_from(next).ok()).unwrap_or(at);
+            }
+        }
+        Ok::<_, KafkaFault>(newest)
+    };
+    let timed_out = |_| {
+        PublishError::Transient(format!(
+            "timed out reading marker topic {marker_topic}; check this user's read access"
+        ))
+    };
+    let newest = timeout(MARKER_READ_TIMEOUT, read).await.map_err(timed_out)??;
+    let invalid = |error: serde_json::Error| {
+        PublishError::permanent("sink.brokers", format!("{marker_topic}: {error}"))
+    };
+    newest.map(|marker| serde_json::from_slice(&marker).map_err(invalid)).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::Broker;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_newest_marker_is_found_behind_aborted_ones() {
+        let broker = Broker::fake().await;
+        broker.create_topic("markers", 1).await;
+        let kafka = broker.connect().await;
+        let producer = kafka.producer().build_transactional("test".to_owned()).await.unwrap();
+        for batch in 1..=2 + MARKER_TAIL_OFFSETS {
+            let marker = serde_json::to_vec(&CommitMarker { run: String::new(), batch }).unwrap();
+            producer.begin().unwrap();
+            let _written = producer.send(Record::new("markers", marker)).await.unwrap();
+            if batch <= 2 {
+                producer.commit().await.unwrap();
+            } else {
+                producer.abort().await.unwrap();
+            }
+        }
+        assert_eq!(read_marker(&kafka, "markers").await.unwrap().unwrap().batch, 2);
+    }
+}

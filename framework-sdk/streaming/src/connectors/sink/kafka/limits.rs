@@ -1,0 +1,124 @@
+//! Message keys, and the limits by which a broker rejects a message.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use crate::language::job::KafkaTarget;
+
+/// The producer's buffer, less room for its own accounting.
+const MAX_MESSAGE_BYTES: u64 = (32 << 20) - 1024;
+/// The producer's default size of a record batch.
+const BATCH_BYTES: u64 = 16 << 10;
+const BATCH_HEADER_BYTES: u64 = 61;
+
+/// The messages that a topic accepts.
+pub(crate) struct MessageLimits {
+    key: Vec<String>,
+    /// Brokers apply this limit to a whole record batch.
+    pub(super) max_bytes: u64,
+    /// The topic is compacted.
+    pub(super) needs_key: bool,
+    /// See [`message_key`].
+    pub(super) legacy: bool,
+}
+
+impl MessageLimits {
+    /// Returns the limits that are known without asking a broker.
+    pub(crate) fn new(target: &KafkaTarget) -> Self {
+        let max_bytes = target.max_message_bytes.unwrap_or(u64::MAX).min(MAX_MESSAGE_BYTES);
+        Self { key: target.key.clone(), max_bytes, needs_key: false, legacy: false }
+    }
+
+    /// Returns the size up to which the producer may combine messages.
+    pub(super) fn batch_bytes(&self) -> usize {
+        usize::try_from((self.max_bytes / 2).clamp(1, BATCH_BYTES)).unwrap_or(1)
+    }
+
+    /// Returns whether staged rows of this total size need to be checked.
+    pub(crate) fn may_reject(&self, bytes: u64) -> bool {
+        self.needs_key || measure_batch(bytes * self.key.len() as u64, bytes) > self.max_bytes
+    }
+
+    /// Returns why the topic would reject the row in `line`, if so.
+    pub(crate) fn rejection_reason(&self, line: &[u8]) -> Option<&'static str> {
+        if !self.may_reject(line.len() as u64) {
+            return None;
+        }
+        let key = message_key(&self.key, line, self.legacy).ok()?;
+        if self.needs_key && key.is_none() {
+            return Some("the column of `sink.key` is null, which a compacted topic rejects");
+        }
+        let bytes = measure_batch(key.map_or(0, |key| key.len() as u64), line.len() as u64);
+        (bytes > self.max_bytes)
+            .then_some("the row exceeds the topic's `max.message.bytes` or `sink.max_message_bytes`")
+    }
+}
+
+/// Returns the size of a record batch that holds one message.
+fn measure_batch(key_bytes: u64, value_bytes: u64) -> u64 {
+    // Lengths are zigzag varints.
+    let with_length = |bytes: u64| bytes + u64::from((2 * bytes + 1).ilog2() / 7 + 1);
+    // Attributes, timestamp delta, offset delta and header count take one byte each.
+    BATCH_HEADER_BYTES + with_length(4 + with_length(key_bytes) + with_length(value_bytes))
+}
+
+/// Returns the message key of the row in `line`; `None` if there is no key column, or the only one is null.
+///
+/// A key decides partition and compaction, so a `legacy` job keeps the bytes that it has always written: `null` for
+/// null, and decimals formatted as floats.
+pub(super) fn message_key(
+    columns: &[String],
+    line: &[u8],
+    legacy: bool,
+) -> serde_json::Result<Option<String>> {
+    if columns.is_empty() {
+        return Ok(None);
+    }
+    if legacy {
+        let row: Value = serde_json::from_slice(line)?;
+        let values: Vec<&Value> = columns.iter().map(|name| &row[name]).collect();
+        return Ok(Some(match values[..] {
+            [Value::String(text)] => text.clone(),
+            [other] => other.to_string(),
+            _ => serde_json::to_string(&values)?,
+        }));
+    }
+    // Raw values keep every digit of a decimal.
+    let row: BTreeMap<String, &RawValue> = serde_json::from_slice(line)?;
+    let values: Vec<&str> =
+        columns.iter().map(|name| row.get(name).map_or("null", |raw| raw.get())).collect();
+    Ok(match values[..] {
+        ["null"] => None,
+        [text] if text.starts_with('"') => Some(serde_json::from_str(text)?),
+        [other] => Some(other.to_owned()),
+        _ => Some(format!("[{}]", values.join(","))),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_legacy_job_keeps_the_bytes_of_its_keys() {
+        for (columns, expected) in [("n", "null"), ("s", "a"), ("d", "1e-6"), ("s d", r#"["a",1e-6]"#)] {
+            let columns: Vec<String> = columns.split(' ').map(str::to_owned).collect();
+            let key = message_key(&columns, br#"{"n":null,"s":"a","d":0.000001}"#, true);
+            assert_eq!(key.unwrap().unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn a_key_keeps_its_digits_and_null_is_no_key() {
+        let key = |columns: &str| {
+            let columns: Vec<String> = columns.split(' ').map(str::to_owned).collect();
+            message_key(&columns, br#"{"n":null,"s":"null","d":123456789012.123456}"#, false).unwrap()
+        };
+        assert_eq!(key("n"), None);
+        assert_eq!(key("s").unwrap(), "null");
+        assert_eq!(key("d").unwrap(), "123456789012.123456");
+        assert_eq!(key("s n").unwrap(), r#"["null",null]"#);
+    }
+}

@@ -1,0 +1,214 @@
+//! Publisher of the PostgreSQL sink: writes a job's committed batches to its table. Any driver may retry any step.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::SinkExt as _;
+
+use super::session::{RESPONSE_TIMEOUT, Session, await_response};
+use super::sql::{self, Statements};
+use crate::connectors::sink::PublishError;
+use crate::connectors::sink::staged::StagedReader;
+use crate::language::job::{Job, PostgresTable, SinkTarget};
+use crate::storage::StorageLocation;
+use crate::storage::register::Register;
+
+/// Timeout for connecting and preparing a session.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_APPLY_TIMEOUT: Duration = Duration::from_hours(1);
+
+/// Publishes committed batches to one table.
+pub(crate) struct PostgresPublisher {
+    target: PostgresTable,
+    staging: StorageLocation,
+    statements: Statements,
+    /// A session outside a transaction. One that has failed is never put back: closing it rolls back.
+    session: Option<Session>,
+    /// Time to apply a batch, beyond a millisecond per row. It doubles whenever it expires, because a slow server looks
+    /// like one that hangs.
+    apply_timeout: Duration,
+    /// The batch of the marker, as last read.
+    pub(crate) marked_batch: u64,
+    /// False only in negative-control tests.
+    uses_marker: bool,
+}
+
+/// A batch that is loaded into the temporary table of an open transaction. Dropping it rolls back.
+pub(crate) struct LoadedBatch<'a> {
+    publisher: &'a mut PostgresPublisher,
+    session: Session,
+    register: &'a Register,
+}
+
+impl PostgresPublisher {
+    pub(crate) fn new(
+        job: &Job,
+        target: &PostgresTable,
+        staging: StorageLocation,
+        uses_marker: bool,
+    ) -> Self {
+        let statements = Statements::new(target, &job.output_columns(), uses_marker);
+        Self {
+            target: target.clone(),
+            staging,
+            statements,
+            session: None,
+            marked_batch: 0,
+            apply_timeout: RESPONSE_TIMEOUT,
+            uses_marker,
+        }
+    }
+
+    /// Copies the last committed batch into the temporary table. Returns `None` if the batch is already published.
+    ///
+    /// # Errors
+    /// On a database error, or if the marker is inconsistent with the register.
+    pub(crate) async fn load<'a>(
+        &'a mut self,
+        register: &'a Register,
+    ) -> Result<Option<LoadedBatch<'a>>, PublishError> {
+        if self.uses_marker && self.is_published(register).await? {
+            return Ok(None);
+        }
+
+        let session = self.take_session().await?;
+        let Err(error) = self.copy_rows(&session, register).await else {
+            return Ok(Some(LoadedBatch { publisher: self, session, register }));
+        };
+        drop(session);
+
+        // Another driver may have published the batch and removed the staged files in the meantime.
+        if matches!(error, PublishError::Permanent(_))
+            && self.uses_marker
+            && self.is_published(register).await?
+        {
+            return Ok(None);
+        }
+        Err(error)
+    }
+
+    async fn take_session(&mut self) -> Result<Session, PublishError> {
+        match self.session.take().filter(|session| !session.client.is_closed()) {
+            Some(session) => Ok(session),
+            // Some proxies accept a connection and then never respond.
+            None => {
+                await_response(OPEN_TIMEOUT, Box::pin(Session::open(&self.target, &self.statements))).await?
+            }
+        }
+    }
+
+    /// Reads the marker and returns whether the last committed batch has been applied.
+    async fn is_published(&mut self, register: &Register) -> Result<bool, PublishError> {
+        let session = self.take_session().await?;
+        let row = session.run_transaction(&sql::select_marker(register)).await?;
+        self.session = Some(session);
+
+        let marker = row.as_ref().and_then(|row| Some((row.get(0)?, row.get(1)?.parse().ok()?)));
+        self.marked_batch = check_marker(marker, register)?;
+        Ok(self.marked_batch >= register.committed.batch)
+    }
+
+    /// Begins the transaction of a batch that has output, and fills its temporary table.
+    async fn copy_rows(&self, session: &Session, register: &Register) -> Result<(), PublishError> {
+        if register.committed.outputs.is_empty() {
+            return Ok(());
+        }
+        let client = &session.client;
+        let begin = self.statements.begin_batch(&session.row_type);
+        await_response(RESPONSE_TIMEOUT, client.batch_execute(&begin)).await??;
+
+        // The library copies only through a named statement. It is closed on return, within the transaction.
+        let statement = await_response(RESPONSE_TIMEOUT, client.prepare(&self.statements.copy)).await??;
+        let mut copy = pin!(await_response(RESPONSE_TIMEOUT, client.copy_in::<_, Bytes>(&statement)).await??);
+        for file in &register.committed.outputs {
+            let mut staged = StagedReader::open(&self.staging, file).await?;
+            while let Some(chunk) = staged.next().await? {
+                await_response(RESPONSE_TIMEOUT, copy.send(chunk)).await??;
+            }
+        }
+
+        let copied = await_response(RESPONSE_TIMEOUT, copy.finish()).await??;
+        let expected = count_rows(register);
+        if copied != expected {
+            let message = format!(
+                "the server received {copied} of the {expected} rows of batch {}, so none was inserted; check any \
+                 proxy in front of it",
+                register.committed.batch
+            );
+            return Err(PublishError::permanent("sink.url", message));
+        }
+        Ok(())
+    }
+}
+
+impl LoadedBatch<'_> {
+    /// Applies the batch, unless another driver has done so in the meantime.
+    pub(crate) async fn apply(self) -> Result<(), PublishError> {
+        let Self { publisher, session, register } = self;
+        let rows = count_rows(register);
+        let commit = publisher.statements.commit_batch(register, rows);
+
+        let limit = publisher.apply_timeout + Duration::from_millis(rows);
+        match await_response(limit, session.client.batch_execute(&commit)).await {
+            Ok(response) => response?,
+            Err(timed_out) => {
+                publisher.apply_timeout = (publisher.apply_timeout * 2).min(MAX_APPLY_TIMEOUT);
+                return Err(timed_out);
+            }
+        }
+        publisher.apply_timeout = RESPONSE_TIMEOUT;
+        publisher.session = Some(session);
+
+        if !publisher.uses_marker || publisher.is_published(register).await? {
+            return Ok(());
+        }
+        Err(PublishError::Transient("the commit marker did not advance".to_owned()))
+    }
+}
+
+/// Returns the indexes of the pipeline's columns that become the upsert key, and therefore must not be null.
+pub(crate) fn find_key_inputs(job: &Job) -> Vec<usize> {
+    let SinkTarget::Postgres(table) = &job.sink.target else { return Vec::new() };
+    let reaches_sink = |name: &&String| {
+        job.aggregate.as_ref().is_none_or(|aggregate| {
+            // A selection may drop the group whose key is null.
+            aggregate.keys.contains(name)
+                && aggregate.selection.having.is_none()
+                && aggregate.selection.top.is_none()
+        })
+    };
+    let columns = job.pipeline_columns();
+    let index_of = |name: &String| columns.iter().position(|column| column.name == *name);
+    table.key.iter().filter(reaches_sink).filter_map(index_of).collect()
+}
+
+/// Checks that a marker, which is a run and a batch, is this job's and leaves no gap. Returns its batch.
+fn check_marker(marker: Option<(&str, u64)>, register: &Register) -> Result<u64, PublishError> {
+    let job = &register.job;
+    let batch = register.committed.batch;
+    let inconsistent = |detail: String| {
+        let advice = "to start from scratch, submit the job with a new `name`, and a new `checkpoint.path` if it has one";
+        Err(PublishError::permanent(
+            "sink.url",
+            format!("marker table {} {detail}; {advice}", sql::MARKER_TABLE),
+        ))
+    };
+
+    let Some((run, marked)) = marker else {
+        return inconsistent(format!("has no row for job `{job}`, which is about to publish batch {batch}"));
+    };
+    if run != register.run() {
+        return inconsistent(format!("has a row of a different job named `{job}`"));
+    }
+    if marked + 1 < batch {
+        return inconsistent(format!(
+            "is at batch {marked} of job `{job}`, but the next batch to publish is {batch}"
+        ));
+    }
+    Ok(marked)
+}
+
+fn count_rows(register: &Register) -> u64 {
+    register.committed.outputs.iter().map(|file| file.rows).sum()
+}

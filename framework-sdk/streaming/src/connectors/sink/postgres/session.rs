@@ -1,0 +1,152 @@
+//! PostgreSQL session setup: connects, creates missing tables, and checks that the target has the job's columns.
+//!
+//! TCP keepalives detect a host that has vanished. A server that hangs, or that has vanished behind a pooler, is
+//! detected by a timeout on every response.
+
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio_postgres::config::Host;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Client, Config, Error, SimpleQueryMessage, SimpleQueryRow};
+
+use super::sql::{self, Statements};
+use super::tls::{TlsConnector, find_tls_error};
+use crate::connectors::sink::PublishError;
+use crate::language::job::{PostgresTable, SslMode, load_password, sink_password_key};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the server's host may leave data or keepalives unacknowledged.
+const TCP_TIMEOUT: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// Longer than the lock timeout, whose error is more informative.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Advisory lock key that keeps concurrent drivers from creating the same table twice.
+const CREATE_TABLES_LOCK: i64 = 0x7465_7075_6931;
+
+/// A connection, closed on drop.
+pub(super) struct Session {
+    pub(super) client: Client,
+    /// The name of the target's row type, as the server quotes it.
+    pub(super) row_type: String,
+    _connection: JoinSet<()>,
+}
+
+impl Session {
+    pub(super) async fn open(target: &PostgresTable, statements: &Statements) -> Result<Self, PublishError> {
+        let mut server = target.server.clone();
+        if server.get_connect_timeout().is_none() {
+            server.connect_timeout(CONNECT_TIMEOUT);
+        }
+        if server.get_tcp_user_timeout().is_none() {
+            server.tcp_user_timeout(TCP_TIMEOUT).keepalives_idle(KEEPALIVE_INTERVAL);
+        }
+        if server.get_keepalives_interval().is_none() {
+            server.keepalives_interval(KEEPALIVE_INTERVAL);
+        }
+        if server.get_application_name().is_none() {
+            server.application_name("tepui");
+        }
+        if let Some(path) = &target.password_file {
+            let password = load_password(path)
+                .await
+                .map_err(|error| PublishError::permanent(sink_password_key(path), error.to_string()))?;
+            server.password(password);
+        }
+
+        let mut session = Self::negotiate(server, target).await?;
+        session.create_tables(statements).await?;
+
+        let described = session.run_transaction(&statements.describe_table).await?;
+        let Some(row_type) = described.as_ref().and_then(|row| row.get(0)) else {
+            return Err(PublishError::Transient(format!("table {} is being replaced", statements.table)));
+        };
+        row_type.clone_into(&mut session.row_type);
+        Ok(session)
+    }
+
+    /// Runs statements as one transaction in one message, and returns the row of the last query, if it has one. After
+    /// an error, the session must be dropped.
+    pub(super) async fn run_transaction(
+        &self,
+        statements: &str,
+    ) -> Result<Option<SimpleQueryRow>, PublishError> {
+        let text = sql::wrap_in_transaction(statements);
+        let mut last_row = None;
+        for message in await_response(RESPONSE_TIMEOUT, self.client.simple_query(&text)).await?? {
+            match message {
+                SimpleQueryMessage::RowDescription(_) => last_row = None,
+                SimpleQueryMessage::Row(row) => last_row = Some(row),
+                _ => {}
+            }
+        }
+        Ok(last_row)
+    }
+
+    /// Connects with or without TLS, in the order in which libpq tries them.
+    async fn negotiate(mut server: Config, target: &PostgresTable) -> Result<Self, PublishError> {
+        let addresses = server.get_hostaddrs().to_vec();
+        let is_local =
+            addresses.is_empty() && server.get_hosts().iter().all(|host| matches!(host, Host::Unix(_)));
+        if server.get_hosts().is_empty() {
+            // The client library starts no handshake without a host name.
+            for address in addresses {
+                server.host(address.to_string());
+            }
+        }
+        // Servers offer no TLS on Unix sockets, and libpq ignores the mode there.
+        let mode = if is_local { SslMode::Disable } else { target.ssl_mode };
+        let tls = TlsConnector::new(mode, target.ca_file.as_deref())?;
+        let (first, second) = mode.attempts();
+        let error = match Self::connect(server.ssl_mode(first), &tls).await {
+            Ok(session) => return Ok(session),
+            Err(error) => error,
+        };
+        let is_rejected = |error: &Error| {
+            error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
+                || find_tls_error(error).is_some()
+        };
+        let may_retry = is_rejected(&error) || error.code() == Some(&SqlState::INVALID_PASSWORD);
+        let Some(second) = second.filter(|_| may_retry) else { return Err(error.into()) };
+        // Report the attempt that got further.
+        let retried = Self::connect(server.ssl_mode(second), &tls).await;
+        Ok(retried.map_err(|later| if is_rejected(&later) { error } else { later })?)
+    }
+
+    async fn connect(server: &Config, tls: &TlsConnector) -> Result<Self, Error> {
+        let (client, connection) = server.connect(tls.clone()).await?;
+        let mut running = JoinSet::new();
+        // The connection's error can be ignored: the statement in progress reports it too.
+        running.spawn(async move { drop(connection.await) });
+        Ok(Self { client, row_type: String::new(), _connection: running })
+    }
+
+    async fn create_tables(&self, statements: &Statements) -> Result<(), PublishError> {
+        let wanted = [
+            (sql::MARKER_TABLE, Some(sql::CREATE_MARKER_TABLE)),
+            (statements.table.as_str(), statements.create_table.as_deref()),
+        ];
+        for (table, create) in wanted {
+            let Some(create) = create else { continue };
+            // Check first, so that the CREATE privilege is needed only if the table is missing.
+            let find = format!("SELECT 1 WHERE to_regclass({}) IS NOT NULL", sql::literal(table));
+            if self.run_transaction(&find).await?.is_none() {
+                self.run_transaction(&format!(
+                    "SELECT pg_advisory_xact_lock({CREATE_TABLES_LOCK}); {create}"
+                ))
+                .await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Waits for a response of the server, for at most `limit`.
+pub(super) async fn await_response<T>(
+    limit: Duration,
+    response: impl Future<Output = T>,
+) -> Result<T, PublishError> {
+    let timed_out =
+        |_| PublishError::Transient(format!("the server did not respond within {} s", limit.as_secs()));
+    tokio::time::timeout(limit, response).await.map_err(timed_out)
+}

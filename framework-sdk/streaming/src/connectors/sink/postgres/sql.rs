@@ -1,0 +1,211 @@
+//! SQL statements of the PostgreSQL sink. Identifiers are always quoted, so they match the job file exactly.
+
+use crate::language::job::PostgresTable;
+use crate::language::value::{Column, Type};
+use crate::storage::register::Register;
+
+/// Settings of every transaction.
+///
+/// - With a lock timeout, a blocked driver periodically reports the wait and retries.
+/// - The notices of a trigger could fill the socket of a paused driver, and block the server before it commits.
+/// - Commits must be synchronous, because a batch is deleted from staging once it is published. Every level but `off`
+///   flushes the WAL and is kept; it is set all the same, so that reloading the server's configuration cannot lower it.
+const SETTINGS: &str = "SET LOCAL lock_timeout = '20s'; SET LOCAL client_min_messages = error; \
+     SELECT set_config('synchronous_commit', coalesce(nullif(current_setting('synchronous_commit'), 'off'), 'on'), true)";
+/// Makes the server end the transaction of a silent driver, which would hold back vacuum and occupy a connection.
+const SILENT_DRIVER_TIMEOUTS: &str = "SET LOCAL idle_in_transaction_session_timeout = '10s'; \
+     SET LOCAL tcp_keepalives_idle = 5; SET LOCAL tcp_keepalives_interval = 1";
+/// Creates the marker table.
+pub(super) const CREATE_MARKER_TABLE: &str = "CREATE TABLE IF NOT EXISTS tepui_stream_commit (job text PRIMARY KEY, run text NOT NULL, \
+     batch bigint NOT NULL, committed_at timestamptz NOT NULL DEFAULT now())";
+pub(super) const MARKER_TABLE: &str = "tepui_stream_commit";
+/// The temporary table of a transaction, quoted. It would hide a target of the same name, but no target's name has a
+/// dot. Earlier releases leave `tepui_stream_rows` in the sessions of a pooler.
+pub(super) const TEMP_TABLE: &str = r#""tepui.batch""#;
+
+/// The statements that depend on the job.
+pub(super) struct Statements {
+    /// The quoted name of the target table.
+    pub(super) table: String,
+    /// Creates the target table, if `sink.create` is set.
+    pub(super) create_table: Option<String>,
+    /// Returns the name of the target's row type. Fails if the table or a column is missing.
+    pub(super) describe_table: String,
+    pub(super) copy: String,
+    /// The quoted names of the job's columns.
+    names: String,
+    key: Vec<String>,
+    /// Inserts the loaded rows, if the query `marker` has a row.
+    insert: String,
+}
+
+impl Statements {
+    /// Builds the statements. `uses_marker` is false only in negative-control tests.
+    pub(super) fn new(target: &PostgresTable, columns: &[Column], uses_marker: bool) -> Self {
+        let table = target.table.iter().map(|name| quoted(name)).collect::<Vec<_>>().join(".");
+        let names = quoted_list(columns.iter().map(|column| column.name.as_str()));
+        let key = quoted_list(target.key.iter().map(String::as_str));
+        let marked = if uses_marker { "WHERE EXISTS (SELECT FROM marker)" } else { "" };
+        // One statement cannot upsert the same key twice, so keep only the last row of each key.
+        let (rows, conflict) = if target.key.is_empty() {
+            (format!("SELECT {names} FROM pg_temp.{TEMP_TABLE} {marked}"), String::new())
+        } else {
+            (
+                format!(
+                    "SELECT DISTINCT ON ({key}) {names} FROM pg_temp.{TEMP_TABLE} {marked} \
+                     ORDER BY {key}, tepui_row DESC"
+                ),
+                format!(" ON CONFLICT ({key}) DO {}", conflict_action(target, columns)),
+            )
+        };
+        Self {
+            create_table: target.create.then(|| create_table(&table, target, columns)),
+            describe_table: format!(
+                "SELECT {names} FROM {table} LIMIT 0; SELECT reltype::regtype FROM pg_class WHERE oid = {}::regclass",
+                literal(&table)
+            ),
+            copy: format!("COPY pg_temp.{TEMP_TABLE} ({names}) FROM STDIN"),
+            insert: format!("INSERT INTO {table} ({names}) {rows}{conflict}"),
+            key: target.key.clone(),
+            names,
+            table,
+        }
+    }
+
+    /// Begins a batch's transaction and creates its temporary table. The column types come from the target's
+    /// `row_type`, because selecting from the target itself would lock it.
+    pub(super) fn begin_batch(&self, row_type: &str) -> String {
+        let mut text = format!(
+            "BEGIN; {SETTINGS}; {SILENT_DRIVER_TIMEOUTS}; CREATE TEMPORARY TABLE {TEMP_TABLE} ON COMMIT DROP \
+             AS SELECT {} FROM (SELECT (NULL::{row_type}).*) AS target WITH NO DATA",
+            self.names
+        );
+        if !self.key.is_empty() {
+            text.push_str(&format!("; ALTER TABLE pg_temp.{TEMP_TABLE} ADD COLUMN tepui_row bigserial"));
+            // A null key never conflicts, so its rows would never be replaced.
+            for name in &self.key {
+                text.push_str(&format!(", ALTER COLUMN {} SET NOT NULL", quoted(name)));
+            }
+        }
+        text
+    }
+
+    /// Advances the marker and inserts the rows if all `rows` of them are loaded, and commits. A batch without output
+    /// needs no [`Self::begin_batch`].
+    pub(super) fn commit_batch(&self, register: &Register, rows: u64) -> String {
+        let batch = register.committed.batch;
+        let advance = format!(
+            "UPDATE {MARKER_TABLE} SET batch = {batch}, committed_at = now() \
+             WHERE job = {} AND run = {} AND batch = {batch} - 1",
+            literal(&register.job),
+            literal(register.run())
+        );
+        if register.committed.outputs.is_empty() {
+            return wrap_in_transaction(&advance);
+        }
+
+        let is_complete = format!("(SELECT count(*) FROM pg_temp.{TEMP_TABLE}) = {rows}");
+        format!("WITH marker AS ({advance} AND {is_complete} RETURNING batch) {}; COMMIT", self.insert)
+    }
+}
+
+pub(super) fn wrap_in_transaction(statements: &str) -> String {
+    format!("BEGIN; {SETTINGS}; {statements}; COMMIT")
+}
+
+/// Selects the run and batch of the job's marker. Before the first batch, inserts one unless the job has one.
+pub(super) fn select_marker(register: &Register) -> String {
+    let job = literal(&register.job);
+    let select = format!("SELECT run, batch FROM {MARKER_TABLE} WHERE job = {job}");
+    if register.committed.batch > 1 {
+        return select;
+    }
+
+    let run = literal(register.run());
+    format!(
+        "INSERT INTO {MARKER_TABLE} (job, run, batch) VALUES ({job}, {run}, 0) ON CONFLICT (job) DO NOTHING; {select}"
+    )
+}
+
+/// Returns a string constant whose meaning does not depend on `standard_conforming_strings`.
+pub(super) fn literal(text: &str) -> String {
+    format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
+}
+
+fn create_table(table: &str, target: &PostgresTable, columns: &[Column]) -> String {
+    let columns: Vec<String> =
+        columns.iter().map(|column| format!("{} {}", quoted(&column.name), sql_type(column.kind))).collect();
+    let mut parts = columns.join(", ");
+    if !target.key.is_empty() {
+        parts.push_str(&format!(", PRIMARY KEY ({})", quoted_list(target.key.iter().map(String::as_str))));
+    }
+    format!("CREATE TABLE IF NOT EXISTS {table} ({parts})")
+}
+
+fn conflict_action(target: &PostgresTable, columns: &[Column]) -> String {
+    let set: Vec<String> = columns
+        .iter()
+        .filter(|column| !target.key.contains(&column.name))
+        .map(|column| format!("{0} = excluded.{0}", quoted(&column.name)))
+        .collect();
+    if set.is_empty() { "NOTHING".to_owned() } else { format!("UPDATE SET {}", set.join(", ")) }
+}
+
+fn quoted_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    names.map(quoted).collect::<Vec<_>>().join(", ")
+}
+
+fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+fn sql_type(kind: Type) -> &'static str {
+    match kind {
+        Type::Text => "text",
+        Type::Int => "bigint",
+        Type::Decimal => "numeric",
+        Type::Float => "double precision",
+        Type::Bool => "boolean",
+        Type::Time => "timestamptz",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn target(key: &[&str]) -> PostgresTable {
+        PostgresTable {
+            server: tokio_postgres::Config::new(),
+            password_file: None,
+            tls: false,
+            ssl_mode: crate::language::job::SslMode::Disable,
+            ca_file: None,
+            table: vec!["a b".into(), "t\"x".into()],
+            key: key.iter().map(|name| (*name).to_owned()).collect(),
+            create: true,
+            overlong_name: None,
+        }
+    }
+
+    #[test]
+    fn names_are_quoted_and_keys_update_the_rest() {
+        let columns =
+            [("k", Type::Text), ("n", Type::Int)].map(|(name, kind)| Column { name: name.into(), kind });
+        let plain = Statements::new(&target(&[]), &columns, true);
+        assert_eq!(
+            plain.create_table.as_deref(),
+            Some("CREATE TABLE IF NOT EXISTS \"a b\".\"t\"\"x\" (\"k\" text, \"n\" bigint)")
+        );
+        assert!(!plain.insert.contains("CONFLICT") && plain.insert.contains("EXISTS"), "{}", plain.insert);
+        let keyed = Statements::new(&target(&["k"]), &columns, true);
+        assert!(
+            keyed.insert.ends_with("ON CONFLICT (\"k\") DO UPDATE SET \"n\" = excluded.\"n\""),
+            "{}",
+            keyed.insert
+        );
+        assert!(keyed.create_table.is_some_and(|text| text.ends_with(", PRIMARY KEY (\"k\"))")));
+        let only_keys = Statements::new(&target(&["n", "k"]), &columns, true);
+        assert!(only_keys.insert.ends_with("DO NOTHING"), "{}", only_keys.insert);
+    }
+}

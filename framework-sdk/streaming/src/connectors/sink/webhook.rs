@@ -1,0 +1,150 @@
+//! The webhook sink: each part of a committed batch is one POST request.
+//!
+//! It is at-least-once: if a response is lost, the same part is sent again with the same `Idempotency-Key`.
+//!
+//! A staged file is truncated once its part is accepted, so a new driver sends only the remaining parts. A missing
+//! staged file means lost output, unless the job has finished: then all parts were sent and swept.
+
+use std::time::Duration;
+
+use reqwest::StatusCode;
+use tepui_sdk::transport::install_crypto;
+
+use super::PublishError;
+use crate::language::job::{Webhook, load_password, sink_password_key};
+use crate::storage::register::Register;
+use crate::storage::{StorageLocation, fetch_verified, names};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Request timeout. One second is added per 100 kB, so that a large part can pass over a slow link.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+const MIN_BYTES_PER_SECOND: u64 = 100_000;
+/// A restore of the masters advances the generations of all drivers by at least this much.
+pub(crate) const GENERATIONS_PER_RESTORE: u64 = 1_000_000;
+
+/// Publishes committed batches to one URL.
+pub(crate) struct WebhookPublisher {
+    target: Webhook,
+    staging: StorageLocation,
+    client: Option<reqwest::Client>,
+}
+
+impl WebhookPublisher {
+    pub(crate) fn new(target: &Webhook, staging: StorageLocation) -> Self {
+        Self { target: target.clone(), staging, client: None }
+    }
+
+    /// Sends part `part` of the last committed batch, unless it has already been accepted.
+    pub(crate) async fn send(&mut self, register: &Register, part: usize) -> Result<(), PublishError> {
+        let file = &register.committed.outputs[part];
+        let key = format_key(register, part, &file.staged);
+        let name = file.staged.clone();
+        match self.staging.run_blocking(move |staging| staging.length(&name)).await {
+            Ok(0) => return Ok(()),
+            Err(error) if register.finished && error.is_absent() => return Ok(()),
+            // The read below reports any other error.
+            _ => {}
+        }
+        let content = fetch_verified(&self.staging, file.reference()).await?;
+        let mut url = self.target.url.clone();
+        if let Some(path) = &self.target.password_file {
+            let password = load_password(path)
+                .await
+                .map_err(|error| PublishError::permanent(sink_password_key(path), error.to_string()))?;
+            // This fails only for a URL without a host. It escapes every special character except `%`.
+            let _ = url.set_password(Some(&password.replace('%', "%25")));
+        }
+        let request = self
+            .client()?
+            .post(url)
+            .timeout(REQUEST_TIMEOUT + Duration::from_secs(file.bytes / MIN_BYTES_PER_SECOND))
+            .header("Content-Type", "application/x-ndjson")
+            .header("Idempotency-Key", &key)
+            .body(content);
+        let response = request.send().await.map_err(|error| {
+            // An HTTP/2 connection to a server that hangs would stay in the client's pool.
+            self.client = None;
+            PublishError::Transient(error_chain(&error.without_url()))
+        })?;
+        let status = response.status();
+        match status {
+            _ if status.is_success() => {}
+            StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => {
+                return Err(transient_error(status));
+            }
+            _ if status.is_server_error() => return Err(transient_error(status)),
+            _ => {
+                return Err(PublishError::permanent(
+                    "sink.url",
+                    format!(
+                        "the webhook rejected part {key} with {status}; check the URL and the server's log"
+                    ),
+                ));
+            }
+        }
+        // If truncating fails, a new driver merely sends the part once more.
+        let name = file.staged.clone();
+        drop(self.staging.run_blocking(move |staging| staging.truncate(&name)).await);
+        Ok(())
+    }
+
+    fn client(&mut self) -> Result<&reqwest::Client, PublishError> {
+        let client = match self.client.take() {
+            Some(client) => client,
+            None => {
+                install_crypto();
+                // Redirects lead to a URL that the job did not configure, so they are reported as errors.
+                let builder = || {
+                    reqwest::Client::builder()
+                        .redirect(reqwest::redirect::Policy::none())
+                        .retry(reqwest::retry::never())
+                        .connect_timeout(CONNECT_TIMEOUT)
+                };
+                // On a host without CA certificates, fall back to trusting none; plain HTTP still works.
+                let client = builder().build().or_else(|_| builder().tls_certs_only([]).build());
+                client.map_err(|error| PublishError::permanent("sink.url", error_chain(&error)))?
+            }
+        };
+        Ok(self.client.insert(client))
+    }
+}
+
+/// Returns the `Idempotency-Key` of a part. After a restore of the masters, batch numbers recur with other rows, which
+/// the server would drop as duplicates. So the run gets a suffix, from the generation that staged the part.
+fn format_key(register: &Register, part: usize, staged: &str) -> String {
+    let generation = names::parse_name(staged).map_or(0, |(_batch, generation)| generation);
+    let suffix = match generation / GENERATIONS_PER_RESTORE {
+        0 => String::new(),
+        restores => format!("-r{restores}"),
+    };
+    format!("{}/{}{suffix}/{}/{part}", register.job, register.run(), register.committed.batch)
+}
+
+fn transient_error(status: StatusCode) -> PublishError {
+    PublishError::Transient(format!("the webhook returned {status}"))
+}
+
+fn error_chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(inner) = cause {
+        text.push_str(&format!(": {inner}"));
+        cause = inner.source();
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::language::job::Job;
+
+    #[test]
+    fn a_batch_that_runs_again_after_a_restore_has_another_key() {
+        let job = "name = 'a'\nsource.kind = 'generator'\nsink.kind = 'stdout'\ncheckpoint.path = '/state'";
+        let register = Register::initial(&Job::from_toml_str(job).unwrap());
+        let key = |generation| format_key(&register, 0, &names::unique(0, generation, "part"));
+        assert_eq!(key(1), key(2));
+        assert_ne!(key(1), key(1_000_002));
+    }
+}

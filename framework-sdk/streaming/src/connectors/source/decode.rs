@@ -1,0 +1,223 @@
+//! Field decoding: parses text fields into typed values according to the job's columns, and extracts the event time.
+
+mod hint;
+#[cfg(test)]
+mod tests;
+
+use super::format::FormatError;
+use crate::language::job::Source;
+use crate::language::time::{self, TimeParser};
+use crate::language::value::number::{MAX_NUMBER_BYTES, Separators, parse_plain_digits};
+use crate::language::value::{Column, Type, Value};
+
+/// One decoded record: the declared columns and its event time.
+pub(crate) struct Row {
+    pub(crate) values: Vec<Value>,
+    pub(crate) event_ms: Option<i64>,
+}
+
+/// Why a record or message cannot be decoded. Returned in a box, to keep the per-field result small.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DecodeError {
+    #[error("column `{column}`: `{text}` is not a valid {kind}{}", format_hint(.hint.as_deref()))]
+    InvalidValue { column: String, text: String, kind: Type, hint: Option<String> },
+    #[error("column `{column}`: `{text}` is not a timestamp in format {format}{}", format_hint(.hint.as_deref()))]
+    InvalidEventTime { column: String, text: String, format: String, hint: Option<String> },
+    #[error(
+        "column `{column}`: `{text}` is {} in the declared unit; set `format = \"{likely}\"`, or \
+         `check_epoch_unit = false` next to `columns` if that date is right",
+        time::format_rfc3339_ms(*.ms)
+    )]
+    EpochUnit { column: String, text: String, ms: i64, likely: &'static str },
+    #[error(
+        "column `{column}`: `{text}` is ambiguous; if the point separates thousands, set `decimal_comma = true` and \
+         `thousands_separator = \".\"`, and otherwise `thousands_separator = \",\"`"
+    )]
+    AmbiguousInt { column: String, text: String },
+    #[error("the key is not UTF-8")]
+    KeyNotUtf8,
+    #[error("it is not UTF-8")]
+    MessageNotUtf8,
+    #[error("the message is not a JSON object: {0}")]
+    NotJsonObject(serde_json::Error),
+    #[error(transparent)]
+    JsonString(serde_json::Error),
+    #[error(transparent)]
+    Format(FormatError),
+    #[error("the message has more than one line")]
+    MultipleLines,
+    #[error("the message has {found} fields, but the job reads {expected} columns")]
+    FieldCount { found: usize, expected: usize },
+}
+
+/// Parses text fields according to the declared columns.
+pub(crate) struct FieldParser<'a> {
+    source: &'a Source,
+    /// Column index of the event time.
+    event_time: Option<usize>,
+    /// One for each column.
+    time_parsers: Vec<TimeParser>,
+    checks_epoch_unit: bool,
+}
+
+impl<'a> FieldParser<'a> {
+    pub(crate) fn new(source: &'a Source) -> Self {
+        let Source { columns, notation, event_time, .. } = source;
+        Self {
+            source,
+            event_time: event_time
+                .as_ref()
+                .and_then(|time| columns.iter().position(|c| c.name == time.column)),
+            time_parsers: columns.iter().map(|column| notation.time_parser(&column.name)).collect(),
+            checks_epoch_unit: !notation.trusts_epoch_unit,
+        }
+    }
+
+    /// Disables the epoch unit check for a job that began before the check existed.
+    pub(crate) fn with_legacy(self, legacy: bool) -> Self {
+        Self { checks_epoch_unit: self.checks_epoch_unit && !legacy, ..self }
+    }
+
+    pub(crate) fn columns(&self) -> &'a [Column] {
+        &self.source.columns
+    }
+
+    /// Parses `text` as the value of column `index`.
+    pub(crate) fn parse_value(&self, index: usize, text: &str) -> Result<Value, Box<DecodeError>> {
+        let separators = self.source.notation.separators;
+        let value = self.parse(index, text, separators)?;
+        if text.ends_with(".000")
+            && matches!(value, Value::Int(-999..=-1 | 1..=999))
+            && separators == Separators::default()
+        {
+            let column = self.columns()[index].name.clone();
+            return Err(DecodeError::AmbiguousInt { column, text: truncate(text) }.into());
+        }
+        Ok(value)
+    }
+
+    /// Like `parse_value`, but overwrites `value` and reuses its allocation.
+    #[inline(always)]
+    pub(crate) fn parse_into(
+        &self,
+        index: usize,
+        text: &str,
+        value: &mut Value,
+    ) -> Result<(), Box<DecodeError>> {
+        if !self.is_null(text) {
+            match (self.columns()[index].kind, &mut *value) {
+                (Type::Text, Value::Text(old)) => {
+                    old.clear();
+                    old.push_str(text);
+                    return Ok(());
+                }
+                (Type::Int, Value::Int(old)) => {
+                    if let Some(number) = parse_plain_digits(text) {
+                        *old = number;
+                        return Ok(());
+                    }
+                }
+                _ => {}
+            }
+        }
+        *value = self.parse_value(index, text)?;
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn is_null(&self, text: &str) -> bool {
+        // An empty `String` has a dangling pointer, and on some CPUs `memcmp` on it is slow even with length 0.
+        self.source
+            .null_values
+            .iter()
+            .any(|null| null.len() == text.len() && (text.is_empty() || null == text))
+    }
+
+    /// Like `parse_value`, for formats such as JSON that define their own number syntax.
+    pub(crate) fn parse_plain(&self, index: usize, text: &str) -> Result<Value, Box<DecodeError>> {
+        self.parse(index, text, Separators::default())
+    }
+
+    // Without inlining, each level of calls copies the value through memory.
+    #[inline(always)]
+    fn parse(&self, index: usize, text: &str, separators: Separators) -> Result<Value, Box<DecodeError>> {
+        if self.is_null(text) {
+            return Ok(Value::Null);
+        }
+        let kind = self.columns()[index].kind;
+        let parser = &self.time_parsers[index];
+        let mut buffer;
+        let plain = if separators != Separators::default()
+            && (kind.is_number() || (kind == Type::Time && parser.is_epoch()))
+        {
+            buffer = [0; MAX_NUMBER_BYTES];
+            separators.normalize(text, &mut buffer)
+        } else {
+            Some(text)
+        };
+        let invalid = || self.describe_invalid(index, text, separators);
+        if kind != Type::Time {
+            return plain.and_then(|plain| kind.parse(plain)).ok_or_else(invalid);
+        }
+        let ms = plain.and_then(|plain| parser.parse(plain)).ok_or_else(invalid)?;
+        self.check_epoch_unit(index, ms, || truncate(text)).map(Value::Time)
+    }
+
+    #[cold]
+    fn describe_invalid(&self, index: usize, text: &str, separators: Separators) -> Box<DecodeError> {
+        let Column { name, kind } = self.columns()[index].clone();
+        let hint = hint::suggest_null(text).or_else(|| match kind {
+            Type::Int | Type::Decimal | Type::Float => hint::suggest_for_number(text, kind, separators),
+            Type::Time => hint::suggest_for_time(text, &self.time_parsers[index]),
+            Type::Text | Type::Bool => None,
+        });
+        Box::new(DecodeError::InvalidValue { column: name, text: truncate(text), kind, hint })
+    }
+
+    /// Returns `ms`, unless it was evidently read in the wrong unit.
+    fn check_epoch_unit(
+        &self,
+        index: usize,
+        ms: i64,
+        text: impl FnOnce() -> String,
+    ) -> Result<i64, Box<DecodeError>> {
+        if self.checks_epoch_unit
+            && let Some(likely) = self.time_parsers[index].suggest_other_unit(ms)
+        {
+            let column = self.columns()[index].name.clone();
+            return Err(DecodeError::EpochUnit { column, text: text(), ms, likely }.into());
+        }
+        Ok(ms)
+    }
+
+    /// Builds a row from `values` and extracts its event time.
+    #[inline]
+    pub(crate) fn build_row(&self, values: Vec<Value>) -> Result<Row, Box<DecodeError>> {
+        let event_ms =
+            self.event_time.map(|index| self.read_event_time(index, &values[index])).transpose()?;
+        Ok(Row { values, event_ms })
+    }
+
+    fn read_event_time(&self, index: usize, value: &Value) -> Result<i64, Box<DecodeError>> {
+        if let Value::Time(ms) = value {
+            return Ok(*ms);
+        }
+        let parser = &self.time_parsers[index];
+        let text = || truncate(&value.to_text());
+        let ms = parser.convert(value).ok_or_else(|| DecodeError::InvalidEventTime {
+            column: self.columns()[index].name.clone(),
+            text: text(),
+            format: parser.name.clone(),
+            hint: hint::suggest_for_time(&value.to_text(), parser),
+        })?;
+        self.check_epoch_unit(index, ms, text)
+    }
+}
+
+fn format_hint(hint: Option<&str>) -> String {
+    hint.map(|hint| format!("; {hint}")).unwrap_or_default()
+}
+
+fn truncate(text: &str) -> String {
+    text.chars().take(60).collect()
+}

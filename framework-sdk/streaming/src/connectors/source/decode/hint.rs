@@ -1,0 +1,70 @@
+//! Hints for invalid values: the job file key that would make a value readable.
+
+use crate::language::time::{self, TimeParser, Zone};
+use crate::language::value::Type;
+use crate::language::value::number::{MAX_NUMBER_BYTES, Separators};
+
+/// What other tools write for a missing or non-finite value, in lowercase and without a sign.
+const NULL_MARKERS: [&str; 15] =
+    ["", "-", "?", ".", "na", "n/a", "#n/a", "<na>", "nan", "nat", "null", "none", "\\n", "inf", "infinity"];
+
+/// Returns the hint for a value that looks like a null.
+pub(super) fn suggest_null(text: &str) -> Option<String> {
+    let text = text.trim();
+    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
+    let is_marker = NULL_MARKERS.iter().any(|marker| marker.eq_ignore_ascii_case(unsigned));
+    is_marker.then(|| "to read it as null, add it to `null_values`".to_owned())
+}
+
+/// Returns the hint for an invalid number.
+pub(super) fn suggest_for_number(text: &str, kind: Type, declared: Separators) -> Option<String> {
+    let parses = |separators: Separators, kind: Type| {
+        separators.normalize(text, &mut [0; MAX_NUMBER_BYTES]).and_then(|text| kind.parse(text)).is_some()
+    };
+    if text.contains(['$', '€', '£', '¥', '%']) {
+        return Some(
+            "read it as text, and remove the symbol with `replace` and `cast` in a `map`".to_owned(),
+        );
+    }
+    let mut remedies = Vec::new();
+    if parses(declared, Type::Decimal) {
+        remedies.push("`type = \"decimal\"` or `\"float\"`".to_owned());
+    } else if parses(declared, Type::Float) {
+        let limit = if kind == Type::Int {
+            "64 bits and no fraction"
+        } else {
+            "12 digits before the point and 6 after it"
+        };
+        return Some(format!(
+            "this type has {limit}; set `type = \"float\"`, or `\"text\"` to keep every digit"
+        ));
+    }
+    for decimal_comma in [declared.decimal_comma, !declared.decimal_comma] {
+        let candidates =
+            [None, Some(if decimal_comma { '.' } else { ',' }), Some(' '), Some('\''), Some('_')];
+        let found =
+            candidates.into_iter().find(|&thousands| parses(Separators { decimal_comma, thousands }, kind));
+        let Some(thousands) = found else { continue };
+        let comma =
+            (decimal_comma != declared.decimal_comma).then(|| format!("`decimal_comma = {decimal_comma}`"));
+        let thousands = thousands.map(|separator| format!("`thousands_separator = \"{separator}\"`"));
+        remedies.push(comma.into_iter().chain(thousands).collect::<Vec<_>>().join(" and "));
+    }
+    (!remedies.is_empty()).then(|| format!("set {}", remedies.join(", or ")))
+}
+
+/// Returns the hint for an invalid time.
+pub(super) fn suggest_for_time(text: &str, parser: &TimeParser) -> Option<String> {
+    if parser.clone().with_default_zone(Some(Zone::utc())).parse(text).is_some() {
+        return Some("it has no offset; set `zone`, such as \"UTC\" or \"Europe/Berlin\"".to_owned());
+    }
+    if let Some(format) = text.trim().parse().ok().and_then(time::infer_epoch_format) {
+        return Some(format!("set `format = \"{format}\"`"));
+    }
+    if parser.name.contains('%') {
+        return Some(format!("it does not match the pattern {}, or the date does not exist", parser.name));
+    }
+    text.contains(|c: char| c.is_ascii_digit()).then(|| {
+        "if the date exists, set `format` to its strftime pattern, such as \"%d/%m/%Y %H:%M:%S\"".to_owned()
+    })
+}

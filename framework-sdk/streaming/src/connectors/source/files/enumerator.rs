@@ -1,0 +1,410 @@
+//! Split enumerator for files. Reads ahead to find record boundaries, so that a plan can name exact ranges.
+//!
+//! The file index decides what is read, and each scan advances it. So the driver must either commit a scan that has
+//! records or exit. The position in the register only reports the progress of the latest files.
+//!
+//! The current file stays open, so a compressed file is decompressed once and not once per batch.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::time::{Instant, SystemTime};
+
+use super::fingerprint::{ContentHasher, Fingerprint, ReadContent};
+use super::index::{FileIndex, IndexSnapshot, TrackedFile};
+use super::listing::{self, FileSelection, FileStamp, SkippedFiles};
+use super::objects::RenameDetector;
+use super::open_file::{OpenFile, is_sealed};
+use super::reconcile::{ContentVerifier, PAUSE_FACTOR, RENAME_HINT, Reconciler, SETTLE_TIME, tolerate};
+use crate::connectors::source::error::SourceError;
+use crate::connectors::source::scan::{Block, Chunk, Scan, ScanLimits};
+use crate::language::job::{Directory, Job, Source};
+use crate::storage::position::{FilePosition, Position, TOMBSTONE};
+use crate::storage::{Disk, FileFault, StorageLocation};
+
+/// Maximum number of files per batch.
+pub(super) const MAX_FILES_PER_SCAN: usize = 1024;
+/// Maximum total length of their names, so that a slot's task fits in a frame.
+const MAX_NAME_BYTES_PER_SCAN: usize = 128 << 10;
+/// Maximum number of completely read files in the position.
+pub(super) const MAX_POSITION_FILES: usize = 10_000;
+/// A directory with up to this many files is listed for every scan.
+const ALWAYS_LISTED_FILES: usize = 2_000;
+/// A scan keeps this much of its input, so that a small batch can be divided at any record.
+const RETAINED_BYTES: u64 = 6 << 20;
+/// Of the rest it keeps one checksum for each block of about this size.
+const BLOCK_BYTES: u64 = 256 << 10;
+
+/// Split enumerator for one directory.
+pub(crate) struct FileEnumerator {
+    source: Source,
+    dir: Directory,
+    /// The job's sink and checkpoint directories.
+    outputs: [PathBuf; 2],
+    state_dir: StorageLocation,
+    index: FileIndex,
+    /// The index has yet to be built from a position of release 0.1.0.
+    needs_migration: bool,
+    verifier: ContentVerifier,
+    renames: RenameDetector,
+    /// The files that may have unread records, in reading order, each with its unread bytes.
+    queue: VecDeque<(String, u64)>,
+    skipped: SkippedFiles,
+    /// The prefix in S3 has never had an object, so it may be misspelled.
+    is_prefix_unused: bool,
+    /// A file that the last listing could not classify yet.
+    postponed: Option<String>,
+    /// Until then, scans use the last listing.
+    next_listing_at: Option<Instant>,
+    /// The mutex only makes the enumerator `Sync`, which decoders are not.
+    current: Mutex<Option<OpenFile>>,
+    /// Why lines of a growing file stay unread, by file.
+    waits: BTreeMap<String, String>,
+    /// Files with an unread rest, which a new driver looks at once: to read it if the job has become finite, or else to
+    /// report why it waits.
+    unterminated: BTreeSet<String>,
+}
+
+impl FileEnumerator {
+    pub(crate) fn new(job: &Job, dir: &Directory) -> Self {
+        Self {
+            source: job.source.clone(),
+            dir: dir.clone(),
+            outputs: [job.sink.path.clone(), job.checkpoint.path.clone()],
+            state_dir: job.checkpoint.state_dir(),
+            index: FileIndex::new(FileSelection::new(dir)),
+            needs_migration: false,
+            verifier: ContentVerifier::default(),
+            renames: RenameDetector::default(),
+            queue: VecDeque::new(),
+            skipped: SkippedFiles::default(),
+            is_prefix_unused: false,
+            postponed: None,
+            next_listing_at: None,
+            current: Mutex::default(),
+            waits: BTreeMap::new(),
+            unterminated: BTreeSet::new(),
+        }
+    }
+
+    /// Resumes from a stored index, or from the position alone if the job was begun by release 0.1.0 (`legacy`).
+    pub(crate) fn resume(&mut self, snapshot: Option<IndexSnapshot>, legacy: bool) -> Result<(), FileFault> {
+        match snapshot {
+            Some(snapshot) => self.index = FileIndex::load(snapshot, &self.state_dir)?,
+            None if legacy => {
+                (self.index, self.needs_migration) = (FileIndex::new(FileSelection::legacy()), true)
+            }
+            None => {}
+        }
+        self.find_unterminated();
+        Ok(())
+    }
+
+    fn find_unterminated(&mut self) {
+        // One byte is the rest of a CRLF, unless it is a last record.
+        let slack = u64::from(!self.source.finite);
+        let files = self.index.present().filter(|(name, file)| {
+            file.done && file.offset.abs_diff(file.stamp.size) > slack && !is_sealed(&self.dir, name)
+        });
+        self.unterminated = files.map(|(name, _)| name.to_owned()).collect();
+    }
+
+    /// Returns the index after the last scan. It may refer to a new file, `name`, in the state directory.
+    pub(crate) fn save(&mut self, disk: Disk, name: &str) -> Result<IndexSnapshot, FileFault> {
+        self.index.save(disk, &self.state_dir, name)
+    }
+
+    /// Returns the fingerprint of a file up to the end of its first record, as of the last scan.
+    pub(crate) fn head(&self, name: &str) -> Option<Fingerprint> {
+        Some(self.index.get(name)?.content?.head)
+    }
+
+    /// Returns the number of files and subdirectories that the last listing skipped.
+    pub(crate) fn skipped_files(&self) -> u64 {
+        self.skipped.count
+    }
+
+    /// Returns what an operator should know about the files.
+    pub(crate) fn notes(&self) -> Vec<String> {
+        let skipped = (self.skipped.count > 0).then(|| {
+            let format = self.index.selection.format.map(|format| format!(" (the job reads {format} files)"));
+            format!(
+                "skipped {} in the source directory{}",
+                self.skipped.describe(),
+                format.unwrap_or_default()
+            )
+        });
+        let postponed = self
+            .postponed
+            .as_ref()
+            .map(|name| format!("{name} is not read yet: it may be a copy in progress"));
+        let unused = self
+            .is_prefix_unused
+            .then(|| format!("there are no objects under {} yet", self.dir.path.display()));
+        skipped
+            .into_iter()
+            .chain(unused)
+            .chain(postponed)
+            .chain(self.waits.values().take(1).chain(&self.index.events).cloned())
+            .collect()
+    }
+
+    /// Returns the input after the last scan. `position` is the position after that scan.
+    ///
+    /// # Errors
+    /// If the directory or a file cannot be read, or they are inconsistent with the index.
+    pub(crate) fn scan(
+        &mut self,
+        position: &Position,
+        limits: ScanLimits,
+        now: SystemTime,
+    ) -> Result<Scan, SourceError> {
+        let is_due = self.next_listing_at.is_none_or(|at| at <= Instant::now());
+        let mut is_complete = false;
+        let may_end = self.source.finite && self.queue.is_empty();
+        if may_end {
+            // Makes every postponed full check due.
+            self.verifier = ContentVerifier::default();
+        }
+        if is_due || may_end {
+            is_complete = match self.refresh(position, now) {
+                // A listing is not atomic: it can miss both names of a file that is just being renamed.
+                Err(SourceError::Missing { .. } | SourceError::Changed { .. }) => {
+                    self.refresh(position, now)?
+                }
+                refreshed => refreshed?,
+            };
+        }
+        let mut scan =
+            Scan { unread_bytes: Some(self.queue.iter().map(|file| file.1).sum()), ..Scan::default() };
+        let (mut left, mut name_bytes) = (limits, 0);
+        while left.records > 0
+            && left.bytes > 0
+            && scan.chunks.len() < MAX_FILES_PER_SCAN
+            && name_bytes < MAX_NAME_BYTES_PER_SCAN
+            && let Some((name, _)) = self.queue.pop_front()
+        {
+            let retained_bytes = RETAINED_BYTES.saturating_sub(limits.bytes - left.bytes);
+            let Some((chunk, entry)) = self.try_read(&name, left, retained_bytes, now)? else {
+                is_complete = false;
+                continue;
+            };
+            self.index.set(&name, entry);
+            self.unterminated.remove(&name);
+            left.records -= chunk.ends.len() as u64;
+            left.bytes = left.bytes.saturating_sub(chunk.ends.last().map_or(0, |end| *end as u64));
+            if !chunk.ends.is_empty() || position.get(&name) != Some(&chunk.after) {
+                name_bytes += name.len();
+                scan.chunks.push(chunk);
+            }
+            if !entry.done {
+                let unread_bytes = self.unread_bytes(&name, &entry);
+                self.queue.push_front((name, unread_bytes));
+                break;
+            }
+        }
+        scan.exhausted = is_complete && self.queue.is_empty();
+        scan.has_backlog = !self.queue.is_empty();
+        scan.must_commit = self.index.needs_commit;
+        scan.chunks.extend(self.tombstones(position, &scan));
+        Ok(scan)
+    }
+
+    /// Lists the directory and updates the index and the queue. Returns whether every listed file is in the index.
+    fn refresh(&mut self, position: &Position, now: SystemTime) -> Result<bool, SourceError> {
+        if let Some(key) = self.index.selection.find_conflict(&self.dir) {
+            let detail = format!(
+                "`source.{key}` has changed, but a job keeps the selection of files that it began with; \
+                 undo the change, or give the job another `name` and its own directories"
+            );
+            return Err(SourceError::invalid(&self.dir.path.display().to_string(), detail));
+        }
+        let started = Instant::now();
+        let outputs = self.outputs.each_ref().map(PathBuf::as_path);
+        let listing = listing::list(&self.dir, &mut self.index.selection, &outputs, now)?;
+        let listing_time = started.elapsed();
+        self.waits.retain(|name, _| listing.stamp(name).is_some());
+        self.skipped = listing.skipped.clone();
+        self.is_prefix_unused = listing.is_prefix_unused && self.index.is_empty();
+        if self.source.finite && self.index.is_empty() && position.is_empty() {
+            listing.ensure_readable(&self.dir)?;
+        }
+        let Self { source, index, verifier, renames, .. } = self;
+        let mut reconciler = Reconciler {
+            source,
+            dir: &self.dir,
+            index,
+            verifier,
+            renames,
+            listing: &listing,
+            now,
+            postponed: None,
+        };
+        let migrates = self.needs_migration;
+        if migrates {
+            reconciler.migrate(position)?;
+            self.needs_migration = false;
+        }
+        reconciler.run()?;
+        self.postponed = reconciler.postponed;
+        if migrates {
+            self.find_unterminated();
+        }
+        let mut unread: Vec<_> = self
+            .index
+            .present()
+            .filter(|(name, file)| !file.done || self.unterminated.contains(*name))
+            .collect();
+        unread.sort_by_cached_key(|(name, _)| listing::reading_order(name));
+        self.queue =
+            unread.into_iter().map(|(name, file)| (name.to_owned(), self.unread_bytes(name, file))).collect();
+        let is_large = listing.files.len().max(listing.listed_keys) > ALWAYS_LISTED_FILES;
+        self.next_listing_at = is_large.then(|| Instant::now() + listing_time * PAUSE_FACTOR);
+        Ok(self.postponed.is_none())
+    }
+
+    /// A partly read compressed file counts in full.
+    fn unread_bytes(&self, name: &str, file: &TrackedFile) -> u64 {
+        if is_sealed(&self.dir, name) { file.stamp.size } else { file.stamp.size.saturating_sub(file.offset) }
+    }
+
+    /// Reads the next records of a file, and returns them with its new entry. Returns `None` if the file has to wait
+    /// for the next listing, because it is being written, moved or replaced.
+    fn try_read(
+        &mut self,
+        name: &str,
+        limits: ScanLimits,
+        retained_bytes: u64,
+        now: SystemTime,
+    ) -> Result<Option<(Chunk, TrackedFile)>, SourceError> {
+        let Some(entry) = self.index.get(name) else { return Ok(None) };
+        let read = self.read(name, entry, limits, retained_bytes);
+        if self.dir.bucket.is_some() {
+            // Only the listed version of an object is read, and that is complete.
+            return read.map(Some).or_else(|error| tolerate(error, false).map(|()| None));
+        }
+
+        // Verify after reading, so that a rewrite at any earlier moment is noticed. It also explains a failed read.
+        let stamp =
+            std::fs::metadata(self.dir.path.join(name)).map(|metadata| FileStamp::new(&metadata, now));
+        let stamp = match stamp.map_err(SourceError::io(name)) {
+            Ok(stamp) if stamp.id == entry.stamp.id => stamp,
+            Ok(_) => return Ok(None),
+            Err(error) => return tolerate(error, false).map(|()| None),
+        };
+        let is_settling = !self.source.finite && stamp.changed_within(SETTLE_TIME, now);
+        let expected = read.as_ref().map_or(entry, |(_, after)| *after);
+        match (self.verifier.verify(&self.source, name, expected, stamp), read) {
+            (Ok(None), _) => Ok(None),
+            // The entry keeps its older stamp, so that the next listing notices what was appended meanwhile.
+            (Ok(Some(_)), Ok(read)) => Ok(Some(read)),
+            (_, Err(error)) | (Err(error), _) => tolerate(error, is_settling).map(|()| None),
+        }
+    }
+
+    /// Returns the file, ready to be read from the offset of its entry.
+    fn open(&mut self, name: &str, entry: TrackedFile) -> Result<OpenFile, SourceError> {
+        if let Some(file) = self.current.get_mut().ok().and_then(Option::take)
+            && file.name == name
+            && file.id() == entry.stamp.id
+            && file.can_reuse_at(entry.offset)
+        {
+            return Ok(file);
+        }
+
+        let mut file = OpenFile::open(&self.source, name, self.source.finite)?;
+        if self.dir.bucket.is_none() {
+            return Ok(file);
+        }
+
+        if file.id() != entry.stamp.id {
+            self.waits
+                .insert(name.to_owned(), format!("{name} is not read yet: its ETag is not the listed one"));
+            return Err(SourceError::io(name)(ErrorKind::NotFound.into()));
+        }
+        if file.splits_line(entry.offset)? {
+            let detail = format!("its last line was read as a record, and is longer now; {RENAME_HINT}");
+            return Err(SourceError::Changed { file: name.to_owned(), detail });
+        }
+        Ok(file)
+    }
+
+    // The chunk may be empty, because the end of a file must be recorded too.
+    fn read(
+        &mut self,
+        name: &str,
+        mut entry: TrackedFile,
+        limits: ScanLimits,
+        retained_bytes: u64,
+    ) -> Result<(Chunk, TrackedFile), SourceError> {
+        let mut file = self.open(name, entry)?;
+        let (mut data, mut blocks, mut ends) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut chunk_start, mut length) = (entry.offset, 0);
+        entry.done = false;
+        while !entry.done && (ends.len() as u64) < limits.records && (length as u64) < limits.bytes {
+            let is_retained = length == 0 && retained_bytes > 0;
+            let bytes =
+                (limits.bytes - length as u64).min(if is_retained { retained_bytes } else { BLOCK_BYTES });
+            let left = ScanLimits { records: limits.records - ends.len() as u64, bytes };
+            let records = match file.read_records(entry.offset, left) {
+                // The records before a malformed one are committed first.
+                Err(error) if length > 0 && !matches!(error, SourceError::Io { .. }) => break,
+                records => records?,
+            };
+            chunk_start = records.start - length as u64;
+            // A growing file that ends in a partial record is also done, until its size changes.
+            entry.done = records.at_end;
+            let Some(first_end) = records.ends.first() else { break };
+            let content = match entry.content {
+                Some(content) if content.all.length() == records.start => {
+                    content.complete_head(&self.source, name, records.data[0])?
+                }
+                _ if file.header.length() == records.start => {
+                    ReadContent::new(file.header, &records.data[..*first_end])
+                }
+                _ => {
+                    let header = ContentHasher::open(&self.source, name, 0)?.advance(records.start)?;
+                    ReadContent::new(header, &records.data[..*first_end])
+                }
+            };
+            entry.content = Some(content.extend(&records.data));
+            entry.offset = records.start + records.data.len() as u64;
+            entry.records += records.ends.len() as u64;
+            ends.extend(records.ends.iter().map(|end| length + end));
+            let bytes = length..length + records.data.len();
+            length = bytes.end;
+            if is_retained {
+                data = records.data;
+            } else {
+                blocks.push(Block { bytes, crc: crc32fast::hash(&records.data) });
+            }
+        }
+        self.waits.remove(name);
+        if entry.done {
+            self.waits.extend(file.explain_wait().map(|reason| (name.to_owned(), reason)));
+        } else {
+            self.current = Mutex::new(Some(file));
+        }
+        let (file, after) = (name.to_owned(), entry.position());
+        Ok((Chunk { file, start: chunk_start, data, blocks, ends, after }, entry))
+    }
+
+    /// Returns the removals from the position: the old names of partly read files, and the first names above the limit.
+    fn tombstones(&self, position: &Position, scan: &Scan) -> Vec<Chunk> {
+        let scanned: BTreeSet<&String> = scan.chunks.iter().map(|chunk| &chunk.file).collect();
+        let others = || position.iter().filter(|(name, _)| !scanned.contains(name));
+        let renamed = others().filter(|(name, at)| !at.done && self.index.get(name).is_none());
+        let excess =
+            others().filter(|(_, at)| at.done).take(position.len().saturating_sub(MAX_POSITION_FILES));
+        let tombstone = |(name, _): (&String, _)| Chunk {
+            file: name.clone(),
+            start: 0,
+            data: Vec::new(),
+            blocks: Vec::new(),
+            ends: Vec::new(),
+            after: FilePosition { offset: TOMBSTONE, records: 0, size: 0, done: true, event_ms: None },
+        };
+        renamed.chain(excess).map(tombstone).collect()
+    }
+}

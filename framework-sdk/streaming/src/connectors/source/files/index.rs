@@ -1,0 +1,209 @@
+//! The file index: what the driver knows of each input file, and how that is stored.
+//!
+//! The index can be far larger than a register, so it is a log-structured map. A snapshot lists immutable segment
+//! files, oldest first, and the latest few changes. A new segment absorbs older ones that are not much larger, which
+//! keeps both their number and the write amplification logarithmic.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::fingerprint::ReadContent;
+use super::listing::{FileSelection, FileStamp};
+use crate::storage::position::FilePosition;
+use crate::storage::{Disk, FileFault, FileRef, StorageLocation, read_verified};
+
+/// Magic number and format version of a segment. Postcard-encoded entries follow.
+const SEGMENT_HEADER: &[u8] = b"TPFI\x01";
+/// Maximum number of changes that are stored in the snapshot itself.
+const MAX_INLINE_CHANGES: usize = 8;
+/// Maximum number of files that are remembered after they are gone, in case they reappear.
+pub(super) const MAX_GONE_FILES: usize = 10_000;
+/// Maximum number of gone files that are forgotten at a time.
+const MAX_FORGOTTEN_PER_LISTING: usize = 10_000;
+/// Number of recent events that are kept for the job's status.
+const MAX_EVENTS: usize = 3;
+
+/// One entry of the index.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct TrackedFile {
+    /// The file's metadata when `content` was last verified.
+    pub(super) stamp: FileStamp,
+    /// The end of the last record that was read.
+    pub(super) offset: u64,
+    pub(super) records: u64,
+    /// The file has no further complete record at its current size.
+    pub(super) done: bool,
+    /// The file is a compressed copy of another input file, and is not read.
+    pub(super) is_copy: bool,
+    /// `None` before the first record, and for files that were gone when a position of release 0.1.0 was migrated.
+    pub(super) content: Option<ReadContent>,
+}
+
+impl TrackedFile {
+    pub(super) fn unread(stamp: FileStamp) -> Self {
+        Self { stamp, ..Self::default() }
+    }
+
+    pub(super) fn position(&self) -> FilePosition {
+        let Self { offset, records, done, .. } = *self;
+        FilePosition { offset, records, size: self.stamp.size, done, event_ms: None }
+    }
+}
+
+/// The stored form of an index, as part of the register. An entry of `None` is a deletion.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct IndexSnapshot {
+    selection: FileSelection,
+    pub(crate) segments: Vec<FileRef>,
+    changes: Vec<(String, Option<TrackedFile>)>,
+    events: Vec<String>,
+}
+
+/// The files of a source by relative path. Files that are gone have the key `/<sequence number>/<path>`.
+#[derive(Default)]
+pub(super) struct FileIndex {
+    pub(super) selection: FileSelection,
+    /// The latest renames and replacements, as text.
+    pub(super) events: Vec<String>,
+    /// Whether more than a stamp has changed since the last snapshot.
+    pub(super) needs_commit: bool,
+    entries: BTreeMap<String, TrackedFile>,
+    segments: Vec<FileRef>,
+    /// The keys whose entries differ from those in the segments.
+    changed: BTreeSet<String>,
+}
+
+impl FileIndex {
+    pub(super) fn new(selection: FileSelection) -> Self {
+        Self { selection, ..Self::default() }
+    }
+
+    pub(super) fn load(snapshot: IndexSnapshot, dir: &StorageLocation) -> Result<Self, FileFault> {
+        let IndexSnapshot { selection, segments, changes, events } = snapshot;
+        let mut entries = BTreeMap::new();
+        let mut apply = |key: &str, entry| {
+            match entry {
+                Some(entry) => entries.insert(key.to_owned(), entry),
+                None => entries.remove(key),
+            };
+        };
+        segments.iter().try_for_each(|segment| read_segment(dir, segment, &mut apply))?;
+        changes.iter().for_each(|(key, entry)| apply(key, *entry));
+        let changed = changes.into_iter().map(|(key, _)| key).collect();
+        Ok(Self { selection, events, needs_commit: false, entries, segments, changed })
+    }
+
+    /// Returns a snapshot. If that needs a new segment, it is written to `dir` as `name`.
+    pub(super) fn save(
+        &mut self,
+        disk: Disk,
+        dir: &StorageLocation,
+        name: &str,
+    ) -> Result<IndexSnapshot, FileFault> {
+        if self.changed.len() > MAX_INLINE_CHANGES {
+            let mut bytes = self.encode_changes().len() as u64;
+            while let Some(older) = self.segments.pop_if(|older| older.bytes <= 2 * bytes) {
+                read_segment(dir, &older, &mut |key, _| self.changed.extend([key.to_owned()]))?;
+                bytes += older.bytes;
+            }
+            self.segments.push(disk.write_new(dir, name, &self.encode_changes())?);
+            self.changed.clear();
+        }
+        self.needs_commit = false;
+        Ok(IndexSnapshot {
+            selection: self.selection.clone(),
+            segments: self.segments.clone(),
+            changes: self.changed.iter().map(|key| (key.clone(), self.get(key))).collect(),
+            events: self.events.clone(),
+        })
+    }
+
+    fn encode_changes(&self) -> Vec<u8> {
+        let changes = self.changed.iter().map(|key| (key, self.entries.get(key)));
+        // The oldest segment has nothing to delete.
+        let changes = changes.filter(|(_, entry)| entry.is_some() || !self.segments.is_empty());
+        changes.fold(SEGMENT_HEADER.to_vec(), |bytes, change| {
+            postcard::to_extend(&change, bytes).expect("plain data always serializes into a vector")
+        })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(super) fn get(&self, key: &str) -> Option<TrackedFile> {
+        self.entries.get(key).copied()
+    }
+
+    pub(super) fn set(&mut self, key: &str, entry: TrackedFile) {
+        let old = self.entries.insert(key.to_owned(), entry);
+        if old != Some(entry) {
+            self.changed.insert(key.to_owned());
+            self.needs_commit |= old.is_none_or(|old| TrackedFile { stamp: entry.stamp, ..old } != entry);
+        }
+    }
+
+    pub(super) fn remove(&mut self, key: &str) -> Option<TrackedFile> {
+        let (key, entry) = self.entries.remove_entry(key)?;
+        self.changed.insert(key);
+        self.needs_commit = true;
+        Some(entry)
+    }
+
+    /// Returns the files that were there at the last listing.
+    pub(super) fn present(&self) -> impl Iterator<Item = (&str, &TrackedFile)> {
+        self.entries.iter().filter(|(key, _)| !key.starts_with('/')).map(|(key, entry)| (key.as_str(), entry))
+    }
+
+    /// Returns the files that are gone, oldest first, by key.
+    pub(super) fn gone(&self) -> impl DoubleEndedIterator<Item = (&String, &TrackedFile)> {
+        // `0` is the character after `/`.
+        self.entries.range("/".to_owned().."0".to_owned())
+    }
+
+    /// Records that the file is no longer found under `name`. One without read records is forgotten.
+    pub(super) fn mark_gone(&mut self, name: &str) {
+        let Some(entry) = self.remove(name).filter(|entry| entry.records > 0) else { return };
+        let last = self.gone().next_back().and_then(|(key, _)| key.split('/').nth(1)?.parse::<u64>().ok());
+        self.set(&format!("/{:016}/{name}", last.map_or(0, |last| last + 1)), entry);
+    }
+
+    /// Forgets the oldest gone files above the limit, of those `count` that were gone before the last listing. A single
+    /// listing can miss a whole subdirectory that is being renamed.
+    pub(super) fn forget_oldest(&mut self, count: usize) {
+        let excess =
+            self.gone().count().min(count).saturating_sub(MAX_GONE_FILES).min(MAX_FORGOTTEN_PER_LISTING);
+        for key in self.gone().take(excess).map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            self.remove(&key);
+        }
+    }
+
+    pub(super) fn add_event(&mut self, event: String) {
+        tracing::info!(event, "source files changed");
+        self.events.push(event);
+        self.events.drain(..self.events.len().saturating_sub(MAX_EVENTS));
+    }
+}
+
+/// Returns the last path of a gone file, given its key.
+pub(super) fn former_name(key: &str) -> &str {
+    key.splitn(3, '/').nth(2).unwrap_or(key)
+}
+
+fn read_segment(
+    dir: &StorageLocation,
+    segment: &FileRef,
+    visit: &mut dyn FnMut(&str, Option<TrackedFile>),
+) -> Result<(), FileFault> {
+    let bytes = read_verified(dir, segment)?;
+    let corrupt =
+        || FileFault::corrupt(&dir.path.join(&segment.name), "not a file index of a supported version");
+    let mut rest = bytes.strip_prefix(SEGMENT_HEADER).ok_or_else(corrupt)?;
+    while !rest.is_empty() {
+        let ((key, entry), after) = postcard::take_from_bytes(rest).map_err(|_| corrupt())?;
+        visit(key, entry);
+        rest = after;
+    }
+    Ok(())
+}

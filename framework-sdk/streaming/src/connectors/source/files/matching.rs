@@ -1,0 +1,156 @@
+//! Matching of files that have no index entry with the files that are gone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::fingerprint::{ContentHasher, Fingerprint, read_head};
+use super::index::{FileIndex, TrackedFile, former_name};
+use super::listing::FileStamp;
+use crate::connectors::source::error::SourceError;
+use crate::connectors::source::format::{classify, partition_values};
+use crate::language::job::Source;
+
+/// A listed file that has no entry.
+pub(super) struct Candidate<'a> {
+    pub(super) name: &'a str,
+    pub(super) stamp: FileStamp,
+    /// `None` if it has no record yet, or no file is gone.
+    pub(super) head: Option<Fingerprint>,
+    /// It may be the beginning of a gone file.
+    pub(super) may_be_partial: bool,
+    /// The read contents of gone files that it begins with, shortest first.
+    matches: Vec<Fingerprint>,
+}
+
+/// What it means if a file begins with some content.
+#[derive(Default)]
+struct KnownPrefix {
+    /// The content is all that was read of a gone file.
+    is_complete: bool,
+    /// The read length of the longest gone file that has it as its opening, or 0.
+    longest: u64,
+}
+
+/// The contents of the gone files, by their head.
+#[derive(Default)]
+pub(super) struct GoneContents(BTreeMap<Fingerprint, BTreeMap<Fingerprint, KnownPrefix>>);
+
+impl GoneContents {
+    pub(super) fn new(index: &FileIndex) -> Self {
+        let mut contents = Self::default();
+        for content in index.gone().filter_map(|(_, entry)| entry.content) {
+            let prefixes = contents.0.entry(content.head).or_default();
+            prefixes.entry(content.all).or_default().is_complete = true;
+            let longest = &mut prefixes.entry(content.opening).or_default().longest;
+            *longest = content.all.length().max(*longest);
+        }
+        contents
+    }
+
+    /// Compares a file with all gone files in one pass.
+    pub(super) fn compare<'a>(
+        &self,
+        source: &Source,
+        name: &'a str,
+        stamp: FileStamp,
+    ) -> Result<Candidate<'a>, SourceError> {
+        let head = if self.0.is_empty() { None } else { read_head(source, name)? };
+        let (mut matches, mut may_be_partial) = (Vec::new(), head.is_none() && !self.0.is_empty());
+        if let Some(prefixes) = head.and_then(|head| self.0.get(&head)) {
+            let mut hasher = ContentHasher::open(source, name, 0)?;
+            let (mut seen, mut has_ended, mut possible_length) = (Fingerprint::default(), false, 0);
+            // Fingerprints are ordered by length.
+            for (prefix, known) in prefixes {
+                if !has_ended {
+                    seen = hasher.advance(prefix.length())?;
+                    has_ended = seen.length() < prefix.length();
+                }
+                if has_ended || seen == *prefix {
+                    possible_length = known.longest.max(possible_length);
+                    matches.extend((known.is_complete && !has_ended).then_some(*prefix));
+                }
+            }
+            may_be_partial = matches.is_empty() && seen.length() < possible_length;
+        }
+        Ok(Candidate { name, stamp, head, may_be_partial, matches })
+    }
+}
+
+/// The files that vanished while they were waiting to be read. Such a file is known to be distinct from all others, and
+/// stays so when it is renamed or compressed.
+#[derive(Default)]
+pub(super) struct VanishedUnread {
+    pub(super) ids: BTreeSet<(u64, u64)>,
+    pub(super) names: BTreeSet<String>,
+}
+
+/// What a candidate shares with a gone file besides the content.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Evidence {
+    Inode(u64),
+    Name(String),
+    /// The same bytes in another partition are other rows.
+    Partition(Vec<(String, Option<String>)>),
+}
+
+/// Gives each gone file's entry to the candidate that fits it best, and removes that from `candidates`.
+///
+/// # Errors
+/// If two candidates fit equally well.
+pub(super) fn continue_gone_files(
+    index: &mut FileIndex,
+    candidates: &mut Vec<Candidate<'_>>,
+    unread: &VanishedUnread,
+) -> Result<(), SourceError> {
+    let strongest_first: [fn(&str, FileStamp) -> Evidence; 3] = [
+        |_, stamp| Evidence::Inode(stamp.id),
+        |name, _| Evidence::Name(classify(name).unrotated.to_owned()),
+        |name, _| Evidence::Partition(partition_values(name)),
+    ];
+    for evidence_of in strongest_first {
+        if candidates.iter().all(|candidate| candidate.matches.is_empty()) {
+            break;
+        }
+        let (mut gone, mut guesses) = (BTreeMap::<_, Vec<String>>::new(), BTreeMap::new());
+        for (key, entry) in index.gone() {
+            if let Some(content) = entry.content {
+                gone.entry((content.all, evidence_of(former_name(key), entry.stamp)))
+                    .or_default()
+                    .push(key.clone());
+            }
+        }
+        for &Candidate { name, stamp, ref matches, .. } in candidates.iter() {
+            let plain = classify(name).uncompressed;
+            let is_guess = matches!(evidence_of(name, stamp), Evidence::Partition(_));
+            if is_guess && (unread.ids.contains(&(stamp.id, stamp.size)) || unread.names.contains(plain)) {
+                continue;
+            }
+            let groups = || matches.iter().rev().map(|content| (*content, evidence_of(name, stamp)));
+            if let Some((key, group)) = groups().find_map(|group| Some((gone.get_mut(&group)?.pop()?, group)))
+            {
+                transfer(index, &key, name, stamp);
+                guesses.extend(is_guess.then_some((group, (key, name))));
+            } else if let Some((key, rival)) = groups().find_map(|group| guesses.get(&group))
+                && *rival != plain
+            {
+                let former = former_name(key);
+                let detail = format!(
+                    "both it and {rival} begin with the records of {former}, which is gone; \
+                     remove one of them, or rename one to {former} to count the other as a new file"
+                );
+                return Err(SourceError::invalid(name, detail));
+            }
+        }
+        candidates.retain(|candidate| index.get(candidate.name).is_none());
+    }
+    Ok(())
+}
+
+fn transfer(index: &mut FileIndex, key: &str, name: &str, stamp: FileStamp) {
+    let Some(entry) = index.remove(key) else { return };
+    let done = entry.done && (stamp.id, stamp.size) == (entry.stamp.id, entry.stamp.size);
+    index.set(name, TrackedFile { stamp, done, ..entry });
+    let (former, records) = (former_name(key), entry.records);
+    if former != name {
+        index.add_event(format!("{name} continues {former}: its first {records} records are not read again"));
+    }
+}

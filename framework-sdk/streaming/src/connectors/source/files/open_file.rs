@@ -1,0 +1,308 @@
+//! Reader for one input file: detects its layout, and yields whole records from a known offset of its content.
+
+use std::fs::Metadata;
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+
+use super::fingerprint::Fingerprint;
+use super::listing::FileStamp;
+use super::objects::object_id;
+use crate::connectors::source::error::SourceError;
+pub(crate) use crate::connectors::source::format::content::open_content;
+use crate::connectors::source::format::content::{ContentReader, READ_BYTES, directory_of};
+use crate::connectors::source::format::layout::{QuoteFault, Remainder, skip_line_breaks};
+use crate::connectors::source::format::{FormatError, Layout, RangeData, bad_record};
+use crate::connectors::source::scan::ScanLimits;
+use crate::language::job::{Compression, Directory, FileFormat, Source};
+use crate::storage::InputFile;
+use crate::storage::backends::bucket::ObjectReader;
+
+/// Maximum size of a record.
+pub(crate) const MAX_RECORD_BYTES: u64 = 1 << 20;
+/// Maximum size of a header and everything above it.
+const MAX_HEAD_BYTES: usize = 2 << 20;
+/// Size of the first read, which usually contains the header.
+const FIRST_READ_BYTES: usize = 4 << 10;
+
+/// Consecutive complete records.
+#[derive(Debug)]
+pub(crate) struct Records {
+    /// Offset of the first byte.
+    pub(crate) start: u64,
+    pub(crate) data: Vec<u8>,
+    /// End of each record in `data`.
+    pub(crate) ends: Vec<usize>,
+    /// The file has no further complete record.
+    pub(crate) at_end: bool,
+}
+
+/// What a file was when it was opened.
+enum OpenedVersion {
+    Local(PathBuf, Metadata),
+    Object(ObjectReader),
+}
+
+/// An open input file.
+pub(crate) struct OpenFile {
+    pub(crate) name: String,
+    source: Source,
+    opened: OpenedVersion,
+    /// Covers the content before the first record.
+    pub(super) header: Fingerprint,
+    is_final: bool,
+    /// `None` if the file has no complete header yet.
+    layout: Option<Arc<Layout>>,
+    content: ContentReader,
+    /// Content that was read ahead, from `offset` on.
+    buffer: Vec<u8>,
+    offset: u64,
+    /// The buffer extends to the end of the content.
+    is_exhausted: bool,
+}
+
+/// Returns whether the file `name` is written once and cannot grow.
+pub(crate) fn is_sealed(dir: &Directory, name: &str) -> bool {
+    dir.compression.resolve(name) != Compression::None || dir.format_of(name) == FileFormat::Parquet
+}
+
+impl OpenFile {
+    /// Opens the file and finds the declared columns in it. `is_final` means that the file will not grow, so a last
+    /// line without a newline is complete. An object never grows.
+    pub(crate) fn open(source: &Source, name: &str, is_final: bool) -> Result<Self, SourceError> {
+        let dir = directory_of(source, name)?;
+        let file = dir.location().open_input(name).map_err(SourceError::io(name))?;
+        let opened = match &file {
+            InputFile::Local(file) => {
+                OpenedVersion::Local(dir.path.join(name), file.metadata().map_err(SourceError::io(name))?)
+            }
+            InputFile::Object(object) => OpenedVersion::Object(object.clone()),
+        };
+
+        let content = ContentReader::new(file, dir, &source.columns, name);
+        let mut file = Self {
+            name: name.to_owned(),
+            source: source.clone(),
+            opened,
+            header: Fingerprint::default(),
+            is_final: is_final || is_sealed(dir, name) || dir.bucket.is_some(),
+            layout: None,
+            content: content.map_err(SourceError::io(name))?,
+            buffer: Vec::new(),
+            offset: 0,
+            is_exhausted: false,
+        };
+        while file.layout.is_none() && !file.is_exhausted {
+            if file.buffer.len() >= MAX_HEAD_BYTES {
+                return Err(SourceError::invalid(name, FormatError::HeadTooLong(MAX_HEAD_BYTES)));
+            }
+            file.fill(file.buffer.len().max(FIRST_READ_BYTES))?;
+            let layout = Layout::detect(dir, &source.columns, name, &file.buffer, file.remainder());
+            file.layout = layout.map_err(|error| SourceError::invalid(name, error))?.map(Arc::new);
+        }
+
+        file.header = file.fingerprint(file.layout.as_ref().map_or(0, |layout| layout.start))?;
+        Ok(file)
+    }
+
+    /// Returns the [`FileStamp::id`] of the file.
+    pub(super) fn id(&self) -> u64 {
+        match &self.opened {
+            OpenedVersion::Local(_, metadata) => FileStamp::new(metadata, UNIX_EPOCH).id,
+            OpenedVersion::Object(object) => object_id(&self.name, object.etag()),
+        }
+    }
+
+    /// Returns the fingerprint of the next `length` bytes, which stay unread.
+    pub(super) fn fingerprint(&mut self, length: u64) -> Result<Fingerprint, SourceError> {
+        self.peek(usize::try_from(length).unwrap_or(usize::MAX)).map(Fingerprint::of)
+    }
+
+    /// Returns whether `offset` is within the text of a line. Moves to the byte before it.
+    pub(super) fn splits_line(&mut self, offset: u64) -> Result<bool, SourceError> {
+        let Some(before) = offset.checked_sub(1) else { return Ok(false) };
+        self.seek_to(before)?;
+        let around = self.peek(2)?;
+        Ok(around.len() == 2 && !around.iter().any(|byte| matches!(byte, b'\r' | b'\n')))
+    }
+
+    /// Returns the next `count` bytes, or all that remain.
+    fn peek(&mut self, count: usize) -> Result<&[u8], SourceError> {
+        if self.buffer.len() < count {
+            self.fill(count - self.buffer.len())?;
+        }
+        Ok(&self.buffer[..count.min(self.buffer.len())])
+    }
+
+    /// Returns whether the file has a header or, if it needs none, a record.
+    pub(crate) fn has_layout(&self) -> bool {
+        self.layout.is_some()
+    }
+
+    /// Returns whether keeping the file open saves work: it cannot seek, or has downloaded ahead.
+    pub(super) fn is_worth_keeping(&self) -> bool {
+        let is_object = matches!(self.opened, OpenedVersion::Object(_));
+        self.has_layout() && (is_object || matches!(self.content, ContentReader::Stream(_)))
+    }
+
+    /// Returns whether to reuse this open file for `offset`. Its name must still refer to the same bytes.
+    pub(crate) fn can_reuse_at(&self, offset: u64) -> bool {
+        if !self.is_worth_keeping() || offset < self.offset {
+            return false;
+        }
+        let version = |file: &Metadata| (file.ino(), file.len(), file.mtime(), file.mtime_nsec());
+        match &self.opened {
+            OpenedVersion::Local(path, opened) => {
+                path.metadata().is_ok_and(|now| version(&now) == version(opened))
+            }
+            OpenedVersion::Object(object) => object.is_current(),
+        }
+    }
+
+    /// Returns the complete records from `offset` or from the end of the header, whichever is later.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or the end of the first record cannot be found. No plan covers such a record, so the
+    /// job resumes once the file is corrected.
+    pub(crate) fn read_records(&mut self, offset: u64, limits: ScanLimits) -> Result<Records, SourceError> {
+        let Some(layout) = self.layout.clone() else {
+            return Ok(Records { start: offset, data: Vec::new(), ends: Vec::new(), at_end: true });
+        };
+        let start = offset.max(layout.start);
+        self.seek_to(start)?;
+        let mut is_reserved = false;
+        let (mut ends, mut fields, mut end, mut at_end) = (Vec::new(), Vec::new(), 0, false);
+        while (ends.len() as u64) < limits.records && (end as u64) < limits.bytes {
+            let first = skip_line_breaks(&self.buffer, end);
+            let rest = &self.buffer[first..];
+            let frame = layout.frame(rest, &mut fields);
+            let next = self.buffer.len().min(first + frame.len + 1);
+            let is_complete =
+                frame.len < rest.len() || (self.remainder() == Remainder::Nothing && !rest.is_empty());
+            let is_too_long = (next - end) as u64 > MAX_RECORD_BYTES;
+            let hides_records = (is_complete || is_too_long)
+                && layout.hides_records(&rest[..frame.len], frame.fault, &fields);
+            if hides_records || is_too_long {
+                if !ends.is_empty() {
+                    break;
+                }
+                let offset = start + first as u64;
+                return Err(if hides_records {
+                    bad_record(&self.source, &self.name, offset, FormatError::UnclosedQuote)
+                } else {
+                    SourceError::RecordTooLong { file: self.name.clone(), offset, limit: MAX_RECORD_BYTES }
+                });
+            }
+            if is_complete {
+                end = next;
+                ends.push(end);
+            } else if self.is_exhausted {
+                at_end = true;
+                break;
+            } else {
+                // Growing the buffer step by step would copy it, and hold it twice meanwhile.
+                if !is_reserved && end >= READ_BYTES {
+                    let expected = limits.records.saturating_mul((end / ends.len() + 1) as u64 * 5 / 4);
+                    self.reserve(expected.min(limits.bytes) as usize);
+                    is_reserved = true;
+                }
+                self.fill(READ_BYTES)?;
+            }
+        }
+        Ok(Records { start, data: self.consume(end), ends, at_end })
+    }
+
+    /// Explains why lines remain unread after [`Self::read_records`] has reached the end of a growing file.
+    pub(crate) fn explain_wait(&self) -> Option<String> {
+        let first = skip_line_breaks(&self.buffer, 0);
+        let rest = &self.buffer[first..];
+        if self.remainder() != Remainder::Unwritten || rest.trim_ascii().is_empty() {
+            return None;
+        }
+        if memchr::memchr2(b'\r', b'\n', rest).is_none() {
+            return Some(format!("the last line of {} is not read until it has a line ending", self.name));
+        }
+        let Some(layout) = &self.layout else {
+            return Some(format!(
+                "{} is not read, because no line of it names the declared columns yet",
+                self.name
+            ));
+        };
+        (layout.frame(rest, &mut Vec::new()).fault == Some(QuoteFault::Unclosed)).then(|| {
+            let offset = self.offset + first as u64;
+            format!("{} is not read beyond byte {offset} until the quote in that record is closed", self.name)
+        })
+    }
+
+    /// Returns the records after those read last, or `None` if there are none within `limits`.
+    pub(crate) fn read_next(&mut self, limits: ScanLimits) -> Result<Option<RangeData>, SourceError> {
+        let Records { start, data, .. } = self.read_records(self.offset, limits)?;
+        Ok(self.layout.clone().filter(|_| !data.is_empty()).map(|layout| RangeData { layout, start, data }))
+    }
+
+    /// Returns the content from `start` to `end`, or `None` if the file ends before.
+    pub(super) fn read_range(&mut self, start: u64, end: u64) -> Result<Option<RangeData>, SourceError> {
+        self.seek_to(start)?;
+        let len = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
+        self.peek(len)?;
+        let layout = self.layout.clone().filter(|_| self.buffer.len() >= len);
+        Ok(layout.map(|layout| RangeData { layout, start, data: self.consume(len) }))
+    }
+
+    fn remainder(&self) -> Remainder {
+        match (self.is_exhausted, self.is_final) {
+            (false, _) => Remainder::Unread,
+            (true, false) => Remainder::Unwritten,
+            (true, true) => Remainder::Nothing,
+        }
+    }
+
+    /// Reads `count` more bytes, or up to the end.
+    fn fill(&mut self, count: usize) -> Result<(), SourceError> {
+        self.reserve(count);
+        let read = match &mut self.content {
+            ContentReader::Plain(file) => file.append_to(&mut self.buffer, count),
+            stream => stream.take(count as u64).read_to_end(&mut self.buffer),
+        };
+        self.is_exhausted = read.map_err(SourceError::io(&self.name))? < count;
+        Ok(())
+    }
+
+    /// Makes room for `count` more bytes, but not beyond the size of the file: a batch can hold many small ones.
+    fn reserve(&mut self, count: usize) {
+        let size = match &self.opened {
+            OpenedVersion::Local(_, metadata) => metadata.len(),
+            OpenedVersion::Object(object) => object.size(),
+        };
+        let unread = size.saturating_sub(self.offset + self.buffer.len() as u64);
+        self.buffer.reserve(count.min(usize::try_from(unread).unwrap_or(usize::MAX)));
+    }
+
+    fn consume(&mut self, count: usize) -> Vec<u8> {
+        self.offset += count as u64;
+        let rest = self.buffer.split_off(count);
+        std::mem::replace(&mut self.buffer, rest)
+    }
+
+    /// Moves forward to `offset`. A plain file can also move backward.
+    fn seek_to(&mut self, offset: u64) -> Result<(), SourceError> {
+        // The file may have grown since its end was seen.
+        self.is_exhausted = false;
+        let distance = offset.checked_sub(self.offset).and_then(|distance| usize::try_from(distance).ok());
+        if let Some(distance) = distance.filter(|distance| *distance <= self.buffer.len()) {
+            self.buffer.drain(..distance);
+            self.offset = offset;
+            return Ok(());
+        }
+        let from = self.offset + self.buffer.len() as u64;
+        self.offset = self.content.advance(from, offset).map_err(SourceError::io(&self.name))?;
+        self.buffer.clear();
+        if self.offset != offset {
+            let detail = format!("it ends at byte {}, before position {offset}", self.offset);
+            return Err(SourceError::Changed { file: self.name.clone(), detail });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,181 @@
+//! File content: the byte stream that offsets count. It is decompressed, UTF-16 is transcoded to UTF-8, and Parquet is
+//! rendered as JSON Lines. Text in other encodings is left as it is, and decoded record by record.
+
+use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::sync::{Mutex, PoisonError};
+
+use encoding_rs::{DecoderResult, Encoding, UTF_16BE, UTF_16LE};
+use flate2::bufread::MultiGzDecoder;
+
+use super::error::FormatError;
+use super::name::partition_values;
+use crate::connectors::source::SourceError;
+use crate::language::job::{Compression, Directory, FileFormat, Input, Source};
+use crate::language::value::Column;
+use crate::storage::InputFile;
+
+pub(crate) const READ_BYTES: usize = 64 << 10;
+/// Stands for malformed UTF-16. It is invalid in UTF-8, so its record is reported instead of being altered.
+const INVALID_BYTE: u8 = 0xff;
+
+/// The content of a file.
+pub(crate) enum ContentReader {
+    /// The bytes of the file itself, which allows seeking.
+    Plain(InputFile),
+    /// The mutex is never locked. It makes the reader `Sync`, as the engine must be.
+    Stream(Mutex<Box<dyn Read + Send>>),
+}
+
+impl Read for ContentReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::Plain(file) => file.read(buffer),
+            Self::Stream(stream) => {
+                stream.get_mut().unwrap_or_else(PoisonError::into_inner).read(buffer).map_err(classify_error)
+            }
+        }
+    }
+}
+
+/// Gives corrupt data one error kind, whichever decompressor found it.
+fn classify_error(error: io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::Other | io::ErrorKind::InvalidInput if error.raw_os_error().is_none() => {
+            io::Error::new(io::ErrorKind::InvalidData, error)
+        }
+        _ => error,
+    }
+}
+
+impl ContentReader {
+    pub(crate) fn new(file: InputFile, dir: &Directory, columns: &[Column], name: &str) -> io::Result<Self> {
+        let compression = dir.compression.resolve(name);
+        if dir.format_of(name) == FileFormat::Parquet {
+            return open_parquet(file, columns, name);
+        }
+        let mut content = match compression {
+            Compression::Gzip => {
+                Self::from_stream(Box::new(MultiGzDecoder::new(BufReader::with_capacity(READ_BYTES, file))))
+            }
+            Compression::Zstd => Self::from_stream(Box::new(zstd::Decoder::new(file)?)),
+            Compression::None | Compression::Auto => Self::Plain(file),
+        };
+        let mut head = Vec::new();
+        content.by_ref().take(4).read_to_end(&mut head)?;
+        if matches!(head[..], [0xff, 0xfe, 0, 0] | [0, 0, 0xfe, 0xff]) {
+            let error = FormatError::OtherContent("in the unsupported encoding UTF-32; convert it to UTF-8");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, error));
+        }
+        let encoding = Encoding::for_bom(&head).map(|(encoding, _)| encoding).or(dir.dialect.encoding);
+        Ok(match (encoding.filter(|encoding| [UTF_16LE, UTF_16BE].contains(encoding)), content) {
+            (Some(encoding), content) => Self::from_stream(Box::new(Utf16Reader {
+                input: BufReader::with_capacity(READ_BYTES, Cursor::new(head).chain(content)),
+                decoder: Some(encoding.new_decoder_without_bom_handling()),
+                output: Cursor::default(),
+            })),
+            // The file may be in the middle of receiving a byte order mark, so what follows must not be read as UTF-8.
+            (None, _) if head.len() < 2 => Self::from_stream(Box::new(Cursor::new(head))),
+            (None, Self::Plain(mut file)) => {
+                file.seek_to(0)?;
+                Self::Plain(file)
+            }
+            (None, stream) => Self::from_stream(Box::new(Cursor::new(head).chain(stream))),
+        })
+    }
+
+    fn from_stream(stream: Box<dyn Read + Send>) -> Self {
+        Self::Stream(Mutex::new(stream))
+    }
+
+    /// Moves from offset `from` to `to`, and returns the offset reached, which is lower if a stream ends before.
+    pub(crate) fn advance(&mut self, from: u64, to: u64) -> io::Result<u64> {
+        if let Self::Plain(file) = self {
+            return file.seek_to(to).map(|()| to);
+        }
+        let backwards =
+            || io::Error::new(io::ErrorKind::InvalidInput, "a compressed file cannot be read backwards");
+        let distance = to.checked_sub(from).ok_or_else(backwards)?;
+        Ok(from + io::copy(&mut self.by_ref().take(distance), &mut io::sink())?)
+    }
+}
+
+fn open_parquet(mut file: InputFile, columns: &[Column], name: &str) -> io::Result<ContentReader> {
+    let mut columns = columns.to_vec();
+    let partitions = partition_values(name);
+    let is_key = |column: &Column| partitions.iter().any(|(key, _)| key.eq_ignore_ascii_case(&column.name));
+    if columns.iter().any(is_key) {
+        let stored = crate::connectors::parquet::read_schema(&mut file)?;
+        columns.retain(|column| {
+            !is_key(column) || stored.iter().any(|(name, _)| name.eq_ignore_ascii_case(&column.name))
+        });
+    }
+    Ok(ContentReader::from_stream(Box::new(crate::connectors::parquet::open_rows(file, &columns)?)))
+}
+
+/// Transcodes UTF-16 to UTF-8, including the byte order mark.
+struct Utf16Reader<R> {
+    input: R,
+    /// `None` after the end of the input.
+    decoder: Option<encoding_rs::Decoder>,
+    output: Cursor<Vec<u8>>,
+}
+
+impl<R: BufRead> Read for Utf16Reader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.output.fill_buf()?.is_empty()
+            && let Some(decoder) = &mut self.decoder
+        {
+            let input = self.input.fill_buf()?;
+            let (mut text, is_last) = ([0; 4096], input.is_empty());
+            let (result, read, written) =
+                decoder.decode_to_utf8_without_replacement(input, &mut text, is_last);
+            self.input.consume(read);
+            self.output = Cursor::new(text[..written].to_vec());
+            if matches!(result, DecoderResult::Malformed(..)) {
+                self.output.get_mut().push(INVALID_BYTE);
+            }
+            if is_last {
+                self.decoder = None;
+            }
+        }
+        self.output.read(buffer)
+    }
+}
+
+/// Returns the directory that `source` reads.
+pub(crate) fn directory_of<'a>(source: &'a Source, name: &str) -> Result<&'a Directory, SourceError> {
+    match &source.input {
+        Input::Files(dir) => Ok(dir),
+        _ => Err(SourceError::invalid(name, "the source does not read files")),
+    }
+}
+
+/// Returns the content of a file from `offset` on. It is empty if the file ends before.
+pub(crate) fn open_content(
+    source: &Source,
+    name: &str,
+    offset: u64,
+) -> Result<Box<dyn Read + Send>, SourceError> {
+    let dir = directory_of(source, name)?;
+    let file = dir.location().open_input(name).map_err(SourceError::io(name))?;
+    let mut content = ContentReader::new(file, dir, &source.columns, name).map_err(SourceError::io(name))?;
+    content.advance(0, offset).map_err(SourceError::io(name))?;
+    Ok(Box::new(content))
+}
+
+/// Returns where `offset` is, as `line 3` or, in Parquet, `row 3`. It reads the file up to there, so it is for errors.
+pub(crate) fn find_line(source: &Source, name: &str, offset: u64) -> Option<String> {
+    let format = directory_of(source, name).ok()?.format_of(name);
+    let mut content = open_content(source, name, 0).ok()?.take(offset);
+    let (mut buffer, mut line, mut previous) = (vec![0; READ_BYTES], 1_u64, 0);
+    while let count @ 1.. = content.read(&mut buffer).ok()? {
+        for &byte in &buffer[..count] {
+            line += u64::from(match format {
+                FileFormat::Lines => byte == b'\n',
+                _ => byte == b'\r' || (byte == b'\n' && previous != b'\r'),
+            });
+            previous = byte;
+        }
+    }
+    Some(format!("{} {line}", if format == FileFormat::Parquet { "row" } else { "line" }))
+}

@@ -1,0 +1,364 @@
+//! Record decoder: turns a range of a file into typed rows. The result for a record does not depend on where its range
+//! starts or ends.
+
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use encoding_rs::UTF_8;
+use regex::CaptureLocations;
+
+use super::error::FormatError;
+use super::json::JsonDecoder;
+use super::layout::{ColumnOrigin, Layout};
+use super::tokenizer::{BOM, FieldSpan, QuoteFault, Quoting, skip_line_breaks, strip_bom};
+use super::totals;
+use crate::connectors::source::SourceError;
+use crate::connectors::source::decode::{DecodeError, FieldParser, Row};
+use crate::language::job::{FileFormat, Source};
+use crate::language::value::{Type, Value};
+
+/// Consecutive records, and the layout of their file.
+pub(crate) struct RangeData {
+    pub(crate) layout: Arc<Layout>,
+    /// Offset of the first byte.
+    pub(crate) start: u64,
+    pub(crate) data: Vec<u8>,
+}
+
+/// What a record turned out to be.
+pub(crate) enum Decoded {
+    Row(Row),
+    /// Not data, such as an empty row or a repeated header.
+    Ignored,
+    /// Subject to `on_bad_record`.
+    Bad(Box<DecodeError>),
+    /// To continue would lose or misread other records.
+    Fatal(Box<DecodeError>),
+    /// Its meaning depends on the rows above it, which could not be read.
+    Unreadable(Box<SourceError>),
+}
+
+/// One record of a range.
+pub(crate) struct FileRecord<'a> {
+    pub(crate) offset: u64,
+    pub(crate) text: &'a [u8],
+    pub(crate) decoded: Decoded,
+}
+
+/// Iterates over the records of a range.
+pub(crate) struct RecordDecoder<'a> {
+    source: &'a Source,
+    name: &'a str,
+    range: &'a RangeData,
+    layout: &'a Layout,
+    /// The range, if all of it is UTF-8. One validation is cheaper than one per field.
+    utf8: Option<&'a str>,
+    at: usize,
+    parser: FieldParser<'a>,
+    trims_start: bool,
+    is_legacy: bool,
+    /// By first byte, a bit set of the lengths of header names and total labels. Spares most records the checks.
+    special_lengths: [u32; 256],
+    /// Offset of the file's total row; searched when a record has its label.
+    total_offset: OnceCell<Option<u64>>,
+    json: Option<JsonDecoder>,
+    groups: Option<CaptureLocations>,
+    fields: Vec<FieldSpan>,
+    unescaped: String,
+    /// The values of an earlier row, whose allocations the next one reuses.
+    spare: Vec<Value>,
+}
+
+impl<'a> RecordDecoder<'a> {
+    pub(crate) fn new(source: &'a Source, name: &'a str, range: &'a RangeData) -> Self {
+        let layout = &*range.layout;
+        let mut special_lengths = [0; 256];
+        let names = layout.header.iter().map(String::as_str).chain(totals::LABELS);
+        for name in names {
+            for first in name.bytes().take(1).flat_map(|b| [b.to_ascii_lowercase(), b.to_ascii_uppercase()]) {
+                special_lengths[usize::from(first)] |= 1 << (name.len() % 32);
+            }
+        }
+        let is_json = matches!(layout.format, FileFormat::JsonLines | FileFormat::Parquet);
+        Self {
+            source,
+            name,
+            range,
+            layout,
+            utf8: str::from_utf8(&range.data).ok(),
+            at: 0,
+            parser: FieldParser::new(source),
+            trims_start: layout.syntax.is_padded,
+            is_legacy: false,
+            special_lengths,
+            total_offset: OnceCell::new(),
+            json: is_json.then(|| JsonDecoder::new(source.columns.iter().map(|column| &*column.name))),
+            groups: layout.pattern.as_ref().map(|pattern| pattern.0.capture_locations()),
+            fields: Vec::new(),
+            unescaped: String::new(),
+            spare: Vec::new(),
+        }
+    }
+
+    /// Adapts to a job that release 0.1.0 began, which keeps the records and values that it may have read correctly.
+    pub(crate) fn with_legacy(mut self, is_legacy: bool) -> Self {
+        self.parser = self.parser.with_legacy(is_legacy);
+        self.trims_start &= !is_legacy;
+        self.is_legacy = is_legacy;
+        self
+    }
+
+    /// Sets whether a total row is a bad record in a job that does not set `total_rows`.
+    pub(crate) fn with_total_check(self, is_checked: bool) -> Self {
+        if is_checked { self } else { Self { total_offset: OnceCell::from(None), ..self } }
+    }
+
+    /// Takes back the values of a row, in any state, so that the next CSV record needs no allocation.
+    #[inline]
+    pub(crate) fn recycle(&mut self, values: Vec<Value>) {
+        self.spare = values;
+    }
+
+    /// Intersects `absent` with the columns that no JSON record had.
+    pub(crate) fn merge_absent(&self, absent: &mut Option<BTreeSet<String>>) {
+        if let Some(json) = &self.json {
+            json.merge_absent(absent);
+        }
+    }
+
+    fn transcode(&mut self, record: &[u8], offset: u64) -> Decoded {
+        let Layout { encoding, format, syntax, .. } = self.layout;
+        let Some(text) = encoding.decode_without_bom_handling_and_without_replacement(record) else {
+            return Decoded::Bad(FormatError::Encoding(encoding.name()).into());
+        };
+        let fault =
+            if format.is_delimited() { syntax.split(text.as_bytes(), &mut self.fields).fault } else { None };
+        self.decode(text.as_bytes(), Some(&text), fault, offset)
+    }
+
+    /// Decodes a record. `utf8` is the same record, if it is known to be valid.
+    fn decode(
+        &mut self,
+        record: &[u8],
+        utf8: Option<&str>,
+        fault: Option<QuoteFault>,
+        offset: u64,
+    ) -> Decoded {
+        let values = match fault {
+            Some(QuoteFault::Stray) => Err(FormatError::StrayQuote.into()),
+            Some(QuoteFault::Unclosed) => Err(FormatError::UnclosedQuote.into()),
+            None if self.layout.format.is_delimited() => {
+                let first = self.fields[0].slice(record).trim_ascii();
+                if (first.is_empty()
+                    || self.special_lengths[usize::from(first[0])] & (1 << (first.len() % 32)) != 0)
+                    && let Some(special) = self.classify_special(record, offset)
+                {
+                    return special;
+                }
+                self.read_fields(record, utf8)
+            }
+            None if strip_bom(record).trim_ascii_start().is_empty() => return Decoded::Ignored,
+            None => match (utf8.or_else(|| str::from_utf8(record).ok()), &self.json) {
+                (None, _) => Err(FormatError::Encoding(UTF_8.name()).into()),
+                (Some(_), Some(json)) => self.read_members(json, strip_bom(record)),
+                (Some(line), None) => {
+                    self.read_groups(line.trim_start_matches('\u{feff}').trim_end_matches('\r'))
+                }
+            },
+        };
+        values.and_then(|values| self.parser.build_row(values)).map_or_else(Decoded::Bad, Decoded::Row)
+    }
+
+    /// Recognizes empty rows, repeated headers and total rows.
+    fn classify_special(&self, record: &[u8], offset: u64) -> Option<Decoded> {
+        let Layout { width, dialect, .. } = self.layout;
+        if self.fields.iter().all(|field| field.slice(record).trim_ascii().is_empty()) {
+            // `""` is how a table of one column writes null.
+            let is_null = *width == 1 && self.fields[0].quoting != Quoting::None;
+            let skips = dialect.skip_empty_rows.unwrap_or(!self.is_legacy && !is_null);
+            return (skips || self.fields.len() != *width).then_some(Decoded::Ignored);
+        }
+        if let Some(header) = self.classify_header(record) {
+            return Some(header);
+        }
+        if !totals::is_label(self.fields[0].slice(record)) {
+            return None;
+        }
+        if let Some(skips) = dialect.skip_total_rows {
+            return skips.then_some(Decoded::Ignored);
+        }
+        if offset >= totals::MAX_REPORT_BYTES {
+            return None;
+        }
+
+        if self.total_offset.get().is_none() {
+            match totals::find_total_row(self.source, self.name, self.layout) {
+                Ok(found) => self.total_offset.get_or_init(|| found),
+                Err(error) => return Some(Decoded::Unreadable(Box::new(error))),
+            };
+        }
+        let is_total = self.total_offset.get() == Some(&Some(offset));
+        is_total.then(|| Decoded::Bad(FormatError::TotalRow.into()))
+    }
+
+    fn classify_header(&self, record: &[u8]) -> Option<Decoded> {
+        let (header, skips) = (&self.layout.header, self.layout.dialect.skip_repeated_headers);
+        // A list of words may well contain the name of its only column.
+        let is_word_list = header.len() == 1
+            && self.source.columns.iter().all(|column| column.kind == Type::Text)
+            && !record.starts_with(BOM);
+        if self.fields.len() != header.len() || !skips.unwrap_or(!is_word_list) {
+            return None;
+        }
+        let texts = || self.fields.iter().map(|field| field.slice(record).trim_ascii());
+        let is_name = |text: &[u8], name: &String| text.eq_ignore_ascii_case(name.as_bytes());
+        if texts().eq(header.iter().map(String::as_bytes)) {
+            Some(Decoded::Ignored)
+        } else if self.is_legacy && skips.is_none() {
+            None
+        } else if texts().zip(header).all(|(text, name)| is_name(text, name)) {
+            Some(if skips.is_some() {
+                Decoded::Ignored
+            } else {
+                Decoded::Bad(FormatError::SimilarHeader.into())
+            })
+        } else {
+            let is_reordered = header.iter().all(|name| texts().any(|text| is_name(text, name)));
+            is_reordered.then(|| Decoded::Fatal(FormatError::ReorderedHeader.into()))
+        }
+    }
+
+    /// Returns whether the record only has trailing delimiters in excess, in a job that has always accepted them.
+    fn has_legacy_trailer(&self) -> bool {
+        let extra = self.fields.get(self.layout.width..);
+        self.is_legacy && extra.is_some_and(|extra| extra.iter().all(|field| field.start == field.end))
+    }
+
+    fn read_fields(&mut self, record: &[u8], utf8: Option<&str>) -> Result<Vec<Value>, Box<DecodeError>> {
+        let layout = self.layout;
+        if self.fields.len() != layout.width && !layout.dialect.ragged_rows && !self.has_legacy_trailer() {
+            return Err(self.explain_field_count().into());
+        }
+        let mut values = std::mem::take(&mut self.spare);
+        if values.len() != layout.origins.len() {
+            values.resize(layout.origins.len(), Value::Null);
+        }
+        for (index, (origin, value)) in layout.origins.iter().zip(&mut values).enumerate() {
+            let field = match origin {
+                ColumnOrigin::Field(number) if *number < self.fields.len() => self.fields[*number],
+                _ => {
+                    *value = self.read_partition(index)?;
+                    continue;
+                }
+            };
+            // Invalid UTF-8 in a field that the job does not read is harmless.
+            let checked = utf8.and_then(|utf8| utf8.get(field.start..field.end));
+            let Some(text) = checked.or_else(|| str::from_utf8(field.slice(record)).ok()) else {
+                let column = self.source.columns[index].name.clone();
+                return Err(FormatError::ColumnEncoding { column, encoding: UTF_8.name() }.into());
+            };
+            let text = match field.quoting {
+                Quoting::None if layout.dialect.trim == Some(true) => text.trim(),
+                Quoting::None if self.trims_start => text.trim_start_matches(' '),
+                Quoting::None | Quoting::Plain => text,
+                Quoting::Escaped => {
+                    layout.syntax.unescape(text, &mut self.unescaped);
+                    &self.unescaped
+                }
+            };
+            self.parser.parse_into(index, text, value)?;
+        }
+        Ok(values)
+    }
+
+    fn explain_field_count(&self) -> FormatError {
+        let found = self.fields.len();
+        let is_missing =
+            |origin: &ColumnOrigin| matches!(origin, ColumnOrigin::Field(index) if *index >= found);
+        match self.layout.origins.iter().position(is_missing) {
+            Some(index) => {
+                FormatError::MissingField { found, column: self.source.columns[index].name.clone() }
+            }
+            None => FormatError::FieldCount { found, expected: self.layout.width },
+        }
+    }
+
+    /// Returns the value of a column that the record lacks: that of its partition, or null.
+    fn read_partition(&self, index: usize) -> Result<Value, Box<DecodeError>> {
+        match &self.layout.origins[index] {
+            ColumnOrigin::Partition(Some(text)) => self.parser.parse_plain(index, text),
+            _ => Ok(Value::Null),
+        }
+    }
+
+    fn read_members(&self, json: &JsonDecoder, record: &[u8]) -> Result<Vec<Value>, Box<DecodeError>> {
+        let members = json.members(record).map_err(|error| FormatError::from_json(&error, record))?;
+        let is_parquet = self.layout.format == FileFormat::Parquet;
+        let mut values = Vec::with_capacity(members.len());
+        for (index, member) in members.into_iter().enumerate() {
+            let Some(member) = member else {
+                if matches!(self.layout.origins[index], ColumnOrigin::Partition(_)) {
+                    json.mark_present(index);
+                }
+                values.push(self.read_partition(index)?);
+                continue;
+            };
+            values.push(match JsonDecoder::unquote(member)? {
+                None => Value::Null,
+                // Unlike CSV, these formats distinguish an empty string from null.
+                Some(text) if text.is_empty() && self.source.columns[index].kind == Type::Text => {
+                    Value::Text(String::new())
+                }
+                Some(text) if member.starts_with('"') && !is_parquet => {
+                    self.parser.parse_value(index, &text)?
+                }
+                Some(text) => self.parser.parse_plain(index, &text)?,
+            });
+        }
+        Ok(values)
+    }
+
+    fn read_groups(&mut self, line: &str) -> Result<Vec<Value>, Box<DecodeError>> {
+        if let (Some(pattern), Some(groups)) = (&self.layout.pattern, &mut self.groups) {
+            pattern.0.captures_read(groups, line).ok_or(FormatError::PatternMismatch)?;
+        }
+        let read = |(index, origin): (usize, &ColumnOrigin)| match origin {
+            ColumnOrigin::Line => self.parser.parse_value(index, line),
+            ColumnOrigin::Partition(_) => self.read_partition(index),
+            ColumnOrigin::Field(group) => match self.groups.as_ref().and_then(|groups| groups.get(*group)) {
+                Some((start, end)) => self.parser.parse_value(index, &line[start..end]),
+                None => Ok(Value::Null),
+            },
+        };
+        self.layout.origins.iter().enumerate().map(read).collect()
+    }
+}
+
+impl<'a> Iterator for RecordDecoder<'a> {
+    type Item = FileRecord<'a>;
+
+    fn next(&mut self) -> Option<FileRecord<'a>> {
+        let (layout, range) = (self.layout, self.range);
+        let start = skip_line_breaks(&range.data, self.at);
+        let rest = range.data.get(start..).filter(|rest| !rest.is_empty())?;
+        let frame = if layout.format.is_delimited() {
+            layout.syntax.split(rest, &mut self.fields)
+        } else {
+            layout.frame(rest, &mut self.fields)
+        };
+        self.at = start + frame.len;
+        let (text, offset) = (&rest[..frame.len], range.start + start as u64);
+        let decoded = if offset < layout.start {
+            // The range was planned before `skip_lines` was raised.
+            Decoded::Ignored
+        } else if layout.hides_records(text, frame.fault, &self.fields) {
+            Decoded::Fatal(FormatError::UnclosedQuote.into())
+        } else if layout.encoding != UTF_8 && !text.is_ascii() {
+            self.transcode(text, offset)
+        } else {
+            self.decode(text, self.utf8.and_then(|utf8| utf8.get(start..self.at)), frame.fault, offset)
+        };
+        Some(FileRecord { offset, text, decoded })
+    }
+}

@@ -1,0 +1,105 @@
+//! Format errors: why a record or a file cannot be read, and which key of the job file resolves it.
+
+use std::fmt::Display;
+
+use super::content::find_line;
+use crate::connectors::source::SourceError;
+use crate::connectors::source::decode::DecodeError;
+use crate::language::job::Source;
+
+/// Maximum number of characters of the input that an error quotes.
+const MAX_EXCERPT_CHARS: usize = 200;
+
+/// An error in the syntax or structure of a file.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FormatError {
+    #[error("the record has {found} fields; column `{column}` is missing")]
+    MissingField { found: usize, column: String },
+    #[error(
+        "the record has {found} fields instead of {expected}; a field that contains the delimiter must be quoted \
+         (if rows only differ at their end, set `ragged_rows = true`)"
+    )]
+    FieldCount { found: usize, expected: usize },
+    #[error(
+        "a quoted field contains a stray quote; double it, or set `escape = '\\'` if quotes are written as \\\", \
+         or `quote = ''` if fields are never quoted"
+    )]
+    StrayQuote,
+    #[error(
+        "a quote is not closed at the end of its field; close it, or set `escape = '\\'` if quotes are written as \
+         \\\", or `quote = ''` if fields are never quoted"
+    )]
+    UnclosedQuote,
+    #[error("the message has a stray or unclosed quote; a quote within a quoted field must be doubled")]
+    MessageQuote,
+    #[error(
+        "column `{column}` is not {encoding}; set `encoding` to that of the file, such as \"windows-1252\""
+    )]
+    ColumnEncoding { column: String, encoding: &'static str },
+    #[error(
+        "the text is not {0}; set `encoding` to that of the file, such as \"windows-1252\" or \"utf-16le\""
+    )]
+    Encoding(&'static str),
+    #[error("the content is {0}")]
+    OtherContent(&'static str),
+    #[error("the header has column `{column}` twice, as fields {first} and {second}; rename one of them")]
+    DuplicateColumn { column: String, first: usize, second: usize },
+    #[error(
+        "{file} has no column `{column}`: line {line} is `{text}`; correct `columns`, or set `delimiter`, \
+         `encoding`, `skip_lines` or `header = false`"
+    )]
+    MissingColumn { file: String, column: String, line: u64, text: String },
+    #[error(
+        "the header is in line {}, but the lines above it look like records; set `skip_lines = {lines}` to ignore them",
+        .lines + 1
+    )]
+    RecordsAboveHeader { lines: u64 },
+    #[error(
+        "the header is repeated with its columns in another order; split the file at this line, or set \
+         `repeated_headers = \"keep\"` if the line is a record"
+    )]
+    ReorderedHeader,
+    #[error("the row is the header in another letter case; set `repeated_headers` to \"skip\" or \"keep\"")]
+    SimilarHeader,
+    #[error("the fields may be separated by {0:?} or by {1:?}; set `delimiter`")]
+    AmbiguousDelimiter(char, char),
+    #[error("no header or complete line is within the first {0} bytes")]
+    HeadTooLong(usize),
+    #[error("the row is the total of the rows above it; set `total_rows` to \"skip\" or \"keep\"")]
+    TotalRow,
+    #[error("the line is not one JSON object: {0}")]
+    NotJsonLine(String),
+    #[error("the line does not match `source.pattern`")]
+    PatternMismatch,
+    #[error(
+        "column `{0}` needs a group `(?<{0}>...)` in `source.pattern`; the whole line is the column `line`"
+    )]
+    MissingGroup(String),
+}
+
+impl FormatError {
+    /// Returns the error for a line that is not a JSON object, quoting it from where the parser stopped.
+    pub(super) fn from_json(error: &serde_json::Error, line: &[u8]) -> Self {
+        let rest = String::from_utf8_lossy(line.get(error.column().saturating_sub(1)..).unwrap_or_default());
+        // The parser sees one line, so its line number would mislead.
+        Self::NotJsonLine(format!("{}: `{}`", error.to_string().replace("at line 1 ", "at "), excerpt(&rest)))
+    }
+}
+
+impl From<FormatError> for Box<DecodeError> {
+    fn from(error: FormatError) -> Self {
+        Self::new(DecodeError::Format(error))
+    }
+}
+
+/// Returns the error for the record at `offset`. Reads the file up to there to find the line.
+pub(crate) fn bad_record(source: &Source, name: &str, offset: u64, detail: impl Display) -> SourceError {
+    let file =
+        find_line(source, name, offset).map_or_else(|| name.to_owned(), |line| format!("{line} of {name}"));
+    SourceError::BadRecord { file, offset, detail: detail.to_string() }
+}
+
+/// Returns the start of `text`, without control characters.
+pub(super) fn excerpt(text: &str) -> String {
+    text.chars().take(MAX_EXCERPT_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect()
+}

@@ -1,0 +1,284 @@
+//! Sampling: reads the start of a file outside a batch, to infer a job from it or to check a job against it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::io::Read;
+
+use serde::de::{Deserializer, MapAccess, Visitor};
+use serde_json::value::RawValue;
+
+use super::content::ContentReader;
+use super::decoder::{Decoded, RecordDecoder};
+use super::error::bad_record;
+use super::header::{self, HeaderCandidate};
+use super::json::{JsonDecoder, MAX_DEPTH};
+use super::layout::{self, HeadLines, LINE_COLUMN, Layout, Remainder};
+use super::name::partition_values;
+use super::tokenizer::{CsvSyntax, Quoting, skip_line_breaks};
+use crate::connectors::source::decode::Row;
+use crate::connectors::source::files::open_file::OpenFile;
+use crate::connectors::source::{ScanLimits, SourceError};
+use crate::language::job::{Directory, FileFormat, Source};
+use crate::language::value::Value;
+
+const MAX_SAMPLE_BYTES: u64 = 4 << 20;
+/// Number of records from which the delimiter is guessed.
+const MAX_GUESS_RECORDS: usize = 250;
+/// Maximum number of JSON members. Objects that are used as maps have arbitrarily many.
+const MAX_MEMBERS: usize = 1000;
+/// Number of bad records whose line is looked up, which reads the file again.
+const MAX_LOCATED_ERRORS: usize = 20;
+
+/// The first records of a file, as text.
+#[derive(Debug)]
+pub(crate) struct RawSample {
+    pub(crate) format: FileFormat,
+    pub(crate) delimiter: Option<u8>,
+    /// The header, the paths of JSON members, or `line`; then the partition keys.
+    pub(crate) names: Vec<String>,
+    /// `None` is a null or missing JSON member, or a null partition.
+    pub(crate) rows: Vec<Vec<Option<String>>>,
+    /// For each name, whether a value was a JSON string.
+    pub(crate) is_string: Vec<bool>,
+    /// Whether the text is valid in the directory's encoding, by default UTF-8.
+    pub(crate) is_utf8: bool,
+    /// Number of records that were left out.
+    pub(crate) malformed: u64,
+}
+
+/// Reads the start of a text file without declared columns.
+pub(crate) fn sniff(dir: &Directory, name: &str, max_records: u64) -> Result<RawSample, SourceError> {
+    let mut head = Vec::new();
+    dir.location()
+        .open_input(name)
+        .and_then(|file| ContentReader::new(file, dir, &[], name))
+        .and_then(|content| content.take(MAX_SAMPLE_BYTES).read_to_end(&mut head))
+        .map_err(SourceError::io(name))?;
+    let invalid = |error| SourceError::invalid(name, error);
+    layout::reject_binary(&head).map_err(invalid)?;
+    if head.len() as u64 == MAX_SAMPLE_BYTES {
+        head.truncate(memchr::memrchr2(b'\r', b'\n', &head).unwrap_or(head.len()));
+    }
+    let layout = Layout::from_settings(dir, &[], name, &head);
+    let body = &head[HeadLines::new(&head, Remainder::Nothing, dir.dialect.skip_lines).offset..];
+    let (text, has_errors) = layout.encoding.decode_without_bom_handling(body);
+    let mut sample = RawSample {
+        format: layout.format,
+        delimiter: None,
+        names: Vec::new(),
+        rows: Vec::new(),
+        is_string: Vec::new(),
+        is_utf8: !has_errors,
+        malformed: 0,
+    };
+    let limit = usize::try_from(max_records).unwrap_or(usize::MAX);
+    let lines = text.split(['\r', '\n']).filter(|line| !line.trim().is_empty()).take(limit);
+    match layout.format {
+        FileFormat::Csv | FileFormat::Tsv => {
+            sample.add_table(&Layout { encoding: encoding_rs::UTF_8, ..layout }, text.as_bytes(), limit);
+        }
+        FileFormat::Lines => {
+            sample.names.push(LINE_COLUMN.to_owned());
+            sample.rows.extend(lines.map(|line| vec![Some(line.to_owned())]));
+        }
+        FileFormat::JsonLines | FileFormat::Parquet => {
+            layout::reject_json_document(body).map_err(invalid)?;
+            lines.for_each(|line| sample.add_object(line));
+        }
+    }
+    sample.rows.iter_mut().for_each(|row| row.resize(sample.names.len(), None));
+    for (key, value) in partition_values(name) {
+        if !sample.names.iter().any(|name| name.eq_ignore_ascii_case(&key)) {
+            sample.names.push(key);
+            sample.rows.iter_mut().for_each(|row| row.push(value.clone()));
+        }
+    }
+    sample.is_string.resize(sample.names.len(), false);
+    Ok(sample)
+}
+
+impl RawSample {
+    fn add_table(&mut self, layout: &Layout, text: &[u8], limit: usize) {
+        let first = &text[..memchr::memchr2(b'\r', b'\n', text).unwrap_or(text.len())];
+        let (delimiters, text) = match header::parse_delimiter_hint(first) {
+            Some(hint) => (vec![layout.dialect.delimiter.unwrap_or(hint)], &text[first.len()..]),
+            None => (header::list_delimiters(layout), text),
+        };
+        let lenient = |delimiter| CsvSyntax { delimiter, is_padded: true, ..layout.syntax };
+        // The delimiter and width that most records have in common.
+        let votes = delimiters.iter().rev().filter_map(|delimiter| {
+            let mut counts = BTreeMap::<usize, usize>::new();
+            for (_, fields) in split_rows(lenient(*delimiter), text).take(MAX_GUESS_RECORDS) {
+                *counts.entry(fields.len()).or_default() += 1;
+            }
+            let (width, count) = counts.into_iter().max_by_key(|(width, count)| width.min(&3) * count)?;
+            Some((*delimiter, width, count))
+        });
+        let best = votes.max_by_key(|(_, width, count)| (*width > 1).then_some((*count, *width)));
+        let Some((delimiter, width, _)) = best else { return };
+        self.delimiter = Some(delimiter);
+        let mut rows = split_rows(lenient(delimiter), text);
+        let filled = |fields: &[String]| fields.iter().filter(|field| !field.is_empty()).count();
+        let fullest =
+            split_rows(lenient(delimiter), text).take(MAX_GUESS_RECORDS).map(|(_, row)| filled(&row)).max();
+        let fullest = fullest.unwrap_or(0).min(width);
+        // pandas leaves the name of its index empty, whereas a title is in the first field.
+        let is_header = |row: &[String]| 2 * filled(row) > fullest || (row.len() == 2 && row[0].is_empty());
+        let Some((record, _)) = rows.find(|(_, row)| is_header(row) && row.len() + 1 >= width) else {
+            return;
+        };
+        self.names = HeaderCandidate::parse(layout, record, delimiter).names;
+        for (_, row) in rows.take(limit) {
+            if row.len() != self.names.len() {
+                self.malformed += 1;
+            } else if !row.iter().zip(&self.names).all(|(field, name)| field.eq_ignore_ascii_case(name)) {
+                self.rows.push(row.into_iter().map(Some).collect());
+            }
+        }
+    }
+
+    fn add_object(&mut self, line: &str) {
+        let mut leaves = Vec::new();
+        if flatten(line, "", 0, &mut leaves).is_err() {
+            self.malformed += 1;
+            return;
+        }
+        let mut row = vec![None; self.names.len()];
+        for (path, member) in leaves {
+            let index = self.names.iter().position(|name| *name == path).unwrap_or(self.names.len());
+            if index == MAX_MEMBERS {
+                continue;
+            }
+            if index == self.names.len() {
+                self.names.push(path);
+                self.is_string.push(false);
+                row.push(None);
+            }
+            self.is_string[index] |= member.starts_with('"');
+            row[index] = JsonDecoder::unquote(member).ok().flatten().map(String::from);
+        }
+        self.rows.push(row);
+    }
+}
+
+/// Returns each record that is neither empty nor a comment, with its fields. A malformed one has none.
+fn split_rows(syntax: CsvSyntax, text: &[u8]) -> impl Iterator<Item = (&[u8], Vec<String>)> {
+    let (mut rest, mut fields) = (text, Vec::new());
+    let rows = std::iter::from_fn(move || {
+        let data = Some(&rest[skip_line_breaks(rest, 0)..]).filter(|data| !data.is_empty())?;
+        let frame = syntax.split(data, &mut fields);
+        rest = &data[frame.len..];
+        let texts = fields.iter().filter(|_| frame.fault.is_none()).map(|field| {
+            let text = syntax.read_text(data, *field);
+            if field.quoting == Quoting::None { text.trim().to_owned() } else { text }
+        });
+        Some((&data[..frame.len], texts.collect::<Vec<_>>()))
+    });
+    rows.skip_while(|(record, _)| header::is_comment(record))
+        .filter(|(_, row)| row.is_empty() || row.iter().any(|field| !field.is_empty()))
+}
+
+/// Appends the path and JSON text of each member of `object` that is not itself an object.
+fn flatten<'a>(
+    object: &'a str,
+    prefix: &str,
+    depth: usize,
+    leaves: &mut Vec<(String, &'a str)>,
+) -> serde_json::Result<()> {
+    let mut json = serde_json::Deserializer::from_str(object);
+    for (name, member) in (&mut json).deserialize_map(OrderedMembers)? {
+        if member.get().starts_with('{') && depth < MAX_DEPTH {
+            flatten(member.get(), &format!("{prefix}{name}."), depth + 1, leaves)?;
+        } else if leaves.len() < MAX_MEMBERS {
+            leaves.push((format!("{prefix}{name}"), member.get()));
+        }
+    }
+    json.end()
+}
+
+/// Serde visitor that lists the members of an object in their order.
+struct OrderedMembers;
+
+impl<'de> Visitor<'de> for OrderedMembers {
+    type Value = Vec<(String, &'de RawValue)>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        std::iter::from_fn(|| map.next_entry().transpose()).collect()
+    }
+}
+
+/// The first records of a file, as a job reads them.
+#[derive(Default)]
+pub(crate) struct Sample {
+    pub(crate) rows: Vec<Row>,
+    pub(crate) bad: Vec<SourceError>,
+    pub(crate) absent_columns: Option<BTreeSet<String>>,
+}
+
+/// Decodes the first records of a file.
+///
+/// # Errors
+/// If they would stop the job whatever its `on_bad_record`.
+pub(crate) fn decode_sample(source: &Source, name: &str, max_records: u64) -> Result<Sample, SourceError> {
+    let (mut file, mut sample) = (OpenFile::open(source, name, source.finite)?, Sample::default());
+    let mut left = ScanLimits { records: max_records, bytes: MAX_SAMPLE_BYTES };
+    while let Some(range) = file.read_next(left)? {
+        left.bytes = left.bytes.saturating_sub(range.data.len() as u64);
+        let mut decoder = RecordDecoder::new(source, name, &range).with_total_check(false);
+        for record in decoder.by_ref() {
+            left.records = left.records.saturating_sub(1);
+            let offset = record.offset;
+            match record.decoded {
+                Decoded::Row(row) => sample.rows.push(row),
+                Decoded::Ignored => {}
+                Decoded::Bad(error) if sample.bad.len() < MAX_LOCATED_ERRORS => {
+                    sample.bad.push(bad_record(source, name, offset, error));
+                }
+                Decoded::Bad(error) => {
+                    sample.bad.push(SourceError::BadRecord {
+                        file: name.to_owned(),
+                        offset,
+                        detail: error.to_string(),
+                    });
+                }
+                Decoded::Fatal(error) => return Err(bad_record(source, name, offset, error)),
+                Decoded::Unreadable(error) => return Err(*error),
+            }
+        }
+        decoder.merge_absent(&mut sample.absent_columns);
+    }
+    Ok(sample)
+}
+
+/// Decodes a whole file, `batch_records` at a time, into its rows and bad records. For the fuzzer; not a stable API.
+///
+/// # Errors
+/// If the file would stop the job whatever its `on_bad_record`.
+#[doc(hidden)]
+pub fn read_file_in_batches(
+    source: &Source,
+    name: &str,
+    batch_records: u64,
+) -> Result<Vec<Result<Vec<Value>, String>>, SourceError> {
+    let (mut file, mut rows) = (OpenFile::open(source, name, source.finite)?, Vec::new());
+    while let Some(range) = file.read_next(ScanLimits { records: batch_records, bytes: MAX_SAMPLE_BYTES })? {
+        let mut decoder = RecordDecoder::new(source, name, &range);
+        while let Some(record) = decoder.next() {
+            match record.decoded {
+                Decoded::Row(row) => {
+                    rows.push(Ok(row.values.clone()));
+                    decoder.recycle(row.values);
+                }
+                Decoded::Ignored => {}
+                Decoded::Bad(error) => rows.push(Err(error.to_string())),
+                Decoded::Fatal(error) => return Err(bad_record(source, name, record.offset, error)),
+                Decoded::Unreadable(error) => return Err(*error),
+            }
+        }
+    }
+    Ok(rows)
+}

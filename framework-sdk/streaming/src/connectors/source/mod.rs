@@ -1,0 +1,32 @@
+//! Replayable sources. A position identifies exactly which records have been consumed, and a range always reads the
+//! same records.
+//!
+//! ```text
+//! connector.rs  common interface of all source kinds
+//! scan.rs       what split enumerators and range readers return
+//! decode.rs     fields → typed values
+//! error.rs      errors
+//!
+//! files/        the files of a directory; format/: CSV, JSON Lines and plain lines
+//! generator.rs  numbered records, generated on read; nexmark.rs: NEXMark auction events
+//! kafka/        the partitions of a Kafka topic
+//! received/     the WALs of receivers
+//! ```
+
+mod connector;
+pub(crate) mod decode;
+mod error;
+pub(crate) mod files;
+pub(crate) mod format;
+mod generator;
+pub(crate) mod kafka;
+mod nexmark;
+pub(crate) mod received;
+mod scan;
+
+pub use crate::storage::position::{FilePosition, Position, Range};
+pub(crate) use connector::{RangeReader, RawRecords, SplitEnumerator};
+pub use error::SourceError;
+#[doc(hidden)]
+pub use format::read_file_in_batches;
+pub(crate) use scan::{Chunk, Scan, ScanLimits};

@@ -1,0 +1,435 @@
+//! Split enumerator for receiver WALs. Reads ahead in all WALs, and manages their life cycle: re-replication, closing
+//! and deletion.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use tokio::time::Instant;
+use tracing::{debug, warn};
+
+use super::dedup::{
+    SenderSequences, SequenceGap, WalCursor, ended_updates, lost_updates, removal_update, unread_update,
+    unseen_update,
+};
+use super::discovery::{WalListing, list_wals};
+use super::grace::GraceTimers;
+use super::replication::{WalReplicas, original_disks, run_concurrently};
+use super::{ENDED_PREFIX, LOST_PREFIX, is_log};
+use crate::connectors::source::SourceError;
+use crate::connectors::source::scan::{Chunk, Scan, ScanLimits};
+use crate::language::job::{Job, OnGap, Receiver};
+use crate::storage::position::Position;
+use crate::storage::wal::client::WalClient;
+use crate::storage::wal::endpoint::WalEndpoint;
+use crate::storage::wal::{MAX_READ_BYTES, MAX_REQUEST_BYTES};
+
+/// How long to keep looking for missing data once every server responds. A server may have only just come back.
+const MISSING_DATA_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for a restarted process to serve its disk again.
+const REPLICATION_DELAY: Duration = Duration::from_secs(1);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of position entries that are kept for WALs on wiped or retired disks.
+const MAX_DEPARTED_WALS: usize = 32;
+
+/// Split enumerator for the WALs of one job.
+pub(crate) struct WalEnumerator {
+    job: Job,
+    on_gap: OnGap,
+    /// Number of disks that hold each acknowledged request.
+    copies: u64,
+    client: WalClient,
+    /// Timers for WALs with data on only one disk that has not been re-replicated.
+    under_replicated: GraceTimers,
+    /// Timers for WALs that are missing although every server responds.
+    missing: GraceTimers,
+    /// Since when all servers have been reachable and all their data readable.
+    healthy_since: Option<Instant>,
+    /// The sequence gaps found in the last scan.
+    gaps: BTreeSet<(String, u64)>,
+    /// Whether the last scan found data that it could not read.
+    is_stalled: bool,
+    warned_at: Option<Instant>,
+}
+
+impl WalEnumerator {
+    pub(crate) fn new(job: &Job, receiver: &Receiver) -> Self {
+        Self {
+            job: job.clone(),
+            on_gap: receiver.on_gap,
+            copies: receiver.copies,
+            client: WalClient::of(job, receiver),
+            under_replicated: GraceTimers::default(),
+            missing: GraceTimers::default(),
+            healthy_since: None,
+            gaps: BTreeSet::new(),
+            is_stalled: false,
+            warned_at: None,
+        }
+    }
+
+    /// Returns the input after `position` that reachable agents can provide.
+    ///
+    /// # Errors
+    /// If acknowledged data is lost, or a WAL is corrupt.
+    pub(crate) async fn scan(
+        &mut self,
+        position: &Position,
+        limits: ScanLimits,
+    ) -> Result<Scan, SourceError> {
+        let wal_error = |error: String| SourceError::io("the receiver WALs")(std::io::Error::other(error));
+        let client = self.client.clone();
+        let mut listing = list_wals(&client).await.map_err(|error| wal_error(error.to_string()))?;
+        let mut updates = expire_entries(position, &listing);
+        let mut deletions = Vec::new();
+        for log in position.keys().filter_map(|name| name.strip_prefix(ENDED_PREFIX)) {
+            if let Some(replicas) = listing.wals.remove(log) {
+                deletions.push(delete_replicas(&client, log, replicas));
+            }
+        }
+        run_concurrently(deletions).await;
+
+        let mut hidden = self.check_missing(position, &mut listing, &mut updates)?;
+        let WalListing { wals, reachable, unreachable } = listing;
+        // With this many servers unreachable, all replicas of an unknown WAL may be on them.
+        hidden |= unreachable.len() as u64 >= self.copies;
+
+        let (mut senders, mut left, mut chunks) =
+            (SenderSequences::new(position, now_ms()), limits, Vec::new());
+        let mut logs = Vec::new();
+        for (name, replicas) in wals {
+            let known = position.get(&name).or_else(|| position.get(&format!("{LOST_PREFIX}{name}")));
+            let (offset, records) = known.map_or((0, 0), |known| (known.offset, known.records));
+            let end = replicas.replicated_size();
+            logs.push((WalCursor { name, offset, records, end }, replicas));
+        }
+        self.repair_wals(&mut logs, &reachable, &unreachable).await;
+        let before: Vec<u64> = logs.iter().map(|(log, _)| log.offset).collect();
+        let gap = self.read(&client, &mut logs, &mut senders, &mut left, &mut chunks, &unreachable).await?;
+        hidden |= !logs.iter().all(is_fully_readable);
+
+        // An unreachable server holds nothing up while the others have all of its data.
+        let unreadable = self.report_unreadable(&unreachable, gap.as_ref());
+        self.is_stalled = hidden || gap.is_some();
+        let stall_reason = if self.is_stalled { unreadable } else { None };
+        updates.extend(unseen_update(position, hidden && self.job.uses_watermark()));
+
+        let mut closings = Vec::new();
+        for ((log, replicas), before) in logs.iter().zip(&before) {
+            if log.offset < log.end {
+                // The watermark must wait for the unread data.
+                chunks.push(unread_update(log));
+            } else if log.offset == *before && log.offset >= replicas.max_size() {
+                // Only if this scan read nothing from it: records just read must be processed first.
+                closings.push(end_wal(&client, log, replicas));
+            }
+        }
+        updates.extend(run_concurrently(closings).await.into_iter().flatten());
+
+        // Commit even without records. Otherwise processed WALs would stay on disk until the next record arrives.
+        let moved = logs.iter().zip(&before).any(|((log, _), before)| log.offset > *before);
+        let must_commit = moved || !updates.is_empty();
+        let unread = logs.iter().zip(&before).map(|((log, _), before)| log.end.saturating_sub(*before)).sum();
+        chunks.extend(updates);
+        chunks.extend(senders.into_updates());
+        let has_backlog = left.records == 0 || left.bytes == 0;
+        Ok(Scan {
+            chunks,
+            has_backlog,
+            must_commit,
+            unread_bytes: Some(unread),
+            stall_reason,
+            ..Scan::default()
+        })
+    }
+
+    /// Handles the WALs that no server has, or whose replicas end before data that an earlier scan saw. Returns whether
+    /// any of them may still turn up.
+    fn check_missing(
+        &mut self,
+        position: &Position,
+        listing: &mut WalListing,
+        updates: &mut Vec<Chunk>,
+    ) -> Result<bool, SourceError> {
+        let all_respond = listing.unreachable.is_empty();
+        if !all_respond {
+            self.missing.reset();
+        }
+        self.missing.next_round();
+
+        let mut is_waiting = false;
+        for (name, known) in position.iter().filter(|(name, _)| is_log(name)) {
+            let found = listing.wals.get(name).map(WalReplicas::max_size);
+            if found.is_some_and(|size| size >= known.size) {
+                continue;
+            }
+
+            // A truncated replica must not pass for the whole WAL, which would then be ended and deleted.
+            listing.wals.remove(name);
+            if all_respond && self.missing.observe(name) >= MISSING_DATA_TIMEOUT {
+                self.on_wal_lost(name, known.offset.max(found.unwrap_or(0)), known.size)?;
+                updates.extend(lost_updates(name, known.offset));
+            } else {
+                is_waiting = true;
+            }
+        }
+        Ok(is_waiting)
+    }
+
+    /// Returns a message that names the unreachable agents, if they may hold up the job. Changes no disk.
+    pub(crate) async fn check_availability(&mut self) -> Option<String> {
+        let listing = list_wals(&self.client).await.ok()?;
+        self.describe_outage(&listing)
+    }
+
+    fn describe_outage(&mut self, listing: &WalListing) -> Option<String> {
+        let may_hide_wal = listing.unreachable.len() as u64 >= self.copies || listing.reachable.is_empty();
+        let unreadable = self.report_unreadable(&listing.unreachable, None);
+        if may_hide_wal || self.is_stalled { unreadable } else { None }
+    }
+
+    /// Re-replicates the unread data that only one disk has, and extends the cursors over it.
+    async fn repair_wals(
+        &mut self,
+        logs: &mut [(WalCursor, WalReplicas)],
+        reachable: &[WalEndpoint],
+        unreachable: &[WalEndpoint],
+    ) {
+        let client = &self.client;
+        let mut repairs = Vec::new();
+        for wal in logs {
+            if is_fully_readable(wal) {
+                continue;
+            }
+
+            let (log, replicas) = wal;
+            let waited = self.under_replicated.observe(&log.name);
+            // Wait briefly before copying in full: a process often returns with most of the data. A host does not.
+            let has_lost_host =
+                unreachable.iter().any(|disk| log.name.contains(&disk.id) && client.is_suspect(disk));
+            if replicas.is_replicated() || has_lost_host || waited >= REPLICATION_DELAY {
+                repairs.push(repair_wal(client, log, replicas, reachable, waited));
+            }
+        }
+
+        run_concurrently(repairs).await;
+        self.under_replicated.next_round();
+    }
+
+    /// Reads the WALs in turn, repeating while progress in one unblocks another. Returns a remaining sequence gap, if
+    /// any.
+    async fn read(
+        &mut self,
+        client: &WalClient,
+        logs: &mut [(WalCursor, WalReplicas)],
+        senders: &mut SenderSequences,
+        left: &mut ScanLimits,
+        chunks: &mut Vec<Chunk>,
+        unreachable: &[WalEndpoint],
+    ) -> Result<Option<SequenceGap>, SourceError> {
+        let mut all_readable = unreachable.is_empty() && logs.iter().all(is_fully_readable);
+        let known = std::mem::take(&mut self.gaps);
+        loop {
+            let (mut progress, mut gaps) = (false, Vec::new());
+            for (log, replicas) in &mut *logs {
+                while log.offset < log.end && left.records > 0 && left.bytes > 0 {
+                    let before = log.offset;
+                    // Read enough for at least one complete line.
+                    let max_bytes = left.bytes.clamp(2 * MAX_REQUEST_BYTES as u64, MAX_READ_BYTES);
+                    let Some(bytes) = replicas.read(client, log, max_bytes).await else {
+                        all_readable = false;
+                        break;
+                    };
+                    let new_gap = log.consume(&bytes, senders, left, chunks)?;
+                    progress |= log.offset > before;
+                    if new_gap.is_some() || log.offset == before {
+                        gaps.extend(new_gap);
+                        break;
+                    }
+                }
+            }
+            if progress {
+                continue;
+            }
+            self.healthy_since =
+                self.healthy_since.filter(|_| all_readable).or(all_readable.then(Instant::now));
+            self.gaps.extend(gaps.iter().map(|gap| (gap.sender.clone(), gap.missing)));
+            let timed_out = self.healthy_since.is_some_and(|since| since.elapsed() >= MISSING_DATA_TIMEOUT);
+            // A gap that is new since the last scan may be a request in flight.
+            let old =
+                gaps.iter().position(|gap| timed_out && known.contains(&(gap.sender.clone(), gap.missing)));
+            let Some(index) = old else { return Ok(gaps.pop()) };
+            let gap = gaps.swap_remove(index);
+            if gap.missing > 1 && self.on_gap == OnGap::Fail {
+                let SequenceGap { sender, missing: from, found: to } = gap;
+                return Err(SourceError::LostRequests { sender, from, to });
+            }
+            // A new sender need not start at 1, so that gap is skipped even with `on_gap = "fail"`.
+            warn!(
+                sender = gap.sender,
+                from = gap.missing,
+                to = gap.found,
+                "requests are missing; skipping them"
+            );
+            senders.skip(&gap);
+        }
+    }
+
+    /// Handles a WAL whose replicas are all lost.
+    fn on_wal_lost(&self, log: &str, from: u64, to: u64) -> Result<(), SourceError> {
+        if from >= to {
+            return Ok(());
+        }
+        if self.on_gap == OnGap::Fail {
+            return Err(SourceError::LostLog { log: log.to_owned(), from, to });
+        }
+        warn!(log, from, to, "received records are lost; skipping them");
+        Ok(())
+    }
+
+    /// Returns why some input is unreadable, if any is, and logs it periodically.
+    fn report_unreadable(
+        &mut self,
+        unreachable: &[WalEndpoint],
+        gap: Option<&SequenceGap>,
+    ) -> Option<String> {
+        let agents: Vec<&str> = unreachable.iter().map(|endpoint| endpoint.agent.as_str()).collect();
+        let holds_watermark = self.job.uses_watermark() && unreachable.len() as u64 >= self.copies;
+        let stall_reason = if agents.is_empty() {
+            gap.map(|gap| format!("request {} of sender {} has not been found yet", gap.missing, gap.sender))
+        } else {
+            let more = if holds_watermark {
+                "; no window closes until they return or are listed in `source.retired_agents` or marked gone"
+            } else {
+                "; list those that will not return in `source.retired_agents`, or mark them gone"
+            };
+            Some(format!("the WALs on these agents are unreachable: {}{more}", agents.join(", ")))
+        };
+        if stall_reason.is_none() {
+            self.warned_at = None;
+        } else if self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
+            self.warned_at = Some(Instant::now());
+            warn!(agents = agents.join(", "), ?gap, "some receiver WALs cannot be read");
+        }
+        stall_reason
+    }
+}
+
+/// Returns the updates that remove the entries of deleted and lost WALs.
+fn expire_entries(position: &Position, listing: &WalListing) -> Vec<Chunk> {
+    // An unreachable server may bring a replica back.
+    if !listing.unreachable.is_empty() {
+        return Vec::new();
+    }
+
+    let mut updates = Vec::new();
+    let mut departed = BTreeSet::new();
+    for entry in position.keys() {
+        let log = entry.strip_prefix(ENDED_PREFIX).or_else(|| entry.strip_prefix(LOST_PREFIX));
+        let Some(log) = log.filter(|log| !listing.wals.contains_key(*log)) else { continue };
+
+        if original_disks(log).all(|id| listing.reachable.iter().any(|disk| disk.id == id)) {
+            updates.push(removal_update(entry));
+        } else {
+            departed.insert((log, entry));
+        }
+    }
+
+    // So may a disk that was only unmounted, or retired by mistake. Names sort by age.
+    updates.extend(departed.iter().rev().skip(MAX_DEPARTED_WALS).map(|(_, entry)| removal_update(entry)));
+    updates
+}
+
+/// Returns whether a whole WAL is readable. Data being written is not acknowledged yet and will be on both disks
+/// shortly.
+fn is_fully_readable((log, replicas): &(WalCursor, WalReplicas)) -> bool {
+    log.offset.max(log.end) >= replicas.max_size() || replicas.is_being_written()
+}
+
+/// Re-replicates a WAL that has lacked a replica for `waited`, and sets how far it may be read.
+async fn repair_wal(
+    client: &WalClient,
+    log: &mut WalCursor,
+    replicas: &mut WalReplicas,
+    reachable: &[WalEndpoint],
+    waited: Duration,
+) {
+    if replicas.repair(client, reachable).await {
+        log.end = replicas.replicated_size();
+    } else if waited >= MISSING_DATA_TIMEOUT {
+        // If no agent can take a replica, waiting longer does not make the data safer.
+        log.end = replicas.max_size();
+    }
+}
+
+/// Closes a processed WAL. Returns the updates that end it, or none if it may have more data.
+async fn end_wal(client: &WalClient, log: &WalCursor, replicas: &WalReplicas) -> Vec<Chunk> {
+    if replicas.close(client, log.offset).await {
+        Vec::from_iter(ended_updates(&log.name, log.offset))
+    } else {
+        Vec::new()
+    }
+}
+
+async fn delete_replicas(client: &WalClient, log: &str, replicas: WalReplicas) {
+    for endpoint in replicas.endpoints() {
+        if let Err(error) = client.delete(endpoint, log).await {
+            debug!(%error, log, "failed to delete WAL; will retry");
+        }
+    }
+}
+
+fn now_ms() -> i64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(now.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// Returns the last sequence number of each sender in a position.
+#[cfg(test)]
+pub(crate) fn sequence_numbers(position: &Position) -> std::collections::BTreeMap<&str, u64> {
+    position
+        .iter()
+        .filter_map(|(name, at)| Some((name.strip_prefix(super::SENDER_PREFIX)?, at.offset)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::language::job::Input;
+
+    fn create_enumerator(copies: u64) -> WalEnumerator {
+        let text = format!(
+            "name = 'a'\nsink.kind = 'stdout'\n[source]\nkind = 'http'\nlisten = '127.0.0.1:0'\nwal = '/wal'\n\
+             copies = {copies}\ncolumns = [{{ name = 'n' }}]\n"
+        );
+        let job = Job::from_toml_str(&text).unwrap();
+        let Input::Received(receiver) = &job.source.input else { panic!("the job has no receivers") };
+        WalEnumerator::new(&job, receiver)
+    }
+
+    fn list_servers(reachable: usize, unreachable: usize) -> WalListing {
+        WalListing {
+            reachable: vec![WalEndpoint::default(); reachable],
+            unreachable: vec![WalEndpoint::default(); unreachable],
+            ..WalListing::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn the_stall_of_a_scan_lasts_until_the_server_returns() {
+        let mut enumerator = create_enumerator(2);
+        enumerator.is_stalled = true;
+
+        assert!(enumerator.describe_outage(&list_servers(2, 1)).is_some());
+        assert_eq!(enumerator.describe_outage(&list_servers(3, 0)), None);
+    }
+
+    #[tokio::test]
+    async fn a_batch_is_stalled_only_if_all_replicas_of_a_wal_may_be_unreachable() {
+        let cases = [(2, 3, 0, false), (2, 2, 1, false), (2, 1, 2, true), (2, 0, 1, true), (1, 2, 1, true)];
+        for (copies, reachable, unreachable, is_stalled) in cases {
+            let outage = create_enumerator(copies).describe_outage(&list_servers(reachable, unreachable));
+            assert_eq!(outage.is_some(), is_stalled, "{copies} copies, {reachable} up, {unreachable} down");
+        }
+    }
+}

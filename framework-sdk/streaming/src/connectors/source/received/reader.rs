@@ -1,0 +1,153 @@
+//! WAL range reader: reads exactly one planned range from any agent that has a replica.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, timeout};
+use tracing::{debug, warn};
+
+use crate::connectors::source::SourceError;
+use crate::connectors::source::kafka::Message;
+use crate::language::job::{Job, OnGap, Receiver};
+use crate::storage::position::Range;
+use crate::storage::wal::block::{WalLine, parse_lines};
+use crate::storage::wal::client::{WalClient, WalClientError};
+use crate::storage::wal::endpoint::WalEndpoint;
+
+/// How long to wait for unreachable agents before the slot fails.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to keep looking for a range when all agents respond and none has it.
+const MISSING_DATA_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a replica may take before a second one is read too.
+const HEDGE_DELAY: Duration = Duration::from_millis(200);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Reads ranges of a job's WALs.
+pub(crate) struct WalRangeReader {
+    on_gap: OnGap,
+    client: WalClient,
+}
+
+impl WalRangeReader {
+    pub(crate) fn new(job: &Job, receiver: &Receiver) -> Self {
+        Self { on_gap: receiver.on_gap, client: WalClient::of(job, receiver) }
+    }
+
+    /// Returns the records of `range`. Blocking: call it from a runtime's blocking thread.
+    ///
+    /// # Errors
+    /// If no agent has the records, or they differ from the plan.
+    pub(crate) fn read(&mut self, range: &Range) -> Result<Vec<Message>, SourceError> {
+        Handle::current().block_on(async {
+            let (start, mut all_responded_since) = (Instant::now(), None);
+            loop {
+                let missing = match self.read_any_replica(range).await {
+                    Ok(bytes) => return parse_records(range, &bytes),
+                    Err(missing) => missing,
+                };
+
+                // An outdated list may lack the disk that has the range.
+                let is_current = timeout(REFRESH_TIMEOUT, self.client.refresh()).await.is_ok();
+                let since = (missing.all_responded && is_current)
+                    .then(|| *all_responded_since.get_or_insert_with(Instant::now));
+                all_responded_since = since;
+                if since.is_some_and(|since| since.elapsed() >= MISSING_DATA_TIMEOUT) {
+                    let (log, from, to) = (range.file.clone(), range.start, range.end);
+                    if self.on_gap == OnGap::Fail {
+                        return Err(SourceError::LostLog { log, from, to });
+                    }
+                    warn!(log, from, to, missing.reason, "received records are lost; skipping them");
+                    return Ok(Vec::new());
+                }
+                if start.elapsed() >= RETRY_TIMEOUT {
+                    let source = std::io::Error::new(std::io::ErrorKind::TimedOut, missing.reason);
+                    return Err(SourceError::Io { file: range.file.clone(), source });
+                }
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        })
+    }
+
+    async fn read_any_replica(&mut self, range: &Range) -> Result<Bytes, RangeNotFound> {
+        let unknown = |reason: String| RangeNotFound { reason, all_responded: false };
+        let client = &self.client;
+        let mut missing = RangeNotFound { reason: "no agent has this WAL".to_owned(), all_responded: true };
+        // Try the original replicas first, whose disk IDs are in the WAL's name. Others may have copies too.
+        let mut endpoints = client.endpoints().map_err(|error| unknown(error.to_string()))?;
+        endpoints.sort_by_key(|endpoint| !range.file.contains(&endpoint.id));
+
+        let mut untried = endpoints.iter();
+        let mut reads = FuturesUnordered::new();
+        loop {
+            if reads.len() < 2
+                && let Some(endpoint) = untried.next()
+            {
+                reads.push(read_replica(client, endpoint, range));
+            }
+
+            let Ok(result) = timeout(HEDGE_DELAY, reads.next()).await else { continue };
+            match result {
+                None => return Err(missing),
+                Some(Ok(bytes)) => return Ok(bytes),
+                Some(Err((reason, responded))) => {
+                    debug!(reason, log = range.file, "failed to read range; trying another replica");
+                    missing.all_responded &= responded;
+                    missing.reason = reason;
+                }
+            }
+        }
+    }
+}
+
+/// Why a range could not be read.
+struct RangeNotFound {
+    reason: String,
+    /// Every agent that might have it responded.
+    all_responded: bool,
+}
+
+/// Reads a range from one WAL server. The error's flag is whether the server responded.
+async fn read_replica(
+    client: &WalClient,
+    endpoint: &WalEndpoint,
+    range: &Range,
+) -> Result<Bytes, (String, bool)> {
+    let mut bytes = Vec::new();
+    let mut at = range.start;
+    while at < range.end {
+        let chunk = client.read(endpoint, &range.file, at, range.end).await.map_err(|error| {
+            (error.to_string(), matches!(error, WalClientError::Rejected { status: 404, .. }))
+        })?;
+        if chunk.is_empty() {
+            return Err((format!("the replica at {} ends at byte {at}", endpoint.address), true));
+        }
+        at += chunk.len() as u64;
+        bytes.extend_from_slice(&chunk);
+    }
+    let mut crc = flate2::Crc::new();
+    crc.update(&bytes);
+    if crc.sum() != range.crc {
+        return Err((
+            format!("the replica at {} does not match the planned checksum", endpoint.address),
+            true,
+        ));
+    }
+    Ok(bytes.into())
+}
+
+fn parse_records(range: &Range, bytes: &Bytes) -> Result<Vec<Message>, SourceError> {
+    let mut messages = Vec::new();
+    for item in parse_lines(bytes) {
+        let item = item
+            .map_err(|error| SourceError::Changed { file: range.file.clone(), detail: error.to_string() })?;
+        if let WalLine::Record(record) = item {
+            let offset = record.as_ptr().addr() - bytes.as_ptr().addr();
+            messages.push(Message::from_line(range.start + offset as u64, bytes.slice_ref(record)));
+        }
+    }
+    Ok(messages)
+}

@@ -1,0 +1,52 @@
+//! Scan results: what the split enumerators of all sources return.
+
+use crate::storage::position::FilePosition;
+
+/// Consecutive records of one file, with their bytes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Chunk {
+    pub(crate) file: String,
+    /// Offset of the first byte.
+    pub(crate) start: u64,
+    /// Empty if the records are regenerated from their position on every read.
+    pub(crate) data: Vec<u8>,
+    /// The records after `data`, whose bytes were dropped to save memory.
+    pub(crate) blocks: Vec<Block>,
+    /// End offset of each record, relative to `start`.
+    pub(crate) ends: Vec<usize>,
+    /// Position of the file once this chunk has been consumed.
+    pub(crate) after: FilePosition,
+}
+
+/// Records of which only the checksum is kept. No slot can begin within them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Block {
+    /// Relative to the start of the chunk.
+    pub(crate) bytes: std::ops::Range<usize>,
+    pub(crate) crc: u32,
+}
+
+/// The input found after a position, up to the scan limits.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Scan {
+    pub(crate) chunks: Vec<Chunk>,
+    /// All available input has been read.
+    pub(crate) exhausted: bool,
+    /// A limit ended the scan, so the next one need not wait for input.
+    pub(crate) has_backlog: bool,
+    /// The position must be committed even if the scan has no records.
+    pub(crate) must_commit: bool,
+    /// Unique ID of the source, if it has one. Distinguishes it from another with the same name.
+    pub(crate) source: Option<String>,
+    /// Backlog after the position, regardless of the limits. Only for sources measured in bytes.
+    pub(crate) unread_bytes: Option<u64>,
+    /// Why some input is temporarily unavailable, if it is.
+    pub(crate) stall_reason: Option<String>,
+}
+
+/// Limits of one scan.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ScanLimits {
+    pub(crate) records: u64,
+    pub(crate) bytes: u64,
+}

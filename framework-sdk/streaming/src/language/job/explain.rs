@@ -1,0 +1,302 @@
+//! Human-readable plan of a job, as shown by `tepui stream plan`.
+
+use serde::Serialize;
+use tokio_postgres::config::Host;
+use toml::{Table, Value};
+
+use super::spec::*;
+use super::{
+    Begin, Generator, Input, Job, KafkaCluster, MessageFormat, Missing, Protocol, Sink, SinkTarget, Source,
+};
+use crate::language::value::Column;
+
+/// One line of the plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Step {
+    pub part: &'static str,
+    pub text: String,
+}
+
+impl Job {
+    /// Returns the processing steps from source to sink, followed by the execution settings.
+    pub fn steps(&self) -> Vec<Step> {
+        let mut steps = Vec::new();
+        let mut add = |part, text| steps.push(Step { part, text });
+        add("source", describe_source(&self.source));
+        add("columns", describe_columns(&self.source.columns));
+        if let Some(event_time) = &self.source.event_time {
+            let delay = format_duration(event_time.watermark_delay.as_millis());
+            let is_finite_files = self.source.finite && matches!(self.source.input, Input::Files(_));
+            let watermark = if is_finite_files && !event_time.has_watermark_delay {
+                "in a new job no record is late".to_owned()
+            } else {
+                format!("watermark {delay} behind the latest event time")
+            };
+            add("event time", format!("column {}, {watermark}", event_time.column));
+        }
+        for (index, operator) in self.operators.iter().enumerate() {
+            match operator {
+                Operator::Filter(_) => add("filter", self.operator_text(index, "filter")),
+                Operator::Map(column, _) => {
+                    let text = self.operator_text(index, "map");
+                    add("map", format!("{text} as {} {}", column.name, column.kind));
+                }
+                Operator::Split(split) => {
+                    let part = match &split.separator {
+                        Some(separator) => format!("part between `{separator}`"),
+                        None => "word".to_owned(),
+                    };
+                    add("split", format!("a record for each {part} of {}, as {}", split.column, split.into));
+                }
+                Operator::Call(call) => {
+                    let returned = describe_columns(&call.columns);
+                    add("call", format!("user-defined function {}, returns {returned}", call.function));
+                }
+                Operator::Project(projections) => {
+                    let name = |p: &Projection| match p.input == p.output.name {
+                        true => format!("{} {}", p.input, p.output.kind),
+                        false => format!("{} as {} {}", p.input, p.output.name, p.output.kind),
+                    };
+                    add("project", projections.iter().map(name).collect::<Vec<_>>().join(", "));
+                }
+                Operator::Join(join) => {
+                    let (table, only) = (&join.table, join.missing == Missing::Drop);
+                    let only = if only { "; rows without a match are dropped" } else { "" };
+                    let path = table.path.display();
+                    add(
+                        "join",
+                        format!("{} of {path} by {}{only}", describe_columns(&table.columns), join.on.name),
+                    );
+                }
+            }
+        }
+        if let Some(Deduplicate { keys, within_ms }) = &self.deduplicate {
+            let within = within_ms.map(|ms| format!(" within {}", format_millis(ms))).unwrap_or_default();
+            add("deduplicate", format!("the first record of each {}{within}", keys.join(", ")));
+        }
+        if let Some(aggregate) = &self.aggregate {
+            add("window", describe_window(aggregate));
+            let values: Vec<String> = aggregate.values.iter().map(describe_value).collect();
+            let by =
+                if aggregate.keys.is_empty() { "all records".to_owned() } else { aggregate.keys.join(", ") };
+            add("aggregate", format!("{} by {by}", values.join(", ")));
+            if aggregate.selection.having.is_some() {
+                add("having", self.text_of(|job| job.get("aggregate")?.get("having")));
+            }
+            if let Some(top) = aggregate.selection.top {
+                let by = &self.output_columns()[top.by].name;
+                add("top", format!("{} per window, largest {by} first", top.groups));
+            }
+        }
+        add("sink", describe_sink(&self.sink));
+        if self.checkpoint.is_in_cluster() {
+            add("state", "in the cluster, on a majority of the masters".to_owned());
+        } else {
+            add("state", self.checkpoint.path.display().to_string());
+        }
+        let interval = format_duration(self.batch.interval.as_millis());
+        let grows = !self.has_max_records() && crate::runtime::batch::pacing::can_grow(self);
+        let backlog = match (self.has_batch_interval(), grows) {
+            (true, false) => "",
+            (true, true) => "; larger with a backlog",
+            (false, false) => "; sooner with a backlog",
+            (false, true) => "; sooner and larger with a backlog",
+        };
+        add(
+            "batches",
+            format!(
+                "every {interval}, at most {} records, in {} slots{backlog}",
+                self.batch.max_records, self.slots
+            ),
+        );
+        let Executors { count, cpus, mem_mib } = self.executors;
+        add("executors", format!("{count}, each with {cpus} cpus and {mem_mib} MiB, in role {}", self.role));
+        steps
+    }
+
+    /// Returns an operator's expression as written in the job file.
+    fn operator_text(&self, index: usize, key: &str) -> String {
+        self.text_of(|job| job.get("operators")?.get(index)?.get(key))
+    }
+
+    /// Returns a string value as written in the job file.
+    fn text_of(&self, find: impl FnOnce(&Table) -> Option<&Value>) -> String {
+        let job: Table = toml::from_str(&self.text).unwrap_or_default();
+        find(&job).and_then(Value::as_str).unwrap_or_default().to_owned()
+    }
+}
+
+fn describe_source(source: &Source) -> String {
+    let mut text = match &source.input {
+        Input::Files(dir) => {
+            let format = dir.format.map(|format| format!("{} ", format.to_string().to_uppercase()));
+            format!("{}files in {}", format.unwrap_or_default(), dir.path.display())
+        }
+        Input::Generator(generator) => describe_generator(generator),
+        Input::Kafka(topic) => {
+            let format = match topic.format {
+                MessageFormat::Json => "JSON",
+                MessageFormat::Csv => "CSV",
+            };
+            let from = if topic.from == Begin::Latest { ", from the latest offset" } else { "" };
+            format!("{format} in Kafka topic {}{from}, {}", topic.topic, describe_cluster(&topic.cluster))
+        }
+        Input::Received(receiver) => {
+            let format = match receiver.format {
+                MessageFormat::Json => "JSON",
+                MessageFormat::Csv => "CSV",
+            };
+            let protocol = match receiver.protocol {
+                Protocol::Http => "HTTP",
+                Protocol::Tcp => "TCP",
+            };
+            let disks = if receiver.copies == 1 { "one disk" } else { "the disks of two agents" };
+            format!("{format} lines received over {protocol} at {}, persisted on {disks}", receiver.listen)
+        }
+    };
+    if source.finite {
+        text.push_str("; finite");
+    }
+    text
+}
+
+fn describe_generator(generator: &Generator) -> String {
+    let (rate, partitions) = (generator.records_per_second, generator.partitions);
+    let mut text = match generator.nexmark_seed {
+        Some(_) => format!("generated NEXMark auction events, {rate} per second"),
+        None => format!("generated records, {rate} per second in each of {partitions} partitions"),
+    };
+    if !generator.paced {
+        text.push_str(" in event time, unthrottled");
+    }
+    text
+}
+
+fn describe_cluster(cluster: &KafkaCluster) -> String {
+    format!("brokers {}{}", cluster.brokers, if cluster.tls { " with TLS" } else { "" })
+}
+
+fn describe_columns(columns: &[Column]) -> String {
+    let each = columns.iter().map(|column| format!("{} {}", column.name, column.kind));
+    each.collect::<Vec<_>>().join(", ")
+}
+
+fn describe_window(aggregate: &Aggregate) -> String {
+    let time = format_millis;
+    let shift = |offset_ms: i64| match offset_ms {
+        0 => String::new(),
+        offset_ms => format!(", shifted by {}", time(offset_ms)),
+    };
+    match aggregate.window {
+        Window::Tumbling { size_ms, offset_ms } => format!("{}{}", time(size_ms), shift(offset_ms)),
+        Window::Hopping { size_ms, every_ms, offset_ms } => {
+            format!("{}, one every {}{}", time(size_ms), time(every_ms), shift(offset_ms))
+        }
+        Window::Session { session_gap_ms } => format!("sessions with a gap of {}", time(session_gap_ms)),
+        Window::Calendar { unit, size, every, offset_ms } => {
+            let length = |count: i64| match unit {
+                CalendarUnit::Day => format!("{count} d"),
+                CalendarUnit::Month if count == 1 => "1 month".to_owned(),
+                CalendarUnit::Month => format!("{count} months"),
+            };
+            let hop = if every == size { String::new() } else { format!(", one every {}", length(every)) };
+            let zone = aggregate.zone.as_ref().map_or("UTC", |zone| zone.name());
+            format!("{} in {zone}{hop}{}", length(size), shift(offset_ms))
+        }
+        Window::Running { expire_after_ms } => {
+            let expiry = expire_after_ms.map(|ms| format!(", and expires after {} without one", time(ms)));
+            format!("none; a key is emitted after each update{}", expiry.unwrap_or_default())
+        }
+    }
+}
+
+fn describe_value(value: &AggregateValue) -> String {
+    let function = match value.function {
+        AggregateFunction::Count => "count",
+        AggregateFunction::Sum => "sum",
+        AggregateFunction::Min => "min",
+        AggregateFunction::Max => "max",
+        AggregateFunction::Avg => "avg",
+        AggregateFunction::CountDistinct => "count_distinct",
+        AggregateFunction::First => "first",
+        AggregateFunction::Last => "last",
+    };
+    let column = value.column.as_ref().map_or("records", |column| &column.name);
+    format!("{function}({column}) as {}", value.name)
+}
+
+fn describe_sink(sink: &Sink) -> String {
+    match &sink.target {
+        SinkTarget::Files => format!("{} files in {}", sink.format.extension(), sink.path.display()),
+        SinkTarget::Postgres(table) => {
+            let hosts = table.server.get_hosts().iter().map(|host| match host {
+                Host::Tcp(name) => name.clone(),
+                Host::Unix(dir) => dir.display().to_string(),
+            });
+            let database = table.server.get_dbname().unwrap_or_default();
+            let hosts = hosts.collect::<Vec<_>>().join(", ");
+            format!("PostgreSQL table {} of {database} at {hosts}", table.table.join("."))
+        }
+        SinkTarget::Table(key) => format!("the masters' registers, a row for each {}", key.join(", ")),
+        SinkTarget::Stdout => "the driver's standard output".to_owned(),
+        SinkTarget::Webhook(webhook) => {
+            format!("POST to {}", webhook.url.origin().ascii_serialization())
+        }
+        SinkTarget::Kafka(target) => {
+            format!("Kafka topic {}, {}", target.topic, describe_cluster(&target.cluster))
+        }
+    }
+}
+
+fn format_millis(ms: i64) -> String {
+    format!("{}{}", if ms < 0 { "-" } else { "" }, format_duration(ms.unsigned_abs().into()))
+}
+
+fn format_duration(ms: u128) -> String {
+    match ms {
+        0 => "0 s".to_owned(),
+        ms if ms % 86_400_000 == 0 => format!("{} d", ms / 86_400_000),
+        ms if ms % 3_600_000 == 0 => format!("{} h", ms / 3_600_000),
+        ms if ms % 60_000 == 0 => format!("{} min", ms / 60_000),
+        ms if ms % 1000 == 0 => format!("{} s", ms / 1000),
+        ms => format!("{ms} ms"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plans_describe_the_example_jobs() {
+        let text = |text: &str| {
+            let steps = Job::from_toml_str(text).unwrap().steps();
+            steps.iter().map(|step| format!("{}: {}\n", step.part, step.text)).collect::<String>()
+        };
+        let flights = text(include_str!("../../../../../examples/flights.toml"));
+        assert!(flights.contains("window: 1 d\naggregate: count(records) as flights, "), "{flights}");
+        let events = text(include_str!("../../../../../examples/events.toml"));
+        assert!(
+            events.contains(
+                "JSON lines received over HTTP at 0.0.0.0:8088, persisted on the disks of two agents"
+            ),
+            "{events}"
+        );
+        let clicks = text(include_str!("../../../../../examples/clicks.toml"));
+        for line in [
+            "source: JSON in Kafka topic clicks, brokers 127.0.0.1:9092",
+            "filter: status == 200",
+            "sink: PostgreSQL table visits of clicks at 127.0.0.1",
+        ] {
+            assert!(clicks.contains(line), "{clicks}");
+        }
+        let words = text(include_str!("../../../../../examples/words.toml"));
+        assert!(words.contains("split: a record for each word of line, as word"), "{words}");
+        let currency = text(include_str!("../../../../../examples/nexmark/q1.toml"));
+        assert!(currency.contains("map: price * 908 / 1000 as price int"), "{currency}");
+        let hottest = text(include_str!("../../../../../examples/nexmark/q5.toml"));
+        assert!(hottest.contains("top: 1 per window, largest bids first"), "{hottest}");
+        let new = text(include_str!("../../../../../examples/nexmark/q8.toml"));
+        assert!(new.contains("having: registered > 0 and auctions > 0"), "{new}");
+    }
+}

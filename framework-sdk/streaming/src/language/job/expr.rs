@@ -1,0 +1,246 @@
+//! Boolean expressions (predicates) over rows, produced by `expr/parser.rs`.
+//!
+//! Logic is three-valued as in SQL: a comparison with null is unknown, and a row passes only if the result is true.
+//! Evaluation runs left to right and short-circuits. Only value expressions can fail; see `expr/term.rs`.
+
+mod calendar;
+mod function;
+#[cfg(test)]
+mod language_tests;
+mod lexer;
+pub(crate) mod parser;
+mod signature;
+pub(super) mod term;
+mod typed;
+mod warnings;
+
+use std::cmp::Ordering;
+
+use serde::Serialize;
+
+pub(crate) use self::lexer::{quote_name, quote_text};
+use self::parser::ParseError;
+use self::term::{Term, Uncomputable};
+use crate::language::value::{Column, Type, Value};
+
+/// A type-checked predicate over the columns it was parsed for.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Expr {
+    Or(Vec<Expr>),
+    And(Vec<Expr>),
+    Not(Box<Expr>),
+    IsNull {
+        column: usize,
+        negated: bool,
+    },
+    Compare {
+        column: usize,
+        operator: Operator,
+        literal: Value,
+    },
+    /// Any comparison other than one of a column with a literal of its type.
+    CompareTerms {
+        left: Term,
+        operator: Operator,
+        right: Term,
+    },
+    /// The null test of anything other than a column.
+    TermIsNull(Term),
+    In {
+        value: Term,
+        list: Vec<Term>,
+    },
+    Between {
+        value: Term,
+        low: Term,
+        high: Term,
+    },
+}
+
+/// Why an expression has no value for a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum EvalError {
+    #[error(transparent)]
+    Arithmetic(#[from] Uncomputable),
+    #[error("a value of type {from} cannot be cast to {to}; `try_cast` gives null instead")]
+    Cast { from: Type, to: Type },
+    #[error("a value does not match the format of `to_timestamp`")]
+    Timestamp,
+    #[error("a text result is longer than {} bytes", function::MAX_RESULT_BYTES)]
+    TextTooLong,
+}
+
+/// Converts to the public error type, which cannot gain variants.
+impl From<EvalError> for Uncomputable {
+    fn from(error: EvalError) -> Self {
+        match error {
+            EvalError::Arithmetic(error) => error,
+            _ => Self::OutOfRange,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Operator {
+    Equal,
+    NotEqual,
+    Less,
+    LessOrEqual,
+    Greater,
+    GreaterOrEqual,
+}
+
+impl Operator {
+    fn from_symbol(symbol: &str) -> Option<Self> {
+        Some(match symbol {
+            "=" | "==" => Self::Equal,
+            "!=" | "<>" => Self::NotEqual,
+            "<" => Self::Less,
+            "<=" => Self::LessOrEqual,
+            ">" => Self::Greater,
+            ">=" => Self::GreaterOrEqual,
+            _ => return None,
+        })
+    }
+
+    /// Compares two values. The result is unknown if one is null.
+    fn apply(self, left: &Value, right: &Value) -> Option<bool> {
+        (!left.is_null() && !right.is_null()).then(|| self.holds(left.compare(right)))
+    }
+
+    fn holds(self, ordering: Ordering) -> bool {
+        match self {
+            Self::Equal => ordering.is_eq(),
+            Self::NotEqual => ordering.is_ne(),
+            Self::Less => ordering.is_lt(),
+            Self::LessOrEqual => ordering.is_le(),
+            Self::Greater => ordering.is_gt(),
+            Self::GreaterOrEqual => ordering.is_ge(),
+        }
+    }
+}
+
+impl Expr {
+    /// Parses a predicate over `columns`.
+    pub(crate) fn parse(text: &str, columns: &[Column]) -> Result<Self, ParseError> {
+        parser::parse_predicate(text, columns)
+    }
+
+    /// Returns whether the predicate is true for `row`. Unknown counts as false.
+    pub(crate) fn accepts(&self, row: &[Value]) -> Result<bool, EvalError> {
+        Ok(self.evaluate(row)? == Some(true))
+    }
+
+    fn evaluate(&self, row: &[Value]) -> Result<Option<bool>, EvalError> {
+        Ok(match self {
+            Self::Or(parts) => {
+                let mut unknown = false;
+                for part in parts {
+                    match part.evaluate(row)? {
+                        Some(true) => return Ok(Some(true)),
+                        Some(false) => {}
+                        None => unknown = true,
+                    }
+                }
+                (!unknown).then_some(false)
+            }
+            Self::And(parts) => {
+                let mut unknown = false;
+                for part in parts {
+                    match part.evaluate(row)? {
+                        Some(false) => return Ok(Some(false)),
+                        Some(true) => {}
+                        None => unknown = true,
+                    }
+                }
+                (!unknown).then_some(true)
+            }
+            Self::Not(inner) => inner.evaluate(row)?.map(|v| !v),
+            Self::IsNull { column, negated } => Some(row.get(*column).is_none_or(Value::is_null) != *negated),
+            Self::Compare { column, operator, literal } => match row.get(*column) {
+                None | Some(Value::Null) => None,
+                Some(value) => Some(operator.holds(value.compare(literal))),
+            },
+            Self::CompareTerms { left, operator, right } => {
+                operator.apply(&*left.evaluate(row)?, &*right.evaluate(row)?)
+            }
+            Self::TermIsNull(term) => Some(term.evaluate(row)?.is_null()),
+            Self::In { value, list } => {
+                let (value, mut unknown) = (value.evaluate(row)?, false);
+                for item in list {
+                    match Operator::Equal.apply(&value, &*item.evaluate(row)?) {
+                        Some(true) => return Ok(Some(true)),
+                        found => unknown |= found.is_none(),
+                    }
+                }
+                (!unknown).then_some(false)
+            }
+            Self::Between { value, low, high } => {
+                let value = value.evaluate(row)?;
+                let above = Operator::GreaterOrEqual.apply(&value, &*low.evaluate(row)?);
+                let below = Operator::LessOrEqual.apply(&value, &*high.evaluate(row)?);
+                if [above, below].contains(&Some(false)) { Some(false) } else { above.and(below) }
+            }
+        })
+    }
+}
+
+/// Lists the available columns, as a suffix for an error message.
+pub(crate) fn available_columns(columns: &[Column]) -> String {
+    let names: Vec<&str> = columns.iter().take(30).map(|c| c.name.as_str()).collect();
+    if names.is_empty() { String::new() } else { format!("; available columns: {}", names.join(", ")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::language::job::tests::columns;
+
+    #[test]
+    fn three_valued_logic() {
+        let row = [Value::Text("UA".into()), Value::Null, Value::Decimal(2_500_000), Value::Bool(true)];
+        for (text, passes) in [
+            ("carrier == 'UA'", true),
+            ("carrier = \"AA\" or fare > 2.4", true),
+            ("carrier == 'UA' and fare < 2.5", false),
+            ("delay > 0", false),
+            ("not delay > 0", false),
+            ("delay is null", true),
+            ("delay is not null", false),
+            ("not (delay is not null) and late == true", true),
+            ("delay > 0 or carrier != 'AA'", true),
+            ("delay > 0 and carrier == 'UA'", false),
+            ("carrier >= 'U' AND NOT late = false", true),
+        ] {
+            assert_eq!(Expr::parse(text, &columns()).unwrap().accepts(&row), Ok(passes), "{text}");
+        }
+    }
+
+    #[test]
+    fn predicates_can_use_arithmetic() {
+        let row = [Value::Text("UA".into()), Value::Int(246), Value::Decimal(2_500_000), Value::Bool(true)];
+        for (text, accepted) in [
+            ("delay % 123 == 0", Ok(true)),
+            ("delay -1 == 245 and delay - -1 > 246", Ok(true)),
+            ("1 + 2 * 3 - delay % 10 = 1", Ok(true)),
+            ("(1 + 2) * 3 == 9 and ((delay) > (2 + 3))", Ok(true)),
+            ("fare * 2 == 5 and fare < delay and delay > fare", Ok(true)),
+            ("'UA' == carrier and carrier == carrier", Ok(true)),
+            ("delay == 2 * 124", Ok(false)),
+            ("delay / 0 == 1", Err(Uncomputable::DivisionByZero)),
+            ("delay == 0 and delay / 0 == 1", Ok(false)),
+            ("delay == 246 or delay / 0 == 1", Ok(true)),
+            ("delay * 9223372036854775807 > 0", Err(Uncomputable::OutOfRange)),
+        ] {
+            assert_eq!(
+                Expr::parse(text, &columns()).unwrap().accepts(&row),
+                accepted.map_err(EvalError::from),
+                "{text}"
+            );
+        }
+        let absent = [Value::Null, Value::Null, Value::Null, Value::Null];
+        assert_eq!(Expr::parse("not delay + 1 > 0", &columns()).unwrap().accepts(&absent), Ok(false));
+    }
+}

@@ -1,0 +1,274 @@
+//! Built-in scalar functions: their evaluation. All are deterministic, and `signature.rs` has checked their arguments.
+//!
+//! Positions count Unicode code points from 1. A null argument gives null, except in `concat`, `coalesce` and `nullif`.
+
+use std::borrow::Cow;
+
+use regex::Regex;
+use serde::{Serialize, Serializer};
+
+use super::calendar::{TimePart, TimeUnit};
+use super::parser::ParseError;
+use super::term::{Term, Uncomputable};
+use super::{EvalError, Operator};
+use crate::language::time::{self, TimeParser, Zone};
+use crate::language::value::{self, DECIMAL_DIGITS, DECIMAL_LIMIT, Type, Value};
+
+/// Bound on text that a function builds. Nested calls could otherwise grow it exponentially.
+pub(super) const MAX_RESULT_BYTES: usize = 16 << 20;
+const OUT_OF_RANGE: EvalError = EvalError::Arithmetic(Uncomputable::OutOfRange);
+
+/// A built-in function, with its literal arguments.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ScalarFunction {
+    Cast { from: Type, to: Type },
+    TryCast(Type),
+    Coalesce,
+    NullIf,
+    Concat { skips_nulls: bool },
+    Lower,
+    Upper,
+    Length,
+    Trim { start: bool, end: bool },
+    Substring,
+    Replace,
+    SplitPart,
+    StartsWith,
+    EndsWith,
+    Contains,
+    Matches(TextPattern),
+    RegexpExtract(TextPattern, usize),
+    Abs,
+    Floor,
+    Ceil,
+    Round,
+    AddMillis(i64),
+    DateTrunc(TimeUnit, Zone),
+    DatePart(TimePart, Zone),
+    DateFormat(String, Zone),
+    ToTimestamp(TimeParser),
+}
+
+impl ScalarFunction {
+    pub(super) fn evaluate<'a>(
+        &self,
+        arguments: &'a [Term],
+        row: &'a [Value],
+    ) -> Result<Cow<'a, Value>, EvalError> {
+        let null = Cow::Borrowed(&Value::Null);
+        let mut values = arguments.iter().map(|argument| argument.evaluate(row));
+        match self {
+            Self::Coalesce => {
+                return values.find(|value| !matches!(value.as_deref(), Ok(Value::Null))).unwrap_or(Ok(null));
+            }
+            Self::Concat { skips_nulls } => return concat(values, *skips_nulls).map(Cow::Owned),
+            _ => {}
+        }
+        let Some(first) = values.next().transpose()? else { return Ok(null) };
+        let (second, third) = (values.next().transpose()?, values.next().transpose()?);
+        let rest = [second.as_deref(), third.as_deref()];
+        if matches!(self, Self::NullIf) {
+            let is_equal = rest[0].and_then(|other| Operator::Equal.apply(&first, other)) == Some(true);
+            return Ok(if is_equal { null } else { first });
+        }
+        if first.is_null() || rest.into_iter().flatten().any(Value::is_null) {
+            return Ok(null);
+        }
+        Ok(Cow::Owned(match (self, &*first) {
+            (&Self::Cast { from, to }, value) => value.cast(to).ok_or(EvalError::Cast { from, to })?,
+            (Self::TryCast(to), value) => value.cast(*to).unwrap_or(Value::Null),
+            (Self::ToTimestamp(parser), value) => {
+                Value::Time(parser.convert(value).ok_or(EvalError::Timestamp)?)
+            }
+            (_, Value::Text(text)) => self.apply_to_text(text, rest)?,
+            (_, Value::Time(ms)) => self.apply_to_time(*ms).ok_or(OUT_OF_RANGE)?,
+            (_, number) => self.apply_to_number(number, as_int(rest[0]).unwrap_or(0)).ok_or(OUT_OF_RANGE)?,
+        }))
+    }
+
+    fn apply_to_text(&self, text: &str, [second, third]: [Option<&Value>; 2]) -> Result<Value, EvalError> {
+        let owned = |text: &str| Value::Text(text.to_owned());
+        let other = as_text(second);
+        Ok(match self {
+            Self::Lower => Value::Text(text.to_lowercase()),
+            Self::Upper => Value::Text(text.to_uppercase()),
+            Self::Length => Value::Int(count_chars(text)),
+            Self::Trim { start, end } => {
+                let is_trimmed = |c: char| {
+                    if second.is_some() { other.contains(c) } else { c.is_whitespace() && !c.is_control() }
+                };
+                let text = if *start { text.trim_start_matches(is_trimmed) } else { text };
+                owned(if *end { text.trim_end_matches(is_trimmed) } else { text })
+            }
+            Self::Substring => owned(substring(text, as_int(second).unwrap_or(1), as_int(third))),
+            Self::Replace if other.is_empty() => owned(text),
+            Self::Replace => {
+                let growth = as_text(third).len().saturating_sub(other.len());
+                if growth > 0 && text.len() + growth * text.matches(other).count() > MAX_RESULT_BYTES {
+                    return Err(EvalError::TextTooLong);
+                }
+                Value::Text(text.replace(other, as_text(third)))
+            }
+            Self::SplitPart => {
+                owned(as_int(third).and_then(|n| split_part(text, other, n)).unwrap_or_default())
+            }
+            Self::StartsWith => Value::Bool(text.starts_with(other)),
+            Self::EndsWith => Value::Bool(text.ends_with(other)),
+            Self::Contains => Value::Bool(text.contains(other)),
+            Self::Matches(pattern) => Value::Bool(pattern.0.is_match(text)),
+            Self::RegexpExtract(pattern, group) => owned(
+                pattern.0.captures(text).and_then(|groups| groups.get(*group)).map_or("", |m| m.as_str()),
+            ),
+            _ => Value::Null,
+        })
+    }
+
+    fn apply_to_time(&self, ms: i64) -> Option<Value> {
+        match self {
+            Self::AddMillis(added) => ms.checked_add(*added).map(Value::Time),
+            Self::DateTrunc(unit, zone) => unit.truncate(ms, zone).map(Value::Time),
+            Self::DatePart(part, zone) => part.extract(ms, zone).map(Value::Int),
+            Self::DateFormat(pattern, zone) => {
+                time::format_with_pattern(ms, pattern, zone).ok().map(Value::Text)
+            }
+            _ => None,
+        }
+    }
+
+    fn apply_to_number(&self, number: &Value, digits: i64) -> Option<Value> {
+        if let Value::Float(float) = number {
+            let float = float.get();
+            return Value::float(match self {
+                Self::Abs => float.abs(),
+                Self::Floor => float.floor(),
+                Self::Ceil => float.ceil(),
+                _ => round_float(float, digits),
+            });
+        }
+        let (millionths, one) = (number.millionths()?, value::scale_of(Type::Decimal));
+        let result = match self {
+            Self::Abs => millionths.checked_abs()?,
+            Self::Floor => millionths.checked_sub(millionths.rem_euclid(one))?,
+            Self::Ceil => millionths.checked_add(millionths.checked_neg()?.rem_euclid(one))?,
+            _ => {
+                let dropped =
+                    i64::from(DECIMAL_DIGITS).saturating_sub(digits).clamp(0, i128::MAX.ilog10().into());
+                let unit = 10i128.pow(u32::try_from(dropped).ok()?);
+                value::divide_rounded(millionths, unit)?.checked_mul(unit)?
+            }
+        };
+        match number {
+            Value::Int(_) => i64::try_from(result / one).ok().map(Value::Int),
+            _ => (result.checked_abs()? < DECIMAL_LIMIT).then_some(Value::Decimal(result)),
+        }
+    }
+}
+
+fn as_int(argument: Option<&Value>) -> Option<i64> {
+    if let Some(Value::Int(number)) = argument { Some(*number) } else { None }
+}
+
+fn as_text(argument: Option<&Value>) -> &str {
+    if let Some(Value::Text(text)) = argument { text } else { "" }
+}
+
+fn count_chars(text: &str) -> i64 {
+    i64::try_from(text.chars().count()).unwrap_or(i64::MAX)
+}
+
+fn concat<'a>(
+    values: impl Iterator<Item = Result<Cow<'a, Value>, EvalError>>,
+    skips_nulls: bool,
+) -> Result<Value, EvalError> {
+    let mut text = String::new();
+    for value in values {
+        let value = value?;
+        if value.is_null() && !skips_nulls {
+            return Ok(Value::Null);
+        }
+        value.write_text(&mut text);
+        if text.len() > MAX_RESULT_BYTES {
+            return Err(EvalError::TextTooLong);
+        }
+    }
+    Ok(Value::Text(text))
+}
+
+/// A negative `start` counts from the end, and a negative `length` extends to the left.
+fn substring(text: &str, start: i64, length: Option<i64>) -> &str {
+    let from = if start < 0 { count_chars(text) + start } else { start - 1 };
+    let to = length.map_or(i64::MAX, |length| from.saturating_add(length));
+    let byte =
+        |index: i64| text.char_indices().nth(index.try_into().unwrap_or(0)).map_or(text.len(), |(at, _)| at);
+    &text[byte(from.min(to))..byte(from.max(to))]
+}
+
+/// A negative `position` counts from the end. An empty separator splits into characters.
+fn split_part<'t>(text: &'t str, separator: &str, position: i64) -> Option<&'t str> {
+    let parts = || text.split(separator).filter(|part| !separator.is_empty() || !part.is_empty());
+    let distance = usize::try_from(position.unsigned_abs()).ok()?;
+    parts().nth(if position > 0 { distance - 1 } else { parts().count().checked_sub(distance)? })
+}
+
+fn round_float(value: f64, digits: i64) -> f64 {
+    // The result of `powi` may differ between platforms.
+    let scale = (0..digits.unsigned_abs().min(400)).fold(1.0, |scale: f64, _| scale * 10.0);
+    match digits {
+        ..0 if scale.is_infinite() => 0.0,
+        ..0 => (value / scale).round() * scale,
+        _ if (value * scale).abs() < 1.0 / f64::EPSILON => (value * scale).round() / scale,
+        // The value has no digits that far after the point.
+        _ => value,
+    }
+}
+
+/// A compiled regular expression or `like` pattern. Matching takes linear time.
+#[derive(Clone, Debug)]
+pub struct TextPattern(Regex);
+
+impl TextPattern {
+    pub(super) fn new(pattern: &str) -> Result<Self, ParseError> {
+        Regex::new(pattern).map(Self).map_err(|error| ParseError(format!("invalid pattern: {error}")))
+    }
+
+    pub(super) fn from_like(
+        pattern: &str,
+        escape: Option<char>,
+        ignores_case: bool,
+    ) -> Result<Self, ParseError> {
+        let mut regex = String::from(if ignores_case { "(?si)^" } else { "(?s)^" });
+        // The result is in the topology hash, so it must not depend on what the `regex` crate chooses to escape.
+        let literal = |c: char| c.escape_unicode();
+        let mut chars = pattern.chars();
+        while let Some(c) = chars.next() {
+            match c {
+                _ if Some(c) == escape => {
+                    let error = || ParseError(format!("pattern `{pattern}` ends with its escape character"));
+                    regex.extend(literal(chars.next().ok_or_else(error)?));
+                }
+                '%' => regex.push_str(".*"),
+                '_' => regex.push('.'),
+                _ => regex.extend(literal(c)),
+            }
+        }
+        Self::new(&(regex + "$"))
+    }
+
+    pub(super) fn count_groups(&self) -> usize {
+        self.0.captures_len() - 1
+    }
+}
+
+impl PartialEq for TextPattern {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.as_str() == other.0.as_str()
+    }
+}
+
+impl Serialize for TextPattern {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.0.as_str())
+    }
+}

@@ -1,0 +1,228 @@
+//! Value expressions over a row: columns, literals, arithmetic, function calls and `case`.
+//!
+//! | | integers | with a decimal operand |
+//! |---|---|---|
+//! | `+` `-` | exact | exact |
+//! | `*` | exact | six decimal places, rounded half away from zero |
+//! | `/` | truncated | six decimal places, rounded half away from zero |
+//! | `%` | has the sign of the dividend | has the sign of the dividend |
+//!
+//! A null operand gives null. Overflow and division by zero are errors, and the caller decides what happens to the row.
+//! With a float operand, the result is that of IEEE 754, and must be finite.
+
+use std::borrow::Cow;
+
+use serde::Serialize;
+
+use super::function::ScalarFunction;
+use super::{EvalError, Expr, Operator};
+use crate::language::value::{self, DECIMAL_LIMIT, Type, Value};
+
+/// A type-checked value expression over the columns it was parsed for.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Term {
+    Column(usize),
+    Literal(Value),
+    Compute {
+        function: Arithmetic,
+        left: Box<Term>,
+        right: Box<Term>,
+    },
+    /// A predicate as a bool, which is null if the predicate is unknown.
+    Predicate(Box<Expr>),
+    Call {
+        function: Box<ScalarFunction>,
+        arguments: Vec<Term>,
+    },
+    /// The second term of the first branch whose first term equals `operand`.
+    Case {
+        operand: Box<Term>,
+        branches: Vec<(Term, Term)>,
+        otherwise: Box<Term>,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Arithmetic {
+    Add,
+    Subtract,
+    Multiply,
+    Divide,
+    Remainder,
+}
+
+/// An arithmetic error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Uncomputable {
+    #[error("a result is out of range")]
+    OutOfRange,
+    #[error("division by zero")]
+    DivisionByZero,
+}
+
+impl Term {
+    /// Returns the value for `row`.
+    pub(crate) fn evaluate<'a>(&'a self, row: &'a [Value]) -> Result<Cow<'a, Value>, EvalError> {
+        Ok(match self {
+            Self::Column(index) => Cow::Borrowed(row.get(*index).unwrap_or(&Value::Null)),
+            Self::Literal(value) => Cow::Borrowed(value),
+            Self::Compute { function, left, right } => {
+                let (left, right) = (left.evaluate(row)?, right.evaluate(row)?);
+                Cow::Owned(function.apply(&left, &right)?)
+            }
+            Self::Predicate(expr) => Cow::Owned(expr.evaluate(row)?.map_or(Value::Null, Value::Bool)),
+            Self::Call { function, arguments } => function.evaluate(arguments, row)?,
+            Self::Case { operand, branches, otherwise } => {
+                let operand = operand.evaluate(row)?;
+                for (when, then) in branches {
+                    if Operator::Equal.apply(&operand, &*when.evaluate(row)?) == Some(true) {
+                        return then.evaluate(row);
+                    }
+                }
+                otherwise.evaluate(row)?
+            }
+        })
+    }
+}
+
+impl Arithmetic {
+    pub(crate) fn from_symbol(symbol: &str) -> Option<Self> {
+        Some(match symbol {
+            "+" => Self::Add,
+            "-" => Self::Subtract,
+            "*" => Self::Multiply,
+            "/" => Self::Divide,
+            "%" => Self::Remainder,
+            _ => return None,
+        })
+    }
+
+    /// Returns the result type, or `None` if the operand types do not support arithmetic.
+    pub(crate) fn result_type(left: Type, right: Type) -> Option<Type> {
+        match (left, right) {
+            (Type::Int, Type::Int) => Some(Type::Int),
+            (Type::Int | Type::Decimal, Type::Int | Type::Decimal) => Some(Type::Decimal),
+            _ => (left.is_number() && right.is_number()).then_some(Type::Float),
+        }
+    }
+
+    fn apply(self, left: &Value, right: &Value) -> Result<Value, Uncomputable> {
+        if let (Value::Int(left), Value::Int(right)) = (left, right) {
+            return self.apply_int(*left, *right).map(Value::Int);
+        }
+        match (left.millionths(), right.millionths()) {
+            (Some(left), Some(right)) => self.apply_decimal(left, right).map(Value::Decimal),
+            _ => match (left.to_f64(), right.to_f64()) {
+                (Some(left), Some(right)) => self.apply_float(left, right),
+                // Validation rejects non-numeric operands, so one of them is null.
+                _ => Ok(Value::Null),
+            },
+        }
+    }
+
+    fn apply_float(self, left: f64, right: f64) -> Result<Value, Uncomputable> {
+        let result = match self {
+            Self::Add => left + right,
+            Self::Subtract => left - right,
+            Self::Multiply => left * right,
+            Self::Divide | Self::Remainder if right == 0.0 => return Err(Uncomputable::DivisionByZero),
+            Self::Divide => left / right,
+            Self::Remainder => left % right,
+        };
+        Value::float(result).ok_or(Uncomputable::OutOfRange)
+    }
+
+    fn apply_int(self, left: i64, right: i64) -> Result<i64, Uncomputable> {
+        let result = match self {
+            Self::Add => left.checked_add(right),
+            Self::Subtract => left.checked_sub(right),
+            Self::Multiply => left.checked_mul(right),
+            Self::Divide | Self::Remainder if right == 0 => return Err(Uncomputable::DivisionByZero),
+            Self::Divide => left.checked_div(right),
+            Self::Remainder => Some(left.wrapping_rem(right)),
+        };
+        result.ok_or(Uncomputable::OutOfRange)
+    }
+
+    /// Applies the operation to decimals, given in millionths.
+    fn apply_decimal(self, left: i128, right: i128) -> Result<i128, Uncomputable> {
+        let scale = value::scale_of(Type::Decimal);
+        let result = match self {
+            Self::Add => left.checked_add(right),
+            Self::Subtract => left.checked_sub(right),
+            Self::Multiply => {
+                left.checked_mul(right).and_then(|product| value::divide_rounded(product, scale))
+            }
+            Self::Divide | Self::Remainder if right == 0 => return Err(Uncomputable::DivisionByZero),
+            Self::Divide => left.checked_mul(scale).and_then(|scaled| value::divide_rounded(scaled, right)),
+            Self::Remainder => Some(left.wrapping_rem(right)),
+        };
+        result
+            .filter(|result| (-DECIMAL_LIMIT + 1..DECIMAL_LIMIT).contains(result))
+            .ok_or(Uncomputable::OutOfRange)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const ALL: [(&str, Arithmetic); 5] = [
+        ("+", Arithmetic::Add),
+        ("-", Arithmetic::Subtract),
+        ("*", Arithmetic::Multiply),
+        ("/", Arithmetic::Divide),
+        ("%", Arithmetic::Remainder),
+    ];
+
+    #[test]
+    fn results_are_exact_or_errors() {
+        let decimal = |text: &str| Type::Decimal.parse(text).unwrap();
+        for (left, symbol, right, result) in [
+            (Value::Int(7), "/", Value::Int(-2), Ok(Value::Int(-3))),
+            (Value::Int(-7), "%", Value::Int(3), Ok(Value::Int(-1))),
+            (Value::Int(i64::MIN), "%", Value::Int(-1), Ok(Value::Int(0))),
+            (Value::Int(i64::MIN), "/", Value::Int(-1), Err(Uncomputable::OutOfRange)),
+            (Value::Int(i64::MAX), "+", Value::Int(1), Err(Uncomputable::OutOfRange)),
+            (Value::Int(1), "%", Value::Int(0), Err(Uncomputable::DivisionByZero)),
+            (Value::Int(1), "/", decimal("3"), Ok(decimal("0.333333"))),
+            (decimal("-2"), "/", Value::Int(3), Ok(decimal("-0.666667"))),
+            (decimal("2"), "/", decimal("-3"), Ok(decimal("-0.666667"))),
+            (decimal("0.908"), "*", Value::Int(1001), Ok(decimal("908.908"))),
+            (decimal("0.001"), "*", decimal("0.0005"), Ok(decimal("0.000001"))),
+            (decimal("5.5"), "%", Value::Int(2), Ok(decimal("1.5"))),
+            (decimal("999999999999"), "+", Value::Int(1), Err(Uncomputable::OutOfRange)),
+            (decimal("1"), "-", Value::Null, Ok(Value::Null)),
+            (Value::Null, "/", Value::Int(0), Ok(Value::Null)),
+        ] {
+            let function = Arithmetic::from_symbol(symbol).unwrap();
+            assert_eq!(function.apply(&left, &right), result, "{left:?} {symbol} {right:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn arithmetic_never_panics(left in any::<i128>(), right in any::<i128>(), integer in any::<(i64, i64)>()) {
+            for (symbol, function) in ALL {
+                prop_assert_eq!(Arithmetic::from_symbol(symbol), Some(function));
+                let _ = function.apply_decimal(left, right);
+                let _ = function.apply_int(integer.0, integer.1);
+            }
+        }
+
+        #[test]
+        fn decimals_agree_with_whole_numbers(left in -1_000_000i64..1_000_000, right in 1i64..1000) {
+            for (_, function) in ALL {
+                // Only a quotient has a fraction.
+                let left = if function == Arithmetic::Divide { left / right * right } else { left };
+                let integer = function.apply(&Value::Int(left), &Value::Int(right)).unwrap();
+                let decimal = function.apply(&Value::Int(left), &Value::Int(right).cast(Type::Decimal).unwrap());
+                prop_assert_eq!(integer.cast(Type::Decimal), decimal.ok());
+            }
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! Job file validation: the rules and limits. Returns a [`Job`], or every problem found.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use toml::Table;
+
+use super::section::Section;
+use crate::language::job::error::JobError;
+use crate::language::job::expr::parser;
+use crate::language::job::expr::{self, Expr};
+use crate::language::job::spec::call::{self, Call};
+use crate::language::job::spec::checkpoint::Checkpoint;
+use crate::language::job::spec::join::{self, LookupTable};
+use crate::language::job::spec::secrets::read_secrets;
+use crate::language::job::spec::sink::read_sink;
+use crate::language::job::spec::source::{Input, read_source};
+use crate::language::job::spec::split::Split;
+use crate::language::job::spec::*;
+use crate::language::job::{FunctionRegistry, JobArtifact, STREAM_JOIN_HINT};
+use crate::language::value::{Column, Type};
+
+const MAX_TEXT_BYTES: usize = 48 * 1024;
+pub(crate) const MAX_COLUMNS: usize = 256;
+const MAX_OPERATORS: usize = 32;
+pub(crate) const MAX_TABLES: usize = 16;
+/// Chosen so that the slots and state references of the largest job fit in the register.
+const MAX_SLOTS: u64 = 32;
+pub(crate) const MAX_BATCH_RECORDS: u64 = 1_000_000;
+/// A batch with fewer records is hardly faster: its fixed cost dominates.
+const SMALL_BATCH_RECORDS: u64 = 100;
+const MAX_BATCH_BYTES: u64 = 256 << 20;
+pub(crate) const DAY: Duration = Duration::from_secs(86_400);
+
+pub(crate) fn parse_job(text: &str) -> Result<Job, JobError> {
+    if text.len() > MAX_TEXT_BYTES {
+        return Err(JobError::single("", format!("the job file is larger than {MAX_TEXT_BYTES} bytes")));
+    }
+    let table: Table =
+        toml::from_str(text).map_err(|e| JobError::single("", e.to_string().trim_end().to_owned()))?;
+    if table.contains_key("sql") {
+        return crate::language::sql::job(text);
+    }
+    if table.contains_key("sources") || table.get("source").is_some_and(toml::Value::is_array) {
+        return Err(JobError::single(
+            "source",
+            format!("a job has exactly one [source]: {STREAM_JOIN_HINT}"),
+        ));
+    }
+    let mut problems = Vec::new();
+    let job = read_job(Section::root(table, &mut problems), text);
+    if problems.is_empty() && job.has_ambiguous_sink() {
+        let message = "is within `source.path`, so both need the same `endpoint`; or choose another prefix";
+        return Err(JobError::single("sink.path", message.to_owned()));
+    }
+    if problems.is_empty() { Ok(job) } else { Err(JobError::from_reader(problems)) }
+}
+
+fn read_job(mut root: Section<'_>, text: &str) -> Job {
+    let name = root.text("name");
+    if !name.is_empty() && !is_valid_job_name(&name) {
+        root.report(
+            "name",
+            "must be 1 to 63 characters from a-z, 0-9 and `-`, and start and end with a letter or digit",
+        );
+    }
+    let role = root.optional_text("role").unwrap_or_else(|| "*".to_owned());
+    if role.is_empty() || role.len() > 255 || role.contains(char::is_whitespace) {
+        root.report("role", "must not be empty, longer than 255 bytes or contain whitespace");
+    }
+    let user = root.has("user").then(|| root.text("user"));
+    let secrets = read_secrets(&mut root);
+    let slots = root.integer("slots", 4, 1, MAX_SLOTS);
+    let source = root.section("source", read_source);
+    let mut columns = source.columns.clone();
+    let tables = root.named_sections("tables", MAX_TABLES, join::read_table);
+    let operators = root.sections("operators", MAX_OPERATORS, |section| {
+        let operator = read_operator(section, &columns, &tables)?;
+        operator.apply_schema(&mut columns);
+        Some(operator)
+    });
+    let deduplicate = root
+        .has("deduplicate")
+        .then(|| root.section("deduplicate", |s| Deduplicate::read(s, &columns, source.finite)));
+    let aggregate = aggregate::read_aggregate(&mut root, &columns, source.event_time.is_some());
+    let checkpoint = root.section("checkpoint", |s| Checkpoint::read(s, &name));
+    let output = output_columns(columns, aggregate.as_ref());
+    let sink = root.section("sink", |s| read_sink(s, &output, &checkpoint.path));
+    let (has_batch_interval, has_max_records, batch) =
+        root.section("batch", |s| (s.has("interval_ms"), s.has("max_records"), read_batch(s)));
+    let executors = root.section("executors", |s| Executors {
+        count: to_u32(s.integer("count", 2, 1, 1000)),
+        cpus: s.number("cpus", 0.5, 0.01, 1024.0),
+        mem_mib: s.mebibytes("mem", 128, 16, 1 << 22),
+    });
+    if let Input::Received(receiver) = &source.input
+        && u64::from(executors.count) < receiver.copies
+    {
+        root.report(
+            "executors.count",
+            format!("must be at least {}, the value of `source.copies`", receiver.copies),
+        );
+    }
+    let driver_max_mem_mib = root.section("driver", |s| s.mebibytes("max_mem", 4096, 16, 1 << 22));
+    let back_pressure = root.section("backpressure", |s| read_back_pressure(s, &batch));
+    let supervision = root.section("supervision", restart::read_one_for_one);
+    let binary = call::read_binary(&mut root);
+    let artifacts = JobArtifact::read_all(&mut root);
+    root.finish();
+    Job {
+        name,
+        role,
+        user,
+        secrets,
+        slots: to_u32(slots),
+        source,
+        operators: operators.into_iter().flatten().collect(),
+        deduplicate,
+        aggregate,
+        sink,
+        checkpoint,
+        default_interval: (!has_batch_interval).then_some(batch.interval),
+        default_max_records: (!has_max_records).then_some(batch.max_records),
+        batch,
+        executors,
+        driver_max_mem_mib,
+        back_pressure,
+        supervision,
+        binary,
+        artifacts,
+        functions: FunctionRegistry::default(),
+        text: text.to_owned(),
+    }
+}
+
+/// Job names are also used in task IDs, file names and register scopes.
+fn is_valid_job_name(name: &str) -> bool {
+    let allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
+    name.len() <= 63 && name.bytes().all(allowed) && !name.starts_with('-') && !name.ends_with('-')
+}
+
+fn to_u32(value: u64) -> u32 {
+    u32::try_from(value).unwrap_or(u32::MAX)
+}
+
+pub(crate) fn read_path(section: &mut Section<'_>, key: &str) -> PathBuf {
+    let text = section.text(key);
+    parse_local_path(section, key, &text, "local paths and file:// URIs")
+}
+
+/// Parses `text` as a local path or `file://` URI. `forms` lists the forms that `key` accepts, for the error message.
+pub(crate) fn parse_local_path(section: &mut Section<'_>, key: &str, text: &str, forms: &str) -> PathBuf {
+    let path = match text.strip_prefix("file://") {
+        Some(rest) if !rest.starts_with('/') => {
+            section.report(key, "a file URI needs an absolute path, as in file:///data/in");
+            rest
+        }
+        Some(rest) => rest,
+        None if text.contains("://") => {
+            section.report(key, format!("only {forms} are supported"));
+            ""
+        }
+        None => text,
+    };
+    PathBuf::from(path)
+}
+
+pub(crate) fn read_column_type(section: &mut Section<'_>, key: &str) -> Option<Type> {
+    let text = section.optional_text(key)?;
+    let kind = Type::from_name(&text);
+    if kind.is_none() {
+        section.report(key, format!("unknown type `{text}`, expected one of {}", Type::ALL_NAMES.join(", ")));
+    }
+    kind
+}
+
+fn read_operator(section: &mut Section<'_>, columns: &[Column], tables: &[LookupTable]) -> Option<Operator> {
+    let forms = ["filter", "map", "split", "call", "project", "join"];
+    let forms: Vec<&str> = forms.into_iter().filter(|key| section.has(key)).collect();
+    match forms.as_slice() {
+        ["filter"] => {
+            let text = section.text("filter");
+            match Expr::parse(&text, columns) {
+                Ok(expr) => return Some(Operator::Filter(expr)),
+                Err(_) if text.is_empty() => {}
+                Err(error) => section.report("filter", error.to_string()),
+            }
+        }
+        ["map"] => {
+            let (text, name) = (section.text("map"), section.text("as"));
+            match parser::parse_term(&text, columns) {
+                Ok((term, kind)) => return Some(Operator::Map(Column { name, kind }, term)),
+                Err(_) if text.is_empty() => {}
+                Err(error) => section.report("map", error.to_string()),
+            }
+        }
+        ["split"] => return Some(Operator::Split(section.section("split", |s| Split::read(s, columns)))),
+        ["call"] => return Some(Operator::Call(Call::read(section))),
+        ["join"] => {
+            return join::read_join(section, columns, tables).map(|join| Operator::Join(Box::new(join)));
+        }
+        ["project"] => {
+            let projections = section.sections("project", MAX_COLUMNS, |s| read_projection(s, columns));
+            if projections.is_empty() {
+                section.report("project", "must list at least one column");
+            }
+            let mut names = BTreeSet::new();
+            for projection in &projections {
+                if !names.insert(projection.output.name.clone()) {
+                    section
+                        .report("project", format!("column `{}` is defined twice", projection.output.name));
+                }
+            }
+            return Some(Operator::Project(projections));
+        }
+        [] => section.report("", "expected `filter`, `map`, `split`, `call`, `project` or `join`"),
+        [first, second, ..] => {
+            section.report(
+                "",
+                format!("has both `{first}` and `{second}`; put each in its own [[operators]] entry"),
+            );
+        }
+        [_] => {}
+    }
+    None
+}
+
+fn read_projection(section: &mut Section<'_>, columns: &[Column]) -> Projection {
+    let input = section.text("column");
+    let name = section.optional_text("as").unwrap_or_else(|| input.clone());
+    let cast = read_column_type(section, "cast");
+    let found = columns.iter().find(|c| c.name == input);
+    if found.is_none() && !input.is_empty() {
+        section.report("column", format!("unknown column `{input}`{}", expr::available_columns(columns)));
+    }
+    if name.is_empty() {
+        section.report("as", "must not be empty");
+    }
+    let kind = cast.or(found.map(|c| c.kind)).unwrap_or(Type::Text);
+    Projection { input, output: Column { name, kind } }
+}
+
+fn read_batch(section: &mut Section<'_>) -> Batch {
+    Batch {
+        interval: Duration::from_millis(section.integer("interval_ms", 1000, 10, 3_600_000)),
+        max_records: section.integer("max_records", 100_000, 1, MAX_BATCH_RECORDS),
+        max_bytes: section.bytes("max_bytes", 32 << 20, 1024, MAX_BATCH_BYTES),
+        slot_timeout: Duration::from_millis(section.integer("slot_timeout_ms", 30_000, 100, 3_600_000)),
+    }
+}
+
+fn read_back_pressure(section: &mut Section<'_>, batch: &Batch) -> BackPressure {
+    let interval_ms = u64::try_from(batch.interval.as_millis()).unwrap_or(u64::MAX);
+    // If the fixed cost of a batch exceeds the target, the limit sinks to this bound, which then sets the throughput.
+    let min_records = (batch.max_records / 100).max(batch.max_records.div_ceil(2).min(SMALL_BATCH_RECORDS));
+    BackPressure {
+        enabled: section.boolean("enabled", true),
+        target: Duration::from_millis(section.integer("target_ms", interval_ms.max(50), 10, 3_600_000)),
+        min_records: section.integer("min_records", min_records, 1, batch.max_records),
+        // The defaults are Spark's. Outside these bounds the batch size would oscillate around its target.
+        proportional: section.number("proportional", 1.0, 0.1, 1.0),
+        integral: section.number("integral", 0.2, 0.0, 0.5),
+        derivative: section.number("derivative", 0.0, 0.0, 0.2),
+    }
+}

@@ -1,0 +1,282 @@
+//! The validated job specification. Only validation constructs these types, so their users can rely on its rules.
+
+pub(super) mod aggregate;
+pub(super) mod artifact;
+pub(super) mod bucket;
+pub(super) mod call;
+pub(super) mod checkpoint;
+pub(super) mod deduplicate;
+pub(crate) mod directory;
+pub(super) mod generator;
+pub(super) mod guarantee;
+pub(super) mod join;
+pub(super) mod kafka;
+pub(super) mod receiver;
+pub(super) mod restart;
+pub(super) mod secrets;
+pub(super) mod selection;
+pub(super) mod sink;
+pub(super) mod source;
+pub(super) mod split;
+pub(super) mod window;
+
+use std::path::Path;
+use std::time::Duration;
+
+use serde::Serialize;
+
+pub use self::aggregate::{Aggregate, AggregateFunction, AggregateValue};
+pub use self::deduplicate::Deduplicate;
+pub use self::window::{CalendarUnit, Window};
+use super::expr::Expr;
+use super::expr::term::Term;
+use super::parse::validate;
+use super::{
+    Call, Checkpoint, FunctionRegistry, Guarantee, JobError, Join, RestartPolicy, Sink, Source, Split, edit,
+    topology,
+};
+use crate::language::value::{Column, Type};
+use crate::storage::hex_sha256;
+
+/// A validated streaming job.
+#[derive(Clone, Debug)]
+pub struct Job {
+    /// Also the driver's name, and the scope of the job's registers.
+    pub name: String,
+    /// Role to which the resources of driver and executors are allocated.
+    pub role: String,
+    /// Unix user of the driver and executors. If `None`, they run as the user of the driver's agent.
+    pub user: Option<String>,
+    /// The secrets that the driver and executors get, in the syntax of `--secret`.
+    pub(crate) secrets: Vec<String>,
+    /// Number of slots that a batch is split into. They run in parallel.
+    pub slots: u32,
+    pub source: Source,
+    pub operators: Vec<Operator>,
+    pub deduplicate: Option<Deduplicate>,
+    pub aggregate: Option<Aggregate>,
+    pub sink: Sink,
+    pub checkpoint: Checkpoint,
+    pub batch: Batch,
+    /// `None` if the job file sets `batch.interval_ms`.
+    pub(crate) default_interval: Option<Duration>,
+    /// `None` if the job file sets `batch.max_records`.
+    pub(crate) default_max_records: Option<u64>,
+    pub executors: Executors,
+    /// Memory limit up to which a driver that runs out of memory is relaunched with more.
+    pub driver_max_mem_mib: u64,
+    pub back_pressure: BackPressure,
+    /// Retry policy for slots that fail with transient errors.
+    pub supervision: RestartPolicy,
+    /// URI from which agents fetch the program that runs the job. If `None`, they run `tepui`.
+    pub binary: Option<String>,
+    /// The uploaded files that the driver and executors get.
+    pub(crate) artifacts: Vec<artifact::JobArtifact>,
+    /// The user-defined functions that the job calls.
+    pub(crate) functions: FunctionRegistry,
+    /// The TOML source. It is passed to drivers and executors, which validate it again.
+    pub(crate) text: String,
+}
+
+impl Job {
+    /// Parses and validates a job file.
+    ///
+    /// # Errors
+    /// All problems found, each with its key.
+    pub fn from_toml_str(text: &str) -> Result<Self, JobError> {
+        validate::parse_job(text)
+    }
+
+    /// Returns the job with relative paths resolved against `base`.
+    ///
+    /// # Errors
+    /// If the job is no longer valid with the resolved paths.
+    pub fn with_base(&self, base: &Path) -> Result<Self, JobError> {
+        let changes: Vec<_> = self
+            .paths()
+            .map(|(key, path)| (key, toml::Value::String(base.join(path).display().to_string())))
+            .collect();
+        let changes: Vec<_> = changes.iter().map(|(key, value)| (key.as_str(), value.clone())).collect();
+        let mut job = Self::from_toml_str(&edit(&self.text, &changes)?)?;
+        job.checkpoint.local_dir = base.join(&self.checkpoint.local_dir);
+        Ok(Self { functions: self.functions.clone(), ..job })
+    }
+
+    /// Returns the first relative path, with its key. A job that has one cannot run on other hosts.
+    pub fn relative_path(&self) -> Option<(String, &Path)> {
+        self.paths().find(|(_, path)| path.is_relative())
+    }
+
+    /// Returns every path in the job, with its key.
+    pub(crate) fn paths(&self) -> impl Iterator<Item = (String, &Path)> {
+        let fixed = self.source.paths().into_iter().chain(self.sink.paths()).chain(self.checkpoint.paths());
+        let fixed = fixed
+            .filter(|(key, path)| !key.ends_with("password_file") || secrets::secret_name(path).is_none());
+        let tables = self.operators.iter().filter_map(|operator| match operator {
+            Operator::Join(join) => {
+                Some((format!("tables.{}.path", join.table.name), join.table.path.as_path()))
+            }
+            _ => None,
+        });
+        fixed.map(|(key, path)| (key.to_owned(), path)).chain(tables)
+    }
+
+    /// Returns the TOML that this job was parsed from.
+    pub fn as_toml(&self) -> &str {
+        &self.text
+    }
+
+    /// Returns the columns that reach the sink or the aggregation, in order.
+    pub fn pipeline_columns(&self) -> Vec<Column> {
+        let mut columns = self.source.columns.clone();
+        self.operators.iter().for_each(|operator| operator.apply_schema(&mut columns));
+        columns
+    }
+
+    /// Returns the columns of the output, in order.
+    pub fn output_columns(&self) -> Vec<Column> {
+        output_columns(self.pipeline_columns(), self.aggregate.as_ref())
+    }
+
+    /// Returns whether the job file or a program has set the interval, which then also holds with a backlog.
+    pub(crate) fn has_batch_interval(&self) -> bool {
+        self.default_interval != Some(self.batch.interval)
+    }
+
+    /// Like [`Self::has_batch_interval`], for `batch.max_records`.
+    pub(crate) fn has_max_records(&self) -> bool {
+        self.default_max_records != Some(self.batch.max_records)
+    }
+
+    /// Returns whether the job has windows, or keyed state that expires.
+    pub(crate) fn has_timed_state(&self) -> bool {
+        self.aggregate.as_ref().is_some_and(|a| a.window != Window::Running { expire_after_ms: None })
+            || self.deduplicate.as_ref().is_some_and(|d| d.within_ms.is_some())
+    }
+
+    /// Returns whether the job's results depend on a watermark of event time.
+    pub(crate) fn uses_watermark(&self) -> bool {
+        self.source.event_time.is_some() && self.has_timed_state()
+    }
+
+    /// Returns the job's processing guarantee.
+    pub fn guarantee(&self) -> Guarantee {
+        Guarantee::of(self)
+    }
+
+    /// Returns the topology hash, which covers everything that determines the meaning of committed state. A driver
+    /// rejects a register written under a different hash.
+    ///
+    /// Batch sizes, executors and bad-record handling may change freely. So may directories, provided their contents
+    /// move too: the source files, the state, and the published output of the last batch.
+    pub fn topology_hash(&self) -> String {
+        topology::hash(self)
+    }
+
+    /// Returns whether this job can resume from state written under `topology_hash`.
+    pub(crate) fn can_resume(&self, topology_hash: &str) -> bool {
+        topology::is_compatible(self, topology_hash)
+    }
+
+    /// Returns the job file keys that make the state of the two jobs incompatible.
+    pub(crate) fn differences(&self, other: &Self) -> Vec<&'static str> {
+        topology::differences(self, other)
+    }
+
+    /// Returns a hash of the job file's exact text. An executor accepts a driver with the same hash.
+    pub(crate) fn text_hash(&self) -> String {
+        hex_sha256(self.text.as_bytes())
+    }
+
+    /// Returns a hash of the job file that ignores `executors.count`, which does not affect an executor.
+    pub(crate) fn work_hash(&self) -> String {
+        // The text has been parsed before, so this cannot fail.
+        let text = edit(&self.text, &[("executors.count", toml::Value::Integer(1))]).unwrap_or_default();
+        hex_sha256(text.as_bytes())
+    }
+}
+
+/// Returns the columns of the output, given those that reach the sink or the aggregation.
+pub(super) fn output_columns(columns: Vec<Column>, aggregate: Option<&Aggregate>) -> Vec<Column> {
+    let Some(aggregate) = aggregate else { return columns };
+    let mut output = Vec::new();
+    if !matches!(aggregate.window, Window::Running { .. }) {
+        output.extend(
+            ["window_start", "window_end"].map(|name| Column { name: name.to_owned(), kind: Type::Time }),
+        );
+    }
+    output.extend(aggregate.keys.iter().filter_map(|key| columns.iter().find(|c| c.name == *key).cloned()));
+    output.extend(aggregate.values.iter().map(|v| Column { name: v.name.clone(), kind: v.output }));
+    output
+}
+
+/// One step of the pipeline.
+#[derive(Clone, Debug)]
+pub enum Operator {
+    Filter(Expr),
+    /// A computed column. It replaces the column of the same name, or is appended.
+    Map(Column, Term),
+    Split(Split),
+    Call(Call),
+    Project(Vec<Projection>),
+    Join(Box<Join>),
+}
+
+impl Operator {
+    /// Transforms the operator's input columns into its output columns.
+    pub(crate) fn apply_schema(&self, columns: &mut Vec<Column>) {
+        match self {
+            Self::Filter(_) => {}
+            Self::Map(output, _) => match columns.iter_mut().find(|column| column.name == output.name) {
+                Some(column) => *column = output.clone(),
+                None => columns.push(output.clone()),
+            },
+            Self::Split(split) => {
+                if let Some(column) = columns.iter_mut().find(|column| column.name == split.column) {
+                    column.name.clone_from(&split.into);
+                }
+            }
+            Self::Call(call) => columns.clone_from(&call.columns),
+            Self::Project(projections) => *columns = projections.iter().map(|p| p.output.clone()).collect(),
+            Self::Join(join) => columns.extend(join.table.columns.iter().cloned()),
+        }
+    }
+}
+
+/// One column of a `project` operator.
+#[derive(Clone, Debug, Serialize)]
+pub struct Projection {
+    pub input: String,
+    pub output: Column,
+}
+
+#[derive(Clone, Debug)]
+pub struct Batch {
+    /// Shortest time between the starts of two batches. A backlog overrides the default of this and `max_records`.
+    pub interval: Duration,
+    pub max_records: u64,
+    /// Uncompressed bytes.
+    pub max_bytes: u64,
+    /// A slot that has no result after this time gets a second attempt on another executor.
+    pub slot_timeout: Duration,
+}
+
+#[derive(Clone, Debug)]
+pub struct Executors {
+    pub count: u32,
+    pub cpus: f64,
+    pub mem_mib: u64,
+}
+
+#[derive(Clone, Debug)]
+pub struct BackPressure {
+    pub enabled: bool,
+    /// Processing time that batches are sized for.
+    pub target: Duration,
+    /// Batches are never made smaller than this.
+    pub min_records: u64,
+    /// Proportional, integral and derivative gains of the PID controller in `batch/backpressure.rs`.
+    pub proportional: f64,
+    pub integral: f64,
+    pub derivative: f64,
+}

@@ -1,0 +1,88 @@
+//! The `[[artifacts]]` of a submitted job: uploaded files that its driver and executors get in their sandboxes.
+//!
+//! They are part of the job's text, so they follow it through scaling and stopping, and new content replaces the
+//! executors. The job's settings keep the submitter's paths, and each process redirects them to its own sandbox.
+
+use std::path::{Path, PathBuf};
+
+use tepui_sdk::artifacts::{ArtifactId, check_names};
+use tepui_sdk::v1;
+use toml::{Table, Value};
+
+use crate::language::job::parse::section::Section;
+use crate::language::job::{Job, JobError, edit};
+
+const MAX_ARTIFACTS: usize = 64;
+const MAX_PATHS: usize = 64;
+
+/// An uploaded file of a job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct JobArtifact {
+    pub(crate) id: ArtifactId,
+    /// Its path relative to the sandbox.
+    pub(crate) name: String,
+    pub(crate) executable: bool,
+    /// Its absolute path on the submitter's host, followed by other spellings that the job's settings use.
+    pub(crate) paths: Vec<PathBuf>,
+}
+
+impl JobArtifact {
+    pub(crate) fn read_all(root: &mut Section<'_>) -> Vec<Self> {
+        let all: Vec<Self> =
+            root.sections("artifacts", MAX_ARTIFACTS, Self::read).into_iter().flatten().collect();
+        if let Err(error) = check_names(all.iter().map(|artifact| artifact.name.as_str())) {
+            root.report("artifacts", error.to_string());
+        }
+        all
+    }
+
+    fn read(section: &mut Section<'_>) -> Option<Self> {
+        let (name, executable) = (section.text("name"), section.boolean("executable", false));
+        let paths = section.texts("paths", MAX_PATHS).into_iter().flatten().map(PathBuf::from).collect();
+        let id = ArtifactId::parse(&section.text("sha256"));
+        if id.is_none() {
+            section.report("sha256", "must have 64 lowercase hexadecimal digits");
+        }
+        Some(Self { id: id?, name, executable, paths })
+    }
+
+    pub(crate) fn to_toml(&self) -> Value {
+        let paths: Vec<String> = self.paths.iter().map(|path| path.display().to_string()).collect();
+        Value::Table(Table::from_iter([
+            ("name".to_owned(), self.name.as_str().into()),
+            ("sha256".to_owned(), self.id.to_string().into()),
+            ("executable".to_owned(), self.executable.into()),
+            ("paths".to_owned(), paths.into()),
+        ]))
+    }
+
+    pub(crate) fn to_uri(&self) -> v1::command_info::Uri {
+        self.id.to_uri(&self.name, self.executable)
+    }
+
+    pub(crate) fn has_path(&self, path: &Path) -> bool {
+        self.paths.iter().any(|own| own == path)
+    }
+}
+
+impl Job {
+    /// Returns whether the job's processes download anything from the masters, including their program.
+    pub(crate) fn has_artifacts(&self) -> bool {
+        !self.artifacts.is_empty() || self.binary.as_deref().and_then(ArtifactId::from_uri).is_some()
+    }
+
+    /// Redirects the settings that name uploaded files to the copies in `sandbox`. The text stays as submitted, because
+    /// a driver and its executors compare it.
+    pub(crate) fn with_sandbox(self, sandbox: &Path) -> Result<Self, JobError> {
+        let redirect = |(key, path): (String, &Path)| {
+            let artifact = self.artifacts.iter().find(|artifact| artifact.has_path(path))?;
+            Some((key, Value::String(sandbox.join(&artifact.name).display().to_string())))
+        };
+        let changes: Vec<_> = self.paths().filter_map(redirect).collect();
+        let mut changes: Vec<_> = changes.iter().map(|(key, value)| (key.as_str(), value.clone())).collect();
+        // Makes room for the longer paths within the size limit of a job.
+        changes.push(("artifacts", Value::Array(Vec::new())));
+        let redirected = Self::from_toml_str(&edit(&self.text, &changes)?)?;
+        Ok(Self { text: self.text, functions: self.functions, artifacts: self.artifacts, ..redirected })
+    }
+}

@@ -1,0 +1,122 @@
+//! The S3 keys of `[source]`, `[sink]` and `[checkpoint]`. Parsing does not access the bucket.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use reqwest::Url;
+
+use super::secrets::read_secret_path;
+use crate::language::job::parse::section::Section;
+use crate::language::job::parse::validate::{parse_local_path, read_path};
+use crate::language::job::{Input, Job};
+use crate::storage::backends::bucket::{BucketUse, is_valid_segment};
+use crate::storage::{Bucket, BucketConfig, Storage, StorageLocation};
+
+/// The endpoint and credentials of a path in S3.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct BucketAccess(pub(crate) Arc<Bucket>);
+
+/// Reads `path`, a directory or an S3 URI, and the keys that go with a URI.
+pub(super) fn read_files_path(
+    section: &mut Section<'_>,
+    used_as: BucketUse,
+) -> (PathBuf, Option<BucketAccess>) {
+    let text = section.text("path");
+    let Some(rest) = text.strip_prefix("s3://") else {
+        return (parse_local_path(section, "path", &text, "local paths, file:// URIs and s3:// URIs"), None);
+    };
+    let bucket = Bucket::new(read_bucket_access(section, rest, used_as));
+    (text.into(), Some(BucketAccess(Arc::new(bucket))))
+}
+
+pub(super) fn locate(path: &Path, bucket: Option<&BucketAccess>) -> StorageLocation {
+    let storage = bucket.map_or(Storage::Directory, |bucket| Storage::Bucket(bucket.0.clone()));
+    StorageLocation { path: path.to_owned(), storage }
+}
+
+/// Reads the S3 settings. `rest` is the path after `s3://`.
+pub(super) fn read_bucket_access(section: &mut Section<'_>, rest: &str, used_as: BucketUse) -> BucketConfig {
+    let mut segments = rest.strip_suffix('/').unwrap_or(rest).split('/');
+    let bucket = segments.next().unwrap_or_default().to_owned();
+    if !is_name(&bucket) {
+        section.report("path", "expected s3://bucket/prefix; a server's address belongs in `endpoint`");
+    } else if !segments.all(is_valid_segment) {
+        section.report("path", "the prefix must not contain `//`, `/./`, `/../` or control characters");
+    } else if rest.contains(['*', '?']) {
+        section.report("path", "must be a prefix, without `*` or `?`; a source selects files with `include`");
+    }
+
+    let endpoint = read_endpoint(section);
+    let region = section.optional_text("region");
+    if !region.as_deref().is_none_or(is_name) {
+        section.report("region", "expected a region name such as `eu-west-1`");
+    }
+    let ca_file = section.has("ca_file").then(|| read_path(section, "ca_file"));
+
+    let has_secret = section.has("credentials_secret");
+    let credentials_file = read_secret_path(section, "credentials");
+    let instance_role = section.has("instance_role").then(|| section.boolean("instance_role", false));
+    if instance_role == Some(true) && credentials_file.is_some() {
+        section.report("instance_role", "cannot be combined with `credentials_file` or `credentials_secret`");
+    }
+    BucketConfig { used_as, bucket, endpoint, region, credentials_file, has_secret, ca_file, instance_role }
+}
+
+fn is_name(text: &str) -> bool {
+    is_valid_segment(text)
+        && text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.=".contains(letter))
+}
+
+fn read_endpoint(section: &mut Section<'_>) -> Option<Url> {
+    let is_server = |url: &Url| {
+        let is_origin = url.as_str().strip_suffix('/') == Some(&url.origin().ascii_serialization());
+        is_origin && matches!(url.scheme(), "http" | "https")
+    };
+    let url = Url::parse(&section.optional_text("endpoint")?).ok().filter(is_server);
+    if url.is_none() {
+        section.report("endpoint", "expected http(s)://host:port, without credentials, path or query");
+    }
+    url
+}
+
+impl BucketConfig {
+    /// Returns the local paths in these settings, each with its job file key.
+    pub(crate) fn paths(&self) -> Vec<(&'static str, &Path)> {
+        let files = [
+            (self.used_as.credentials_key(), self.credentials_file.as_deref().filter(|_| !self.has_secret)),
+            (self.used_as.ca_key(), self.ca_file.as_deref()),
+        ];
+        files.into_iter().filter_map(|(key, file)| Some((key, file?))).collect()
+    }
+}
+
+impl Job {
+    /// Returns the source's and the sink's URI and bucket, for those that are in S3.
+    pub(crate) fn file_buckets(&self) -> impl Iterator<Item = (&Path, &Bucket)> {
+        let source = match &self.source.input {
+            Input::Files(dir) => dir.bucket.as_ref().map(|bucket| (dir.path.as_path(), &*bucket.0)),
+            _ => None,
+        };
+        let sink = self.sink.bucket.as_ref().map(|bucket| (self.sink.path.as_path(), &*bucket.0));
+        source.into_iter().chain(sink)
+    }
+
+    /// Returns the credentials files of all of the job's buckets.
+    pub(super) fn credentials_files(&self) -> Vec<PathBuf> {
+        let mut files: Vec<_> =
+            self.file_buckets().filter_map(|(_, bucket)| bucket.config.credentials_file.clone()).collect();
+        if let Storage::Bucket(bucket) = self.checkpoint.location().storage {
+            files.extend(bucket.config.credentials_file.clone());
+        }
+        files
+    }
+
+    /// Returns whether the sink's URI is within the source's, but their endpoints differ. They may still be one server,
+    /// so the source could neither skip that prefix as the job's output nor read it.
+    pub(crate) fn has_ambiguous_sink(&self) -> bool {
+        let buckets: Vec<_> = self.file_buckets().collect();
+        let [(source_path, source), (sink_path, sink)] = buckets[..] else { return false };
+        sink_path.starts_with(source_path) && sink.config.endpoint != source.config.endpoint
+    }
+}

@@ -1,0 +1,113 @@
+//! The `call` operator, which invokes a user-defined function: parsing, and validation against the program that runs
+//! the job.
+
+use tepui_proto::artifact::URI_PREFIX;
+
+use crate::language::job::error::{JobError, Problem};
+use crate::language::job::parse::section::Section;
+use crate::language::job::parse::validate::{MAX_COLUMNS, read_column_type};
+use crate::language::job::{FunctionRegistry, Job, Operator};
+use crate::language::value::{Column, Type};
+
+/// A `call` operator: a user-defined function that maps each record to zero or more records.
+#[derive(Clone, Debug)]
+pub struct Call {
+    pub function: String,
+    /// Output columns, sorted by name. They replace all input columns.
+    pub columns: Vec<Column>,
+}
+
+impl Call {
+    pub(crate) fn read(section: &mut Section<'_>) -> Self {
+        let function = section.text("call");
+        let columns: Vec<Column> = section.section("columns", |s| {
+            let names = s.unread_keys().into_iter();
+            names
+                .map(|name| Column { kind: read_column_type(s, &name).unwrap_or(Type::Text), name })
+                .collect()
+        });
+        if columns.is_empty() || columns.len() > MAX_COLUMNS {
+            let message = format!("must list 1 to {MAX_COLUMNS} columns, such as {{ word = \"text\" }}");
+            section.report("columns", message);
+        }
+        Self { function, columns }
+    }
+}
+
+/// Reads `binary`, the URI from which agents fetch the job's program.
+pub(crate) fn read_binary(root: &mut Section<'_>) -> Option<String> {
+    let uri = root.optional_text("binary")?;
+    if !["http://", "https://", "file:///", URI_PREFIX].iter().any(|scheme| uri.starts_with(scheme)) {
+        root.report("binary", "expected a URI that starts with http://, https:// or file:///");
+    }
+    Some(uri)
+}
+
+impl Job {
+    /// Binds the job to the functions of a program.
+    pub(crate) fn with_functions(self, functions: &FunctionRegistry) -> Result<Self, JobError> {
+        let job = Self { functions: functions.clone(), ..self };
+        job.validate_functions()?;
+        Ok(job)
+    }
+
+    /// Checks that every function that the job calls is defined, with matching input and output columns.
+    pub(crate) fn validate_functions(&self) -> Result<(), JobError> {
+        let mut columns = self.source.columns.clone();
+        let mut problems = Vec::new();
+        for (index, operator) in self.operators.iter().enumerate() {
+            if let Operator::Call(call) = operator {
+                let (input_errors, output_errors) = match self.functions.get(&call.function) {
+                    Some(function) => {
+                        ((function.check_input)(&columns), (function.check_output)(&call.columns))
+                    }
+                    None => (vec![self.functions.unknown_function_error(&call.function)], Vec::new()),
+                };
+                let problem =
+                    |key: &str, message| Problem { key: format!("operators[{index}].{key}"), message };
+                problems.extend(input_errors.into_iter().map(|message| problem("call", message)));
+                problems.extend(output_errors.into_iter().map(|message| problem("columns", message)));
+            }
+            operator.apply_schema(&mut columns);
+        }
+        if problems.is_empty() { Ok(()) } else { Err(JobError { problems }) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CALL: &str = "call = 'words'\ncolumns = { word = 'text', at = 'time' }";
+
+    fn job(head: &str, call: &str) -> Result<Job, JobError> {
+        Job::from_toml_str(&format!(
+            "{head}\nname = 'a'\n[source]\nkind = 'generator'\n[[operators]]\n{call}\n[sink]\nkind = 'files'\npath = '/out'\n\
+             [checkpoint]\npath = '/state'\n"
+        ))
+    }
+
+    #[test]
+    fn columns_are_declared_with_their_types() {
+        let columns = job("", CALL).unwrap().output_columns();
+        let columns: Vec<String> = columns.iter().map(|c| format!("{} {}", c.name, c.kind)).collect();
+        assert_eq!(columns, ["at time", "word text"]);
+        for (call, problem) in [
+            ("call = 'words'", "operators[0].columns: must list 1 to 256 columns"),
+            ("call = ''\ncolumns = { a = 'int' }", "operators[0].call: must not be empty"),
+            ("call = 'words'\ncolumns = { a = 'blob' }", "operators[0].columns.a: unknown type `blob`"),
+        ] {
+            let error = job("", call).unwrap_err().to_string();
+            assert!(error.starts_with(problem), "{error}");
+        }
+    }
+
+    #[test]
+    fn state_is_tied_to_name_and_columns_and_not_to_the_program() {
+        let hash = |head: &str, call: &str| job(head, call).unwrap().topology_hash();
+        let original = hash("", CALL);
+        assert_eq!(hash("binary = 'http://h/words-2'", CALL), original);
+        assert_ne!(hash("", &CALL.replace("words", "words-2")), original);
+        assert_ne!(hash("", &CALL.replace("time", "int")), original);
+    }
+}

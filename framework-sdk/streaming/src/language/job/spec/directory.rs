@@ -1,0 +1,267 @@
+//! The keys of a file source: which files it reads, and their format and dialect.
+//!
+//! None of them is part of the topology hash, so a job that stopped at a file can resume with the key that the error
+//! names.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use encoding_rs::{Encoding, ISO_2022_JP};
+use regex::Regex;
+use serde::{Deserialize, Serialize};
+
+use super::bucket::{BucketAccess, locate, read_files_path};
+use crate::language::job::parse::section::Section;
+use crate::language::value::Column;
+use crate::storage::StorageLocation;
+use crate::storage::backends::bucket::BucketUse;
+
+const MAX_INCLUDE_PATTERNS: usize = 32;
+const MAX_SKIP_LINES: u64 = 10_000;
+/// Keys that apply only to CSV and TSV.
+const DELIMITED_KEYS: [&str; 9] = [
+    "delimiter",
+    "quote",
+    "escape",
+    "header",
+    "trim",
+    "ragged_rows",
+    "total_rows",
+    "empty_rows",
+    "repeated_headers",
+];
+
+/// A directory of input files.
+#[derive(Clone, Debug, Default)]
+pub struct Directory {
+    /// The directory, or `s3://bucket/prefix`.
+    pub path: PathBuf,
+    pub compression: Compression,
+    /// `None` if the file names determine it.
+    pub format: Option<FileFormat>,
+    /// Read all subdirectories, not only those named `key=value`.
+    pub recursive: bool,
+    /// File name patterns. If there are any, only matching files are read.
+    pub include: Vec<String>,
+    pub dialect: Dialect,
+    pub pattern: Option<LinePattern>,
+    /// Set if `path` is in S3.
+    pub bucket: Option<BucketAccess>,
+}
+
+impl Directory {
+    pub(crate) fn location(&self) -> StorageLocation {
+        locate(&self.path, self.bucket.as_ref())
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Compression {
+    None,
+    Gzip,
+    /// Detect by file name: `.gz` is gzip, `.zst` is Zstandard.
+    #[default]
+    Auto,
+    Zstd,
+}
+
+/// The format of input files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum FileFormat {
+    Csv,
+    Tsv,
+    #[serde(rename = "jsonl")]
+    JsonLines,
+    Lines,
+    Parquet,
+}
+
+impl FileFormat {
+    const ALL: [Self; 5] = [Self::Csv, Self::Tsv, Self::JsonLines, Self::Lines, Self::Parquet];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Csv => "csv",
+            Self::Tsv => "tsv",
+            Self::JsonLines => "jsonl",
+            Self::Lines => "lines",
+            Self::Parquet => "parquet",
+        }
+    }
+
+    pub(crate) fn is_delimited(self) -> bool {
+        matches!(self, Self::Csv | Self::Tsv)
+    }
+}
+
+impl fmt::Display for FileFormat {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// How a text file is written. What the job does not set is detected for each file.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Dialect {
+    pub(crate) delimiter: Option<u8>,
+    /// `None` if fields are never quoted.
+    pub(crate) quote: Option<u8>,
+    pub(crate) escape: Option<u8>,
+    /// Applies to files without a byte order mark.
+    pub(crate) encoding: Option<&'static Encoding>,
+    pub(crate) has_header: bool,
+    pub(crate) skip_lines: u64,
+    /// Whether spaces around unquoted fields are removed. `None`: leading ones, if the header has them.
+    pub(crate) trim: Option<bool>,
+    /// Extra fields are ignored, and missing ones are null.
+    pub(crate) ragged_rows: bool,
+    /// `None` if a row that sums up the rows above it is a bad record.
+    pub(crate) skip_total_rows: Option<bool>,
+    /// Applies to rows whose fields are all empty. `None` skips them, unless release 0.1.0 began the job.
+    pub(crate) skip_empty_rows: Option<bool>,
+    /// `None` if only an exact repetition is skipped.
+    pub(crate) skip_repeated_headers: Option<bool>,
+}
+
+impl Default for Dialect {
+    fn default() -> Self {
+        Self {
+            delimiter: None,
+            quote: Some(b'"'),
+            escape: None,
+            encoding: None,
+            has_header: true,
+            skip_lines: 0,
+            trim: None,
+            ragged_rows: false,
+            skip_total_rows: None,
+            skip_empty_rows: None,
+            skip_repeated_headers: None,
+        }
+    }
+}
+
+/// A regular expression whose named groups are the columns of a line.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct LinePattern(pub(crate) Regex);
+
+pub(crate) fn read_directory(section: &mut Section<'_>) -> Directory {
+    let (path, bucket) = read_files_path(section, BucketUse::Source);
+    let formats = FileFormat::ALL.map(|format| (format.name(), Some(format)));
+    let implied = section.has("pattern").then_some(FileFormat::Lines);
+    let format = section.choice("format", &formats, Some(implied));
+    let compressions = [
+        ("auto", Compression::Auto),
+        ("none", Compression::None),
+        ("gzip", Compression::Gzip),
+        ("zstd", Compression::Zstd),
+    ];
+    let compression = section.choice("compression", &compressions, Some(Compression::Auto));
+    if let Some(format) = format {
+        reject_keys_of_other_formats(section, format);
+    }
+    let pattern = section.optional_text("pattern").and_then(|text| match Regex::new(&text) {
+        Ok(regex) => Some(LinePattern(regex)),
+        Err(error) => {
+            section.report("pattern", error.to_string());
+            None
+        }
+    });
+    Directory {
+        path,
+        compression,
+        format,
+        recursive: section.boolean("recursive", false),
+        include: section.texts("include", MAX_INCLUDE_PATTERNS).unwrap_or_default(),
+        dialect: read_dialect(section),
+        pattern,
+        bucket,
+    }
+}
+
+fn reject_keys_of_other_formats(section: &mut Section<'_>, format: FileFormat) {
+    let groups = [
+        (&DELIMITED_KEYS[..], format.is_delimited()),
+        (&["pattern"][..], format == FileFormat::Lines),
+        (&["encoding", "skip_lines"][..], format != FileFormat::Parquet),
+    ];
+    for key in groups.into_iter().filter(|(_, applies)| !applies).flat_map(|(keys, _)| keys) {
+        if section.has(key) {
+            section.report(key, format!("does not apply to format `{format}`"));
+        }
+    }
+}
+
+pub(crate) fn read_dialect(section: &mut Section<'_>) -> Dialect {
+    let delimiter = read_character(section, "delimiter");
+    let quote = if section.has("quote") { read_character(section, "quote") } else { Some(b'"') };
+    // A doubled quote is always understood.
+    let escape = read_character(section, "escape").filter(|escape| Some(*escape) != quote);
+    if delimiter.is_some() && [quote, escape].contains(&delimiter) {
+        section.report("delimiter", "must differ from `quote` and `escape`");
+    }
+    if escape.is_some() && quote.is_none() {
+        section.report("escape", "applies within quotes, so `quote` must not be empty");
+    }
+    Dialect {
+        delimiter,
+        quote,
+        escape,
+        encoding: read_encoding(section),
+        has_header: section.boolean("header", true),
+        skip_lines: section.integer("skip_lines", 0, 0, MAX_SKIP_LINES),
+        trim: section.has("trim").then(|| section.boolean("trim", false)),
+        ragged_rows: section.boolean("ragged_rows", false),
+        skip_total_rows: read_skip(section, "total_rows"),
+        skip_empty_rows: read_skip(section, "empty_rows"),
+        skip_repeated_headers: read_skip(section, "repeated_headers"),
+    }
+}
+
+fn read_skip(section: &mut Section<'_>, key: &str) -> Option<bool> {
+    section.choice(key, &[("skip", Some(true)), ("keep", Some(false))], Some(None))
+}
+
+fn read_character(section: &mut Section<'_>, key: &str) -> Option<u8> {
+    match section.optional_text(key)?.as_bytes() {
+        [] if key != "delimiter" => None,
+        // TOML does not interpret `'\t'`.
+        b"\\t" | b"tab" => Some(b'\t'),
+        [byte] if !matches!(byte, b'\r' | b'\n') => Some(*byte),
+        _ => {
+            section.report(key, "must be one ASCII character other than a line break");
+            None
+        }
+    }
+}
+
+fn read_encoding(section: &mut Section<'_>) -> Option<&'static Encoding> {
+    let label = section.optional_text("encoding")?;
+    let find = |label: &str| Encoding::for_label_no_replacement(label.as_bytes());
+    // ISO-2022-JP is stateful, so it cannot be decoded from the middle of a file.
+    let found = find(&label).or_else(|| find(&label.replace('-', ""))).filter(|found| *found != ISO_2022_JP);
+    if found.is_none() {
+        let examples = "`utf-8`, `utf-16le`, `windows-1252` or `shift_jis`";
+        section.report(
+            "encoding",
+            format!("unsupported encoding `{label}`, expected a name such as {examples}"),
+        );
+    }
+    found
+}
+
+/// Checks that the pattern yields a declared column. The others may be partition keys, which only a path shows.
+pub(crate) fn check_columns(section: &mut Section<'_>, dir: &Directory, columns: &[Column]) {
+    if let (Some(LinePattern(regex)), Some(first)) = (&dir.pattern, columns.first())
+        && !regex.capture_names().flatten().any(|name| columns.iter().any(|column| column.name == name))
+    {
+        section.report(
+            "pattern",
+            format!("has no group named after a column, such as `(?<{}>...)`", first.name),
+        );
+    }
+}

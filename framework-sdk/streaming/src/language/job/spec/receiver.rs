@@ -1,0 +1,141 @@
+//! Job file settings of the `http` and `tcp` sources (receivers).
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use super::kafka::{MessageFormat, OnGap, Taken};
+use super::restart::{RestartPolicy, read_restart_policy};
+use super::secrets::read_secret_path;
+use crate::language::job::parse::section::Section;
+use crate::language::job::parse::validate::read_path;
+use crate::storage::wal::client::SharedWalClient;
+
+/// Placeholder for the agent ID in `source.wal`, so that agents on one host do not share a directory.
+const AGENT_PLACEHOLDER: &str = "{agent}";
+const MAX_RETIRED_AGENTS: usize = 1000;
+
+/// Settings of a receiver: where it listens and where it keeps its write-ahead logs (WALs).
+#[derive(Clone, Debug)]
+pub struct Receiver {
+    pub protocol: Protocol,
+    pub listen: SocketAddr,
+    /// WAL directory on each agent's local disk.
+    pub wal: PathBuf,
+    /// Number of agents that must persist a request before it is acknowledged.
+    pub copies: u64,
+    /// Reject requests that have no sequence number.
+    pub numbered: bool,
+    pub token_file: Option<PathBuf>,
+    /// Senders get back-pressure while the WALs on an agent's disk exceed this many bytes.
+    pub max_backlog: u64,
+    pub on_gap: OnGap,
+    pub format: MessageFormat,
+    /// Every column is read from the record's value.
+    pub taken: Vec<Taken>,
+    pub restarts: RestartPolicy,
+    /// If set, senders must use TLS.
+    pub(crate) tls: Option<TlsFiles>,
+    /// Agents whose WALs the job no longer waits for.
+    pub(crate) retired_agents: Vec<String>,
+    pub(crate) wal_client: SharedWalClient,
+}
+
+/// The PEM files of a certificate chain and its key.
+#[derive(Clone, Debug)]
+pub(crate) struct TlsFiles {
+    pub(crate) cert: PathBuf,
+    pub(crate) key: PathBuf,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    Http,
+    Tcp,
+}
+
+impl Receiver {
+    /// Reads every setting except the columns.
+    pub(crate) fn read(section: &mut Section<'_>, protocol: Protocol) -> Self {
+        let address = section.text("listen");
+        let listen = address.parse().unwrap_or_else(|_| {
+            if !address.is_empty() {
+                section.report("listen", "expected an IP address and a port, such as `0.0.0.0:8088`");
+            }
+            SocketAddr::from(([127, 0, 0, 1], 0))
+        });
+        let wal = read_path(section, "wal");
+        let formats = [("json", MessageFormat::Json), ("csv", MessageFormat::Csv)];
+        let gaps = [("fail", OnGap::Fail), ("skip", OnGap::Skip)];
+        let (numbered, token_file) = match protocol {
+            Protocol::Http => (section.boolean("numbered", false), read_secret_path(section, "token")),
+            Protocol::Tcp => (false, None),
+        };
+        Self {
+            protocol,
+            listen,
+            wal,
+            copies: section.integer("copies", 2, 1, 2),
+            numbered,
+            token_file,
+            max_backlog: section.bytes("max_backlog", 1 << 30, 1 << 20, 1 << 50),
+            on_gap: section.choice("on_gap", &gaps, Some(OnGap::Fail)),
+            format: section.choice("format", &formats, Some(MessageFormat::Json)),
+            taken: Vec::new(),
+            restarts: section.section("supervision", read_restart_policy),
+            tls: read_tls(section),
+            retired_agents: section.texts("retired_agents", MAX_RETIRED_AGENTS).unwrap_or_default(),
+            wal_client: SharedWalClient::default(),
+        }
+    }
+
+    /// Returns a warning if senders need no credentials.
+    pub fn access_warning(&self) -> Option<String> {
+        let remedy = match self.protocol {
+            Protocol::Http if self.token_file.is_some() => return None,
+            Protocol::Http => "set `source.token_secret` or `source.token_file`",
+            Protocol::Tcp => "restrict the port with a firewall, or use an `http` source with `token_secret`",
+        };
+        Some(format!(
+            "the receivers need no token, so any client that reaches {} can add records; {remedy}",
+            self.listen
+        ))
+    }
+
+    /// Returns the URL scheme for senders.
+    pub(crate) fn scheme(&self) -> &'static str {
+        match (self.protocol, &self.tls) {
+            (Protocol::Http, None) => "http",
+            (Protocol::Http, Some(_)) => "https",
+            (Protocol::Tcp, None) => "tcp",
+            (Protocol::Tcp, Some(_)) => "tls",
+        }
+    }
+
+    /// Returns the files of the token, certificate and key, each with its job file key. They may stand for secrets.
+    pub(crate) fn credential_paths(&self) -> Vec<(&'static str, &Path)> {
+        let mut paths = Vec::from_iter(self.token_file.as_deref().map(|path| ("source.token_file", path)));
+        if let Some(tls) = &self.tls {
+            paths.push(("source.tls_cert_file", &tls.cert));
+            paths.push(("source.tls_key_file", &tls.key));
+        }
+        paths
+    }
+
+    /// Returns the WAL directory of one agent.
+    pub(crate) fn wal_dir(&self, agent: &str) -> PathBuf {
+        PathBuf::from(self.wal.to_string_lossy().replace(AGENT_PLACEHOLDER, agent))
+    }
+}
+
+fn read_tls(section: &mut Section<'_>) -> Option<TlsFiles> {
+    let cert = read_secret_path(section, "tls_cert");
+    let key = read_secret_path(section, "tls_key");
+
+    match (cert, key) {
+        (Some(cert), Some(key)) => return Some(TlsFiles { cert, key }),
+        (Some(_), None) => section.report("tls_key_file", "a certificate needs this or `tls_key_secret`"),
+        (None, Some(_)) => section.report("tls_cert_file", "a key needs this or `tls_cert_secret`"),
+        (None, None) => {}
+    }
+    None
+}

@@ -1,0 +1,203 @@
+//! The Unix user and the secrets of a job's processes: the keys `user`, `secrets` and `password_secret`.
+//!
+//! A `password_secret` or `credentials_secret` is a file in the sandbox, which the agent provides.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use tepui_proto::secret::{MAX_PER_CONTAINER, parse_binding, validate_name};
+use tepui_sdk::v1;
+use toml::Value;
+
+use crate::language::job::parse::section::Section;
+use crate::language::job::parse::validate::read_path;
+use crate::language::job::{Input, Job, JobError, KafkaCluster, SinkTarget, edit};
+
+/// The directory of password secrets, relative to the working directory.
+const SECRETS_DIR: &str = ".tepui-secrets";
+
+pub(crate) fn read_secrets(root: &mut Section<'_>) -> Vec<String> {
+    // The source and the sink may each need one more.
+    let bindings = root.texts("secrets", MAX_PER_CONTAINER - 2).unwrap_or_default();
+    for (index, binding) in bindings.iter().enumerate() {
+        if let Err(error) = parse_binding(binding) {
+            root.report(&format!("secrets[{index}]"), error.to_string());
+        }
+    }
+    bindings
+}
+
+/// Reads `password_file` or `password_secret`, and returns the path of the password.
+pub(super) fn read_password_path(section: &mut Section<'_>) -> Option<PathBuf> {
+    read_secret_path(section, "password")
+}
+
+/// Reads `<stem>_file` or `<stem>_secret`, and returns the path of the value.
+pub(super) fn read_secret_path(section: &mut Section<'_>, stem: &str) -> Option<PathBuf> {
+    let file_key = format!("{stem}_file");
+    let secret_key = format!("{stem}_secret");
+
+    let file = section.has(&file_key).then(|| read_path(section, &file_key));
+    let Some(name) = section.optional_text(&secret_key) else { return file };
+    if file.is_some() {
+        section.report(&secret_key, format!("cannot be combined with `{file_key}`"));
+    } else if let Err(error) = validate_name(&name) {
+        section.report(&secret_key, error.to_string());
+    }
+    Some(Path::new(SECRETS_DIR).join(name))
+}
+
+/// Returns the secret that a password's path stands for, if any.
+pub(super) fn secret_name(path: &Path) -> Option<&str> {
+    path.strip_prefix(SECRETS_DIR).ok()?.to_str()
+}
+
+/// Returns the key of `[sink]` that a password's path comes from.
+pub(crate) fn sink_password_key(path: &Path) -> &'static str {
+    if secret_name(path).is_some() { "sink.password_secret" } else { "sink.password_file" }
+}
+
+/// Reads a password, without a byte order mark and the final line break.
+pub(crate) async fn load_password(path: &Path) -> io::Result<String> {
+    let text = tokio::fs::read_to_string(path).await.map_err(|error| {
+        let is_missing = secret_name(path).is_some() && error.kind() == io::ErrorKind::NotFound;
+        let hint = if is_missing { "; outside a cluster, put the secret's value into that file" } else { "" };
+        io::Error::new(error.kind(), format!("failed to read {}: {error}{hint}", path.display()))
+    })?;
+    Ok(text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).to_owned())
+}
+
+fn kafka_password(cluster: &KafkaCluster) -> Option<&Path> {
+    Some(&cluster.login.as_ref()?.password_file)
+}
+
+impl Job {
+    /// Returns the job with another `user`, if one is given, and with more entries in `secrets`.
+    ///
+    /// # Errors
+    /// If the user or an entry is invalid.
+    pub fn with_identity(self, user: Option<&str>, secrets: &[String]) -> Result<Self, JobError> {
+        let mut changes = Vec::from_iter(user.map(|user| ("user", Value::from(user))));
+        if !secrets.is_empty() {
+            changes.push(("secrets", Value::from([self.secrets.as_slice(), secrets].concat())));
+        }
+        if changes.is_empty() {
+            return Ok(self);
+        }
+        let job = Self::from_toml_str(&edit(&self.text, &changes)?)?;
+        Ok(Self { functions: self.functions, ..job })
+    }
+
+    /// Gives the command of a driver or an executor the job's user and secrets. Idempotent.
+    pub(crate) fn apply_identity(&self, command: &mut v1::CommandInfo) {
+        command.user = self.user.clone().or(command.user.take());
+        let source = match &self.source.input {
+            Input::Kafka(topic) => kafka_password(&topic.cluster),
+            _ => None,
+        };
+        let sink = match &self.sink.target {
+            SinkTarget::Kafka(target) => kafka_password(&target.cluster),
+            SinkTarget::Postgres(table) => table.password_file.as_deref(),
+            SinkTarget::Webhook(webhook) => webhook.password_file.as_deref(),
+            _ => None,
+        };
+        let receiver = match &self.source.input {
+            Input::Received(receiver) => receiver.credential_paths(),
+            _ => Vec::new(),
+        };
+        let credentials = self.credentials_files();
+        let names = source
+            .into_iter()
+            .chain(sink)
+            .chain(receiver.into_iter().map(|(_, path)| path))
+            .chain(credentials.iter().map(PathBuf::as_path))
+            .filter_map(secret_name);
+        let passwords = names.map(|name| format!("{name},file={SECRETS_DIR}/{name}"));
+        for variable in self.secrets.iter().cloned().chain(passwords).flat_map(|text| parse_binding(&text)) {
+            let variables = &mut command.environment.get_or_insert_default().variables;
+            if !variables.contains(&variable) {
+                variables.push(variable);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tools::submit::driver_spec;
+
+    fn parse(sink: &str) -> Result<Job, JobError> {
+        Job::from_toml_str(&format!(
+            "name = 'a'\n[source]\nkind = 'kafka'\nbrokers = 'b:1'\ntopic = 't'\nuser = 'u'\n\
+             password_secret = 'in'\ncolumns = [{{ name = 'k' }}]\n[checkpoint]\npath = '/state'\n[sink]\n{sink}"
+        ))
+    }
+
+    #[test]
+    fn the_driver_gets_the_user_and_every_secret_once() {
+        let plain =
+            parse("kind = 'postgres'\nurl = 'postgres://u@h/d'\ntable = 't'\npassword_secret = 'out'")
+                .unwrap();
+        let job = plain.with_base(Path::new("/base")).unwrap();
+        let job = job.with_identity(Some("etl"), &["api-key".to_owned()]).unwrap();
+        assert_eq!(job.topology_hash(), plain.topology_hash());
+        let mut command = driver_spec(&job).unwrap().command.unwrap();
+        assert_eq!(command.user(), "etl");
+        job.apply_identity(&mut command);
+        let variables = command.environment.unwrap().variables;
+        let names: Vec<_> = variables.iter().map(|variable| variable.name()).collect();
+        let files = ["in", "out"].map(|name| format!("TEPUI_SECRET_FILE:.tepui-secrets/{name}"));
+        assert_eq!(names, ["TEPUI_JOB", "API_KEY", &files[0], &files[1]]);
+    }
+
+    #[test]
+    fn the_credentials_of_each_bucket_may_be_a_secret() {
+        let text = "name = 'a'\ncheckpoint = { path = 's3://c', credentials_secret = 'c' }\n\
+                    sink = { kind = 'files', path = 's3://b', credentials_secret = 'b' }\n[source]\n\
+                    kind = 'files'\npath = 's3://a'\ncredentials_secret = 'a'\ncolumns = [{ name = 'k' }]";
+        let job = Job::from_toml_str(text).unwrap();
+        assert_eq!(job.paths().count(), 0);
+
+        let mut command = v1::CommandInfo::default();
+        job.apply_identity(&mut command);
+        let variables = command.environment.unwrap().variables;
+        let names: Vec<_> = variables.iter().map(|variable| variable.name()).collect();
+        assert_eq!(names, ["a", "b", "c"].map(|name| format!("TEPUI_SECRET_FILE:.tepui-secrets/{name}")));
+    }
+
+    #[test]
+    fn the_token_certificate_and_key_of_a_receiver_may_be_secrets() {
+        let text = "name = 'a'\ncheckpoint.path = '/c'\nsink.kind = 'stdout'\n[source]\nkind = 'http'\nwal = '/w'\n\
+                    listen = '127.0.0.1:0'\ncolumns = [{ name = 'k' }]\ntls_cert_secret = 'c'\ntls_key_secret = 'k'";
+        let open = Job::from_toml_str(text).unwrap();
+        let job = Job::from_toml_str(&format!("{text}\ntoken_secret = 't'")).unwrap();
+        let warns =
+            |job: &Job| matches!(&job.source.input, Input::Received(r) if r.access_warning().is_some());
+        assert!(warns(&open) && !warns(&job));
+
+        let variables = driver_spec(&job).unwrap().command.unwrap().environment.unwrap().variables;
+        let names: Vec<_> = variables.iter().skip(1).map(|variable| variable.name()).collect();
+        assert_eq!(names, ["t", "c", "k"].map(|name| format!("TEPUI_SECRET_FILE:.tepui-secrets/{name}")));
+    }
+
+    #[test]
+    fn errors_and_plans_show_no_password() {
+        for (sink, expected) in [
+            ("kind = 'webhook'\nurl = 'http://u:hunter2@h", "line 13"),
+            ("kind = 'webhook'\nurl = http://u:hunter2@h", "line 13"),
+            ("kind = 'files'\npath = 'ftp://u:hunter2@h/d'", "sink.path"),
+            ("kind = 'postgres://u:hunter2@h/d'", "sink.kind"),
+            ("kind = 'postgres'\ntable = 't'\nurl = 'host=h password=a hunter2=b'", "sink.url"),
+            ("kind = 'webhook'\nurl = 'http://u:hunter2@h'\npassword_secret = 'p'", "sink.url"),
+            ("kind = 'webhook'\nurl = 'http://u@h'\npassword_secret = 'hunter2!'", "sink.password_secret"),
+        ] {
+            let error = parse(sink).unwrap_err().to_string();
+            assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
+        }
+        for sink in ["kind = 'webhook'\nurl = 'http", "kind = 'postgres'\ntable = 't'\nurl = 'postgres"] {
+            let steps = parse(&format!("{sink}://u:hunter2@h/d'")).unwrap().steps();
+            assert!(steps.iter().all(|step| !step.text.contains("hunter2")));
+        }
+    }
+}

@@ -1,0 +1,292 @@
+//! The `[source]` section of a job file: its types and validation.
+
+mod notation;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use serde::Serialize;
+
+pub use self::notation::Notation;
+use super::directory::{self, Directory, read_directory};
+use super::generator::Generator;
+use super::kafka::{Begin, KafkaTopic, Taken};
+use super::receiver::{Protocol, Receiver};
+use crate::language::job::expr;
+use crate::language::job::parse::section::Section;
+use crate::language::job::parse::validate::{DAY, MAX_COLUMNS, read_column_type};
+use crate::language::value::{Column, Type};
+
+const MAX_PARTITIONS: u64 = 1000;
+/// Per partition.
+const MAX_GENERATED_PER_SECOND: u64 = 1_000_000;
+const MAX_GENERATED: u64 = 1_000_000_000_000;
+
+/// The source of a job: where records come from, and their schema.
+#[derive(Clone, Debug)]
+pub struct Source {
+    pub input: Input,
+    /// The stream ends once all available input has been consumed.
+    pub finite: bool,
+    /// The columns that are read; others in the input are ignored.
+    pub columns: Vec<Column>,
+    /// Field values that are read as null.
+    pub null_values: Vec<String>,
+    pub event_time: Option<EventTime>,
+    pub on_bad_record: OnBadRecord,
+    pub notation: Notation,
+}
+
+/// A replayable input. Received records are made replayable by a WAL.
+#[derive(Clone, Debug)]
+pub enum Input {
+    Files(Directory),
+    Generator(Generator),
+    Kafka(Box<KafkaTopic>),
+    Received(Box<Receiver>),
+}
+
+/// Event-time settings: the timestamp column, and how long to wait for out-of-order records.
+#[derive(Clone, Debug)]
+pub struct EventTime {
+    pub column: String,
+    pub format: TimeFormat,
+    /// How far the watermark stays behind the highest event time seen.
+    pub watermark_delay: Duration,
+    /// In a windowed job, a record further than this ahead of the wall clock is a bad record: it would make all others
+    /// late.
+    pub max_ahead: Duration,
+    /// The job file sets `watermark_delay`.
+    pub has_watermark_delay: bool,
+    /// How long the source may be without records before the watermark advances regardless.
+    pub idle_timeout: Option<Duration>,
+    pub on_late: OnLate,
+}
+
+/// What happens to a record that arrives after its window has closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OnLate {
+    /// The record is counted and dropped.
+    Drop,
+    /// Like `Drop`, but the record's text is kept as a dead letter.
+    DeadLetter,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TimeFormat {
+    Rfc3339,
+    /// Date and time without an offset, interpreted as UTC.
+    DateTimeUtc,
+    UnixMs,
+    UnixS,
+    UnixUs,
+    UnixNs,
+    /// A `strftime` pattern, which the source's [`Notation`] holds.
+    Pattern,
+}
+
+/// What happens to a record that does not match its declared types.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OnBadRecord {
+    /// The job fails, naming file and record.
+    Fail,
+    /// The record is counted and skipped.
+    Skip,
+    /// Like `Skip`, but the record's text is kept as a dead letter with the reason.
+    DeadLetter,
+}
+
+impl Source {
+    /// Returns the source through which a lookup table is read.
+    pub(crate) fn for_table(dir: Directory, columns: Vec<Column>, notation: Notation) -> Self {
+        Self {
+            input: Input::Files(dir),
+            finite: true,
+            columns,
+            null_values: vec![String::new()],
+            event_time: None,
+            on_bad_record: OnBadRecord::Fail,
+            notation,
+        }
+    }
+
+    /// Returns the paths in this section, each with its key.
+    pub(crate) fn paths(&self) -> Vec<(&'static str, &Path)> {
+        match &self.input {
+            Input::Files(Directory { bucket: Some(bucket), .. }) => bucket.0.config.paths(),
+            Input::Files(dir) => vec![("source.path", &dir.path)],
+            Input::Generator(_) => Vec::new(),
+            Input::Kafka(topic) => topic.cluster.paths(["source.ca_file", "source.password_file"]),
+            Input::Received(receiver) => {
+                let mut paths = vec![("source.wal", receiver.wal.as_path())];
+                paths.extend(receiver.credential_paths());
+                paths.retain(|(_, path)| super::secrets::secret_name(path).is_none());
+                paths
+            }
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+enum SourceKind {
+    Files,
+    Generator,
+    Nexmark,
+    Kafka,
+    Received(Protocol),
+}
+
+pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
+    let kinds = [
+        ("files", SourceKind::Files),
+        ("generator", SourceKind::Generator),
+        ("nexmark", SourceKind::Nexmark),
+        ("kafka", SourceKind::Kafka),
+        ("http", SourceKind::Received(Protocol::Http)),
+        ("tcp", SourceKind::Received(Protocol::Tcp)),
+    ];
+    let mut input = match section.choice("kind", &kinds, None) {
+        SourceKind::Files => Input::Files(read_directory(section)),
+        SourceKind::Generator => return read_generator(section, false),
+        SourceKind::Nexmark => return read_generator(section, true),
+        SourceKind::Kafka => Input::Kafka(Box::new(KafkaTopic::read(section))),
+        SourceKind::Received(protocol) => Input::Received(Box::new(Receiver::read(section, protocol))),
+    };
+    let finite = section.boolean("finite", false);
+    if let Input::Kafka(topic) = &input
+        && finite
+        && topic.from == Begin::Latest
+    {
+        section.report("from", "`latest` cannot be combined with `finite = true`: nothing would be read");
+    }
+    if finite && matches!(input, Input::Received(_)) {
+        section.report("finite", "not supported for http and tcp sources, which are unbounded");
+    }
+    // CSV can only express null as an empty field.
+    let default_nulls = if matches!(input, Input::Files(_)) { vec![String::new()] } else { Vec::new() };
+    let null_values = section.texts("null_values", 16).unwrap_or(default_nulls);
+    let on_bad_record = section.choice(
+        "on_bad_record",
+        &[("fail", OnBadRecord::Fail), ("skip", OnBadRecord::Skip), ("dead_letter", OnBadRecord::DeadLetter)],
+        Some(OnBadRecord::Fail),
+    );
+    let mut notation = Notation::read(section);
+    let columns = read_columns(section, &mut input, &mut notation);
+    if let Input::Files(dir) = &input {
+        directory::check_columns(section, dir, &columns);
+    }
+    let event_time = section
+        .has("event_time")
+        .then(|| section.section("event_time", |s| read_event_time(s, &columns, &mut notation)));
+    Source { input, finite, columns, null_values, event_time, on_bad_record, notation }
+}
+
+fn read_columns(section: &mut Section<'_>, input: &mut Input, notation: &mut Notation) -> Vec<Column> {
+    let present = section.has("columns");
+    let mut names = BTreeSet::new();
+    let columns = section.sections("columns", MAX_COLUMNS, |s| {
+        let name = s.text("name");
+        let mut kind = read_column_type(s, "type");
+        if !name.is_empty() && !names.insert(name.clone()) {
+            s.report("name", format!("column `{name}` is declared twice"));
+        }
+        if let Input::Kafka(topic) = input {
+            let parts = [
+                ("value", (Taken::Value, None)),
+                ("key", (Taken::Key, None)),
+                ("partition", (Taken::Partition, Some(Type::Int))),
+                ("offset", (Taken::Offset, Some(Type::Int))),
+                ("timestamp", (Taken::Timestamp, Some(Type::Time))),
+            ];
+            let (part, fixed) = s.choice("from", &parts, Some(parts[0].1));
+            if let (Some(fixed), Some(found)) = (fixed, kind.filter(|kind| Some(*kind) != fixed)) {
+                s.report("type", format!("must be {fixed} for this value of `from`, not {found}"));
+            }
+            kind = fixed.or(kind);
+            topic.taken.push(part);
+        }
+        let column = Column { name, kind: kind.unwrap_or(Type::Text) };
+        notation.read_column(s, &column);
+        column
+    });
+    if let Input::Received(receiver) = input {
+        receiver.taken = vec![Taken::Value; columns.len()];
+    }
+    if columns.is_empty() {
+        section.report("columns", if present { "must list at least one column" } else { "missing" });
+    }
+    columns
+}
+
+// The schema of generated records is fixed, so the job file cannot configure it.
+fn read_generator(section: &mut Section<'_>, nexmark: bool) -> Source {
+    let generator = Generator {
+        records_per_second: section.integer("records_per_second", 1000, 1, MAX_GENERATED_PER_SECOND),
+        // NEXMark events refer to each other, so they form a single sequence.
+        partitions: if nexmark { 1 } else { section.integer("partitions", 1, 1, MAX_PARTITIONS) },
+        records: section.has("records").then(|| section.integer("records", 1, 1, MAX_GENERATED)),
+        paced: section.boolean("paced", true),
+        nexmark_seed: nexmark.then(|| section.integer("seed", 0, 0, i64::MAX.unsigned_abs())),
+    };
+    Source {
+        input: Input::Generator(generator),
+        finite: generator.records.is_some(),
+        columns: generator.columns(),
+        // NEXMark events have null columns.
+        null_values: if nexmark { vec![String::new()] } else { Vec::new() },
+        event_time: Some(EventTime {
+            column: "time".to_owned(),
+            format: TimeFormat::Rfc3339,
+            watermark_delay: Duration::ZERO,
+            max_ahead: Duration::MAX,
+            // Generated records are in order, so the watermark needs no delay.
+            has_watermark_delay: true,
+            idle_timeout: None,
+            on_late: OnLate::Drop,
+        }),
+        notation: Notation::default(),
+        on_bad_record: OnBadRecord::Fail,
+    }
+}
+
+fn read_event_time(section: &mut Section<'_>, columns: &[Column], notation: &mut Notation) -> EventTime {
+    let column = section.text("column");
+    let format = notation.read_time_keys(section, &column);
+    let has_watermark_delay = section.has("watermark_delay");
+    let watermark_delay = section.duration("watermark_delay", Duration::ZERO, DAY * 366).unwrap_or_default();
+    match columns.iter().find(|c| c.name == column) {
+        None if column.is_empty() => {}
+        None => {
+            section.report("column", format!("unknown column `{column}`{}", expr::available_columns(columns)))
+        }
+        Some(found) => {
+            let matches_format = match found.kind {
+                Type::Text | Type::Time => true,
+                Type::Int if format == TimeFormat::Pattern => true,
+                kind => kind.is_number() && notation.time_parser(&column).is_epoch(),
+            };
+            if !matches_format {
+                section.report(
+                    "column",
+                    format!(
+                        "column `{column}` of type {} does not match `format`: it must be time or text, \
+                         or a number with the format unix_s, unix_ms, unix_us or unix_ns",
+                        found.kind
+                    ),
+                );
+            }
+        }
+    }
+    let max_ahead = section.duration("max_ahead", Duration::ZERO, DAY * 36_600).unwrap_or(DAY);
+    let idle_timeout = section.duration("idle_timeout", Duration::from_millis(1), DAY * 366);
+    let on_late = section.choice(
+        "on_late",
+        &[("drop", OnLate::Drop), ("dead_letter", OnLate::DeadLetter)],
+        Some(OnLate::Drop),
+    );
+    EventTime { column, format, watermark_delay, max_ahead, has_watermark_delay, idle_timeout, on_late }
+}

@@ -1,0 +1,112 @@
+//! The `[window]` section: window types and their validation.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use crate::language::job::parse::read_zone;
+use crate::language::job::parse::section::Section;
+use crate::language::job::parse::validate::DAY;
+use crate::language::time::Zone;
+
+pub(super) const MIN_WINDOW: Duration = Duration::from_millis(1);
+pub(super) const MAX_WINDOW: Duration = Duration::from_secs(3660 * 86_400);
+const MAX_WINDOW_MONTHS: u32 = 120;
+/// Maximum number of hopping windows per record. Each one is an entry in the keyed state.
+const MAX_WINDOWS_PER_RECORD: u128 = 1000;
+
+/// Event-time windows, aligned to the Unix epoch. The field names distinguish the variants in the topology hash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum Window {
+    /// `[k·size + offset, (k+1)·size + offset)`.
+    Tumbling { size_ms: i64, offset_ms: i64 },
+    /// `[k·every + offset, k·every + offset + size)`. A record belongs to every window that covers it.
+    Hopping { size_ms: i64, every_ms: i64, offset_ms: i64 },
+    /// Per key, a run of records that are less than the gap apart.
+    Session { session_gap_ms: i64 },
+    /// Tumbling or hopping windows on the wall clock of the aggregate's zone. `size` and `every` count `unit`s.
+    Calendar { unit: CalendarUnit, size: i64, every: i64, offset_ms: i64 },
+    /// No window: a key's result is emitted in every batch that updates it.
+    Running { expire_after_ms: Option<i64> },
+}
+
+/// A unit of time whose length varies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum CalendarUnit {
+    Day,
+    Month,
+}
+
+/// Reads a window and its time zone. The keys determine the window type; `kind` is optional and must agree with them.
+pub(super) fn read_window(section: &mut Section<'_>) -> (Window, Option<Zone>) {
+    if section.has("session_gap") {
+        return (read_session(section), None);
+    }
+    if !section.has("size") {
+        section.report("size", "missing: set `size`, or `session_gap` for session windows");
+    }
+    let is_hopping = section.has("every");
+    section.choice("kind", &[(if is_hopping { "hopping" } else { "tumbling" }, ())], Some(()));
+    let zone = read_zone(section);
+    if let Some(size) = section.months("size", MAX_WINDOW_MONTHS) {
+        return (read_months(section, size), zone);
+    }
+    let size = section.duration("size", MIN_WINDOW, MAX_WINDOW).unwrap_or(DAY);
+    let every = section.duration("every", MIN_WINDOW, size).unwrap_or(size);
+    let offset_ms = section.signed_duration_ms("offset", every).unwrap_or_default();
+    let windows = size.as_millis().div_ceil(every.as_millis());
+    if windows > MAX_WINDOWS_PER_RECORD {
+        let message = format!(
+            "each record would be in {windows} windows, at most {MAX_WINDOWS_PER_RECORD} are allowed; \
+             increase `every` or reduce `size`"
+        );
+        section.report("every", message);
+    }
+    let (size_ms, every_ms, day_ms) = (millis(size), millis(every), millis(DAY));
+    let window = if zone.is_some() {
+        if size_ms % day_ms != 0 || every_ms % day_ms != 0 {
+            section.report(
+                "zone",
+                "needs windows of whole days, weeks or months; shift shorter ones with `offset`",
+            );
+        }
+        Window::Calendar {
+            unit: CalendarUnit::Day,
+            size: size_ms / day_ms,
+            every: every_ms / day_ms,
+            offset_ms,
+        }
+    } else if is_hopping {
+        Window::Hopping { size_ms, every_ms, offset_ms }
+    } else {
+        Window::Tumbling { size_ms, offset_ms }
+    };
+    (window, zone)
+}
+
+fn read_session(section: &mut Section<'_>) -> Window {
+    section.choice("kind", &[("session", ())], Some(()));
+    for key in ["size", "every", "offset", "zone"] {
+        if section.optional_text(key).is_some() {
+            section.report(key, "cannot be combined with `session_gap`");
+        }
+    }
+    let gap = section.duration("session_gap", MIN_WINDOW, MAX_WINDOW).unwrap_or(DAY);
+    Window::Session { session_gap_ms: millis(gap) }
+}
+
+fn read_months(section: &mut Section<'_>, size: u32) -> Window {
+    let every = section.months("every", size).unwrap_or(size);
+    if section.optional_text("every").is_some() {
+        section.report("every", "must be a number of months, like `size`");
+    }
+    let offset_ms = section.signed_duration_ms("offset", 28 * DAY).unwrap_or_default();
+    Window::Calendar { unit: CalendarUnit::Month, size: size.into(), every: every.into(), offset_ms }
+}
+
+pub(super) fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}

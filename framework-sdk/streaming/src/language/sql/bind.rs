@@ -1,0 +1,402 @@
+//! Binder: resolves the names in a SQL expression, and reduces its syntax to a [`Scalar`].
+
+use sqlparser::ast::{
+    self, BinaryOperator, CastKind, CeilFloorKind, DataType, DateTimeField, DuplicateTreatment, Expr,
+    FunctionArg, FunctionArgExpr, FunctionArguments, Ident, ObjectName, ObjectNamePart, TrimWhereField,
+    UnaryOperator,
+};
+
+use super::literal::{Interval, read_string, read_type, to_plain_number, to_utc_timestamp};
+use super::relation::{Item, Relation};
+use super::scalar::{Node, Precedence, Scalar};
+use super::{invalid, unsupported, window};
+use crate::language::job::{JobError, STREAM_JOIN_HINT};
+use crate::language::value::Type;
+
+const AGGREGATES: [&str; 8] = ["count", "count_distinct", "sum", "min", "max", "avg", "first", "last"];
+/// More than any job file expression can have.
+const MAX_DEPTH: usize = 128;
+/// An `IN` list becomes a chain of `or`, as in release 0.1.0, if it fits in an expression of that release.
+const MAX_EXPANDED_LIST_BYTES: usize = 4096;
+
+/// Folds an unquoted identifier to lower case.
+pub(super) fn normalize(ident: &Ident) -> String {
+    if ident.quote_style.is_some() { ident.value.clone() } else { ident.value.to_ascii_lowercase() }
+}
+
+pub(super) fn normalize_object(name: &ObjectName) -> Result<String, JobError> {
+    match name.0.as_slice() {
+        [ObjectNamePart::Identifier(ident)] => Ok(normalize(ident)),
+        _ => Err(unsupported(name, "expected a name without a schema")),
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Binder<'a> {
+    input: &'a Relation,
+    /// Items of the `SELECT` list that can be used by name. An input column of the same name wins.
+    aliases: &'a [Item],
+    depth: usize,
+}
+
+impl<'a> Binder<'a> {
+    pub(super) fn new(input: &'a Relation, aliases: &'a [Item]) -> Self {
+        Self { input, aliases, depth: 0 }
+    }
+
+    /// Binds an item of `GROUP BY`, in which an integer is a position in the `SELECT` list.
+    pub(super) fn bind_group_key(self, expr: &Expr) -> Result<Scalar, JobError> {
+        if let Expr::Value(value) = strip_parentheses(expr)
+            && let ast::Value::Number(number, _) = &value.value
+        {
+            let item =
+                number.parse::<usize>().ok().and_then(|position| self.aliases.get(position.checked_sub(1)?));
+            return item
+                .map(|item| item.value.clone())
+                .ok_or_else(|| unsupported(expr, "not a position in the SELECT list"));
+        }
+        self.bind(expr)
+    }
+
+    /// Binds an item of `ORDER BY` or `DISTINCT ON`, in which a bare name prefers the `SELECT` list.
+    pub(super) fn bind_sort_key(self, expr: &Expr) -> Result<Scalar, JobError> {
+        if let Expr::Identifier(ident) = strip_parentheses(expr)
+            && let Some(value) = self.find_alias(&normalize(ident))
+        {
+            return Ok(value);
+        }
+        self.bind_group_key(expr)
+    }
+
+    pub(super) fn bind(mut self, expr: &Expr) -> Result<Scalar, JobError> {
+        self.depth += 1;
+        if self.depth > MAX_DEPTH {
+            return Err(invalid(format!("an expression is nested deeper than {MAX_DEPTH} levels")));
+        }
+        match expr {
+            Expr::Nested(inner) | Expr::UnaryOp { op: UnaryOperator::Plus, expr: inner } => self.bind(inner),
+            Expr::Identifier(ident) => self.bind_name(&normalize(ident)),
+            Expr::CompoundIdentifier(parts) => match parts.as_slice() {
+                [table, name] => {
+                    Ok(Node::Field(self.input.resolve(Some(&normalize(table)), &normalize(name))?).into())
+                }
+                _ => Err(unsupported(expr, "expected table.column; put a name with dots in double quotes")),
+            },
+            Expr::Value(value) => bind_literal(&value.value),
+            Expr::Interval(interval) => Ok(Node::Interval(Interval::from_sql(interval)?).into()),
+            Expr::TypedString(typed) => {
+                self.bind_cast(bind_literal(&typed.value.value)?, &typed.data_type, false)
+            }
+            Expr::Cast { kind, expr, data_type, format: None } => self.bind_cast(
+                self.bind(expr)?,
+                data_type,
+                matches!(kind, CastKind::TryCast | CastKind::SafeCast),
+            ),
+            Expr::UnaryOp { op: UnaryOperator::Minus, expr } => Ok(negate(self.bind(expr)?)),
+            Expr::BinaryOp { op: BinaryOperator::And, .. } => self.bind_chain(Node::And, expr),
+            Expr::BinaryOp { op: BinaryOperator::Or, .. } => self.bind_chain(Node::Or, expr),
+            Expr::BinaryOp { left, op, right } => bind_operator(self.bind(left)?, op, self.bind(right)?),
+            Expr::Case { operand, conditions, else_result, .. } => {
+                let branches = conditions.iter().flat_map(|branch| [&branch.condition, &branch.result]);
+                let operands = operand.as_deref().into_iter().chain(branches).chain(else_result.as_deref());
+                self.bind_node(Node::Case { has_subject: operand.is_some() }, operands)
+            }
+            Expr::Function(function) => self.bind_function(function),
+            Expr::Subquery(_) | Expr::InSubquery { .. } | Expr::Exists { .. } => {
+                Err(unsupported(expr, format!("a subquery is supported only in FROM; {STREAM_JOIN_HINT}")))
+            }
+            _ => self.bind_test(expr),
+        }
+    }
+
+    fn bind_test(self, expr: &Expr) -> Result<Scalar, JobError> {
+        match expr {
+            Expr::UnaryOp { op: UnaryOperator::Not, expr } => self.bind_node(Node::Not, [&**expr]),
+            Expr::IsNull(inner) => self.bind_node(Node::IsNull { negated: false }, [&**inner]),
+            Expr::IsNotNull(inner) => self.bind_node(Node::IsNull { negated: true }, [&**inner]),
+            Expr::IsTrue(inner) | Expr::IsNotTrue(inner) | Expr::IsFalse(inner) | Expr::IsNotFalse(inner) => {
+                let if_null = Node::Bool(matches!(expr, Expr::IsFalse(_) | Expr::IsNotFalse(_)));
+                let value = Scalar::call("coalesce", vec![self.bind(inner)?, if_null.into()]);
+                Ok(value.negate_if(matches!(expr, Expr::IsNotTrue(_) | Expr::IsFalse(_))))
+            }
+            Expr::Between { expr, negated, low, high } => {
+                let (tested, low, high) = (self.bind(expr)?, self.bind(low)?, self.bind(high)?);
+                let test = if tested.operands.is_empty() {
+                    Scalar::new(
+                        Node::And,
+                        vec![compare(tested.clone(), ">=", low)?, compare(tested, "<=", high)?],
+                    )
+                } else {
+                    Scalar::new(Node::Between, vec![tested, low, high])
+                };
+                Ok(test.negate_if(*negated))
+            }
+            Expr::InList { expr, list, negated } => {
+                let test = self.bind_node(Node::In, [&**expr].into_iter().chain(list))?;
+                Ok(self.expand_list(&test).unwrap_or(test).negate_if(*negated))
+            }
+            Expr::Like { negated, any: false, expr: text, pattern, escape_char }
+            | Expr::ILike { negated, any: false, expr: text, pattern, escape_char } => {
+                let node = Node::Like(if matches!(expr, Expr::Like { .. }) { "like" } else { "ilike" });
+                let operands = [&**text, &**pattern].into_iter().chain(escape_char.as_deref());
+                Ok(self.bind_node(node, operands)?.negate_if(*negated))
+            }
+            _ => self.bind_keyword_function(expr),
+        }
+    }
+
+    /// Binds the functions that have a syntax of their own.
+    fn bind_keyword_function(self, expr: &Expr) -> Result<Scalar, JobError> {
+        let function = |name: &str| Node::Function(name.to_owned());
+        match expr {
+            Expr::Extract { field, expr, .. } => {
+                let part = Node::Text(field.to_string().trim_matches('\'').to_lowercase());
+                Ok(Scalar::call("date_part", vec![part.into(), self.bind(expr)?]))
+            }
+            Expr::Ceil { expr, field: CeilFloorKind::DateTimeField(DateTimeField::NoDateTime) } => {
+                self.bind_node(function("ceil"), [&**expr])
+            }
+            Expr::Floor { expr, field: CeilFloorKind::DateTimeField(DateTimeField::NoDateTime) } => {
+                self.bind_node(function("floor"), [&**expr])
+            }
+            Expr::Substring { expr, substring_from: Some(start), substring_for, .. } => self.bind_node(
+                function("substring"),
+                [&**expr, &**start].into_iter().chain(substring_for.as_deref()),
+            ),
+            Expr::Trim { trim_where, trim_what, expr, trim_characters } => {
+                let name = match trim_where {
+                    None | Some(TrimWhereField::Both) => "trim",
+                    Some(TrimWhereField::Leading) => "ltrim",
+                    Some(TrimWhereField::Trailing) => "rtrim",
+                };
+                let characters = trim_characters.iter().flatten().chain(trim_what.as_deref());
+                self.bind_node(function(name), [&**expr].into_iter().chain(characters))
+            }
+            _ => Err(unsupported(expr, "this expression is not supported")),
+        }
+    }
+
+    fn bind_node<'e>(
+        self,
+        node: Node,
+        operands: impl IntoIterator<Item = &'e Expr>,
+    ) -> Result<Scalar, JobError> {
+        Ok(Scalar::new(
+            node,
+            operands.into_iter().map(|operand| self.bind(operand)).collect::<Result<_, _>>()?,
+        ))
+    }
+
+    /// Binds a chain of `AND` or of `OR` without recursion, so that its length does not count as depth.
+    fn bind_chain(self, node: Node, mut expr: &Expr) -> Result<Scalar, JobError> {
+        let mut operands = Vec::new();
+        while let Expr::BinaryOp { left, op, right } = expr
+            && matches!((op, &node), (BinaryOperator::And, Node::And) | (BinaryOperator::Or, Node::Or))
+        {
+            operands.push(&**right);
+            expr = left;
+        }
+        operands.push(expr);
+        self.bind_node(node, operands.into_iter().rev())
+    }
+
+    fn expand_list(self, test: &Scalar) -> Option<Scalar> {
+        let (tested, list) = test.operands.split_first().filter(|(tested, _)| tested.operands.is_empty())?;
+        let (mut comparisons, mut bytes) = (Vec::new(), 0);
+        for value in list {
+            let comparison = compare(tested.clone(), "==", value.clone()).ok()?;
+            bytes += comparison.render_value(&self.input.fields).ok()?.len();
+            if bytes + comparisons.len() * " or ".len() > MAX_EXPANDED_LIST_BYTES {
+                return None;
+            }
+            comparisons.push(comparison);
+        }
+        Some(Scalar::new(Node::Or, comparisons))
+    }
+
+    fn find_alias(self, name: &str) -> Option<Scalar> {
+        self.aliases.iter().find(|item| item.name == name).map(|item| item.value.clone())
+    }
+
+    fn bind_name(self, name: &str) -> Result<Scalar, JobError> {
+        self.input.resolve(None, name).map(|index| Node::Field(index).into()).or_else(|error| {
+            let bound = window::BOUNDS.into_iter().find(|bound| *bound == name);
+            self.find_alias(name).or(bound.map(|bound| Node::WindowBound(bound).into())).ok_or(error)
+        })
+    }
+
+    fn bind_cast(self, operand: Scalar, data_type: &DataType, is_try: bool) -> Result<Scalar, JobError> {
+        if let (Node::Text(text), false) = (&operand.node, is_try)
+            && (matches!(data_type, DataType::Timestamp(..))
+                || matches!(data_type, DataType::Date) && !text.contains(':'))
+        {
+            return Ok(Node::Timestamp(to_utc_timestamp(text)).into());
+        }
+        let to = read_type(data_type)?;
+        if to == Type::Time
+            && !matches!(data_type, DataType::Timestamp(Some(3), _))
+            && self.may_be_bigint(&operand)
+        {
+            let reason =
+                "the unit is ambiguous; use TIMESTAMP(3) for milliseconds, or to_timestamp(…) for seconds";
+            return Err(unsupported(format!("CAST AS {data_type}"), reason));
+        }
+        let is_32_bit = matches!(data_type, DataType::Int(_) | DataType::Integer(_) | DataType::Int4(_));
+        Ok(Scalar::new(if is_try { Node::TryCast(to) } else { Node::Cast { to, is_32_bit } }, vec![operand]))
+    }
+
+    fn may_be_bigint(self, value: &Scalar) -> bool {
+        let is_exempt = value.as_field().is_some_and(|index| self.input.fields[index].casts_as_milliseconds);
+        !is_exempt && (value.has_aggregate() || self.input.infer_type(value) == Ok(Type::Int))
+    }
+
+    fn bind_function(self, function: &ast::Function) -> Result<Scalar, JobError> {
+        let name = normalize_object(&function.name)?;
+        if function.over.is_some() {
+            return Err(unsupported(
+                "OVER",
+                "use GROUP BY with a window; only QUALIFY takes row_number() OVER (…)",
+            ));
+        }
+        // The parser takes names such as `user` for functions without parentheses.
+        if matches!(function.args, FunctionArguments::None) {
+            return self.bind_name(&name);
+        }
+        let list = read_arguments(function)?;
+        let is_distinct = matches!(list.duplicate_treatment, Some(DuplicateTreatment::Distinct));
+        let counts_rows = name == "count" && !is_distinct;
+        let arguments = list.args.iter().map(|argument| match argument {
+            FunctionArg::Unnamed(FunctionArgExpr::Expr(expr)) => self.bind(expr),
+            FunctionArg::Unnamed(FunctionArgExpr::Wildcard) if counts_rows => Ok(Node::Bool(true).into()),
+            FunctionArg::Unnamed(FunctionArgExpr::QualifiedWildcard(table)) if counts_rows => {
+                self.input.expand_wildcard(Some(&normalize_object(table)?)).map(|_| Node::Bool(true).into())
+            }
+            _ => Err(unsupported(function, "expected expressions as arguments, without names")),
+        });
+        let arguments = arguments.collect::<Result<Vec<_>, _>>()?;
+        if let Some(name) = AGGREGATES.into_iter().find(|known| *known == name) {
+            return self.bind_aggregate(function, name, is_distinct, &arguments);
+        }
+        if is_distinct || function.filter.is_some() {
+            return Err(unsupported(
+                function,
+                format!("DISTINCT and FILTER require one of {}", AGGREGATES.join(", ")),
+            ));
+        }
+        if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') {
+            return Err(unsupported(name, "unknown function"));
+        }
+        let window = window::FUNCTIONS.into_iter().find(|known| *known == name);
+        Ok(Scalar::new(window.map_or(Node::Function(name), Node::Window), arguments))
+    }
+
+    fn bind_aggregate(
+        self,
+        function: &ast::Function,
+        name: &'static str,
+        is_distinct: bool,
+        arguments: &[Scalar],
+    ) -> Result<Scalar, JobError> {
+        let name = match (name, is_distinct) {
+            (_, false) => name,
+            ("count", true) => "count_distinct",
+            _ => return Err(unsupported(function, "only count takes DISTINCT")),
+        };
+        let [argument] = arguments else { return Err(unsupported(function, "expected one argument")) };
+        let operands = match &function.filter {
+            // Every aggregate skips nulls.
+            Some(filter) => vec![Scalar::new(
+                Node::Case { has_subject: false },
+                vec![self.bind(filter)?, argument.clone()],
+            )],
+            None if name == "count" && argument.is_literal() => Vec::new(),
+            None => vec![argument.clone()],
+        };
+        Ok(Scalar::new(Node::Aggregate(name), operands))
+    }
+}
+
+/// Returns the arguments of a call. `DISTINCT`, `FILTER` and `OVER` are left to the caller.
+pub(super) fn read_arguments(function: &ast::Function) -> Result<&ast::FunctionArgumentList, JobError> {
+    match function {
+        ast::Function {
+            args: FunctionArguments::List(list),
+            parameters: FunctionArguments::None,
+            null_treatment: None,
+            within_group,
+            name: _,
+            uses_odbc_syntax: _,
+            filter: _,
+            over: _,
+        } if list.clauses.is_empty() && within_group.is_empty() => Ok(list),
+        _ => Err(unsupported(function, "ORDER BY and other clauses are not supported in a function call")),
+    }
+}
+
+pub(super) fn strip_parentheses(mut expr: &Expr) -> &Expr {
+    while let Expr::Nested(inner) = expr {
+        expr = inner;
+    }
+    expr
+}
+
+fn bind_literal(value: &ast::Value) -> Result<Scalar, JobError> {
+    let node = match (value, read_string(value)) {
+        (_, Some(text)) => Node::Text(text.to_owned()),
+        (ast::Value::Number(number, _), _) => Node::Number(number.replace('_', "")),
+        (ast::Value::Boolean(value), _) => Node::Bool(*value),
+        (ast::Value::Null, _) => Node::Null,
+        _ => return Err(unsupported(value, "this type of literal is not supported")),
+    };
+    Ok(node.into())
+}
+
+fn negate(operand: Scalar) -> Scalar {
+    match &operand.node {
+        Node::Number(number) if !number.starts_with('-') => Node::Number(format!("-{number}")).into(),
+        Node::Interval(interval) => Node::Interval(interval.negate()).into(),
+        _ => Scalar::new(Node::Negate, vec![operand]),
+    }
+}
+
+fn bind_operator(left: Scalar, operator: &BinaryOperator, right: Scalar) -> Result<Scalar, JobError> {
+    let node = match operator {
+        BinaryOperator::Eq => return compare(left, "==", right),
+        BinaryOperator::NotEq => return compare(left, "!=", right),
+        BinaryOperator::Lt => return compare(left, "<", right),
+        BinaryOperator::LtEq => return compare(left, "<=", right),
+        BinaryOperator::Gt => return compare(left, ">", right),
+        BinaryOperator::GtEq => return compare(left, ">=", right),
+        BinaryOperator::Plus => Node::Infix("+", Precedence::Sum),
+        BinaryOperator::Minus => Node::Infix("-", Precedence::Sum),
+        BinaryOperator::Multiply => Node::Infix("*", Precedence::Product),
+        BinaryOperator::Divide => Node::Infix("/", Precedence::Product),
+        BinaryOperator::Modulo => Node::Infix("%", Precedence::Product),
+        BinaryOperator::StringConcat => Node::Infix("||", Precedence::Concat),
+        other => return Err(unsupported(other, "this operator is not supported")),
+    };
+    Ok(Scalar::new(node, vec![left, right]))
+}
+
+/// Builds a comparison. A literal that is compared with a column goes to the right, where it takes the column's type.
+fn compare(left: Scalar, symbol: &'static str, right: Scalar) -> Result<Scalar, JobError> {
+    if left.node == Node::Null || right.node == Node::Null {
+        return Err(unsupported("NULL", "a comparison with NULL is never true; use IS NULL"));
+    }
+    if left.is_literal() && right.as_field().is_some() {
+        let mirrored = match symbol {
+            "<" => ">",
+            "<=" => ">=",
+            ">" => "<",
+            ">=" => "<=",
+            symmetric => symmetric,
+        };
+        return compare(right, mirrored, left);
+    }
+    let literal = match (&left.node, &right.node) {
+        (Node::Field(_), Node::Number(number)) => to_plain_number(number).map(Node::Number),
+        (Node::Field(_), Node::Timestamp(text)) => Some(Node::Text(text.clone())),
+        _ => None,
+    };
+    Ok(Scalar::new(Node::Infix(symbol, Precedence::Test), vec![left, literal.map_or(right, Scalar::from)]))
+}

@@ -1,0 +1,320 @@
+//! The `FROM` clause: the stream, subqueries, lookup joins, and user-defined functions as table functions.
+
+use sqlparser::ast::{
+    Expr, FunctionArg, FunctionArgExpr, Join, JoinConstraint, JoinOperator, TableAlias, TableFactor,
+    TableFunctionArgs, TableWithJoins,
+};
+use toml::Table;
+
+use super::bind::{Binder, normalize, normalize_object};
+use super::literal::read_type;
+use super::query::Planner;
+use super::relation::{Field, Item, Relation, make_unique};
+use super::scalar::{Node, Scalar};
+use super::{build_table, invalid, reject_clauses, unsupported};
+use crate::language::job::{JobError, LookupTable, STREAM_JOIN_HINT};
+use crate::language::value::Column;
+
+/// Table name of the stream.
+pub(super) const STREAM: &str = "source";
+
+impl<'a> Planner<'a> {
+    pub(super) fn plan_from(&mut self, from: &[TableWithJoins]) -> Result<Relation, JobError> {
+        match from {
+            [] => Err(unsupported("SELECT", "FROM source is required")),
+            [table] => self.plan_joins(table),
+            [_, second, ..] => {
+                Err(unsupported(format!("FROM …, {second}"), format!("use JOIN … ON; {STREAM_JOIN_HINT}")))
+            }
+        }
+    }
+
+    fn plan_joins(&mut self, table: &TableWithJoins) -> Result<Relation, JobError> {
+        let mut relation = self.plan_table(&table.relation)?;
+        for join in &table.joins {
+            self.plan_join(&mut relation, join)?;
+        }
+        Ok(relation)
+    }
+
+    fn plan_table(&mut self, table: &TableFactor) -> Result<Relation, JobError> {
+        reject_table_clauses(table)?;
+        let (relation, alias) = match table {
+            TableFactor::Table { name, alias, args: None, .. } => {
+                (self.plan_named_table(&normalize_object(name)?)?, alias)
+            }
+            TableFactor::Table { name, alias, args: Some(arguments), .. } => {
+                return self.plan_call(&normalize_object(name)?, arguments, alias.as_ref());
+            }
+            TableFactor::Derived { subquery, alias, .. } => (self.plan_subquery(subquery)?, alias),
+            TableFactor::NestedJoin { table_with_joins, alias } => {
+                (self.plan_joins(table_with_joins)?, alias)
+            }
+            other => return Err(unsupported(other, "not supported in FROM")),
+        };
+        apply_alias(relation, alias.as_ref())
+    }
+
+    fn plan_named_table(&self, name: &str) -> Result<Relation, JobError> {
+        if let Some(relation) = self.find_named_query(name) {
+            return relation.clone();
+        }
+        if self.inputs.tables.iter().any(|table| table.name == name) {
+            return Err(unsupported(
+                format!("FROM {name}"),
+                "select FROM source, and JOIN the lookup tables",
+            ));
+        }
+        if name != STREAM {
+            return Err(invalid(self.describe_unknown_table(name)));
+        }
+        let source = &self.inputs.source;
+        let mut relation = Relation::default();
+        for column in &source.columns {
+            let is_event_time = source.event_time.as_ref().is_some_and(|time| time.column == column.name);
+            relation.fields.push(Field { is_event_time, ..Field::new(Some(STREAM), &column.name) });
+            relation.columns.push(column.clone());
+        }
+        Ok(relation)
+    }
+
+    fn describe_unknown_table(&self, name: &str) -> String {
+        let mut names: Vec<&str> =
+            self.inputs.tables.iter().map(|table| table.name.as_str()).chain([STREAM]).collect();
+        names.sort_unstable();
+        format!("unknown table `{name}`; available tables: {}", names.join(", "))
+    }
+
+    /// Translates `function(input) AS alias(column type, …)`.
+    fn plan_call(
+        &mut self,
+        function: &str,
+        arguments: &TableFunctionArgs,
+        alias: Option<&TableAlias>,
+    ) -> Result<Relation, JobError> {
+        let usage =
+            || unsupported(function, "call a user-defined function as FROM words(source) AS t(word TEXT, …)");
+        let (
+            Some(TableAlias { name, columns, at: None, explicit: _ }),
+            [FunctionArg::Unnamed(FunctionArgExpr::Expr(input))],
+            None,
+        ) = (alias.filter(|alias| !alias.columns.is_empty()), arguments.args.as_slice(), &arguments.settings)
+        else {
+            return Err(usage());
+        };
+        let mut relation = match input {
+            Expr::Identifier(table) => self.plan_named_table(&normalize(table))?,
+            Expr::Subquery(query) => self.plan_subquery(query)?,
+            _ => return Err(usage()),
+        };
+        let (table, mut types) = (normalize(name), Table::new());
+        relation.fields.clear();
+        relation.columns.clear();
+        for column in columns {
+            let (name, kind) =
+                (normalize(&column.name), read_type(column.data_type.as_ref().ok_or_else(usage)?)?);
+            if types.insert(name.clone(), kind.to_string().into()).is_some() {
+                return Err(unsupported(name, "two columns have this name"));
+            }
+            relation.fields.push(Field::new(Some(&table), &name));
+            relation.columns.push(Column { name, kind });
+        }
+        relation.columns.sort_by(|left, right| left.name.cmp(&right.name));
+        relation.push_operator(build_table([("call", function.into()), ("columns", types.into())]))?;
+        Ok(relation)
+    }
+
+    /// Returns a joined table, and the name that qualifies its columns.
+    fn find_lookup_table(&self, table: &TableFactor) -> Result<(&'a LookupTable, String), JobError> {
+        reject_table_clauses(table)?;
+        let TableFactor::Table { name, alias, args: None, .. } = table else {
+            return Err(unsupported("JOIN", format!("expected a table from `tables`; {STREAM_JOIN_HINT}")));
+        };
+        let name = normalize_object(name)?;
+        if name == STREAM || self.find_named_query(&name).is_some() {
+            return Err(unsupported(
+                format!("JOIN {name}"),
+                format!("streams cannot be joined; {STREAM_JOIN_HINT}"),
+            ));
+        }
+        let Some(lookup) = self.inputs.tables.iter().find(|table| table.name == name) else {
+            return Err(invalid(format!("{}; {STREAM_JOIN_HINT}", self.describe_unknown_table(&name))));
+        };
+        match alias {
+            None => Ok((lookup, name)),
+            Some(alias) if alias.columns.is_empty() && alias.at.is_none() => {
+                Ok((lookup, normalize(&alias.name)))
+            }
+            Some(_) => Err(unsupported(table, "rename the columns of a lookup table in the SELECT list")),
+        }
+    }
+
+    fn plan_join(&self, relation: &mut Relation, join: &Join) -> Result<(), JobError> {
+        let (lookup, table) = self.find_lookup_table(&join.relation)?;
+        let part = format!("JOIN {}", lookup.name);
+        let wrong_kind = |part: &str| unsupported(part, "only JOIN and LEFT JOIN are supported");
+        let (is_inner, constraint) = match &join.join_operator {
+            JoinOperator::Join(constraint) | JoinOperator::Inner(constraint) => (true, constraint),
+            JoinOperator::Left(constraint) | JoinOperator::LeftOuter(constraint) => (false, constraint),
+            JoinOperator::Right(_) | JoinOperator::RightOuter(_) => {
+                return Err(wrong_kind(&format!("RIGHT {part}")));
+            }
+            _ => return Err(wrong_kind(join.to_string().trim())),
+        };
+        if let Some(column) = lookup.columns.iter().find(|column| relation.has_column(&column.name)) {
+            let reason =
+                format!("the stream already has a column `{}`; rename it in a subquery", column.name);
+            return Err(unsupported(part, reason));
+        }
+        let first = relation.fields.len();
+        let listed_key = lookup.columns.iter().position(|column| column.name == lookup.key);
+        if listed_key.is_none() {
+            relation.fields.push(Field {
+                column: None,
+                casts_as_milliseconds: true,
+                ..Field::new(Some(&table), &lookup.key)
+            });
+        }
+        relation.fields.extend(lookup.columns.iter().map(|column| Field::new(Some(&table), &column.name)));
+        let key = first + listed_key.unwrap_or(0);
+        let Some(value) = bind_constraint(relation, constraint, first, key, is_inner)? else {
+            let reason = format!("the only supported condition is ON <stream column> = {}", lookup.key);
+            return Err(unsupported(part, reason));
+        };
+        let on = match value.as_field() {
+            Some(index) => relation.fields[index].clone(),
+            None => {
+                let is_listed = |name: &str| {
+                    self.inputs
+                        .tables
+                        .iter()
+                        .flat_map(|table| &table.columns)
+                        .any(|column| column.name == name)
+                };
+                let name = make_unique(&lookup.key, |name| relation.has_column(name) || is_listed(name));
+                relation.push_map(&name, &value)?;
+                Field::new(None, &name)
+            }
+        };
+        relation.push_operator(build_table([
+            ("join", lookup.name.as_str().into()),
+            ("on", on.job_column()?.into()),
+            ("missing", if is_inner { "drop" } else { "null" }.into()),
+        ]))?;
+        relation.columns.extend(lookup.columns.iter().cloned());
+        // In an inner join, the table's key always equals the stream column that it was joined on.
+        if is_inner && listed_key.is_none() {
+            relation.fields[key].column = on.column;
+            relation.fields[key].is_event_time = on.is_event_time;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the stream's value that is compared with the field `key`, if that is the whole join condition. The fields
+/// from `first` on are those of the lookup table.
+fn bind_constraint(
+    relation: &mut Relation,
+    constraint: &JoinConstraint,
+    first: usize,
+    key: usize,
+    is_inner: bool,
+) -> Result<Option<Scalar>, JobError> {
+    let (stream, table) = relation.fields.split_at(first);
+    let shared: Vec<String> = match constraint {
+        JoinConstraint::On(expr) => {
+            let condition = Binder::new(relation, &[]).bind(expr)?;
+            let value = match (&condition.node, &*condition.operands) {
+                (Node::Infix("==", _), [value, other] | [other, value]) if other.as_field() == Some(key) => {
+                    value
+                }
+                _ => return Ok(None),
+            };
+            let reads_table =
+                value.contains(&mut |node| matches!(node, Node::Field(index) if *index >= first));
+            return Ok((!reads_table).then(|| value.clone()));
+        }
+        JoinConstraint::Using(names) => names.iter().map(normalize_object).collect::<Result<_, _>>()?,
+        JoinConstraint::Natural => {
+            let names = table.iter().map(|field| field.name.clone());
+            names.filter(|name| stream.iter().any(|field| field.name == *name)).collect()
+        }
+        JoinConstraint::None => return Ok(None),
+    };
+    let name = relation.fields[key].name.clone();
+    if shared != [name.as_str()] || !stream.iter().any(|field| field.name == name) {
+        return Ok(None);
+    }
+    // As in release 0.1.0, `*` has the shared column at the position of the table whose name sorts first.
+    let yields = |field: &Field| {
+        is_inner && field.name == name && !field.is_hidden && field.table > relation.fields[key].table
+    };
+    let hidden = stream.iter().position(yields).unwrap_or(key);
+    relation.fields[hidden].is_hidden = true;
+    relation.fields[key].needs_table = true;
+    Ok(Some(Node::Field(relation.resolve(None, &name)?).into()))
+}
+
+fn reject_table_clauses(table: &TableFactor) -> Result<(), JobError> {
+    match table {
+        // Hints have no effect on the result.
+        TableFactor::Table {
+            version,
+            with_ordinality,
+            partitions,
+            json_path,
+            sample,
+            name: _,
+            alias: _,
+            args: _,
+            with_hints: _,
+            index_hints: _,
+        } => reject_clauses(&[
+            ("AS OF", version.is_some()),
+            ("WITH ORDINALITY", *with_ordinality),
+            ("PARTITION", !partitions.is_empty()),
+            ("JSON path", json_path.is_some()),
+            ("TABLESAMPLE", sample.is_some()),
+        ]),
+        // A subquery must be the first table, where `LATERAL` has no effect.
+        TableFactor::Derived { sample, lateral: _, subquery: _, alias: _ } => {
+            reject_clauses(&[("TABLESAMPLE", sample.is_some())])
+        }
+        TableFactor::UNNEST { .. } => Err(unsupported("UNNEST", "use unnest(split(…)) in the SELECT list")),
+        _ => Ok(()),
+    }
+}
+
+/// Applies `AS table` or `AS table(column, …)`.
+pub(super) fn apply_alias(mut relation: Relation, alias: Option<&TableAlias>) -> Result<Relation, JobError> {
+    let Some(TableAlias { name, columns, at, explicit: _ }) = alias else { return Ok(relation) };
+    reject_clauses(&[("AT", at.is_some())])?;
+    if !columns.is_empty() && columns.len() != relation.fields.len() {
+        let reason = format!("expected {} column names, found {}", relation.fields.len(), columns.len());
+        return Err(unsupported(name, reason));
+    }
+    let mut items: Vec<Item> = Vec::new();
+    for (index, field) in relation.fields.iter().enumerate() {
+        let mut item = relation.select_field(index);
+        let namesakes = relation.fields[..index].iter().filter(|other| other.name == field.name).count();
+        if let Some(column) = columns.get(index) {
+            if let Some(data_type) = &column.data_type
+                && read_type(data_type)? != relation.infer_type(&item.value)?
+            {
+                return Err(unsupported(column, "an alias cannot change the type of a column; use CAST"));
+            }
+            item.name = normalize(&column.name);
+        } else if namesakes > 0 {
+            item.name = format!("{}:{namesakes}", field.name);
+        }
+        items.push(item);
+    }
+    if !columns.is_empty() || items.iter().zip(&relation.fields).any(|(item, field)| item.name != field.name)
+    {
+        relation.select(&items)?;
+    }
+    for field in &mut relation.fields {
+        field.table = Some(normalize(name));
+    }
+    Ok(relation)
+}

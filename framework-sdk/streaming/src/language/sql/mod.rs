@@ -1,0 +1,105 @@
+//! SQL front end: translates a `SELECT` statement into the operators, window and aggregates of an ordinary job.
+//!
+//! The result is a TOML job, so drivers and executors never see SQL. A clause that would change the result and has no
+//! translation is an error. There is no optimizer: the generated operators and column names enter the topology hash, so
+//! the translation of a statement must never change, even to an equivalent one.
+//!
+//! ```text
+//! statement.rs   text → syntax tree, within limits
+//! query.rs       WITH and the clauses of SELECT, in evaluation order
+//! from.rs        tables, lookup joins and table functions
+//! grouping.rs    GROUP BY, HAVING and QUALIFY
+//! window.rs      the window functions of GROUP BY
+//! relation.rs    the operators so far, and the columns in scope
+//! bind.rs        SQL expression → Scalar, with names resolved
+//! scalar.rs      Scalar → job file expression
+//! literal.rs     numbers, timestamps, intervals and type names
+//! ```
+//!
+//! The syntax tree is only borrowed. Using its `Clone`, `Debug` or `PartialEq` adds minutes to a release build.
+
+mod bind;
+mod from;
+mod grouping;
+mod literal;
+mod query;
+mod relation;
+mod scalar;
+mod statement;
+#[cfg(test)]
+mod tests;
+mod window;
+
+use std::fmt::Display;
+
+use toml::{Table, Value};
+
+use crate::language::job::{Inputs, Job, JobError, Problem};
+
+/// Job keys that are generated from the statement, and so must not appear next to `sql`.
+const GENERATED_KEYS: [&str; 4] = ["operators", "deduplicate", "window", "aggregate"];
+/// Length of the part of a statement that an error quotes.
+const MAX_EXCERPT_CHARS: usize = 120;
+
+/// Builds a job like [`Job::from_toml_str`], but requires the key `sql`. [`Job::as_toml`] returns the translated job,
+/// with the statement as a comment.
+///
+/// # Errors
+/// Errors in the statement are reported under the key `sql`, all others under the key that they concern.
+pub fn job(text: &str) -> Result<Job, JobError> {
+    let mut description: Table =
+        toml::from_str(text).map_err(|error| JobError::single("", error.to_string().trim_end()))?;
+    let sql = match description.remove("sql") {
+        Some(Value::String(sql)) => sql,
+        Some(other) => return Err(invalid(format!("expected a string, found {}", other.type_str()))),
+        None => return Err(invalid("missing")),
+    };
+    if let Some(key) = GENERATED_KEYS.into_iter().find(|key| description.contains_key(*key)) {
+        return Err(JobError::single(key, "cannot be combined with `sql`, from which it is generated"));
+    }
+    description.extend(statement::translate(&sql, &Inputs::from_toml_str(text)?)?);
+    // TOML allows no other control character in a comment.
+    let to_comment =
+        |line: &str| format!("# {}\n", line.replace(|c: char| c.is_ascii_control() && c != '\t', " "));
+    let comment: String = sql.trim().lines().map(to_comment).collect();
+    let description =
+        toml::to_string(&description).map_err(|error| JobError::single("", error.to_string()))?;
+    Job::from_toml_str(&format!("{comment}\n{description}")).map_err(attribute_to_sql_key)
+}
+
+/// Reports errors in generated keys under `sql`, because the user's file has no key such as `operators[0].filter`.
+fn attribute_to_sql_key(error: JobError) -> JobError {
+    let attribute = |problem: Problem| {
+        if GENERATED_KEYS.iter().any(|key| problem.key.split(['.', '[']).next() == Some(key)) {
+            Problem { key: "sql".to_owned(), message: problem.to_string() }
+        } else {
+            problem
+        }
+    };
+    JobError { problems: error.problems.into_iter().map(attribute).collect() }
+}
+
+fn invalid(message: impl Display) -> JobError {
+    JobError::single("sql", message.to_string())
+}
+
+/// Returns an error that quotes the offending part of the statement.
+fn unsupported(part: impl Display, reason: impl Display) -> JobError {
+    let mut part = part.to_string();
+    if let Some((end, _)) = part.char_indices().nth(MAX_EXCERPT_CHARS) {
+        part.replace_range(end.., "…");
+    }
+    invalid(format!("`{part}`: {reason}"))
+}
+
+/// Fails for the first of the named clauses that is present.
+fn reject_clauses(clauses: &[(&str, bool)]) -> Result<(), JobError> {
+    match clauses.iter().find(|(_, is_present)| *is_present) {
+        Some((name, _)) => Err(unsupported(name, "this clause is not supported")),
+        None => Ok(()),
+    }
+}
+
+fn build_table<const N: usize>(entries: [(&str, Value); N]) -> Table {
+    entries.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+}

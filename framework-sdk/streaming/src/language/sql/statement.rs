@@ -1,0 +1,111 @@
+//! SQL parsing, within limits that keep a statement from exhausting the stack or the CPU.
+
+use std::{panic, thread};
+
+use sqlparser::ast::Statement;
+use sqlparser::dialect::PostgreSqlDialect;
+use sqlparser::keywords::Keyword;
+use sqlparser::parser::{Parser, ParserError};
+use sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
+use toml::Table;
+
+use super::invalid;
+use super::query::Planner;
+use crate::language::job::{Inputs, JobError};
+
+/// The translated job contains the statement, and cannot be larger.
+const MAX_STATEMENT_BYTES: usize = 48 * 1024;
+const MAX_NESTING: usize = 50;
+/// Bounds the height of the syntax tree. A chain such as `a + a + …` does not count as nesting, but is printed and
+/// dropped recursively.
+const MAX_OPERATOR_TOKENS: usize = 4096;
+/// If a call lacks the special syntax of these functions, the parser reads it again. Each level doubles the time.
+const BACKTRACKING_FUNCTIONS: [Keyword; 14] = [
+    Keyword::CAST,
+    Keyword::CEIL,
+    Keyword::CONVERT,
+    Keyword::EXISTS,
+    Keyword::EXTRACT,
+    Keyword::FLOOR,
+    Keyword::INTERVAL,
+    Keyword::OVERLAY,
+    Keyword::POSITION,
+    Keyword::SAFE_CAST,
+    Keyword::SUBSTR,
+    Keyword::SUBSTRING,
+    Keyword::TRIM,
+    Keyword::TRY_CAST,
+];
+const MAX_BACKTRACKING_DEPTH: usize = 10;
+/// The parser is compiled without optimization, and has large stack frames. Only the part in use occupies memory.
+const STACK_BYTES: usize = 256 << 20;
+
+/// Returns the job keys that `sql` stands for.
+pub(super) fn translate(sql: &str, inputs: &Inputs) -> Result<Table, JobError> {
+    let plan = || match parse(sql)?.as_slice() {
+        [Statement::Query(query)] => Planner::new(inputs)?.plan_statement(query),
+        _ => Err(invalid("expected one SELECT")),
+    };
+    thread::scope(|scope| {
+        let builder = thread::Builder::new().name("sql-planner".to_owned()).stack_size(STACK_BYTES);
+        let planner = builder
+            .spawn_scoped(scope, plan)
+            .map_err(|error| invalid(format!("failed to start the planner's thread: {error}")))?;
+        planner.join().unwrap_or_else(|payload| panic::resume_unwind(payload))
+    })
+}
+
+fn parse(sql: &str) -> Result<Vec<Statement>, JobError> {
+    if sql.trim().len() > MAX_STATEMENT_BYTES {
+        return Err(invalid(format!("the statement is longer than {MAX_STATEMENT_BYTES} bytes")));
+    }
+    let dialect = PostgreSqlDialect {};
+    let tokens = Tokenizer::new(&dialect, sql)
+        .tokenize_with_location()
+        .map_err(|error| invalid(ParserError::from(error)))?;
+    if tokens.iter().filter(|token| is_operator(&token.token)).count() > MAX_OPERATOR_TOKENS {
+        return Err(invalid(format!(
+            "the statement has more than {MAX_OPERATOR_TOKENS} keywords and operators"
+        )));
+    }
+    check_backtracking_depth(&tokens)?;
+    let mut parser =
+        Parser::new(&dialect).with_recursion_limit(MAX_NESTING).with_tokens_with_locations(tokens);
+    parser.parse_statements().map_err(|error| match error {
+        ParserError::RecursionLimitExceeded => {
+            invalid(format!("the statement is nested deeper than {MAX_NESTING} levels"))
+        }
+        other => invalid(other),
+    })
+}
+
+fn check_backtracking_depth(tokens: &[TokenWithSpan]) -> Result<(), JobError> {
+    let (mut depths, mut follows_function) = (Vec::new(), false);
+    for TokenWithSpan { token, .. } in tokens {
+        match token {
+            Token::Whitespace(_) => continue,
+            Token::LParen => {
+                depths.push(depths.last().copied().unwrap_or(0_usize) + usize::from(follows_function))
+            }
+            Token::RParen => _ = depths.pop(),
+            _ => {}
+        }
+        if depths.last().is_some_and(|depth| *depth > MAX_BACKTRACKING_DEPTH) {
+            return Err(invalid(format!(
+                "calls such as CAST and TRIM are nested deeper than {MAX_BACKTRACKING_DEPTH} levels"
+            )));
+        }
+        follows_function =
+            matches!(token, Token::Word(word) if BACKTRACKING_FUNCTIONS.contains(&word.keyword));
+    }
+    Ok(())
+}
+
+fn is_operator(token: &Token) -> bool {
+    match token {
+        Token::Word(word) => !matches!(word.keyword, Keyword::NoKeyword),
+        Token::Whitespace(_) | Token::Number(..) | Token::SingleQuotedString(_) => false,
+        Token::Comma | Token::LParen | Token::RParen => false,
+        _ => true,
+    }
+}

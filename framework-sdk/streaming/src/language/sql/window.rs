@@ -1,0 +1,67 @@
+//! Window functions of `GROUP BY`, and their translation to the `window` section of a job.
+
+use toml::Table;
+
+use super::literal::Interval;
+use super::relation::Field;
+use super::scalar::{Node, Scalar};
+use super::unsupported;
+use crate::language::job::JobError;
+use crate::language::value::{Type, Value};
+
+pub(super) const FUNCTIONS: [&str; 3] = ["date_bin", "hop", "session"];
+/// The first output columns of a job with windows.
+pub(super) const BOUNDS: [&str; 2] = ["window_start", "window_end"];
+
+pub(super) fn translate(function: &str, arguments: &[Scalar], fields: &[Field]) -> Result<Table, JobError> {
+    let usage = || {
+        let arguments = match function {
+            "date_bin" => "size, time[, offset][, 'zone']",
+            "hop" => "time, every, size[, offset][, 'zone']",
+            _ => "time, gap",
+        };
+        unsupported(function, format!("expected {function}({arguments})"))
+    };
+    let (time, lengths, options) = match (function, arguments) {
+        ("date_bin", [size, time, options @ ..]) => (time, vec![("size", size)], options),
+        ("hop", [time, every, size, options @ ..]) => (time, vec![("every", every), ("size", size)], options),
+        ("session", [time, gap]) => (time, vec![("session_gap", gap)], &[][..]),
+        _ => return Err(usage()),
+    };
+    let mut section = Table::new();
+    for (key, length) in &lengths {
+        section.insert((*key).to_owned(), read_length(function, length)?.to_string().into());
+    }
+    if !time.as_field().is_some_and(|index| fields[index].is_event_time)
+        && !matches!(time.as_call("event_time"), Some([]))
+    {
+        let reason = "the window's time column must be the one in `source.event_time`, or event_time()";
+        return Err(unsupported(time.render_value(fields)?, reason));
+    }
+    for option in options {
+        let (key, value) = match (&option.node, &lengths[0].1.node) {
+            (Node::Interval(offset), _) => ("offset", offset.to_string()),
+            (Node::Text(zone), _) => ("zone", zone.clone()),
+            // PostgreSQL's form, with the start of any one window.
+            (Node::Timestamp(origin), Node::Interval(Interval::Milliseconds(step))) if options.len() == 1 => {
+                let Some(Value::Time(origin)) = Type::Time.parse(origin) else {
+                    return Err(unsupported(origin, "not a valid timestamp"));
+                };
+                ("offset", Interval::Milliseconds(origin.rem_euclid(*step)).to_string())
+            }
+            _ => return Err(usage()),
+        };
+        if section.insert(key.to_owned(), value.into()).is_some() {
+            return Err(usage());
+        }
+    }
+    Ok(section)
+}
+
+/// Reads an argument of `function` that must be a positive interval.
+pub(super) fn read_length(function: &str, argument: &Scalar) -> Result<Interval, JobError> {
+    match argument.node {
+        Node::Interval(interval) if interval.is_positive() => Ok(interval),
+        _ => Err(unsupported(function, "expected a positive interval, such as INTERVAL '10 minutes'")),
+    }
+}

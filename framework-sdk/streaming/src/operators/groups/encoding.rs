@@ -1,0 +1,176 @@
+//! The postcard encoding of integers and values, written and read without allocation. Keys stay in this form in memory.
+
+use crate::language::value::{Float, Value};
+
+/// A [`Value`] that borrows its text, which is not yet checked to be UTF-8.
+#[derive(Clone, Copy)]
+pub(super) enum PackedValue<'a> {
+    Null,
+    Bool(bool),
+    Int(i64),
+    Decimal(i128),
+    Time(i64),
+    Text(&'a [u8]),
+    Float(Float),
+}
+
+impl PackedValue<'_> {
+    /// Overwrites `value`, reusing the allocation of a text.
+    pub(super) fn assign_to(self, value: &mut Value) {
+        *value = match self {
+            Self::Null => Value::Null,
+            Self::Bool(v) => Value::Bool(v),
+            Self::Int(v) => Value::Int(v),
+            Self::Decimal(v) => Value::Decimal(v),
+            Self::Time(v) => Value::Time(v),
+            Self::Float(v) => Value::Float(v),
+            Self::Text(bytes) => {
+                let mut text =
+                    if let Value::Text(text) = value { std::mem::take(text) } else { String::new() };
+                str::from_utf8(bytes).expect("keys are checked when they are read").clone_into(&mut text);
+                Value::Text(text)
+            }
+        };
+    }
+}
+
+#[inline]
+pub(super) fn write_unsigned(mut number: u64, out: &mut Vec<u8>) {
+    while number >= 0x80 {
+        out.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
+}
+
+/// Writes a signed integer. The encoding does not depend on its width.
+#[inline]
+pub(super) fn write_signed(number: i128, out: &mut Vec<u8>) {
+    let mut zigzag = ((number << 1) ^ (number >> 127)).cast_unsigned();
+    while zigzag > u64::MAX.into() {
+        out.push(zigzag as u8 | 0x80);
+        zigzag >>= 7;
+    }
+    write_unsigned(zigzag as u64, out);
+}
+
+#[inline]
+pub(super) fn write_value(value: &Value, out: &mut Vec<u8>) {
+    let (tag, number) = match value {
+        Value::Null => return out.push(0),
+        Value::Bool(v) => return out.extend([1, u8::from(*v)]),
+        Value::Int(v) => (2, i128::from(*v)),
+        Value::Decimal(v) => (3, *v),
+        Value::Time(v) => (4, i128::from(*v)),
+        Value::Text(text) => {
+            out.push(5);
+            write_unsigned(text.len() as u64, out);
+            return out.extend_from_slice(text.as_bytes());
+        }
+        Value::Float(v) => {
+            out.push(6);
+            return out.extend(v.get().to_le_bytes());
+        }
+    };
+    out.push(tag);
+    write_signed(number, out);
+}
+
+/// The unread bytes. Each method returns `None` if they are truncated or invalid.
+#[derive(Clone, Copy)]
+pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+
+impl<'a> Reader<'a> {
+    #[inline]
+    pub(super) fn read_byte(&mut self) -> Option<u8> {
+        self.0.split_off_first().copied()
+    }
+
+    #[inline]
+    pub(super) fn read_unsigned(&mut self) -> Option<u64> {
+        self.read_varint()?.try_into().ok()
+    }
+
+    #[inline]
+    pub(super) fn read_signed(&mut self) -> Option<i128> {
+        let zigzag = self.read_varint()?;
+        Some((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
+    }
+
+    #[inline]
+    pub(super) fn read_i64(&mut self) -> Option<i64> {
+        self.read_signed()?.try_into().ok()
+    }
+
+    /// Reads a length or a tag that must be `expected`.
+    #[inline]
+    pub(super) fn require(&mut self, expected: usize) -> Option<()> {
+        (self.read_unsigned()? == expected as u64).then_some(())
+    }
+
+    #[inline]
+    pub(super) fn read_value(&mut self) -> Option<PackedValue<'a>> {
+        Some(match self.read_byte()? {
+            0 => PackedValue::Null,
+            1 => PackedValue::Bool(self.read_bool()?),
+            2 => PackedValue::Int(self.read_i64()?),
+            3 => PackedValue::Decimal(self.read_signed()?),
+            4 => PackedValue::Time(self.read_i64()?),
+            5 => {
+                let length = usize::try_from(self.read_unsigned()?).ok()?;
+                PackedValue::Text(self.0.split_off(..length)?)
+            }
+            6 => PackedValue::Float(Float::new(f64::from_le_bytes(self.0.split_off(..8)?.try_into().ok()?))?),
+            _ => return None,
+        })
+    }
+
+    pub(super) fn read_bool(&mut self) -> Option<bool> {
+        self.read_byte().filter(|byte| *byte <= 1).map(|byte| byte == 1)
+    }
+
+    pub(super) fn read_time(&mut self) -> Option<i64> {
+        if let PackedValue::Time(ms) = self.read_value()? { Some(ms) } else { None }
+    }
+
+    /// Checks and skips a value.
+    #[inline]
+    pub(super) fn skip_value(&mut self) -> Option<()> {
+        match self.read_value()? {
+            PackedValue::Text(text) if !text.is_ascii() => str::from_utf8(text).ok().map(drop),
+            _ => Some(()),
+        }
+    }
+
+    /// Returns the bytes that were read since `earlier` was copied from this reader.
+    #[inline]
+    pub(super) fn since(self, earlier: Self) -> &'a [u8] {
+        &earlier.0[..earlier.0.len() - self.0.len()]
+    }
+
+    #[inline(always)]
+    fn read_varint(&mut self) -> Option<u128> {
+        let (mut number, mut shift) = (0, 0);
+        while shift < 63 {
+            let byte = self.read_byte()?;
+            number |= u64::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Some(number.into());
+            }
+            shift += 7;
+        }
+        self.read_high_bits(number.into())
+    }
+
+    #[cold]
+    fn read_high_bits(&mut self, mut number: u128) -> Option<u128> {
+        for shift in (63..u128::BITS).step_by(7) {
+            let byte = self.read_byte()?;
+            number |= u128::from(byte & 0x7f).checked_mul(1 << shift)?;
+            if byte < 0x80 {
+                return Some(number);
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,265 @@
+//! The layout of a job's groups: their accumulators in memory, and the whole group in a state file.
+//!
+//! Counts and exact sums are *inline*: fixed-width integers in the group's record. The other accumulators are
+//! *external*: [`Accumulator`] values in an array beside the records.
+//!
+//! In a file, a group is the postcard encoding of `(window start, Vec<Value>, Vec<Accumulator>)`. A session has the
+//! window start 0, its start as an extra key, and the time of its last record as an extra `Max`.
+
+use super::encoding::{Reader, write_signed, write_unsigned, write_value};
+use super::records::{Cells, Group, load, store};
+use crate::language::value::Value;
+use crate::operators::{Accumulator, Overflow};
+
+const COUNT_BYTES: usize = size_of::<u64>();
+const SUM_BYTES: usize = size_of::<i128>();
+const MAX_TAG: u8 = 3;
+
+/// Where an accumulator is: an offset in the inline bytes, or an index in the external ones.
+#[derive(Clone, Copy)]
+enum Cell {
+    Count(usize),
+    Sum(usize),
+    /// A sum, then a count.
+    Avg(usize),
+    External(usize),
+}
+
+/// The shape that all groups of a job share.
+#[derive(Clone, Default)]
+pub(crate) struct GroupLayout {
+    pub(crate) keys: usize,
+    pub(crate) has_sessions: bool,
+    /// Each accumulator's tag in a file, and its place in memory.
+    cells: Vec<(u8, Cell)>,
+    pub(super) inline_bytes: usize,
+    /// The external accumulators of a new group.
+    pub(super) external: Vec<Accumulator>,
+}
+
+/// A group in a state file, checked against the layout.
+#[derive(Clone, Copy)]
+pub(crate) struct StoredGroup<'a> {
+    pub(crate) start_ms: i64,
+    pub(super) last_ms: i64,
+    /// The encoded key values, without their number.
+    pub(crate) key: &'a [u8],
+    pub(super) accumulators: &'a [u8],
+}
+
+impl GroupLayout {
+    /// `accumulators` must be empty ones.
+    pub(crate) fn new(keys: usize, accumulators: Vec<Accumulator>, has_sessions: bool) -> Self {
+        let mut layout = Self { keys, has_sessions, ..Self::default() };
+        for accumulator in accumulators {
+            let (mut encoded, at) = (Vec::new(), layout.inline_bytes);
+            write_external(&accumulator, &mut encoded);
+            let (cell, bytes) = match accumulator {
+                Accumulator::Count(_) => (Cell::Count(at), COUNT_BYTES),
+                Accumulator::Sum(_) => (Cell::Sum(at), SUM_BYTES),
+                Accumulator::Avg { .. } => (Cell::Avg(at), SUM_BYTES + COUNT_BYTES),
+                other => {
+                    layout.external.push(other);
+                    (Cell::External(layout.external.len() - 1), 0)
+                }
+            };
+            layout.cells.push((encoded[0], cell));
+            layout.inline_bytes += bytes;
+        }
+        layout
+    }
+
+    /// Adds a row. `inputs` has the column of each accumulator, as in [`Accumulator::add`].
+    #[inline]
+    pub(super) fn add(
+        &self,
+        Cells { inline, external }: Cells<'_>,
+        inputs: &[Option<usize>],
+        row: &[Value],
+        time_ms: i64,
+    ) -> Result<(), Overflow> {
+        for ((_, cell), input) in self.cells.iter().zip(inputs) {
+            let value = input.map(|index| &row[index]);
+            let addend = match value {
+                Some(Value::Null) => continue,
+                Some(Value::Int(v)) => i128::from(*v),
+                Some(Value::Decimal(v)) => *v,
+                _ => 0,
+            };
+            match *cell {
+                Cell::Count(at) => add_count(inline, at, 1)?,
+                Cell::Sum(at) => add_sum(inline, at, addend)?,
+                Cell::Avg(at) => {
+                    add_sum(inline, at, addend)?;
+                    add_count(inline, at + SUM_BYTES, 1)?;
+                }
+                Cell::External(index) => external[index].add(value, time_ms)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Merges encoded accumulators of this layout, whose records come later in the input.
+    #[inline]
+    pub(super) fn merge(
+        &self,
+        Cells { inline, external }: Cells<'_>,
+        encoded: &[u8],
+    ) -> Result<(), Overflow> {
+        let mut reader = Reader(encoded);
+        for (_, cell) in &self.cells {
+            let tagged = reader.0;
+            reader.read_byte();
+            match *cell {
+                Cell::Count(at) => add_count(inline, at, reader.read_unsigned().ok_or(Overflow)?)?,
+                Cell::Sum(at) => add_sum(inline, at, reader.read_signed().ok_or(Overflow)?)?,
+                Cell::Avg(at) => {
+                    add_sum(inline, at, reader.read_signed().ok_or(Overflow)?)?;
+                    add_count(inline, at + SUM_BYTES, reader.read_unsigned().ok_or(Overflow)?)?;
+                }
+                Cell::External(index) => {
+                    let other;
+                    (other, reader.0) = postcard::take_from_bytes(tagged).map_err(|_| Overflow)?;
+                    external[index].merge(&other)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Calls `visit` with the accumulator at `position`.
+    pub(crate) fn with_accumulator<T>(
+        &self,
+        group: &Group<'_>,
+        position: usize,
+        visit: impl FnOnce(&Accumulator) -> T,
+    ) -> T {
+        let inline = group.inline;
+        match self.cells[position].1 {
+            Cell::Count(at) => visit(&Accumulator::Count(load_count(inline, at))),
+            Cell::Sum(at) => visit(&Accumulator::Sum(load_sum(inline, at))),
+            Cell::Avg(at) => visit(&Accumulator::Avg {
+                sum: load_sum(inline, at),
+                count: load_count(inline, at + SUM_BYTES),
+            }),
+            Cell::External(index) => visit(&group.external[index]),
+        }
+    }
+
+    #[inline]
+    pub(super) fn write_group(&self, group: &Group<'_>, out: &mut Vec<u8>) {
+        let extra = u64::from(self.has_sessions);
+        write_signed(if self.has_sessions { 0 } else { group.start_ms.into() }, out);
+        write_unsigned(self.keys as u64 + extra, out);
+        out.extend_from_slice(group.key);
+        if self.has_sessions {
+            write_value(&Value::Time(group.start_ms), out);
+        }
+        write_unsigned(self.cells.len() as u64 + extra, out);
+        self.write_accumulators(group, out);
+        if self.has_sessions {
+            out.push(MAX_TAG);
+            write_value(&Value::Time(group.last_ms), out);
+        }
+    }
+
+    #[inline]
+    pub(super) fn write_accumulators(&self, group: &Group<'_>, out: &mut Vec<u8>) {
+        for (tag, cell) in &self.cells {
+            if !matches!(cell, Cell::External(_)) {
+                out.push(*tag);
+            }
+            match *cell {
+                Cell::Count(at) => write_unsigned(load_count(group.inline, at), out),
+                Cell::Sum(at) => write_signed(load_sum(group.inline, at), out),
+                Cell::Avg(at) => {
+                    write_signed(load_sum(group.inline, at), out);
+                    write_unsigned(load_count(group.inline, at + SUM_BYTES), out);
+                }
+                Cell::External(index) => write_external(&group.external[index], out),
+            }
+        }
+    }
+
+    /// Takes a group from the front of `bytes`. Returns `None` if it is invalid or has another layout.
+    #[inline]
+    pub(crate) fn read_group<'a>(&self, bytes: &mut &'a [u8]) -> Option<StoredGroup<'a>> {
+        let (mut reader, extra) = (Reader(bytes), usize::from(self.has_sessions));
+        let window_start = reader.read_i64()?;
+        reader.require(self.keys + extra)?;
+        let before = reader;
+        for _ in 0..self.keys {
+            reader.skip_value()?;
+        }
+        let key = reader.since(before);
+        let start_ms = if self.has_sessions { reader.read_time()? } else { window_start };
+        reader.require(self.cells.len() + extra)?;
+        let before = reader;
+        for (tag, cell) in &self.cells {
+            reader.read_byte().filter(|found| found == tag)?;
+            match *cell {
+                Cell::Count(_) => _ = reader.read_unsigned()?,
+                Cell::Sum(_) => _ = reader.read_signed()?,
+                Cell::Avg(_) => _ = (reader.read_signed()?, reader.read_unsigned()?),
+                Cell::External(index) => skip_external(&self.external[index], &mut reader)?,
+            }
+        }
+        let accumulators = reader.since(before);
+        let mut last_ms = start_ms;
+        if self.has_sessions {
+            reader.require(MAX_TAG.into())?;
+            last_ms = reader.read_time()?;
+        }
+        *bytes = reader.0;
+        Some(StoredGroup { start_ms, last_ms, key, accumulators })
+    }
+}
+
+fn write_external(accumulator: &Accumulator, out: &mut Vec<u8>) {
+    *out = postcard::to_extend(accumulator, std::mem::take(out)).expect("accumulators always serialize");
+}
+
+/// Checks and skips what follows the tag of an accumulator like `kind`.
+fn skip_external(kind: &Accumulator, reader: &mut Reader<'_>) -> Option<()> {
+    match kind {
+        Accumulator::Min(_) | Accumulator::Max(_) => reader.skip_value()?,
+        Accumulator::Distinct(_) => (0..reader.read_unsigned()?).try_for_each(|_| reader.skip_value())?,
+        Accumulator::Floats(_) => {
+            for _ in 0..reader.read_unsigned()? {
+                reader.read_byte()?;
+                reader.read_signed()?;
+            }
+            reader.read_unsigned()?;
+        }
+        Accumulator::First(_) | Accumulator::Last(_) => {
+            if reader.read_bool()? {
+                reader.read_i64()?;
+                reader.skip_value()?;
+            }
+        }
+        Accumulator::Count(_) | Accumulator::Sum(_) | Accumulator::Avg { .. } => return None,
+    }
+    Some(())
+}
+
+#[inline]
+fn load_count(inline: &[u8], at: usize) -> u64 {
+    u64::from_ne_bytes(load(inline, at))
+}
+
+#[inline]
+fn load_sum(inline: &[u8], at: usize) -> i128 {
+    i128::from_ne_bytes(load(inline, at))
+}
+
+#[inline]
+fn add_count(inline: &mut [u8], at: usize, count: u64) -> Result<(), Overflow> {
+    store(inline, at, load_count(inline, at).checked_add(count).ok_or(Overflow)?.to_ne_bytes());
+    Ok(())
+}
+
+#[inline]
+fn add_sum(inline: &mut [u8], at: usize, addend: i128) -> Result<(), Overflow> {
+    store(inline, at, load_sum(inline, at).checked_add(addend).ok_or(Overflow)?.to_ne_bytes());
+    Ok(())
+}

@@ -1,0 +1,269 @@
+//! The pipeline of stateless, per-row operators: filter, map, split, call, project and join.
+
+use crate::connectors::lookup::{Lookup, LookupError};
+use crate::language::job::expr::EvalError;
+use crate::language::job::{Call, CallError, Expr, Function, Job, Missing, Operator, Term};
+use crate::language::value::{Column, Type, Value};
+
+/// Memory limit for the rows that splits and functions produce from one record. Copied columns count for every row.
+const MAX_SPLIT_BYTES: usize = 64 << 20;
+
+/// Why an operator cannot process a record. Returned in a box, to keep the per-record result small.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OperatorError {
+    #[error("filter: {0}")]
+    Filter(EvalError),
+    #[error("column `{column}`: {error}")]
+    Map { column: String, error: EvalError },
+    #[error("splitting the record produces too much data")]
+    SplitTooLarge,
+    #[error("{function}: {error}")]
+    Call { function: String, error: Box<CallError> },
+    #[error("{function}: the function returned too much data")]
+    CallTooLarge { function: String },
+    #[error("column `{column}`: `{text}` cannot be converted to {kind}")]
+    Cast { column: String, text: String, kind: Type },
+}
+
+enum Step {
+    Filter(Expr),
+    Map {
+        term: Term,
+        /// Index and name of the output column.
+        index: usize,
+        name: String,
+    },
+    /// Index of the text column, and the separator.
+    Split(usize, Option<String>),
+    Call {
+        function: Function,
+        /// The function's input columns.
+        columns: Vec<Column>,
+        call: Call,
+    },
+    /// Input index and target type of each output column.
+    Project(Vec<(usize, Column)>),
+    Join {
+        lookup: Lookup,
+        on: usize,
+        missing: Missing,
+        width: usize,
+    },
+}
+
+/// The compiled operators of a job.
+pub(crate) struct Pipeline {
+    steps: Vec<Step>,
+}
+
+impl Pipeline {
+    pub(crate) fn new(job: &Job) -> Self {
+        let mut columns = job.source.columns.clone();
+        let mut steps = Vec::new();
+        for operator in &job.operators {
+            match operator {
+                Operator::Filter(expr) => steps.push(Step::Filter(expr.clone())),
+                Operator::Map(Column { name, .. }, term) => steps.push(Step::Map {
+                    term: term.clone(),
+                    index: columns.iter().position(|c| c.name == *name).unwrap_or(columns.len()),
+                    name: name.clone(),
+                }),
+                Operator::Split(split) => {
+                    steps.push(Step::Split(index_of(&columns, &split.column), split.separator.clone()));
+                }
+                Operator::Call(call) => steps.push(Step::Call {
+                    function: job.functions.get(&call.function).expect("validated with the job").clone(),
+                    columns: columns.clone(),
+                    call: call.clone(),
+                }),
+                Operator::Project(projections) => {
+                    let project =
+                        projections.iter().map(|p| (index_of(&columns, &p.input), p.output.clone()));
+                    steps.push(Step::Project(project.collect()));
+                }
+                Operator::Join(join) => steps.push(Step::Join {
+                    lookup: Lookup::new(join, &job.executors),
+                    on: index_of(&columns, &join.on.name),
+                    missing: join.missing,
+                    width: join.table.columns.len(),
+                }),
+            }
+            operator.apply_schema(&mut columns);
+        }
+        Self { steps }
+    }
+
+    /// Reloads the lookup tables that have changed. Called before each slot.
+    pub(crate) fn refresh(&mut self) -> Result<(), LookupError> {
+        self.steps.iter_mut().try_for_each(|step| match step {
+            Step::Join { lookup, .. } => lookup.refresh(),
+            _ => Ok(()),
+        })
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.steps.is_empty()
+    }
+
+    /// Runs `row` through the operators and appends the results to `rows`: none if filtered, several if split.
+    /// Afterward `row` is good only for its allocations.
+    ///
+    /// # Errors
+    /// If an operator fails. The caller must then discard the appended rows.
+    pub(crate) fn apply(
+        &self,
+        row: &mut Vec<Value>,
+        rows: &mut Vec<Vec<Value>>,
+    ) -> Result<(), Box<OperatorError>> {
+        let mut bytes_left = MAX_SPLIT_BYTES;
+        run_steps(&self.steps, row, rows, &mut bytes_left)
+    }
+}
+
+fn run_steps(
+    steps: &[Step],
+    row: &mut Vec<Value>,
+    rows: &mut Vec<Vec<Value>>,
+    bytes_left: &mut usize,
+) -> Result<(), Box<OperatorError>> {
+    for (index, step) in steps.iter().enumerate() {
+        match step {
+            Step::Filter(expr) => {
+                if !expr.accepts(row).map_err(OperatorError::Filter)? {
+                    return Ok(());
+                }
+            }
+            Step::Map { term, index: to, name } => {
+                let value =
+                    term.evaluate(row).map_err(|error| OperatorError::Map { column: name.clone(), error })?;
+                let value = value.into_owned();
+                match row.get_mut(*to) {
+                    Some(old) => *old = value,
+                    None => row.push(value),
+                }
+            }
+            Step::Split(column, separator) => {
+                // A null text has no parts.
+                let Value::Text(text) = std::mem::replace(&mut row[*column], Value::Null) else {
+                    return Ok(());
+                };
+                let bytes = row.iter().map(memory_bytes).sum::<usize>();
+                let part = |part: &str| -> Result<(), Box<OperatorError>> {
+                    let left = bytes_left.checked_sub(bytes + part.len());
+                    *bytes_left = left.ok_or(OperatorError::SplitTooLarge)?;
+                    let mut row = row.clone();
+                    row[*column] = Value::Text(part.to_owned());
+                    run_steps(&steps[index + 1..], &mut row, rows, bytes_left)
+                };
+                return match separator {
+                    Some(separator) => {
+                        text.split(separator.as_str()).filter(|text| !text.is_empty()).try_for_each(part)
+                    }
+                    None => text.split_whitespace().try_for_each(part),
+                };
+            }
+            Step::Call { function, columns, call } => {
+                let output = (function.call)(columns, std::mem::take(row), &call.columns);
+                let output =
+                    output.map_err(|error| OperatorError::Call { function: call.function.clone(), error })?;
+                return output.into_iter().try_for_each(|mut row| -> Result<(), Box<OperatorError>> {
+                    let left = bytes_left.checked_sub(row.iter().map(memory_bytes).sum::<usize>());
+                    *bytes_left =
+                        left.ok_or_else(|| OperatorError::CallTooLarge { function: call.function.clone() })?;
+                    run_steps(&steps[index + 1..], &mut row, rows, bytes_left)
+                });
+            }
+            Step::Project(project) => {
+                let cast = |(index, column): &(usize, Column)| {
+                    let value = row.get(*index).unwrap_or(&Value::Null);
+                    value.cast(column.kind).ok_or_else(|| cast_error(value, column))
+                };
+                *row = project.iter().map(cast).collect::<Result<_, _>>()?;
+            }
+            Step::Join { lookup, on, missing, width } => match lookup.get(&row[*on]) {
+                Some(found) => row.extend_from_slice(found),
+                None if *missing == Missing::Drop => return Ok(()),
+                None => row.resize(row.len() + width, Value::Null),
+            },
+        }
+    }
+    rows.push(std::mem::take(row));
+    Ok(())
+}
+
+pub(super) fn index_of(columns: &[Column], name: &str) -> usize {
+    columns.iter().position(|column| column.name == name).expect("validated with the job")
+}
+
+/// Returns a lower bound on the memory that a value occupies, in bytes.
+fn memory_bytes(value: &Value) -> usize {
+    size_of::<Value>() + if let Value::Text(text) = value { text.len() } else { 0 }
+}
+
+fn cast_error(value: &Value, column: &Column) -> Box<OperatorError> {
+    let mut text = String::new();
+    value.write_text(&mut text);
+    let text: String = text.chars().take(60).collect();
+    Box::new(OperatorError::Cast { column: column.name.clone(), text, kind: column.kind })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Applies `operators` to a row and returns the resulting rows as text.
+    fn apply(operators: &str, row: [Value; 3]) -> Result<Vec<String>, String> {
+        let job = Job::from_toml_str(&format!(
+            "name = 'a'\noperators = [{operators}]\n[source]\nkind = 'files'\npath = '/in'\ncolumns = [{{ name = 'key' }}, \
+             {{ name = 'n', type = 'int' }}, {{ name = 'text' }}]\n[sink]\nkind = 'files'\npath = '/out'\n\
+             [checkpoint]\npath = '/state'\n"
+        ))
+        .unwrap();
+        let mut rows = Vec::new();
+        Pipeline::new(&job).apply(&mut row.to_vec(), &mut rows).map_err(|error| error.to_string())?;
+        assert!(rows.iter().all(|row| row.len() == job.pipeline_columns().len()));
+        let text = |row: &Vec<Value>| {
+            let mut text = String::new();
+            for value in row {
+                value.write_text(&mut text);
+                text.push('|');
+            }
+            text
+        };
+        Ok(rows.iter().map(text).collect())
+    }
+
+    fn row(text: &str) -> [Value; 3] {
+        [Value::Text("k".into()), Value::Int(7), Value::Text(text.into())]
+    }
+
+    #[test]
+    fn split_emits_one_record_per_part() {
+        let words = "{ split = { column = 'text', into = 'word' } }";
+        assert_eq!(apply(words, row(" a  b\ta ")).unwrap(), ["k|7|a|", "k|7|b|", "k|7|a|"]);
+        assert_eq!(apply(words, row(" ")).unwrap(), [""; 0]);
+        assert_eq!(apply(words, [Value::Null, Value::Null, Value::Null]).unwrap(), [""; 0]);
+        let twice = "{ split = { column = 'text', separator = ';' } }, { split = { column = 'text', separator = ', ' } }, \
+                     { filter = \"text != 'c'\" }";
+        assert_eq!(apply(twice, row("a, b;;c;d")).unwrap(), ["k|7|a|", "k|7|b|", "k|7|d|"]);
+    }
+
+    #[test]
+    fn a_split_that_exceeds_the_memory_limit_is_rejected() {
+        let words = "{ split = { column = 'text' } }";
+        assert_eq!(apply(words, row(&"a ".repeat(100_000))).unwrap().len(), 100_000);
+        let mut wide = row(&"a ".repeat(1_000));
+        wide[0] = Value::Text("k".repeat(100_000));
+        assert_eq!(apply(words, wide), Err("splitting the record produces too much data".to_owned()));
+    }
+
+    #[test]
+    fn map_appends_or_replaces_a_column() {
+        let both =
+            "{ map = 'n * 2.5', as = 'more' }, { map = 'n / 2', as = 'n' }, { map = \"'eu'\", as = 'key' }";
+        assert_eq!(apply(both, row("x")).unwrap(), ["eu|3|x|17.5|"]);
+        let error = apply("{ map = 'n / (n - 7)', as = 'ratio' }", row("x"));
+        assert_eq!(error, Err("column `ratio`: division by zero".to_owned()));
+        assert_eq!(apply("{ filter = 'n % 0 == 1' }", row("x")), Err("filter: division by zero".to_owned()));
+    }
+}

@@ -1,0 +1,66 @@
+//! The stateful operators of a job, deduplication and then aggregation, and the clock that they share.
+//!
+//! The clock is event time if the source has one. Otherwise it is the batch time, which is then committed as the
+//! watermark, so that it never runs backward and a new driver knows which state has expired.
+
+use super::{Aggregator, Deduplicator, GroupTable};
+use crate::language::job::Job;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Clock {
+    EventTime,
+    BatchTime,
+    /// There is no event time and nothing expires.
+    Unused,
+}
+
+/// The compiled stateful operators. At least one is present.
+#[derive(Clone)]
+pub(crate) struct StatefulOperators {
+    pub(crate) deduplicator: Option<Deduplicator>,
+    pub(crate) aggregator: Option<Aggregator>,
+    clock: Clock,
+}
+
+impl StatefulOperators {
+    /// Returns `None` for a job without keyed state.
+    pub(crate) fn new(job: &Job) -> Option<Self> {
+        let clock = match job.source.event_time {
+            Some(_) => Clock::EventTime,
+            None if job.has_timed_state() => Clock::BatchTime,
+            None => Clock::Unused,
+        };
+        let (deduplicator, aggregator) = (Deduplicator::new(job), Aggregator::new(job));
+        (deduplicator.is_some() || aggregator.is_some()).then_some(Self { deduplicator, aggregator, clock })
+    }
+
+    /// Returns an empty table, which stays empty in a job without aggregation.
+    pub(crate) fn new_table(&self) -> GroupTable {
+        self.aggregator.as_ref().map(Aggregator::new_table).unwrap_or_default()
+    }
+
+    /// Returns the time of a record, or `None` if it lacks a required event time.
+    pub(crate) fn time_of(
+        &self,
+        event_ms: Option<i64>,
+        batch_time_ms: Option<i64>,
+        watermark_ms: Option<i64>,
+    ) -> Option<i64> {
+        match self.clock {
+            Clock::EventTime => event_ms,
+            Clock::BatchTime => batch_time_ms.max(watermark_ms),
+            Clock::Unused => Some(0),
+        }
+    }
+
+    /// Returns the watermark to commit with a batch, given the one that the input yields.
+    pub(crate) fn watermark_after(&self, batch_time_ms: i64, watermark_ms: Option<i64>) -> Option<i64> {
+        watermark_ms.max((self.clock == Clock::BatchTime).then_some(batch_time_ms))
+    }
+
+    /// Returns whether a record is late for either operator.
+    pub(crate) fn is_late(&self, time_ms: i64, watermark_ms: i64) -> bool {
+        self.deduplicator.as_ref().is_some_and(|operator| operator.is_late(time_ms, watermark_ms))
+            || self.aggregator.as_ref().is_some_and(|operator| operator.is_late(time_ms, watermark_ms))
+    }
+}

@@ -1,0 +1,64 @@
+//! Slot execution for files and generators: decodes the records of a range and passes them to the operators.
+
+use std::fmt::Display;
+
+use super::slot::{SlotProgress, SlotRunner, decode_error, source_failure};
+use super::task::{SlotFailure, SlotTask};
+use crate::connectors::source::SourceError;
+use crate::connectors::source::format::{Decoded, RangeData, RecordDecoder, bad_record};
+use crate::language::job::Operator;
+use crate::storage::position::Range;
+
+impl SlotRunner {
+    /// Processes the records of a range and returns their number. The plan also counts empty rows and repeated headers.
+    pub(super) fn process_lines(
+        &self,
+        range: &Range,
+        content: &RangeData,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<u64, SlotFailure> {
+        let source = &self.job.source;
+        // A job with a filter may remove total rows itself.
+        let has_filter =
+            self.job.operators.iter().any(|op| matches!(op, Operator::Filter(_) | Operator::Call(_)));
+        let mut decoder = RecordDecoder::new(source, &range.file, content)
+            .with_legacy(task.legacy)
+            .with_total_check(!task.legacy && !has_filter);
+        let fail =
+            |offset, error: &dyn Display| source_failure(bad_record(source, &range.file, offset, error));
+        let (mut found, mut ignored) = (0, 0);
+        while let Some(record) = decoder.next() {
+            found += 1;
+            let processed = match record.decoded {
+                Decoded::Row(mut row) => {
+                    let processed = self.process_values(&mut row.values, row.event_ms, task, progress);
+                    decoder.recycle(row.values);
+                    processed
+                }
+                Decoded::Bad(error) => Err(decode_error(error)),
+                Decoded::Fatal(error) => return Err(fail(record.offset, &error)),
+                Decoded::Unreadable(error) => return Err(source_failure(*error)),
+                Decoded::Ignored => {
+                    ignored += 1;
+                    continue;
+                }
+            };
+            if let Err(error) = processed {
+                self.handle_bad_record(&range.file, record.offset, error, record.text, progress)
+                    .map_err(|error| fail(record.offset, &error))?;
+            }
+            self.check_output_size(progress)?;
+        }
+        if found != range.records {
+            let detail = format!(
+                "{} records planned, {found} found; if `quote`, `escape` or `delimiter` was changed since, \
+                 start the job from the beginning",
+                range.records
+            );
+            return Err(source_failure(SourceError::Changed { file: range.file.clone(), detail }));
+        }
+        decoder.merge_absent(&mut progress.absent_columns);
+        Ok(found - ignored)
+    }
+}

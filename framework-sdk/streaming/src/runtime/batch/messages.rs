@@ -1,0 +1,115 @@
+//! Message processing in a slot, for Kafka and receivers, and its dry run, by which a receiver checks a request.
+
+use bytes::Bytes;
+
+use super::slot::{SlotProgress, SlotRunner, decode_error, source_failure};
+use super::task::{SlotFailure, SlotTask};
+use crate::connectors::sink::kafka::MessageLimits;
+use crate::connectors::source::SourceError;
+use crate::connectors::source::kafka::{Message, MessageDecoder};
+use crate::language::job::{Input, SinkTarget};
+use crate::storage::position::Range;
+
+/// Why received records must not be acknowledged.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CheckError {
+    /// The record at `index`, from 0, would stop the job.
+    #[error("record {}: {reason}", index + 1)]
+    BadRecord { index: usize, reason: String },
+    #[error("failed to check the records: {0}")]
+    Unavailable(String),
+}
+
+impl SlotRunner {
+    fn new_message_decoder(&self) -> Option<MessageDecoder<'_>> {
+        let (format, parts) = match &self.job.source.input {
+            Input::Kafka(topic) => (topic.format, &topic.taken),
+            Input::Received(receiver) => (receiver.format, &receiver.taken),
+            Input::Files(_) | Input::Generator(_) => return None,
+        };
+        Some(MessageDecoder::new(&self.job.source, format, parts))
+    }
+
+    /// Processes messages and returns their number.
+    pub(super) fn process_messages(
+        &self,
+        range: &Range,
+        messages: &[Message],
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<u64, SlotFailure> {
+        let Some(decoder) = self.new_message_decoder() else { return Ok(0) };
+        let decoder = decoder.with_legacy(task.legacy);
+        let skip_tombstones = matches!(&self.job.source.input, Input::Kafka(topic) if topic.skip_tombstones);
+        let mut newest_ms = None;
+        for message in messages {
+            progress.bytes += message.bytes();
+            if skip_tombstones && message.is_tombstone() {
+                progress.filtered += 1;
+                continue;
+            }
+            let decoded = decoder.decode(message).map_err(decode_error).and_then(|row| {
+                let event_ms = row.event_ms;
+                self.process_row(row, task, progress)?;
+                newest_ms = newest_ms.max(event_ms);
+                Ok(())
+            });
+            if let Err(error) = decoded {
+                let (partition, offset) = (range.file.clone(), message.offset);
+                let hint = if message.is_tombstone() {
+                    "; it is a tombstone: set `source.skip_tombstones`"
+                } else {
+                    ""
+                };
+                self.handle_bad_record(&partition, offset, error, message.text(), progress)
+                    .map_err(|error| SourceError::BadMessage {
+                        partition,
+                        offset,
+                        detail: format!("{error}{hint}"),
+                    })
+                    .map_err(source_failure)?;
+            }
+            self.check_output_size(progress)?;
+        }
+        decoder.merge_absent(&mut progress.absent_columns);
+        if let Some(newest_ms) = newest_ms {
+            let latest_ms = progress.newest_ms.entry(range.file.clone()).or_insert(newest_ms);
+            *latest_ms = newest_ms.max(*latest_ms);
+        }
+        Ok(messages.len() as u64)
+    }
+
+    /// Processes `records` as a slot planned at `now_ms` would, and discards the results.
+    pub(crate) fn check_records(
+        &mut self,
+        records: impl Iterator<Item = Bytes>,
+        now_ms: i64,
+    ) -> Result<(), CheckError> {
+        self.pipeline.refresh().map_err(|error| CheckError::Unavailable(error.message))?;
+        let Some(decoder) = self.new_message_decoder() else { return Ok(()) };
+        let limits = match &self.job.sink.target {
+            SinkTarget::Kafka(target) => Some(MessageLimits::new(target)),
+            _ => None,
+        };
+        let task = SlotTask { batch_time_ms: Some(now_ms), ..SlotTask::default() };
+        let mut progress = SlotProgress::default();
+        // Only size limits depend on the encoding.
+        progress.discards_output = limits.is_none() && !self.fans_out;
+        for (index, record) in records.enumerate() {
+            let bad = |reason: String| CheckError::BadRecord { index, reason };
+            let start = progress.output.text.len();
+            let row =
+                decoder.decode(&Message::from_line(0, record)).map_err(|error| bad(error.to_string()))?;
+            self.process_row(row, &task, &mut progress).map_err(|error| bad(error.to_string()))?;
+            self.check_output_size(&progress).map_err(|failure| bad(failure.message))?;
+            if let Some(limits) = &limits
+                && let Some(reason) = progress.output.text[start..]
+                    .lines()
+                    .find_map(|row| limits.rejection_reason(row.as_bytes()))
+            {
+                return Err(bad(reason.to_owned()));
+            }
+        }
+        Ok(())
+    }
+}

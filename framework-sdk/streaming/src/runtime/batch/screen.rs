@@ -1,0 +1,84 @@
+//! Output screening: removes the staged rows that a Kafka topic would reject, and treats them as bad records.
+//!
+//! It runs in the driver, which alone can reach the target and sees aggregated rows, and before the commit, after which
+//! a row could never be skipped.
+
+use super::bad_record::RecordError;
+use super::dead_letters::DeadLetters;
+use super::task::SlotTask;
+use crate::connectors::sink::PublishError;
+use crate::connectors::sink::kafka::MessageLimits;
+use crate::language::job::{Job, OnBadRecord};
+use crate::storage::register::{OutputFile, Register};
+use crate::storage::{Disk, StorageLocation, names, read_verified};
+
+/// The slot number in the name of these dead letters. No batch has that many slots.
+const SINK_SLOT: u32 = 99_999;
+/// How much of a row an error shows.
+const EXCERPT_CHARS: usize = 100;
+
+/// Returns `register`, which is not committed yet, without the rejected rows and with its totals corrected.
+pub(crate) fn screen_output(
+    job: &Job,
+    disk: Disk,
+    staging: &StorageLocation,
+    limits: &MessageLimits,
+    mut register: Register,
+) -> Result<Register, PublishError> {
+    let (batch, generation) = (register.committed.batch, register.generation);
+    let mut dead_letters = DeadLetters::default();
+    for file in register.committed.outputs.iter_mut().filter(|file| limits.may_reject(file.bytes)) {
+        let mut content = read_verified(staging, &file.reference())?;
+        let (mut start, mut kept_bytes, mut rejected) = (0, 0, 0);
+        while let Some(length) = memchr::memchr(b'\n', &content[start..]) {
+            let row = &content[start..start + length];
+            if let Some(reason) = limits.rejection_reason(row) {
+                reject_row(job, file, start as u64, row, reason, &mut dead_letters)?;
+                rejected += 1;
+            } else {
+                content.copy_within(start..=start + length, kept_bytes);
+                kept_bytes += length + 1;
+            }
+            start += length + 1;
+        }
+        if rejected > 0 {
+            let name = names::unique(batch, generation, "screened");
+            let kept = disk.write_new(staging, &name, &content[..kept_bytes])?;
+            (file.staged, file.bytes, file.sha256) = (kept.name, kept.bytes, kept.sha256);
+            file.rows -= rejected;
+            register.totals.output_rows -= rejected;
+            register.totals.bad_records += rejected;
+        }
+    }
+    dead_letters.publish(
+        job,
+        &SlotTask { generation, batch, slot: SINK_SLOT, ..SlotTask::default() },
+        disk,
+    )?;
+    Ok(register)
+}
+
+fn reject_row(
+    job: &Job,
+    file: &OutputFile,
+    offset: u64,
+    row: &[u8],
+    reason: &'static str,
+    dead_letters: &mut DeadLetters,
+) -> Result<(), PublishError> {
+    let stop = |message: String| PublishError::permanent("sink.topic", message);
+    match job.source.on_bad_record {
+        OnBadRecord::Skip => Ok(()),
+        OnBadRecord::DeadLetter => dead_letters
+            .add(&file.published, offset, RecordError::Unwritable(reason).into(), row)
+            .map_err(|error| stop(error.to_string())),
+        OnBadRecord::Fail => {
+            let excerpt: String = String::from_utf8_lossy(row).chars().take(EXCERPT_CHARS).collect();
+            Err(stop(format!(
+                "{reason} ({} bytes, starting `{excerpt}`); reconfigure the topic, or set \
+                 `source.on_bad_record` to `dead_letter` or `skip`",
+                row.len()
+            )))
+        }
+    }
+}

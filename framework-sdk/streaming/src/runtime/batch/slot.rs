@@ -1,0 +1,378 @@
+//! Slot execution on an executor: reads exactly the slot's ranges, applies the operators, and stages the results.
+//!
+//! A slot commits nothing, so running it twice only leaves a second set of staged files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+
+use tepui_proto::stream_status::RecordSample;
+
+use super::bad_record::{FatalRecordError, RecordError};
+use super::dead_letters::DeadLetters;
+use super::samples::{sample_bad, sample_late};
+use super::task::{SlotFailure, SlotResult, SlotTask};
+use crate::connectors::sink::files::FileSink;
+use crate::connectors::sink::postgres::find_key_inputs;
+use crate::connectors::sink::{EncodedRows, rejection_reason};
+use crate::connectors::source::decode::{DecodeError, Row};
+use crate::connectors::source::{RangeReader, RawRecords, SourceError};
+use crate::language::job::{Job, OnBadRecord, OnLate, Operator, SinkFormat};
+use crate::language::value::Value;
+use crate::operators::{GroupTable, Observed, Pipeline, StatefulOperators};
+use crate::storage::shared_dirs::{self, SharedDir};
+use crate::storage::state::{self, RowBuffer, StateError};
+use crate::storage::{Disk, StorageLocation, names};
+
+/// Runs the slots of one job, one at a time.
+pub(crate) struct SlotRunner {
+    pub(super) job: Job,
+    pub(super) pipeline: Pipeline,
+    /// Whether one record can become several.
+    pub(super) fans_out: bool,
+    stateful: Option<StatefulOperators>,
+    reader: RangeReader,
+    sink: FileSink,
+    /// Pipeline columns that become the sink's key, and must not be null.
+    sink_key: Vec<usize>,
+    /// Whether there are values that the sink cannot write.
+    sink_rejects_values: bool,
+    state_dir: StorageLocation,
+    disk: Disk,
+}
+
+/// The results of a slot so far.
+#[derive(Default)]
+pub(super) struct SlotProgress {
+    records: u64,
+    absent: u64,
+    pub(super) bytes: u64,
+    pub(super) filtered: u64,
+    late: u64,
+    bad: u64,
+    samples: Vec<RecordSample>,
+    max_event_ms: Option<i64>,
+    pub(super) newest_ms: BTreeMap<String, i64>,
+    pub(super) absent_columns: Option<BTreeSet<String>>,
+    dead_letters: DeadLetters,
+    groups: Option<GroupTable>,
+    /// Rows for the driver to deduplicate.
+    candidates: RowBuffer,
+    pub(super) output: EncodedRows,
+    /// Whether rows are only checked, and not added to `output`.
+    pub(super) discards_output: bool,
+    /// Output rows of the last record. The buffer is reused to avoid an allocation per record.
+    rows: Vec<Vec<Value>>,
+}
+
+impl SlotRunner {
+    pub(crate) fn new(job: &Job, disk: Disk) -> Self {
+        let fans_out = |operator: &Operator| matches!(operator, Operator::Split(_) | Operator::Call(_));
+        Self {
+            job: job.clone(),
+            pipeline: Pipeline::new(job),
+            fans_out: job.operators.iter().any(fans_out),
+            stateful: StatefulOperators::new(job),
+            reader: RangeReader::new(job),
+            sink: FileSink::new(job, disk),
+            sink_key: find_key_inputs(job),
+            sink_rejects_values: matches!(job.sink.format, SinkFormat::Copy | SinkFormat::Lines),
+            state_dir: job.checkpoint.state_dir(),
+            disk,
+        }
+    }
+
+    /// Runs one attempt.
+    ///
+    /// # Errors
+    /// Transient failures may be retried. Others are caused by the data or the job.
+    pub(crate) fn run(&mut self, task: &SlotTask) -> Result<SlotResult, SlotFailure> {
+        let mut progress = SlotProgress::default();
+        self.pipeline
+            .refresh()
+            .map_err(|error| SlotFailure { message: error.message, transient: error.transient })?;
+        for (index, range) in task.ranges.iter().enumerate() {
+            let head = task.heads.get(index).copied().flatten();
+            let range = &*task.locate(range);
+            let (mut at, mut records) = (range.start, 0);
+            while at < range.end {
+                let piece =
+                    self.reader.read(range, head, &mut at).map_err(|error| read_failure(&self.job, error))?;
+                records += match &piece {
+                    RawRecords::Lines(content) => self.process_lines(range, content, task, &mut progress)?,
+                    RawRecords::Messages(messages) => {
+                        self.process_messages(range, messages, task, &mut progress)?
+                    }
+                };
+            }
+            progress.records += records;
+            progress.absent += range.records.saturating_sub(records);
+        }
+        progress
+            .dead_letters
+            .publish(&self.job, task, self.disk)
+            .map_err(|error| SlotFailure::transient(error.to_string()))?;
+        let mut delta = None;
+        let groups = progress.groups.unwrap_or_default();
+        if !groups.is_empty() {
+            let name = names::unique(task.batch, task.generation, &format!("delta{:05}", task.slot));
+            let written = state::write(self.disk, &self.state_dir, &name, &groups);
+            delta = Some(written.map_err(state_failure)?);
+        } else if progress.candidates.bytes() > 0 {
+            let name = names::unique(task.batch, task.generation, &format!("rows{:05}", task.slot));
+            delta =
+                Some(progress.candidates.write(self.disk, &self.state_dir, &name).map_err(state_failure)?);
+        }
+        let output = self
+            .sink
+            .stage_encoded(task.batch, task.generation, task.slot, &progress.output)
+            .map_err(|error| SlotFailure::transient(error.to_string()))?;
+        let buffered = groups.memory_bytes() + progress.output.text.len() + progress.output.columns.bytes();
+        Ok(SlotResult {
+            generation: task.generation,
+            batch: task.batch,
+            plan_hash: task.plan_hash.clone(),
+            slot: task.slot,
+            attempt: task.attempt.clone(),
+            records: progress.records,
+            absent: progress.absent,
+            bytes: progress.bytes,
+            filtered: progress.filtered,
+            late: progress.late,
+            bad: progress.bad,
+            samples: progress.samples,
+            max_event_ms: progress.max_event_ms,
+            newest_ms: progress.newest_ms,
+            absent_columns: progress.absent_columns,
+            memory_bytes: buffered as u64 + delta.as_ref().map_or(0, |file| file.bytes),
+            delta,
+            output,
+        })
+    }
+
+    /// Fails the slot if split or function output takes too much memory. The output is buffered until the slot ends and
+    /// a plan is never re-split, so an executor that ran out of memory would do so on every retry.
+    #[inline]
+    pub(super) fn check_output_size(&self, progress: &SlotProgress) -> Result<(), SlotFailure> {
+        let mib = self.job.executors.mem_mib;
+        let bytes =
+            || progress.output.text.len() + progress.output.columns.bytes() + progress.candidates.bytes();
+        if !self.fans_out || (bytes() as u64) < mib << 19 {
+            return Ok(());
+        }
+        Err(SlotFailure::fatal(format!(
+            "a slot's output exceeds half of the executor's {mib} MiB; raise `executors.mem`"
+        )))
+    }
+
+    /// Handles a bad record according to `source.on_bad_record`, or stores a late one.
+    ///
+    /// # Errors
+    /// If the job is to fail.
+    pub(super) fn handle_bad_record(
+        &self,
+        file: &str,
+        offset: u64,
+        error: Box<RecordError>,
+        text: &[u8],
+        progress: &mut SlotProgress,
+    ) -> Result<(), FatalRecordError> {
+        if matches!(*error, RecordError::Late(_)) {
+            return progress.dead_letters.add_late(file, offset, &error, text, self.job.executors.mem_mib);
+        }
+        progress.bad += 1;
+        progress.samples.extend(sample_bad(progress.bad, file, offset, &error, text));
+        match self.job.source.on_bad_record {
+            OnBadRecord::Skip => Ok(()),
+            OnBadRecord::DeadLetter => progress.dead_letters.add(file, offset, error, text),
+            OnBadRecord::Fail => Err(FatalRecordError::NotTolerated(error)),
+        }
+    }
+
+    pub(super) fn process_row(
+        &self,
+        row: Row,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<(), Box<RecordError>> {
+        let Row { mut values, event_ms } = row;
+        self.process_values(&mut values, event_ms, task, progress)
+    }
+
+    /// Processes one record. Afterward `values` is good only for its allocations.
+    #[inline]
+    pub(super) fn process_values(
+        &self,
+        values: &mut Vec<Value>,
+        event_ms: Option<i64>,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<(), Box<RecordError>> {
+        if self.pipeline.is_empty() {
+            return self.add_rows(std::slice::from_ref(values), event_ms, task, progress);
+        }
+        let mut rows = std::mem::take(&mut progress.rows);
+        rows.clear();
+        let applied =
+            self.pipeline.apply(values, &mut rows).map_err(|error| RecordError::Operator(error).into());
+        let added = applied.and_then(|()| self.add_rows(&rows, event_ms, task, progress));
+        if let Some(row) = rows.pop() {
+            *values = row;
+        }
+        progress.rows = rows;
+        added
+    }
+
+    /// Rejects an event time far in the future. The watermark is monotonic, so one such record would close all windows
+    /// permanently.
+    fn check_event_time(&self, event_ms: Option<i64>, task: &SlotTask) -> Result<(), Box<RecordError>> {
+        if let (Some(event_ms), Some(now_ms)) = (event_ms, task.batch_time_ms)
+            && event_ms > now_ms
+            && self.job.uses_watermark()
+            && let Some(time) = &self.job.source.event_time
+            && u128::from(event_ms.abs_diff(now_ms)) > time.max_ahead.as_millis()
+        {
+            return Err(RecordError::TooFarAhead { column: time.column.clone() }.into());
+        }
+        Ok(())
+    }
+
+    /// Rejects rows with a value that the sink cannot write.
+    fn check_writable(&self, rows: &[Vec<Value>], event_ms: Option<i64>) -> Result<(), Box<RecordError>> {
+        let aggregator = self.stateful.as_ref().and_then(|stateful| stateful.aggregator.as_ref());
+        let event_time = event_ms.filter(|_| aggregator.is_some()).map(Value::Time);
+        let rejection_of = |value: &Value| rejection_reason(self.job.sink.format, value);
+        for values in rows {
+            let reason = match aggregator {
+                Some(aggregator) => aggregator
+                    .input_columns()
+                    .map(|index| &values[index])
+                    .chain(&event_time)
+                    .find_map(rejection_of),
+                None => values.iter().find_map(rejection_of),
+            };
+            if let Some(reason) = reason {
+                return Err(RecordError::Unwritable(reason).into());
+            }
+            if self.sink_key.iter().any(|index| values[*index].is_null()) {
+                return Err(RecordError::Unwritable("a column of `sink.key` is null").into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds all the rows produced from one record, or none of them.
+    fn add_rows(
+        &self,
+        rows: &[Vec<Value>],
+        event_ms: Option<i64>,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<(), Box<RecordError>> {
+        if self.sink_rejects_values {
+            self.check_writable(rows, event_ms)?;
+        }
+        // Check filtered records too, since their event time also advances the watermark.
+        self.check_event_time(event_ms, task)?;
+        match &self.stateful {
+            _ if rows.is_empty() => progress.filtered += 1,
+            Some(stateful) => self.add_to_state(stateful, rows, event_ms, task, progress)?,
+            None if progress.discards_output => {}
+            None => rows.iter().for_each(|values| self.sink.encode(values, &mut progress.output)),
+        }
+        progress.max_event_ms = progress.max_event_ms.max(event_ms);
+        Ok(())
+    }
+
+    /// Passes the rows of one record to the stateful operators. They share its time, so either all are late or none is.
+    fn add_to_state(
+        &self,
+        stateful: &StatefulOperators,
+        rows: &[Vec<Value>],
+        event_ms: Option<i64>,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<(), Box<RecordError>> {
+        let Some(time_ms) = stateful.time_of(event_ms, task.batch_time_ms, task.watermark_ms) else {
+            return Err(RecordError::NoEventTime.into());
+        };
+        let mut observed = Observed::Added;
+        match &stateful.aggregator {
+            Some(aggregator) if !aggregator.is_in_range(time_ms) => {
+                return Err(RecordError::OutsideCalendar.into());
+            }
+            Some(aggregator) if stateful.deduplicator.is_none() => {
+                let groups = progress.groups.get_or_insert_with(|| aggregator.new_table());
+                for values in rows {
+                    observed = aggregator
+                        .observe(groups, values, time_ms, task.watermark_ms)
+                        .map_err(RecordError::Overflow)?;
+                }
+            }
+            _ if task.watermark_ms.is_some_and(|at| stateful.is_late(time_ms, at)) => {
+                observed = Observed::Late
+            }
+            _ => rows.iter().for_each(|values| progress.candidates.push(time_ms, values)),
+        }
+        if observed == Observed::Late {
+            progress.late += 1;
+            progress.samples.extend(sample_late(progress.late, time_ms, task.watermark_ms, &rows[0]));
+            if self.job.source.event_time.as_ref().is_some_and(|time| time.on_late == OnLate::DeadLetter) {
+                return Err(RecordError::Late(time_ms).into());
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn decode_error(error: Box<DecodeError>) -> Box<RecordError> {
+    Box::new(RecordError::Decode(error))
+}
+
+pub(super) fn source_failure(error: SourceError) -> SlotFailure {
+    SlotFailure { transient: error.is_transient(), message: error.to_string() }
+}
+
+/// The driver has seen every planned file, so one that is missing here may be on the driver's host only.
+fn read_failure(job: &Job, error: SourceError) -> SlotFailure {
+    let is_missing = matches!(&error, SourceError::Io { source, .. } if source.kind() == ErrorKind::NotFound);
+    let mut failure = source_failure(error);
+    if is_missing && shared_dirs::list_shared(job).contains(&SharedDir::Source) {
+        failure.message += &format!("; all agents must share {}", SharedDir::Source.describe(job));
+    }
+    failure
+}
+
+fn state_failure(error: StateError) -> SlotFailure {
+    SlotFailure::transient(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::position::Range;
+
+    #[test]
+    fn output_that_exceeds_executor_memory_fails_the_slot() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, words) = (dir.path().display(), "a ".repeat(2000));
+        let job = Job::from_toml_str(&format!(
+            "name = 'a'\noperators = [{{ map = \"'{words}'\", as = 'text' }}, {{ split = {{ column = 'text' }} }}]\n\
+             [source]\nkind = 'generator'\n[sink]\nkind = 'files'\npath = '{root}/out'\n\
+             [checkpoint]\npath = '{root}/state'\n[executors]\nmem = 16\n"
+        ))
+        .unwrap();
+        FileSink::new(&job, Disk::VOLATILE).prepare().unwrap();
+        let run = |records: u64| {
+            let range = Range { file: "generator".to_owned(), start: 0, end: records, records, crc: 0 };
+            SlotRunner::new(&job, Disk::VOLATILE).run(&SlotTask {
+                generation: 1,
+                batch: 1,
+                ranges: vec![range],
+                ..SlotTask::default()
+            })
+        };
+        assert_eq!(run(10).unwrap().output.unwrap().rows, 20_000);
+        let failure = run(200).unwrap_err();
+        assert!(!failure.transient && failure.message.ends_with("raise `executors.mem`"), "{failure}");
+    }
+}

@@ -1,0 +1,108 @@
+//! Slot tasks and their results, exchanged between driver and executors as JSON.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use tepui_proto::stream_status::RecordSample;
+
+use crate::connectors::source::files::Fingerprint;
+use crate::storage::FileRef;
+use crate::storage::position::Range;
+use crate::storage::register::{OutputFile, SlotRanges};
+
+/// One attempt at one slot of a planned batch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SlotTask {
+    pub(crate) generation: u64,
+    pub(crate) batch: u64,
+    pub(crate) plan_hash: String,
+    pub(crate) slot: u32,
+    /// Unique attempt ID, echoed in the result.
+    pub(crate) attempt: String,
+    pub(crate) ranges: SlotRanges,
+    /// Watermark of the whole batch.
+    pub(crate) watermark_ms: Option<i64>,
+    /// When the batch was planned. This is the only clock a slot may use. `None` if the driver is from an older build.
+    pub(crate) batch_time_ms: Option<i64>,
+    /// The job was begun by release 0.1.0, so plausibility checks that came later must not stop it.
+    #[serde(default = "is_from_released_driver")]
+    pub(crate) legacy: bool,
+    /// The current names of files that were renamed after planning.
+    #[serde(default)]
+    pub(crate) moved: BTreeMap<String, String>,
+    /// For each range of a file, the fingerprint of the file's header and first record.
+    #[serde(default)]
+    pub(crate) heads: Vec<Option<Fingerprint>>,
+}
+
+fn is_from_released_driver() -> bool {
+    true
+}
+
+impl SlotTask {
+    /// Returns `range` with the current name of its file.
+    pub(crate) fn locate<'r>(&self, range: &'r Range) -> Cow<'r, Range> {
+        match self.moved.get(&range.file) {
+            Some(file) => Cow::Owned(Range { file: file.clone(), ..range.clone() }),
+            None => Cow::Borrowed(range),
+        }
+    }
+}
+
+/// The result of a successful attempt. It takes effect only if a commit references it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SlotResult {
+    pub(crate) generation: u64,
+    pub(crate) batch: u64,
+    pub(crate) plan_hash: String,
+    pub(crate) slot: u32,
+    pub(crate) attempt: String,
+    /// Records read, including those that were filtered, late or bad.
+    pub(crate) records: u64,
+    /// Planned offsets that turned out to hold no record.
+    #[serde(default)]
+    pub(crate) absent: u64,
+    /// Total size of the messages read, which cannot be derived from their offsets.
+    #[serde(default)]
+    pub(crate) bytes: u64,
+    pub(crate) filtered: u64,
+    pub(crate) late: u64,
+    pub(crate) bad: u64,
+    pub(crate) max_event_ms: Option<i64>,
+    /// Latest event time per partition, for partitioned sources.
+    #[serde(default)]
+    pub(crate) newest_ms: BTreeMap<String, i64>,
+    /// The declared columns that no JSON record of the slot had. `None` if there was no such record.
+    #[serde(default)]
+    pub(crate) absent_columns: Option<BTreeSet<String>>,
+    /// Estimated peak memory of the slot's groups, delta and output, without its input. 0 from an older executor.
+    #[serde(default)]
+    pub(crate) memory_bytes: u64,
+    /// The first few late and bad records.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) samples: Vec<RecordSample>,
+    /// The state delta (partial aggregates), if the job aggregates.
+    pub(crate) delta: Option<FileRef>,
+    /// Staged output, if the job does not aggregate.
+    pub(crate) output: Option<OutputFile>,
+}
+
+/// The result of a failed attempt.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{message}")]
+pub struct SlotFailure {
+    pub message: String,
+    /// Another attempt may succeed.
+    pub transient: bool,
+}
+
+impl SlotFailure {
+    pub(crate) fn transient(message: impl Into<String>) -> Self {
+        Self { message: message.into(), transient: true }
+    }
+
+    pub(crate) fn fatal(message: impl Into<String>) -> Self {
+        Self { message: message.into(), transient: false }
+    }
+}

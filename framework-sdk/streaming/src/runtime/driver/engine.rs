@@ -1,0 +1,445 @@
+//! The driver's engine: runs batches in sequence and commits each with one compare-and-set.
+//!
+//! ```text
+//! claim ─▶ recover ─▶ plan ─▶ run slots ─▶ merge, stage ─▶ commit N, plan N+1 ─▶ publish ─▶ sweep ─┐
+//!                               ▲                                                                 │
+//!                               └───────────────────────── pace ◀─────────────────────────────────┘
+//! ```
+//!
+//! All its state is in the register or derived from it, and it never publishes output before the register commits it.
+//! It has no knowledge of sockets or masters: the register, the executors and the probe are injected.
+
+mod early_merge;
+mod notes;
+mod planning;
+mod storage;
+mod sweep;
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+
+use self::early_merge::EarlyResults;
+use super::details::DetailsWriter;
+use super::error::EngineError;
+use super::history::BatchHistory;
+use super::merge::Merger;
+use super::publisher::Publisher;
+use crate::connectors::sink::files::FileSink;
+use crate::connectors::source::{Scan, SourceError, SplitEnumerator};
+use crate::language::job::{Input, Job};
+use crate::operators::{StatefulOperators, watermark_event_ms, watermark_ms};
+use crate::runtime::batch::pacing::Pacer;
+use crate::runtime::batch::{self, BatchOutcome, SlotFailure, SlotResult, SlotTask, backpressure};
+use crate::runtime::environment::DriverOptions;
+use crate::runtime::probe::{Point, Probe};
+use crate::storage::position::Range;
+use crate::storage::register::{BatchStats, Plan, Register, RegisterExtension, RegisterStore, StateRefs};
+use crate::storage::stall::{StallReason, StallTracker};
+use crate::storage::state::{ShardedState, StateError};
+use crate::storage::{Disk, FileRef, shared_dirs};
+
+/// Maximum length in characters of an error or warning stored in the register.
+const MAX_ERROR_CHARS: usize = 1000;
+/// Timeout for storing the last error while the driver exits.
+const LAST_ERROR_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The slots of one planned batch, to be run on any executor.
+#[derive(Clone, Debug)]
+pub(crate) struct BatchWork {
+    pub(crate) batch: u64,
+    /// One task per slot, without attempt IDs.
+    pub(crate) tasks: Vec<SlotTask>,
+    pub(crate) early_results: EarlyResults,
+}
+
+/// Runs slots, retrying them on other executors if necessary.
+pub(crate) trait SlotExecutor: Send {
+    /// Returns one result per task, or a failure that no retry will fix.
+    fn run(
+        &mut self,
+        work: BatchWork,
+        stalls: &StallTracker,
+    ) -> impl Future<Output = Result<Vec<SlotResult>, SlotFailure>> + Send;
+
+    /// Returns a warning if some executors are unable to work.
+    fn warning(&self) -> Option<String> {
+        None
+    }
+}
+
+/// The dependencies of an engine.
+pub(crate) struct EngineSetup<S, X, P> {
+    pub(crate) job: Job,
+    pub(crate) store: S,
+    pub(crate) slots: X,
+    pub(crate) probe: P,
+    pub(crate) disk: Disk,
+    pub(crate) generation: u64,
+    /// The address at which executors connect to this driver.
+    pub(crate) address: Option<String>,
+    pub(crate) options: DriverOptions,
+}
+
+/// Runs one job as one driver generation.
+pub(crate) struct Engine<S, X, P> {
+    setup: EngineSetup<S, X, P>,
+    sink: FileSink,
+    publisher: Publisher,
+    enumerator: SplitEnumerator,
+    /// Keyed state, once loaded. `None` if the job does not aggregate.
+    shards: Option<ShardedState>,
+    register: Register,
+    extension: RegisterExtension,
+    version: u64,
+    /// Files that the register's last encoding refers to.
+    spilled: Vec<FileRef>,
+    history: BatchHistory,
+    details: DetailsWriter,
+    pacer: Pacer,
+    stalls: StallTracker,
+    /// How late the current batch started, in milliseconds.
+    delay_ms: u64,
+    /// When the source last had records or was unavailable.
+    active_at: Instant,
+    /// The watermark that the idle timeout has advanced to.
+    idle_watermark_ms: Option<i64>,
+}
+
+impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
+    pub(crate) fn new(setup: EngineSetup<S, X, P>) -> Self {
+        let job = &setup.job;
+        let stalls = StallTracker::default();
+        job.sink.location().retry_forever(stalls.clone());
+        if let Input::Files(dir) = &job.source.input {
+            dir.location().retry_forever(stalls.clone());
+        }
+
+        let sink = FileSink::new(job, setup.disk);
+        Self {
+            publisher: Publisher::new(job, &sink, setup.disk),
+            sink,
+            enumerator: SplitEnumerator::new(job),
+            shards: None,
+            register: Register::new(job),
+            extension: RegisterExtension::default(),
+            version: 0,
+            spilled: Vec::new(),
+            history: BatchHistory::default(),
+            details: DetailsWriter::new(job),
+            pacer: Pacer::default(),
+            stalls,
+            delay_ms: 0,
+            active_at: Instant::now(),
+            idle_watermark_ms: None,
+            setup,
+        }
+    }
+
+    /// Runs until the input has ended and everything is published. In publish-only mode, just publishes. Call
+    /// [`Engine::claim`] first.
+    ///
+    /// # Errors
+    /// Any error that makes it impossible or unsafe to continue. If an operator must fix it, it is also stored in the
+    /// register.
+    pub(crate) async fn run(&mut self) -> Result<(), EngineError> {
+        let result = if let Some(error) = self.setup.options.fatal_error.clone() {
+            Err(SlotFailure::fatal(error).into())
+        } else if self.setup.options.publish_only {
+            self.run_publish_only().await
+        } else {
+            self.run_batches().await
+        };
+        // Unreadable state or input may be readable on another agent, but operators should still see the error.
+        if let Err(error) = &result
+            && (error.is_final() || matches!(error, EngineError::State(_) | EngineError::Source(_)))
+        {
+            let last_error = Some(self.record_error(error));
+            let register = Register { trouble: last_error, ..self.register.clone() };
+            match timeout(LAST_ERROR_TIMEOUT, self.write_register(register)).await {
+                Ok(Ok(_)) => {}
+                // The original error may have been caused by this driver's successor.
+                Ok(Err(error @ (EngineError::Fenced { .. } | EngineError::Superseded { .. }))) => {
+                    return Err(error);
+                }
+                Ok(Err(error)) => warn!(%error, "failed to store the last error in the register"),
+                Err(_) => warn!("timed out storing the last error in the register"),
+            }
+        }
+        result
+    }
+
+    async fn run_batches(&mut self) -> Result<(), EngineError> {
+        self.setup.probe.reach(Point::Claimed, self.register.committed.batch).await?;
+        let mistake = self.setup.job.expression_error().or_else(|| self.setup.job.sink.new_job_error());
+        if let Some(error) = mistake.filter(|_| !self.extension.legacy) {
+            return Err(SlotFailure::fatal(error).into());
+        }
+        Box::pin(self.details.flush(&self.setup.store, self.register.finished)).await;
+        self.stalls.begin(StallReason::Checkpoint);
+        let job = self.setup.job.clone();
+        let owner = blocking(move || shared_dirs::claim_owner(&job)).await??;
+        if owner != self.setup.job.name {
+            return Err(EngineError::OtherOwner(owner));
+        }
+        if self.register.committed.batch == 0 && self.register.plan.is_none() {
+            // No slot of this job has run, so any batch files belong to another job, possibly a namesake on another
+            // cluster.
+            let job = self.setup.job.clone();
+            if let Some(dir) = blocking(move || shared_dirs::find_used_dir(&job)).await?? {
+                return Err(EngineError::Used(dir));
+            }
+        }
+        self.load_state().await?;
+        self.stalls.set(StallReason::Checkpoint, None);
+        self.publish().await?;
+        Box::pin(self.publisher.check_marker(&self.register, &self.stalls)).await?;
+        self.setup.probe.reach(Point::Recovered, self.register.committed.batch).await?;
+        let mut due = Instant::now();
+        // Input has piled up during the restart, so the first new plan is already overdue.
+        let mut is_resuming = self.register.committed.batch > 0;
+        while !self.register.finished {
+            let started = Instant::now();
+            self.delay_ms = millis(started.saturating_duration_since(due));
+            match self.register.plan.clone() {
+                Some(plan) => self.run_batch(plan).await?,
+                None => self.plan_first().await?,
+            }
+            Box::pin(self.details.flush(&self.setup.store, self.register.finished)).await;
+            due = started + self.setup.job.batch.interval;
+            if self
+                .register
+                .plan
+                .as_ref()
+                .is_some_and(|plan| is_resuming || self.pacer.is_due(&self.setup.job, plan))
+            {
+                due = due.min(Instant::now());
+            } else if !self.register.finished {
+                tokio::time::sleep_until(due).await;
+            }
+            is_resuming = false;
+        }
+        self.sweep().await;
+        for note in &self.extension.notes {
+            info!(note, "note on the job");
+        }
+        info!(batch = self.register.committed.batch, records = self.register.totals.records, "job finished");
+        Ok(())
+    }
+
+    async fn run_publish_only(&mut self) -> Result<(), EngineError> {
+        self.publish().await?;
+        self.mark_published().await?;
+        info!(batch = self.register.committed.batch, "all committed output is published; stopping");
+        Ok(())
+    }
+
+    /// Records in the register that the last batch is published, unless it already does.
+    async fn mark_published(&mut self) -> Result<(), EngineError> {
+        if self.register.published || self.register.committed.batch == 0 {
+            return Ok(());
+        }
+        self.write_register(Register { published: true, ..self.register.clone() }).await.map(drop)
+    }
+
+    pub(crate) fn register(&self) -> &Register {
+        &self.register
+    }
+
+    pub(crate) fn stalls(&self) -> StallTracker {
+        self.stalls.clone()
+    }
+
+    async fn run_batch(&mut self, plan: Plan) -> Result<(), EngineError> {
+        let batch = plan.batch;
+        self.setup.probe.reach(Point::Planned, batch).await?;
+        let started = Instant::now();
+        let next_position = self.register.planned_position();
+        let mut work = self.batch_work(&plan);
+        let planned_work = work.clone();
+        let early_results = work.early_results.subscribe(work.tasks.len());
+        // Scan the input of the next batch while this one runs.
+        let (limits, enumerator, stalls) = (self.scan_limits(), &mut self.enumerator, &self.stalls);
+        let slots_done = CancellationToken::new();
+        let scanning = async {
+            let scan = if plan.end_of_input {
+                Scan::default()
+            } else {
+                enumerator.scan(&next_position, limits, stalls).await?
+            };
+            slots_done.run_until_cancelled(Box::pin(enumerator.watch_availability(stalls))).await;
+            stalls.set(StallReason::Source, scan.stall_reason.as_deref());
+            Ok::<_, SourceError>(scan)
+        };
+        let slots = &mut self.setup.slots;
+        let merging = Box::pin(early_merge::merge(&mut self.shards, early_results, stalls));
+        let running = async {
+            let (results, merged) = tokio::join!(slots.run(work, stalls), merging);
+            slots_done.cancel();
+            (results, merged, started.elapsed())
+        };
+        let (scan, (results, merged, slot_time)) = tokio::join!(scanning, running);
+        let mut results = match results {
+            Ok(results) => results,
+            Err(failure) => Box::pin(self.rerun_with_moved_files(&plan, &planned_work, failure)).await?,
+        };
+        early_merge::substitute(&mut results, &merged?);
+        let scan = scan?;
+        self.check_source(&scan)?;
+        let sum = |of: fn(&SlotResult) -> u64| results.iter().map(of).sum();
+        self.enumerator.update_estimates(sum(|result| result.records), sum(|result| result.bytes));
+        batch::validate_results(&plan, &results)?;
+        let mut extension = self.extension.clone();
+        extension.files = extension.planned_files.take();
+        extension.paths = shared_dirs::list_paths(&self.setup.job);
+        let absent = results.iter().map(|result| &result.absent_columns).chain([&extension.absent_columns]);
+        extension.absent_columns = absent.flatten().cloned().reduce(|left, right| &left & &right);
+        // They are written only after the commit.
+        results.iter().for_each(|result| self.details.add_samples(batch, &result.samples));
+        let merging = Instant::now();
+        self.stalls.begin(StallReason::Checkpoint);
+        let outcome = self.merge(&plan, results).await?;
+        self.stalls.set(StallReason::Checkpoint, None);
+        // Excludes the time spent scanning the next batch's input.
+        let ms = millis(slot_time + merging.elapsed());
+        self.pacer.record_batch(&self.setup.job, &plan, &outcome.results, Duration::from_millis(ms));
+        let next = if plan.end_of_input { None } else { self.plan(batch + 1, &scan, &mut extension).await? };
+        let mut register = batch::next_register(&self.register, outcome, next)?;
+        self.publisher.screen(&self.setup.job, self.setup.disk, &mut register, &self.stalls).await?;
+        self.update_notes(&register, &mut extension);
+        register.trouble = None;
+        extension.pinned_error = None;
+        register.unread_bytes = scan.unread_bytes;
+        let (records, delay_ms) = (plan.records, self.delay_ms);
+        let stats = BatchStats { records, ms, delay_ms, ..register.batch_stats(now_ms()) };
+        register.push_stats(stats);
+        register.limit_records =
+            backpressure::next_limit(&self.setup.job, register.limit_records, &register.stats);
+        register.warning =
+            self.setup.slots.warning().map(|text| text.chars().take(MAX_ERROR_CHARS).collect());
+        self.setup.probe.reach(Point::BeforeCommit, batch).await?;
+        let commit_ms = self.write_extended(register, extension).await?;
+        if records > 0 {
+            self.active_at = Instant::now();
+        }
+        // The commit latency is known only now, so it reaches the register with the next write.
+        if let Some(stats) = self.register.stats.last_mut() {
+            (stats.commit_ms, stats.at) = (commit_ms, now_ms());
+        }
+        debug!(batch, records = plan.records, ms, commit_ms, "batch committed");
+        self.setup.probe.reach(Point::Committed, batch).await?;
+        self.publish().await?;
+        self.setup.probe.reach(Point::Published, batch).await?;
+        self.sweep().await;
+        self.history.record(&self.register.stats, &self.setup.store).await;
+        Ok(())
+    }
+
+    /// Must precede the next scan, which changes the file index.
+    fn batch_work(&self, plan: &Plan) -> BatchWork {
+        let plan_hash = plan.hash();
+        let task = |(slot, ranges): (usize, &Vec<Range>)| SlotTask {
+            generation: self.setup.generation,
+            batch: plan.batch,
+            plan_hash: plan_hash.clone(),
+            slot: u32::try_from(slot).unwrap_or(u32::MAX),
+            attempt: String::new(),
+            ranges: ranges.clone(),
+            batch_time_ms: Some(plan.batch_time_ms),
+            watermark_ms: self.register.committed.watermark_ms,
+            legacy: self.extension.legacy,
+            moved: BTreeMap::new(),
+            heads: ranges.iter().map(|range| self.enumerator.files()?.head(&range.file)).collect(),
+        };
+        BatchWork {
+            batch: plan.batch,
+            tasks: plan.slots.iter().enumerate().map(task).collect(),
+            early_results: EarlyResults::default(),
+        }
+    }
+
+    async fn merge(&mut self, plan: &Plan, results: Vec<SlotResult>) -> Result<BatchOutcome, EngineError> {
+        let committed = &self.register.committed;
+        let max_event_ms =
+            results.iter().map(|result| result.max_event_ms).max().flatten().max(committed.max_event_ms);
+        let event_ms = watermark_event_ms(
+            &self.setup.job,
+            &batch::position_after(&self.register, &results),
+            max_event_ms,
+        );
+        let event_ms = event_ms.filter(|_| !self.extension.holds_watermark);
+        let watermark_ms = watermark_ms(&self.setup.job, event_ms, plan.end_of_input)
+            .max(committed.watermark_ms)
+            .max(self.idle_watermark_ms);
+        let Some(mut shards) = self.shards.take() else {
+            let state = StateRefs::default();
+            return Ok(BatchOutcome {
+                results,
+                state,
+                closed_output: Vec::new(),
+                windows_closed: 0,
+                watermark_ms,
+            });
+        };
+        let merger = Merger {
+            sink: self.sink.clone(),
+            disk: self.setup.disk,
+            batch: plan.batch,
+            generation: self.setup.generation,
+            watermark_ms,
+            batch_time_ms: plan.batch_time_ms,
+        };
+        let (outcome, shards) = blocking(move || (merger.merge(&mut shards, results), shards)).await?;
+        self.shards = Some(shards);
+        outcome
+    }
+
+    async fn load_state(&mut self) -> Result<(), EngineError> {
+        let RegisterExtension { files, planned_files, legacy, .. } = self.extension.clone();
+        match self
+            .enumerator
+            .with_files(move |enumerator| enumerator.resume(planned_files.or(files), legacy))
+            .await?
+        {
+            Some(Err(error)) if error.is_absent() => return Err(EngineError::NoState(error)),
+            resumed => resumed.transpose()?,
+        };
+        let Some(operators) = StatefulOperators::new(&self.setup.job) else { return Ok(()) };
+        let (checkpoint, committed) = (self.setup.job.checkpoint.clone(), self.register.committed.clone());
+        self.shards =
+            Some(match blocking(move || ShardedState::load(operators, &checkpoint, &committed)).await? {
+                Err(StateError::File(error)) if error.is_absent() => return Err(EngineError::NoState(error)),
+                loaded => loaded?,
+            });
+        Ok(())
+    }
+
+    async fn publish(&mut self) -> Result<(), EngineError> {
+        if let Publisher::Kafka(sink) = &mut self.publisher {
+            sink.legacy = self.extension.legacy;
+        }
+        self.publisher.publish(&self.register, &self.setup.store, &self.setup.probe, &self.stalls).await?;
+        self.stalls.set_published(self.register.committed.batch);
+        Ok(())
+    }
+}
+
+// File I/O runs on blocking threads, so that it does not delay leases, heartbeats and connections.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, EngineError> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| EngineError::Thread(error.to_string()))
+}
+
+fn now_ms() -> i64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

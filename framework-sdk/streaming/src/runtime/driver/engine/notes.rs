@@ -1,0 +1,72 @@
+//! The notes in a job's status: input that was skipped or dropped, and anything else that may surprise an operator.
+
+use super::{Engine, MAX_ERROR_CHARS};
+use crate::connectors::source::SourceError;
+use crate::language::job::{Input, Job, OnLate};
+use crate::runtime::driver::EngineError;
+use crate::runtime::receiver;
+use crate::storage::register::{Register, RegisterExtension};
+
+/// Maximum length of a note in bytes. There are at most ten, so they fit in the register.
+const MAX_NOTE_BYTES: usize = 400;
+
+impl<S, X, P> Engine<S, X, P> {
+    pub(super) fn update_notes(&self, register: &Register, extension: &mut RegisterExtension) {
+        let (job, files) = (&self.setup.job, self.enumerator.files());
+        let mut notes = Vec::from_iter(late_note(job, register.totals.dropped_late));
+        if let Some(columns) = extension.absent_columns.as_ref().filter(|columns| !columns.is_empty()) {
+            let names = columns.iter().map(String::as_str).collect::<Vec<_>>().join("`, `");
+            notes.push(format!("these declared columns are in no JSON record, and always null: `{names}`"));
+        }
+        notes.extend(files.iter().flat_map(|files| files.notes()));
+        notes.extend(receiver::describe_stopped_receiver(job));
+        notes.extend(receiver::describe_gone_agents(job));
+        notes.extend(job.sink.warnings());
+        notes.extend(
+            job.checkpoint.cluster().and_then(|cluster| cluster.find_delay()).map(|delay| delay.describe()),
+        );
+        notes.extend(self.setup.options.note.clone());
+        notes.iter_mut().for_each(|note| note.truncate(note.floor_char_boundary(MAX_NOTE_BYTES)));
+        extension.notes = notes;
+        extension.skipped_files = files.map(|files| files.skipped_files());
+        if let Ok(disks) = receiver::snapshot_disks(job) {
+            extension.wal_disks = disks;
+        }
+    }
+
+    /// Returns the status text of an error that stops the driver. One about acknowledged records stays in that text.
+    pub(super) fn record_error(&mut self, error: &EngineError) -> String {
+        let text: String = error.to_string().chars().take(MAX_ERROR_CHARS).collect();
+        let may_be_loss = match error {
+            EngineError::Source(SourceError::LostLog { .. } | SourceError::LostRequests { .. }) => true,
+            // A slot does not report the kind of its error.
+            EngineError::Slot(_) => matches!(self.setup.job.source.input, Input::Received(_)),
+            _ => false,
+        };
+        if may_be_loss {
+            self.extension.pinned_error.get_or_insert_with(|| text.clone());
+        }
+
+        match &self.extension.pinned_error {
+            Some(pinned) if *pinned != text => format!("{pinned}; after a restart: {text}"),
+            _ => text,
+        }
+    }
+}
+
+fn late_note(job: &Job, late: u64) -> Option<String> {
+    let records = match late {
+        0 => return None,
+        1 => "1 late record is".to_owned(),
+        _ => format!("{late} late records are"),
+    };
+    let remedy = match job.source.event_time.as_ref()?.on_late {
+        OnLate::DeadLetter if job.checkpoint.is_in_cluster() => "see `tepui stream dead-letters`",
+        OnLate::DeadLetter => "see dead-letters/ in the checkpoint directory",
+        OnLate::Drop => {
+            "in `source.event_time`, `on_late = \"dead_letter\"` keeps such records, and a new job with a longer \
+             `watermark_delay` waits for them"
+        }
+    };
+    Some(format!("{records} not in the result; {remedy}"))
+}

@@ -1,0 +1,147 @@
+//! The engine's planning: turns scans into plans, closes the windows of an idle source, and follows files that were
+//! renamed after planning.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+
+use tokio::time::Instant;
+use tracing::info;
+
+use super::{BatchWork, Engine, SlotExecutor, blocking, now_ms};
+use crate::connectors::source::{Scan, ScanLimits, SourceError, files};
+use crate::language::job::Input;
+use crate::operators::watermark_ms;
+use crate::runtime::batch::{SlotFailure, SlotResult, plan_next};
+use crate::runtime::driver::EngineError;
+use crate::runtime::probe::Probe;
+use crate::storage::names;
+use crate::storage::register::{Plan, Register, RegisterExtension, RegisterStore};
+
+/// Maximum number of times that one batch follows renamed files.
+const MAX_RELOCATIONS: u32 = 10;
+
+impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
+    /// Plans a batch while none is running.
+    pub(super) async fn plan_first(&mut self) -> Result<(), EngineError> {
+        let limits = self.scan_limits();
+        let is_first_batch = self.register.committed.batch == 0;
+        let mut scan =
+            match self.enumerator.scan(&self.register.committed.position, limits, &self.stalls).await {
+                // Later, a missing directory may be a mount that comes back. At the start it is a configuration error.
+                Err(SourceError::Io { file, source })
+                    if is_first_batch && source.kind() == ErrorKind::NotFound =>
+                {
+                    return Err(SourceError::Absent { path: file }.into());
+                }
+                scan => scan?,
+            };
+        self.check_source(&scan)?;
+        self.idle_watermark_ms = self.idle_watermark(&scan);
+        scan.must_commit |= self.idle_watermark_ms.is_some();
+        let mut extension = self.extension.clone();
+        self.update_notes(&self.register, &mut extension);
+        let Some(plan) = self.plan(self.register.committed.batch + 1, &scan, &mut extension).await? else {
+            if extension != self.extension {
+                self.write_extended(self.register.clone(), extension).await?;
+            }
+            return self.mark_published().await;
+        };
+        let (source, unread_bytes) = (scan.source, scan.unread_bytes);
+        let planned = Register { plan: Some(plan), source, unread_bytes, ..self.register.clone() };
+        self.write_extended(planned, extension).await.map(drop)
+    }
+
+    /// Rejects a source that was replaced, since positions are meaningless in a different source.
+    pub(super) fn check_source(&self, scan: &Scan) -> Result<(), SourceError> {
+        let known = self.register.source.as_ref().zip(scan.source.as_ref());
+        if known.is_some_and(|(old, new)| old != new) {
+            let detail = "it was deleted and recreated under the same name".to_owned();
+            return Err(SourceError::Changed { file: "the topic".to_owned(), detail });
+        }
+        Ok(())
+    }
+
+    pub(super) fn scan_limits(&self) -> ScanLimits {
+        let batch = &self.setup.job.batch;
+        let records = if self.setup.job.back_pressure.enabled {
+            self.register.limit_records
+        } else {
+            batch.max_records
+        };
+        let records = self.pacer.adjust_limit(&self.setup.job, records.clamp(1, batch.max_records));
+        ScanLimits { records, bytes: batch.max_bytes }
+    }
+
+    /// Plans batch `batch`, and puts the file index that results from it into `extension`.
+    pub(super) async fn plan(
+        &mut self,
+        batch: u64,
+        scan: &Scan,
+        extension: &mut RegisterExtension,
+    ) -> Result<Option<Plan>, EngineError> {
+        self.pacer.record_scan(scan.has_backlog);
+        let job = &self.setup.job;
+        let Some(plan) = plan_next(batch, scan, job.slots, job.source.finite, now_ms()) else {
+            return Ok(None);
+        };
+        let (disk, name) = (self.setup.disk, names::unique(batch, self.setup.generation, "files"));
+        extension.planned_files =
+            self.enumerator.with_files(move |files| files.save(disk, &name)).await?.transpose()?;
+        Ok(Some(plan))
+    }
+
+    /// Returns the watermark that closes the windows of an idle source, if there are any to close. They must have ended
+    /// by the wall clock, so that a pause does not make the rest of the current window late.
+    fn idle_watermark(&mut self, scan: &Scan) -> Option<i64> {
+        if scan.stall_reason.is_some() || scan.chunks.iter().any(|chunk| !chunk.ends.is_empty()) {
+            self.active_at = Instant::now();
+            return None;
+        }
+        let job = &self.setup.job;
+        let timeout = job.source.event_time.as_ref()?.idle_timeout?;
+        let may_have_files = self.enumerator.files().is_some() && !scan.exhausted;
+        if job.source.finite || may_have_files || self.active_at.elapsed() < timeout {
+            return None;
+        }
+        let end_ms = self.shards.as_ref()?.latest_window_end(watermark_ms(job, Some(now_ms()), false)?);
+        end_ms.filter(|_| end_ms > self.register.committed.watermark_ms)
+    }
+
+    /// Runs the slots of a failed batch again if their files have been renamed. Otherwise returns the error.
+    pub(super) async fn rerun_with_moved_files(
+        &mut self,
+        plan: &Plan,
+        planned_work: &BatchWork,
+        mut failure: SlotFailure,
+    ) -> Result<Vec<SlotResult>, EngineError> {
+        let Input::Files(dir) = self.setup.job.source.input.clone() else { return Err(failure.into()) };
+        let mut moved = BTreeMap::new();
+        for _ in 0..MAX_RELOCATIONS {
+            let (job, dir, slots) = (self.setup.job.clone(), dir.clone(), plan.slots.clone());
+            let index = self.extension.planned_files.clone();
+            match blocking(move || files::find_moved(&job, &dir, index?, slots.iter().flatten())).await? {
+                Some(found) if found != moved => moved = found,
+                _ => break,
+            }
+            info!(
+                batch = plan.batch,
+                files = moved.len(),
+                "planned files were renamed; running the batch again"
+            );
+            let mut work = planned_work.clone();
+            work.tasks.iter_mut().for_each(|task| task.moved.clone_from(&moved));
+            match self.setup.slots.run(work, &self.stalls).await {
+                Ok(results) => return Ok(results),
+                Err(next) => failure = next,
+            }
+        }
+        // A slot cannot tell a deleted file from one that only its host cannot see. If the driver cannot see it either,
+        // the error is permanent.
+        let ranges: Vec<_> =
+            plan.slots.iter().flatten().filter(|r| !moved.contains_key(&r.file)).cloned().collect();
+        match blocking(move || files::find_deleted(&dir, &ranges)).await? {
+            Some(file) if failure.transient => Err(SourceError::Missing { file }.into()),
+            _ => Err(failure.into()),
+        }
+    }
+}

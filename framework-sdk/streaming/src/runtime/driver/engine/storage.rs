@@ -1,0 +1,233 @@
+//! The engine's storage: claims, reads and writes the register.
+
+use std::path::PathBuf;
+
+use tokio::time::Instant;
+use tracing::{debug, info};
+
+use super::{Engine, SlotExecutor, blocking, millis};
+use crate::language::job::Input;
+use crate::runtime::driver::EngineError;
+use crate::runtime::probe::Probe;
+use crate::runtime::receiver;
+use crate::runtime::savepoint::{Savepoint, SavepointError};
+use crate::storage::register::{
+    self, CasOutcome, DriverAddress, Register, RegisterExtension, RegisterStore, RegisterSummary, StoreError,
+};
+use crate::storage::{FileRef, hex_sha256, names, shared_dirs};
+
+/// Maximum number of attempts to claim a register that is being written concurrently.
+const MAX_CLAIM_ATTEMPTS: u32 = 100;
+
+impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
+    /// Claims the register for this driver, which fences older generations. Returns whether the job has already
+    /// finished.
+    ///
+    /// # Errors
+    /// If a newer generation exists, or the register belongs to another job.
+    pub(crate) async fn claim(&mut self) -> Result<bool, EngineError> {
+        let (sink, disk, dir) = (self.sink.clone(), self.setup.disk, self.setup.job.checkpoint.state_dir());
+        blocking(move || {
+            sink.prepare()?;
+            disk.prepare(&dir)
+        })
+        .await??;
+        for _ in 0..MAX_CLAIM_ATTEMPTS {
+            let stored = self.setup.store.get().await?;
+            let version = stored.as_ref().map_or(0, |stored| stored.version);
+            let (mut register, mut extension) = self.load_register(stored.map(|stored| stored.value)).await?;
+            let own_generation = self.setup.generation;
+            if register.generation > own_generation {
+                return Err(EngineError::Fenced { mine: own_generation, current: register.generation });
+            }
+            extension.resume(&self.setup.job, &register);
+            register.generation = own_generation;
+            register.trouble = extension.pinned_error.clone();
+            register.warning = None;
+
+            let job = &self.setup.job;
+            let saved = &extension.wal_disks;
+            Box::pin(receiver::load_disks(job, &self.setup.store, own_generation, saved, disk)).await?;
+            extension.wal_disks = receiver::snapshot_disks(job)?;
+
+            register.guarantee = Some(self.setup.job.guarantee().to_string());
+            let kind = match self.setup.job.source.input {
+                Input::Files(_) => "files",
+                Input::Kafka(_) => "kafka",
+                Input::Generator(_) => "generator",
+                Input::Received(_) => "receivers",
+            };
+            register.source_kind = Some(kind.to_owned());
+            register.driver = match self.setup.address.clone() {
+                Some(address) => {
+                    let mark = self.write_sentinels(&register).await?;
+                    Some(DriverAddress { address, generation: own_generation, mark })
+                }
+                None => None,
+            };
+            let (bytes, spilled) = self.encode(&register, &extension).await?;
+            match self.setup.store.cas(version, bytes).await? {
+                CasOutcome::Ok { version } => {
+                    info!(generation = own_generation, batch = register.committed.batch, "register claimed");
+                    self.set_register(register, extension, version, spilled);
+                    if !self.register.finished {
+                        self.release_cluster_files();
+                    }
+                    return Ok(self.register.finished);
+                }
+                CasOutcome::Conflict { version } => {
+                    debug!(version, "register changed while it was being claimed")
+                }
+                CasOutcome::Fenced { generation } => {
+                    return Err(EngineError::Fenced { mine: own_generation, current: generation });
+                }
+            }
+        }
+        Err(StoreError("failed to claim it: too many concurrent writes".to_owned()).into())
+    }
+
+    /// Returns the register to claim. A savepoint takes effect only with that claim, so it is never restored twice.
+    async fn load_register(
+        &mut self,
+        stored: Option<Vec<u8>>,
+    ) -> Result<(Register, RegisterExtension), EngineError> {
+        let job = self.setup.job.clone();
+        let savepoint = self.setup.options.savepoint.clone();
+        let Some(stored) = stored else {
+            return match savepoint {
+                Some(dir) => self.restore(dir, None).await,
+                None => Ok((Register::initial(&job), RegisterExtension::default())),
+            };
+        };
+
+        if let Some((dir, summary)) = savepoint.zip(RegisterSummary::parse(&stored)) {
+            let is_moving = match summary.checkpoint_path() {
+                Some(path) => *path != job.checkpoint.path,
+                None => summary.from.as_ref() != Some(&dir),
+            };
+            if is_moving {
+                return self.restore(dir, Some(summary)).await;
+            }
+        }
+        self.spilled = register::list_spilled(&stored);
+        self.decode(stored).await
+    }
+
+    /// Restores a savepoint into a new job, or into the new checkpoint of the job that has register `moved`.
+    async fn restore(
+        &self,
+        dir: PathBuf,
+        moved: Option<RegisterSummary>,
+    ) -> Result<(Register, RegisterExtension), EngineError> {
+        let job = self.setup.job.clone();
+        let upload = self.setup.options.savepoint_upload.clone();
+        let generation = self.setup.generation;
+        let disk = self.setup.disk;
+        let restore =
+            move || Savepoint::locate(&dir, upload)?.restore(&job, moved.as_ref(), generation, disk);
+        Ok(blocking(restore).await??)
+    }
+
+    /// Writes the sentinel files by which executors verify the shared directories. A driver that runs no batches needs
+    /// none.
+    async fn write_sentinels(&self, register: &Register) -> Result<Option<String>, EngineError> {
+        if register.finished || self.setup.options.publish_only {
+            return Ok(None);
+        }
+        let (job, disk, generation) = (self.setup.job.clone(), self.setup.disk, self.setup.generation);
+        let batch = register.committed.batch;
+        Ok(Some(blocking(move || shared_dirs::write_sentinels(&job, disk, batch, generation)).await??))
+    }
+
+    /// Writes the register and returns the latency in milliseconds.
+    pub(super) async fn write_register(&mut self, register: Register) -> Result<u64, EngineError> {
+        self.write_extended(register, self.extension.clone()).await
+    }
+
+    pub(super) async fn write_extended(
+        &mut self,
+        register: Register,
+        extension: RegisterExtension,
+    ) -> Result<u64, EngineError> {
+        let (bytes, spilled) = self.encode(&register, &extension).await?;
+        let started = Instant::now();
+        let version = match self.setup.store.cas(self.version, bytes.clone()).await? {
+            CasOutcome::Ok { version } => version,
+            CasOutcome::Fenced { generation } => {
+                return Err(EngineError::Fenced { mine: self.setup.generation, current: generation });
+            }
+            CasOutcome::Conflict { version } => match self.setup.store.get().await? {
+                // The register holds exactly these bytes, so an earlier attempt of this write was applied.
+                Some(found) if found.value == bytes => found.version,
+                _ => return Err(EngineError::Superseded { version }),
+            },
+        };
+        self.set_register(register, extension, version, spilled);
+        Ok(millis(started.elapsed()))
+    }
+
+    fn set_register(
+        &mut self,
+        register: Register,
+        extension: RegisterExtension,
+        version: u64,
+        spilled: Vec<FileRef>,
+    ) {
+        self.register = register;
+        self.extension = extension;
+        self.version = version;
+        self.spilled = spilled;
+    }
+
+    /// Returns the encoded register and its spilled parts. Unchanged parts are not written again, so that a job whose
+    /// storage is full can still be stopped.
+    async fn encode(
+        &self,
+        register: &Register,
+        extension: &RegisterExtension,
+    ) -> Result<(Vec<u8>, Vec<FileRef>), EngineError> {
+        let register = register.clone();
+        let extension = extension.clone();
+        let stored = self.spilled.clone();
+        let dir = self.setup.job.checkpoint.state_dir();
+        let disk = self.setup.disk;
+        let generation = self.setup.generation;
+
+        let encoded = blocking(move || {
+            let mut spilled = Vec::new();
+            let bytes = register::encode(&register, &extension, |part| {
+                let sha256 = hex_sha256(part);
+                let file = match stored.iter().find(|file| file.sha256 == sha256) {
+                    Some(file) => file.clone(),
+                    None => disk.write_new(
+                        &dir,
+                        &names::unique(register.committed.batch, generation, "register"),
+                        part,
+                    )?,
+                };
+                spilled.push(file.clone());
+                Ok(file)
+            })?;
+            Ok::<_, EngineError>((bytes, spilled))
+        });
+        encoded.await?
+    }
+
+    async fn decode(&self, bytes: Vec<u8>) -> Result<(Register, RegisterExtension), EngineError> {
+        let dir = self.setup.job.checkpoint.state_dir();
+        let (mut register, extension) = blocking(move || register::decode(&bytes, &dir)).await??;
+        let own_hash = self.setup.job.topology_hash();
+        if register.job != self.setup.job.name {
+            return Err(EngineError::OtherJob(register.job));
+        }
+        if !self.setup.job.can_resume(&register.topology_hash) {
+            return Err(EngineError::OtherTopology { found: register.topology_hash, mine: own_hash });
+        }
+        register.topology_hash = own_hash;
+        let savepoint = &self.setup.options.savepoint;
+        if savepoint.is_some() && *savepoint != register.from {
+            return Err(SavepointError::HasPosition(register.job).into());
+        }
+        Ok((register, extension))
+    }
+}

@@ -1,0 +1,68 @@
+//! Garbage collection: removes the files that the register no longer refers to.
+
+use std::collections::BTreeSet;
+
+use tracing::{debug, warn};
+
+use super::{Engine, blocking};
+use crate::runtime::driver::EngineError;
+use crate::storage::backends::cluster::{OUTPUT_DIR, RetentionRule, STATE_DIR};
+use crate::storage::names;
+
+impl<S, X, P> Engine<S, X, P> {
+    /// Call it only when the last commit is published. Staged files can be removed two commits after their batch, and
+    /// all of them once the job has finished.
+    pub(super) async fn sweep(&mut self) {
+        let is_finished = self.register.finished;
+        let generation = self.setup.generation;
+        let committed = self.register.committed.batch;
+        let batch = if is_finished { committed } else { committed.saturating_sub(2) };
+
+        let mut keep = self.list_state_files();
+        let final_rules = if is_finished {
+            Some([
+                RetentionRule::new(STATE_DIR, committed, generation, keep.clone()),
+                RetentionRule::new(OUTPUT_DIR, committed + 1, generation, BTreeSet::new()),
+            ])
+        } else {
+            keep.extend(self.register.driver.as_ref().and_then(|driver| driver.mark.clone()));
+            self.release_cluster_files();
+            None
+        };
+
+        let checkpoint = self.setup.job.checkpoint.clone();
+        let dirs = [self.sink.staging().clone(), checkpoint.state_dir()];
+        let swept = blocking(move || {
+            if let Some((cluster, rules)) = checkpoint.cluster().zip(final_rules) {
+                cluster.retain(&checkpoint.path, &rules)?;
+            }
+            let mut count = 0;
+            for dir in dirs.iter().filter(|dir| dir.cluster().is_none()) {
+                count += names::sweep(dir, batch, generation, &keep)?;
+            }
+            Ok::<_, EngineError>(count)
+        });
+        match swept.await {
+            Ok(Ok(0)) => {}
+            Ok(Ok(count)) => debug!(count, "removed orphaned files"),
+            Ok(Err(error)) | Err(error) => warn!(%error, "failed to remove orphaned files"),
+        }
+    }
+
+    /// Lets the masters delete what the register does not need, whether or not its output is published.
+    pub(super) fn release_cluster_files(&self) {
+        let Some(cluster) = self.setup.job.checkpoint.cluster() else { return };
+        let committed = &self.register.committed;
+        let staged = committed.outputs.iter().map(|file| file.staged.clone()).collect();
+        cluster.retain_later(vec![
+            RetentionRule::new(STATE_DIR, committed.batch, self.setup.generation, self.list_state_files()),
+            RetentionRule::new(OUTPUT_DIR, committed.batch, self.setup.generation, staged),
+        ]);
+    }
+
+    fn list_state_files(&self) -> BTreeSet<String> {
+        let files =
+            self.register.committed.state.files().chain(self.extension.state_files()).chain(&self.spilled);
+        files.map(|file| file.name.clone()).collect()
+    }
+}

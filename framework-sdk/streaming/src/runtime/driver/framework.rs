@@ -1,0 +1,492 @@
+//! The driver's framework scheduler: subscribes under a fixed framework ID, maintains the desired number of executors,
+//! and shuts them down when the job finishes.
+
+use std::time::Duration;
+
+use tepui_proto::fencing;
+use tepui_proto::resources::Resources;
+use tepui_sdk::environment::{DRIVER_NAME, DriverEnvironment, MASTERS};
+use tepui_sdk::scheduler::{DriverError, DriverGone, Event, Events, Handle, Outcome};
+use tepui_sdk::v1;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, interval};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+
+use super::fleet::Fleet;
+use super::pool::{ConnectedExecutors, PoolEvent, PoolHealth};
+use super::resources;
+use crate::language::job::{Input, Job};
+use crate::runtime::batch::SlotFailure;
+use crate::runtime::environment;
+use crate::runtime::fail_point;
+use crate::runtime::program::attach_program;
+use crate::runtime::receiver::{DiskPlacement, is_agent_probe, list_agent_probes, on_agent_probe};
+use crate::storage::shared_dirs::{self, SharedDir};
+use crate::storage::stall::{StallReason, StallTracker};
+
+/// After a driver restart, how long to wait for task reconciliation before launching executors.
+const RECONCILE_DELAY: Duration = Duration::from_millis(1500);
+/// The same after a replacement on suspicion, by which time all live agents have found the leader.
+const SUSPICION_RECONCILE_DELAY: Duration = Duration::from_millis(150);
+/// How long to try spreading executors across agents before accepting any agent.
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long executors may be unplaced before the shortage is reported.
+const SHORTAGE_REPORT_DELAY: Duration = Duration::from_secs(5);
+const DISK_COUNT_INTERVAL: Duration = Duration::from_secs(1);
+const AGENT_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
+/// Decline filter while no executor is missing. Offers are revived when one is needed.
+const REFUSE_SECONDS: f64 = 600.0;
+/// How long to wait for executors to exit when the job finishes.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+const KILL_GRACE_MS: u64 = 1000;
+const FAILOVER_TIMEOUT_SECONDS: f64 = 3600.0;
+/// Maximum number of agents listed in a message about missing shared directories.
+const MAX_LISTED_AGENTS: usize = 3;
+
+/// Returns the `FrameworkInfo` of a job.
+pub(super) fn framework_info(job: &Job, environment: &DriverEnvironment) -> v1::FrameworkInfo {
+    use v1::framework_info::capability::Type;
+    let capability = |kind: Type| v1::framework_info::Capability { r#type: Some(kind as i32) };
+    v1::FrameworkInfo {
+        id: Some(environment.framework_id()),
+        name: Some(environment.name.clone()),
+        user: Some(job.user.clone().unwrap_or_else(user)),
+        roles: vec![job.role.clone()],
+        checkpoint: Some(true),
+        failover_timeout: Some(FAILOVER_TIMEOUT_SECONDS),
+        capabilities: vec![capability(Type::MultiRole), capability(Type::PartitionAware)],
+        labels: Some(v1::Labels { labels: vec![fencing::label()] }),
+        ..v1::FrameworkInfo::default()
+    }
+}
+
+/// Returns the agent of the previous driver, if that was replaced because its host was silent.
+fn silent_agent() -> Option<String> {
+    std::env::var(fencing::SILENT_AGENT).ok()
+}
+
+fn user() -> String {
+    let user = nix::unistd::User::from_uid(nix::unistd::geteuid());
+    user.ok().flatten().map_or_else(|| "nobody".to_owned(), |user| user.name)
+}
+
+/// Why the framework scheduler stopped before the job finished.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FrameworkError {
+    /// The message of the master's `ERROR` event.
+    #[error("{0}")]
+    Rejected(String),
+    #[error("the subscription has ended")]
+    SubscriptionEnded,
+    #[error(transparent)]
+    Subscription(#[from] DriverError),
+    #[error(transparent)]
+    DriverGone(#[from] DriverGone),
+}
+
+/// Keeps executors running through a scheduler driver.
+pub(crate) struct FrameworkScheduler {
+    job: Job,
+    environment: DriverEnvironment,
+    /// Name of this driver's sentinel file in the shared directories.
+    mark: Option<String>,
+    /// The shared directory from which the sentinel file has disappeared, if any.
+    lost_dir: Option<SharedDir>,
+    fleet: Fleet,
+    connected: ConnectedExecutors,
+    stalls: StallTracker,
+    pool: mpsc::Sender<PoolEvent>,
+    handle: Handle,
+    started_at: Instant,
+    /// When launching may begin. Set on subscription.
+    launch_after: Option<Instant>,
+    /// Since when executors have been missing.
+    missing_since: Option<Instant>,
+    /// Since when the fleet has had a shortage.
+    shortage_since: Option<Instant>,
+    /// Offers have been revived for the current shortage.
+    revived: bool,
+    /// When the receivers' disks were last counted.
+    disks_counted_at: Option<Instant>,
+    /// When the master was last asked about the agents of unreachable disks.
+    agents_probed_at: Instant,
+}
+
+impl FrameworkScheduler {
+    pub(super) fn new(
+        job: &Job,
+        environment: &DriverEnvironment,
+        mark: Option<String>,
+        connected: ConnectedExecutors,
+        stalls: StallTracker,
+        pool: mpsc::Sender<PoolEvent>,
+        handle: Handle,
+    ) -> Self {
+        Self {
+            job: job.clone(),
+            environment: environment.clone(),
+            mark,
+            lost_dir: None,
+            fleet: Fleet::new(&job.name, environment.generation, job.executors.count)
+                .with_artifacts(job.has_artifacts())
+                .with_silent_agent(silent_agent()),
+            connected,
+            stalls,
+            pool,
+            handle,
+            started_at: Instant::now(),
+            launch_after: None,
+            missing_since: None,
+            shortage_since: None,
+            revived: false,
+            disks_counted_at: None,
+            agents_probed_at: Instant::now(),
+        }
+    }
+
+    /// Marks the job as one that has not committed anything yet.
+    pub(super) fn for_new_job(self) -> Self {
+        Self { fleet: self.fleet.with_driver_agent(std::env::var("MESOS_SLAVE_ID").ok()), ..self }
+    }
+
+    /// Runs until `finished` is canceled, then shuts down all executors.
+    ///
+    /// # Errors
+    /// If the master rejects this framework.
+    pub(super) async fn run(
+        mut self,
+        mut events: Events,
+        finished: CancellationToken,
+    ) -> Result<(), FrameworkError> {
+        let mut ticks = interval(TICK_INTERVAL);
+        let mut changes = self.connected.changes();
+        loop {
+            tokio::select! {
+                event = events.next() => {
+                    let Some(event) = event else { return Err(FrameworkError::SubscriptionEnded) };
+                    self.on_event(event).await?;
+                }
+                _ = ticks.tick() => {}
+                _ = changes.changed() => {}
+                () = finished.cancelled() => break,
+            }
+            self.tick().await?;
+        }
+        self.shut_down(&mut events).await;
+        Ok(())
+    }
+
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    async fn on_event(&mut self, event: Event) -> Result<(), FrameworkError> {
+        match event {
+            Event::Subscribed { again, .. } => {
+                let wait = if silent_agent().is_some() {
+                    SUSPICION_RECONCILE_DELAY
+                } else if self.environment.generation > 1 {
+                    RECONCILE_DELAY
+                } else {
+                    Duration::ZERO
+                };
+                self.launch_after.get_or_insert_with(|| Instant::now() + wait);
+                // Decline filters outlive a connection, so revive again.
+                self.revived = false;
+                info!(again, "subscribed");
+            }
+            Event::Offers(offers) => self.on_offers(offers).await?,
+            Event::Update(status) if is_agent_probe(&status) => on_agent_probe(&self.job, &status),
+            Event::Update(status) => {
+                let task = status.task_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
+                let agent = status.agent_id.as_ref().map(|id| id.value().to_owned());
+                info!(
+                    task,
+                    state = status.state().as_str_name(),
+                    message = status.message(),
+                    "executor status update"
+                );
+                if let Some((dir, agent)) =
+                    SharedDir::from_status_message(status.message()).zip(agent.as_deref())
+                {
+                    self.on_missing_dir(agent, dir).await;
+                }
+                self.fleet.on_status(self.now_ms(), &task, agent, status.state());
+                if was_killed(&status) {
+                    let reason = status.message().to_owned();
+                    // The inbox is full only if the engine is not reading it, and then no slot is running.
+                    let _ = self.pool.try_send(PoolEvent::Killed { executor: task, reason });
+                }
+            }
+            Event::CallFailed(failed) => {
+                warn!(call = ?failed.call, outcome = ?failed.outcome, "call failed");
+                let had_no_effect = !matches!(failed.outcome, Outcome::Unknown { .. });
+                if failed.call == v1::scheduler::call::Type::Accept && had_no_effect {
+                    for task in &failed.task_ids {
+                        self.fleet.on_not_launched(task.value());
+                    }
+                }
+            }
+            Event::Error(reason) => return Err(FrameworkError::Rejected(reason)),
+            Event::Disconnected { reason } => info!(reason, "disconnected from the master"),
+            other => debug!(?other, "event"),
+        }
+        Ok(())
+    }
+
+    /// Handles an executor that missed a shared directory. The agent is not at fault if the driver's sentinel file is
+    /// gone here too.
+    async fn on_missing_dir(&mut self, agent: &str, dir: SharedDir) {
+        self.lost_dir = shared_dirs::find_unshared_dir(&self.job, self.mark.as_deref()).await;
+        if self.lost_dir.is_none() {
+            let description = dir.describe(&self.job);
+            warn!(agent, "{description} is missing or not shared on this agent; its executor cannot work");
+            self.fleet.on_unshared(self.now_ms(), agent, dir);
+        }
+    }
+
+    fn pool_health(&self, now_ms: u64) -> PoolHealth {
+        if let Some(dir) = self.lost_dir {
+            let dir = dir.describe(&self.job);
+            return Err(SlotFailure::transient(format!(
+                "{dir} was replaced or emptied after this driver started"
+            )));
+        }
+        let unshared = self.fleet.unshared_agents();
+        let count = unshared.len();
+        if count == 0 {
+            return Ok(self.shortage().filter(|_| !self.connected.executors().is_empty()));
+        }
+        let named: Vec<String> = unshared
+            .take(MAX_LISTED_AGENTS)
+            .map(|(agent, dir)| format!("{} on agent {agent}", dir.describe(&self.job)))
+            .collect();
+        let more = if count > MAX_LISTED_AGENTS {
+            format!(" and {} more", count - MAX_LISTED_AGENTS)
+        } else {
+            String::new()
+        };
+        let remedy = self.fleet.unshared_agents().next().map_or("", |(_, dir)| dir.remedy());
+        let text = format!(
+            "executors did not find the driver's directories, which all agents must share: {}{more}; {remedy}",
+            named.join(", ")
+        );
+        if self.fleet.has_no_usable_agent(now_ms) { Err(SlotFailure::fatal(text)) } else { Ok(Some(text)) }
+    }
+
+    /// Says why a new job does not run its first batch yet. Until then, its paths can still be changed freely.
+    fn describe_hold(&self, now_ms: u64) -> Option<String> {
+        if !self.fleet.awaits_sharing() {
+            return None;
+        }
+        if self.fleet.unshared_agents().len() > 0 {
+            return self.pool_health(now_ms).unwrap_or_else(|failure| Some(failure.message));
+        }
+        let dirs: Vec<_> =
+            shared_dirs::list_shared(&self.job).iter().map(|dir| dir.describe(&self.job)).collect();
+        (!dirs.is_empty())
+            .then(|| format!("no other agent has confirmed yet that it shares {}", dirs.join(" and ")))
+    }
+
+    /// Agents that lack a directory get no executor, which must not be reported as a lack of resources.
+    fn describe_missing_receivers(&self, now_ms: u64) -> Option<String> {
+        match self.pool_health(now_ms) {
+            Ok(warning) => self.describe_hold(now_ms).or(warning).or_else(|| self.shortage()),
+            Err(failure) => Some(failure.message),
+        }
+    }
+
+    /// Describes the executor shortage, if no offer has fit the missing executors for a while.
+    fn shortage(&self) -> Option<String> {
+        if self.shortage_since?.elapsed() < SHORTAGE_REPORT_DELAY {
+            return None;
+        }
+
+        let running = self.connected.executors().len();
+        let wanted = self.job.executors.count;
+        let agent = if self.has_receivers() { "no other agent" } else { "no agent" };
+        Some(format!(
+            "{running} of {wanted} executors run: {agent} offers `executors.cpus` and `executors.mem`"
+        ))
+    }
+
+    async fn tick(&mut self) -> Result<(), DriverGone> {
+        let now_ms = self.now_ms();
+        if self.disks_counted_at.is_none_or(|at| at.elapsed() >= DISK_COUNT_INTERVAL)
+            && let Some(placement) = DiskPlacement::of(&self.job)
+        {
+            self.disks_counted_at = Some(Instant::now());
+            self.fleet.set_desired(placement.desired_executors());
+        }
+        self.update_fleet(now_ms);
+        self.connected.set_health(self.pool_health(now_ms));
+        self.connected.hold.send_replace(self.describe_hold(now_ms));
+        if let Input::Received(receiver) = &self.job.source.input {
+            // With too few receivers, senders are rejected, so no batch exists that would report the stall.
+            let too_few = (self.connected.executors().len() as u64) < receiver.copies;
+            self.stalls.set(
+                StallReason::Receivers,
+                self.describe_missing_receivers(now_ms).filter(|_| too_few).as_deref(),
+            );
+        }
+
+        let mut surplus = if self.has_receivers() { self.fleet.take_duplicates() } else { Vec::new() };
+        surplus.extend(self.fleet.take_surplus(now_ms));
+        for (task, agent) in surplus {
+            info!(task, "killing executor that is surplus or did not connect");
+            self.kill(&task, agent).await?;
+        }
+
+        if !self.fleet.has_shortage(now_ms) {
+            self.shortage_since = None;
+        } else if self.may_launch() {
+            self.shortage_since.get_or_insert_with(Instant::now);
+        }
+
+        if self.fleet.missing(now_ms) == 0 {
+            self.missing_since = None;
+            self.revived = false;
+        } else if self.may_launch() {
+            self.missing_since.get_or_insert_with(Instant::now);
+            if !self.revived {
+                self.revived = true;
+                self.handle.revive(Vec::new()).await?;
+            }
+        }
+        self.probe_agents().await
+    }
+
+    /// Asks at intervals whether the agents of unreachable disks are marked gone.
+    async fn probe_agents(&mut self) -> Result<(), DriverGone> {
+        if self.agents_probed_at.elapsed() < AGENT_PROBE_INTERVAL {
+            return Ok(());
+        }
+
+        self.agents_probed_at = Instant::now();
+        let probes = list_agent_probes(&self.job);
+        if probes.is_empty() { Ok(()) } else { self.handle.reconcile(probes).await }
+    }
+
+    fn update_fleet(&mut self, now_ms: u64) {
+        let timeout = *self.connected.suspicion_timeout.borrow();
+        let timeout_ms = timeout.and_then(|timeout| u64::try_from(timeout.as_millis()).ok());
+        self.fleet.on_connected(now_ms, self.connected.executors());
+        self.fleet.on_silent(&self.connected.silent_executors(), timeout_ms);
+    }
+
+    fn has_receivers(&self) -> bool {
+        matches!(self.job.source.input, Input::Received(_))
+    }
+
+    fn may_launch(&self) -> bool {
+        self.launch_after.is_some_and(|at| Instant::now() >= at)
+    }
+
+    async fn on_offers(&mut self, mut offers: Vec<v1::Offer>) -> Result<(), DriverGone> {
+        let now_ms = self.now_ms();
+        self.update_fleet(now_ms);
+        let spread = self.missing_since.is_none_or(|since| since.elapsed() < SPREAD_TIMEOUT);
+        // Spread over at least two agents if possible. Only one receiver can use an agent's disk.
+        let per_agent = match spread {
+            _ if self.has_receivers() => 1,
+            true => self.fleet.desired().div_ceil(2),
+            false => u32::MAX,
+        };
+
+        let placement = DiskPlacement::of(&self.job);
+        if let Some(placement) = &placement {
+            offers.sort_by_key(|offer| !placement.has_disk(offer));
+        }
+
+        for offer in offers {
+            let Some(id) = offer.id.clone() else { continue };
+            let agent = offer.agent_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
+            let mut remaining = Resources::from_proto(&offer.resources).unwrap_or_default();
+            let mut tasks = Vec::new();
+            while self.may_launch()
+                && self.fleet.missing(now_ms) > 0
+                && self.fleet.may_launch_on(now_ms, &agent)
+                && self.fleet.count_on_agent(&agent) < per_agent
+            {
+                let running = self.fleet.desired() - self.fleet.missing(now_ms);
+                if placement.as_ref().is_some_and(|placement| !placement.accepts(&offer, running)) {
+                    break;
+                }
+                let Some(taken) = resources::take(&remaining, &self.job.executors) else { break };
+                let Some(rest) = remaining.checked_sub(&taken) else { break };
+                remaining = rest;
+                let task = self.fleet.launch(now_ms, Some(agent.clone()));
+                tasks.push(self.task_info(&task, &offer, &taken));
+            }
+            if tasks.is_empty() {
+                let wanted = self.fleet.missing(now_ms) > 0 || !self.may_launch();
+                self.handle.decline(vec![id], Some(if wanted { 1.0 } else { REFUSE_SECONDS })).await?;
+            } else {
+                info!(agent, count = tasks.len(), "executors launched");
+                self.handle.launch(vec![id], tasks).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn task_info(&self, task: &str, offer: &v1::Offer, resources: &Resources) -> v1::TaskInfo {
+        let variables = [
+            (MASTERS, self.environment.masters.join(",")),
+            (DRIVER_NAME, self.environment.name.clone()),
+            (environment::JOB, environment::encode(&self.job)),
+        ];
+        let mut command = environment::command("stream-executor", variables);
+        environment::forward_access(&mut command);
+        fail_point::forward_to_executor(self.environment.generation, &mut command);
+        v1::TaskInfo {
+            name: Some(format!("{} executor", self.job.name)),
+            task_id: Some(v1::TaskId { value: Some(task.to_owned()) }),
+            agent_id: offer.agent_id.clone(),
+            resources: resources.to_proto(),
+            command: Some(attach_program(&self.job, command)),
+            ..v1::TaskInfo::default()
+        }
+    }
+
+    async fn kill(&self, task: &str, agent: Option<String>) -> Result<(), DriverGone> {
+        let task = v1::TaskId { value: Some(task.to_owned()) };
+        let agent = agent.map(|agent| v1::AgentId { value: Some(agent) });
+        self.handle.kill(task, agent, Some(KILL_GRACE_MS)).await
+    }
+
+    // Asks executors to exit, and kills those that do not. Any that remain are removed with the framework, which the
+    // masters tear down when its driver has finished.
+    async fn shut_down(&mut self, events: &mut Events) {
+        self.fleet.retire();
+        self.connected.stop_all("the job has finished");
+        let mut kill_at = Some(Instant::now() + SHUTDOWN_TIMEOUT / 2);
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+        while !self.fleet.tasks().is_empty() && Instant::now() < deadline {
+            let wait = tokio::time::sleep_until(kill_at.unwrap_or(deadline));
+            tokio::select! {
+                event = events.next() => match event {
+                    Some(event) => if self.on_event(event).await.is_err() { return },
+                    None => return,
+                },
+                () = wait => if kill_at.take().is_some() {
+                    for (task, agent) in self.fleet.tasks() {
+                        if self.kill(&task, agent).await.is_err() {
+                            return;
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Returns whether an executor was probably killed because of its work: by the memory limit or a signal. SIGTERM does
+/// not count, since it is sent on request and to every process when an agent or host shuts down.
+fn was_killed(status: &v1::TaskStatus) -> bool {
+    let limited = status.reason() == v1::task_status::Reason::ContainerLimitationMemory;
+    let message = status.message();
+    let signaled = message.contains("terminated with signal") && !message.ends_with("SIGTERM");
+    status.state() == v1::TaskState::TaskFailed && (limited || signaled)
+}

@@ -1,0 +1,324 @@
+//! Entry point of the driver process. Runs the engine, the executor listener, the framework scheduler and the lease
+//! concurrently until one of them ends.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use anyhow::Context;
+use futures::future::BoxFuture;
+use tepui_sdk::MasterDetector;
+use tepui_sdk::environment::DriverEnvironment;
+use tepui_sdk::lease::{Lease, LeaseLost};
+use tepui_sdk::operator::Client;
+use tepui_sdk::state::RegisterClient;
+use tepui_sdk::transport::Transport;
+use tepui_sdk::{checkpoints, scheduler};
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info, warn};
+
+use super::engine::{Engine, EngineSetup};
+use super::error::EngineError;
+use super::framework::{self, FrameworkError, FrameworkScheduler};
+use super::host_check;
+use super::masters_register::MastersRegister;
+use super::memory::{self, MemoryDecision};
+use super::pool::{self, Admission, ConnectedExecutors, Listener, PoolSlots};
+use crate::language::job::Job;
+use crate::runtime::environment::{self, DriverOptions};
+use crate::runtime::fail_point::FailPoint;
+use crate::runtime::program::Program;
+use crate::runtime::receiver::run_registrar;
+use crate::runtime::wire::auth::JobKey;
+use crate::storage::Disk;
+use crate::storage::backends::cluster::{
+    ClusterAccess, ClusterStorage, OUTPUT_DIR, RetentionRule, STATE_DIR,
+};
+use crate::storage::register::RegisterStore;
+use crate::storage::stall::StallTracker;
+
+/// The job has finished: the masters do not launch the driver again.
+pub const EXIT_FINISHED: u8 = 0;
+/// A failure that a relaunch may fix.
+pub const EXIT_FAILED: u8 = 1;
+/// The data or the job file is at fault, so a relaunch would fail in the same way.
+pub const EXIT_DATA: u8 = 65;
+/// Another generation has taken over. This process is stale and has changed nothing since.
+pub const EXIT_REPLACED: u8 = 75;
+
+const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Runs the hidden `stream-driver` subcommand of `program`, configured by environment variables. Returns the exit code.
+///
+/// # Errors
+/// If the environment is not that of a supervised driver.
+pub async fn driver_main(program: &Program) -> anyhow::Result<u8> {
+    boxed_main(program).await
+}
+
+/// Keeps the code in this crate: the body of an `async fn` is compiled again in every crate that awaits it.
+#[inline(never)]
+fn boxed_main(program: &Program) -> BoxFuture<'_, anyhow::Result<u8>> {
+    Box::pin(main_from_environment(program))
+}
+
+async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
+    let mut environment = DriverEnvironment::from_env()?;
+    let job = environment::job().context("read the job")?;
+    anyhow::ensure!(
+        job.name == environment.name,
+        "job name {} does not match driver name {}",
+        job.name,
+        environment.name
+    );
+    if let Some((key, path)) = job.relative_path() {
+        error!(key, path = %path.display(), "path must be absolute");
+        return Ok(EXIT_DATA);
+    }
+    let job = match job.with_functions(program.functions()) {
+        Ok(job) => job,
+        Err(error) => {
+            error!(%error, "this program cannot run the job");
+            return Ok(EXIT_DATA);
+        }
+    };
+    info!(job = job.name, generation = environment.generation, "driver starting");
+    Box::pin(put_leader_first(&mut environment.masters)).await?;
+    let mut options = environment::driver_options();
+    match Box::pin(memory::adjust(&job, &environment)).await {
+        Ok(MemoryDecision::Run(note)) => options.note = note,
+        Ok(MemoryDecision::Relaunch) => return Ok(EXIT_REPLACED),
+        Ok(MemoryDecision::Fail(error)) => options.fatal_error = Some(error),
+        Err(error) => warn!(%error, "failed to check whether the previous driver ran out of memory"),
+    }
+    super::requests::spawn_server();
+    let code = Box::pin(run(&job, &environment, options)).await?;
+    info!(code, "driver exiting");
+    Ok(code)
+}
+
+/// Spares each client of this driver and its executors the wait for a first master that has lost power.
+async fn put_leader_first(masters: &mut [String]) -> anyhow::Result<()> {
+    let transport = Transport::new()?;
+    let detector = MasterDetector::new(masters.to_vec());
+    if let Ok(Ok(leader)) = tokio::time::timeout(LEADER_LOOKUP_TIMEOUT, detector.locate(&transport)).await {
+        masters.sort_by_key(|master| *master != leader);
+    }
+    Ok(())
+}
+
+/// Runs one driver generation and returns its exit code.
+pub(super) async fn run(
+    job: &Job,
+    environment: &DriverEnvironment,
+    options: DriverOptions,
+) -> anyhow::Result<u8> {
+    let probe = FailPoint::from_env(environment.generation)?;
+    let may_have_moved = options.savepoint.is_some() && !job.checkpoint.is_in_cluster();
+    let publish_only = options.publish_only;
+    let (listener, address) = listen().await?;
+    let (pool_events, inbox) = pool::event_channel();
+    let connected = ConnectedExecutors::default();
+    let store = || anyhow::Ok(MastersRegister::new(RegisterClient::from_environment(environment)?, probe));
+    let mut engine = Engine::new(EngineSetup {
+        job: job.clone(),
+        store: store()?,
+        slots: PoolSlots::new(inbox, job.batch.slot_timeout, job.supervision, probe, connected.clone()),
+        probe,
+        disk: Disk::DURABLE,
+        generation: environment.generation,
+        address: Some(address.clone()),
+        options,
+    });
+    let stalls = engine.stalls();
+    let lease = Lease::from_environment(environment)?.fenced(connected.suspicion_timeout.clone());
+    let mut lease = pin!(keep_lease_and_report(lease, &stalls, store()?, environment.generation, probe));
+
+    let register = store()?;
+    let missing_dir = tokio::select! {
+        missing_dir = host_check::check(job, &address, &register) => missing_dir?,
+        code = &mut lease => return Ok(code),
+    };
+    if let Some(reason) = missing_dir {
+        error!("{reason}");
+        return Ok(EXIT_FAILED);
+    }
+
+    let checkpoint = job.checkpoint.location();
+    checkpoint.retry_forever(stalls.clone());
+    let key = tokio::select! {
+        key = checkpoint.run_blocking(JobKey::load_or_create) => key,
+        code = &mut lease => return Ok(code),
+    };
+    let key = match key {
+        Err(key_error) if key_error.is_final() => {
+            error!(error = %key_error, "failed to load or create the job key");
+            return Ok(EXIT_DATA);
+        }
+        key => key?,
+    };
+    let admission = Admission::new(job, environment.generation, key);
+    let listener = Listener::new(listener, admission, connected.clone(), pool_events.clone());
+    // Claim first: that fences older generations, and a finished job needs no framework.
+    let claimed = tokio::select! {
+        claimed = engine.claim() => claimed,
+        code = &mut lease => return Ok(code),
+    };
+    match claimed {
+        Ok(false) if !publish_only => {}
+        Ok(_) => {
+            // The last output may still need publishing, which needs no executors.
+            return tokio::select! {
+                result = engine.run() => Ok(exit_code(result)),
+                code = &mut lease => Ok(code),
+            };
+        }
+        Err(error) => return Ok(exit_code(Err(error))),
+    }
+    if may_have_moved {
+        tokio::select! {
+            released = release_former_store(environment, &register, engine.register().committed.batch) => released?,
+            code = &mut lease => return Ok(code),
+        }
+    }
+
+    let (subscription, handle, events) =
+        scheduler::Driver::builder(framework::framework_info(job, environment))
+            .masters(environment.masters.clone())
+            .driver_token(environment.token.clone())
+            .build()?;
+    let mark = engine.register().driver.as_ref().and_then(|driver| driver.mark.clone());
+    let framework =
+        FrameworkScheduler::new(job, environment, mark, connected, stalls.clone(), pool_events, handle);
+    let framework = if engine.register().committed.batch == 0 { framework.for_new_job() } else { framework };
+    let finished = CancellationToken::new();
+    let scheduling = pin!(schedule(framework, subscription, events, finished.clone()));
+
+    let roster_store = store()?;
+    let registrar = Box::pin(run_registrar(job, &roster_store, environment::own_address().await));
+    tokio::select! {
+        code = run_with_executors(&mut engine, listener, scheduling, lease, &finished, probe) => Ok(code),
+        Err(error) = registrar => Err(error),
+    }
+}
+
+/// Lets the masters delete the state and output of a job whose checkpoint has moved out of the cluster.
+async fn release_former_store(
+    environment: &DriverEnvironment,
+    register: &MastersRegister,
+    batch: u64,
+) -> anyhow::Result<()> {
+    // After an error, the next generation tries again.
+    if register.read_note(checkpoints::REGISTER_KEY).await.is_ok_and(|record| !record.is_empty()) {
+        let former = ClusterStorage::default();
+        let client = Client::new(environment.masters.clone())?;
+        former.connect(client, &environment.name, ClusterAccess::Driver(environment.clone()));
+        let release = |dir| RetentionRule::new(dir, batch, environment.generation, BTreeSet::new());
+        former.retain_later(vec![release(STATE_DIR), release(OUTPUT_DIR)]);
+    }
+    Ok(())
+}
+
+/// Binds the port for executors, and returns it with its address.
+async fn listen() -> anyhow::Result<(TcpListener, String)> {
+    let listener = TcpListener::bind(SocketAddr::new(environment::own_address().await, 0))
+        .await
+        .context("listen for executors")?;
+    let address = listener.local_addr().context("get the listen address")?.to_string();
+    Ok((listener, address))
+}
+
+/// Runs the framework scheduler and its subscription until one of them ends.
+async fn schedule(
+    framework: FrameworkScheduler,
+    subscription: scheduler::Driver,
+    events: scheduler::Events,
+    finished: CancellationToken,
+) -> Result<(), FrameworkError> {
+    tokio::select! {
+        ended = framework.run(events, finished) => ended,
+        ended = subscription.run() => Ok(ended?),
+    }
+}
+
+/// Runs the engine of a claimed job until it ends or the driver must stop, and returns the exit code.
+///
+/// Only a finished job shuts down its executors, by canceling `finished`. Otherwise the next generation reuses them.
+async fn run_with_executors(
+    engine: &mut Engine<MastersRegister, PoolSlots<FailPoint>, FailPoint>,
+    listener: Listener,
+    mut scheduling: Pin<&mut impl Future<Output = Result<(), FrameworkError>>>,
+    mut lease: Pin<&mut impl Future<Output = u8>>,
+    finished: &CancellationToken,
+    probe: FailPoint,
+) -> u8 {
+    let mut listening = pin!(listener.run());
+    let result = tokio::select! {
+        result = engine.run() => result,
+        code = &mut lease => return code,
+        ended = probe.suppress_if_paused(&mut scheduling) => {
+            let reason = ended.err().map(|error| error.to_string()).unwrap_or_default();
+            warn!(reason, "the master rejected this driver");
+            return EXIT_REPLACED;
+        }
+        () = &mut listening => return EXIT_FAILED,
+    };
+    if result.is_ok() {
+        finished.cancel();
+        tokio::select! {
+            ended = scheduling => if let Err(error) = ended {
+                // The work is done, and the masters remove the framework with its remaining tasks.
+                info!(reason = error.to_string(), "could not confirm that all executors exited");
+            },
+            _ = lease => {}
+            () = listening => {}
+        }
+    }
+    exit_code(result)
+}
+
+/// Renews the lease and reports stalls, both of which must continue while the engine is blocked. Returns an exit code.
+async fn keep_lease_and_report(
+    lease: Lease,
+    stalls: &StallTracker,
+    store: MastersRegister,
+    generation: u64,
+    probe: FailPoint,
+) -> u8 {
+    tokio::select! {
+        code = probe.suppress_if_paused(Box::pin(keep_lease(lease))) => code,
+        never = stalls.run_reporter(&store, generation) => match never {},
+    }
+}
+
+/// Renews the lease, and returns an exit code only when the driver must stop. Unreachable masters block commits but do
+/// not stop the driver, which resumes when they return.
+async fn keep_lease(lease: Lease) -> u8 {
+    loop {
+        match lease.clone().keep().await {
+            LeaseLost::Replaced { generation } => {
+                warn!(generation, "another generation of this driver has been launched");
+                return EXIT_REPLACED;
+            }
+            LeaseLost::Expired { unrenewed_ms } => {
+                // Continuing is safe: nothing can be committed meanwhile, and a successor would fence the next write.
+                warn!(
+                    unrenewed_ms,
+                    "the masters have not renewed the lease; nothing is committed until they do"
+                );
+            }
+        }
+    }
+}
+
+fn exit_code(result: Result<(), EngineError>) -> u8 {
+    let Err(error) = result else { return EXIT_FINISHED };
+    error!(%error, "the stream stops");
+    match error {
+        EngineError::Fenced { .. } | EngineError::Superseded { .. } => EXIT_REPLACED,
+        error if error.is_final() => EXIT_DATA,
+        _ => EXIT_FAILED,
+    }
+}

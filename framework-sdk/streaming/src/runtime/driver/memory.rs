@@ -1,0 +1,204 @@
+//! Driver memory growth: a driver whose predecessor exceeded its memory limit asks the masters to relaunch it with
+//! twice as much, up to `driver.max_mem` and to what an agent can offer.
+//!
+//! The driver decides this, not the masters, so that their supervisor and its stored state stay generic.
+
+use std::time::Duration;
+
+use tepui_proto::resources::Resources;
+use tepui_proto::{MediaType, final_exit, wire};
+use tepui_sdk::environment::DriverEnvironment;
+use tepui_sdk::leader_call::Repeat;
+use tepui_sdk::operator::Client;
+use tepui_sdk::tepui::operator::{Call, Driver, DriverSpec, Response, call};
+use tepui_sdk::transport::{DRIVER_TOKEN, Request};
+use tepui_sdk::v1;
+use tokio::time::Instant;
+use tracing::info;
+
+use super::EXIT_DATA;
+use crate::language::job::Job;
+
+/// Label of a driver whose memory has been raised. Its value is the submitted memory in MiB.
+const SUBMITTED_MEM_LABEL: &str = "tepui.submitted_mem";
+/// Shorter than the lease, which is not yet being renewed.
+const MASTERS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What a starting driver does about its memory.
+pub(super) enum MemoryDecision {
+    /// Run, and show this note in the job's status.
+    Run(Option<String>),
+    /// Exit: the masters launch the next generation with more memory.
+    Relaunch,
+    /// Stop the job with this error.
+    Fail(String),
+}
+
+/// Raises the memory of this driver's job if the previous generation ran out of it.
+pub(super) async fn adjust(job: &Job, environment: &DriverEnvironment) -> anyhow::Result<MemoryDecision> {
+    if environment.generation <= 1 {
+        return Ok(MemoryDecision::Run(None));
+    }
+    let masters = Masters { client: Client::new(environment.masters.clone())?, environment };
+    let driver = masters.read_driver().await?;
+    let mut spec = driver.spec.clone().unwrap_or_default();
+    let mem = mem_mib(&spec.resources);
+    if driver.generation() != environment.generation
+        || exceeded_limit_mib(&driver).is_none_or(|limit| limit < mem)
+    {
+        let note =
+            |submitted| format!("the driver ran out of memory with {submitted} MiB and now has {mem} MiB");
+        return Ok(MemoryDecision::Run(submitted_mem_mib(&spec).map(note)));
+    }
+    let agents = masters.read_agents_mib().await?;
+    let raised = match next_mem_mib(job, mem, &agents) {
+        Ok(raised) => raised,
+        Err(exhausted) => return Ok(MemoryDecision::Fail(exhausted.to_string())),
+    };
+    // Updates are unconditional, so check once more that no operator has changed the job.
+    if masters.read_driver().await?.spec == driver.spec {
+        info!(from_mib = mem, to_mib = raised, "relaunching the driver with more memory");
+        raise(&mut spec, raised);
+        let update_driver = Some(call::UpdateDriver { spec: Some(spec), grace_ms: None });
+        masters.call(call::Type::UpdateDriver, Call { update_driver, ..Call::default() }).await?;
+    }
+    Ok(MemoryDecision::Relaunch)
+}
+
+/// Operator calls that are authenticated by the driver's token.
+struct Masters<'a> {
+    client: Client,
+    environment: &'a DriverEnvironment,
+}
+
+impl Masters<'_> {
+    async fn call(&self, kind: call::Type, call: Call) -> anyhow::Result<Response> {
+        let (call, token) = (Call { r#type: Some(kind.into()), ..call }, &self.environment.token);
+        Ok(self.client.tepui_with(&call, Some(token), Instant::now() + MASTERS_TIMEOUT).await?)
+    }
+
+    async fn read_driver(&self) -> anyhow::Result<Driver> {
+        let get_drivers = Some(call::GetDrivers { name: Some(self.environment.name.clone()) });
+        let response = self.call(call::Type::GetDrivers, Call { get_drivers, ..Call::default() }).await?;
+        Ok(response.get_drivers.unwrap_or_default().drivers.pop().unwrap_or_default())
+    }
+
+    /// Returns the total memory of each agent.
+    async fn read_agents_mib(&self) -> anyhow::Result<Vec<u64>> {
+        let request = Request::post("/api/v1", MediaType::Json, r#"{"type":"GET_AGENTS"}"#.into())
+            .header(DRIVER_TOKEN, &self.environment.token);
+        let response =
+            self.client.caller().call(&request, Repeat::Idempotent, Instant::now() + MASTERS_TIMEOUT).await?;
+        let response: v1::master::Response = wire::decode(MediaType::Json, &response.body)?;
+        let agents = response.get_agents.unwrap_or_default().agents;
+        anyhow::ensure!(!agents.is_empty(), "no agent has reregistered with the leader yet");
+        Ok(agents.iter().map(|agent| mem_mib(&agent.total_resources)).collect())
+    }
+}
+
+/// Gives `spec` the memory that `previous` has grown to, if both were submitted with the same.
+pub(crate) fn inherit(spec: &mut DriverSpec, previous: &DriverSpec, max_mem_mib: u64) {
+    let (submitted, grown) = (mem_mib(&spec.resources), mem_mib(&previous.resources).min(max_mem_mib));
+    if submitted_mem_mib(previous) == Some(submitted) && grown > submitted {
+        raise(spec, grown);
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the driver ran out of memory with {mem_mib} MiB, {limit}. It holds every open window and key: {remedy}, \
+     or keep fewer open (for finite input in time order, set `source.event_time.watermark_delay = \"0s\"`). \
+     State beyond one host needs Spark or Flink"
+)]
+struct MemoryExhausted {
+    mem_mib: u64,
+    limit: &'static str,
+    remedy: &'static str,
+}
+
+/// Returns the memory to try after `mem_mib`, given that of each agent.
+fn next_mem_mib(job: &Job, mem_mib: u64, agents_mib: &[u64]) -> Result<u64, MemoryExhausted> {
+    // The job's executors may all be on the largest agent.
+    let executors_mib = u64::from(job.executors.count) * job.executors.mem_mib;
+    let available = agents_mib.iter().max().map_or(0, |mib| mib - executors_mib.min(mib / 2));
+    let (limit, remedy) = if mem_mib >= job.driver_max_mem_mib {
+        ("which is its limit", "raise `driver.max_mem`")
+    } else if mem_mib >= available {
+        ("and no agent has room for more", "add a larger agent")
+    } else {
+        return Ok((mem_mib * 2).min(job.driver_max_mem_mib).min(available));
+    };
+    Err(MemoryExhausted { mem_mib, limit, remedy })
+}
+
+/// Returns the memory limit that the previous launch exceeded, if it did. Attempts keep only the agent's message.
+fn exceeded_limit_mib(driver: &Driver) -> Option<u64> {
+    let mut earlier = driver.attempts.iter().rev().skip(1).peekable();
+    // The masters give up only after two launches in a row have reported the failure.
+    earlier.next_if(|attempt| final_exit::code_in(attempt.message()) == Some(EXIT_DATA));
+    let (_, amounts) = earlier.next()?.message().split_once("memory limit exceeded: ")?;
+    amounts.split_once("limit ")?.1.split('.').next()?.parse().ok()
+}
+
+fn mem_mib(resources: &[v1::Resource]) -> u64 {
+    Resources::from_proto(resources).map_or(0, |resources| resources.scalar("mem").0.unsigned_abs() / 1000)
+}
+
+/// Returns the memory that a driver had before any growth.
+pub(crate) fn initial_mem_mib(spec: &DriverSpec) -> u64 {
+    submitted_mem_mib(spec).unwrap_or_else(|| mem_mib(&spec.resources))
+}
+
+fn submitted_mem_mib(spec: &DriverSpec) -> Option<u64> {
+    spec.labels.iter().find(|label| label.key() == SUBMITTED_MEM_LABEL)?.value().parse().ok()
+}
+
+fn raise(spec: &mut DriverSpec, to_mib: u64) {
+    let from_mib = mem_mib(&spec.resources);
+    if submitted_mem_mib(spec).is_none() {
+        spec.labels
+            .push(v1::Label { key: Some(SUBMITTED_MEM_LABEL.to_owned()), value: Some(from_mib.to_string()) });
+    }
+    if let Some(scalar) =
+        spec.resources.iter_mut().find(|r| r.name() == "mem").and_then(|r| r.scalar.as_mut())
+    {
+        scalar.value = Some(scalar.value() + (to_mib - from_mib) as f64);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tools::submit::driver_spec;
+
+    fn job() -> Job {
+        let text = "name = 'a'\nsource.kind = 'generator'\nsink.kind = 'stdout'\ncheckpoint.path = '/state'\n\
+                    driver.max_mem = 1000";
+        Job::from_toml_str(text).unwrap()
+    }
+
+    #[test]
+    fn memory_doubles_up_to_the_limit_and_the_largest_agent() {
+        let next = |mem, agents: &[u64]| next_mem_mib(&job(), mem, agents).map_err(|error| error.to_string());
+        assert_eq!(
+            [next(128, &[8000]), next(512, &[8000]), next(512, &[300, 1024])],
+            [Ok(256), Ok(1000), Ok(768)]
+        );
+        assert!(next(1000, &[8000]).unwrap_err().contains("raise `driver.max_mem`"));
+        assert!(next(768, &[1024]).unwrap_err().contains("add a larger agent"));
+    }
+
+    #[test]
+    fn resubmitting_a_job_keeps_the_memory_that_it_has_grown_to() {
+        let submitted = driver_spec(&job()).unwrap();
+        let mut grown = submitted.clone();
+        raise(&mut grown, 256);
+        raise(&mut grown, 512);
+        let mut again = submitted.clone();
+        inherit(&mut again, &grown, 1000);
+        assert_eq!((mem_mib(&again.resources), &again), (512, &grown));
+        let mut explicit = DriverSpec { resources: crate::runtime::driver::scalars(1.0, 300), ..submitted };
+        inherit(&mut explicit, &grown, 1000);
+        assert_eq!(mem_mib(&explicit.resources), 300);
+    }
+}

@@ -1,0 +1,217 @@
+//! Merges slot results into the keyed state, and stages the rows that are due. Only file I/O and exact arithmetic; the
+//! engine makes the decisions.
+
+use super::error::EngineError;
+use crate::connectors::sink::EncodedRows;
+use crate::connectors::sink::files::FileSink;
+use crate::language::value::Value;
+use crate::operators::Aggregator;
+use crate::runtime::batch::{BatchOutcome, SlotResult};
+use crate::storage::register::OutputFile;
+use crate::storage::state::{PendingDelta, ShardedState};
+use crate::storage::{Disk, FileFault};
+
+/// A part is at least this fraction of the parts before it, so that their number grows only logarithmically and the
+/// register can list them all.
+const PART_GROWTH_DIVISOR: usize = 8;
+
+/// The parameters of one batch's merge.
+pub(crate) struct Merger {
+    pub(super) sink: FileSink,
+    pub(super) disk: Disk,
+    pub(super) batch: u64,
+    pub(super) generation: u64,
+    pub(super) watermark_ms: Option<i64>,
+    pub(super) batch_time_ms: i64,
+}
+
+impl Merger {
+    /// Merges `results` into `shards`, advances the watermark, and stages the rows of closed windows and of updated
+    /// running aggregates.
+    pub(super) fn merge(
+        &self,
+        shards: &mut ShardedState,
+        mut results: Vec<SlotResult>,
+    ) -> Result<BatchOutcome, EngineError> {
+        // Slot order is input order, on which deduplication, `first` and `last` depend.
+        results.sort_by_key(|result| result.slot);
+        let operators = shards.operators().clone();
+        if operators.deduplicator.is_some() {
+            self.deduplicate(shards, &mut results)?;
+        } else {
+            results
+                .iter()
+                .filter_map(|result| result.delta.as_ref())
+                .try_for_each(|delta| shards.add(delta))?;
+        }
+        let watermark_ms = operators.watermark_after(self.batch_time_ms, self.watermark_ms);
+        let (closed_output, windows_closed) = match &operators.aggregator {
+            Some(aggregator) => self.emit(aggregator, shards, watermark_ms)?,
+            None => {
+                shards.expire(watermark_ms);
+                (Vec::new(), 0)
+            }
+        };
+        let state = shards.save(self.disk, self.batch, self.generation)?;
+        Ok(BatchOutcome { results, state, closed_output, windows_closed, watermark_ms })
+    }
+
+    /// Completes the work of each slot: drops its duplicates, and aggregates or stages its other rows.
+    fn deduplicate(&self, shards: &mut ShardedState, results: &mut [SlotResult]) -> Result<(), EngineError> {
+        let mut delta = PendingDelta::default();
+        for result in results {
+            let Some(file) = result.delta.take() else { continue };
+            let mut rows = EncodedRows::default();
+            result.filtered +=
+                shards.deduplicate(&file, &mut delta, |row| self.sink.encode(row, &mut rows))?;
+            result.output = self.sink.stage_encoded(self.batch, self.generation, result.slot, &rows)?;
+        }
+        Ok(shards.add_pending(delta, self.disk, self.batch, self.generation)?)
+    }
+
+    /// Advances the watermark. Returns the aggregation's staged output and the number of windows closed.
+    fn emit(
+        &self,
+        aggregator: &Aggregator,
+        shards: &mut ShardedState,
+        watermark_ms: Option<i64>,
+    ) -> Result<(Vec<OutputFile>, u64), EngineError> {
+        let mut parts =
+            PartWriter { merger: self, rows: EncodedRows::default(), staged_bytes: 0, files: Vec::new() };
+        let mut written = Ok(());
+        let mut selector = aggregator.selection().selector(|row| {
+            if written.is_ok() {
+                written = parts.push(row);
+            }
+        });
+        let windows = shards.advance(watermark_ms, |row| selector.push(row).map_err(EngineError::from))?;
+        selector.finish();
+        written?;
+        parts.stage()?;
+        Ok((parts.files, windows))
+    }
+}
+
+/// Stages rows as consecutive files, since one batch may close the entire state. The cuts depend only on the rows.
+struct PartWriter<'a> {
+    merger: &'a Merger,
+    rows: EncodedRows,
+    /// Before compression.
+    staged_bytes: usize,
+    files: Vec<OutputFile>,
+}
+
+impl PartWriter<'_> {
+    fn push(&mut self, row: &[Value]) -> Result<(), FileFault> {
+        self.merger.sink.encode(row, &mut self.rows);
+        let bytes = self.rows.text.len() + self.rows.columns.bytes();
+        if bytes >= self.merger.disk.min_part_bytes.max(self.staged_bytes / PART_GROWTH_DIVISOR) {
+            self.staged_bytes += bytes;
+            self.stage()?;
+        }
+        Ok(())
+    }
+
+    fn stage(&mut self) -> Result<(), FileFault> {
+        let (Merger { sink, batch, generation, .. }, part) = (self.merger, self.files.len() as u32);
+        self.files.extend(sink.stage_encoded(*batch, *generation, part, &self.rows)?);
+        self.rows.text = std::mem::take(&mut self.rows).text;
+        self.rows.text.clear();
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::language::job::Job;
+    use crate::operators::StatefulOperators;
+    use crate::runtime::batch::SlotTask;
+    use crate::runtime::batch::slot::SlotRunner;
+    use crate::storage::position::Range;
+    use crate::storage::register::Committed;
+
+    /// Runs a job without event time, with a new driver for each batch. A batch is its time, the key of its only
+    /// record, and its expected output row. Finally checks that all state has expired at `end_ms`, but not before.
+    fn check_batches(settings: &str, batches: &[(i64, &str, &str)], end_ms: i64) {
+        let (dir, disk) = (tempfile::tempdir().unwrap(), Disk::VOLATILE);
+        let text = format!(
+            "name = 't'\nsource = {{ kind = 'files', path = 'in', columns = [{{ name = 'k' }}] }}\n\
+             sink = {{ kind = 'files', path = 'out' }}\ncheckpoint.path = 'state'\n{settings}"
+        );
+        let job = Job::from_toml_str(&text).unwrap().with_base(dir.path()).unwrap();
+        let sink = FileSink::new(&job, disk);
+        sink.prepare().unwrap();
+        disk.prepare(&job.checkpoint.state_dir()).unwrap();
+        fs::create_dir(dir.path().join("in")).unwrap();
+        let merge = |committed: &Committed, batch_time_ms, results| {
+            let operators = StatefulOperators::new(&job).unwrap();
+            let mut shards = ShardedState::load(operators, &job.checkpoint, committed).unwrap();
+            let watermark_ms = committed.watermark_ms;
+            let merger =
+                Merger { sink: sink.clone(), disk, batch: 1, generation: 1, watermark_ms, batch_time_ms };
+            merger.merge(&mut shards, results).unwrap()
+        };
+        let mut committed = Committed::default();
+        for (time_ms, key, expected) in batches {
+            let (file, line) = (format!("{key}.csv"), format!("{key}\n"));
+            fs::write(dir.path().join("in").join(&file), format!("k\n{line}")).unwrap();
+            let task = SlotTask {
+                ranges: vec![Range {
+                    file,
+                    start: 2,
+                    end: 4,
+                    records: 1,
+                    crc: crc32fast::hash(line.as_bytes()),
+                }],
+                batch_time_ms: Some(*time_ms),
+                watermark_ms: committed.watermark_ms,
+                ..SlotTask::default()
+            };
+            let outcome = merge(&committed, *time_ms, vec![SlotRunner::new(&job, disk).run(&task).unwrap()]);
+            let staged = outcome.closed_output.iter().chain(&outcome.results[0].output);
+            let text: String = staged
+                .map(|file| fs::read_to_string(sink.staging().path.join(&file.staged)).unwrap())
+                .collect();
+            assert_eq!(text.lines().skip(1).collect::<String>(), *expected, "at {time_ms}");
+            (committed.state, committed.watermark_ms) = (outcome.state, outcome.watermark_ms);
+        }
+        let has_state = |time_ms| merge(&committed, time_ms, Vec::new()).state.files().count() > 0;
+        assert!(has_state(end_ms - 1) && !has_state(end_ms));
+    }
+
+    #[test]
+    fn running_aggregates_expire_in_batch_time_even_if_the_clock_steps_back() {
+        check_batches(
+            "aggregate = { keys = ['k'], values = [{ function = 'count', as = 'n' }], expire_after = '100ms' }",
+            &[
+                (0, "a", "a,1"),
+                (99, "a", "a,2"),
+                (198, "a", "a,3"),
+                (298, "a", "a,1"),
+                (500, "b", "b,1"),
+                (300, "a", "a,1"),
+                (599, "a", "a,2"),
+            ],
+            699,
+        );
+    }
+
+    #[test]
+    fn seen_keys_expire_in_batch_time_even_if_the_clock_steps_back() {
+        check_batches(
+            "deduplicate.within = '100ms'",
+            &[
+                (0, "a", "a"),
+                (99, "a", ""),
+                (100, "a", "a"),
+                (500, "b", "b"),
+                (150, "a", "a"),
+                (599, "a", ""),
+            ],
+            600,
+        );
+    }
+}

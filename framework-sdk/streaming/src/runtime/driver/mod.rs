@@ -1,0 +1,41 @@
+//! The driver: the single process that plans and commits a job's batches.
+//!
+//! ```text
+//! main.rs              entry point: runs the parts below concurrently
+//! engine.rs            claim → recover → (run slots → commit → publish)*; generic over register, executors and probe
+//! merge.rs             slot results → keyed state and output files
+//! publisher.rs         committed output → the sink, with retries
+//! masters_register.rs  the register in the masters' log
+//! pool/                executor connections and slot scheduling
+//! framework.rs         offers, launches, reconciliation; fleet.rs: executor accounting
+//! resources.rs         the resources of drivers and executors
+//! memory.rs            relaunches a driver that ran out of memory with more
+//! history.rs           the history of recent batches
+//! requests.rs          savepoints and scaling for the dashboard
+//! error.rs             errors that stop the engine
+//! ```
+
+mod details;
+mod engine;
+mod error;
+mod fleet;
+mod framework;
+mod history;
+mod host_check;
+mod main;
+mod masters_register;
+pub(crate) mod memory;
+mod merge;
+pub(crate) mod pool;
+mod publisher;
+mod requests;
+mod resources;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use engine::{BatchWork, Engine, EngineSetup, SlotExecutor};
+pub use error::EngineError;
+pub use main::{EXIT_DATA, EXIT_FAILED, EXIT_FINISHED, EXIT_REPLACED, driver_main};
+pub(crate) use resources::scalars;
+
+pub use crate::runtime::probe::{NoProbe, Point, Probe, Stopped};

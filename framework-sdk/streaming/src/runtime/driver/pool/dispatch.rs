@@ -1,0 +1,477 @@
+//! Slot scheduler: assigns slots to executors. Pure, with time passed as an argument.
+//!
+//! A slot without a running attempt goes to the executor with the most free capacity. A slot gets a speculative second
+//! attempt on another executor if it exceeds the timeout, or is a straggler once all slots are placed; the first result
+//! wins. The slots of a lost executor are reassigned, but a slot whose executors are killed repeatedly is assumed to be
+//! the cause.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::ConnectionId;
+use crate::language::job::RestartPolicy;
+use crate::runtime::batch::{SlotFailure, SlotResult, SlotTask};
+use crate::runtime::receiver::{ComponentError, RestartDecision, RestartTracker};
+
+/// The batch fails once this many executors have been killed while running the same slot.
+const MAX_EXECUTOR_KILLS: u32 = 3;
+/// Maximum number of ranges listed when describing a slot.
+const MAX_LISTED_RANGES: usize = 3;
+/// Maximum number of concurrent attempts per slot.
+const MAX_CONCURRENT_ATTEMPTS: usize = 2;
+/// A slot is a straggler once it has run this multiple of the median slot duration, and at least the minimum below.
+const STRAGGLER_FACTOR: u64 = 4;
+const STRAGGLER_MIN_MS: u64 = 1000;
+
+#[derive(Debug)]
+struct Attempt {
+    id: String,
+    connection: ConnectionId,
+    started_ms: u64,
+    /// Its executor has stopped responding, so a result is accepted but not awaited.
+    is_suspect: bool,
+}
+
+#[derive(Debug)]
+struct Slot {
+    task: SlotTask,
+    running: Vec<Attempt>,
+    restarts: RestartTracker,
+    last_failure: Option<String>,
+    /// The executor of the last failed attempt. The next attempt avoids it if possible.
+    avoid: Option<ConnectionId>,
+    /// Executors that were lost while running this slot and are not yet known to have been killed.
+    lost: BTreeSet<String>,
+    /// Number of executors that were killed while running this slot.
+    killed: u32,
+    result: Option<SlotResult>,
+}
+
+impl Slot {
+    fn new(task: SlotTask, policy: RestartPolicy) -> Self {
+        let (running, lost) = (Vec::new(), BTreeSet::new());
+        Self {
+            task,
+            running,
+            restarts: RestartTracker::new(policy),
+            last_failure: None,
+            avoid: None,
+            lost,
+            killed: 0,
+            result: None,
+        }
+    }
+
+    /// Describes the slot by its input ranges.
+    fn describe(&self) -> String {
+        let ranges = &self.task.ranges;
+        let named = ranges
+            .iter()
+            .take(MAX_LISTED_RANGES)
+            .map(|r| format!("{} from {} to {}", r.file, r.start, r.end));
+        let named = named.collect::<Vec<_>>().join(", ");
+        let more = ranges.len().saturating_sub(MAX_LISTED_RANGES);
+        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+        format!("slot {} ({named}{more})", self.task.slot)
+    }
+}
+
+/// Scheduling state of the slots of one batch.
+#[derive(Debug)]
+pub(super) struct SlotScheduler {
+    slots: Vec<Slot>,
+    slot_timeout_ms: u64,
+    durations_ms: Vec<u64>,
+}
+
+impl SlotScheduler {
+    pub(super) fn new(tasks: Vec<SlotTask>, slot_timeout_ms: u64, policy: RestartPolicy) -> Self {
+        Self {
+            slots: tasks.into_iter().map(|task| Slot::new(task, policy)).collect(),
+            slot_timeout_ms,
+            durations_ms: Vec::new(),
+        }
+    }
+
+    /// Returns the attempts to start now. `capacity` is each executor's free capacity, and is reduced accordingly.
+    /// `next_id` generates attempt IDs.
+    pub(super) fn assign(
+        &mut self,
+        now_ms: u64,
+        capacity: &mut BTreeMap<ConnectionId, u32>,
+        mut next_id: impl FnMut() -> String,
+    ) -> Vec<(ConnectionId, SlotTask)> {
+        let mut starts = Vec::new();
+        let all_placed = self.slots.iter().all(|slot| slot.result.is_some() || !slot.running.is_empty());
+        let straggler_ms = all_placed.then(|| self.straggler_ms()).flatten();
+        for slot in self.slots.iter_mut().filter(|slot| slot.result.is_none()) {
+            let awaited = slot.running.iter().filter(|attempt| !attempt.is_suspect);
+            let oldest = awaited.clone().map(|attempt| attempt.started_ms).min();
+            let needs_attempt = match oldest {
+                None => true,
+                Some(started_ms) => {
+                    let age_ms = now_ms.saturating_sub(started_ms);
+                    let is_slow =
+                        age_ms >= self.slot_timeout_ms || straggler_ms.is_some_and(|limit| age_ms >= limit);
+                    is_slow && awaited.count() < MAX_CONCURRENT_ATTEMPTS
+                }
+            };
+            if !needs_attempt {
+                continue;
+            }
+            let elsewhere = |id: &ConnectionId| slot.running.iter().all(|attempt| attempt.connection != *id);
+            let Some(connection) = least_loaded(capacity, |id| elsewhere(id) && slot.avoid != Some(*id))
+                .or_else(|| least_loaded(capacity, elsewhere))
+            else {
+                continue;
+            };
+            if let Some(left) = capacity.get_mut(&connection) {
+                *left -= 1;
+            }
+            let attempt = Attempt { id: next_id(), connection, started_ms: now_ms, is_suspect: false };
+            starts.push((connection, SlotTask { attempt: attempt.id.clone(), ..slot.task.clone() }));
+            slot.running.push(attempt);
+        }
+        starts
+    }
+
+    /// Records a result. Results of attempts that are no longer tracked are ignored.
+    pub(super) fn on_done(&mut self, now_ms: u64, done: SlotResult) {
+        let found = self.slots.iter_mut().find(|slot| slot.running.iter().any(|a| a.id == done.attempt));
+        let Some(slot) = found.filter(|slot| slot.result.is_none()) else { return };
+        if let Some(attempt) = slot.running.iter().find(|attempt| attempt.id == done.attempt) {
+            self.durations_ms.push(now_ms.saturating_sub(attempt.started_ms));
+        }
+        slot.running.clear();
+        slot.result = Some(done);
+    }
+
+    /// Records a failed attempt.
+    ///
+    /// # Errors
+    /// If the failure is permanent, or the restart policy allows no more attempts.
+    pub(super) fn on_failed(
+        &mut self,
+        now_ms: u64,
+        attempt: &str,
+        failure: SlotFailure,
+    ) -> Result<(), SlotFailure> {
+        let found = self.slots.iter_mut().find(|slot| slot.running.iter().any(|a| a.id == attempt));
+        let Some(slot) = found else { return Ok(()) };
+        slot.avoid = slot.running.iter().find(|a| a.id == attempt).map(|a| a.connection);
+        slot.running.retain(|a| a.id != attempt);
+        slot.last_failure = Some(failure.message.clone());
+        let fault = if failure.transient { ComponentError::Transient } else { ComponentError::Permanent };
+        match slot.restarts.decide(now_ms, &fault(failure.message.clone()), 0.0) {
+            // No backoff: the retry runs elsewhere, and readers have already retried their source.
+            RestartDecision::Restart { .. } => Ok(()),
+            RestartDecision::Escalate => Err(failure),
+            RestartDecision::Stop => Err(SlotFailure::fatal(failure.message)),
+        }
+    }
+
+    /// Handles an executor that has stopped responding. Its slots also run elsewhere.
+    pub(super) fn on_silent(&mut self, connection: ConnectionId) {
+        let attempts = self.slots.iter_mut().flat_map(|slot| &mut slot.running);
+        for attempt in attempts.filter(|attempt| attempt.connection == connection) {
+            attempt.is_suspect = true;
+        }
+    }
+
+    /// Handles the loss of an executor. Its slots are reassigned, and this does not count as a failure.
+    pub(super) fn on_left(&mut self, connection: ConnectionId, executor: &str) {
+        for slot in &mut self.slots {
+            let before = slot.running.len();
+            slot.running.retain(|attempt| attempt.connection != connection);
+            if slot.running.len() < before {
+                slot.lost.insert(executor.to_owned());
+            }
+        }
+    }
+
+    /// Records that a lost executor was killed, rather than merely disconnected.
+    ///
+    /// # Errors
+    /// If that has happened too often with the same slot.
+    pub(super) fn on_killed(&mut self, executor: &str, reason: &str) -> Result<(), SlotFailure> {
+        for slot in self.slots.iter_mut().filter(|slot| slot.result.is_none()) {
+            slot.killed += u32::from(slot.lost.remove(executor));
+        }
+        // Several slots are suspects if they always ran on the same executors.
+        let suspects =
+            self.slots.iter().filter(|slot| slot.result.is_none() && slot.killed >= MAX_EXECUTOR_KILLS);
+        let suspects: Vec<&Slot> = suspects.collect();
+        let Some(batch) = suspects.first().map(|slot| slot.task.batch) else { return Ok(()) };
+        let named: Vec<String> = suspects.into_iter().map(Slot::describe).collect();
+        Err(SlotFailure::fatal(format!(
+            "{MAX_EXECUTOR_KILLS} executors were killed while running the same part of batch {batch}, \
+             the last with `{reason}`; the cause is probably {}; \
+             if they ran out of memory, raise `executors.mem`",
+            named.join(" or ")
+        )))
+    }
+
+    /// Returns all results, once every slot has one.
+    pub(super) fn take_results(&mut self) -> Option<Vec<SlotResult>> {
+        if self.slots.iter().any(|slot| slot.result.is_none()) {
+            return None;
+        }
+        Some(self.slots.iter_mut().filter_map(|slot| slot.result.take()).collect())
+    }
+
+    /// Returns the accepted result of the slot at `index`, which is never replaced.
+    pub(super) fn result(&self, index: usize) -> Option<&SlotResult> {
+        self.slots.get(index)?.result.as_ref()
+    }
+
+    /// Describes the first slot without a result, and its last failure.
+    pub(super) fn describe_unfinished(&self) -> Option<String> {
+        let slot = self.slots.iter().find(|slot| slot.result.is_none())?;
+        let failed =
+            slot.last_failure.as_ref().map(|reason| format!("; last failure: {reason}")).unwrap_or_default();
+        Some(format!("{} of batch {} is not done{failed}", slot.describe(), slot.task.batch))
+    }
+
+    /// Returns the number of unfinished slots without a running attempt.
+    pub(super) fn waiting(&self) -> usize {
+        self.slots.iter().filter(|slot| slot.result.is_none() && slot.running.is_empty()).count()
+    }
+
+    fn straggler_ms(&self) -> Option<u64> {
+        let mut durations = self.durations_ms.clone();
+        durations.sort_unstable();
+        let median = durations.get(durations.len() / 2)?;
+        Some(median.saturating_mul(STRAGGLER_FACTOR).max(STRAGGLER_MIN_MS))
+    }
+}
+
+fn least_loaded(
+    capacity: &BTreeMap<ConnectionId, u32>,
+    is_eligible: impl Fn(&ConnectionId) -> bool,
+) -> Option<ConnectionId> {
+    capacity
+        .iter()
+        .filter(|(id, left)| **left > 0 && is_eligible(id))
+        .max_by_key(|(_, left)| **left)
+        .map(|(id, _)| *id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::position::Range;
+
+    const A: ConnectionId = ConnectionId(1);
+    const B: ConnectionId = ConnectionId(2);
+
+    fn task(slot: u32) -> SlotTask {
+        SlotTask { generation: 1, batch: 1, plan_hash: "p".into(), slot, ..SlotTask::default() }
+    }
+
+    fn done(slot: u32, attempt: &str) -> SlotResult {
+        SlotResult {
+            generation: 1,
+            batch: 1,
+            plan_hash: "p".into(),
+            slot,
+            attempt: attempt.into(),
+            records: 0,
+            absent: 0,
+            bytes: 0,
+            filtered: 0,
+            late: 0,
+            bad: 0,
+            max_event_ms: None,
+            newest_ms: BTreeMap::new(),
+            absent_columns: None,
+            memory_bytes: 0,
+            samples: Vec::new(),
+            delta: None,
+            output: None,
+        }
+    }
+
+    struct Fixture {
+        scheduler: SlotScheduler,
+        next_attempt: u32,
+    }
+
+    impl Fixture {
+        fn new(slots: u32) -> Self {
+            Self::supervised(slots, "max_restarts = 4")
+        }
+
+        fn supervised(slots: u32, keys: &str) -> Self {
+            let text = format!(
+                "name = 'a'\n[source]\nkind = 'generator'\n[sink]\nkind = 'stdout'\n[checkpoint]\npath = '/s'\n[supervision]\n{keys}"
+            );
+            let policy = crate::language::job::Job::from_toml_str(&text).unwrap().supervision;
+            Self {
+                scheduler: SlotScheduler::new((0..slots).map(task).collect(), 10_000, policy),
+                next_attempt: 0,
+            }
+        }
+
+        /// Assigns slots and returns the started attempts as (executor, slot, attempt).
+        fn assign(&mut self, now_ms: u64, capacity: &[(ConnectionId, u32)]) -> Vec<(u64, u32, String)> {
+            let mut capacity = capacity.iter().copied().collect();
+            let counter = &mut self.next_attempt;
+            let next_id = || {
+                *counter += 1;
+                format!("t{counter}")
+            };
+            let starts = self.scheduler.assign(now_ms, &mut capacity, next_id);
+            starts.into_iter().map(|(id, task)| (id.0, task.slot, task.attempt)).collect()
+        }
+    }
+
+    fn starts(list: &[(u64, u32, &str)]) -> Vec<(u64, u32, String)> {
+        list.iter().map(|(id, slot, attempt)| (*id, *slot, (*attempt).to_owned())).collect()
+    }
+
+    #[test]
+    fn slots_are_spread_by_free_capacity() {
+        let mut fixture = Fixture::new(4);
+        assert_eq!(fixture.assign(0, &[(A, 1), (B, 2)]), starts(&[(2, 0, "t1"), (2, 1, "t2"), (1, 2, "t3")]));
+        assert_eq!(fixture.scheduler.waiting(), 1);
+        assert_eq!(fixture.assign(1, &[(A, 0), (B, 0)]), []);
+        fixture.scheduler.on_done(5, done(0, "t1"));
+        assert_eq!(fixture.assign(5, &[(A, 0), (B, 1)]), starts(&[(2, 3, "t4")]));
+        assert!(fixture.scheduler.take_results().is_none());
+        for (slot, attempt) in [(1, "t2"), (2, "t3"), (3, "t4")] {
+            fixture.scheduler.on_done(9, done(slot, attempt));
+        }
+        assert_eq!(fixture.scheduler.take_results().unwrap().len(), 4);
+    }
+
+    #[test]
+    fn a_lost_executors_slots_run_elsewhere() {
+        let mut fixture = Fixture::new(3);
+        assert_eq!(fixture.assign(0, &[(A, 3)]).len(), 3);
+        fixture.scheduler.on_done(1, done(1, "t2"));
+        fixture.scheduler.on_left(A, "a");
+        assert_eq!(fixture.assign(2, &[(B, 5)]), starts(&[(2, 0, "t4"), (2, 2, "t5")]));
+        fixture.scheduler.on_done(3, done(0, "t1"));
+        assert_eq!(fixture.scheduler.waiting(), 0);
+        assert!(fixture.scheduler.take_results().is_none(), "the result of a lost attempt is ignored");
+    }
+
+    #[test]
+    fn a_silent_executors_slot_runs_elsewhere_and_its_result_still_counts() {
+        let mut fixture = Fixture::new(1);
+        fixture.assign(0, &[(A, 1)]);
+        fixture.scheduler.on_silent(A);
+        assert_eq!(fixture.assign(1, &[(B, 2)]), starts(&[(2, 0, "t2")]));
+        assert_eq!(fixture.assign(2, &[(ConnectionId(3), 1)]), []);
+
+        fixture.scheduler.on_done(3, done(0, "t1"));
+        assert_eq!(fixture.scheduler.take_results().unwrap()[0].attempt, "t1");
+    }
+
+    #[test]
+    fn a_slot_that_kills_its_executors_ends_the_batch() {
+        let mut fixture = Fixture::new(2);
+        let range = |n: u64| Range { file: format!("f{n}"), start: n, end: 9, records: 1, crc: 0 };
+        fixture.scheduler.slots[1].task.ranges = (1..6).map(range).collect();
+        // Executors that merely disconnect do not count, however many there are.
+        for n in 0..20 {
+            fixture.assign(n, &[(A, 2)]);
+            fixture.scheduler.on_left(A, &format!("silent-{n}"));
+        }
+        for n in 1..=MAX_EXECUTOR_KILLS {
+            let name = format!("x{n}");
+            fixture.assign(20, &[(A, 2)]);
+            if n == 2 {
+                let attempt = fixture.scheduler.slots[0].running[0].id.clone();
+                fixture.scheduler.on_done(21, done(0, &attempt));
+            }
+            fixture.scheduler.on_left(A, &name);
+            assert_eq!(fixture.scheduler.on_killed("stranger", "SIGKILL"), Ok(()));
+            let result = fixture.scheduler.on_killed(&name, "SIGKILL");
+            if n < MAX_EXECUTOR_KILLS {
+                assert_eq!(result, Ok(()));
+                assert_eq!(
+                    fixture.scheduler.on_killed(&name, "SIGKILL"),
+                    Ok(()),
+                    "a duplicate report is ignored"
+                );
+                continue;
+            }
+            let failure = result.unwrap_err();
+            assert!(!failure.transient);
+            for part in ["batch 1,", "SIGKILL", "slot 1 (f1 from 1 to 9, f2", "f3 from 3 to 9 and 2 more)"] {
+                assert!(failure.message.contains(part), "{part}: {failure}");
+            }
+            assert!(!failure.message.contains("slot 0"), "{failure}");
+        }
+    }
+
+    #[test]
+    fn slow_slots_get_a_second_attempt_and_the_first_result_wins() {
+        let mut fixture = Fixture::new(2);
+        fixture.assign(0, &[(A, 2)]);
+        assert_eq!(fixture.assign(9_999, &[(B, 2)]), []);
+        assert_eq!(fixture.assign(10_000, &[(A, 2)]), [], "a second attempt needs another executor");
+        assert_eq!(fixture.assign(10_000, &[(B, 1)]), starts(&[(2, 0, "t3")]));
+        assert_eq!(fixture.assign(30_000, &[(B, 0)]), []);
+        fixture.scheduler.on_done(30_001, done(0, "t3"));
+        fixture.scheduler.on_done(30_002, done(0, "t1"));
+        fixture.scheduler.on_done(30_003, done(1, "t2"));
+        let results = fixture.scheduler.take_results().unwrap();
+        assert_eq!(results.iter().map(|d| d.attempt.as_str()).collect::<Vec<_>>(), ["t3", "t2"]);
+    }
+
+    #[test]
+    fn a_straggler_gets_a_second_attempt_once_all_slots_are_placed() {
+        let mut fixture = Fixture::new(3);
+        fixture.assign(0, &[(A, 3)]);
+        fixture.scheduler.on_done(400, done(0, "t1"));
+        fixture.scheduler.on_done(500, done(1, "t2"));
+        assert_eq!(fixture.assign(1_999, &[(B, 1)]), []);
+        assert_eq!(fixture.assign(2_000, &[(B, 1)]), starts(&[(2, 2, "t4")]));
+    }
+
+    #[test]
+    fn failed_slots_are_retried_elsewhere_up_to_a_limit() {
+        let mut fixture = Fixture::new(1);
+        let transient = || SlotFailure::transient("disk");
+        assert_eq!(fixture.assign(0, &[(A, 1)]).len(), 1);
+        assert_eq!(fixture.scheduler.on_failed(0, "t1", transient()), Ok(()));
+        assert_eq!(fixture.assign(0, &[(A, 5), (B, 1)]), starts(&[(2, 0, "t2")]));
+        assert_eq!(
+            fixture.scheduler.on_failed(0, "t1", transient()),
+            Ok(()),
+            "the attempt has already ended"
+        );
+        assert_eq!(
+            fixture.scheduler.describe_unfinished().unwrap(),
+            "slot 0 () of batch 1 is not done; last failure: disk"
+        );
+        for attempt in 2..5 {
+            assert_eq!(fixture.scheduler.on_failed(0, &format!("t{attempt}"), transient()), Ok(()));
+            fixture.assign(0, &[(A, 1)]);
+        }
+        assert!(fixture.scheduler.on_failed(0, "t5", transient()).is_err());
+
+        let mut fixture = Fixture::new(1);
+        fixture.assign(0, &[(A, 1)]);
+        assert_eq!(
+            fixture.scheduler.on_failed(0, "t1", SlotFailure::fatal("data")),
+            Err(SlotFailure::fatal("data"))
+        );
+    }
+
+    #[test]
+    fn failures_count_within_a_window_and_then_escalate_or_stop() {
+        for (keys, ends_only_the_driver) in [("", true), ("on_exhausted = 'stop'", false)] {
+            let mut fixture = Fixture::supervised(1, keys);
+            let mut fail = |now_ms| {
+                let (_, _, attempt) = fixture.assign(now_ms, &[(A, 1)]).remove(0);
+                fixture.scheduler.on_failed(now_ms, &attempt, SlotFailure::transient("disk"))
+            };
+            for now_ms in [[0; 10], [60_000; 10]].concat() {
+                assert_eq!(fail(now_ms), Ok(()));
+            }
+            assert_eq!(fail(119_999).unwrap_err().transient, ends_only_the_driver);
+        }
+    }
+}

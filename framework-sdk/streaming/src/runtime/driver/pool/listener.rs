@@ -1,0 +1,206 @@
+//! Executor listener: accepts connections and runs the handshake, which authenticates both sides and tells the executor
+//! the driver's generation.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tepui_tls::{MaybeTls, Tls};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::timeout;
+use tracing::{debug, info, warn};
+
+use super::connection::Connection;
+use super::{ConnectedExecutors, ConnectionId, OUTBOX_CAPACITY, PoolEvent};
+use crate::language::job::{Input, Job};
+use crate::runtime::environment;
+use crate::runtime::wire::auth::{self, JobKey};
+use crate::runtime::wire::{
+    FromExecutor, HANDSHAKE_TIMEOUT, HandshakeError, ToExecutor, read_handshake_frame, write_frame,
+};
+
+/// Maximum number of concurrent connections. Further ones wait in the listen backlog.
+const MAX_CONNECTIONS: usize = 2048;
+/// Maximum number of concurrent handshakes. A further one ends the oldest, so stalled peers cannot keep executors out.
+const MAX_HANDSHAKES: usize = 256;
+
+/// The job identity and key against which executors are checked.
+#[derive(Clone)]
+pub(crate) struct Admission {
+    pub(crate) job: String,
+    pub(crate) job_hash: String,
+    pub(crate) work_hash: String,
+    pub(crate) parses_input: bool,
+    pub(crate) generation: u64,
+    pub(crate) key: JobKey,
+    /// Whether executors without TLS are replaced. Those with TLS are always accepted.
+    pub(crate) requires_tls: bool,
+    tls: Tls,
+}
+
+impl Admission {
+    pub(crate) fn new(job: &Job, generation: u64, key: JobKey) -> Self {
+        let (job_hash, work_hash) = (job.text_hash(), job.work_hash());
+        let parses_input = !matches!(job.source.input, Input::Generator(_));
+        let (tls, requires_tls) = (Tls::new(), environment::cluster_ca().is_some());
+        key.configure_tls(&tls);
+        Self { job: job.name.clone(), job_hash, work_hash, parses_input, generation, key, requires_tls, tls }
+    }
+}
+
+/// An executor that has completed the handshake.
+struct AdmittedExecutor {
+    executor: String,
+    capacity: u32,
+    stream: MaybeTls,
+}
+
+/// Accepts executors for as long as it is polled.
+pub(crate) struct Listener {
+    listener: TcpListener,
+    admission: Admission,
+    connected: ConnectedExecutors,
+    events: mpsc::Sender<PoolEvent>,
+}
+
+impl Listener {
+    pub(crate) fn new(
+        listener: TcpListener,
+        admission: Admission,
+        connected: ConnectedExecutors,
+        events: mpsc::Sender<PoolEvent>,
+    ) -> Self {
+        Self { listener, admission, connected, events }
+    }
+
+    /// Runs until dropped, which closes all connections.
+    pub(crate) async fn run(self) {
+        let mut connections = JoinSet::new();
+        let (mut handshakes, mut pending) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
+        let mut next = 0;
+        loop {
+            tokio::select! {
+                accepted = self.listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
+                    Ok((stream, peer)) => {
+                        pending.retain(|handshake| !handshake.is_finished());
+                        if pending.len() >= MAX_HANDSHAKES && let Some(oldest) = pending.pop_front() {
+                            oldest.abort();
+                        }
+                        pending.push_back(handshakes.spawn(admit(stream, peer, self.admission.clone())));
+                        tokio::task::yield_now().await;
+                    }
+                    Err(error) => {
+                        warn!(%error, "failed to accept an executor connection");
+                        tokio::time::sleep(Duration::from_millis(100)).await;
+                    }
+                },
+                Some(ended) = handshakes.join_next() => if let Ok(Some((admitted, peer))) = ended {
+                    next += 1;
+                    let (connected, events) = (self.connected.clone(), self.events.clone());
+                    connections.spawn(serve(ConnectionId(next), admitted, peer, connected, events));
+                },
+                Some(ended) = connections.join_next() => {
+                    if let Err(error) = ended {
+                        warn!(%error, "executor connection task failed");
+                    }
+                }
+            }
+        }
+    }
+}
+
+async fn admit(
+    stream: TcpStream,
+    peer: SocketAddr,
+    admission: Admission,
+) -> Option<(AdmittedExecutor, SocketAddr)> {
+    match timeout(HANDSHAKE_TIMEOUT, handshake(stream, &admission)).await {
+        Ok(Ok(admitted)) => return Some((admitted, peer)),
+        Ok(Err(error)) => info!(%peer, reason = error.to_string(), "executor rejected"),
+        Err(_) => info!(%peer, "executor rejected: handshake timed out"),
+    }
+    None
+}
+
+async fn serve(
+    id: ConnectionId,
+    admitted: AdmittedExecutor,
+    peer: SocketAddr,
+    connected: ConnectedExecutors,
+    events: mpsc::Sender<PoolEvent>,
+) {
+    let (outbox, frames) = mpsc::channel(OUTBOX_CAPACITY);
+    let AdmittedExecutor { executor, capacity, stream } = admitted;
+    info!(executor, capacity, %peer, tls = stream.is_tls(), "executor connected");
+    connected.join(id, &executor, outbox.clone());
+    let joined = PoolEvent::Joined { connection: id, executor: executor.clone(), capacity, outbox };
+    let reason = if events.send(joined).await.is_ok() {
+        Connection::new(id, stream, frames, events.clone(), connected.clone()).run().await
+    } else {
+        "the driver is shutting down".to_owned()
+    };
+    connected.leave(id);
+    info!(executor, reason, "executor disconnected");
+    if events.send(PoolEvent::Left { connection: id }).await.is_err() {
+        debug!(executor, "the engine has stopped; dropping the disconnect event");
+    }
+}
+
+async fn handshake(stream: TcpStream, admission: &Admission) -> Result<AdmittedExecutor, HandshakeError> {
+    drop(stream.set_nodelay(true));
+    let (mut stream, connection) = admission.tls.accept(stream).await.map_err(HandshakeError::Tls)?;
+    // Otherwise a relay could pass off the handshake of a plain executor as encrypted.
+    if connection.tls && connection.host.is_none() {
+        return Err(HandshakeError::UnauthenticatedExecutor);
+    }
+    let hello = read_handshake_frame(&mut stream).await?;
+    let FromExecutor::Hello {
+        job,
+        job_hash,
+        work_hash,
+        reads_formats,
+        executor,
+        capacity,
+        highest_generation,
+        nonce: peer_nonce,
+    } = hello
+    else {
+        return Err(HandshakeError::ExpectedHello);
+    };
+    let rejection = if job != admission.job {
+        Some((format!("the executor belongs to job {job}"), false))
+    } else if highest_generation > admission.generation {
+        Some((format!("the executor has already seen newer generation {highest_generation}"), false))
+    } else if job_hash != admission.job_hash && work_hash.as_ref() != Some(&admission.work_hash) {
+        // It was launched for an older job file and is of no use for this one.
+        Some(("the executor has a different job file".to_owned(), true))
+    } else if admission.parses_input && !reads_formats {
+        Some(("the executor is from an older release".to_owned(), true))
+    } else if admission.requires_tls && !connection.tls {
+        // It lacks the CA too, so it could not find the next driver once the masters require TLS.
+        Some(("the executor does not use TLS".to_owned(), true))
+    } else {
+        None
+    };
+    let (generation, own_nonce) = (admission.generation.to_string(), auth::nonce());
+    let mac =
+        admission.key.mac(&auth::driver_mac_input(&admission.job, &generation, &peer_nonce, &own_nonce));
+    let welcome = ToExecutor::Welcome { generation: admission.generation, nonce: own_nonce.clone(), mac };
+    write_frame(&mut stream, &welcome).await?;
+    let FromExecutor::Proof { mac } = read_handshake_frame(&mut stream).await? else {
+        return Err(HandshakeError::ExpectedProof);
+    };
+    if !admission
+        .key
+        .verify(&auth::executor_mac_input(&admission.job, &executor, &own_nonce, &peer_nonce), &mac)
+    {
+        return Err(HandshakeError::UnauthenticatedExecutor);
+    }
+    if let Some((reason, exit)) = rejection {
+        write_frame(&mut stream, &ToExecutor::Stop { reason: reason.clone(), exit }).await?;
+        return Err(HandshakeError::Rejected(reason));
+    }
+    Ok(AdmittedExecutor { executor, capacity: capacity.clamp(1, 1024), stream })
+}

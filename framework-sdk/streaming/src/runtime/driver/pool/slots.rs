@@ -1,0 +1,198 @@
+//! The engine's `SlotExecutor` implementation for a cluster: runs a batch's slots on the connected executors.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::{Instant, interval};
+use tracing::{debug, info, warn};
+
+use super::dispatch::SlotScheduler;
+use super::{ConnectedExecutors, ConnectionId, PoolEvent};
+use crate::language::job::RestartPolicy;
+use crate::runtime::batch::{SlotFailure, SlotResult};
+use crate::runtime::driver::{BatchWork, Point, Probe, SlotExecutor};
+use crate::runtime::wire::ToExecutor;
+use crate::storage::backends::cluster::StoreDelay;
+use crate::storage::stall::{StallReason, StallTracker};
+
+/// Interval between checks for slow slots.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between warnings about unfinished slots.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+const NO_EXECUTORS: &str = "none is connected; check that an agent has room for `executors.cpus` and \
+    `executors.mem` and shares the job's directories, and see the stderr of running executors";
+
+struct Executor {
+    name: String,
+    capacity: u32,
+    outbox: mpsc::Sender<ToExecutor>,
+    /// Attempts without a result yet, including those of earlier batches.
+    running: BTreeSet<String>,
+}
+
+/// Runs slots on executors connected over TCP.
+pub(crate) struct PoolSlots<P> {
+    events: mpsc::Receiver<PoolEvent>,
+    executors: BTreeMap<ConnectionId, Executor>,
+    slot_timeout_ms: u64,
+    policy: RestartPolicy,
+    started_at: Instant,
+    probe: P,
+    connected: ConnectedExecutors,
+}
+
+impl<P: Probe> PoolSlots<P> {
+    pub(crate) fn new(
+        events: mpsc::Receiver<PoolEvent>,
+        slot_timeout: Duration,
+        policy: RestartPolicy,
+        probe: P,
+        connected: ConnectedExecutors,
+    ) -> Self {
+        let slot_timeout_ms = u64::try_from(slot_timeout.as_millis()).unwrap_or(u64::MAX);
+        Self {
+            events,
+            executors: BTreeMap::new(),
+            slot_timeout_ms,
+            policy,
+            started_at: Instant::now(),
+            probe,
+            connected,
+        }
+    }
+
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn start_attempts(&mut self, scheduler: &mut SlotScheduler) {
+        let free = |executor: &Executor| {
+            executor.capacity.saturating_sub(u32::try_from(executor.running.len()).unwrap_or(u32::MAX))
+        };
+        let mut capacity = BTreeMap::new();
+        for (id, executor) in &self.executors {
+            if self.connected.is_silent(*id) {
+                scheduler.on_silent(*id);
+            } else {
+                capacity.insert(*id, free(executor));
+            }
+        }
+
+        let new_name = || uuid::Uuid::new_v4().simple().to_string();
+        for (connection, task) in scheduler.assign(self.now_ms(), &mut capacity, new_name) {
+            let Some(executor) = self.executors.get_mut(&connection) else { continue };
+            debug!(executor = executor.name, batch = task.batch, slot = task.slot, "slot started");
+            executor.running.insert(task.attempt.clone());
+            if executor.outbox.try_send(ToExecutor::Run { task }).is_err() {
+                // The queue is full or closed. Either way the executor is unusable, and its connection will end.
+                self.remove_executor(connection, scheduler);
+            }
+        }
+    }
+
+    /// Removes an executor and reassigns its slots. Idempotent.
+    fn remove_executor(&mut self, connection: ConnectionId, scheduler: &mut SlotScheduler) {
+        let Some(executor) = self.executors.remove(&connection) else { return };
+        if !executor.running.is_empty() {
+            info!(executor = executor.name, slots = executor.running.len(), "reassigning its slots");
+        }
+        scheduler.on_left(connection, &executor.name);
+    }
+
+    async fn on_event(
+        &mut self,
+        event: PoolEvent,
+        scheduler: &mut SlotScheduler,
+        batch: u64,
+    ) -> Result<(), SlotFailure> {
+        match event {
+            PoolEvent::Joined { connection, executor, capacity, outbox } => {
+                let joined = Executor { name: executor, capacity, outbox, running: BTreeSet::new() };
+                self.executors.insert(connection, joined);
+            }
+            PoolEvent::Left { connection } => self.remove_executor(connection, scheduler),
+            PoolEvent::Killed { executor, reason } => {
+                let connections = self.executors.iter().filter(|(_, known)| known.name == executor);
+                let connections: Vec<ConnectionId> = connections.map(|(id, _)| *id).collect();
+                for connection in connections {
+                    self.remove_executor(connection, scheduler);
+                }
+                scheduler.on_killed(&executor, &reason)?;
+            }
+            PoolEvent::Done { connection, result } => {
+                if let Some(executor) = self.executors.get_mut(&connection) {
+                    executor.running.remove(&result.attempt);
+                }
+                scheduler.on_done(self.now_ms(), *result);
+                let stopped = self.probe.reach(Point::MidSlots, batch).await;
+                stopped.map_err(|stopped| SlotFailure::transient(stopped.to_string()))?;
+            }
+            PoolEvent::Failed { connection, attempt, failure } => {
+                if let Some(executor) = self.executors.get_mut(&connection) {
+                    executor.running.remove(&attempt);
+                    warn!(executor = executor.name, batch, %failure, "slot failed");
+                }
+                scheduler.on_failed(self.now_ms(), &attempt, failure)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<P: Probe> SlotExecutor for PoolSlots<P> {
+    async fn run(&mut self, work: BatchWork, stalls: &StallTracker) -> Result<Vec<SlotResult>, SlotFailure> {
+        let mut scheduler = SlotScheduler::new(work.tasks, self.slot_timeout_ms, self.policy);
+        let mut ticks = interval(CHECK_INTERVAL);
+        let start = Instant::now();
+        let mut warn_at = start + WARNING_INTERVAL;
+        let mut reported = 0;
+        loop {
+            self.connected.health()?;
+            let hold = self.connected.hold.borrow().clone();
+            if hold.is_none() {
+                self.start_attempts(&mut scheduler);
+            }
+            while let Some(result) = scheduler.result(reported) {
+                work.early_results.report(result);
+                reported += 1;
+            }
+            if let Some(results) = scheduler.take_results() {
+                stalls.set(StallReason::Executors, None);
+                return Ok(results);
+            }
+            let stall_reason = if hold.is_some() {
+                hold
+            } else if let Some(delay) = self.connected.store_delay() {
+                Some(delay.describe())
+            } else if self.executors.is_empty() {
+                Some(self.warning().unwrap_or_else(|| NO_EXECUTORS.to_owned()))
+            } else if start.elapsed() >= WARNING_INTERVAL {
+                scheduler.describe_unfinished()
+            } else {
+                None
+            };
+            stalls.set(StallReason::Executors, stall_reason.as_deref());
+            if Instant::now() >= warn_at {
+                warn_at += WARNING_INTERVAL;
+                let (waiting, executors) = (scheduler.waiting(), self.executors.len());
+                warn!(
+                    batch = work.batch,
+                    waiting, executors, "slots are still running or waiting for executors"
+                );
+            }
+            tokio::select! {
+                event = self.events.recv() => match event {
+                    Some(event) => self.on_event(event, &mut scheduler, work.batch).await?,
+                    None => return Err(SlotFailure::transient("the executor listener has stopped")),
+                },
+                _ = ticks.tick() => {}
+            }
+        }
+    }
+
+    fn warning(&self) -> Option<String> {
+        let throttled = self.connected.store_delay().filter(|delay| *delay == StoreDelay::Throttled);
+        self.connected.health().ok().flatten().or(throttled.map(|delay| delay.describe()))
+    }
+}

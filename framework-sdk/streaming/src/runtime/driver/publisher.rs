@@ -1,0 +1,225 @@
+//! Publisher: delivers the staged output of a committed batch to the job's sink, retrying transient errors without a
+//! limit.
+
+use tokio::task::JoinSet;
+
+use super::engine::blocking;
+use super::error::EngineError;
+use crate::connectors::sink::files::FileSink;
+use crate::connectors::sink::kafka::KafkaPublisher;
+use crate::connectors::sink::postgres::PostgresPublisher;
+use crate::connectors::sink::stdout::StdoutPublisher;
+use crate::connectors::sink::table::TablePublisher;
+use crate::connectors::sink::webhook::{GENERATIONS_PER_RESTORE, WebhookPublisher};
+use crate::connectors::sink::{PublishRetry, Refused};
+use crate::language::job::{Job, SinkTarget};
+use crate::runtime::probe::{Point, Probe};
+use crate::storage::Disk;
+use crate::storage::register::{OutputFile, Register, RegisterStore};
+use crate::storage::stall::StallTracker;
+
+/// Number of files published concurrently. Each waits for an fsync.
+const MAX_CONCURRENT_FILES: usize = 8;
+
+/// The publisher for a job's sink. With every variant it is safe to publish a batch again.
+pub(crate) enum Publisher {
+    Files(FileSink),
+    Postgres(Box<PostgresPublisher>),
+    Webhook(WebhookPublisher),
+    Kafka(Box<KafkaPublisher>),
+    Table(TablePublisher),
+    Stdout(StdoutPublisher),
+}
+
+impl Publisher {
+    /// Treats the staged rows that the target can never take as bad records, before `register` is committed.
+    pub(super) async fn screen(
+        &mut self,
+        job: &Job,
+        disk: Disk,
+        register: &mut Register,
+        stalls: &StallTracker,
+    ) -> Result<(), EngineError> {
+        match self {
+            Self::Kafka(sink) => Ok(Box::pin(sink.screen(job, disk, register, stalls)).await?),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn new(job: &Job, sink: &FileSink, disk: Disk) -> Self {
+        let staging = sink.staging().to_owned();
+        match &job.sink.target {
+            SinkTarget::Files => Self::Files(sink.clone()),
+            SinkTarget::Postgres(table) => Self::Postgres(Box::new(PostgresPublisher::new(
+                job,
+                table,
+                staging,
+                disk.publishes_idempotently(),
+            ))),
+            SinkTarget::Webhook(webhook) => Self::Webhook(WebhookPublisher::new(webhook, staging)),
+            SinkTarget::Table(key) => Self::Table(TablePublisher::new(key, staging)),
+            SinkTarget::Stdout => Self::Stdout(StdoutPublisher::new(staging)),
+            SinkTarget::Kafka(target) => Self::Kafka(Box::new(KafkaPublisher::new(
+                job,
+                target,
+                staging,
+                disk.publishes_idempotently(),
+            ))),
+        }
+    }
+
+    /// Checks, after a driver's first publication, that the sink's marker is not ahead of the register. The job would
+    /// skip the batches up to the marker, although it may divide the input differently this time.
+    ///
+    /// # Errors
+    /// If it is ahead. A driver that has merely been replaced finds that out when it records the error.
+    pub(super) async fn check_marker(
+        &mut self,
+        register: &Register,
+        stalls: &StallTracker,
+    ) -> Result<(), EngineError> {
+        let marked = match self {
+            Self::Postgres(sink) => sink.marked_batch,
+            Self::Kafka(sink) => {
+                let mut retry = PublishRetry::new(stalls);
+                let marked = loop {
+                    match Box::pin(sink.find_marked_batch(register)).await {
+                        Ok(marked) => break marked,
+                        Err(error) => retry.back_off(error).await?,
+                    }
+                };
+                retry.finish();
+                marked
+            }
+            // Listing a large sink would delay every failover.
+            Self::Files(sink) if register.generation >= GENERATIONS_PER_RESTORE => {
+                return check_newest_batch(sink.clone(), register.committed.batch).await;
+            }
+            _ => return Ok(()),
+        };
+
+        let batch = register.committed.batch;
+        if marked > batch {
+            let remedy = match self {
+                Self::Kafka(sink) => sink.describe_rewind(register),
+                _ => format!("set `batch` to {batch} in the job's row of tepui_stream_commit"),
+            };
+            let message = format!(
+                "it already has batch {marked}, but the job is at batch {batch}, so the job was restored from older \
+                 state; {remedy} and submit the job again, which repeats the output after batch {batch}"
+            );
+            return Err(Refused { key: "sink", message }.into());
+        }
+        Ok(())
+    }
+
+    /// Publishes the last committed batch of `register`, retrying transient errors.
+    ///
+    /// # Errors
+    /// If the sink rejects it permanently, or the probe stops the engine.
+    pub(super) async fn publish(
+        &mut self,
+        register: &Register,
+        store: &impl RegisterStore,
+        probe: &impl Probe,
+        stalls: &StallTracker,
+    ) -> Result<(), EngineError> {
+        let batch = register.committed.batch;
+        let mut retry = PublishRetry::new(stalls);
+        match self {
+            Self::Files(sink) => {
+                if batch == 0 {
+                    // Check that publishing works before anything is committed.
+                    let (sink, generation) = (sink.clone(), register.generation);
+                    blocking(move || sink.check_publishable(generation)).await??;
+                }
+                let files = &register.committed.outputs;
+                let (first, others) = files.split_at(files.len().min(1));
+                publish_files(sink, first).await?;
+                if !others.is_empty() {
+                    probe.reach(Point::MidPublish, batch).await?;
+                }
+                for group in others.chunks(MAX_CONCURRENT_FILES) {
+                    publish_files(sink, group).await?;
+                }
+            }
+            Self::Postgres(sink) => loop {
+                let loaded = match sink.load(register).await {
+                    Ok(Some(loaded)) => loaded,
+                    Ok(None) => break,
+                    Err(error) => {
+                        retry.back_off(error).await?;
+                        continue;
+                    }
+                };
+                probe.reach(Point::MidPublish, batch).await?;
+                match loaded.apply().await {
+                    Ok(()) => break,
+                    Err(error) => retry.back_off(error).await?,
+                }
+            },
+            Self::Kafka(sink) => loop {
+                match sink.send(register).await {
+                    Ok(true) => {}
+                    Ok(false) => break,
+                    Err(error) => {
+                        retry.back_off(error).await?;
+                        continue;
+                    }
+                }
+                probe.reach(Point::MidPublish, batch).await?;
+                match sink.commit(register).await {
+                    Ok(()) => break,
+                    Err(error) => retry.back_off(error).await?,
+                }
+            },
+            Self::Table(sink) => {
+                while let Err(error) = sink.write(register, store).await {
+                    retry.back_off(error).await?;
+                }
+            }
+            Self::Stdout(sink) => {
+                while let Err(error) = sink.print(register).await {
+                    retry.back_off(error).await?;
+                }
+            }
+            Self::Webhook(sink) => {
+                for part in 0..register.committed.outputs.len() {
+                    if part == 1 {
+                        probe.reach(Point::MidPublish, batch).await?;
+                    }
+                    while let Err(error) = sink.send(register, part).await {
+                        retry.back_off(error).await?;
+                    }
+                }
+            }
+        }
+        retry.finish();
+        Ok(())
+    }
+}
+
+/// Fails if a file sink has output after `batch`, which the job would publish again under other names.
+async fn check_newest_batch(sink: FileSink, batch: u64) -> Result<(), EngineError> {
+    let newest = blocking(move || sink.find_newest_batch()).await??.unwrap_or(0);
+    if newest <= batch {
+        return Ok(());
+    }
+    let message = format!(
+        "it already has batch {newest}, but the job is at batch {batch}, so the job was restored from older state; \
+         move the directories after batch={batch:010} away and submit the job again, which rewrites their rows"
+    );
+    Err(Refused { key: "sink.path", message }.into())
+}
+
+async fn publish_files(sink: &FileSink, files: &[OutputFile]) -> Result<(), EngineError> {
+    let mut publishing = JoinSet::new();
+    for file in files {
+        let (sink, file) = (sink.clone(), file.clone());
+        publishing.spawn_blocking(move || sink.publish(&file));
+    }
+    while let Some(published) = publishing.join_next().await {
+        published.map_err(|error| EngineError::Thread(error.to_string()))??;
+    }
+    Ok(())
+}

@@ -1,0 +1,129 @@
+//! Request server: executes the dashboard's actions that need the job's files or its parser. The masters authorize and
+//! relay them.
+//!
+//! It has its own thread, because copying a savepoint blocks. A response is the JSON of a `Result<String, String>`.
+
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::Deserialize;
+use tepui_sdk::environment::DriverEnvironment;
+use tepui_sdk::operator::Client;
+use tepui_sdk::relay::RequestReceiver;
+use tepui_sdk::state::RegisterClient;
+use tepui_sdk::tepui::operator::{DriverSpec, RelayedMessage};
+use tracing::{debug, warn};
+
+use crate::runtime::{environment, savepoint};
+use crate::storage::register::{REGISTER_KEY, StoreError};
+use crate::tools::submit;
+
+const RETRY_DELAY: Duration = Duration::from_secs(3);
+/// How long a savepoint waits for its batch's output to be published.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_CACHED_RESPONSES: usize = 8;
+
+#[derive(Deserialize)]
+struct Request {
+    /// Idempotency key.
+    key: String,
+    command: Command,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Command {
+    Savepoint {
+        path: PathBuf,
+    },
+    /// Returns the encoded `job` with another number of executors. The masters then update the driver.
+    Scale {
+        job: String,
+        count: u32,
+    },
+}
+
+/// Serves requests until the process exits.
+pub(super) fn spawn_server() {
+    let run = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(Box::pin(serve()))
+    };
+    let report =
+        |error: anyhow::Error| warn!(%error, "the dashboard cannot scale this job or take savepoints");
+    let thread = std::thread::Builder::new().name("requests".to_owned());
+    if let Err(error) = thread.spawn(move || run().unwrap_or_else(report)) {
+        report(error.into());
+    }
+}
+
+async fn serve() -> anyhow::Result<()> {
+    let driver = DriverEnvironment::from_env()?;
+    let registers = RegisterClient::from_environment(&driver)?;
+    let receiver = RequestReceiver::new(Client::new(driver.masters.clone())?, &driver.name, &driver.token);
+    let mut cache = VecDeque::new();
+    loop {
+        let messages = match Box::pin(receiver.receive()).await {
+            Ok(messages) => messages,
+            Err(error) => {
+                debug!(%error, "failed to poll for requests");
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            }
+        };
+        for message in messages {
+            let result = Box::pin(execute_once(&message, &registers, &mut cache)).await;
+            let response = RelayedMessage { body: Some(serde_json::to_vec(&result)?.into()), ..message };
+            if let Err(error) = Box::pin(receiver.respond(vec![response])).await {
+                debug!(%error, "failed to respond to a request");
+            }
+        }
+    }
+}
+
+async fn execute_once(
+    message: &RelayedMessage,
+    registers: &RegisterClient,
+    cache: &mut VecDeque<(String, Result<String, String>)>,
+) -> Result<String, String> {
+    if message.read_only() {
+        return Err("a streaming driver has no read-only requests".to_owned());
+    }
+    let Request { key, command } =
+        serde_json::from_slice(message.body()).map_err(|error| error.to_string())?;
+    if let Some((_, result)) = cache.iter().find(|(known, _)| *known == key) {
+        return result.clone();
+    }
+    let result = Box::pin(execute(command, registers)).await.map_err(|error| format!("{error:#}"));
+    if let Err(error) = &result {
+        warn!(error, "a request failed");
+    }
+    cache.push_front((key, result.clone()));
+    cache.truncate(MAX_CACHED_RESPONSES);
+    result
+}
+
+async fn execute(command: Command, registers: &RegisterClient) -> anyhow::Result<String> {
+    match command {
+        Command::Savepoint { path } => {
+            anyhow::ensure!(path.is_absolute(), "the savepoint's path must be absolute");
+            let job = environment::decode(&std::env::var(environment::JOB)?)?;
+            let read = async || {
+                let found = Box::pin(registers.get(REGISTER_KEY)).await;
+                found.map(|found| found.value.to_vec()).map_err(|error| StoreError(error.to_string()))
+            };
+            let taken = Box::pin(savepoint::take(&job, &path, PUBLISH_TIMEOUT, read)).await?;
+            Ok(format!("saved {} after batch {} to {}", job.name, taken.committed.batch, path.display()))
+        }
+        Command::Scale { job, count } => {
+            anyhow::ensure!(!environment::driver_options().publish_only, "the job is being stopped");
+            let mut spec = DriverSpec::default();
+            environment::set(spec.command.get_or_insert_default(), environment::JOB, job);
+            submit::scale(&mut spec, count)?;
+            Ok(environment::get(&spec.command.unwrap_or_default(), environment::JOB)
+                .unwrap_or_default()
+                .to_owned())
+        }
+    }
+}

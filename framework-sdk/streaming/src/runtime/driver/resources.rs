@@ -1,0 +1,52 @@
+//! Resource selection for executors and drivers.
+
+use tepui_proto::resources::{Amount, Millis, Resources};
+use tepui_sdk::v1;
+
+use crate::language::job::Executors;
+
+/// Takes the resources of one executor from `offered`, or returns `None` if they do not fit. Reserved and unreserved
+/// resources are treated alike; revocable ones are never used.
+pub(super) fn take(offered: &Resources, executors: &Executors) -> Option<Resources> {
+    let mut taken = Resources::new();
+    let mem = Millis(i64::try_from(executors.mem_mib).ok()?.checked_mul(1000)?);
+    for (name, wanted) in [("cpus", Millis::from_f64(executors.cpus)?), ("mem", mem)] {
+        let mut left = wanted;
+        for (identity, amount) in offered.iter() {
+            let Amount::Scalar(available) = amount else { continue };
+            if identity.name() != name || identity.is_revocable() || left <= Millis::ZERO {
+                continue;
+            }
+            let part = left.min(*available);
+            taken.insert(identity.clone(), Amount::Scalar(part));
+            left -= part;
+        }
+        if left > Millis::ZERO {
+            return None;
+        }
+    }
+    Some(taken)
+}
+
+/// Returns plain CPU and memory resources for a driver or executor, not tied to an offer.
+pub(crate) fn scalars(cpus: f64, mem_mib: u64) -> Vec<v1::Resource> {
+    let mem = i64::try_from(mem_mib).unwrap_or(i64::MAX).saturating_mul(1000);
+    let cpus = Millis::from_f64(cpus).unwrap_or_default();
+    Resources::from_scalars([("cpus", cpus), ("mem", Millis(mem))]).to_proto()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn combines_reserved_and_unreserved_resources_or_takes_nothing() {
+        let executors = Executors { count: 1, cpus: 1.5, mem_mib: 64 };
+        let offered = Resources::parse("cpus(web):1;cpus:1;mem:64;disk:100").unwrap();
+        let taken = take(&offered, &executors).unwrap();
+        assert_eq!((taken.scalar("cpus"), taken.scalar("mem")), (Millis(1500), Millis(64_000)));
+        assert!(offered.contains(&taken));
+        let left = offered.checked_sub(&taken).unwrap();
+        assert_eq!(take(&left, &executors), None);
+    }
+}

@@ -1,0 +1,177 @@
+//! Environment variables of driver and executor tasks. `TEPUI_JOB` holds the job's TOML in base64; drivers may also get
+//! start options.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+
+use anyhow::Context;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use tepui_sdk::environment::{CA_CERT, DriverEnvironment, MASTERS, REGISTER_TOKEN, parse_masters};
+use tepui_sdk::operator::Client;
+use tepui_sdk::v1;
+use tracing::warn;
+
+use crate::language::job::Job;
+use crate::runtime::savepoint::SavepointUpload;
+use crate::storage::backends::cluster::ClusterAccess;
+
+/// Base64 of the job's TOML.
+pub(crate) const JOB: &str = "TEPUI_JOB";
+/// Directory of the savepoint that the job starts from.
+pub(crate) const SAVEPOINT: &str = "TEPUI_SAVEPOINT";
+/// SHA-256 of that savepoint's manifest, if the savepoint was uploaded to the masters.
+pub(crate) const SAVEPOINT_UPLOAD: &str = "TEPUI_SAVEPOINT_UPLOAD";
+/// If set, the driver only publishes committed output and runs no batch.
+pub(crate) const PUBLISH_ONLY: &str = "TEPUI_RESTS";
+/// Set by a driver that requires TLS from its executors. An executor's own CA says nothing about its driver, which may
+/// have started before the cluster was secured.
+const STREAM_TLS: &str = "TEPUI_STREAM_TLS";
+
+/// Returns the cluster's CA if this process was launched in a secure cluster.
+pub(crate) fn cluster_ca() -> Option<String> {
+    std::env::var(CA_CERT).ok().filter(|pem| !pem.is_empty())
+}
+
+/// Lets an executor read the job's register. Makes it use TLS if this driver does, even on an agent that has not yet
+/// learned of the CA.
+pub(crate) fn forward_access(command: &mut v1::CommandInfo) {
+    if let Ok(token) = std::env::var(REGISTER_TOKEN) {
+        set(command, REGISTER_TOKEN, token);
+    }
+    if let Some(pem) = cluster_ca() {
+        set(command, CA_CERT, pem);
+        set(command, STREAM_TLS, "1".to_owned());
+    }
+}
+
+/// Returns whether this executor must use TLS with the job's other processes.
+pub(crate) fn executor_uses_tls() -> bool {
+    std::env::var_os(STREAM_TLS).is_some()
+}
+
+/// Start options of a driver.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DriverOptions {
+    /// The savepoint to start from, unless the job has already started.
+    pub(crate) savepoint: Option<PathBuf>,
+    /// The source of the savepoint's files that this host lacks.
+    pub(crate) savepoint_upload: Option<SavepointUpload>,
+    /// Publish-only mode: publish committed output, then exit.
+    pub(crate) publish_only: bool,
+    /// A note about this driver, for the job's status.
+    pub(crate) note: Option<String>,
+    /// An error that stops the job before it runs.
+    pub(crate) fatal_error: Option<String>,
+}
+
+/// Reads this driver's start options.
+pub(crate) fn driver_options() -> DriverOptions {
+    let upload = std::env::var(SAVEPOINT_UPLOAD).ok().zip(DriverEnvironment::from_env().ok());
+    DriverOptions {
+        savepoint_upload: upload.map(|(manifest_sha256, driver)| SavepointUpload { manifest_sha256, driver }),
+        savepoint: std::env::var_os(SAVEPOINT).map(PathBuf::from),
+        publish_only: std::env::var_os(PUBLISH_ONLY).is_some(),
+        ..DriverOptions::default()
+    }
+}
+
+pub(crate) fn encode(job: &Job) -> String {
+    STANDARD.encode(job.as_toml())
+}
+
+/// Reads this process's job from the environment.
+pub(crate) fn job() -> anyhow::Result<Job> {
+    let text = std::env::var(JOB).with_context(|| format!("environment variable {JOB} is not set"))?;
+    let mut job = decode(&text)?;
+    if !job.artifacts.is_empty() {
+        job = job.with_sandbox(&std::env::current_dir().context("locate the sandbox")?)?;
+    }
+
+    if let Some(cluster) = job.checkpoint.cluster() {
+        let masters =
+            std::env::var(MASTERS).with_context(|| format!("environment variable {MASTERS} is not set"))?;
+        let client = Client::new(parse_masters(&masters)).context("create the master client")?;
+        let access = match DriverEnvironment::from_env() {
+            Ok(environment) => ClusterAccess::Driver(environment),
+            Err(_) => ClusterAccess::Executor { register_token: std::env::var(REGISTER_TOKEN).ok() },
+        };
+        cluster.connect(client, &job.name, access);
+    }
+    Ok(job)
+}
+
+/// Decodes a job written by [`encode`].
+pub(crate) fn decode(text: &str) -> anyhow::Result<Job> {
+    let bytes = STANDARD.decode(text).with_context(|| format!("environment variable {JOB} is not base64"))?;
+    let toml =
+        String::from_utf8(bytes).with_context(|| format!("environment variable {JOB} is not UTF-8"))?;
+    Ok(Job::from_toml_str(&toml)?)
+}
+
+/// Returns the command that runs a hidden subcommand of the agent's own executable.
+pub(crate) fn command<const N: usize>(subcommand: &str, variables: [(&str, String); N]) -> v1::CommandInfo {
+    let mut command = v1::CommandInfo {
+        // The shell only resolves the executable, which the agent passes in `TEPUI_BIN`.
+        shell: Some(true),
+        value: Some(format!("exec \"$TEPUI_BIN\" {subcommand}")),
+        ..v1::CommandInfo::default()
+    };
+    for (name, value) in variables {
+        set(&mut command, name, value);
+    }
+    command
+}
+
+/// Sets a variable in a command's environment, replacing any existing value.
+pub(crate) fn set(command: &mut v1::CommandInfo, name: &str, value: String) {
+    let variables = &mut command.environment.get_or_insert_default().variables;
+    // The order is kept, because the masters compare specifications to recognize a repeated submission.
+    let position = variables.iter().position(|variable| variable.name() == name).unwrap_or(variables.len());
+    variables.retain(|variable| variable.name() != name);
+    variables.insert(
+        position,
+        v1::environment::Variable {
+            name: Some(name.to_owned()),
+            value: Some(value),
+            ..v1::environment::Variable::default()
+        },
+    );
+}
+
+/// Returns a variable of a command's environment.
+pub(crate) fn get<'a>(command: &'a v1::CommandInfo, name: &str) -> Option<&'a str> {
+    let variables = &command.environment.as_ref()?.variables;
+    variables.iter().find(|variable| variable.name() == name)?.value.as_deref()
+}
+
+/// Returns the IP address of this task's agent, at which processes on other agents can reach the task.
+pub(crate) async fn own_address() -> IpAddr {
+    let Ok(endpoint) = std::env::var("MESOS_AGENT_ENDPOINT") else { return Ipv4Addr::LOCALHOST.into() };
+    let found = tokio::net::lookup_host(&endpoint).await.ok().and_then(|mut addresses| addresses.next());
+    match found.map(|address| address.ip()).filter(|ip| !ip.is_unspecified()) {
+        Some(ip) => ip,
+        None => {
+            warn!(
+                endpoint,
+                "the agent's address is unusable; executors on other hosts cannot reach this driver"
+            );
+            Ipv4Addr::LOCALHOST.into()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_round_trips_through_the_environment() {
+        let text = "name = 'a'\n[source]\nkind = 'files'\npath = '/in'\ncolumns = [{ name = 'x' }]\n\
+                    [sink]\nkind = 'files'\npath = '/out'\n[checkpoint]\npath = '/state'\n";
+        let job = Job::from_toml_str(text).unwrap();
+        assert_eq!(decode(&encode(&job)).unwrap().as_toml(), text);
+        assert!(decode("%").unwrap_err().to_string().contains("TEPUI_JOB"));
+        assert!(decode("eA==").is_err());
+    }
+}

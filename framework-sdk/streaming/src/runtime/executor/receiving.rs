@@ -1,0 +1,57 @@
+//! Starts an executor's receiver, once it is known that the executor can work on this agent.
+
+use std::time::Duration;
+
+use tepui_sdk::environment::REGISTER_TOKEN;
+use tepui_sdk::operator::Client;
+use tepui_sdk::state_store::RegisterReader;
+
+use super::{DriverLocation, DriverLocator};
+use crate::language::job::{Job, Receiver};
+use crate::runtime::environment;
+use crate::runtime::receiver::{RECEIVERS_KEY, ReceiverHost, run_receiver};
+use crate::storage::register::StoreError;
+use crate::storage::{Disk, shared_dirs};
+
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Runs the receiver while polled. Returns the reason why the executor must exit.
+pub(super) async fn run(
+    job: &Job,
+    receiver: &Receiver,
+    task: &str,
+    client: Client,
+    locator: &impl DriverLocator,
+) -> String {
+    // An executor without the driver's directories exits soon, and then no process would serve its WALs.
+    while !shares_directories(job, locator).await {
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+
+    let mut reader = RegisterReader::new(client, &job.name).retry_timeout(LOOKUP_TIMEOUT);
+    if let Ok(token) = std::env::var(REGISTER_TOKEN) {
+        reader = reader.token(&token);
+    }
+    let read_roster = || async {
+        let found =
+            Box::pin(reader.lookup(RECEIVERS_KEY)).await.map_err(|error| StoreError(error.to_string()))?;
+        Ok(found.value.unwrap_or_default().to_vec())
+    };
+
+    let host = ReceiverHost {
+        agent: std::env::var("MESOS_SLAVE_ID").unwrap_or_default(),
+        agent_address: std::env::var("MESOS_AGENT_ENDPOINT").ok().and_then(|text| text.parse().ok()),
+        task: task.to_owned(),
+        own_ip: environment::own_address().await,
+        uses_tls: environment::executor_uses_tls(),
+        disk: Disk::DURABLE,
+    };
+    run_receiver(job, receiver, host, read_roster).await
+}
+
+async fn shares_directories(job: &Job, locator: &impl DriverLocator) -> bool {
+    // A driver without a sentinel file is stopping the job.
+    let Ok(DriverLocation::Driver { mark: Some(mark), .. }) = locator.locate().await else { return false };
+    shared_dirs::find_unshared_dir(job, Some(&mark)).await.is_none()
+}

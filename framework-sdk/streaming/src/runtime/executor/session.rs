@@ -1,0 +1,258 @@
+//! An executor's session with one driver: mutual authentication, then running slots and returning results until the
+//! connection ends.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tepui_tls::{Alpn, Expect, MaybeTls, Tls};
+use tokio::io::{ReadHalf, WriteHalf};
+use tokio::net::TcpStream;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::{debug, info, warn};
+
+use super::{DriverLocation, DriverLocator, HighestGeneration};
+use crate::language::job::Job;
+use crate::runtime::batch::slot::SlotRunner;
+use crate::runtime::batch::{SlotFailure, SlotTask};
+use crate::runtime::environment;
+use crate::runtime::wire::auth::{self, JobKey};
+use crate::runtime::wire::{
+    FromExecutor, HANDSHAKE_TIMEOUT, HandshakeError, IDLE_TIMEOUT, ToExecutor, read_frame,
+    read_handshake_frame, write_frame,
+};
+use crate::storage::Disk;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Silence after which the executor looks for a successor of its driver. Just above the longest ping interval.
+const SUCCESSOR_LOOKUP_DELAY: Duration = Duration::from_millis(1_100);
+/// Bounds of the interval between those lookups, which grows with the silence.
+const MIN_LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_LOOKUP_INTERVAL: Duration = Duration::from_millis(500);
+/// Capacity of the queue of messages to the driver.
+const OUTBOX_CAPACITY: usize = 64;
+
+/// How a session ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum SessionEnd {
+    /// The driver is gone or unreachable. A successor may appear.
+    Lost(String),
+    /// The driver no longer needs this executor.
+    Dismissed(String),
+}
+
+/// Executor state that is shared by all sessions.
+pub(super) struct Worker {
+    job: Job,
+    name: String,
+    capacity: u32,
+    disk: Disk,
+    pub(super) uses_tls: bool,
+    /// Idle slot runners, kept because they hold input files open.
+    idle: Arc<Mutex<Vec<SlotRunner>>>,
+    /// When a driver last sent a message.
+    heard_at: watch::Sender<Instant>,
+}
+
+impl Worker {
+    pub(super) fn new(job: &Job, name: &str, capacity: u32, disk: Disk) -> Self {
+        let uses_tls = environment::executor_uses_tls();
+        Self {
+            job: job.clone(),
+            name: name.to_owned(),
+            capacity,
+            disk,
+            uses_tls,
+            idle: Arc::default(),
+            heard_at: watch::Sender::new(Instant::now()),
+        }
+    }
+
+    /// Connects to a driver and serves it until the connection ends. Calls `on_authenticated` after the handshake.
+    pub(super) async fn serve(
+        &self,
+        address: &str,
+        highest: &mut HighestGeneration,
+        on_authenticated: impl FnOnce(),
+    ) -> SessionEnd {
+        let stream = match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+            Ok(Ok(stream)) => stream,
+            Ok(Err(error)) => return SessionEnd::Lost(format!("failed to connect to {address}: {error}")),
+            Err(_) => return SessionEnd::Lost(format!("failed to connect to {address}: timed out")),
+        };
+        drop(stream.set_nodelay(true));
+        match timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, highest)).await {
+            Ok(Ok((stream, generation))) => {
+                info!(address, generation, "connected to the driver");
+                on_authenticated();
+                self.run_session(stream, generation).await
+            }
+            Ok(Err(error)) => SessionEnd::Lost(error.to_string()),
+            Err(_) => SessionEnd::Lost("the handshake with the driver timed out".to_owned()),
+        }
+    }
+
+    /// Waits until the driver of `generation` is silent and the register names a newer one. A driver that has lost
+    /// power closes no connection, while one that is only slow keeps its executors.
+    pub(super) async fn wait_for_successor(
+        &self,
+        locator: &impl DriverLocator,
+        generation: u64,
+    ) -> SessionEnd {
+        loop {
+            let heard_at = *self.heard_at.borrow();
+            sleep((heard_at.elapsed() / 20).clamp(MIN_LOOKUP_INTERVAL, MAX_LOOKUP_INTERVAL)).await;
+            sleep_until(heard_at + SUCCESSOR_LOOKUP_DELAY).await;
+            if *self.heard_at.borrow() != heard_at {
+                continue;
+            }
+
+            if let Ok(DriverLocation::Driver { generation: newest, .. }) = locator.locate().await
+                && newest > generation
+            {
+                return SessionEnd::Lost(format!("generation {newest} has replaced it"));
+            }
+        }
+    }
+
+    async fn handshake(
+        &self,
+        stream: TcpStream,
+        highest: &mut HighestGeneration,
+    ) -> Result<(MaybeTls, u64), HandshakeError> {
+        let key = self.job.checkpoint.location().run_blocking(JobKey::load).await?;
+        let mut stream = if self.uses_tls {
+            let tls = Tls::new();
+            key.configure_tls(&tls);
+            tls.connect(stream, Expect::AnyHost, Alpn::Both).await.map_err(HandshakeError::Tls)?
+        } else {
+            MaybeTls::Plain(stream)
+        };
+        let own_nonce = auth::nonce();
+        let hello = FromExecutor::Hello {
+            job: self.job.name.clone(),
+            job_hash: self.job.text_hash(),
+            work_hash: Some(self.job.work_hash()),
+            reads_formats: true,
+            executor: self.name.clone(),
+            capacity: self.capacity,
+            highest_generation: highest.get(),
+            nonce: own_nonce.clone(),
+        };
+        write_frame(&mut stream, &hello).await?;
+        let welcome = read_handshake_frame(&mut stream).await?;
+        let ToExecutor::Welcome { generation, nonce: peer_nonce, mac } = welcome else {
+            return Err(HandshakeError::ExpectedWelcome);
+        };
+        let text = generation.to_string();
+        if !key.verify(&auth::driver_mac_input(&self.job.name, &text, &own_nonce, &peer_nonce), &mac) {
+            return Err(HandshakeError::UnauthenticatedDriver);
+        }
+        if !highest.raise(generation)? {
+            return Err(HandshakeError::StaleDriver { generation, highest: highest.get() });
+        }
+        let mac = key.mac(&auth::executor_mac_input(&self.job.name, &self.name, &peer_nonce, &own_nonce));
+        write_frame(&mut stream, &FromExecutor::Proof { mac }).await?;
+        Ok((stream, generation))
+    }
+
+    async fn run_session(&self, stream: MaybeTls, generation: u64) -> SessionEnd {
+        let (reader, writer) = tokio::io::split(stream);
+        let (responses, outbox) = mpsc::channel(OUTBOX_CAPACITY);
+        tokio::select! {
+            end = self.receive(reader, generation, responses) => end,
+            reason = send(writer, outbox) => SessionEnd::Lost(reason),
+        }
+    }
+
+    async fn receive(
+        &self,
+        mut reader: ReadHalf<MaybeTls>,
+        generation: u64,
+        responses: mpsc::Sender<FromExecutor>,
+    ) -> SessionEnd {
+        // Dropped with the session, which discards the results of slots that are still running.
+        let mut slots = JoinSet::new();
+        loop {
+            while let Some(ended) = slots.try_join_next() {
+                if let Err(error) = ended {
+                    warn!(%error, "slot task failed");
+                }
+            }
+            let message = match timeout(IDLE_TIMEOUT, read_frame(&mut reader)).await {
+                Err(_) => {
+                    return SessionEnd::Lost(format!("no message from the driver for {IDLE_TIMEOUT:?}"));
+                }
+                Ok(Err(error)) => return SessionEnd::Lost(error.to_string()),
+                Ok(Ok(message)) => message,
+            };
+            self.heard_at.send_replace(Instant::now());
+
+            match message {
+                ToExecutor::Ping => {
+                    let response =
+                        match self.job.checkpoint.cluster().and_then(|cluster| cluster.find_delay()) {
+                            Some(delay) => FromExecutor::Waiting { delay },
+                            None => FromExecutor::Pong,
+                        };
+                    // If the queue is full, its messages serve as heartbeats.
+                    let _ = responses.try_send(response);
+                }
+                ToExecutor::Run { task } if task.generation == generation => {
+                    debug!(batch = task.batch, slot = task.slot, "slot started");
+                    slots.spawn(self.run_slot(task, responses.clone()));
+                }
+                ToExecutor::Run { task } => {
+                    return SessionEnd::Lost(format!("received a task of generation {}", task.generation));
+                }
+                ToExecutor::Stop { reason, exit: true } => return SessionEnd::Dismissed(reason),
+                ToExecutor::Stop { reason, exit: false } => return SessionEnd::Lost(reason),
+                ToExecutor::Welcome { .. } => {
+                    return SessionEnd::Lost("unexpected second handshake".to_owned());
+                }
+            }
+        }
+    }
+
+    fn run_slot(
+        &self,
+        task: SlotTask,
+        responses: mpsc::Sender<FromExecutor>,
+    ) -> impl Future<Output = ()> + use<> {
+        let (idle, job, disk) = (Arc::clone(&self.idle), self.job.clone(), self.disk);
+        async move {
+            let attempt = task.attempt.clone();
+            let handle = tokio::task::spawn_blocking(move || {
+                let cached = lock(&idle).pop();
+                let mut runner = cached.unwrap_or_else(|| SlotRunner::new(&job, disk));
+                let result = runner.run(&task);
+                lock(&idle).push(runner);
+                result
+            });
+            let result = handle
+                .await
+                .unwrap_or_else(|error| Err(SlotFailure::fatal(format!("the slot panicked: {error}"))));
+            let response = match result {
+                Ok(done) => FromExecutor::Done { done },
+                Err(failure) => FromExecutor::Failed { attempt, failure },
+            };
+            if responses.send(response).await.is_err() {
+                debug!("the session has ended; dropping the slot result");
+            }
+        }
+    }
+}
+
+fn lock(idle: &Mutex<Vec<SlotRunner>>) -> std::sync::MutexGuard<'_, Vec<SlotRunner>> {
+    idle.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+async fn send(mut writer: WriteHalf<MaybeTls>, mut outbox: mpsc::Receiver<FromExecutor>) -> String {
+    while let Some(message) = outbox.recv().await {
+        if let Err(error) = write_frame(&mut writer, &message).await {
+            return error.to_string();
+        }
+    }
+    "the session has ended".to_owned()
+}

@@ -1,0 +1,24 @@
+//! Layer 5, the runtime: the processes that run a job.
+//!
+//! ```text
+//! driver/          engine, framework scheduler, executor pool
+//! executor/        runs slots for the driver
+//! receiver/        accepts HTTP and TCP input, inside an executor
+//! batch/           plans, runs and commits one batch
+//! wire/            the protocol between driver and executors
+//! savepoint/       copies of a job's last commit
+//! program/         user-defined functions in the user's executable
+//! environment.rs   the environment of drivers and executors
+//! probe.rs         named points for crash tests; fail_point.rs injects faults there
+//! ```
+
+pub(crate) mod batch;
+pub mod driver;
+pub(crate) mod environment;
+pub mod executor;
+mod fail_point;
+pub(crate) mod probe;
+pub(crate) mod program;
+pub mod receiver;
+pub mod savepoint;
+pub(crate) mod wire;

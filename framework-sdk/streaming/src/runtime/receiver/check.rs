@@ -1,0 +1,40 @@
+//! The check before an acknowledgment. An acknowledged record cannot be withdrawn, so with `on_bad_record = "fail"` one
+//! bad record would stop the job for all senders. The check is a dry run of the slots' own code.
+
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use tokio::sync::Mutex;
+
+use crate::language::job::{Job, OnBadRecord};
+use crate::runtime::batch::messages::CheckError;
+use crate::runtime::batch::slot::SlotRunner;
+use crate::storage::Disk;
+use crate::storage::wal::block::split_records;
+
+/// Checks one request at a time, which bounds the memory for its results.
+#[derive(Clone)]
+pub(super) struct RecordChecker {
+    /// `None` if the job tolerates bad records.
+    runner: Option<Arc<Mutex<SlotRunner>>>,
+}
+
+impl RecordChecker {
+    pub(super) fn new(job: &Job, disk: Disk) -> Self {
+        let is_strict = job.source.on_bad_record == OnBadRecord::Fail;
+        Self { runner: is_strict.then(|| Arc::new(Mutex::new(SlotRunner::new(job, disk)))) }
+    }
+
+    /// Checks that no record in `lines` would stop the job.
+    pub(super) async fn check(&self, lines: &Bytes) -> Result<(), CheckError> {
+        let Some(runner) = &self.runner else { return Ok(()) };
+        let (mut runner, lines) = (Arc::clone(runner).lock_owned().await, lines.clone());
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now_ms = i64::try_from(now.as_millis()).unwrap_or(i64::MAX);
+        let checked = tokio::task::spawn_blocking(move || {
+            runner.check_records(split_records(&lines).map(|record| lines.slice_ref(record)), now_ms)
+        });
+        checked.await.map_err(|error| CheckError::Unavailable(error.to_string()))?
+    }
+}

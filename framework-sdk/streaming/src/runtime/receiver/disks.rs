@@ -1,0 +1,178 @@
+//! A job's WAL disks as its driver uses them: loaded when it claims the job, saved with the position, and consulted to
+//! place executors.
+
+use std::net::SocketAddr;
+
+use tepui_proto::fencing;
+use tepui_sdk::v1;
+
+use crate::language::job::{Input, Job};
+use crate::runtime::driver::EngineError;
+use crate::storage::register::RegisterStore;
+use crate::storage::wal::client::WalClient;
+use crate::storage::wal::endpoint::{EndpointFiles, WalEndpoint};
+use crate::storage::wal::roster::{FORMAT, MAX_DISKS, RECEIVERS_KEY, Roster};
+use crate::storage::{Disk, FileFault};
+
+/// Loads the roster into this process. A job that has none starts with the `saved` disks of its savepoint.
+pub(crate) async fn load_disks(
+    job: &Job,
+    store: &impl RegisterStore,
+    generation: u64,
+    saved: &[WalEndpoint],
+    disk: Disk,
+) -> Result<(), EngineError> {
+    let Input::Received(receiver) = &job.source.input else { return Ok(()) };
+    let client = WalClient::of(job, receiver);
+    let is_retired = |endpoint: &WalEndpoint| receiver.retired_agents.contains(&endpoint.agent);
+
+    let stored = Roster::decode(&store.read_note(RECEIVERS_KEY).await?)?;
+    let mut roster = stored.unwrap_or_else(|| Roster { disks: saved.to_vec(), ..Roster::default() });
+    roster.format = FORMAT;
+    roster.generation = generation;
+    roster.registrar = None;
+    roster.scheme = receiver.scheme().to_owned();
+    roster.disks.retain(|endpoint| !is_retired(endpoint));
+    roster.gone_agents.retain(|agent| !receiver.retired_agents.contains(agent));
+
+    let mirrored = roster.mirror_of.take();
+    if let Some(files) = client.files() {
+        let present = files.read()?.unwrap_or_default();
+        for endpoint in present.iter().filter(|endpoint| is_retired(endpoint)) {
+            files.remove(endpoint)?;
+        }
+
+        // The disks move to a new directory once. After that, a missing file means that its disk is retired.
+        roster.mirror_of = Some(files.dir.clone());
+        if roster.mirror_of != mirrored {
+            for endpoint in roster.disks.iter().filter(|old| present.iter().all(|new| new.id != old.id)) {
+                files.write(endpoint, disk)?;
+            }
+        }
+
+        // A driver that only stops the job runs no registrar, and the next one may have another checkpoint.
+        roster.disks = files.read()?.unwrap_or(roster.disks);
+        roster.disks.truncate(MAX_DISKS);
+        store.note(RECEIVERS_KEY, roster.encode()).await?;
+    }
+
+    // The masters have already waited for that host.
+    let silent_agent = std::env::var(fencing::SILENT_AGENT).ok();
+    for endpoint in roster.disks.iter().filter(|endpoint| Some(&endpoint.agent) == silent_agent.as_ref()) {
+        client.suspect(endpoint).await;
+    }
+
+    client.roster().send_replace(roster);
+    Ok(())
+}
+
+/// Returns the disks for the job's register, and so for its savepoints. If they would not fit, it returns none, and a
+/// restore needs the endpoint files.
+pub(crate) fn snapshot_disks(job: &Job) -> Result<Vec<WalEndpoint>, FileFault> {
+    let Input::Received(receiver) = &job.source.input else { return Ok(Vec::new()) };
+    let endpoints = WalClient::of(job, receiver).endpoints()?;
+
+    Ok(if endpoints.len() > MAX_DISKS { Vec::new() } else { strip_processes(job, endpoints) })
+}
+
+/// Returns the disks in a job's endpoint files, for a savepoint that lists none.
+pub(crate) fn read_disk_files(job: &Job) -> Result<Vec<WalEndpoint>, FileFault> {
+    let Some(files) = EndpointFiles::of(job) else { return Ok(Vec::new()) };
+    Ok(strip_processes(job, files.read()?.unwrap_or_default()))
+}
+
+fn strip_processes(job: &Job, endpoints: Vec<WalEndpoint>) -> Vec<WalEndpoint> {
+    let Input::Received(receiver) = &job.source.input else { return Vec::new() };
+    let strip = |endpoint: WalEndpoint| WalEndpoint {
+        dir: endpoint.dir.or_else(|| Some(receiver.wal_dir(&endpoint.agent).join(&job.name))),
+        id: endpoint.id,
+        agent: endpoint.agent,
+        agent_address: endpoint.agent_address,
+        ..WalEndpoint::default()
+    };
+    endpoints.into_iter().map(strip).collect()
+}
+
+/// Returns a note for the job's status if a receiver has stopped for good.
+pub(crate) fn describe_stopped_receiver(job: &Job) -> Option<String> {
+    let Input::Received(receiver) = &job.source.input else { return None };
+    let client = WalClient::of(job, receiver);
+    let roster = client.roster().borrow();
+
+    roster.disks.iter().find_map(|disk| {
+        Some(format!("the receiver on agent {} has stopped: {}", disk.agent, disk.error.as_ref()?))
+    })
+}
+
+/// Where a job needs executors: on every agent with WALs, because no other process can read its disk.
+pub(crate) struct DiskPlacement {
+    disks: Vec<WalEndpoint>,
+    retired_agents: Vec<String>,
+    count: u32,
+}
+
+impl DiskPlacement {
+    /// Returns `None` for a job without receivers.
+    pub(crate) fn of(job: &Job) -> Option<Self> {
+        let Input::Received(receiver) = &job.source.input else { return None };
+        let client = WalClient::of(job, receiver);
+        let disks = client.endpoints().unwrap_or_else(|_| client.roster().borrow().disks.clone());
+
+        Some(Self { disks, retired_agents: receiver.retired_agents.clone(), count: job.executors.count })
+    }
+
+    pub(crate) fn desired_executors(&self) -> u32 {
+        self.count.max(u32::try_from(self.disks.len()).unwrap_or(u32::MAX))
+    }
+
+    /// Returns whether the offer's agent may get an executor, beside `running` others. Beyond `executors.count` it must
+    /// have a disk, or one dead host would spread the job over the whole cluster.
+    pub(crate) fn accepts(&self, offer: &v1::Offer, running: u32) -> bool {
+        if self.retired_agents.iter().any(|agent| agent == agent_id(offer)) {
+            return false;
+        }
+        // The disk of an older release, or of an unreadable file, may be on an agent with any ID.
+        let has_unlocated = self.disks.iter().any(|disk| disk.agent_address.is_none());
+
+        running < self.count || has_unlocated || self.has_disk(offer)
+    }
+
+    pub(crate) fn has_disk(&self, offer: &v1::Offer) -> bool {
+        self.disks.iter().any(|disk| disk.is_on(agent_id(offer), agent_address(offer)))
+    }
+}
+
+fn agent_id(offer: &v1::Offer) -> &str {
+    offer.agent_id.as_ref().map_or("", |id| id.value())
+}
+
+fn agent_address(offer: &v1::Offer) -> Option<SocketAddr> {
+    let address = offer.url.as_ref()?.address.as_ref()?;
+    Some(SocketAddr::new(address.ip().parse().ok()?, u16::try_from(address.port()).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn extra_executors_run_only_on_agents_with_disks() {
+        let offer = |agent: &str, port| {
+            let address = v1::Address { hostname: None, ip: Some("192.0.2.1".into()), port: Some(port) };
+            v1::Offer {
+                agent_id: Some(v1::AgentId { value: Some(agent.into()) }),
+                url: Some(v1::Url { address: Some(address), ..v1::Url::default() }),
+                ..v1::Offer::default()
+            }
+        };
+        let agent_address = "192.0.2.1:1".parse().ok();
+        let disks = vec![WalEndpoint { agent: "holder".into(), agent_address, ..WalEndpoint::default() }];
+        let placement = DiskPlacement { disks, retired_agents: vec!["retired".into()], count: 2 };
+
+        assert!(placement.accepts(&offer("other", 2), 1));
+        assert!(!placement.accepts(&offer("other", 2), 2));
+        assert!(placement.accepts(&offer("holder", 2), 2));
+        assert!(placement.accepts(&offer("wiped", 1), 2));
+        assert!(!placement.accepts(&offer("retired", 3), 0));
+    }
+}

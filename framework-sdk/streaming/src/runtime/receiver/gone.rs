@@ -1,0 +1,84 @@
+//! Retirement of the disks whose agents an operator has marked gone.
+//!
+//! No update reports that for an agent without tasks, or to a later driver. So the driver reconciles a task that does
+//! not exist on each agent whose disk is unreachable, and the master responds with the state of the agent.
+
+use tepui_sdk::v1;
+use tracing::warn;
+
+use crate::language::job::{Input, Job};
+use crate::storage::FileFault;
+use crate::storage::wal::client::WalClient;
+use crate::storage::wal::roster::Roster;
+
+/// Maximum number of gone agents that the roster remembers and the status names.
+const MAX_GONE_AGENTS: usize = 5;
+
+fn probe_id(agent: &str) -> v1::TaskId {
+    v1::TaskId { value: Some(format!("disk-probe.{agent}")) }
+}
+
+/// Returns the tasks to reconcile: one for each unreachable disk.
+pub(crate) fn list_agent_probes(job: &Job) -> Vec<(v1::TaskId, Option<v1::AgentId>)> {
+    let Input::Received(receiver) = &job.source.input else { return Vec::new() };
+    let client = WalClient::of(job, receiver);
+    let roster = client.roster().borrow();
+
+    let mut probes = Vec::new();
+    for disk in &roster.disks {
+        // The disk of an unreadable endpoint file has neither, and its agent is unknown.
+        let is_known = !disk.address.is_empty() || disk.dir.is_some();
+        if is_known && !roster.live.contains(&disk.address) {
+            probes.push((probe_id(&disk.agent), Some(v1::AgentId { value: Some(disk.agent.clone()) })));
+        }
+    }
+    probes
+}
+
+/// Returns whether an update is the response to a probe.
+pub(crate) fn is_agent_probe(status: &v1::TaskStatus) -> bool {
+    status.agent_id.as_ref().is_some_and(|agent| status.task_id == Some(probe_id(agent.value())))
+}
+
+/// Handles the response to a probe: retires the agent's disks if it is marked gone.
+pub(crate) fn on_agent_probe(job: &Job, status: &v1::TaskStatus) {
+    let Input::Received(receiver) = &job.source.input else { return };
+    let Some(agent) = status.agent_id.as_ref().map(v1::AgentId::value) else { return };
+    if status.state() != v1::TaskState::TaskGoneByOperator {
+        return;
+    }
+
+    WalClient::of(job, receiver).roster().send_modify(|roster| {
+        // The disk may have returned under a new agent ID.
+        if roster.disks.iter().all(|disk| disk.agent != agent) {
+            return;
+        }
+
+        warn!(agent, "the agent is marked gone; retiring its WAL disk");
+        roster.gone_agents.retain(|known| known != agent);
+        roster.gone_agents.insert(0, agent.to_owned());
+        roster.gone_agents.truncate(MAX_GONE_AGENTS);
+        roster.disks = roster.disks.iter().filter(|disk| !roster.is_gone(disk)).cloned().collect();
+    });
+}
+
+/// Removes the endpoint files of gone agents. `stored` must be in the register, so that a crash cannot hide a loss.
+pub(super) fn remove_gone_files(client: &WalClient, stored: &Roster) -> Result<(), FileFault> {
+    let Some(files) = client.files().filter(|_| !stored.gone_agents.is_empty()) else { return Ok(()) };
+    let disks = files.read()?.unwrap_or_default();
+
+    disks.iter().filter(|disk| stored.is_gone(disk)).try_for_each(|disk| files.remove(disk))
+}
+
+/// Returns a note for the job's status if disks were retired, since the driver cannot know all that they held.
+pub(crate) fn describe_gone_agents(job: &Job) -> Option<String> {
+    let Input::Received(receiver) = &job.source.input else { return None };
+    let agents = WalClient::of(job, receiver).roster().borrow().gone_agents.join(", ");
+
+    (!agents.is_empty()).then(|| {
+        format!(
+            "any unprocessed records that only agents marked gone held are lost: {agents}; \
+             list them in `source.retired_agents` to dismiss this note"
+        )
+    })
+}

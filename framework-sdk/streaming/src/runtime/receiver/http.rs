@@ -1,0 +1,181 @@
+//! HTTP ingestion endpoint of a receiver.
+//!
+//! A POST returns 200 once its records are durable on the required number of disks. A rejected request (400, 413, 415)
+//! stores nothing and uses no sequence number. After any other outcome, the sender must repeat the request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use serde_json::json;
+use tepui_tls::ConnectionInfo;
+use tepui_tls::server::ServerLimits;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::body::decode_body;
+use super::budget::{BODY_BUDGET_BYTES, BodyCharge, ReadBodyError};
+use super::check::RecordChecker;
+use super::wal_server::json_response;
+use super::wal_writer::WalHandle;
+use crate::language::job::{MessageFormat, Receiver};
+use crate::runtime::batch::messages::CheckError;
+use crate::runtime::fail_point;
+use crate::storage::hex_sha256;
+use crate::storage::wal::block;
+
+pub(super) const LIMITS: ServerLimits = ServerLimits {
+    connections: 512,
+    streams: 64,
+    window_bytes: 256 << 10,
+    idle_timeout: Duration::from_secs(3600),
+};
+/// Maximum number of concurrent requests. Further ones get 503 with `Retry-After`.
+const MAX_REQUESTS: usize = 64;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_SENDER_BYTES: usize = 128;
+
+#[derive(Clone)]
+struct IngestState {
+    job_name: String,
+    wal: WalHandle,
+    checker: RecordChecker,
+    format: MessageFormat,
+    /// Reject requests without a sequence number.
+    numbered: bool,
+    token: Option<String>,
+    requires_tls: bool,
+    permits: Arc<Semaphore>,
+    budget: Arc<Semaphore>,
+}
+
+/// Builds the router.
+pub(super) fn router(
+    job_name: &str,
+    wal: WalHandle,
+    checker: RecordChecker,
+    receiver: &Receiver,
+    token: Option<String>,
+) -> Router {
+    let state = IngestState {
+        job_name: job_name.to_owned(),
+        wal,
+        checker,
+        format: receiver.format,
+        numbered: receiver.numbered,
+        token,
+        requires_tls: receiver.tls.is_some(),
+        permits: Arc::new(Semaphore::new(MAX_REQUESTS)),
+        budget: Arc::new(Semaphore::new(BODY_BUDGET_BYTES)),
+    };
+    Router::new()
+        .route("/records", post(post_records))
+        .layer(middleware::from_fn_with_state(state.clone(), admit))
+        .route("/health", get(|| async { "ok\n" }))
+        .with_state(state)
+}
+
+async fn admit(State(state): State<IngestState>, request: Request, next: Next) -> Response {
+    if state.requires_tls && request.extensions().get::<ConnectionInfo>().is_none_or(|info| !info.tls) {
+        return (StatusCode::FORBIDDEN, "this receiver requires https; nothing was stored\n").into_response();
+    }
+    // The port of a receiver that has exited can be reused by another job, which must not acknowledge its records.
+    if request.headers().get("tepui-job").is_some_and(|name| name.as_bytes() != state.job_name.as_bytes()) {
+        let reason = "this receiver belongs to another job than `Tepui-Job` names; nothing was stored\n";
+        return (StatusCode::MISDIRECTED_REQUEST, reason).into_response();
+    }
+    if let Some(token) = &state.token {
+        let presented = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+        if hex_sha256(presented.unwrap_or_default().as_bytes())
+            != hex_sha256(format!("Bearer {token}").as_bytes())
+        {
+            return (StatusCode::UNAUTHORIZED, "missing or invalid bearer token\n").into_response();
+        }
+    }
+    let Ok(_permit) = state.permits.try_acquire() else { return unavailable("too many concurrent requests") };
+    match timeout(REQUEST_TIMEOUT, next.run(request)).await {
+        Ok(response) => response,
+        Err(_) => (StatusCode::REQUEST_TIMEOUT, "the request timed out; send it again\n").into_response(),
+    }
+}
+
+fn unavailable(reason: &str) -> Response {
+    (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], format!("{reason}\n")).into_response()
+}
+
+async fn post_records(State(state): State<IngestState>, headers: HeaderMap, body: Body) -> Response {
+    let reject = |reason: &str| (StatusCode::BAD_REQUEST, format!("{reason}\n")).into_response();
+    let mut charge = BodyCharge::new(&state.budget);
+    let body = match charge.read(body).await {
+        Ok(body) => body,
+        Err(error @ ReadBodyError::TooLarge) => {
+            return (StatusCode::PAYLOAD_TOO_LARGE, format!("{error}\n")).into_response();
+        }
+        Err(error @ ReadBodyError::Busy) => return unavailable(&error.to_string()),
+        Err(error @ ReadBodyError::Incomplete) => return reject(&error.to_string()),
+    };
+    let sender = match parse_sender(&headers) {
+        Ok(None) if state.numbered => {
+            return reject(
+                "this job accepts only numbered requests; set the `Tepui-Sender` and `Tepui-Number` headers",
+            );
+        }
+        Ok(sender) => sender,
+        Err(reason) => return reject(reason),
+    };
+    let encoding = headers.get(header::CONTENT_ENCODING).map(|value| value.as_bytes());
+    let body = match decode_body(body, encoding.unwrap_or_default(), state.format) {
+        Ok(lines) => lines,
+        Err(error) => return (error.status(), format!("{error}\n")).into_response(),
+    };
+    if let Err(error) = charge.grow_to(body.len()) {
+        return unavailable(&error.to_string());
+    }
+    let (block, count) = match block::encode(sender.clone(), &body) {
+        Ok(encoded) => encoded,
+        Err(reason) => return reject(reason),
+    };
+    match state.checker.check(&body).await {
+        Ok(()) => {}
+        Err(error @ CheckError::BadRecord { .. }) => {
+            let hint =
+                if sender.is_some() { ", so the next request must have the same `Tepui-Number`" } else { "" };
+            return reject(&format!("{error}; nothing was stored{hint}"));
+        }
+        Err(error @ CheckError::Unavailable(_)) => return unavailable(&error.to_string()),
+    }
+    // An empty request still consumes its sequence number.
+    if (count > 0 || sender.is_some())
+        && let Err(reason) = state.wal.write(block).await
+    {
+        return unavailable(&reason.to_string());
+    }
+    if headers.contains_key("tepui-fail-point") {
+        fail_point::crash_after_append();
+    }
+    json_response(&json!({ "records": count }))
+}
+
+/// Reads the sender name and sequence number from the headers.
+fn parse_sender(headers: &HeaderMap) -> Result<Option<(String, u64)>, &'static str> {
+    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let (name, number) = match (text("tepui-sender"), text("tepui-number")) {
+        (None, None) => return Ok(None),
+        (Some(name), Some(number)) => (name, number),
+        _ => return Err("`Tepui-Sender` and `Tepui-Number` must be set together"),
+    };
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._:-".contains(&byte);
+    if name.is_empty() || name.len() > MAX_SENDER_BYTES || !name.bytes().all(allowed) {
+        return Err("`Tepui-Sender` must be 1 to 128 characters from A-Z, a-z, 0-9, `.`, `_`, `:` and `-`");
+    }
+    match number.parse() {
+        Ok(number) if number > 0 => Ok(Some((name.to_owned(), number))),
+        _ => Err("`Tepui-Number` must be a positive integer"),
+    }
+}

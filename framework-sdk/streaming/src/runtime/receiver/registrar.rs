@@ -1,0 +1,151 @@
+//! The driver's registrar: admits the disks that receivers announce, checks which are live, and writes the roster.
+//!
+//! Its response promises nothing. A receiver is admitted when it reads its disk in the register, which a stale driver
+//! cannot write. This driver's scans include the disk before that.
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::Context;
+use axum::body::Bytes;
+use axum::extract::{DefaultBodyLimit, State};
+use axum::http::StatusCode;
+use axum::routing::post;
+use axum::{Extension, Router};
+use futures::future::join_all;
+use tepui_proto::discovery::KEY_PREFIX;
+use tepui_tls::{ConnectionInfo, server};
+use tokio::net::TcpListener;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::gone::remove_gone_files;
+use super::wal_server;
+use crate::language::job::{Input, Job};
+use crate::storage::register::RegisterStore;
+use crate::storage::wal::client::{ANNOUNCE_PATH, Announcement, WalClient};
+use crate::storage::wal::roster::{MAX_DISKS, RECEIVERS_KEY};
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+const MAX_ANNOUNCEMENT_BYTES: usize = 8 << 10;
+
+/// Runs the registrar of a claimed job while polled. Does nothing for a job without receivers.
+pub(crate) async fn run_registrar(
+    job: &Job,
+    store: &impl RegisterStore,
+    own_ip: IpAddr,
+) -> anyhow::Result<Infallible> {
+    let Input::Received(receiver) = &job.source.input else { return std::future::pending().await };
+    let client = WalClient::of(job, receiver);
+
+    tokio::select! {
+        result = serve_announcements(job, &client, own_ip), if client.files().is_none() => result,
+        never = probe_disks(&client) => Ok(never),
+        never = publish(&job.name, &client, store) => Ok(never),
+    }
+}
+
+#[derive(Clone)]
+struct Registrar {
+    client: WalClient,
+    work_hash: String,
+}
+
+async fn serve_announcements(job: &Job, client: &WalClient, own_ip: IpAddr) -> anyhow::Result<Infallible> {
+    let tls = client.load_tls().await?;
+    let listener = TcpListener::bind((own_ip, 0)).await.context("listen for receivers")?;
+    let address = listener.local_addr().context("get the listen address")?;
+    client.roster().send_modify(|roster| roster.registrar = Some(address));
+
+    let router = Router::new()
+        .route(ANNOUNCE_PATH, post(on_announcement))
+        .layer(DefaultBodyLimit::max(MAX_ANNOUNCEMENT_BYTES))
+        .with_state(Registrar { client: client.clone(), work_hash: job.work_hash() });
+    Ok(server::serve(listener, router, tls, wal_server::LIMITS).await)
+}
+
+async fn on_announcement(
+    State(Registrar { client, work_hash }): State<Registrar>,
+    Extension(connection): Extension<ConnectionInfo>,
+    body: Bytes,
+) -> Result<(), (StatusCode, String)> {
+    if connection.host.is_none() {
+        return Err((StatusCode::FORBIDDEN, "this server requires TLS with the job key".to_owned()));
+    }
+    let announcement: Announcement =
+        serde_json::from_slice(&body).map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))?;
+
+    let refuse = |reason: String| Err((StatusCode::CONFLICT, reason));
+    if announcement.work_hash != work_hash {
+        return refuse("the receiver has a different job file".to_owned());
+    }
+
+    // This also discards a delayed announcement of a process that has exited.
+    let endpoint = announcement.endpoint;
+    if let Err(error) = client.list(&endpoint).await {
+        return refuse(format!("the driver cannot read the receiver's WALs: {error}"));
+    }
+
+    let predecessors = endpoint.find_predecessors(&client.roster().borrow().disks);
+    for predecessor in &predecessors {
+        if client.list(predecessor).await.is_ok() {
+            return refuse("the previous receiver of this agent is still running".to_owned());
+        }
+    }
+
+    if !client.roster().send_if_modified(|roster| roster.admit(&endpoint)) {
+        return refuse(format!(
+            "the job has {MAX_DISKS} WAL disks; add unused agents to `source.retired_agents`"
+        ));
+    }
+    info!(disk = endpoint.id, agent = endpoint.agent, replaced = predecessors.len(), "admitting a receiver");
+    Ok(())
+}
+
+async fn probe_disks(client: &WalClient) -> Infallible {
+    loop {
+        // The engine's scan reports unreadable endpoint files.
+        if let Ok(mut disks) = client.endpoints() {
+            disks.truncate(MAX_DISKS);
+            let responses = join_all(disks.iter().map(|disk| client.list(disk))).await;
+            let live = disks.iter().zip(responses).filter(|(_, response)| response.is_ok());
+            let live = live.map(|(disk, _)| disk.address.clone()).collect();
+
+            client.roster().send_modify(|roster| {
+                roster.live = live;
+                if roster.mirror_of.is_some() {
+                    roster.disks = disks;
+                }
+            });
+        }
+        sleep(PROBE_INTERVAL).await;
+    }
+}
+
+/// Writes the roster and the service whenever they change.
+async fn publish(job: &str, client: &WalClient, store: &impl RegisterStore) -> Infallible {
+    let service_key = format!("{KEY_PREFIX}receivers");
+    let mut rosters = client.roster().subscribe();
+    loop {
+        let roster = rosters.borrow().clone();
+        let write = async {
+            store.note(RECEIVERS_KEY, roster.encode()).await?;
+            store.note(&service_key, roster.to_service(job).to_bytes().to_vec()).await
+        };
+
+        match write.await {
+            Ok(()) => {
+                if let Err(error) = remove_gone_files(client, &roster) {
+                    warn!(%error, "failed to remove the endpoint file of a gone agent");
+                }
+                drop(rosters.wait_for(|current| *current != roster).await);
+            }
+            Err(error) => {
+                warn!(%error, "failed to write the list of receivers; will retry");
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}

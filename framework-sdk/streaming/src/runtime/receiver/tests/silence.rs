@@ -1,0 +1,55 @@
+//! Tests of the failure detector, against sockets that drop packets or respond slowly.
+
+use axum::Router;
+use axum::routing::get;
+use futures::FutureExt;
+use tepui_tls::{Tls, server};
+use tokio::net::{TcpListener, TcpSocket};
+
+use super::*;
+use crate::runtime::receiver::wal_server::LIMITS;
+use crate::storage::wal::client::WalClientError;
+
+fn endpoint_of(listener: &TcpListener) -> WalEndpoint {
+    let address = listener.local_addr().unwrap().to_string();
+    WalEndpoint { id: "disk".to_owned(), address, ..WalEndpoint::default() }
+}
+
+async fn serve_listings(listener: TcpListener, delay: Duration) -> std::convert::Infallible {
+    let router = Router::new().route("/disk/logs", get(move || sleep(delay).map(|()| "[]")));
+    server::serve(listener, router, Tls::new(), LIMITS).await
+}
+
+#[tokio::test]
+async fn a_silent_server_is_waited_for_once_and_used_again_when_it_returns() {
+    let fixture = Fixture::new("kind = 'http'");
+    let client = WalClient::new(&fixture.job, None);
+
+    // Once its backlog is full, a socket drops further connections without a reset.
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+    let listener = socket.listen(1).unwrap();
+    let endpoint = endpoint_of(&listener);
+
+    assert!(matches!(client.list(&endpoint).await, Err(WalClientError::Silent { .. })));
+    let retry = client.read(&endpoint, "log", 0, 1).now_or_never();
+    assert!(matches!(retry, Some(Err(WalClientError::Silent { .. }))));
+
+    tokio::select! {
+        never = serve_listings(listener, Duration::ZERO) => match never {},
+        () = wait_until("the server's return", async || client.list(&endpoint).await.is_ok()) => {}
+    }
+}
+
+#[tokio::test]
+async fn a_slow_server_is_not_given_up() {
+    let fixture = Fixture::new("kind = 'http'");
+    let client = WalClient::new(&fixture.job, None);
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let endpoint = endpoint_of(&listener);
+
+    tokio::select! {
+        never = serve_listings(listener, Duration::from_millis(2200)) => match never {},
+        listing = client.list(&endpoint) => assert_eq!(listing.unwrap(), []),
+    }
+}

@@ -1,0 +1,226 @@
+//! Taking a savepoint of a running or stopped job.
+//!
+//! The register references immutable files, so copying them is enough. But a running job deletes them after later
+//! commits, so if one is gone, the register is read again and the files that it adds are copied.
+
+use std::fs;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use serde_json::Value;
+use tepui_sdk::operator::Client;
+use tokio::time::{Instant, sleep};
+
+use super::manifest::Manifest;
+use super::{STATE_DIR, SavepointError};
+use crate::language::job::Job;
+use crate::storage::backends::cluster::ClusterAccess;
+use crate::storage::register::{self, Committed, REGISTER_KEY, Register, StoreError, WAITING_KEY};
+use crate::storage::{self, Disk, FileFault, FileRef, StorageLocation};
+
+const DISK: Disk = Disk::DURABLE;
+/// Mode of the directory, before the umask. It holds the job's data and credentials, so other users get no access. The
+/// group bits let a setgid parent or a default ACL admit the job's user, who needs that if there is no upload.
+const DIR_MODE: u32 = 0o770;
+/// Maximum number of attempts to open the state files before the job deletes them.
+const MAX_ATTEMPTS: u32 = 20;
+/// No attempt starts after this time. With an unreachable bucket, each one takes long.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between checks that the output is published.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Like [`take`], for a job that was submitted to the masters of `client`. It also reads a checkpoint in the cluster,
+/// for which it needs a multi-threaded runtime.
+///
+/// # Errors
+/// As for [`take`].
+pub async fn take_from_masters(
+    client: &Client,
+    job: &Job,
+    dir: &Path,
+    timeout: Duration,
+) -> Result<Register, SavepointError> {
+    if let Some(cluster) = job.checkpoint.cluster() {
+        cluster.connect(client.clone(), &job.name, ClusterAccess::Operator);
+    }
+    take(job, dir, timeout, async || read_register(client, &job.name).await).await
+}
+
+/// Reads a job's register, and marks its last batch as published if a stalled driver has reported that.
+async fn read_register(client: &Client, job: &str) -> Result<Vec<u8>, StoreError> {
+    let stall = client.state_get(job, WAITING_KEY).await.map_err(|error| StoreError(error.to_string()))?;
+    let stored = client.state_get(job, REGISTER_KEY).await.map_err(|error| StoreError(error.to_string()))?;
+
+    let stall: Value = serde_json::from_slice(stall.value()).unwrap_or_default();
+    let mut register: Value = serde_json::from_slice(stored.value()).unwrap_or_default();
+    if stall["published"].is_u64() && stall["published"] == register["committed"]["batch"] {
+        register["published"] = true.into();
+        return Ok(register.to_string().into_bytes());
+    }
+    Ok(stored.value().to_vec())
+}
+
+/// Takes a savepoint of `job` in `dir`, which must not exist, and returns the saved register. `read` returns the
+/// register's latest value, or an empty one if there is none. Waits up to `timeout` for the output of the savepoint's
+/// batch to be published.
+///
+/// Blocks its thread while copying. Leaves nothing behind on error.
+///
+/// # Errors
+/// If the job has no commit to resume from, its files cannot be read, or its output is not published in time.
+pub async fn take(
+    job: &Job,
+    dir: &Path,
+    timeout: Duration,
+    read: impl AsyncFn() -> Result<Vec<u8>, StoreError>,
+) -> Result<Register, SavepointError> {
+    let (mut attempt, start) = (1, Instant::now());
+    let pending = PendingSavepoint::create(dir)?;
+    let manifest = loop {
+        let register = read().await?;
+        match copy_state(job, &register, &pending.path) {
+            Ok(manifest) => break manifest,
+            Err(error)
+                if error.is_transient() && attempt < MAX_ATTEMPTS && start.elapsed() < RETRY_TIMEOUT =>
+            {
+                attempt += 1
+            }
+            Err(error) => return Err(error),
+        }
+    };
+    let batch = manifest.register.committed.batch;
+    let deadline = Instant::now() + timeout;
+    while !is_published(&read().await?, batch) {
+        if Instant::now() >= deadline {
+            return Err(SavepointError::NotPublished { batch });
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    DISK.write_new(&StorageLocation::local(&pending.path), "job.toml", manifest.description.as_bytes())?;
+    manifest.write(DISK, &pending.path)?;
+    pending.finish(dir)?;
+    Ok(manifest.register)
+}
+
+fn copy_state(job: &Job, register: &[u8], pending: &Path) -> Result<Manifest, SavepointError> {
+    if register.is_empty() {
+        return Err(SavepointError::Nothing);
+    }
+    let dir = job.checkpoint.state_dir();
+    let (register, mut extension) = register::decode(register, &dir)?;
+    extension.planned_files = None;
+    if register.job != job.name || !job.can_resume(&register.topology_hash) {
+        return Err(SavepointError::OtherDescription);
+    }
+    if register.finished {
+        return Err(SavepointError::Finished);
+    }
+    if register.committed.batch == 0 {
+        return Err(SavepointError::Nothing);
+    }
+    let files = register.committed.state.files().chain(extension.state_files()).collect();
+    copy_files(&dir, files, &StorageLocation::local(pending).join(STATE_DIR))?;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Ok(Manifest {
+        taken_at: i64::try_from(now.as_millis()).unwrap_or(i64::MAX),
+        description: job.as_toml().to_owned(),
+        extension,
+        register: Register {
+            run: None,
+            from: None,
+            driver: None,
+            trouble: None,
+            warning: None,
+            plan: None,
+            stats: Vec::new(),
+            committed: Committed { outputs: Vec::new(), ..register.committed },
+            ..register
+        },
+    })
+}
+
+/// Makes `to` hold exactly `files`. It keeps the copies of earlier attempts, so that it catches up with a running job.
+fn copy_files(
+    from: &StorageLocation,
+    mut files: Vec<&FileRef>,
+    to: &StorageLocation,
+) -> Result<(), FileFault> {
+    if !files.iter().all(|file| storage::is_plain_name(&file.name)) {
+        return Err(FileFault::corrupt(&from.path, "the register references a file outside this directory"));
+    }
+
+    DISK.prepare(to)?;
+    for name in to.list()? {
+        match files.iter().position(|file| file.name == name) {
+            Some(index) => _ = files.swap_remove(index),
+            None => to.remove(&[name])?,
+        }
+    }
+
+    let write = |file: &FileRef, content: Vec<u8>| {
+        let Err(error) = DISK.write_new(to, &file.name, &content) else { return Ok(()) };
+        // The next attempt must not take a partial copy for a whole one.
+        let path = to.path.join(&file.name);
+        storage::remove_if_present(&path).map_err(|_| FileFault::corrupt(&path, error.to_string()))?;
+        Err(error)
+    };
+
+    // The oldest are deleted first.
+    files.sort_by_key(|file| &file.name);
+    if !from.is_directory() {
+        return storage::read_each(from, &files, |index, content| write(files[index], content));
+    }
+
+    // An open file stays readable.
+    let opened = files.iter().map(|file| from.open(&file.name)).collect::<Result<Vec<_>, _>>()?;
+    for (file, opened) in files.into_iter().zip(opened) {
+        write(file, storage::read_and_verify(opened, from, file)?)?;
+    }
+    Ok(())
+}
+
+/// Returns whether the register shows that `batch` is published. A batch is always published before the next is
+/// committed.
+fn is_published(register: &[u8], batch: u64) -> bool {
+    let register: Value = serde_json::from_slice(register).unwrap_or_default();
+    let committed = register["committed"]["batch"].as_u64().unwrap_or_default();
+    committed > batch || (committed == batch && register["published"] == true)
+}
+
+/// An incomplete savepoint in a hidden temporary directory, which is removed on drop unless finished.
+struct PendingSavepoint {
+    path: PathBuf,
+}
+
+impl PendingSavepoint {
+    fn create(dir: &Path) -> Result<Self, SavepointError> {
+        let (Some(parent), Some(name), false) = (dir.parent(), dir.file_name(), dir.exists()) else {
+            return Err(SavepointError::Occupied(dir.to_owned()));
+        };
+        let path = parent.join(format!(".{}-{}", name.to_string_lossy(), uuid::Uuid::new_v4().simple()));
+
+        fs::create_dir_all(parent).map_err(FileFault::io("create directory", parent))?;
+        fs::DirBuilder::new()
+            .mode(DIR_MODE)
+            .create(&path)
+            .map_err(FileFault::io("create directory", &path))?;
+
+        let pending = Self { path };
+        DISK.sync_dir(parent)?;
+        Ok(pending)
+    }
+
+    /// Atomically renames the draft to its final name.
+    fn finish(self, dir: &Path) -> Result<(), FileFault> {
+        fs::rename(&self.path, dir).map_err(FileFault::io("create", dir))?;
+        dir.parent().map_or(Ok(()), |parent| DISK.sync_dir(parent))
+    }
+}
+
+impl Drop for PendingSavepoint {
+    fn drop(&mut self) {
+        // After `finish` this path no longer exists.
+        let _ = fs::remove_dir_all(&self.path);
+    }
+}

@@ -1,0 +1,66 @@
+//! Messages of the driver-executor protocol.
+
+use serde::{Deserialize, Serialize};
+
+use crate::runtime::batch::{SlotFailure, SlotResult, SlotTask};
+use crate::storage::backends::cluster::StoreDelay;
+
+/// From an executor to its driver.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+#[expect(clippy::large_enum_variant, reason = "a few short-lived messages per slot")]
+pub(crate) enum FromExecutor {
+    Hello {
+        job: String,
+        /// Hash of the whole job file, since paths and limits also matter to an executor.
+        job_hash: String,
+        /// Hash that ignores the executor count, so that executors survive scaling. Older builds do not send it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        work_hash: Option<String>,
+        /// Whether it reads every input format and notation. Release 0.1.0 would misread or reject some input.
+        #[serde(default)]
+        reads_formats: bool,
+        /// The executor's task ID.
+        executor: String,
+        /// Number of slots that it runs concurrently.
+        capacity: u32,
+        /// The highest driver generation that it has served.
+        highest_generation: u64,
+        nonce: String,
+    },
+    Proof {
+        mac: String,
+    },
+    Pong,
+    /// Replaces `Pong` while the masters' checkpoint store holds the executor up. Older drivers run no such jobs.
+    Waiting {
+        delay: StoreDelay,
+    },
+    Done {
+        done: SlotResult,
+    },
+    Failed {
+        attempt: String,
+        failure: SlotFailure,
+    },
+}
+
+/// From a driver to an executor.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub(crate) enum ToExecutor {
+    Welcome {
+        generation: u64,
+        nonce: String,
+        mac: String,
+    },
+    Ping,
+    Run {
+        task: SlotTask,
+    },
+    /// Closes the connection. With `exit`, the executor is no longer needed.
+    Stop {
+        reason: String,
+        exit: bool,
+    },
+}

@@ -1,0 +1,272 @@
+//! A job's storage in the cluster. Paths have the form `cluster://<job>/<directory>/…/<name>`.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::{self, Cursor, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tepui_sdk::backoff::Backoff;
+use tepui_sdk::checkpoints::CheckpointError;
+use tepui_sdk::operator::Client;
+use tracing::warn;
+
+use super::OUTPUT_DIR;
+use super::masters::{CheckpointStore, ClusterAccess, MastersStore};
+use super::retention::{RetentionRule, RetentionWriter};
+use crate::storage::backends::Backend;
+use crate::storage::stall::{StallReason, StallTracker};
+use crate::storage::{Disk, FileFault, StoredFile};
+
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Limits the writes to the masters' log.
+const RETENTION_DELAY: Duration = Duration::from_secs(1);
+/// A driver keeps its latest output files up to this size, so that publishing need not download them.
+const MAX_CACHED_FILE_BYTES: usize = 1 << 20;
+const MAX_CACHED_FILES: usize = 4;
+/// Files are immutable, so an empty file with this suffix marks one as truncated.
+const TRUNCATED_SUFFIX: &str = ".truncated";
+const THROTTLED: &str = "the masters limit the rate of checkpoint writes (--checkpoint-write-rate); \
+    for more, move `checkpoint.path` to S3 with a savepoint";
+
+/// How the store holds a process up.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum StoreDelay {
+    /// It is full or unavailable, for this reason.
+    Blocked(String),
+    Throttled,
+}
+
+impl StoreDelay {
+    pub(crate) fn describe(&self) -> String {
+        match self {
+            Self::Blocked(reason) => reason.clone(),
+            Self::Throttled => THROTTLED.to_owned(),
+        }
+    }
+}
+
+/// The backend of a job without `checkpoint.path`. It is unusable until it is connected.
+#[derive(Default)]
+pub(crate) struct ClusterStorage {
+    connection: OnceLock<Connection>,
+    /// Set in a driver.
+    stalls: OnceLock<StallTracker>,
+    /// The last error of each request that is waiting.
+    waits: Mutex<BTreeMap<PathBuf, String>>,
+    recent_output: Mutex<VecDeque<(PathBuf, Bytes)>>,
+    /// The staged output that earlier drivers left.
+    inherited_output: OnceLock<BTreeSet<String>>,
+}
+
+struct Connection {
+    store: Arc<dyn CheckpointStore>,
+    retention: Arc<RetentionWriter>,
+}
+
+/// What a request does while the store is full or unavailable.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnOutage {
+    Wait,
+    Fail,
+}
+
+impl std::fmt::Debug for ClusterStorage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ClusterStorage")
+    }
+}
+
+impl ClusterStorage {
+    /// Sets the masters, unless they are set. Sends no request.
+    pub(crate) fn connect(&self, client: Client, job: &str, access: ClusterAccess) {
+        let store = MastersStore { client, job: job.to_owned(), access, opened: OnceLock::new() };
+        self.connect_to(Arc::new(store), RETENTION_DELAY);
+    }
+
+    pub(super) fn connect_to(&self, store: Arc<dyn CheckpointStore>, retention_delay: Duration) {
+        let retention = RetentionWriter::new(Arc::clone(&store), retention_delay);
+        self.connection.get_or_init(|| Connection { store, retention });
+    }
+
+    pub(crate) fn is_connected(&self) -> bool {
+        self.connection.get().is_some()
+    }
+
+    /// Returns the secret that only the job's processes and its owners can read. `path` is for errors.
+    pub(crate) fn read_secret(&self, path: &Path) -> Result<String, FileFault> {
+        self.request("open", path, self.on_read_outage(), |store| store.read_secret())
+    }
+
+    /// Lets the masters delete the garbage of `rules` soon. Does not block.
+    pub(crate) fn retain_later(&self, rules: Vec<RetentionRule>) {
+        if let Some(connection) = self.connection.get() {
+            connection.retention.submit(rules);
+        }
+    }
+
+    /// Lets the masters delete the garbage of `rules` now. `path` is for errors.
+    pub(crate) fn retain(&self, path: &Path, rules: &[RetentionRule]) -> Result<(), FileFault> {
+        self.request("remove files in", path, self.on_read_outage(), |store| store.retain(rules))
+    }
+
+    /// Returns why this process is waiting for the store, or is slowed down by it.
+    pub(crate) fn find_delay(&self) -> Option<StoreDelay> {
+        if let Some(reason) = lock(&self.waits).values().next() {
+            return Some(StoreDelay::Blocked(reason.clone()));
+        }
+        self.connection.get()?.store.is_throttled().then_some(StoreDelay::Throttled)
+    }
+
+    fn on_read_outage(&self) -> OnOutage {
+        if self.stalls.get().is_some() { OnOutage::Wait } else { OnOutage::Fail }
+    }
+
+    fn request<T>(
+        &self,
+        action: &'static str,
+        path: &Path,
+        on_outage: OnOutage,
+        send: impl Fn(&dyn CheckpointStore) -> Result<T, CheckpointError>,
+    ) -> Result<T, FileFault> {
+        let Some(connection) = self.connection.get() else {
+            let reason = "the cluster keeps this checkpoint, and this process is not connected to it";
+            return Err(FileFault::io(action, path)(io::Error::new(ErrorKind::Unsupported, reason)));
+        };
+
+        let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        loop {
+            match send(&*connection.store) {
+                Err(error) if on_outage == OnOutage::Wait && is_outage(&error) => {
+                    self.set_wait(path, Some(&error));
+                    std::thread::sleep(backoff.next(rand::random()));
+                }
+                response => {
+                    self.set_wait(path, None);
+                    return response.map_err(|error| to_fault(action, path, error));
+                }
+            }
+        }
+    }
+
+    fn set_wait(&self, path: &Path, error: Option<&CheckpointError>) {
+        let mut waits = lock(&self.waits);
+        let was_waiting = waits.remove(path).is_some();
+        if let Some(error) = error {
+            if !was_waiting {
+                warn!(path = %path.display(), %error, "waiting for the masters' checkpoint store");
+            }
+            waits.insert(path.to_owned(), error.to_string());
+        }
+        if let Some(stalls) = self.stalls.get() {
+            stalls.set(StallReason::Cluster, waits.values().next().map(String::as_str));
+        }
+    }
+
+    fn find_recent(&self, path: &Path) -> Option<Bytes> {
+        let recent = lock(&self.recent_output);
+        recent.iter().find(|(cached, _)| cached == path).map(|(_, content)| content.clone())
+    }
+
+    /// A driver sends each part once, so only the marks of earlier drivers matter.
+    fn was_truncated(&self, path: &Path) -> Result<bool, FileFault> {
+        let names = match self.inherited_output.get() {
+            Some(names) => names,
+            None => {
+                let listed = self.list(path)?;
+                self.inherited_output.get_or_init(|| listed.into_iter().collect())
+            }
+        };
+        Ok(names.contains(&format!("{}{TRUNCATED_SUFFIX}", name_of(path))))
+    }
+}
+
+impl Backend for ClusterStorage {
+    fn open(&self, path: &Path) -> Result<StoredFile, FileFault> {
+        let content = match self.find_recent(path) {
+            Some(content) => content,
+            None => self.request("open", path, self.on_read_outage(), |store| {
+                store.get(dir_of(path), name_of(path))
+            })?,
+        };
+        Ok(Box::new(Cursor::new(content)))
+    }
+
+    fn length(&self, path: &Path) -> Result<u64, FileFault> {
+        if dir_of(path) == OUTPUT_DIR && self.was_truncated(path)? {
+            return Ok(0);
+        }
+        self.request("stat", path, self.on_read_outage(), |store| store.length(dir_of(path), name_of(path)))
+    }
+
+    fn list(&self, dir: &Path) -> Result<Vec<String>, FileFault> {
+        self.request("list", dir, self.on_read_outage(), |store| store.list(dir_of(dir)))
+    }
+
+    // A slot waits too. Failing would use up its attempts, and each would leave copies under another name.
+    fn write_new(&self, _disk: Disk, path: &Path, content: &[u8]) -> Result<(), FileFault> {
+        let content = Bytes::copy_from_slice(content);
+        self.request("write", path, OnOutage::Wait, |store| {
+            store.put(dir_of(path), name_of(path), content.clone())
+        })?;
+
+        let is_driver = self.stalls.get().is_some();
+        if is_driver && dir_of(path) == OUTPUT_DIR && content.len() <= MAX_CACHED_FILE_BYTES {
+            let mut recent = lock(&self.recent_output);
+            recent.push_front((path.to_owned(), content));
+            recent.truncate(MAX_CACHED_FILES);
+        }
+        Ok(())
+    }
+
+    fn write_if_absent(&self, disk: Disk, path: &Path, content: &[u8]) -> Result<(), FileFault> {
+        self.write_new(disk, path, content)
+    }
+
+    // It must not wait for space, because only publishing frees any.
+    fn truncate(&self, path: &Path) -> Result<(), FileFault> {
+        let mark = format!("{}{TRUNCATED_SUFFIX}", name_of(path));
+        self.request("truncate", path, OnOutage::Fail, |store| store.put(dir_of(path), &mark, Bytes::new()))
+    }
+
+    fn remove(&self, dir: &Path, _names: &[String]) -> Result<(), FileFault> {
+        let reason = "the masters delete files only by a retention rule";
+        Err(FileFault::io("remove files in", dir)(io::Error::new(ErrorKind::Unsupported, reason)))
+    }
+
+    fn retry_forever(&self, stalls: StallTracker) {
+        self.stalls.get_or_init(|| stalls);
+    }
+}
+
+/// Masters of an older release count too: an upgrade ends the wait.
+fn is_outage(error: &CheckpointError) -> bool {
+    error.is_transient() || matches!(error, CheckpointError::Unsupported(_))
+}
+
+fn to_fault(action: &'static str, path: &Path, error: CheckpointError) -> FileFault {
+    let kind = match error {
+        CheckpointError::Corrupt(detail) => return FileFault::corrupt(path, detail),
+        CheckpointError::NotFound(_) | CheckpointError::NoStore(_) => ErrorKind::NotFound,
+        CheckpointError::Invalid(_) | CheckpointError::Obsolete(_) => ErrorKind::Unsupported,
+        CheckpointError::Denied(_) => ErrorKind::PermissionDenied,
+        _ => ErrorKind::Other,
+    };
+    FileFault::io(action, path)(io::Error::new(kind, error))
+}
+
+fn dir_of(path: &Path) -> &str {
+    path.iter().nth(2).and_then(|dir| dir.to_str()).unwrap_or_default()
+}
+
+fn name_of(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

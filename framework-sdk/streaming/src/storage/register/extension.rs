@@ -1,0 +1,72 @@
+//! The fields that format 3 adds to the register. They are stored beside those of [`Register`], a released struct that
+//! cannot grow.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::Register;
+use crate::connectors::source::files::IndexSnapshot;
+use crate::language::job::{Input, Job};
+use crate::storage::FileRef;
+use crate::storage::wal::endpoint::WalEndpoint;
+
+/// The part of a job's register that is not in [`Register`].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RegisterExtension {
+    /// The job's position was begun by release 0.1.0, whose rules it keeps.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) legacy: bool,
+    /// The job has no watermark before the end of its input, so no record is late.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) holds_watermark: bool,
+    /// The file index as of the last commit. `None` for other sources, and until a released position is migrated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) files: Option<IndexSnapshot>,
+    /// The file index once the planned batch is committed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) planned_files: Option<IndexSnapshot>,
+    /// The declared columns that no JSON record has had. `None` before the first such record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) absent_columns: Option<BTreeSet<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) skipped_files: Option<u64>,
+    /// Where the checkpoint and the shared directories were at the last commit, by job file key. Empty if an older
+    /// release wrote the register.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) paths: BTreeMap<String, PathBuf>,
+    /// The first batch after each move to a directory or bucket. Its dead letters in the cluster are from a plan that
+    /// the move dropped.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) moved_batches: BTreeSet<u64>,
+    /// What an operator should know about the job.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) notes: Vec<String>,
+    /// The disks that hold the job's WALs, so that a savepoint can find them without the other registers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) wal_disks: Vec<WalEndpoint>,
+    /// An error about acknowledged records. No later driver or error hides it before the next commit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) pinned_error: Option<String>,
+}
+
+impl RegisterExtension {
+    /// Adapts the stored rules to the job file that resumes the register. A job without a position gets the current
+    /// rules. One that has a position can start using a watermark, but cannot give it up.
+    pub(crate) fn resume(&mut self, job: &Job, register: &Register) {
+        let is_new = register.committed.batch == 0 && register.plan.is_none() && register.from.is_none();
+        let source = &job.source;
+        let has_delay = source.event_time.as_ref().is_none_or(|time| time.has_watermark_delay);
+        let can_hold = source.finite && matches!(source.input, Input::Files(_)) && !has_delay;
+        self.planned_files.take_if(|_| register.plan.is_none());
+        self.legacy &= !is_new;
+        self.holds_watermark = can_hold && (is_new || self.holds_watermark);
+    }
+
+    /// Returns the files in the state directory that this refers to.
+    pub(crate) fn state_files(&self) -> impl Iterator<Item = &FileRef> {
+        self.files.iter().chain(&self.planned_files).flat_map(|index| &index.segments)
+    }
+}

@@ -1,0 +1,36 @@
+//! The job's register: a single small document in the masters' log that records what is committed and what runs next.
+//!
+//! ```text
+//! committed N ── plan N+1 (durable) ── slots run ── one compare-and-set ──▶ committed N+1, plan N+2
+//! ```
+//!
+//! It holds only data, such as positions, references and names. It never holds code or a framework ID.
+
+mod codec;
+mod document;
+mod extension;
+mod store;
+mod summary;
+#[cfg(test)]
+mod tests;
+
+pub use crate::storage::state::{Shard, StateRefs};
+pub use codec::{CodecError, FORMAT, MAX_REGISTER_BYTES};
+pub(crate) use codec::{decode, encode, list_spilled};
+pub(crate) use document::MAX_STATS;
+pub use document::{BatchStats, Committed, DriverAddress, OutputFile, Plan, Register, SlotRanges, Totals};
+pub(crate) use extension::RegisterExtension;
+pub use store::{CasOutcome, RegisterStore, StoreError, Versioned};
+pub(crate) use summary::RegisterSummary;
+use tepui_proto::stream_status;
+
+/// Key of the register within the scope of the job's name.
+pub const REGISTER_KEY: &str = stream_status::REGISTER_KEY;
+/// Key of the register that holds the statistics of older batches.
+pub const HISTORY_KEY: &str = stream_status::HISTORY_KEY;
+/// Key of the register that holds the lag and backlog after each of those batches.
+pub const LAGS_KEY: &str = stream_status::LAGS_KEY;
+/// Key of the register that holds the reason why the stream is stalled.
+pub const WAITING_KEY: &str = stream_status::WAITING_KEY;
+/// Key of the register that holds the output of the register sink.
+pub const TABLE_KEY: &str = "output";

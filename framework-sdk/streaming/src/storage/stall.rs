@@ -1,0 +1,149 @@
+//! Stall reporting: tracks what a stream is waiting for, and publishes it while the stall lasts.
+//!
+//! It uses a separate register, because the job's register is written by commits and a stalled stream makes none.
+//! Processing does not depend on it.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+use tracing::debug;
+
+use crate::storage::register::{RegisterStore, WAITING_KEY};
+
+/// Shorter waits are normal and not worth a write to the masters' log.
+const REPORT_THRESHOLD: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum length of a reason in characters.
+const MAX_REASON_CHARS: usize = 1000;
+
+/// What a stream can be stalled on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum StallReason {
+    Source,
+    Executors,
+    Receivers,
+    Checkpoint,
+    Bucket,
+    Cluster,
+    Sink,
+}
+
+impl StallReason {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Source => "its source",
+            Self::Executors => "its executors",
+            Self::Receivers => "its receivers",
+            Self::Checkpoint => "its state",
+            Self::Bucket => "its bucket",
+            Self::Cluster => "its checkpoint",
+            Self::Sink => "its sink",
+        }
+    }
+}
+
+struct Stall {
+    since: Instant,
+    detail: Option<String>,
+}
+
+/// The current waits of one driver.
+#[derive(Clone, Default)]
+pub(crate) struct StallTracker {
+    stalls: Arc<Mutex<BTreeMap<StallReason, Stall>>>,
+    published_batch: Arc<AtomicU64>,
+}
+
+impl StallTracker {
+    /// Starts a wait, unless one is in progress. Call it before a request, because a hanging request reports no error.
+    pub(crate) fn begin(&self, reason: StallReason) {
+        self.lock().entry(reason).or_insert_with(|| Stall { since: Instant::now(), detail: None });
+    }
+
+    /// Sets the detail of a stall, or ends the stall if `detail` is `None`.
+    pub(crate) fn set(&self, reason: StallReason, detail: Option<&str>) {
+        let mut all = self.lock();
+        let since = all.remove(&reason).map_or_else(Instant::now, |stall| stall.since);
+        if let Some(text) = detail {
+            all.insert(reason, Stall { since, detail: Some(text.chars().take(MAX_REASON_CHARS).collect()) });
+        }
+    }
+
+    /// Records that a batch is published. A savepoint needs proof of that, and a stalled job has no next commit.
+    pub(crate) fn set_published(&self, batch: u64) {
+        self.published_batch.store(batch, Ordering::Relaxed);
+    }
+
+    /// Keeps the register up to date. Readers trust it only for the running generation, so a dead driver needs no
+    /// cleanup.
+    pub(crate) async fn run_reporter(&self, store: &impl RegisterStore, generation: u64) -> Infallible {
+        // The last value written. Unknown (`None`) after a failed write, which may still have been applied.
+        let mut reported = Some(None);
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let text = self.describe();
+            if reported.as_ref() != Some(&text) {
+                let published = self.published_batch.load(Ordering::Relaxed);
+                let document =
+                    json!({ "format": 1, "generation": generation, "for": text, "published": published });
+                let written = store.note(WAITING_KEY, document.to_string().into_bytes()).await;
+                reported = written
+                    .inspect_err(|error| debug!(%error, "failed to report a stall; will retry"))
+                    .ok()
+                    .map(|()| text);
+            }
+        }
+    }
+
+    fn describe(&self) -> Option<String> {
+        let all = self.lock();
+        let long = all.iter().filter(|(_, stall)| stall.since.elapsed() >= REPORT_THRESHOLD);
+        let texts: Vec<String> = long
+            .map(|(reason, stall)| {
+                format!("{}: {}", reason.name(), stall.detail.as_deref().unwrap_or("no response yet"))
+            })
+            .collect();
+        (!texts.is_empty()).then(|| texts.join("; and for "))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<StallReason, Stall>> {
+        self.stalls.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::tools::local::MemoryRegister;
+
+    #[tokio::test(start_paused = true)]
+    async fn long_waits_are_reported_until_they_end() {
+        let (register, stalls) = (MemoryRegister::default(), StallTracker::default());
+        let store = register.writer(register.next_generation());
+        let mut reporter = Box::pin(stalls.run_reporter(&store, 1));
+        let mut after = async |seconds| {
+            timeout(Duration::from_secs(seconds), &mut reporter).await.unwrap_err();
+            let written = store.read_note(WAITING_KEY).await.unwrap();
+            serde_json::from_slice::<Value>(&written).ok().map(|document| document["for"].clone())
+        };
+        stalls.begin(StallReason::Sink);
+        assert_eq!(after(2).await, None, "a healthy stream writes nothing");
+        assert_eq!(after(2).await.unwrap(), "its sink: no response yet");
+        stalls.set(StallReason::Sink, Some("full"));
+        stalls.set(StallReason::Source, Some("away"));
+        stalls.begin(StallReason::Source);
+        assert_eq!(after(1).await.unwrap(), "its sink: full");
+        assert_eq!(after(3).await.unwrap(), "its source: away; and for its sink: full");
+        stalls.set(StallReason::Sink, None);
+        stalls.set(StallReason::Source, None);
+        assert_eq!(after(1).await, Some(Value::Null));
+    }
+}

@@ -1,0 +1,235 @@
+//! File format of keyed state, for both deltas and bases.
+//!
+//! Layout: `TPSD`, the format version (u32, little endian), then the groups in any order, encoded with postcard. The
+//! SHA-256 is stored in the file's reference.
+//!
+//! Format 2 appends the keys that deduplication has seen. A file without such keys is written in format 1.
+
+use crate::operators::{GroupLayout, GroupTable, Overflow, SeenKey, SeenKeys, StoredGroup};
+use crate::storage::{Disk, FileFault, FileRef, StorageLocation};
+
+const MAGIC: &[u8; 4] = b"TPSD";
+const FORMAT: u32 = 1;
+const FORMAT_WITH_SEEN_KEYS: u32 = 2;
+
+/// An error reading or merging keyed state.
+#[derive(Debug, thiserror::Error)]
+pub enum StateError {
+    #[error(transparent)]
+    File(#[from] FileFault),
+    #[error("state file {name} has unsupported format {found}, expected {FORMAT} or {FORMAT_WITH_SEEN_KEYS}")]
+    UnknownFormat { name: String, found: u32 },
+    #[error("state file {name} is invalid: {detail}")]
+    Unreadable { name: String, detail: String },
+    #[error(transparent)]
+    Overflow(#[from] Overflow),
+}
+
+/// Writes `groups` as a new file.
+pub(crate) fn write(
+    disk: Disk,
+    dir: &StorageLocation,
+    name: &str,
+    groups: &GroupTable,
+) -> Result<FileRef, StateError> {
+    write_with_seen(disk, dir, name, groups, &SeenKeys::new())
+}
+
+/// Writes `groups` and `seen` as a new file.
+pub(super) fn write_with_seen(
+    disk: Disk,
+    dir: &StorageLocation,
+    name: &str,
+    groups: &GroupTable,
+    seen: &SeenKeys,
+) -> Result<FileRef, StateError> {
+    let format = if seen.is_empty() { FORMAT } else { FORMAT_WITH_SEEN_KEYS };
+    let mut content = [*MAGIC, format.to_le_bytes()].concat();
+    groups.write(&mut content);
+    if !seen.is_empty() {
+        content = postcard::to_extend(seen, content).map_err(|error| unreadable(name, error))?;
+    }
+    Ok(disk.write_new(dir, name, &content)?)
+}
+
+/// Decodes the content of a state file: first all its groups, then its seen keys.
+pub(super) struct StateReader<'a> {
+    name: &'a str,
+    rest: &'a [u8],
+    has_seen_keys: bool,
+    pub(super) groups_left: usize,
+}
+
+impl<'a> StateReader<'a> {
+    pub(super) fn new(name: &'a str, content: &'a [u8]) -> Result<Self, StateError> {
+        let rest = content.strip_prefix(MAGIC).ok_or_else(|| unreadable(name, "wrong magic number"))?;
+        let (format, body) = rest.split_first_chunk().ok_or_else(|| unreadable(name, "truncated header"))?;
+        let has_seen_keys = match u32::from_le_bytes(*format) {
+            FORMAT => false,
+            FORMAT_WITH_SEEN_KEYS => true,
+            found => return Err(StateError::UnknownFormat { name: name.to_owned(), found }),
+        };
+        let (groups_left, rest) = postcard::take_from_bytes(body).map_err(|error| unreadable(name, error))?;
+        Ok(Self { name, rest, has_seen_keys, groups_left })
+    }
+
+    #[inline]
+    pub(super) fn read_group(&mut self, layout: &GroupLayout) -> Result<StoredGroup<'a>, StateError> {
+        self.groups_left -= 1;
+        let group = layout.read_group(&mut self.rest);
+        group.ok_or_else(|| unreadable(self.name, "a group does not match the job's aggregation"))
+    }
+
+    pub(super) fn read_seen_keys(self) -> Result<Vec<SeenKey>, StateError> {
+        if !self.has_seen_keys {
+            return Ok(Vec::new());
+        }
+        postcard::from_bytes(self.rest).map_err(|error| unreadable(self.name, error))
+    }
+}
+
+fn unreadable(name: &str, detail: impl ToString) -> StateError {
+    StateError::Unreadable { name: name.to_owned(), detail: detail.to_string() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::language::value::Value;
+    use crate::operators::Accumulator;
+    use crate::storage::read_verified;
+
+    /// Builds a table from groups that serde has encoded.
+    fn table(
+        layout: GroupLayout,
+        groups: impl IntoIterator<Item = (i64, Vec<Value>, Vec<Accumulator>)>,
+    ) -> GroupTable {
+        let mut table = GroupTable::new(layout.clone(), 0);
+        for group in groups {
+            let bytes = postcard::to_extend(&group, Vec::new()).unwrap();
+            assert!((0..bytes.len()).all(|length| layout.read_group(&mut &bytes[..length]).is_none()));
+            table.merge(&[layout.read_group(&mut bytes.as_slice()).unwrap()], false).unwrap();
+        }
+        table
+    }
+
+    fn encode(groups: &GroupTable) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        groups.write(&mut bytes);
+        bytes
+    }
+
+    fn read_as(
+        layout: &GroupLayout,
+        dir: &StorageLocation,
+        reference: &FileRef,
+    ) -> Result<(Vec<u8>, SeenKeys), StateError> {
+        let (content, mut groups) = (read_verified(dir, reference)?, GroupTable::new(layout.clone(), 0));
+        let mut reader = StateReader::new(&reference.name, &content)?;
+        while reader.groups_left > 0 {
+            groups.merge(&[reader.read_group(layout)?], false)?;
+        }
+        Ok((encode(&groups), reader.read_seen_keys()?.into_iter().collect()))
+    }
+
+    fn read(dir: &StorageLocation, reference: &FileRef) -> Result<(Vec<u8>, SeenKeys), StateError> {
+        read_as(groups().layout(), dir, reference)
+    }
+
+    fn groups() -> GroupTable {
+        let key = |n: i64| vec![Value::Text(n.to_string()), Value::Null];
+        let accumulators = |n: i64| {
+            vec![
+                Accumulator::Count(n.unsigned_abs()),
+                Accumulator::Sum(i128::MIN),
+                Accumulator::Min(Value::Int(n)),
+            ]
+        };
+        let empty = vec![Accumulator::Count(0), Accumulator::Sum(0), Accumulator::Min(Value::Null)];
+        table(GroupLayout::new(2, empty, false), (-3..3).map(|n| (n, key(n), accumulators(n))))
+    }
+
+    #[test]
+    fn state_round_trips_and_corruption_is_detected() {
+        let dir = tempfile::tempdir().unwrap();
+        let reference = write(Disk::VOLATILE, &StorageLocation::local(dir.path()), "d", &groups()).unwrap();
+        assert_eq!(read(&StorageLocation::local(dir.path()), &reference).unwrap().0, encode(&groups()));
+        let path = dir.path().join("d");
+        let mut content = std::fs::read(&path).unwrap();
+        let last = content.len() - 1;
+        content[last] ^= 1;
+        std::fs::write(&path, &content).unwrap();
+        assert!(
+            read(&StorageLocation::local(dir.path()), &reference)
+                .unwrap_err()
+                .to_string()
+                .contains("SHA-256")
+        );
+    }
+
+    #[test]
+    fn the_state_file_encoding_is_stable() {
+        let dir = tempfile::tempdir().unwrap();
+        let reference = write(Disk::VOLATILE, &StorageLocation::local(dir.path()), "d", &groups()).unwrap();
+        assert_eq!(reference.sha256, "dd638352e17883216a073950f95fc0f72d57657f2d406bc4a2c0b3b930eafb3c");
+    }
+
+    #[test]
+    fn the_encoding_of_format_2_is_stable() {
+        let mut floats = Accumulator::Floats(Box::default());
+        floats.add(Value::float(-1.0).as_ref(), 0).unwrap();
+        let accumulators = vec![
+            floats,
+            Accumulator::Distinct([Value::Int(3)].into()),
+            Accumulator::First(Some(Box::new((5, Value::Bool(true))))),
+            Accumulator::Last(None),
+        ];
+        let empty = vec![
+            Accumulator::Floats(Box::default()),
+            Accumulator::Distinct([].into()),
+            Accumulator::First(None),
+            Accumulator::Last(None),
+        ];
+        let groups = table(GroupLayout::new(0, empty, false), [(0, Vec::new(), accumulators)]);
+        let seen = SeenKeys::from([([1u8, 0].into(), -2)]);
+        let dir = tempfile::tempdir().unwrap();
+        let location = StorageLocation::local(dir.path());
+        let reference = write_with_seen(Disk::VOLATILE, &location, "d", &groups, &seen).unwrap();
+        let expected: [&[u8]; 7] = [
+            b"TPSD\x02\0\0\0",
+            &[1, 0, 0, 4],
+            // Limb 63 is -2^66.
+            &[5, 1, 63, 255, 255, 255, 255, 255, 255, 255, 255, 255, 15, 1],
+            &[6, 1, 2, 6],
+            &[7, 1, 10, 1, 1],
+            &[8, 0],
+            &[1, 2, 1, 0, 3],
+        ];
+        assert_eq!(std::fs::read(dir.path().join("d")).unwrap(), expected.concat());
+        assert_eq!(read_as(groups.layout(), &location, &reference).unwrap(), (encode(&groups), seen));
+        assert!(read(&location, &reference).unwrap_err().to_string().contains("does not match"));
+    }
+
+    #[test]
+    fn an_unknown_format_is_rejected_with_its_number() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut content = Vec::from(*MAGIC);
+        content.extend_from_slice(&9u32.to_le_bytes());
+        let reference = Disk::VOLATILE.write_new(&StorageLocation::local(dir.path()), "d", &content).unwrap();
+        assert!(
+            read(&StorageLocation::local(dir.path()), &reference)
+                .unwrap_err()
+                .to_string()
+                .contains("format 9")
+        );
+        for (name, content) in [("e", &b"TPSD\x01"[..]), ("f", b"nope"), ("g", b"TPSD\x01\0\0\0\xff\xff\xff")]
+        {
+            let reference =
+                Disk::VOLATILE.write_new(&StorageLocation::local(dir.path()), name, content).unwrap();
+            assert!(matches!(
+                read(&StorageLocation::local(dir.path()), &reference),
+                Err(StateError::Unreadable { .. })
+            ));
+        }
+    }
+}

@@ -1,0 +1,353 @@
+//! WAL client: knows a job's WAL servers, and reads and replicates their WALs over HTTP, authenticated by the job key.
+//!
+//! A process has one client for a job, so its writer, slots and scans share the roster and the suspect servers.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tepui_tls::{Alpn, Expect, Tls};
+use tokio::sync::{Notify, OnceCell, watch};
+use tokio::time::{sleep, timeout};
+
+use super::endpoint::{EndpointFiles, WalEndpoint};
+use super::failure_detector::{CHECK_INTERVAL, Suspects, wait_for_silence};
+use super::roster::Roster;
+use crate::language::job::{Job, Receiver};
+use crate::runtime::wire::auth::JobKey;
+use crate::storage::{FileFault, StorageLocation, hex_sha256};
+
+/// A process that does not respond within this time to a request that needs no disk is frozen.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Shorter than the idle timeout of the server.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+
+pub(crate) const ANNOUNCE_PATH: &str = "/tepui/v1/receivers";
+
+/// A receiver's request to be listed.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Announcement {
+    pub(crate) work_hash: String,
+    pub(crate) endpoint: WalEndpoint,
+}
+
+/// Status of one WAL, as listed by a WAL server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WalInfo {
+    pub(crate) name: String,
+    pub(crate) size: u64,
+    pub(crate) closed: bool,
+    /// The responding process is appending to it.
+    pub(crate) writing: bool,
+}
+
+/// A failed request to a WAL server.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum WalClientError {
+    #[error("{address} is unreachable: {reason}")]
+    Unreachable { address: String, reason: String },
+    #[error("{address} does not respond")]
+    Silent { address: String },
+    #[error("{address} returned status {status}: {reason}")]
+    Rejected { address: String, status: u16, reason: String },
+}
+
+/// Holds the client that the clones of a job share.
+#[derive(Clone, Default)]
+pub(crate) struct SharedWalClient(pub(crate) Arc<Mutex<Option<WalClient>>>);
+
+impl std::fmt::Debug for SharedWalClient {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("SharedWalClient")
+    }
+}
+
+/// Client for all WAL servers of one job.
+#[derive(Clone)]
+pub(crate) struct WalClient {
+    http: reqwest::Client,
+    state: Arc<ClientState>,
+}
+
+struct ClientState {
+    job: String,
+    checkpoint: StorageLocation,
+    files: Option<EndpointFiles>,
+    key: OnceCell<JobKey>,
+    tls: Tls,
+    roster: watch::Sender<Roster>,
+    refresh: Notify,
+    suspects: Suspects,
+}
+
+impl WalClient {
+    /// Returns this process's client for the job.
+    pub(crate) fn of(job: &Job, receiver: &Receiver) -> Self {
+        let mut shared = receiver.wal_client.0.lock().unwrap_or_else(PoisonError::into_inner);
+        shared.get_or_insert_with(|| Self::new(job, EndpointFiles::of(job))).clone()
+    }
+
+    pub(crate) fn new(job: &Job, files: Option<EndpointFiles>) -> Self {
+        let tls = Tls::new();
+        let http = reqwest::Client::builder()
+            .tls_backend_preconfigured(tls.client_config(Expect::AnyHost, Alpn::Http1))
+            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
+            .no_proxy()
+            .retry(reqwest::retry::never())
+            .timeout(REQUEST_TIMEOUT)
+            .redirect(reqwest::redirect::Policy::none())
+            .build()
+            .expect("the client's settings are constant and valid");
+
+        let state = ClientState {
+            job: job.name.clone(),
+            checkpoint: job.checkpoint.location(),
+            files,
+            key: OnceCell::new(),
+            tls,
+            roster: watch::Sender::default(),
+            refresh: Notify::new(),
+            suspects: Suspects::default(),
+        };
+        Self { http, state: Arc::new(state) }
+    }
+
+    /// Returns the job key. It is read once, so that senders do not depend on the checkpoint's availability.
+    pub(crate) async fn load_key(&self) -> Result<&JobKey, FileFault> {
+        let load = || async {
+            let key = self.state.checkpoint.run_blocking(JobKey::load).await?;
+            key.configure_tls(&self.state.tls);
+            Ok(key)
+        };
+        self.state.key.get_or_try_init(load).await
+    }
+
+    /// Returns the TLS settings that accept exactly the job's processes.
+    pub(crate) async fn load_tls(&self) -> Result<Tls, FileFault> {
+        self.load_key().await?;
+        Ok(self.state.tls.clone())
+    }
+
+    /// Returns the bearer token for one WAL server. It is valid only for this disk ID at this address.
+    pub(crate) async fn token(&self, id: &str, address: &str) -> Result<String, FileFault> {
+        Ok(self.load_key().await?.mac(&["depot", &self.state.job, id, address]))
+    }
+
+    pub(crate) fn files(&self) -> Option<&EndpointFiles> {
+        self.state.files.as_ref()
+    }
+
+    pub(crate) fn roster(&self) -> &watch::Sender<Roster> {
+        &self.state.roster
+    }
+
+    /// Makes an executor read the roster early.
+    pub(crate) fn request_refresh(&self) {
+        self.state.refresh.notify_one();
+    }
+
+    pub(crate) async fn refresh_requested(&self) {
+        self.state.refresh.notified().await;
+    }
+
+    /// Waits until [`Self::endpoints`] is up to date.
+    pub(crate) async fn refresh(&self) {
+        if self.files().is_none() {
+            let mut rosters = self.roster().subscribe();
+            self.request_refresh();
+            // The sender is in `self`, so this cannot fail.
+            let _ = rosters.changed().await;
+        }
+    }
+
+    /// Returns all endpoints, including those of unreachable servers. Blocks briefly.
+    ///
+    /// # Errors
+    /// If the endpoint files cannot be listed.
+    pub(crate) fn endpoints(&self) -> Result<Vec<WalEndpoint>, FileFault> {
+        // A missing directory may be a missing mount, which does not make the disks disappear.
+        let in_files = self.files().map(EndpointFiles::read).transpose()?.flatten();
+        let endpoints = in_files.unwrap_or_else(|| self.roster().borrow().disks.clone());
+
+        self.state.suspects.retain(|address| endpoints.iter().any(|endpoint| endpoint.address == address));
+        Ok(endpoints)
+    }
+
+    /// Makes requests to a server fail at once, until it responds again.
+    pub(crate) async fn suspect(&self, endpoint: &WalEndpoint) {
+        let Ok(token) = self.token(&endpoint.id, &endpoint.address).await else { return };
+        let recovery = wait_for_recovery(self.http.clone(), endpoint.clone(), self.url(endpoint, ""), token);
+        self.state.suspects.add(&endpoint.address, recovery);
+    }
+
+    /// Returns whether the server has stopped responding without closing its connections.
+    pub(crate) fn is_suspect(&self, endpoint: &WalEndpoint) -> bool {
+        self.state.suspects.contains(&endpoint.address)
+    }
+
+    /// Sends an announcement to the driver. The job key must have been loaded.
+    pub(crate) async fn announce(
+        &self,
+        registrar: SocketAddr,
+        announcement: &Announcement,
+    ) -> Result<(), WalClientError> {
+        let driver = WalEndpoint { address: registrar.to_string(), tls: true, ..WalEndpoint::default() };
+        let request = self.http.post(format!("{}{ANNOUNCE_PATH}", origin(&driver))).json(announcement);
+        exchange(&self.http, &driver, request).await.map(drop)
+    }
+
+    pub(crate) async fn list(&self, endpoint: &WalEndpoint) -> Result<Vec<WalInfo>, WalClientError> {
+        let response = self.send(endpoint, self.http.get(self.url(endpoint, ""))).await?;
+        serde_json::from_slice(&response).map_err(|error| unreachable_error(endpoint, &error))
+    }
+
+    /// Returns bytes `from` to `to` of a WAL, or fewer if this replica is shorter.
+    pub(crate) async fn read(
+        &self,
+        endpoint: &WalEndpoint,
+        log: &str,
+        from: u64,
+        to: u64,
+    ) -> Result<Bytes, WalClientError> {
+        let url = format!("{}?from={from}&to={to}", self.url(endpoint, log));
+        self.send(endpoint, self.http.get(url)).await
+    }
+
+    pub(crate) async fn append(
+        &self,
+        endpoint: &WalEndpoint,
+        log: &str,
+        at: u64,
+        blocks: Bytes,
+    ) -> Result<(), WalClientError> {
+        self.post(endpoint, format!("{}?at={at}", self.url(endpoint, log)), blocks).await
+    }
+
+    /// Completes a replica that has `at` bytes with the rest, read from another replica.
+    pub(crate) async fn complete(
+        &self,
+        endpoint: &WalEndpoint,
+        log: &str,
+        at: u64,
+        bytes: Bytes,
+    ) -> Result<(), WalClientError> {
+        self.post(endpoint, format!("{}?at={at}&complete=true", self.url(endpoint, log)), bytes).await
+    }
+
+    /// Uploads one piece of a full copy of a WAL of `size` bytes.
+    pub(crate) async fn copy(
+        &self,
+        endpoint: &WalEndpoint,
+        log: &str,
+        at: u64,
+        size: u64,
+        bytes: Bytes,
+    ) -> Result<(), WalClientError> {
+        self.post(endpoint, format!("{}?at={at}&size={size}", self.url(endpoint, log)), bytes).await
+    }
+
+    async fn post(&self, endpoint: &WalEndpoint, url: String, bytes: Bytes) -> Result<(), WalClientError> {
+        let hash = hex_sha256(&bytes);
+        self.send(endpoint, self.http.post(url).header("tepui-sha256", hash).body(bytes)).await.map(drop)
+    }
+
+    /// Closes a WAL permanently and returns its size.
+    pub(crate) async fn close(&self, endpoint: &WalEndpoint, log: &str) -> Result<u64, WalClientError> {
+        let response =
+            self.send(endpoint, self.http.post(format!("{}/close", self.url(endpoint, log)))).await?;
+        serde_json::from_slice(&response).map_err(|error| unreachable_error(endpoint, &error))
+    }
+
+    /// Deletes a WAL.
+    pub(crate) async fn delete(&self, endpoint: &WalEndpoint, log: &str) -> Result<(), WalClientError> {
+        self.send(endpoint, self.http.delete(self.url(endpoint, log))).await.map(drop)
+    }
+
+    fn url(&self, endpoint: &WalEndpoint, log: &str) -> String {
+        let base = format!("{}/{}/logs", origin(endpoint), endpoint.id);
+        if log.is_empty() { base } else { format!("{base}/{log}") }
+    }
+
+    async fn send(
+        &self,
+        endpoint: &WalEndpoint,
+        request: reqwest::RequestBuilder,
+    ) -> Result<Bytes, WalClientError> {
+        if endpoint.address.is_empty() {
+            let address = format!("agent {}", endpoint.agent);
+            return Err(WalClientError::Unreachable { address, reason: "it has no receiver yet".to_owned() });
+        }
+        if self.is_suspect(endpoint) {
+            return Err(WalClientError::Silent { address: endpoint.address.clone() });
+        }
+
+        let token = self.token(&endpoint.id, &endpoint.address).await;
+        let token = token.map_err(|error| unreachable_error(endpoint, &error))?;
+        let result = Box::pin(exchange(&self.http, endpoint, request.bearer_auth(&token))).await;
+
+        if let Err(WalClientError::Silent { .. }) = &result {
+            self.suspect(endpoint).await;
+        }
+        result
+    }
+}
+
+/// Sends a request, and waits for the response as long as the server shows signs of life.
+async fn exchange(
+    http: &reqwest::Client,
+    endpoint: &WalEndpoint,
+    request: reqwest::RequestBuilder,
+) -> Result<Bytes, WalClientError> {
+    let silent = || WalClientError::Silent { address: endpoint.address.clone() };
+    let response = async {
+        let response = request.send().await?;
+        Ok::<_, reqwest::Error>((response.status(), response.bytes().await?))
+    };
+    let frozen = async {
+        sleep(CHECK_INTERVAL).await;
+        // Any status will do, so the servers of every release respond.
+        while timeout(PING_TIMEOUT, http.head(origin(endpoint)).send()).await.is_ok() {
+            sleep(CHECK_INTERVAL).await;
+        }
+    };
+
+    let response = tokio::select! {
+        biased;
+        response = response => response,
+        () = wait_for_silence(&endpoint.address) => return Err(silent()),
+        () = frozen => return Err(silent()),
+    };
+    match response {
+        Ok((status, body)) if status.is_success() => Ok(body),
+        Ok((status, body)) => Err(WalClientError::Rejected {
+            address: endpoint.address.clone(),
+            status: status.as_u16(),
+            reason: String::from_utf8_lossy(&body).chars().take(200).collect(),
+        }),
+        Err(error) if error.is_timeout() => Err(silent()),
+        Err(error) => Err(unreachable_error(endpoint, &error)),
+    }
+}
+
+/// Only a listing ends a suspicion. An error does not: the kernel reports a dead neighbor as unreachable at intervals.
+async fn wait_for_recovery(http: reqwest::Client, endpoint: WalEndpoint, list_url: String, token: String) {
+    while exchange(&http, &endpoint, http.get(&list_url).bearer_auth(&token)).await.is_err() {
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+fn origin(endpoint: &WalEndpoint) -> String {
+    let scheme = if endpoint.tls { "https" } else { "http" };
+    format!("{scheme}://{}", endpoint.address)
+}
+
+fn unreachable_error(endpoint: &WalEndpoint, error: &dyn std::error::Error) -> WalClientError {
+    let mut reason = error.to_string();
+    if let Some(source) = error.source() {
+        reason = format!("{reason}: {source}");
+    }
+    WalClientError::Unreachable { address: endpoint.address.clone(), reason }
+}

@@ -1,0 +1,22 @@
+//! Write-ahead logs (WALs) on the agents' disks. Receivers write them, and the source of their job reads them.
+//!
+//! ```text
+//! block.rs      WAL block format: one block per request
+//! store.rs      WAL store: the WALs on one disk
+//! client.rs     client of all WAL servers; failure_detector.rs keeps it from waiting for dead ones
+//! endpoint.rs   the record of a disk; roster.rs is the register that lists them
+//! ```
+
+pub(crate) mod block;
+pub(crate) mod client;
+pub(crate) mod endpoint;
+mod failure_detector;
+pub(crate) mod roster;
+pub(crate) mod store;
+
+/// Maximum size of one request from a sender, in bytes.
+pub(crate) const MAX_REQUEST_BYTES: usize = 1 << 20;
+/// Maximum size of one WAL read, in bytes.
+pub(crate) const MAX_READ_BYTES: u64 = 8 << 20;
+/// Maximum size of one WAL append, in bytes.
+pub(crate) const MAX_APPEND_BYTES: u64 = 4 << 20;

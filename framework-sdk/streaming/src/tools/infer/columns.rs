@@ -1,0 +1,203 @@
+//! Type inference: decides the type of each sampled column, and the keys that apply to all of them.
+
+use std::collections::BTreeSet;
+
+use super::numbers::DecimalMark;
+use super::quote;
+use super::sample::{FieldKind, InputSample, SampledColumn};
+use super::times::{TimeSpelling, infer_spelling, is_finer_than_ms, suggest_epoch_format};
+use crate::language::value::Type;
+
+/// What R, pandas, spreadsheets, databases and web servers write for a missing value.
+const NULL_MARKERS: [&str; 11] =
+    ["NA", "N/A", "n/a", "#N/A", "NULL", "null", "NaN", "nan", "None", "\\N", "-"];
+
+#[derive(Default)]
+pub(super) struct InferredSchema {
+    pub(super) columns: Vec<InferredColumn>,
+    /// Lines of `[source]`.
+    pub(super) keys: BTreeSet<String>,
+    pub(super) warnings: Vec<String>,
+}
+
+pub(super) struct InferredColumn {
+    pub(super) name: String,
+    pub(super) kind: Type,
+    pub(super) time_format: Option<String>,
+    pub(super) example: String,
+    /// The `format` that would read this integer column as a time.
+    pub(super) epoch_format: Option<&'static str>,
+}
+
+/// Returns the values that are neither empty nor a null marker.
+fn present_values(column: &SampledColumn) -> Vec<&str> {
+    let values = column.values.iter().map(String::as_str);
+    values.filter(|value| !value.is_empty() && !NULL_MARKERS.contains(value)).map(str::trim).collect()
+}
+
+pub(super) fn infer_schema(sample: &InputSample) -> InferredSchema {
+    let mut schema = InferredSchema { warnings: sample.warnings.clone(), ..InferredSchema::default() };
+    let mark = infer_decimal_mark(&sample.columns);
+    for column in &sample.columns {
+        let values = present_values(column);
+        let mut inferred = InferredColumn {
+            name: column.name.clone(),
+            kind: Type::Text,
+            time_format: None,
+            example: format!("{:.40}", values.first().unwrap_or(&"")),
+            epoch_format: None,
+        };
+        let is_bool = |value: &&str| matches!(*value, "true" | "True" | "TRUE" | "false" | "False" | "FALSE");
+        let kind = match column.kind {
+            FieldKind::Typed(kind) if values.is_empty() || kind == Type::Float => Some(kind),
+            _ if values.is_empty() => None,
+            FieldKind::Typed(Type::Time) | FieldKind::JsonString => schema.infer_time(&mut inferred, &values),
+            FieldKind::Typed(kind) if values.iter().all(|value| kind.parse(value).is_some()) => Some(kind),
+            FieldKind::Typed(_) => {
+                let name = &column.name;
+                schema.warnings.push(format!(
+                    "`{name}` stays text, because it has too many digits for an int or a decimal; \
+                     with type = \"float\" it is rounded"
+                ));
+                None
+            }
+            _ if values.iter().all(is_bool) => Some(Type::Bool),
+            FieldKind::JsonLiteral => DecimalMark::Point.infer_type(&values),
+            FieldKind::Untyped => schema
+                .infer_number(&column.name, &values, mark, sample.is_comma_separated)
+                .or_else(|| schema.infer_time(&mut inferred, &values)),
+        };
+        if kind.is_none() && column.kind == FieldKind::Untyped {
+            schema.warnings.extend(describe_outlier(&column.name, &values));
+        }
+        inferred.kind = kind.unwrap_or(Type::Text);
+        if inferred.kind == Type::Int && !values.is_empty() {
+            inferred.epoch_format = suggest_epoch_format(&column.name, &values);
+        }
+        schema.columns.push(inferred);
+    }
+    schema.infer_null_values(&sample.columns);
+    schema
+}
+
+/// Explains why a column of mostly numbers, or mostly times, is text.
+fn describe_outlier(name: &str, values: &[&str]) -> Option<String> {
+    [(Type::Float, "number"), (Type::Time, "time")].into_iter().find_map(|(kind, noun)| {
+        let outliers: Vec<_> = values.iter().filter(|value| kind.parse(value).is_none()).collect();
+        let first = outliers.first().filter(|_| 2 * outliers.len() < values.len())?;
+        Some(format!("`{name}` stays text, because `{first:.40}` is not a {noun}"))
+    })
+}
+
+/// Returns the mark that some column requires. The point wins if both are required.
+fn infer_decimal_mark(columns: &[SampledColumn]) -> Option<DecimalMark> {
+    let untyped = columns.iter().filter(|column| column.kind == FieldKind::Untyped).map(present_values);
+    let mut mark = None;
+    for values in untyped.filter(|values| values.iter().any(|value| value.contains(['.', ',']))) {
+        match (DecimalMark::Point.infer_type(&values), DecimalMark::Comma.infer_type(&values)) {
+            (Some(_), None) => return Some(DecimalMark::Point),
+            (None, Some(_)) => mark = Some(DecimalMark::Comma),
+            _ => {}
+        }
+    }
+    mark
+}
+
+impl InferredSchema {
+    fn infer_number(
+        &mut self,
+        name: &str,
+        values: &[&str],
+        mark: Option<DecimalMark>,
+        is_comma_separated: bool,
+    ) -> Option<Type> {
+        let kind = mark.unwrap_or(DecimalMark::Point).infer_type(values)?;
+        let find = |characters: &[char]| values.iter().find(|value| value.contains(characters));
+        let Some(example) = find(&['.', ',']) else { return Some(kind) };
+        let Some(mark) = mark else {
+            if is_comma_separated && find(&[',']).is_none() {
+                self.warnings.push(format!("`{name}`: the point in {example} is read as a decimal point"));
+                return Some(kind);
+            }
+            self.warnings.push(format!(
+                "`{name}` stays text, because {example} may have a fraction or a thousands separator; give it a \
+                 type, with `decimal_comma` or `thousands_separator` if needed"
+            ));
+            return None;
+        };
+        if mark == DecimalMark::Comma {
+            self.keys.insert("decimal_comma = true".to_owned());
+            if let Some(example) = find(&[',']) {
+                self.warnings.push(format!("`{name}`: the comma in {example} is read as a decimal comma"));
+            }
+        }
+        let separator = mark.thousands_separator();
+        if let Some(example) = find(&[separator]) {
+            self.keys.insert(format!("thousands_separator = \"{separator}\""));
+            self.warnings
+                .push(format!("`{name}`: the `{separator}` in {example} is read as a thousands separator"));
+        }
+        Some(kind)
+    }
+
+    fn infer_time(&mut self, column: &mut InferredColumn, values: &[&str]) -> Option<Type> {
+        let InferredColumn { name, example, time_format, .. } = column;
+        let spelling = infer_spelling(values)?;
+        if let TimeSpelling::Ambiguous(first, second) = &spelling {
+            self.warnings.push(format!(
+                "`{name}` stays text, because {example} may start with the day or the month; give it \
+                 type = \"time\", a `zone`, and format = \"{first}\" or \"{second}\""
+            ));
+            return None;
+        }
+        if !matches!(spelling, TimeSpelling::WithOffset) {
+            self.keys.insert(
+                "zone = \"UTC\"  # for times without an offset; or a name like \"Europe/Berlin\"".to_owned(),
+            );
+            self.warnings.push(format!(
+                "`{name}` has no time zone and is read as UTC; change `zone` if it is local time"
+            ));
+        }
+        if let TimeSpelling::Pattern(pattern) = spelling {
+            *time_format = Some(pattern);
+        }
+        if values.iter().any(|value| is_finer_than_ms(value)) {
+            self.warnings.push(format!("`{name}` is truncated to milliseconds; as text it keeps all digits"));
+        }
+        Some(Type::Time)
+    }
+
+    /// Declares the markers that occur in typed columns. They then apply to text too, where `NA` may be Namibia.
+    fn infer_null_values(&mut self, sampled: &[SampledColumn]) {
+        let mut markers = vec![quote("")];
+        for marker in NULL_MARKERS {
+            let affected = self.columns.iter().zip(sampled);
+            let affected: Vec<_> =
+                affected.filter(|(_, raw)| raw.values.iter().any(|value| value == marker)).collect();
+            if affected.iter().all(|(column, _)| column.kind == Type::Text) {
+                continue;
+            }
+            markers.push(quote(marker));
+            let names: Vec<&str> = affected.iter().map(|(column, _)| column.name.as_str()).collect();
+            self.warnings
+                .push(format!("`{marker}` is read as null in `{}`; see `null_values`", names.join("`, `")));
+        }
+        if markers.len() > 1 {
+            self.keys.insert(format!("null_values = [{}]", markers.join(", ")));
+        }
+    }
+}
+
+/// Returns whether the names of these columns look like a record: above numbers and times, each is one too.
+pub(super) fn are_names_data(columns: &[SampledColumn]) -> bool {
+    let is_typed = |values: &[&str]| {
+        let is_number =
+            [DecimalMark::Point, DecimalMark::Comma].iter().any(|mark| mark.infer_type(values).is_some());
+        !values.is_empty() && (is_number || infer_spelling(values).is_some())
+    };
+    let named = columns
+        .iter()
+        .filter(|column| !column.name.is_empty() && !NULL_MARKERS.contains(&column.name.as_str()));
+    let mut typed = named.filter(|column| is_typed(&present_values(column))).peekable();
+    typed.peek().is_some() && typed.all(|column| is_typed(&[&column.name]))
+}

@@ -1,0 +1,58 @@
+//! Inference of number types and of the decimal mark.
+
+use crate::language::value::Type;
+
+/// A float has no more significant digits than this.
+const MAX_FLOAT_DIGITS: usize = 17;
+
+/// The character before the fraction. The other one can separate thousands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DecimalMark {
+    Point,
+    Comma,
+}
+
+impl DecimalMark {
+    pub(super) fn thousands_separator(self) -> char {
+        if self == Self::Point { ',' } else { '.' }
+    }
+
+    /// Returns the narrowest type that holds all digits of all values, if they are numbers with this mark.
+    pub(super) fn infer_type(self, values: &[&str]) -> Option<Type> {
+        let (mut is_int, mut is_decimal, mut is_float) = (true, true, true);
+        for value in values {
+            let plain = self.normalize(value)?;
+            let mantissa = plain.split(['e', 'E']).next()?;
+            is_int &= !plain.contains(['.', 'e', 'E']);
+            // An integer beyond 64 bits is an identifier.
+            if !plain.contains(['.', 'e', 'E']) && plain.parse::<i64>().is_err() {
+                return None;
+            }
+            is_decimal &= mantissa.len() == plain.len() && Type::Decimal.parse(&plain).is_some();
+            let digits = mantissa.trim_matches(['-', '0', '.']).bytes().filter(u8::is_ascii_digit).count();
+            is_float &= digits <= MAX_FLOAT_DIGITS && Type::Float.parse(&plain).is_some();
+        }
+        let candidates = [(is_int, Type::Int), (is_decimal, Type::Decimal), (is_float, Type::Float)];
+        candidates.into_iter().find_map(|(fits, kind)| fits.then_some(kind))
+    }
+
+    /// Returns a number with a decimal point and no thousands separators. Codes that only look like numbers are
+    /// rejected: `007`, `+4930123` and `12E3`.
+    fn normalize(self, text: &str) -> Option<String> {
+        let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+        let (mark, separator) = (if self == Self::Point { '.' } else { ',' }, self.thousands_separator());
+        let unsigned = text.strip_prefix('-').unwrap_or(text);
+        let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "+0"));
+        let (whole, fraction) = mantissa.split_once(mark).unwrap_or((mantissa, "0"));
+        let mut groups = whole.split(separator);
+        let first = groups.next()?;
+        let is_number = (is_digits(first) || (whole.is_empty() && mantissa.starts_with('.')))
+            && (whole == "0" || !first.starts_with('0'))
+            && groups.all(|group| first.len() <= 3 && group.len() == 3 && is_digits(group))
+            && is_digits(fraction)
+            && exponent
+                .strip_prefix(['+', '-'])
+                .map_or(is_digits(exponent) && mantissa.contains(mark), is_digits);
+        is_number.then(|| text.replace(separator, "").replace(mark, "."))
+    }
+}

@@ -1,0 +1,95 @@
+//! Job file template: a job that copies its input, with comments that show the next steps on the user's own columns.
+
+use std::path::Path;
+
+use super::columns::{InferredColumn, InferredSchema};
+use super::sample::InputSample;
+use super::{escape_controls, quote};
+use crate::language::job::expr::quote_name;
+use crate::language::value::Type;
+
+/// More would take a wide table beyond the size limit of a job file.
+const MAX_COMMENTED_WARNINGS: usize = 20;
+const MAX_COMMENTED_COLUMNS: usize = 64;
+
+pub(super) fn render_job(name: &str, base: &Path, sample: &InputSample, schema: &InferredSchema) -> String {
+    let path = sample.dir.strip_prefix(base).unwrap_or(&sample.dir).to_string_lossy();
+    let path = quote(if path.is_empty() { "." } else { &path });
+    let keys: String = sample.keys.iter().chain(&schema.keys).flat_map(|line| [line, "\n"]).collect();
+    let mut columns = String::new();
+    for warning in schema.warnings.iter().take(MAX_COMMENTED_WARNINGS) {
+        columns.push_str(&format!("# Check: {:.300}\n", escape_controls(warning)));
+    }
+    columns.push_str(&render_columns(&schema.columns));
+    let (records, steps) = (sample.records, render_next_steps(&schema.columns));
+    format!(
+        r#"# Run this job with `tepui stream run`, or on a cluster with `tepui submit`.
+# Relative paths start at this file's directory.
+name = "{name}"
+
+[source]
+kind = "files"
+path = {path}
+{keys}finite = true  # false keeps watching for new files and new lines
+on_bad_record = "fail"  # or "skip", or "dead_letter" to set them aside
+
+# The types are inferred from {records} records. There are text, int, decimal, float, bool and time.
+{columns}
+{steps}
+[sink]
+kind = "files"
+path = "output/{name}"
+format = "csv"  # or "tsv", "jsonl", "parquet"
+"#
+    )
+}
+
+fn render_columns(columns: &[InferredColumn]) -> String {
+    let declare = |column: &InferredColumn| {
+        let format = column.time_format.as_ref().map(|format| format!(", format = \"{format}\""));
+        format!(
+            "{{ name = {}, type = \"{}\"{} }},",
+            quote(&column.name),
+            column.kind,
+            format.unwrap_or_default()
+        )
+    };
+    let width = columns.iter().map(|column| declare(column).chars().count()).max().unwrap_or(0).min(60);
+    let mut text = "columns = [\n".to_owned();
+    for (index, column) in columns.iter().enumerate() {
+        let (entry, mut comment) = (declare(column), escape_controls(&column.example));
+        if let Some(format) = column.epoch_format {
+            comment.push_str(&format!("; as a timestamp: type = \"time\", format = \"{format}\""));
+        }
+        text.push_str(&if comment.is_empty() || index >= MAX_COMMENTED_COLUMNS {
+            format!("    {entry}\n")
+        } else {
+            format!("    {entry:width$}  # {comment}\n")
+        });
+    }
+    text + "]\n"
+}
+
+/// Returns a filter and an aggregation that are valid once their lines are uncommented.
+fn render_next_steps(columns: &[InferredColumn]) -> String {
+    let find = |kind| columns.iter().find(|column| column.kind == kind).map(|column| column.name.as_str());
+    let first = columns.first().map_or("", |column| &column.name);
+    let filter = quote(&format!("{} is not null", quote_name(first)));
+    let key = find(Type::Text).map(quote).unwrap_or_default();
+    let mut text = format!(
+        "# Keep only some records:\n#[[operators]]\n#filter = {filter}\n\n\
+         # Aggregate by key:\n#[aggregate]\n#keys = [{key}]\n#values = [\n\
+         #    {{ function = \"count\", as = \"record_count\" }},\n"
+    );
+    if let Some(number) = [Type::Decimal, Type::Float, Type::Int].into_iter().find_map(find) {
+        let (column, sum) = (quote(number), quote(&format!("{number}_sum")));
+        text.push_str(&format!("#    {{ function = \"sum\", column = {column}, as = {sum} }},\n"));
+    }
+    text.push_str("#]\n");
+    if let Some(time) = find(Type::Time).map(quote) {
+        text.push_str(&format!(
+            "\n# Aggregate each day separately:\n#[source.event_time]\n#column = {time}\n#[window]\n#size = \"1 day\"\n"
+        ));
+    }
+    text
+}

@@ -1,0 +1,42 @@
+//! Errors of a local run. Their remedies name the flags of `tepui stream run`.
+
+use std::path::PathBuf;
+
+use crate::language::job::JobError;
+use crate::runtime::driver::EngineError;
+use crate::storage::FileFault;
+
+/// Why a local run cannot start or continue.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum LocalRunError {
+    #[error("{0} needs a cluster; start one with `tepui local`, and use `tepui submit`")]
+    NeedsCluster(&'static str),
+    #[error("another `tepui stream run` is using {}; stop it first", .0.display())]
+    Locked(PathBuf),
+    #[error(
+        "{} has files from a cluster or from another run; choose another `sink.path` and `checkpoint.path`, \
+         or empty them if the files are no longer needed",
+        .0.display()
+    )]
+    ForeignFiles(PathBuf),
+    #[error(
+        "{} has the position of a local run, which a cluster cannot resume; delete that run's position and output \
+         with `tepui stream run --clean`, or choose another `sink.path` and `checkpoint.path`",
+        .0.display()
+    )]
+    HasLocalRun(PathBuf),
+    #[error("the job has changed since its last run; use --fresh to delete that run's output and start over")]
+    JobChanged,
+    #[error(
+        "{} does not have the output of the last run; restore it, or use --fresh to start over",
+        .0.display()
+    )]
+    OutputMissing(PathBuf),
+    #[error(transparent)]
+    Job(#[from] JobError),
+    #[error(transparent)]
+    File(#[from] FileFault),
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+}

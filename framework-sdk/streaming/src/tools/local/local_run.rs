@@ -1,0 +1,223 @@
+//! Local run: a job in this process that commits to a file, so that the next run resumes it after any interruption.
+
+use std::io;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tepui_proto::stream_status::StreamStatus;
+use tokio::sync::watch;
+use tracing::warn;
+
+use super::LocalSlots;
+use super::error::LocalRunError;
+use super::file_register::FileRegister;
+use super::preview::{TextRow, read_output_rows, upsert_rows};
+use super::run_dir::{REGISTER_FILE, RunDir};
+use crate::connectors::sink::files::FileSink;
+use crate::language::job::{Input, Job, SinkTarget, Window};
+use crate::runtime::driver::{Engine, EngineError, EngineSetup, NoProbe, Point, Probe, Stopped};
+use crate::runtime::environment::DriverOptions;
+use crate::storage::register;
+use crate::storage::{Disk, FileFault};
+
+/// The batch interval of a job whose whole input is available at its start.
+const FINITE_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a run that is to stop waits for its last commit to be published.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A job that runs in this process. It holds a lock on the checkpoint directory.
+pub struct LocalRun {
+    job: Job,
+    register: FileRegister,
+    max_preview_rows: usize,
+    preview: Mutex<Vec<TextRow>>,
+    is_publishing: watch::Sender<bool>,
+}
+
+/// The progress of a local run, as of its last commit.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct RunProgress {
+    /// Its totals include the earlier runs that this one resumes.
+    pub status: StreamStatus,
+    /// The share of a finite input that has been read, from 0 to 1, if it is known.
+    pub fraction: Option<f64>,
+    /// What the job is stalled on.
+    pub waiting_for: Option<String>,
+}
+
+impl LocalRun {
+    /// Prepares to start or resume a job, keeping up to `max_preview_rows` of its output.
+    ///
+    /// # Errors
+    /// If the job needs a cluster, its directories are in use, or it cannot resume.
+    pub fn open(job: &Job, max_preview_rows: usize) -> Result<Self, LocalRunError> {
+        let job = &job.for_local_run();
+        let dir = lock_dir(job)?;
+        // These sinks store the ID of the run before its first commit.
+        let is_known_to_sink = matches!(job.sink.target, SinkTarget::Postgres(_) | SinkTarget::Kafka(_));
+        match dir.read_run(job, REGISTER_FILE)? {
+            Some(run) if run.committed.batch > 0 || is_known_to_sink => {
+                if !job.can_resume(&run.topology_hash) {
+                    return Err(LocalRunError::JobChanged);
+                }
+                if !dir.owns_sink()? {
+                    return Err(LocalRunError::OutputMissing(job.sink.path.clone()));
+                }
+            }
+            // Without a commit there is nothing to keep, and the job or its input may have been corrected since.
+            _ => {
+                dir.delete_run(job)?;
+                dir.begin_run(job)?;
+            }
+        }
+        let mut job = job.clone();
+        let is_paced = matches!(job.source.input, Input::Generator(generator) if generator.paced);
+        if job.source.finite && !is_paced {
+            job.batch.interval = FINITE_INTERVAL;
+            job.back_pressure.enabled = false;
+        }
+        let (register, is_publishing) = (FileRegister::open(dir)?, watch::Sender::new(false));
+        Ok(Self { job, register, max_preview_rows, preview: Mutex::default(), is_publishing })
+    }
+
+    /// Deletes the position, state, dead letters and output files of the job's local run, and returns whether there
+    /// was one. It never deletes what a cluster or another job wrote, or rows in an external system.
+    ///
+    /// # Errors
+    /// If the job is running, or a file cannot be removed.
+    pub fn delete(job: &Job) -> Result<bool, LocalRunError> {
+        let job = &job.for_local_run();
+        lock_dir(job)?.delete_run(job)
+    }
+
+    /// Runs the job until its input ends or `stop` completes. Returns whether it has finished.
+    ///
+    /// # Errors
+    /// Any error that stops the engine.
+    pub async fn run_until(&self, stop: impl Future<Output = ()>) -> Result<bool, LocalRunError> {
+        let stopped = async {
+            stop.await;
+            let mut is_publishing = self.is_publishing.subscribe();
+            if tokio::time::timeout(PUBLISH_TIMEOUT, is_publishing.wait_for(|is_set| !is_set)).await.is_err()
+            {
+                warn!("the last batch is not published yet; the next run will publish it");
+            }
+        };
+        tokio::select! {
+            biased;
+            result = self.run_engine() => Ok(result.map(|()| true)?),
+            () = stopped => Ok(false),
+        }
+    }
+
+    // Boxed, so that the engine is compiled in this crate and not in each caller.
+    fn run_engine(&self) -> futures::future::LocalBoxFuture<'_, Result<(), EngineError>> {
+        let (store, generation) = (&self.register, self.register.current().status.generation + 1);
+        Box::pin(async move {
+            let mut engine = Engine::new(EngineSetup {
+                job: self.job.clone(),
+                store,
+                slots: LocalSlots::new(&self.job, Disk::DURABLE, NoProbe),
+                probe: CommitObserver(self),
+                disk: Disk::DURABLE,
+                generation,
+                address: None,
+                options: DriverOptions::default(),
+            });
+            let stalls = engine.stalls();
+            engine.claim().await?;
+            tokio::select! {
+                result = Box::pin(engine.run()) => result,
+                never = stalls.run_reporter(&store, generation) => match never {},
+            }
+        })
+    }
+
+    /// Returns the current progress.
+    pub fn progress(&self) -> RunProgress {
+        let current = self.register.current();
+        let (read, total) = match &self.job.source.input {
+            Input::Generator(generator) => {
+                (current.status.totals.records, generator.records.unwrap_or(0) * generator.partitions)
+            }
+            _ => (current.max_backlog - current.backlog().unwrap_or(0), current.max_backlog),
+        };
+        RunProgress {
+            status: current.status.clone(),
+            fraction: (self.job.source.finite && total > 0).then(|| read as f64 / total as f64),
+            waiting_for: current.waiting_for.clone(),
+        }
+    }
+
+    /// Returns the first rows that this run has committed, as text, with `None` for null. For running aggregates,
+    /// these are the newest rows of the first keys.
+    pub fn preview(&self) -> Vec<Vec<Option<String>>> {
+        self.lock_preview().clone()
+    }
+
+    fn lock_preview(&self) -> MutexGuard<'_, Vec<TextRow>> {
+        self.preview.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads rows of the batch that was just committed, while its files are still staged.
+    async fn update_preview(&self) -> Result<(), EngineError> {
+        let running = self.job.aggregate.as_ref().filter(|all| matches!(all.window, Window::Running { .. }));
+        let max_rows = self.max_preview_rows;
+        let mut rows = self.preview();
+        if max_rows == 0 || (running.is_none() && rows.len() == max_rows) {
+            return Ok(());
+        }
+        let (register, _) =
+            register::decode(&self.register.current().value, &self.job.checkpoint.state_dir())?;
+        let sink = FileSink::new(&self.job, Disk::DURABLE);
+        for output in &register.committed.outputs {
+            let path = sink.staging().path.join(&output.staged);
+            let wanted = if running.is_some() { usize::MAX } else { max_rows - rows.len() };
+            let job = self.job.clone();
+            let name = output.staged.clone();
+            let read = sink.staging().run_blocking(move |staging| {
+                let read = staging.open_input(&name).and_then(|file| read_output_rows(&job, file, wanted));
+                read.map_err(FileFault::io("read", &path))
+            });
+            let read = Box::pin(read).await?;
+            match running {
+                Some(aggregate) => upsert_rows(&mut rows, read, aggregate.keys.len(), max_rows),
+                None => rows.extend(read),
+            }
+        }
+        *self.lock_preview() = rows;
+        Ok(())
+    }
+}
+
+fn lock_dir(job: &Job) -> Result<RunDir, LocalRunError> {
+    job.validate_functions()?;
+    if matches!(job.source.input, Input::Received(_)) {
+        return Err(LocalRunError::NeedsCluster("an http or tcp source"));
+    }
+    if !job.checkpoint.location().is_directory() {
+        return Err(LocalRunError::NeedsCluster("a `checkpoint.path` in S3"));
+    }
+    for (path, bucket) in job.file_buckets() {
+        bucket
+            .check_access(path)
+            .map_err(|failure| FileFault::io("access", path)(io::Error::other(failure.message)))?;
+    }
+    RunDir::lock(job)
+}
+
+/// Follows the engine from each commit until its output is published.
+struct CommitObserver<'a>(&'a LocalRun);
+
+impl Probe for CommitObserver<'_> {
+    async fn reach(&self, point: Point, _: u64) -> Result<(), Stopped> {
+        self.0.is_publishing.send_replace(matches!(point, Point::Committed | Point::MidPublish));
+        if point == Point::Committed
+            && let Err(error) = Box::pin(self.0.update_preview()).await
+        {
+            warn!(%error, "failed to preview the output");
+        }
+        Ok(())
+    }
+}

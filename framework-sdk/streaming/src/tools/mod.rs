@@ -1,0 +1,15 @@
+//! Layer 6, tools: what users run on their own hosts.
+//!
+//! ```text
+//! infer/            sample files → job file
+//! local/            the engine in one process
+//! submit.rs         job → driver specification
+//! checkpoint.rs     an operator's access to dead letters and stored files
+//! command_line.rs   the command line of a program with user-defined functions
+//! ```
+
+pub mod checkpoint;
+mod command_line;
+pub mod infer;
+pub mod local;
+pub mod submit;

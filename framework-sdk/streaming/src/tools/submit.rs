@@ -1,0 +1,298 @@
+//! Job submission: converts between a validated job and the driver specification that the masters supervise, and runs
+//! the pre-submit checks.
+
+mod defaults;
+mod files;
+mod storage;
+
+use std::path::Path;
+
+use anyhow::Context;
+use tepui_proto::final_exit;
+use tepui_sdk::operator::Client;
+use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
+
+pub use self::defaults::{SubmitterDefaults, apply_defaults, find_defaults};
+pub use self::files::attach_files;
+pub(crate) use self::files::{find_previous, upload_program};
+pub use self::storage::{attach_savepoint, check_savepoint, check_storage, list_sharing_warnings};
+use crate::language::job::{Job, JobError, edit};
+use crate::runtime::driver::{EXIT_DATA, memory, scalars};
+use crate::runtime::environment;
+use crate::runtime::program::attach_program;
+use crate::runtime::savepoint::Savepoint;
+use crate::storage::register::REGISTER_KEY;
+
+/// Resources of a driver. It computes little, but holds the open windows in memory.
+const DRIVER_CPUS: f64 = 0.5;
+const DRIVER_MEM_MIB: u64 = 128;
+/// Fits a million short keys in two windows.
+const KEYED_DRIVER_MEM_MIB: u64 = 384;
+const LEASE_MS: u64 = 10_000;
+const BACKOFF_INITIAL_MS: u64 = 200;
+const BACKOFF_MAX_MS: u64 = 10_000;
+/// More restarts than this backoff allows within the masters' window, so transient failures are retried forever.
+/// Permanent failures have their own exit code.
+const MAX_RESTARTS: u32 = 100;
+
+/// Returns the driver specification of `job` for `SUBMIT_DRIVER`. It is deterministic, so resubmitting a job is
+/// idempotent.
+///
+/// # Errors
+/// If a path is relative (see [`Job::with_base`]), or the job calls functions that this program lacks.
+pub fn driver_spec(job: &Job) -> Result<DriverSpec, JobError> {
+    if let Some((key, path)) = job.relative_path() {
+        let path = path.display();
+        let message =
+            format!("must be absolute, because the driver and executors run on other hosts ({path})");
+        return Err(JobError::single(key, message));
+    }
+    job.validate_functions()?;
+    let command = environment::command("stream-driver", [(environment::JOB, environment::encode(job))]);
+    Ok(DriverSpec {
+        name: Some(job.name.clone()),
+        role: Some(job.role.clone()),
+        command: Some(attach_program(job, command)),
+        resources: scalars(DRIVER_CPUS, default_mem_mib(job)),
+        supervise: Some(Supervise {
+            policy: Some(supervise::Policy::OnFailure as i32),
+            max_restarts: Some(MAX_RESTARTS),
+            backoff_initial_ms: Some(BACKOFF_INITIAL_MS),
+            backoff_max_ms: Some(BACKOFF_MAX_MS),
+            ..Supervise::default()
+        }),
+        lease_ms: Some(LEASE_MS),
+        // Marks the exit code that a relaunch cannot fix.
+        labels: vec![final_exit::label(&[EXIT_DATA])],
+        ..DriverSpec::default()
+    })
+}
+
+fn default_mem_mib(job: &Job) -> u64 {
+    let has_keys = job.deduplicate.is_some() || job.aggregate.as_ref().is_some_and(|a| !a.keys.is_empty());
+    if has_keys { job.driver_max_mem_mib.clamp(DRIVER_MEM_MIB, KEYED_DRIVER_MEM_MIB) } else { DRIVER_MEM_MIB }
+}
+
+/// Configures `spec`, the driver of `job`, to start from the savepoint in `dir`, which every agent must be able to
+/// read. Has no effect once the job has started.
+///
+/// # Errors
+/// If `dir` holds no savepoint, or one that is incompatible with the job.
+pub fn begin_from(spec: &mut DriverSpec, job: &Job, dir: &Path) -> anyhow::Result<()> {
+    let dir = std::path::absolute(dir).context("resolve the savepoint path")?;
+    let savepoint = Savepoint::open(&dir).context("open the savepoint")?;
+    savepoint.check(job).with_context(|| format!("{} cannot start from {}", job.name, dir.display()))?;
+    let command = spec.command.get_or_insert_default();
+    environment::set(command, environment::SAVEPOINT, dir.display().to_string());
+    Ok(())
+}
+
+/// Checks that a job has not started, so that it can start from a savepoint. Its driver checks this too, but reports it
+/// only in its log.
+///
+/// # Errors
+/// If the job has a position, or no leading master responds.
+pub async fn ensure_not_started(client: &Client, name: &str) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        !has_position(client, name).await?,
+        "{name} has a position already and can only resume from it; omit --from to resume, or give the job \
+         another `name` and its own directories to start from a savepoint"
+    );
+    Ok(())
+}
+
+/// Carries over the savepoint of the previous submission to a job that has not started yet, and returns it. Otherwise a
+/// job that is fixed before it starts would read its input from the beginning and duplicate the output up to the
+/// savepoint.
+///
+/// # Errors
+/// If no leading master responds.
+pub async fn inherit_savepoint(client: &Client, spec: &mut DriverSpec) -> anyhow::Result<Option<String>> {
+    let name = spec.name().to_owned();
+    let drivers = client.get_drivers(Some(&name)).await.context("look up the driver")?;
+    let before = drivers.first().and_then(|driver| driver.spec.as_ref()?.command.as_ref());
+    let Some(dir) = before.and_then(|command| environment::get(command, environment::SAVEPOINT)) else {
+        return Ok(None);
+    };
+    if has_position(client, &name).await? {
+        return Ok(None);
+    }
+    environment::set(spec.command.get_or_insert_default(), environment::SAVEPOINT, dir.to_owned());
+    if let Some(sha256) = before.and_then(|command| environment::get(command, environment::SAVEPOINT_UPLOAD))
+    {
+        environment::set(
+            spec.command.get_or_insert_default(),
+            environment::SAVEPOINT_UPLOAD,
+            sha256.to_owned(),
+        );
+    }
+    Ok(Some(dir.to_owned()))
+}
+
+/// Lowers the default resources of `spec` to those of release 0.1.0 if the job was submitted with them, so that
+/// submitting it again stays idempotent. Call it before [`inherit_memory`], unless the user has chosen the resources.
+///
+/// # Errors
+/// If no leading master responds.
+pub async fn inherit_default_resources(client: &Client, spec: &mut DriverSpec) -> anyhow::Result<()> {
+    let mut drivers = client.get_drivers(Some(spec.name())).await.context("look up the driver")?;
+    let previous = drivers.pop().and_then(|driver| driver.spec);
+    if previous.is_some_and(|previous| memory::initial_mem_mib(&previous) == DRIVER_MEM_MIB) {
+        spec.resources = scalars(DRIVER_CPUS, DRIVER_MEM_MIB);
+    }
+    Ok(())
+}
+
+/// Carries over the memory that the job's driver has grown to, unless `spec` asks for another amount than the previous
+/// submission did. Submitting an unchanged job thus stays idempotent.
+///
+/// # Errors
+/// If no leading master responds.
+pub async fn inherit_memory(client: &Client, spec: &mut DriverSpec) -> anyhow::Result<()> {
+    let Some(job) = job_of(spec)? else { return Ok(()) };
+    let mut drivers = client.get_drivers(Some(&job.name)).await.context("look up the driver")?;
+    if let Some(previous) = drivers.pop().and_then(|driver| driver.spec) {
+        memory::inherit(spec, &previous, job.driver_max_mem_mib);
+    }
+    Ok(())
+}
+
+/// Checks that the job in `spec` can resume from its position, if it has one. Its driver checks this too, but only
+/// after replacing a working driver.
+///
+/// # Errors
+/// If the job's topology is incompatible with its state, or no leading master responds.
+pub async fn ensure_resumable(client: &Client, spec: &DriverSpec) -> anyhow::Result<()> {
+    let Some(job) = job_of(spec)? else { return Ok(()) };
+    let name = &job.name;
+    let position = client.state_get(name, REGISTER_KEY).await.context("look up the job's position")?;
+    let register: serde_json::Value = serde_json::from_slice(position.value()).unwrap_or_default();
+    let Some(hash) = register["topology_hash"].as_str().filter(|hash| !job.can_resume(hash)) else {
+        return Ok(());
+    };
+    let drivers = client.get_drivers(Some(name)).await.context("look up the driver")?;
+    let before = drivers.first().and_then(|driver| job_of(driver.spec.as_ref()?).ok()?);
+    let keys = before
+        .filter(|before| before.can_resume(hash))
+        .map(|before| format!(" in `{}`", before.differences(&job).join("`, `")));
+    anyhow::bail!(
+        "{name} was not changed: its state comes from a job file that differs{}; \
+         to start from scratch, give the job another `name` and its own directories",
+        keys.unwrap_or_default()
+    )
+}
+
+async fn has_position(client: &Client, name: &str) -> anyhow::Result<bool> {
+    let position = client.state_get(name, REGISTER_KEY).await.context("look up the job's position")?;
+    Ok(position.version() > 0)
+}
+
+/// Switches `spec` to publish-only mode: the driver publishes committed output, runs no batch, and finishes.
+pub fn publish_only(spec: &mut DriverSpec) {
+    environment::set(spec.command.get_or_insert_default(), environment::PUBLISH_ONLY, "true".to_owned());
+    // Override the job's restart policy, so that this driver is not relaunched after it finishes.
+    spec.supervise.get_or_insert_default().policy = Some(supervise::Policy::OnFailure as i32);
+}
+
+/// Sets the executor count in `spec`, changing nothing else, and returns the previous count.
+///
+/// # Errors
+/// If the driver runs no streaming job or is in publish-only mode, or the count is invalid for the job.
+pub fn scale(spec: &mut DriverSpec, executors: u32) -> anyhow::Result<u32> {
+    let job = job_of(spec)?.context("the driver does not run a streaming job")?;
+    let command = spec.command.get_or_insert_default();
+    anyhow::ensure!(
+        environment::get(command, environment::PUBLISH_ONLY).is_none(),
+        "the job is being stopped"
+    );
+    let text = edit(job.as_toml(), &[("executors.count", toml::Value::Integer(executors.into()))])?;
+    // This validation does not need the job's user-defined functions.
+    environment::set(command, environment::JOB, environment::encode(&Job::from_toml_str(&text)?));
+    Ok(job.executors.count)
+}
+
+/// Returns the job that a driver runs, or `None` if it is not a streaming driver.
+///
+/// # Errors
+/// If this version cannot parse the job.
+pub fn job_of(spec: &DriverSpec) -> anyhow::Result<Option<Job>> {
+    let text = spec.command.as_ref().and_then(|command| environment::get(command, environment::JOB));
+    text.map(environment::decode).transpose()
+}
+
+// Names from release 0.1.0.
+#[deprecated(note = "renamed to `ensure_not_started`")]
+pub use ensure_not_started as has_no_position;
+#[deprecated(note = "renamed to `ensure_resumable`")]
+pub use ensure_resumable as can_go_on;
+#[deprecated(note = "renamed to `inherit_savepoint`")]
+pub use inherit_savepoint as begin_as_before;
+#[deprecated(note = "renamed to `publish_only`")]
+pub use publish_only as rest;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::language::job::Input;
+
+    #[test]
+    fn only_absolute_paths_are_submitted() {
+        let text = "name = 'a'\n[source]\nkind = 'files'\npath = 'in'\ncolumns = [{ name = 'x' }]\n\
+                    [sink]\nkind = 'files'\npath = '/out'\n[checkpoint]\npath = 'state'\n";
+        let job = Job::from_toml_str(text).unwrap();
+        assert!(driver_spec(&job).unwrap_err().to_string().starts_with("source.path: "));
+        let job = job.with_base(Path::new("/base")).unwrap();
+        assert!(matches!(&job.source.input, Input::Files(dir) if dir.path == Path::new("/base/in")));
+        assert_eq!(job.sink.path, Path::new("/out"));
+        let spec = driver_spec(&job).unwrap();
+        assert_eq!((spec.name.as_deref(), spec.resources.len()), (Some("a"), 2));
+        assert_eq!(driver_spec(&job).unwrap(), spec);
+        assert_eq!(job_of(&spec).unwrap().unwrap().as_toml(), job.as_toml());
+        assert!(job_of(&DriverSpec::default()).unwrap().is_none());
+    }
+
+    #[test]
+    fn scaling_changes_only_the_executor_count() {
+        let text = "name = 'a'\nbinary = 'http://h/words'\n[[operators]]\ncall = 'words'\ncolumns = { word = 'text' }\n\
+                    [source]\nkind = 'generator'\n[sink]\nkind = 'files'\npath = '/out'\n[checkpoint]\npath = '/state'\n";
+        let job = Job::from_toml_str(text).unwrap();
+        let command = environment::command("stream-driver", [(environment::JOB, environment::encode(&job))]);
+        let mut spec = DriverSpec { command: Some(command), lease_ms: Some(7), ..DriverSpec::default() };
+        for (wanted, before) in [(5, 2), (5, 5), (1, 5)] {
+            assert_eq!(scale(&mut spec, wanted).unwrap(), before);
+            let scaled = job_of(&spec).unwrap().unwrap();
+            assert_eq!((scaled.executors.count, scaled.work_hash()), (wanted, job.work_hash()));
+            assert_eq!((scaled.topology_hash(), spec.lease_ms), (job.topology_hash(), Some(7)));
+        }
+        let before = spec.clone();
+        assert!(scale(&mut spec, 0).unwrap_err().to_string().starts_with("executors.count: "));
+        assert_eq!(spec, before);
+        publish_only(&mut spec);
+        assert!(scale(&mut spec, 3).unwrap_err().to_string().contains("being stopped"));
+        assert!(scale(&mut DriverSpec::default(), 3).is_err());
+    }
+
+    #[test]
+    fn a_publish_only_driver_is_relaunched_only_on_failure() {
+        let always = Supervise { policy: Some(supervise::Policy::Always as i32), ..Supervise::default() };
+        let mut spec = DriverSpec { supervise: Some(always), ..DriverSpec::default() };
+        publish_only(&mut spec);
+        assert_eq!(spec.supervise.unwrap().policy(), supervise::Policy::OnFailure);
+        assert_eq!(environment::get(&spec.command.unwrap(), environment::PUBLISH_ONLY), Some("true"));
+    }
+
+    #[test]
+    fn transient_failures_never_exhaust_the_restarts() {
+        let text = "name = 'a'\n[source]\nkind = 'generator'\n[sink]\nkind = 'files'\npath = '/out'\n\
+                    [checkpoint]\npath = '/state'\n";
+        let supervise = driver_spec(&Job::from_toml_str(text).unwrap()).unwrap().supervise.unwrap();
+        // As while a directory is unavailable: every run exits immediately.
+        let (mut elapsed_ms, mut wait_ms) = (0, supervise.backoff_initial_ms());
+        for _ in 0..supervise.max_restarts() {
+            elapsed_ms += wait_ms;
+            wait_ms = (2 * wait_ms).min(supervise.backoff_max_ms());
+        }
+        let window_ms = 60_000;
+        assert!(elapsed_ms > 2 * window_ms, "{elapsed_ms}");
+    }
+}

@@ -1,0 +1,170 @@
+//! Files of a submission: uploads them, carries over those of the previous submission, and records them in the job.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use tepui_sdk::artifacts::{self, ArtifactError, ArtifactId, LocalFile};
+use tepui_sdk::operator::Client;
+use tepui_sdk::tepui::operator::DriverSpec;
+use toml::Value;
+
+use super::job_of;
+use crate::language::job::{Job, JobArtifact, edit};
+use crate::runtime::environment;
+use crate::runtime::executor::GENERATION_FILE;
+use crate::runtime::program::{PROGRAM_FILE, attach_program};
+
+/// Uploads `files` for the driver and executors of the job in `spec`. A setting that names one of them, such as a
+/// lookup table or a CA file, then reads the uploaded copy. With `inherit`, the job also keeps those files of its
+/// previous submission that `files` does not replace. Returns messages for the user.
+///
+/// # Errors
+/// If names conflict, an upload fails, or an inherited file is neither on the masters nor on this host.
+pub async fn attach_files(
+    client: &Client,
+    spec: &mut DriverSpec,
+    files: &[LocalFile],
+    inherit: bool,
+) -> anyhow::Result<Vec<String>> {
+    let job = job_of(spec)?.context("the driver does not run a streaming job")?;
+    let mut kept = match inherit {
+        false => Vec::new(),
+        true if !job.artifacts.is_empty() => job.artifacts.clone(),
+        true => find_previous(client, &job.name).await?.map(|job| job.artifacts).unwrap_or_default(),
+    };
+    kept.retain(|old| !files.iter().any(|file| file.name == old.name || is_same_file(old, &file.path)));
+    let names = kept.iter().map(|old| old.name.as_str()).chain(files.iter().map(|file| file.name.as_str()));
+    artifacts::check_names([PROGRAM_FILE, GENERATION_FILE].into_iter().chain(names))?;
+
+    let (mut all, mut messages) = (Vec::new(), Vec::new());
+    for (file, uri) in files.iter().zip(artifacts::upload(client, files).await?) {
+        let id = ArtifactId::from_uri(uri.value()).context("parse the URI of an upload")?;
+        let paths = vec![std::path::absolute(&file.path).context("resolve the path of a file")?];
+        all.push(JobArtifact { id, name: file.name.clone(), executable: file.executable, paths });
+    }
+    for artifact in kept {
+        messages.push(keep(client, &artifact).await?);
+        all.push(artifact);
+    }
+    all.sort_by(|left, right| left.name.cmp(&right.name));
+    for artifact in &mut all {
+        // A user's program may open any file in its sandbox.
+        if !bind(&job, artifact)? && job.binary.is_none() {
+            messages.push(format!("warning: no path in the job names the uploaded file {}", artifact.name));
+        }
+    }
+    if all != job.artifacts {
+        set_key(spec, "artifacts", Value::Array(all.iter().map(JobArtifact::to_toml).collect()))?;
+    }
+    Ok(messages)
+}
+
+/// Returns the job as it was last submitted, if this version can read it.
+pub(crate) async fn find_previous(client: &Client, name: &str) -> anyhow::Result<Option<Job>> {
+    let drivers = client.get_drivers(Some(name)).await.context("look up the driver")?;
+    Ok(drivers.first().and_then(|driver| job_of(driver.spec.as_ref()?).ok()?))
+}
+
+/// Uploads the running executable, and makes it the program of the job in `spec`.
+pub(crate) async fn upload_program(client: &Client, spec: &mut DriverSpec) -> anyhow::Result<()> {
+    let executable = std::env::current_exe().context("locate the running executable")?;
+    let files = [LocalFile::named(executable, PROGRAM_FILE)?];
+    let uris = artifacts::upload(client, &files).await?;
+    uris.iter().try_for_each(|uri| set_key(spec, "binary", uri.value().into()))
+}
+
+/// Changes one key of the job in `spec`, and the driver's URIs with it.
+pub(super) fn set_key(spec: &mut DriverSpec, key: &str, value: Value) -> anyhow::Result<()> {
+    let job = job_of(spec)?.context("the driver does not run a streaming job")?;
+    let job = Job::from_toml_str(&edit(job.as_toml(), &[(key, value)])?)?;
+    let mut command = spec.command.take().unwrap_or_default();
+    command.uris.clear();
+    environment::set(&mut command, environment::JOB, environment::encode(&job));
+    spec.command = Some(attach_program(&job, command));
+    Ok(())
+}
+
+/// Makes sure that the masters still have an inherited file. Only the same content is ever sent again, because the
+/// path comes from the cluster and not from this user.
+async fn keep(client: &Client, artifact: &JobArtifact) -> anyhow::Result<String> {
+    let name = &artifact.name;
+    let mut message = format!("keeping the uploaded file {name}");
+    if let Some(file) = artifact.paths.iter().find_map(|path| LocalFile::named(path, name).ok()) {
+        if file.hash().await?.0 == artifact.id {
+            artifacts::upload(client, &[file]).await?;
+            return Ok(message);
+        }
+        message = format!("warning: {message}, although {} differs; --file updates it", file.path.display());
+    }
+    let uris = [artifact.to_uri()];
+    match artifacts::renew(client, &uris).await {
+        Ok(()) => Ok(message),
+        Err(error @ ArtifactError::Missing(_)) => {
+            anyhow::bail!("{error}; pass it with --file again, or drop the job's files with --clear-files")
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Records how the job's settings spell the path of `artifact`, and returns whether any of them names it.
+fn bind(job: &Job, artifact: &mut JobArtifact) -> anyhow::Result<bool> {
+    let settings: Vec<_> = job.paths().filter(|(_, path)| is_same_file(artifact, path)).collect();
+    for (key, path) in &settings {
+        let file_name = path.file_name().unwrap_or_default().to_string_lossy();
+        let extensions = file_name.find('.').map_or("", |start| &file_name[start..]);
+        anyhow::ensure!(
+            !key.starts_with("tables.") || artifact.name.ends_with(extensions),
+            "{key}: the name {:?} must end with {extensions}, which selects the table's format",
+            artifact.name
+        );
+        if !artifact.has_path(path) {
+            artifact.paths.push(path.to_path_buf());
+        }
+    }
+    Ok(!settings.is_empty())
+}
+
+fn is_same_file(artifact: &JobArtifact, path: &Path) -> bool {
+    let resolves_to =
+        |real: PathBuf| artifact.paths.iter().any(|own| own.canonicalize().is_ok_and(|own| own == real));
+    artifact.has_path(path) || path.canonicalize().is_ok_and(resolves_to)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tools::submit::{driver_spec, publish_only, scale};
+
+    const SECTIONS: &str = "[source]\nkind = 'kafka'\nbrokers = 'b:1'\ntopic = 't'\nca_file = '/me/ca.pem'\n\
+        columns = [{ name = 'k' }]\n[tables.t]\npath = '/me/t.csv'\nkey = 'k'\ncolumns = [{ name = 'v' }]\n\
+        [sink]\nkind = 'files'\npath = '/out'\n[checkpoint]\npath = '/state'\n";
+
+    fn artifact(name: &str) -> JobArtifact {
+        let (id, paths) = (ArtifactId::from_content(name.as_bytes()), vec![Path::new("/me").join(name)]);
+        JobArtifact { id, name: name.to_owned(), executable: false, paths }
+    }
+
+    #[test]
+    fn settings_that_name_artifacts_are_redirected_to_the_sandbox() {
+        for query in ["[[operators]]\njoin = 't'", "sql = 'SELECT v FROM source JOIN t ON source.k = t.k'"] {
+            let plain = Job::from_toml_str(&format!("name = 'a'\n{query}\n{SECTIONS}")).unwrap();
+            let (mut spec, all) = (driver_spec(&plain).unwrap(), ["ca.pem", "t.csv"].map(artifact));
+            set_key(&mut spec, "artifacts", Value::Array(all.iter().map(JobArtifact::to_toml).collect()))
+                .unwrap();
+            scale(&mut spec, 3).unwrap();
+            publish_only(&mut spec);
+            let submitted = job_of(&spec).unwrap().unwrap();
+            let job = submitted.clone().with_sandbox(Path::new("/box")).unwrap();
+            let paths: Vec<_> = job.paths().map(|(_, path)| path.to_str().unwrap()).collect();
+            assert_eq!(paths, ["/box/ca.pem", "/out", "/state", "/box/t.csv"]);
+            assert_eq!(
+                (job.text_hash(), job.topology_hash()),
+                (submitted.text_hash(), plain.topology_hash())
+            );
+            assert_ne!(job.work_hash(), plain.work_hash(), "new files need new executors");
+            assert_eq!(spec.command.unwrap().uris, all.map(|artifact| artifact.to_uri()));
+            let mut renamed = JobArtifact { name: "t.jsonl".to_owned(), ..artifact("t.csv") };
+            assert!(bind(&plain, &mut renamed).unwrap_err().to_string().contains("must end with .csv"));
+        }
+    }
+}
