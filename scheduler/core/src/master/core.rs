@@ -168,6 +168,7 @@ impl Master {
             _ => self.now.cluster_ms.max(now.cluster_ms),
         };
         self.now = Now { cluster_ms, wall_ms: now.wall_ms };
+
         let ticked = matches!(input, Input::Tick);
         std::mem::swap(&mut self.effects, effects);
         self.dispatch(input);
@@ -303,10 +304,12 @@ impl Master {
         if !self.is_serving() {
             return;
         }
+
         self.sync_usage();
         self.apply_backpressure();
         self.arm_allocation();
         self.update_allocator_gauges();
+
         if let Some(at_ms) = self.supervisor.next_deadline(&self.registry) {
             self.timers.arm(at_ms.max(self.now.cluster_ms + 1), Timer::Supervisor);
         }

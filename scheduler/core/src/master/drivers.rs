@@ -241,18 +241,21 @@ impl Supervisor {
         status: &v1::TaskStatus,
         _latest: v1::TaskState,
     ) {
-        if let (Some(uuid), Some(agent_id)) =
-            (status.uuid.clone().filter(|uuid| !uuid.is_empty()), &status.agent_id)
+        if let Some(uuid) = status.uuid.clone()
+            && !uuid.is_empty()
+            && let Some(agent_id) = &status.agent_id
         {
             // Safe to acknowledge now: after the task leaves the task table, the history still has its result.
             let agent_id = AgentId::from(agent_id);
             cx.requests.push(Request::Acknowledge { agent_id, task: task.clone(), uuid });
         }
+
         let driver = task.task.as_str().rsplit_once(".g").and_then(|(name, _)| cx.registry.driver(name));
         let Some(driver) = driver.filter(|driver| driver.task_key().as_ref() == Some(task)) else { return };
         if status.state().is_terminal() && !driver.has_ended() {
             self.terminal_updates.insert(task.clone(), (status.state(), run_state::message_of(status)));
         }
+
         let driver = driver.clone();
         let started = matches!(status.state(), v1::TaskState::TaskRunning | v1::TaskState::TaskKilling);
         if started && driver.state() == DriverState::DriverStaging && !self.in_flight.contains(driver.name())
@@ -301,9 +304,10 @@ impl Supervisor {
         {
             return;
         }
+
         let is_suspected = self.suspected.get(driver) == Some(&record.generation);
-        let silent_agent =
-            Some(record.agent_id.as_str()).filter(|last| is_suspected && *last != agent_id.as_str());
+        let leaves_silent_agent = is_suspected && record.agent_id != agent_id.as_str();
+        let silent_agent = leaves_silent_agent.then_some(record.agent_id.as_str());
         let operation = launch::operation(
             cx.registry,
             &record,
@@ -313,6 +317,7 @@ impl Supervisor {
             silent_agent,
         );
         let Some(operation) = operation else { return };
+
         let tag = ProposalTag::Launch { name: driver.to_owned(), generation: operation.generation };
         self.in_flight.insert(driver.to_owned());
         self.retry_at_ms.remove(driver);

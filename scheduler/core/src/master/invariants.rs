@@ -21,6 +21,7 @@ impl Master {
         if !self.is_serving() {
             return;
         }
+
         self.check_connections();
         self.check_offer_table();
         self.backlog.check_invariants();
@@ -33,11 +34,13 @@ impl Master {
         if self.phase != Phase::Idle {
             return;
         }
+
         let all = self.registry.agents.iter().filter(|(id, _)| !self.warmup.agents.contains(id));
         for (id, record) in all {
             let reachable = record.unreachable_ms.is_none();
             assert_eq!(self.usage.has_agent(id), reachable, "agent {id}: whether the allocator knows it");
         }
+
         let frameworks = self.allocator.known_frameworks();
         assert!(
             self.warmup.has_pending_frameworks() || frameworks.eq(self.registry.frameworks.keys()),
@@ -61,6 +64,7 @@ impl Master {
         for id in &self.view.connected_frameworks {
             assert!(self.framework_stream(id).is_some(), "framework {id} is in the view but not connected");
         }
+
         for (id, session) in &self.agents {
             assert_eq!(
                 self.connections.get(&session.connection),
@@ -94,24 +98,28 @@ impl Master {
                 );
                 continue;
             }
+
             let held = self.usage_on(id);
             let reported = self.usage.reported().get(id).cloned().unwrap_or_default();
             assert_eq!(held, reported, "agent {id}: usage differs from the allocator's");
             if record.unreachable_ms.is_some() {
                 continue;
             }
+
             let total = unallocated(record.total());
             let sum: Resources = held.values().sum();
             let free = self.allocator.free(id);
             if total.covers(&sum) {
                 assert_eq!(total.less(&sum), free, "agent {id}: free");
             }
+
             // An agent may re-register with more tasks than fit or with fewer resources, but an overcommitted resource
             // is never offered.
             let offered: Resources = self.offers.on_agent(id).map(|offered| &offered.resources).sum();
             let same = sum.filter(|identity| offered.iter().any(|(other, _)| other == identity));
             assert!(total.covers(&same), "agent {id}: {sum} held of {total}");
         }
+
         let mut charged = BTreeMap::new();
         for launch in self.proposals.launches() {
             *charged.entry(launch.agent.clone()).or_insert(0) += 1;

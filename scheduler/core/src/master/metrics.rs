@@ -69,6 +69,7 @@ impl Master {
         let now_ms = self.now.cluster_ms;
         let metrics = &mut self.view.metrics.allocation;
         metrics.slices += 1;
+
         if !self.allocation_run.started {
             self.allocation_run.started = true;
             metrics.latency_ms = now_ms.saturating_sub(self.allocation_run.requested_ms.unwrap_or(now_ms));

@@ -82,6 +82,7 @@ impl Master {
         let accepted = call.accepted_launch_seq.unwrap_or_default();
         let request = call.attach.unwrap_or_default();
         self.validate_cluster(request.cluster_id(), request.epoch())?;
+
         let id: AgentId = ids::from_wire(call.agent_id.as_ref());
         let record = self.registry.agents.get(&id).cloned();
         let info = record.as_ref().and_then(|record| record.info.as_ref());
@@ -105,8 +106,10 @@ impl Master {
             self.request_full_state(&id, connection);
             return Ok(());
         }
+
         // The agent has accepted these launches, which a new leader may not know yet.
         self.report_accepted_launches(&id, accepted);
+
         self.reregistrations.last_arrival_ms = self.now.cluster_ms;
         if self.reregistrations.batch.is_empty() {
             self.reregistrations.batch_start_ms = self.now.cluster_ms;
@@ -123,6 +126,7 @@ impl Master {
             self.on_registration_failed(id, connection);
             return;
         };
+
         session.awaits_full_state = true;
         let kind = Some(event::Type::TellAll as i32);
         self.send_on_agent_stream(connection, Event { r#type: kind, ..Default::default() });
@@ -132,11 +136,11 @@ impl Master {
     /// Closes the stream of an agent that did not send its full state in time.
     pub(crate) fn on_full_state_timeout(&mut self, connection: ConnectionId) {
         let Some(Peer::Agent(id)) = self.connections.get(&connection).cloned() else { return };
-        if self
+        let is_overdue = self
             .agents
             .get(&id)
-            .is_some_and(|session| session.connection == connection && session.awaits_full_state)
-        {
+            .is_some_and(|session| session.connection == connection && session.awaits_full_state);
+        if is_overdue {
             self.log(
                 LogLevel::Warn,
                 "agent did not send its full state in time",
@@ -154,6 +158,7 @@ impl Master {
         if now_ms >= self.lead_since_ms().saturating_add(AGENT_PRIORITY_WINDOW_MS) {
             return false;
         }
+
         let Reregistrations { batch, in_flight, committed, last_arrival_ms, .. } = &self.reregistrations;
         let in_progress = *in_flight > 0 || !batch.is_empty() || !committed.is_empty();
         in_progress
@@ -171,17 +176,20 @@ impl Master {
         if batch.is_empty() || (*in_flight > 0 && !is_full) {
             return;
         }
+
         let due_ms = batch_start_ms.saturating_add(BATCH_DELAY_MS);
         if !is_full && self.now.cluster_ms < due_ms && self.many_agents_missing() {
             self.timers.arm(due_ms, Timer::ReregistrationBatch);
             return;
         }
+
         let reregistrations = &mut self.reregistrations;
         reregistrations.in_flight += 1;
         let count = reregistrations.batch.len().min(MAX_AGENTS_PER_ENTRY);
         let mut taken: Vec<_> = reregistrations.batch.drain(..count).collect();
         // Agents that are adjacent in this order are adjacent in every table.
         taken.sort_by(|a, b| a.0.cmp(&b.0));
+
         let agents = taken.iter().map(|(id, _, digest)| FastReregisterAgent {
             agent_id: id.as_str().to_owned(),
             state_digest: digest.clone(),
@@ -197,6 +205,7 @@ impl Master {
         outcome: Outcome,
     ) {
         self.reregistrations.in_flight -= 1;
+
         let results = match outcome {
             Outcome::FastReregistered(results) => results,
             _ => Vec::new(),
@@ -213,6 +222,7 @@ impl Master {
                 Err(_) => self.request_full_state(&id, connection),
             }
         }
+
         self.process_reregistrations();
         self.propose_reregistrations();
     }
@@ -230,6 +240,7 @@ impl Master {
         if self.reregistrations.armed {
             return;
         }
+
         for _ in 0..MAX_AGENTS_PER_TURN {
             if let Some((id, connection)) = self.reregistrations.committed.pop_front() {
                 self.complete_reregistration(&id, connection);
@@ -239,6 +250,7 @@ impl Master {
                 return;
             }
         }
+
         let more =
             !self.reregistrations.committed.is_empty() || !self.reregistrations.stale_master_lists.is_empty();
         if more {
@@ -257,9 +269,11 @@ impl Master {
         if masters == self.reregistrations.masters {
             return;
         }
+
         // Drivers also receive this list at launch.
         self.config.masters = masters.join(",");
         self.reregistrations.masters = masters;
+
         if self.is_serving() {
             self.reregistrations.stale_master_lists = self.agents.keys().cloned().collect();
             self.process_reregistrations();

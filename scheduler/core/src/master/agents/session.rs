@@ -78,6 +78,7 @@ impl Master {
         else {
             return;
         };
+
         let timed_out = session.missed_pings >= self.config.agent_ping_timeouts;
         session.missed_pings = session.missed_pings.saturating_add(1);
         if timed_out {
@@ -88,6 +89,7 @@ impl Master {
                 return;
             }
         }
+
         let event = Event { r#type: Some(event::Type::Ping as i32), ..Default::default() };
         self.send_on_agent_stream(connection, event);
         self.arm_ping(connection);
@@ -102,8 +104,10 @@ impl Master {
         let Some(session) = self.agents.get(id).filter(|session| session.connection == connection) else {
             return;
         };
-        let (registered, awaits_full_state) = (session.registered, session.awaits_full_state);
+        let registered = session.registered;
+        let awaits_full_state = session.awaits_full_state;
         self.agents.remove(id);
+
         let connected =
             self.registry.agents.get(id).is_some_and(|record| self.registry.is_agent_connected(record));
         if registered || connected {
@@ -123,8 +127,10 @@ impl Master {
         self.rescind_inverse_offers_on(id);
         self.sync_allocator_agent(id);
         self.notify_changed(LocalChange::Agent(id.clone()));
+
         let disconnect = DisconnectAgent { agent_id: id.as_str().to_owned() };
         self.propose(Operation::DisconnectAgent(disconnect), Pending::AgentDisconnect { agent: id.clone() });
+
         let at_ms = self.now.cluster_ms + self.agent_timeout_ms();
         self.timers.arm(at_ms, Timer::Agent(id.clone()));
         self.with_supervisor(|supervisor, cx| supervisor.on_agent_lost(cx, id));
@@ -158,6 +164,7 @@ impl Master {
         if self.registry.is_agent_connected(record) || record.unreachable_ms.is_some() {
             return None;
         }
+
         let since_ms = self.lead_since_ms();
         let timeout_ms = self.agent_timeout_ms();
         match record.disconnected_ms.filter(|disconnected_ms| *disconnected_ms >= since_ms) {
@@ -177,6 +184,8 @@ impl Master {
             self.timers.arm(deadline_ms, Timer::Agent(id.clone()));
             return;
         }
+
+        // After a leader change, agents are marked one at a time. The others wait in staggered slots.
         if self.next_unreachable_ms > self.now.cluster_ms {
             let slot = self.postponed_agents % UNREACHABLE_SLOTS;
             self.postponed_agents += 1;
@@ -184,6 +193,7 @@ impl Master {
             self.timers.arm(at_ms, Timer::Agent(id.clone()));
             return;
         }
+
         let after_leader_change = deadline_ms
             == self.lead_since_ms().saturating_add(self.config.agent_grace_ms.max(self.agent_timeout_ms()));
         if after_leader_change {
@@ -195,6 +205,7 @@ impl Master {
             self.postponed_agents = 0;
             self.view.counters.recovery_removals += 1;
         }
+
         self.schedule_unreachable(id);
     }
 
@@ -218,12 +229,14 @@ impl Master {
             _ if !self.registry.agents.contains_key(id) => Vec::new(),
             _ => return,
         };
+
         self.timers.cancel(&Timer::Agent(id.clone()));
         if !self.registry.agents.contains_key(id) {
             self.unregistering.remove(id);
             self.pending_boot_ids.retain(|_, agent| agent != id);
         }
         self.log(LogLevel::Info, "agent lost", vec![("agent_id", id.to_string())]);
+
         self.reregistrations.connected.remove(id);
         self.rescind_offers_on(id);
         self.rescind_inverse_offers_on(id);
@@ -233,6 +246,7 @@ impl Master {
         self.reports.remove_agent(id);
         self.sync_allocator_agent(id);
         self.usage.mark_dirty(id);
+
         for (framework, status) in statuses {
             let latest = status.state();
             self.send_update(&framework, status, latest);
@@ -241,6 +255,7 @@ impl Master {
             agent_id: Some(id.to_proto()),
             ..Default::default()
         });
+
         self.with_supervisor(|supervisor, cx| supervisor.on_agent_lost(cx, id));
         self.notify_changed(LocalChange::Agent(id.clone()));
         self.refresh_machine_of(id);
@@ -255,6 +270,7 @@ impl Master {
             .values()
             .filter_map(|session| Some(session.stream.as_ref()?.connection))
             .collect();
+
         for connection in connections {
             self.send_to_framework(connection, failure_event(failure.clone()));
         }
@@ -271,6 +287,7 @@ impl Master {
                 info.resources = record.total().to_vec();
                 self.allocator.set_agent(id, &info);
                 self.usage.add_agent(id);
+
                 let disconnected = self.agents.get(id).is_none_or(|session| session.registered().is_none());
                 let is_suspect = self.agents.get(id).is_some_and(|session| session.is_suspect);
                 if disconnected || is_suspect || record.deactivated || has_disk_fault {
@@ -299,6 +316,7 @@ impl Master {
         accepted_launch_seq: u64,
     ) {
         self.report_executor_exit(agent, framework, executor.as_ref(), accepted_launch_seq);
+
         if let Some(connection) = self.framework_stream(framework) {
             let failure = scheduler::event::Failure {
                 agent_id: Some(agent.to_proto()),

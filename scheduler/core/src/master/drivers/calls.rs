@@ -180,6 +180,7 @@ impl Supervisor {
             return;
         }
         let Some(token_sha256) = admit_write(cx, request, call.scope(), token) else { return };
+
         let operation = StateCas {
             scope: call.scope().to_owned(),
             key: call.key().to_owned(),
@@ -204,6 +205,7 @@ impl Supervisor {
             return;
         }
         let Some(token_sha256) = admit_write(cx, request, call.scope(), token) else { return };
+
         let operation = Operation::StateDelete(StateDelete {
             scope: call.scope().to_owned(),
             key: call.key().to_owned(),
@@ -228,6 +230,7 @@ impl Supervisor {
         }
         let Some(token_sha256) = admit_write(cx, request, call.scope(), token) else { return };
         let response_type = response::Type::StateBatch;
+
         // Only the driver may put megabytes into the log. A deposed leader may not know the newest generation.
         if let Some(driver) = cx.registry.driver(call.scope()).filter(|driver| !holds_token(driver, token)) {
             if call.generation() > driver.generation {
@@ -239,6 +242,7 @@ impl Supervisor {
             }
             return;
         }
+
         let operation = Operation::StateBatch(StateBatch {
             scope: call.scope().to_owned(),
             generation: call.generation(),
@@ -273,6 +277,7 @@ impl Supervisor {
             }
             return;
         };
+
         let result = match result {
             CasResult::Ok => response::state_cas::Result::Ok,
             CasResult::Conflict => response::state_cas::Result::Conflict,
@@ -307,14 +312,17 @@ impl Supervisor {
             );
             return;
         };
+
         let valid =
             call.generation() == driver.generation && holds_token(&driver, token) && !driver.has_ended();
         if valid {
             self.record_liveness(cx, &driver);
         }
+
         if valid && driver.exclusive_lease_ms > 0 {
             // The commit proves that this master still leads, and binds every later leader.
-            let (name, generation) = (driver.name().to_owned(), driver.generation);
+            let name = driver.name().to_owned();
+            let generation = driver.generation;
             let renew =
                 RenewLease { name: name.clone(), generation, token_sha256: driver.token_sha256.clone() };
             let tag = ProposalTag::Renew { request, name, generation };
@@ -336,6 +344,7 @@ impl Supervisor {
             reject(cx, request, RejectionKind::NotFound, format!("there is no driver named '{name}'"));
             return;
         };
+
         // Later entries of the same batch may have ended the run, and the record may then have another lease duration.
         let valid =
             *outcome == Outcome::Done && driver.generation == generation && driver.exclusive_lease_ms > 0;
@@ -359,6 +368,7 @@ impl Supervisor {
         if !id.starts_with(DRIVER_FRAMEWORK_PREFIX) {
             return Ok(());
         }
+
         let driver = registry.drivers.values().find(|driver| driver.framework_id == id);
         let driver = driver.ok_or_else(|| AuthorizeError::Reserved(framework_id.clone()))?;
         if driver.has_ended() {

@@ -85,11 +85,13 @@ pub(super) fn operation(
     let generation = registry.next_generation(driver);
     let framework_id = framework_id(registry, driver);
     let name = driver.name();
+
     let token = id_generator.next_token();
     let mut register_token = driver.register_token.clone();
     if register_token.is_empty() && registry.feature_level >= REGISTER_ACCESS_LEVEL {
         register_token = id_generator.next_token();
     }
+
     let generation_text = generation.to_string();
     let mut variables = vec![
         ("TEPUI_MASTERS", masters),
@@ -104,6 +106,7 @@ pub(super) fn operation(
     if let Some(agent) = silent_agent {
         variables.push((fencing::SILENT_AGENT, agent));
     }
+
     let resources = Resources::from_proto(&spec.resources).ok()?.allocate(spec.role()).to_proto();
     let info = TaskInfo {
         name: Some(name.to_owned()),
@@ -116,6 +119,7 @@ pub(super) fn operation(
     };
     let task = task_view(&info, &FrameworkId::from(DRIVERS_FRAMEWORK).to_proto());
     let secrets = registry.security.grants_for(&info);
+
     Some(LaunchDriver {
         name: name.to_owned(),
         generation,

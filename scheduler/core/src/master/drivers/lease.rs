@@ -40,6 +40,7 @@ impl Leases {
             self.0.remove(driver.name());
             return None;
         }
+
         // An exclusive run does nothing before its first renewal, so it counts as starting until then.
         let starting = driver.state() == DriverState::DriverStaging
             || (driver.exclusive_lease_ms > 0 && driver.exclusive_until_ms == 0);
@@ -50,6 +51,7 @@ impl Leases {
             starting,
             until_ms: now_ms.saturating_add(full),
         };
+
         let lease = self.0.entry(driver.name().to_owned()).or_insert(fresh);
         if (lease.generation, lease.state, lease.starting) != (fresh.generation, fresh.state, starting) {
             *lease = fresh;

@@ -33,6 +33,7 @@ impl Master {
         let mut spec = self.prepare_spec(spec)?;
         spec.principal = self.submitter_for(principal);
         self.ensure_owner_is_settled(spec.name())?;
+
         let drivers = self.registry.drivers.clone();
         let mut requirements = driver_requirements(&spec);
         // The new driver inherits the registers of its name, and may share a framework ID with a similar name.
@@ -41,6 +42,7 @@ impl Master {
         let foreign = related.filter(|driver| driver.principal() != principal);
         requirements.extend(foreign.map(|driver| (Action::ManageDrivers, Object::driver(driver))));
         self.authorize(&Subject::authenticated(principal), ("driver", spec.name()), &requirements)?;
+
         self.with_supervisor(|supervisor, cx| supervisor.submit(cx, request, spec));
         Ok(())
     }
@@ -60,6 +62,7 @@ impl Master {
                 &requirements,
             )?;
         }
+
         self.with_supervisor(|supervisor, cx| supervisor.kill(cx, request, call));
         Ok(())
     }
@@ -73,6 +76,7 @@ impl Master {
     ) -> Result<(), Rejection> {
         let mut spec = self.prepare_spec(call.spec.unwrap_or_default())?;
         self.ensure_owner_is_settled(spec.name())?;
+
         // A driver may resize itself, as a streaming driver does after it ran out of memory.
         let caller = self.registry.driver(spec.name()).filter(|driver| holds_token(driver, token));
         let own = caller.and_then(|driver| driver.spec.as_ref());
@@ -83,6 +87,7 @@ impl Master {
         } else {
             self.authorize_replacement("the update of driver", &mut spec, principal)?;
         }
+
         self.with_supervisor(|supervisor, cx| supervisor.update(cx, request, spec, call.grace_ms));
         Ok(())
     }
@@ -94,12 +99,16 @@ impl Master {
         principal: Option<&str>,
     ) -> Result<(), Rejection> {
         self.ensure_owner_is_settled(call.name())?;
+
         let mut adopted = None;
         if let Some(mut spec) = self.registry.driver(call.name()).and_then(|driver| driver.spec.clone()) {
             let is_adoptable = spec.principal.is_none() && self.has_access_policy();
             self.authorize_replacement("the restart of driver", &mut spec, principal)?;
-            adopted = Some(spec).filter(|spec| is_adoptable && spec.principal.is_some());
+            if is_adoptable && spec.principal.is_some() {
+                adopted = Some(spec);
+            }
         }
+
         self.with_supervisor(|supervisor, cx| supervisor.restart(cx, request, call, adopted));
         Ok(())
     }
@@ -126,6 +135,7 @@ impl Master {
         let mut requirements: Vec<_> =
             driver.iter().map(|driver| (Action::ManageDrivers, Object::driver(driver))).collect();
         requirements.extend(driver_requirements(spec));
+
         // Mode `mixed` would only log this, and in `strict` the driver could never be launched again.
         if submitter.is_none()
             && principal.is_some()
@@ -142,6 +152,7 @@ impl Master {
                 format!("only a principal that may run the driver can become its submitter: {event}");
             return Err(Rejection::with_kind(RejectionKind::Forbidden, reason));
         }
+
         self.authorize(&Subject::authenticated(principal), (kind, spec.name()), &requirements)?;
         if submitter.is_some() && submitter != principal {
             self.authorize(
@@ -157,7 +168,7 @@ impl Master {
     /// call fails until all masters are upgraded.
     fn submitter_for(&self, principal: Option<&str>) -> Option<String> {
         let is_recorded = self.registry.feature_level >= SECURITY_LEVEL || self.has_access_policy();
-        principal.filter(|_| is_recorded).map(str::to_owned)
+        if is_recorded { principal.map(str::to_owned) } else { None }
     }
 
     /// Rejects a call that would be authorized against one owner and might be applied to another's driver.
@@ -168,6 +179,7 @@ impl Master {
             ) => driver_base_name(other) == driver_base_name(name),
             _ => false,
         };
+
         if self.has_access_policy() && self.proposals.all().any(may_change_owner) {
             let reason = "nothing was committed: another change of this driver is in progress; retry";
             return Err(Rejection::with_kind(RejectionKind::Unavailable, reason));

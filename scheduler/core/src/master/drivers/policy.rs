@@ -61,6 +61,8 @@ pub(super) fn decide_next(driver: &DriverRecord, end: RunEnd, message: &str, now
     };
     let supervise = supervise(driver);
     let policy = supervise.policy();
+
+    // The first matching arm decides: a kill takes precedence over a restart request, and both over the policy.
     match end {
         RunEnd::Task(_) | RunEnd::Unreachable | RunEnd::LeaseExpired { .. } if driver.kill.is_some() => {
             decide(DriverState::DriverKilled, "killed on request".to_owned())
@@ -91,6 +93,7 @@ pub(super) fn decide_next(driver: &DriverRecord, end: RunEnd, message: &str, now
             if lost && driver.state() == DriverState::DriverRunning {
                 return decide(DriverState::DriverQueued, message.to_owned());
             }
+
             if state == TaskState::TaskFailed && is_permanent_failure(driver, message, now_ms) {
                 let message = format!("non-retryable exit code twice in a row: {message}");
                 return Decision { counted: true, ..decide(DriverState::DriverFailed, message) };
@@ -99,6 +102,7 @@ pub(super) fn decide_next(driver: &DriverRecord, end: RunEnd, message: &str, now
                 let message = budget_exhausted_message(&supervise, message);
                 return Decision { counted: true, ..decide(DriverState::DriverFailed, message) };
             }
+
             let backoff_ms = next_backoff_ms(driver, &supervise, now_ms);
             Decision {
                 next_launch_ms: now_ms.saturating_add(backoff_ms),

@@ -31,14 +31,17 @@ impl Supervisor {
         for driver in drivers.values() {
             self.reconcile(cx, driver);
         }
+
         self.leases.retain(|name| drivers.contains_key(name));
         self.retry_at_ms.retain(|name, at_ms| drivers.contains_key(&**name) && *at_ms > cx.now.cluster_ms);
         self.suspected.retain(|name, generation| {
             drivers.get(name.as_str()).is_some_and(|driver| driver.generation == *generation)
         });
+
         self.kill_unwanted(cx);
         self.terminal_updates.retain(|task, _| is_current(cx.registry, task));
         self.kill_requests.retain(|task, _| cx.registry.tasks.contains_key(task));
+
         self.reviewed = drivers;
         self.update_demands(cx);
         self.request_rescinds(cx);
@@ -61,6 +64,7 @@ impl Supervisor {
         if self.in_flight.contains(driver.name()) {
             return;
         }
+
         match driver.state() {
             DriverState::DriverStaging | DriverState::DriverRunning | DriverState::DriverUnreachable => {
                 self.reconcile_run(cx, driver);
@@ -104,6 +108,7 @@ impl Supervisor {
             Some((state, message)) => RunState::Terminated { state, message },
             None => run_state::from_registry(cx.registry, driver),
         };
+
         let is_launching = || {
             now_ms.saturating_sub(driver.launched_ms) < LAUNCH_TIMEOUT_MS
                 && is_agent_connected(cx.registry, driver)
@@ -116,6 +121,8 @@ impl Supervisor {
             }
             _ => lease,
         };
+
+        // The first matching arm decides, so a known end of the run takes precedence over an expired lease.
         let unreachable = driver.state() == DriverState::DriverUnreachable;
         match run_state {
             RunState::Terminated { state, message } => {
@@ -237,6 +244,7 @@ impl Supervisor {
             .kill_requests
             .get(task)
             .is_some_and(|at_ms| at_ms.saturating_add(KILL_RETRY_DELAY_MS) > now_ms);
+
         if !record.state().is_terminal() && !requested && !record.kill_requested {
             self.kill_requests.insert(task.clone(), now_ms);
             cx.requests.push(Request::KillTask { task: task.clone(), kill_policy });
@@ -257,6 +265,7 @@ impl Supervisor {
         if self.retry_at_ms.get(driver.name()).is_some_and(|at_ms| *at_ms > cx.now.cluster_ms) {
             return;
         }
+
         let name = driver.name().to_owned();
         cx.requests.push(Request::Log(LogEvent {
             level: LogLevel::Info,
@@ -269,6 +278,7 @@ impl Supervisor {
                 ("reason", decision.message.clone()),
             ],
         }));
+
         let operation = ObserveDriver {
             name: name.clone(),
             generation: driver.generation,
@@ -279,6 +289,7 @@ impl Supervisor {
             backoff_ms: decision.backoff_ms,
             counted: decision.counted,
         };
+
         self.in_flight.insert(name.clone());
         let operation = Operation::ObserveDriver(operation);
         cx.requests.push(Request::Propose { operation, tag: ProposalTag::Observe { name } });
@@ -296,6 +307,7 @@ impl Supervisor {
         if !should_avoid || !registry.agents.iter().any(|(id, agent)| is_alternative(id, agent)) {
             return None;
         }
+
         let deadline_ms = cx.now.cluster_ms.saturating_add(AVOID_AGENT_MS);
         let until_ms = *self.avoid_until_ms.entry(driver.name().to_owned()).or_insert(deadline_ms);
         (cx.now.cluster_ms < until_ms).then_some((last_agent, until_ms))
@@ -306,6 +318,7 @@ impl Supervisor {
         let mut demands = Vec::new();
         let mut next: Option<u64> = None;
         let mut add_deadline = |at_ms: Option<u64>| next = at_ms.into_iter().chain(next).min();
+
         for driver in cx.registry.drivers.values().filter(|driver| !driver.has_ended()) {
             let name = driver.name();
             if self.in_flight.contains(name) {
@@ -316,6 +329,8 @@ impl Supervisor {
                 add_deadline(Some(*at_ms));
                 continue;
             }
+
+            // No successor is placed while the previous run may still act under its exclusive lease.
             if driver.holds_exclusive_lease(cx.now.cluster_ms) {
                 add_deadline(Some(driver.exclusive_until_ms));
             } else if launch::needs_resources(driver) && launch_denial(cx, driver).is_none() {
@@ -328,10 +343,12 @@ impl Supervisor {
             }
             add_deadline(self.leases.until_ms(driver, cx.now.cluster_ms));
         }
+
         // Restarting drivers go before new ones, so that they get their previous resources back.
         demands.sort_by_key(|demand| {
             cx.registry.driver(&demand.driver).is_some_and(|entry| entry.generation == 0)
         });
+
         let waiting: BTreeSet<&str> = demands.iter().map(|demand| &*demand.driver).collect();
         // A changed demand restarts the wait, because free resources may satisfy it.
         let is_unchanged =
@@ -344,6 +361,7 @@ impl Supervisor {
             let rescind_at_ms = cx.now.cluster_ms.saturating_add(delay_ms);
             add_deadline(Some(*self.rescind_at_ms.entry(name.to_owned()).or_insert(rescind_at_ms)));
         }
+
         let same = |(new, old): (&Demand, &Demand)| new == old;
         if demands.len() != self.demands.len() || !demands.iter().zip(&*self.demands).all(same) {
             self.demands = Arc::from(demands);
@@ -358,6 +376,7 @@ impl Supervisor {
         let avoids_agent = |name: &str| {
             self.demands.iter().any(|demand| demand.driver == name && demand.excluded_agent.is_some())
         };
+
         let mut held = HeldResources::new();
         for driver in cx.registry.drivers.values().filter(|driver| driver.kill.is_none()) {
             let holds_resources = match driver.state() {
@@ -373,6 +392,7 @@ impl Supervisor {
                 *by_role.entry(role).or_default() += &resources;
             }
         }
+
         if held != *self.held_resources {
             self.held_resources = Arc::new(held);
         }

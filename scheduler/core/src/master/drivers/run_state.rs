@@ -31,6 +31,7 @@ pub(super) fn from_registry(registry: &Registry, driver: &DriverRecord) -> RunSt
         if record.unreachable_wall_ms.is_some() {
             return RunState::Unreachable;
         }
+
         return match record.state() {
             state if state.is_terminal() => {
                 let record = record.decode();
@@ -53,6 +54,7 @@ pub(super) fn from_registry(registry: &Registry, driver: &DriverRecord) -> RunSt
             _ => RunState::Running,
         };
     }
+
     match find_in_history(registry, &key) {
         Some(record) => terminated(&record, record.state()),
         None => RunState::Unknown,

@@ -22,7 +22,8 @@ pub fn get_drivers(registry: &Registry, name: Option<&str>) -> response::GetDriv
 /// The generation jump after a restore counts as one launch. Once the jump has left the attempt history, launches
 /// before the oldest recorded attempt are no longer counted.
 pub fn restarts(driver: &DriverRecord) -> u32 {
-    let (mut last, mut count) = (0, 0_u64);
+    let mut last = 0;
+    let mut count = 0_u64;
     for generation in driver.attempts.iter().map(|attempt| attempt.generation()).chain([driver.generation]) {
         let step = generation.saturating_sub(std::mem::replace(&mut last, generation));
         count += if step >= GENERATION_MARGIN { 1 } else { step };

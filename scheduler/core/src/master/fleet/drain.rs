@@ -52,6 +52,7 @@ impl Master {
         if self.reject_if_unknown(request, id) {
             return;
         }
+
         let record = self.registry.agents.get(id);
         if record.is_some_and(|record| !record.deactivated) {
             self.reject(request, RejectionKind::Invalid, format!("agent {id} is not deactivated"));
@@ -98,8 +99,10 @@ impl Master {
     pub(in super::super) fn kill_drained_tasks(&mut self, id: &AgentId) {
         let drain = self.registry.agents.get(id).and_then(|record| record.drain.clone());
         let Some(drain) = drain.filter(|drain| !drain.drained) else { return };
+
         let start_ms = self.fleet.notices.get(id).map_or(self.now.cluster_ms, |notice| notice.start_ms);
-        let (mut frameworks, mut next_kill_ms) = (BTreeSet::new(), u64::MAX);
+        let mut frameworks = BTreeSet::new();
+        let mut next_kill_ms = u64::MAX;
         for key in self.registry.tasks_on(id) {
             let Some(record) = self.registry.tasks.get(&key).cloned() else { continue };
             // Tasks of a removed framework are already being shut down.
@@ -107,6 +110,8 @@ impl Master {
             if ended || record.state().is_terminal() || self.registry.is_orphan(&key) {
                 continue;
             }
+
+            // A task that asked for a drain notice runs until the notice ends, unless its kill was requested.
             let record = record.decode();
             let notice_ms = record.task.as_ref().and_then(|task| parse_notice_ms(task.labels.as_ref()));
             let kill_ms = start_ms + notice_ms.unwrap_or(0).min(drain.max_grace_ms.unwrap_or(u64::MAX));
@@ -115,6 +120,7 @@ impl Master {
                 next_kill_ms = next_kill_ms.min(kill_ms);
                 continue;
             }
+
             let kill = event::KillTask {
                 framework_id: Some(key.framework.to_proto()),
                 task_id: Some(key.task.to_proto()),
@@ -130,6 +136,7 @@ impl Master {
                 },
             );
         }
+
         if !frameworks.is_empty() {
             self.fleet.notices.insert(id.clone(), DrainNotice { start_ms, frameworks });
             self.timers.arm(next_kill_ms, Timer::Fleet(FleetTimer::DrainNotice(id.clone())));
@@ -167,6 +174,7 @@ impl Master {
     /// Proposes the completion of the drain for each draining agent that has become empty.
     pub(in super::super) fn complete_drains(&mut self) {
         self.discard_ended_notices();
+
         let empty = self.fleet.draining.iter().filter(|id| {
             let registered = self.agents.get(*id).is_some_and(|session| session.registered().is_some());
             registered
@@ -176,12 +184,14 @@ impl Master {
                 && !self.is_drain_pending(id)
         });
         let empty: Vec<AgentId> = empty.cloned().collect();
+
         for id in empty {
             let drain = self.registry.agents.get(&id).and_then(|record| record.drain.clone());
             let Some(drain) = drain else {
                 self.fleet.draining.remove(&id);
                 continue;
             };
+
             self.fleet.completing.insert(id.clone());
             let agent_id = id.as_str().to_owned();
             if drain.mark_gone {
@@ -215,6 +225,7 @@ impl Master {
         for id in untracked {
             self.on_drain_started(&id);
         }
+
         let connected: Vec<AgentId> = self.agents.keys().cloned().collect();
         for id in connected {
             self.send_drain_if_changed(&id);
@@ -224,11 +235,13 @@ impl Master {
     pub(super) fn on_drain_completed(&mut self, id: &AgentId, outcome: &Outcome) {
         self.fleet.completing.remove(id);
         self.discard_ended_notices();
+
         let drained = self.registry.agents.get(id).and_then(|record| record.drain.as_ref());
         if drained.is_none_or(|drain| drain.drained) {
             self.fleet.draining.remove(id);
         }
         self.send_drain_if_changed(id);
+
         if *outcome == Outcome::Done {
             self.log(LogLevel::Info, "agent is drained", vec![("agent_id", id.to_string())]);
             self.notify_changed(LocalChange::Agent(id.clone()));
@@ -242,7 +255,9 @@ fn kill_policy(record: &TaskRecord, max_grace_ms: Option<u64>) -> Option<KillPol
     let requested = record.kill.as_ref().and_then(|marker| marker.kill_policy);
     let policy = requested.or_else(|| record.task.as_ref().and_then(|task| task.kill_policy))?;
     let grace = policy.grace_period.and_then(|grace| grace.nanoseconds);
-    let (Some(max_ms), Some(grace)) = (max_grace_ms, grace) else { return Some(policy) };
+    let Some(max_ms) = max_grace_ms else { return Some(policy) };
+    let Some(grace) = grace else { return Some(policy) };
+
     let max = i64::try_from(max_ms).unwrap_or(i64::MAX).saturating_mul(1_000_000);
     Some(KillPolicy { grace_period: Some(DurationInfo { nanoseconds: Some(grace.min(max)) }) })
 }

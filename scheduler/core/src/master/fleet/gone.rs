@@ -53,12 +53,14 @@ impl Master {
             }
             return;
         }
+
         self.fleet.draining.remove(id);
         self.log(LogLevel::Info, "agent marked gone", vec![("agent_id", id.to_string())]);
         self.send_shutdown(id, "the agent was marked gone by an operator");
         self.on_agent_lost(id, outcome);
         self.view.counters.removals += 1;
         self.view.counters.removals_unregistered += 1;
+
         if let Some(request) = request {
             self.reply(request, Reply::Ok);
         }

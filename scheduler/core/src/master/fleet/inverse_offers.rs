@@ -67,6 +67,7 @@ impl Master {
 
     pub(super) fn send_inverse_offers(&mut self) {
         self.fleet.inverse.armed = false;
+
         let mut sent: BTreeMap<FrameworkId, Vec<InverseOffer>> = BTreeMap::new();
         for _ in 0..MAX_AGENTS_PER_TURN {
             let Some(agent) = self.fleet.inverse.dirty.pop_first() else { break };
@@ -75,6 +76,7 @@ impl Master {
                 sent.entry(framework).or_default().push(offer);
             }
         }
+
         for (framework, inverse_offers) in sent {
             let Some(connection) = self.framework_stream(&framework) else { continue };
             self.notify_changed(LocalChange::Framework(framework));
@@ -87,6 +89,7 @@ impl Master {
                 },
             );
         }
+
         self.arm_inverse_offers();
     }
 
@@ -94,9 +97,11 @@ impl Master {
     fn create_inverse_offers(&mut self, agent: &AgentId) -> Vec<InverseOffer> {
         let scheduled = self.fleet.unavailable.get(agent).copied();
         let registered = self.agents.get(agent).is_some_and(|session| session.registered().is_some());
-        let (Some(record), true) = (self.registry.agents.get(agent).cloned(), registered) else {
+        if !registered {
             return Vec::new();
-        };
+        }
+        let Some(record) = self.registry.agents.get(agent).cloned() else { return Vec::new() };
+
         let held = self.usage.reported().get(agent).into_iter().flatten();
         let users: BTreeSet<FrameworkId> = held.map(|((framework, _), _)| framework.clone()).collect();
         let now_ms = self.now.cluster_ms;
@@ -104,17 +109,21 @@ impl Master {
         for framework in users {
             let has_notice =
                 self.fleet.notices.get(agent).is_some_and(|notice| notice.frameworks.contains(&framework));
-            let drain = record.drain.as_ref().filter(|_| has_notice).map(|drain| v1::Unavailability {
-                start: Some(time_info(drain.start_wall_ms)),
-                duration: None,
-            });
-            let Some(unavailability) = drain.or(scheduled) else { continue };
+            let unavailability = match &record.drain {
+                Some(drain) if has_notice => {
+                    Some(v1::Unavailability { start: Some(time_info(drain.start_wall_ms)), duration: None })
+                }
+                _ => scheduled,
+            };
+            let Some(unavailability) = unavailability else { continue };
+
             let pair = (agent.clone(), framework);
             let filtered = self.fleet.inverse.filters.get(&pair).is_some_and(|until_ms| *until_ms > now_ms);
             let skip = filtered || self.fleet.inverse.by_pair.contains_key(&pair);
             if skip || self.framework_stream(&pair.1).is_none() || pair.1.as_str() == DRIVERS_FRAMEWORK {
                 continue;
             }
+
             let id = self.next_offer_id();
             let offer = InverseOffer {
                 id: Some(id.to_proto()),
@@ -124,6 +133,7 @@ impl Master {
                 unavailability: Some(unavailability),
                 resources: Vec::new(),
             };
+
             self.view.inverse_offers.insert(id.clone(), Arc::new(offer.clone()));
             self.fleet.inverse.by_pair.insert(pair.clone(), id.clone());
             self.fleet.inverse.offers.insert(id.clone(), pair);
@@ -144,6 +154,7 @@ impl Master {
     ) {
         let seconds = filters.and_then(|filters| filters.refuse_seconds);
         let filter_ms = refuse_ms(seconds, self.config.allocation_interval_ms);
+
         for id in ids.iter().map(OfferId::from) {
             if self.fleet.inverse.offers.get(&id).is_none_or(|(_, owner)| owner != framework) {
                 self.warn(format!(
@@ -151,6 +162,7 @@ impl Master {
                 ));
                 continue;
             }
+
             let Some(pair) = self.take_inverse_offer(&id) else { continue };
             let status = InverseOfferStatus {
                 status: Some(response as i32),
@@ -158,6 +170,7 @@ impl Master {
                 timestamp: Some(time_info(self.now.wall_ms)),
             };
             self.view.inverse_statuses.insert(pair.clone(), Arc::new(status));
+
             if filter_ms > 0 {
                 let until_ms = self.now.cluster_ms.saturating_add(filter_ms);
                 self.fleet.inverse.filters.insert(pair, until_ms);
@@ -250,6 +263,7 @@ impl Master {
         if self.fleet.unavailable.is_empty() && self.fleet.notices.is_empty() {
             return;
         }
+
         if self.framework_stream(framework).is_some() {
             let agents: Vec<AgentId> =
                 self.fleet.unavailable.keys().chain(self.fleet.notices.keys()).cloned().collect();
@@ -257,11 +271,13 @@ impl Master {
             self.arm_inverse_offers();
             return;
         }
+
         let offers = self.fleet.inverse.offers.iter().filter(|(_, (_, owner))| owner == framework);
         let offers: Vec<OfferId> = offers.map(|(id, _)| id.clone()).collect();
         for id in offers {
             self.take_inverse_offer(&id);
         }
+
         if !self.registry.frameworks.contains_key(framework) {
             self.fleet.inverse.filters.retain(|(_, owner), _| owner != framework);
             let statuses = self.view.inverse_statuses.keys().filter(|(_, owner)| owner == framework);

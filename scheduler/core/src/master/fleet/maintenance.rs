@@ -40,6 +40,7 @@ impl Master {
 
     fn validate_schedule(&self, schedule: &Schedule) -> Result<(), MaintenanceError> {
         validation::validate_schedule(schedule)?;
+
         let scheduled = schedule.windows.iter().flat_map(|window| &window.machine_ids);
         let scheduled: BTreeSet<_> = scheduled.map(machine_key).collect();
         let missing = self.registry.maintenance.down.iter().find(|id| !scheduled.contains(&machine_key(id)));
@@ -69,6 +70,7 @@ impl Master {
 
     fn validate_machines(&self, machines: &[MachineId], down: bool) -> Result<(), MaintenanceError> {
         validation::validate_machines(machines)?;
+
         for id in machines {
             let name = machine_name(id);
             match (self.registry.machines.get(&machine_key(id)).map(|machine| machine.down), down) {
@@ -87,6 +89,7 @@ impl Master {
                 let latest = status.state();
                 self.send_update(&framework, status, latest);
             }
+
             for id in agents {
                 self.send_shutdown(&id, "the agent's machine is down for maintenance");
                 self.fleet.draining.remove(&id);
@@ -95,6 +98,7 @@ impl Master {
                 self.view.counters.removals_unregistered += 1;
             }
         }
+
         self.log(LogLevel::Info, "maintenance schedule changed", Vec::new());
         self.refresh_machines();
     }
@@ -111,6 +115,7 @@ impl Master {
             self.fleet.unchecked = self.registry.agents.keys().cloned().collect();
             self.fleet.unchecked.extend(gone);
         }
+
         self.refresh_machines_slice();
     }
 
@@ -121,6 +126,7 @@ impl Master {
             let Some(id) = self.fleet.unchecked.pop_first() else { return };
             self.refresh_machine_of(&id);
         }
+
         if !self.fleet.unchecked.is_empty() {
             // Continue immediately, but in a separate turn.
             self.timers.arm(self.now.cluster_ms + 1, Timer::Fleet(FleetTimer::Machines));
@@ -136,6 +142,7 @@ impl Master {
             Some(unavailability) => self.fleet.unavailable.insert(id.clone(), unavailability),
             None => self.fleet.unavailable.remove(id),
         };
+
         if old != new {
             self.rescind_offers_on(id);
             self.reset_inverse_offers_on(id);

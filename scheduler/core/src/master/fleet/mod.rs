@@ -187,6 +187,7 @@ impl Master {
             // The completion of an earlier drain may have been waiting for this proposal.
             self.timers.arm(self.now.cluster_ms + RETRY_DELAY_MS, Timer::Retry);
         }
+
         match pending {
             FleetPending::Drain { request, .. }
             | FleetPending::Activation { request, .. }

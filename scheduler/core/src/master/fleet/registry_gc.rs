@@ -18,12 +18,14 @@ impl Master {
 
     pub(super) fn run_registry_gc(&mut self) {
         self.arm_registry_gc();
+
         let unreachable = self.registry.agent_index.unreachable.iter();
         let unreachable =
             unreachable.filter_map(|id| Some((self.registry.agents.get(id)?.unreachable_ms?, id)));
         let unreachable = self.agents_to_prune(unreachable.collect());
         let gone =
             self.agents_to_prune(self.registry.gone_agents.iter().map(|(id, at_ms)| (*at_ms, id)).collect());
+
         if !unreachable.is_empty() || !gone.is_empty() {
             let fields =
                 vec![("unreachable", unreachable.len().to_string()), ("gone", gone.len().to_string())];

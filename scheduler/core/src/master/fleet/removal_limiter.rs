@@ -45,14 +45,17 @@ impl Master {
         if removals.positions.contains_key(id) {
             return;
         }
+
         self.view.counters.unreachable_scheduled += 1;
         if self.config.agent_removal_interval_ms == 0 {
             self.mark_unreachable(id);
             return;
         }
+
         removals.last_position += 1;
         removals.queue.insert(removals.last_position, id.clone());
         removals.positions.insert(id.clone(), removals.last_position);
+
         let at_ms = removals.next_ms.max(self.now.cluster_ms);
         if at_ms > self.now.cluster_ms || removals.queue.len() > 1 {
             let fields = vec![("agent_id", id.to_string())];
@@ -86,6 +89,7 @@ impl Master {
             self.fleet.removals.next_ms = self.now.cluster_ms + self.config.agent_removal_interval_ms;
             self.mark_unreachable(&id);
         }
+
         if !self.fleet.removals.queue.is_empty() {
             let at_ms = self.fleet.removals.next_ms.max(self.now.cluster_ms + 1);
             self.timers.arm(at_ms, Timer::Fleet(FleetTimer::Removal));
@@ -109,12 +113,14 @@ impl Master {
         if limit >= 100 {
             return None;
         }
+
         if self.fleet.removals.paused_until_ms <= self.now.cluster_ms {
             let missing = self.timers.agents_awaited_count() as u64 + 1;
             let known = self.fleet.removals.recovered as u64;
             if missing.saturating_mul(100) <= limit.saturating_mul(known) {
                 return None;
             }
+
             let fields = vec![("missing", missing.to_string()), ("known", known.to_string())];
             self.log(
                 LogLevel::Warn,

@@ -38,6 +38,7 @@ impl Master {
             self.reject(request, RejectionKind::Unavailable, "this master is not the leader");
             return;
         }
+
         match self.admit_call(stream_id, &call, principal) {
             Err(rejection) => self.reject(request, rejection.kind, rejection.reason),
             Ok(framework) if call.r#type() == Type::UpdateFramework => {
@@ -68,6 +69,7 @@ impl Master {
         principal: Option<&str>,
     ) -> Result<FrameworkId, Rejection> {
         validation::validate_call(call)?;
+
         let id: FrameworkId = ids::from_wire(call.framework_id.as_ref());
         // The registry's copy of the ID compares by pointer with the keys of its tasks.
         let Some((id, record)) =
@@ -75,12 +77,14 @@ impl Master {
         else {
             return Err(Rejection::new(format!("framework {id} cannot be found")));
         };
+
         let known = record.info.as_ref().and_then(|info| info.principal.as_deref());
         if principal.is_some() && principal != known {
             return Err(Rejection::new(format!(
                 "framework {id} does not belong to the authenticated principal"
             )));
         }
+
         let session = self.frameworks.get(id).filter(|session| !session.removing);
         let Some(live) = session.and_then(|session| session.stream.as_ref()) else {
             return Err(Rejection::with_kind(
@@ -160,6 +164,7 @@ impl Master {
         let new = update.framework_info.as_ref().ok_or(UpdateError::MissingInfo)?;
         let record = self.registry.frameworks.get(id).ok_or(UpdateError::UnknownFramework)?;
         let old = record.info.clone().unwrap_or_default();
+
         if new.id != old.id {
             return Err(UpdateError::ImmutableField("id"));
         }
@@ -172,10 +177,12 @@ impl Master {
         if new.principal != old.principal {
             return Err(UpdateError::ImmutableField("principal"));
         }
+
         let constraints = update.offer_constraints.as_ref();
         let checked = validation::validate_framework(new, &update.suppressed_roles, constraints, None)?;
         self.validate_listed_roles("framework_info.roles", checked.resolve_roles.iter().map(String::as_str))?;
         self.authorize_roles(&self.framework_subject(id), new, &checked.resolve_roles)?;
+
         Ok(Operation::UpdateFramework(UpdateFramework {
             info: Some(checked.info),
             suppressed_roles: checked.suppressed_roles,
@@ -193,6 +200,7 @@ impl Master {
             );
             return;
         }
+
         self.sync_allocator_framework(id);
         self.rescind_offers_of_removed_roles(id);
         if outcome.has_info_changed() {

@@ -43,6 +43,7 @@ impl Master {
             self.on_framework_removal_failed(id, request, &rejection.to_string());
             return;
         }
+
         if let Some(connection) = self.framework_stream(id) {
             self.deactivate_framework(id);
             self.close(connection);
@@ -51,12 +52,14 @@ impl Master {
         self.timers.cancel(&Timer::Framework(id.clone()));
         self.offers.remove_counts(id);
         self.allocator.remove_framework(id);
+
         for agent in self.agents_running(id) {
             self.send_shutdown_framework(&agent, id);
             self.usage.mark_dirty(&agent);
         }
         self.mark_framework_agents_dirty(id);
         self.refresh_inverse_offers_of(id);
+
         self.log(LogLevel::Info, "framework removed", vec![("framework_id", id.to_string())]);
         self.notify_changed(LocalChange::Framework(id.clone()));
         if let Some(request) = request {
@@ -74,10 +77,12 @@ impl Master {
             session.removing = false;
         }
         self.sync_allocator_framework(id);
+
         // Retry if the framework is disconnected and its deadline has passed or it has none.
         let at_ms = self.now.cluster_ms + RETRY_DELAY_MS;
         self.timers.arm(at_ms, Timer::Framework(id.clone()));
         self.timers.arm(at_ms, Timer::Retry);
+
         if let Some(request) = request {
             self.reject(
                 request,

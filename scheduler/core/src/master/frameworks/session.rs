@@ -99,6 +99,7 @@ impl Master {
             session.stream = None;
             session.deduplicator = UpdateDeduplicator::default();
         }
+
         self.view.connected_frameworks.remove(id);
         self.remove_offers_to(id);
         self.sync_allocator_framework(id);
@@ -115,6 +116,7 @@ impl Master {
             return;
         }
         let Some(record) = self.registry.frameworks.get(id) else { return };
+
         // A driver's framework outlives each of its processes, whatever failover timeout they set.
         let timeout_ms = record
             .info
@@ -125,6 +127,7 @@ impl Master {
             self.propose_framework_removal(id, "failover timeout of zero", None);
             return;
         }
+
         let deadline_ms = self.now.cluster_ms.saturating_add(timeout_ms);
         let disconnect = DisconnectFramework { framework_id: id.as_str().to_owned(), deadline_ms };
         self.propose(Operation::DisconnectFramework(disconnect), Pending::FrameworkDisconnect);
@@ -143,8 +146,13 @@ impl Master {
             .frameworks
             .get(id)
             .is_some_and(|session| session.stream.is_some() || session.subscribing > 0 || session.removing);
+
+        if busy {
+            return;
+        }
+
         let Some(record) = self.registry.frameworks.get(id) else { return };
-        let Some(deadline_ms) = self.framework_deadline_ms(record).filter(|_| !busy) else { return };
+        let Some(deadline_ms) = self.framework_deadline_ms(record) else { return };
         if deadline_ms > self.now.cluster_ms {
             self.timers.arm(deadline_ms, Timer::Framework(id.clone()));
         } else {
@@ -164,6 +172,7 @@ impl Master {
             }
             None => self.allocator.remove_framework(id),
         }
+
         self.refresh_inverse_offers_of(id);
     }
 }

@@ -47,6 +47,7 @@ impl Master {
             self.close(connection);
             return;
         }
+
         let subject = self.identify_subscriber(&call, principal.as_deref());
         match self.validate_subscription(&call, &subject, principal.as_deref(), driver_token) {
             Err(error) => self.close_with_error(connection, error.to_string()),
@@ -75,6 +76,7 @@ impl Master {
             let driver = self.registry.drivers.values().find(|driver| driver.framework_id == id);
             return Subject::authenticated(driver.and_then(|driver| driver.principal()).or(principal));
         }
+
         Subject {
             declared: info.and_then(|info| info.principal.clone()),
             ..Subject::authenticated(principal)
@@ -100,6 +102,7 @@ impl Master {
         if is_subscribing && !is_driver && self.proposals.all().any(is_rival) {
             return Err(SubscribeError::Contended(id.clone()));
         }
+
         let Some(record) = self.registry.frameworks.get(id).cloned() else { return Ok(()) };
         let owner = record.info.as_ref().and_then(|info| info.principal.as_deref());
         let mode = self.registry.security.mode();
@@ -109,6 +112,7 @@ impl Master {
         if !record.recovered && !is_adopted && owner != info.principal.as_deref() {
             return Err(SubscribeError::PrincipalChanged(id.clone()));
         }
+
         let claimant = if mode == SecurityMode::Strict { &subject.principal } else { &info.principal };
         if !is_driver && owner != claimant.as_deref() {
             let requirements = [(Action::TeardownFrameworks, Object { owner, ..Object::ANY })];
@@ -130,6 +134,7 @@ impl Master {
             .framework_info
             .as_ref()
             .ok_or(SubscribeError::MissingField("subscribe.framework_info"))?;
+
         let checked = validation::validate_framework(
             info,
             &subscribe.suppressed_roles,
@@ -137,7 +142,9 @@ impl Master {
             principal,
         )?;
         self.validate_listed_roles("framework_info.roles", checked.resolve_roles.iter().map(String::as_str))?;
-        let (mut info, suppressed_roles) = (checked.info, checked.suppressed_roles);
+
+        let mut info = checked.info;
+        let suppressed_roles = checked.suppressed_roles;
         if !self.config.root_submissions && info.user() == "root" {
             return Err(SubscribeError::RootUser);
         }
@@ -145,18 +152,21 @@ impl Master {
         let id: FrameworkId = ids::from_wire(info.id.as_ref());
         self.supervisor.authorize(&self.registry, &id, driver_token)?;
         self.authorize_roles(subject, &info, &checked.resolve_roles)?;
+
         if id.as_str().is_empty() {
             let id = self.generate_framework_id();
             info.id = Some(id.to_proto());
             let admit = AdmitFramework { info: Some(info), suppressed_roles, offer_constraints };
             return Ok((id, Operation::AdmitFramework(admit)));
         }
+
         // A proposed removal does not count yet. The subscription follows it in the log, so the outcome of the removal
         // determines the response.
         if self.registry.completed_framework(&id).is_some() {
             return Err(SubscribeError::Removed(id));
         }
         self.authorize_takeover(&id, subject, &info)?;
+
         let is_subscribing = self.frameworks.get(&id).is_some_and(|session| session.subscribing > 0);
         if !self.registry.frameworks.contains_key(&id) && !is_subscribing {
             // Any ID is accepted, even one that no master issued.
@@ -177,6 +187,7 @@ impl Master {
     pub(crate) fn on_subscription_applied(&mut self, subscription: Subscription, outcome: &Outcome) {
         let Subscription { framework: id, connection, stream_id, driver_token, subject } = subscription;
         self.finish_subscription(&id);
+
         if let Outcome::Rejected(rejection) = outcome {
             let message = match rejection {
                 _ if self.registry.completed_framework(&id).is_some() => {
@@ -189,6 +200,7 @@ impl Master {
             }
             return;
         }
+
         if self.frameworks.get(&id).is_some_and(|session| session.removing) {
             // Close without ERROR, because the removal may still fail.
             if self.connections.contains_key(&connection) {
@@ -196,6 +208,7 @@ impl Master {
             }
             return;
         }
+
         // The driver's next generation may have been launched in the meantime.
         if let Err(error) = self.supervisor.authorize(&self.registry, &id, driver_token.as_deref()) {
             if self.connections.contains_key(&connection) {
@@ -204,6 +217,8 @@ impl Master {
             self.disconnect_framework(&id);
             return;
         }
+
+        // The new subscription replaces the old one, even if its own stream has closed since.
         if let Some(old) = self.framework_stream(&id) {
             self.deactivate_framework(&id);
             self.close_with_error(old, "framework failed over");
@@ -213,6 +228,7 @@ impl Master {
             self.disconnect_framework(&id);
             return;
         }
+
         self.frameworks.entry(id.clone()).or_default().stream =
             Some(super::session::FrameworkStream { connection, stream_id, subject });
         self.timers.cancel(&Timer::Framework(id.clone()));
@@ -221,10 +237,12 @@ impl Master {
         if outcome.has_info_changed() {
             self.send_framework_info_to_agents(&id);
         }
+
         let event = self.subscribed_event(&id);
         self.send_to_framework(connection, event);
         self.send_heartbeat(connection);
         self.resend_operation_statuses(&id);
+
         self.log(LogLevel::Info, "framework subscribed", vec![("framework_id", id.to_string())]);
         self.notify_changed(LocalChange::Framework(id));
     }
@@ -234,6 +252,7 @@ impl Master {
         if let Some(session) = self.frameworks.get_mut(id) {
             session.subscribing = session.subscribing.saturating_sub(1);
         }
+
         let idle = |session: &super::session::FrameworkSession| {
             session.stream.is_none() && session.subscribing == 0 && !session.removing
         };
@@ -248,6 +267,7 @@ impl Master {
             // Close without ERROR, so that the framework retries.
             self.close(subscription.connection);
         }
+
         let id = &subscription.framework;
         match self.registry.frameworks.get(id) {
             Some(record) if self.registry.is_framework_connected(record) => self.disconnect_framework(id),

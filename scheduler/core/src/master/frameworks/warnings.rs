@@ -28,6 +28,7 @@ impl Warnings {
             self.omitted += 1;
             return;
         }
+
         let mut reason = reason;
         if let Some((end, _)) = reason.char_indices().nth(MAX_REASON_CHARS) {
             reason.truncate(end);

@@ -29,14 +29,17 @@ impl Master {
         if self.phase != Phase::Idle {
             self.on_deposed();
         }
+
         self.phase = Phase::TakingLead;
         self.now.cluster_ms = self.now.cluster_ms.max(registry.cluster_ms);
         self.adopt_registry(registry);
         self.identity = identity;
         self.id_generator = IdGenerator::new(seed);
+
         self.allocator.set_region(region_of(self.identity.domain.as_ref()));
         self.view.listed_roles = self.config.roles.clone().unwrap_or_default().into();
         self.view.metrics.excluded_from_shares = self.config.allocator.excluded_from_shares.clone().into();
+
         self.propose_take_lead();
     }
 
@@ -44,6 +47,7 @@ impl Master {
         if self.phase != Phase::TakingLead {
             return;
         }
+
         let identity = &self.identity;
         let take = TakeLead {
             node_id: identity.node_id,
@@ -64,6 +68,7 @@ impl Master {
         for connection in connections {
             self.close(connection);
         }
+
         let waiting: Vec<_> = std::mem::take(&mut self.pending_requests).into_iter().collect();
         for request in waiting {
             let reason = "this master no longer leads; the outcome is unknown".to_owned();
@@ -72,6 +77,7 @@ impl Master {
                 reply: Reply::Rejected { kind: RejectionKind::Unavailable, reason },
             });
         }
+
         self.reset_leader_state();
     }
 
@@ -95,12 +101,14 @@ impl Master {
             self.on_superseded(registry.epoch);
             return;
         }
+
         if self.phase == Phase::Serving {
             self.registry = registry;
         } else {
             self.adopt_registry(registry);
         }
         self.index_operations();
+
         for (proposal, outcome) in outcomes {
             let Some(pending) = self.proposals.take(proposal) else { continue };
             self.backlog.on_applied(proposal, &outcome, self.now.cluster_ms, self.config.launch_window_bytes);
@@ -112,6 +120,7 @@ impl Master {
             }
             self.on_outcome(pending, outcome);
         }
+
         if self.is_serving() {
             if self.has_unknown_outcome {
                 self.resync_with_registry();
@@ -137,6 +146,7 @@ impl Master {
             self.phase = Phase::Superseded;
             return;
         }
+
         self.phase = Phase::Serving;
         self.view.serving = true;
         self.log(
@@ -144,16 +154,19 @@ impl Master {
             "serving as leading master",
             vec![("epoch", self.registry.epoch.to_string())],
         );
+
         // This comes first, so that the allocator has room to track the resources that quotas name.
         self.sync_settings();
         self.start_catch_up();
         self.init_fleet();
+
         if self.is_recovering_quota() {
             let until_ms = self.lead_since_ms().saturating_add(self.config.quota_recovery_ms);
             self.timers.arm(until_ms, Timer::Allocation);
         } else {
             self.quota_recovered = true;
         }
+
         self.with_supervisor(|supervisor, cx| supervisor.take_lead(cx));
         self.start_failure_detector();
     }
@@ -179,12 +192,14 @@ impl Master {
         if record.internal || self.registry.is_framework_connected(record) {
             return None;
         }
+
         let since_ms = self.lead_since_ms();
         let timeout_ms = record
             .info
             .as_ref()
             .map_or(0, failover_timeout_ms)
             .max(crate::master::drivers::failover_timeout_ms(&self.registry, &record.id()));
+
         match (record.deadline_ms, record.disconnected_ms) {
             // Disconnected before this leadership began.
             (Some(deadline_ms), Some(disconnected_ms)) if disconnected_ms < since_ms => {

@@ -17,6 +17,7 @@ impl Master {
         if !self.is_serving() || in_flight || level <= self.registry.feature_level {
             return;
         }
+
         let fields = vec![("from", self.registry.feature_level.to_string()), ("to", level.to_string())];
         self.log(
             LogLevel::Info,

@@ -149,6 +149,7 @@ impl Master {
         if self.warmup.is_cold() {
             return;
         }
+
         for item in before.agents.diff(&self.registry.agents) {
             match item {
                 // Every agent disconnects and reconnects after a leader change.
@@ -182,6 +183,7 @@ impl Master {
                 self.dispatch_operator_call(request, call, None, None);
             }
         }
+
         if self.is_catching_up() || self.is_arming_deadlines() {
             // Continue immediately, but in a separate turn.
             self.timers.arm(self.now.cluster_ms + 1, Timer::CatchUp);
@@ -230,6 +232,7 @@ impl Master {
                 break;
             }
         }
+
         self.sync_usage();
     }
 

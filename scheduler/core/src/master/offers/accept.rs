@@ -85,6 +85,7 @@ impl Master {
     fn accept_offers(&mut self, id: &FrameworkId, offers: &[OutstandingOffer], accept: call::Accept) {
         let Some(first) = offers.first() else { return };
         let Some(record) = self.registry.frameworks.get(id).cloned() else { return };
+
         let offered = offers.iter().map(|offered| &offered.resources).sum::<Resources>();
         let total = self.registry.agents.get(&first.agent).map(|agent| unallocated(agent.total()));
         let mut state = AcceptState {
@@ -103,12 +104,17 @@ impl Master {
             new_executors: BTreeSet::new(),
             operations: Vec::new(),
         };
+        // A launch that is not committed yet may start an executor that these tasks use.
         for launch in self.proposals.launches_on(&first.agent).filter(|launch| launch.framework == *id) {
-            launch.tasks.iter().for_each(|task| state.index_executor(&task.info));
+            for task in &launch.tasks {
+                state.index_executor(&task.info);
+            }
         }
+
         for operation in accept.operations {
             self.process_operation(&mut state, operation);
         }
+
         let amounts = offered.saturating_sub(&state.remaining.unallocated());
         // The decline filter does not cover resources that were converted and then left unused.
         let unused = offered.saturating_sub(&amounts);
@@ -116,6 +122,12 @@ impl Master {
         if !state.entries.is_empty() {
             self.usage.mark_dirty(&state.agent);
         }
+
+        self.propose_accepted(id, state, &offered);
+    }
+
+    /// Proposes the valid steps of an ACCEPT, in as many log entries as their size requires.
+    fn propose_accepted(&mut self, id: &FrameworkId, state: AcceptState, offered: &Resources) {
         let mut new_executors = state.new_executors;
         let mut pending = |amounts, tasks, operations| {
             let mut launch = PendingLaunch {
@@ -134,6 +146,8 @@ impl Master {
                 launch.executors().into_keys().filter(|id| new_executors.remove(id)).collect();
             launch
         };
+
+        // Without conversions, each entry holds only the resources of its own tasks.
         if state.operations.is_empty() {
             let mut items = Vec::with_capacity(state.entries.len());
             items.extend(state.entries.into_iter().filter_map(AcceptStep::into_launch));
@@ -148,11 +162,12 @@ impl Master {
             }
             return;
         }
+
         // Unused resources are held until the commit, so that they are offered again together with the unused converted
         // ones: in one offer, not two.
-        for part in
-            accept_split::split(id, &state.agent, state.entries, state.tasks, state.operations, &offered)
-        {
+        let parts =
+            accept_split::split(id, &state.agent, state.entries, state.tasks, state.operations, offered);
+        for part in parts {
             let pending = pending(part.amounts, part.tasks, part.operations);
             self.propose(Operation::Operate(part.operate), Pending::Launch(pending));
         }
@@ -201,6 +216,7 @@ impl Master {
             self.send_task_error(state, task, Reason::TaskUnauthorized, &denial.reason);
             return;
         }
+
         let id_in_use = self.is_id_in_use(state, task);
         let live_executor = self.live_executor(state, task);
         let context = TaskContext {
@@ -218,6 +234,7 @@ impl Master {
                 return;
             }
         };
+
         if live_executor.is_none() {
             state.add_new_executor(&checked);
         }
@@ -234,11 +251,13 @@ impl Master {
     fn add_checked_task(&mut self, state: &mut AcceptState, checked: CheckedTask, group: u32) {
         state.remaining = state.remaining.less(&checked.parse_resources);
         state.amounts.push(checked.parse_resources.unallocated());
+
         let info = checked.info;
         let key = TaskKey { framework: state.framework.clone(), task: ids::from_wire(info.task_id.as_ref()) };
         let mut view = task_view(&info, &state.framework.to_proto());
         view.user = view.user.or_else(|| info.executor.as_ref()?.command.as_ref()?.user.clone());
         view.user = view.user.or_else(|| state.record.info.as_ref().and_then(|info| info.user.clone()));
+
         let mut item = LaunchItem {
             task: Some(view),
             executor: info.executor.clone().map(abridged),
@@ -250,6 +269,7 @@ impl Master {
         if launch_split::omit_large_info(&mut item, self.config.max_logged_task_bytes) {
             self.large_tasks.insert(key.clone(), info.clone());
         }
+
         state.entries.push(AcceptStep::Launch(Box::new(item)));
         state.task_ids.insert(key.task.clone());
         state.index_executor(&info);
@@ -262,6 +282,7 @@ impl Master {
         if let Some(pending) = state.pending_executors.get(&executor_id) {
             return Some(pending.info.clone());
         }
+
         // Includes executors without tasks: an executor is alive until its agent reports that it exited.
         let key = ExecutorKey {
             agent: state.agent.clone(),
@@ -290,6 +311,7 @@ impl Master {
             self.warn(format!("an operation without an id in 'accept.operations' failed: {text}"));
             return;
         };
+
         let Some(connection) = self.framework_stream(framework) else { return };
         let status = v1::OperationStatus {
             operation_id: Some(operation),
@@ -306,6 +328,7 @@ impl Master {
         let partition_aware =
             self.registry.frameworks.get(id).is_some_and(|record| record.is_partition_aware());
         let state = TaskState::TaskDropped.for_framework(partition_aware);
+
         for operation in &accept.operations {
             let group = operation.launch_group.iter().flat_map(|group| &group.task_group);
             let grouped = group.flat_map(|group| &group.tasks);
@@ -320,6 +343,7 @@ impl Master {
                     self.send_update(id, status, state);
                 }
             }
+
             if operation.launch.is_none() && operation.launch_group.is_none() {
                 self.count_operation_rejected(operation.r#type());
                 self.send_operation_error(id, operation.id.clone(), None, reason);

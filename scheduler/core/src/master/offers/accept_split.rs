@@ -68,8 +68,11 @@ pub(crate) fn split(
     operations: Vec<PendingOperation>,
     amounts: &Resources,
 ) -> Vec<OperatePart> {
-    let (framework_id, agent_id) = (framework.as_str(), agent.as_str());
-    let (mut tasks, mut operations) = (tasks.into_iter(), operations.into_iter());
+    let framework_id = framework.as_str();
+    let agent_id = agent.as_str();
+    let mut tasks = tasks.into_iter();
+    let mut operations = operations.into_iter();
+
     let mut parts: Vec<OperatePart> = Vec::new();
     for entry in entries {
         let bytes = entry.bytes();
@@ -82,6 +85,7 @@ pub(crate) fn split(
             };
             parts.push(OperatePart { operate, ..OperatePart::default() });
         }
+
         let Some(part) = parts.last_mut() else { continue };
         part.bytes += bytes;
         let steps = &mut part.operate.steps;
@@ -106,6 +110,7 @@ pub(crate) fn split(
             }
         }
     }
+
     if let Some(last) = parts.last_mut() {
         last.amounts.clone_from(amounts);
     }

@@ -23,12 +23,15 @@ impl Master {
                 task.executor = launch.executor.clone();
             }
         }
+
+        // A group is launched whole or not at all, so one task's error is reported for every task.
         if let Err(denial) = tasks.iter().try_for_each(|task| self.authorize_task(state, task)) {
             for task in &tasks {
                 self.send_task_error(state, task, Reason::TaskGroupUnauthorized, &denial.reason);
             }
             return;
         }
+
         let id_in_use: Vec<bool> = tasks.iter().map(|task| self.is_id_in_use(state, task)).collect();
         let live_executor = tasks.first().and_then(|task| self.live_executor(state, task));
         let context = GroupContext {
@@ -44,11 +47,14 @@ impl Master {
             id_in_use: &id_in_use,
             share_cgroups: self.shares_cgroups(state, tasks.first()),
         };
+
         match validation::validate_task_group(&tasks, &context) {
             Ok(checked) => {
                 // The number distinguishes adjacent task groups within one ACCEPT.
                 let group = state.tasks.last().map_or(1, |earlier| earlier.group + 1);
-                if let Some(first) = checked.first().filter(|_| live_executor.is_none()) {
+                if live_executor.is_none()
+                    && let Some(first) = checked.first()
+                {
                     state.add_new_executor(first);
                 }
                 for task in checked {
@@ -71,6 +77,7 @@ impl Master {
         if let Some(pending) = state.pending_executors.get(executor_id.value()) {
             return Some(pending.share_cgroups);
         }
+
         let mut committed = self.registry.tasks_between(&state.framework, &state.agent);
         let is_executor = |id: &ExecutorId| id.as_str() == executor_id.value();
         let committed = committed
@@ -87,6 +94,7 @@ impl Master {
         if entries.iter().map(AcceptStep::bytes).sum::<usize>() <= launch_split::MAX_PART_BYTES {
             return;
         }
+
         for (entry, task) in entries.iter_mut().zip(state.tasks.iter().skip(state.tasks.len() - tasks.len()))
         {
             if let AcceptStep::Launch(item) = entry
