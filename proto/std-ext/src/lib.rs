@@ -1,0 +1,9 @@
+//! Extensions of the standard library: atomic file writes, locks, the wall clock and the display of durations.
+//!
+//! The package is internal and has no dependencies. It does I/O, so the cores of the master, the agent and the job
+//! framework must not use it.
+
+pub mod clock;
+pub mod duration;
+pub mod fs;
+pub mod sync;
