@@ -6,6 +6,7 @@ use tepui_proto::tepui::agent_link::{Call, Event, call::Type, event};
 use tepui_proto::v1;
 use tepui_proto::v1::scheduler;
 
+use super::session::RegistrationState;
 use crate::ids::{self, AgentId, FrameworkId};
 use crate::master::core::Master;
 use crate::master::effect::Reply;
@@ -60,13 +61,13 @@ impl Master {
         }
 
         if call.r#type() == Type::Tell {
-            if !session.awaits_full_state {
+            if session.state != RegistrationState::AwaitingFullState {
                 return Err(Rejection::new("unexpected TELL: the master has not sent TELL_ALL"));
             }
             return Ok(id);
         }
 
-        if !session.registered {
+        if session.state != RegistrationState::Registered {
             return Err(Rejection::with_kind(
                 RejectionKind::Unavailable,
                 format!("the registration of agent {id} is not committed yet"),

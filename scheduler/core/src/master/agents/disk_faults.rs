@@ -8,6 +8,7 @@ use std::sync::Arc;
 use tepui_proto::tepui::agent_link::DiskFault;
 use tepui_proto::text::truncate;
 
+use super::session::RegistrationState;
 use crate::ids::AgentId;
 use crate::master::core::Master;
 use crate::master::effect::{LocalChange, LogLevel};
@@ -29,7 +30,7 @@ impl Master {
 
         let affects_offers = session.disk_fault.is_some() != fault.is_some();
         session.disk_fault = fault;
-        if affects_offers && session.registered {
+        if affects_offers && session.state == RegistrationState::Registered {
             self.rescind_offers_on(id);
             self.sync_allocator_agent(id);
             self.notify_changed(LocalChange::Agent(id.clone()));
@@ -40,7 +41,7 @@ impl Master {
 
     /// Copies the fault of a registered agent to the view. Returns whether it has one.
     pub(super) fn publish_disk_fault(&mut self, id: &AgentId) -> bool {
-        let session = self.agents.get(id).filter(|session| session.registered);
+        let session = self.agents.get(id).filter(|session| session.state == RegistrationState::Registered);
         let Some(fault) = session.and_then(|session| session.disk_fault.clone()) else {
             if self.view.disk_faults.contains_key(id) {
                 self.view.disk_faults.remove(id);

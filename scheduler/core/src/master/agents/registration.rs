@@ -6,7 +6,7 @@ use tepui_proto::tepui::agent_link::{AgentTask, Call, Event, call::Register, eve
 use tepui_proto::v1::{DomainInfo, TaskState, task_status::Reason};
 
 use super::registration_split::{self, SplitError};
-use super::session::AgentSession;
+use super::session::{AgentSession, RegistrationState};
 use crate::ids::{self, AgentId, FrameworkId, TaskKey};
 use crate::master::core::{Master, Peer};
 use crate::master::effect::{LocalChange, LogLevel};
@@ -117,7 +117,7 @@ impl Master {
     /// Handles the full state (TELL) of an agent that connected with ATTACH.
     pub(crate) fn on_agent_full_state(&mut self, id: &AgentId, call: Call) {
         let Some(session) = self.agents.get_mut(id) else { return };
-        session.awaits_full_state = false;
+        session.state = RegistrationState::Committing;
         let connection = session.connection;
 
         let accepted = call.accepted_launch_seq.unwrap_or_default();
@@ -307,17 +307,24 @@ impl Master {
     /// Completes the re-registration of an agent whose state digest was confirmed. The allocator state that this master
     /// prepared as a standby is still valid.
     pub(crate) fn complete_reregistration(&mut self, id: &AgentId, connection: ConnectionId) {
-        let is_ready =
+        let is_allocator_current =
             !self.has_unknown_outcome && self.usage.has_agent(id) && !self.warmup.agents.contains(id);
-        self.complete_registration(id, connection, Outcome::Reregistered(Reregistered::default()), is_ready);
+        self.complete_registration(
+            id,
+            connection,
+            Outcome::Reregistered(Reregistered::default()),
+            is_allocator_current,
+        );
     }
 
+    /// Handles the outcome of a registration. `is_allocator_current` means that the allocator already has the agent's
+    /// resources and usage.
     fn complete_registration(
         &mut self,
         id: &AgentId,
         connection: ConnectionId,
         outcome: Outcome,
-        is_ready: bool,
+        is_allocator_current: bool,
     ) {
         let is_current_stream = self.agents.get(id).is_some_and(|session| session.connection == connection);
         if let Outcome::Rejected(rejection) = &outcome {
@@ -329,7 +336,7 @@ impl Master {
         // The registry has changed, whether or not the agent is still connected.
         self.remove_pending_boot_id(id);
         self.refresh_machine_of(id);
-        if !is_ready {
+        if !is_allocator_current {
             // The agent's report may have changed its usage, even if it has disconnected since.
             self.usage.mark_dirty(id);
         }
@@ -351,7 +358,7 @@ impl Master {
 
         let mut earlier_parts = Reregistered::default();
         if let Some(session) = self.agents.get_mut(id) {
-            session.registered = true;
+            session.state = RegistrationState::Registered;
             earlier_parts = std::mem::take(&mut session.difference);
         }
         self.timers.cancel(&Timer::Agent(id.clone()));
@@ -362,7 +369,7 @@ impl Master {
         }
 
         self.reregistrations.connected.insert(id.clone());
-        self.resume_offers_on(id, is_ready);
+        self.resume_offers_on(id, is_allocator_current);
 
         self.log(LogLevel::Info, "agent registered", vec![("agent_id", id.to_string())]);
         self.notify_changed(LocalChange::Agent(id.clone()));
@@ -385,11 +392,14 @@ impl Master {
     }
 
     /// Rescinds the offers from an agent's previous session, and lets the allocator make new ones if it may.
-    fn resume_offers_on(&mut self, id: &AgentId, is_ready: bool) {
+    fn resume_offers_on(&mut self, id: &AgentId, is_allocator_current: bool) {
         self.rescind_offers_on(id);
 
         let is_offered = |record: &Arc<AgentRecord>| !record.deactivated && record.unreachable_ms.is_none();
-        if is_ready && !self.publish_disk_fault(id) && self.registry.agents.get(id).is_some_and(is_offered) {
+        if is_allocator_current
+            && !self.publish_disk_fault(id)
+            && self.registry.agents.get(id).is_some_and(is_offered)
+        {
             self.allocator.activate_agent(id);
         } else {
             self.sync_allocator_agent(id);

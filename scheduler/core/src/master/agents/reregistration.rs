@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tepui_proto::tepui::agent_link::{Call, Event, event};
 
 use super::registration::RegistrationError;
-use super::session::AgentSession;
+use super::session::{AgentSession, RegistrationState};
 use crate::ids::{self, AgentId};
 use crate::master::core::{Master, Peer};
 use crate::master::effect::LogLevel;
@@ -127,7 +127,7 @@ impl Master {
             return;
         };
 
-        session.awaits_full_state = true;
+        session.state = RegistrationState::AwaitingFullState;
         let kind = Some(event::Type::TellAll as i32);
         self.send_on_agent_stream(connection, Event { r#type: kind, ..Default::default() });
         self.timers.arm(self.now.cluster_ms + FULL_STATE_TIMEOUT_MS, Timer::FullStateTimeout(connection));
@@ -136,10 +136,9 @@ impl Master {
     /// Closes the stream of an agent that did not send its full state in time.
     pub(crate) fn on_full_state_timeout(&mut self, connection: ConnectionId) {
         let Some(Peer::Agent(id)) = self.connections.get(&connection).cloned() else { return };
-        let is_overdue = self
-            .agents
-            .get(&id)
-            .is_some_and(|session| session.connection == connection && session.awaits_full_state);
+        let is_overdue = self.agents.get(&id).is_some_and(|session| {
+            session.connection == connection && session.state == RegistrationState::AwaitingFullState
+        });
         if is_overdue {
             self.log(
                 LogLevel::Warn,

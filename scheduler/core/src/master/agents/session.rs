@@ -28,13 +28,10 @@ const UNREACHABLE_SLOTS: u64 = 100;
 pub(crate) struct AgentSession {
     pub(crate) connection: ConnectionId,
     pub(crate) stream_id: String,
-    /// Whether its registration has been applied, so that it may be sent commands.
-    pub(crate) registered: bool,
+    pub(super) state: RegistrationState,
     /// Differences between the agent's reported state and the registry, collected from the committed parts of an
     /// incomplete registration.
     pub(crate) difference: Reregistered,
-    /// Whether its full state was requested (TELL_ALL) and has not arrived yet.
-    pub(crate) awaits_full_state: bool,
     /// The drain last sent to the agent. `None` if none was sent or the drain has ended.
     pub(crate) sent_drain: Option<DrainRecord>,
     /// The disk fault in the agent's latest request.
@@ -45,14 +42,24 @@ pub(crate) struct AgentSession {
     missed_pings: u32,
 }
 
+/// Progress of an agent's registration on one stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RegistrationState {
+    /// The registration is on its way through the log.
+    Committing,
+    /// The agent's full state was requested (TELL_ALL) and has not arrived yet.
+    AwaitingFullState,
+    /// The registration has been applied, so the agent may be sent commands.
+    Registered,
+}
+
 impl AgentSession {
     pub(crate) fn new(connection: ConnectionId, stream_id: String, disk_fault: Option<DiskFault>) -> Self {
         Self {
             connection,
             stream_id,
-            registered: false,
+            state: RegistrationState::Committing,
             difference: Reregistered::default(),
-            awaits_full_state: false,
             sent_drain: None,
             disk_fault: disk_fault.map(truncate_fault),
             is_suspect: false,
@@ -62,7 +69,7 @@ impl AgentSession {
 
     /// Returns the agent's stream once commands may be sent on it.
     pub(crate) fn registered(&self) -> Option<ConnectionId> {
-        self.registered.then_some(self.connection)
+        (self.state == RegistrationState::Registered).then_some(self.connection)
     }
 
     /// Records that a call arrived from the agent.
@@ -104,16 +111,15 @@ impl Master {
         let Some(session) = self.agents.get(id).filter(|session| session.connection == connection) else {
             return;
         };
-        let registered = session.registered;
-        let awaits_full_state = session.awaits_full_state;
+        let state = session.state;
         self.agents.remove(id);
 
         let connected =
             self.registry.agents.get(id).is_some_and(|record| self.registry.is_agent_connected(record));
-        if registered || connected {
+        if state == RegistrationState::Registered || connected {
             // If only `connected` holds, this stream had replaced an older, registered one.
             self.disconnect_agent(id);
-        } else if awaits_full_state {
+        } else if state == RegistrationState::AwaitingFullState {
             // No proposal for the agent is in flight, and its deadline may have passed in the meantime.
             self.arm_agent_deadline(id);
         }

@@ -246,7 +246,7 @@ impl Master {
     /// it re-registers, its tasks keep the state last sent to their frameworks.
     fn is_agent_awaited(&self, id: &AgentId) -> bool {
         let Some(record) = self.registry.agents.get(id) else { return false };
-        let is_registering = self.agents.get(id).is_some_and(|session| !session.registered);
+        let is_registering = self.agents.get(id).is_some_and(|session| session.registered().is_none());
         self.registry.is_agent_awaited(record) || (is_registering && record.unreachable_ms.is_none())
     }
 
