@@ -27,6 +27,7 @@ impl Rate {
         if !qps.is_finite() || qps <= 0.0 {
             return Err(InvalidRate::Qps);
         }
+
         let capacity = match capacity {
             Some(0) => return Err(InvalidRate::Capacity),
             Some(capacity) => capacity as f64,
@@ -87,6 +88,7 @@ impl fmt::Display for RateLimitExceeded {
             Some(principal) => write!(f, "principal '{principal}' exceeds ")?,
             None => f.write_str("a framework without a principal exceeds ")?,
         }
+
         let Rate { qps, capacity } = self.rate;
         match self.shared {
             true => write!(
@@ -152,11 +154,13 @@ impl TokenBucket {
         let gained = now_ms.saturating_sub(self.refilled_ms) as f64 / 1000.0 * self.rate.qps;
         self.tokens = (self.tokens + gained).min(self.rate.capacity);
         self.refilled_ms = self.refilled_ms.max(now_ms);
+
         // Allow for floating-point rounding error.
         if self.tokens >= 1.0 - 1e-9 {
             self.tokens = (self.tokens - 1.0).max(0.0);
             return Ok(());
         }
+
         let wait = ((1.0 - self.tokens) / self.rate.qps).ceil();
         Err(wait.clamp(1.0, MAX_RETRY_DELAY_SECS) as u64)
     }

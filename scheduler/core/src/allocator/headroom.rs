@@ -23,7 +23,8 @@ pub(super) struct HeadroomTracker {
 impl HeadroomTracker {
     /// Records the available and required headroom after a complete plan. Both are independent of the slice size.
     pub(super) fn record_plan(&mut self, headroom: Quantities, required: Quantities) {
-        (self.headroom, self.required) = (headroom, required);
+        self.headroom = headroom;
+        self.required = required;
     }
 
     /// Returns whether more can now be allocated of a kind that the last plan held back: more of it is free, less is

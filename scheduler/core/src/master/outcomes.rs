@@ -59,6 +59,7 @@ impl Master {
         self.log(LogLevel::Warn, "proposal failed", vec![("reason", reason.to_owned())]);
         self.backlog.on_failed(proposal);
         self.has_unknown_outcome |= unknown;
+
         match pending {
             // These are idempotent, so they can be retried whatever the outcome.
             Pending::TakeLead => self.retry_take_lead(),
@@ -121,6 +122,7 @@ impl Master {
         for id in self.unregistering.clone() {
             self.propose_agent_removal(&id, "the agent left");
         }
+
         let frameworks: Vec<_> = self
             .registry
             .frameworks
@@ -133,6 +135,7 @@ impl Master {
         for id in frameworks {
             self.disconnect_framework(&id);
         }
+
         let agents: Vec<_> = self
             .registry
             .agents
@@ -157,11 +160,13 @@ impl Master {
         for id in removed {
             self.on_framework_removed(&id, None, &Outcome::Done);
         }
+
         let unknown: Vec<_> =
             self.registry.agents.keys().filter(|id| self.is_untracked_agent(id)).cloned().collect();
         for id in unknown {
             self.sync_allocator_agent(&id);
         }
+
         self.resync_drains();
     }
 }

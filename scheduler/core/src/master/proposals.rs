@@ -238,6 +238,7 @@ impl Master {
         ) {
             self.propose_reports();
         }
+
         self.proposals.last_id += 1;
         self.proposals.proposed_ms = self.now.cluster_ms;
         let proposal = self.proposals.last_id;
@@ -245,6 +246,7 @@ impl Master {
             self.backlog.on_proposed(proposal, launch);
         }
         self.proposals.insert(proposal, pending);
+
         let envelope = Envelope {
             epoch: self.registry.epoch,
             cluster_ms: self.now.cluster_ms,

@@ -29,6 +29,7 @@ impl Master {
             requests: &mut requests,
         };
         let result = call(&mut self.supervisor, &mut context);
+
         for request in requests {
             self.perform_supervisor_request(request);
         }
@@ -72,6 +73,7 @@ impl Master {
         for (_, offer) in self.offers.all() {
             *offered.entry(offer.agent.clone()).or_default() += &offer.resources;
         }
+
         let agent = offered.iter().find(|(agent, more)| self.allocator.would_fit(demand, agent, more));
         if let Some((agent, _)) = agent {
             self.rescind_offers_on(agent);
@@ -86,6 +88,7 @@ impl Master {
             },
             _ => Pending::Supervisor(tag),
         };
+
         if let Pending::Launch(launch) = &pending {
             self.usage.mark_dirty(&launch.agent.clone());
         }
@@ -98,6 +101,7 @@ fn pending_launch(launch: &LaunchDriver, tag: ProposalTag) -> Option<PendingLaun
     let info: v1::TaskInfo = item.info.clone()?;
     let key = TaskKey::new(crate::ids::DRIVERS_FRAMEWORK, item.task.as_ref()?.task_id.as_ref()?.value());
     let resources = &item.task.as_ref()?.resources;
+
     Some(PendingLaunch {
         framework: key.framework.clone(),
         agent: launch.agent_id.as_str().into(),

@@ -100,10 +100,15 @@ impl Timers {
         if self.due.first()?.0 > now_ms {
             return None;
         }
+
         let (_, timer) = self.due.pop_first()?;
         if self.unique.remove(&timer).is_some() {
-            self.deadlines -= usize::from(timer.is_deadline());
-            self.agents -= usize::from(matches!(timer, Timer::Agent(_)));
+            if timer.is_deadline() {
+                self.deadlines -= 1;
+            }
+            if matches!(timer, Timer::Agent(_)) {
+                self.agents -= 1;
+            }
         }
         Some(timer)
     }

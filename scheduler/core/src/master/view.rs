@@ -47,6 +47,7 @@ pub fn agent_url(agent: &AgentRecord) -> v1::Url {
     let info = agent.info.as_deref();
     let hostname = info.and_then(|info| info.hostname.clone()).unwrap_or_default();
     let ip = if agent.ip.is_empty() { hostname.clone() } else { agent.ip.clone() };
+
     v1::Url {
         scheme: Some("http".to_owned()),
         address: Some(v1::Address {
@@ -109,12 +110,14 @@ pub fn get_roles(registry: &Registry) -> Response {
             members.entry(role).or_default().push(id.to_proto());
         }
     }
+
     let mut held: BTreeMap<String, Resources> = BTreeMap::new();
     for ((framework, role), amounts) in registry.charges.values().flat_map(|charges| &charges.by_client) {
         if registry.frameworks.contains_key(framework) {
             *held.entry(role.to_string()).or_default() += amounts;
         }
     }
+
     let names: BTreeSet<String> = members.keys().chain(held.keys()).cloned().collect();
     let roles = names.into_iter().map(|name| v1::Role {
         weight: Some(1.0),
@@ -177,6 +180,7 @@ pub fn agent(
     let time = |wall_ms: u64| (wall_ms > 0).then(|| time_info(wall_ms));
     let url = agent_url(record);
     let address = url.address.unwrap_or_default();
+
     response::get_agents::Agent {
         agent_info: record.info.as_deref().cloned(),
         active: Some(registry.is_agent_connected(record) && !record.deactivated),
@@ -203,6 +207,7 @@ fn frameworks(registry: &Registry, local: Option<&LocalView>) -> response::GetFr
             held.entry(framework).or_default().extend(amounts.allocate(role).to_proto());
         }
     }
+
     let mut result = response::GetFrameworks::default();
     for (id, record) in &registry.frameworks {
         let mut entry = framework(registry, record, local);
@@ -230,6 +235,7 @@ pub fn framework(
         .map(|offer| v1::Offer::clone(offer))
         .collect();
     let time = |wall_ms: u64| (wall_ms > 0).then(|| time_info(wall_ms));
+
     response::get_frameworks::Framework {
         framework_info: record.info.clone(),
         active: Some(connected),
@@ -257,6 +263,7 @@ fn tasks(registry: &Registry) -> response::GetTasks {
             result.tasks.extend(task);
         }
     }
+
     for history in registry.history.values() {
         result.completed_tasks.extend(history.iter().filter_map(|record| task_of(record)));
     }

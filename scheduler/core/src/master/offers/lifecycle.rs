@@ -147,6 +147,7 @@ impl Master {
     pub(crate) fn arm_allocation(&mut self) {
         let demands = self.supervisor.demands(&self.registry, self.now);
         self.allocator.set_demands(demands);
+
         if self.is_catching_up() {
             return;
         }
@@ -156,6 +157,7 @@ impl Master {
             }
             self.quota_recovered = true;
         }
+
         if self.allocator.has_headroom_grown() {
             self.arm_filters();
         }
@@ -179,24 +181,29 @@ impl Master {
             self.timers.arm(self.now.cluster_ms + AGENT_PRIORITY_DELAY_MS, Timer::Allocation);
             return;
         }
+
         self.sync_usage();
         // A driver may have released its held resources in this turn in order to demand them.
         self.allocator.set_demands(self.supervisor.demands(&self.registry, self.now));
         let plan = self.allocator.plan(self.now.cluster_ms, ALLOCATION_BUDGET);
         self.record_allocation_slice(plan.has_more);
+
         let mut sent: BTreeMap<FrameworkId, Vec<v1::Offer>> = BTreeMap::new();
         for allocation in plan.allocations {
             self.usage.record_allocation(&allocation);
             if let Some(driver) = &allocation.driver {
-                let (agent, resources) = (allocation.agent.clone(), allocation.resources.clone());
+                let agent = allocation.agent.clone();
+                let resources = allocation.resources.clone();
                 self.with_supervisor(|supervisor, cx| supervisor.place(cx, driver, &agent, &resources));
             } else if let Some(offer) = self.make_offer(&allocation) {
                 sent.entry(allocation.framework).or_default().push(offer);
             }
         }
+
         for (framework, offers) in sent {
             self.send_offers(&framework, offers);
         }
+
         if plan.has_more {
             // Continue immediately, but in a separate turn.
             self.allocation_armed = true;
@@ -209,6 +216,7 @@ impl Master {
         let framework = self.registry.frameworks.get(&allocation.framework)?.clone();
         let agent = self.registry.agents.get(&allocation.agent)?.clone();
         let info = agent.info.as_ref()?;
+
         let id = self.next_offer_id();
         let allocated = allocation.resources.allocate(&allocation.role);
         let offer = v1::Offer {
@@ -224,12 +232,11 @@ impl Master {
             domain: info.domain.clone(),
             unavailability: self.registry.machine_of(&agent).map(|machine| machine.unavailability),
         };
+
         // Operators see the full offer. The framework gets the form that its capabilities support.
         let mut for_framework = offer.clone();
-        let (multi_role, refinement) = (
-            framework.has_capability(Capability::MultiRole),
-            framework.has_capability(Capability::ReservationRefinement),
-        );
+        let multi_role = framework.has_capability(Capability::MultiRole);
+        let refinement = framework.has_capability(Capability::ReservationRefinement);
         if !multi_role {
             for_framework.allocation_info = None;
         }
@@ -238,6 +245,7 @@ impl Master {
             let format = if refinement { ReservationFormat::Stack } else { ReservationFormat::Single };
             for_framework.resources = list.to_proto_in(format);
         }
+
         let offered = OutstandingOffer {
             offer: Arc::new(offer),
             framework: allocation.framework.clone(),
@@ -251,6 +259,7 @@ impl Master {
         self.notify_changed(LocalChange::Framework(offered.framework.clone()));
         self.offers.update_counts(&offered.framework, &offered.role, |counts| counts.made += 1);
         self.offers.insert(id.clone(), offered);
+
         let at_ms = self.now.cluster_ms.saturating_add(self.config.offer_timeout_ms);
         self.timers.arm(at_ms, Timer::OfferExpiry(id));
         Some(for_framework)
@@ -277,6 +286,7 @@ impl Master {
 
     fn send_offers(&mut self, framework: &FrameworkId, offers: Vec<v1::Offer>) {
         let Some(connection) = self.framework_stream(framework) else { return };
+
         let mut part = Vec::new();
         let mut bytes = 0;
         for offer in offers {
@@ -288,6 +298,7 @@ impl Master {
             bytes += size;
             part.push(offer);
         }
+
         self.send_to_framework(connection, offers_event(part));
     }
 
@@ -326,6 +337,7 @@ impl Master {
         if let Some(reason) = seconds.and_then(refuse_seconds_warning) {
             self.warn(format!("'filters.refuse_seconds' {reason}"));
         }
+
         let ms = refuse_ms(seconds, self.config.allocation_interval_ms);
         if ms > 0 && !declined.is_empty() {
             let until_ms = self.now.cluster_ms.saturating_add(ms);
@@ -410,18 +422,21 @@ impl Master {
     ) -> Result<Vec<OutstandingOffer>, OfferError> {
         let ids: Vec<OfferId> = offer_ids.iter().map(OfferId::from).collect();
         let result = self.validate_offers(framework, &ids);
+
+        // The framework's offers are used up even if the call is invalid.
         let mut taken = Vec::new();
         for id in &ids {
             if self.offers.get(id).is_some_and(|offered| offered.framework == *framework) {
                 taken.extend(self.take_offer(id));
             }
         }
-        result.map(|()| {
-            for offered in &taken {
-                self.offers.update_counts(framework, &offered.role, |counts| counts.accepted += 1);
-            }
-            taken
-        })
+
+        result?;
+
+        for offered in &taken {
+            self.offers.update_counts(framework, &offered.role, |counts| counts.accepted += 1);
+        }
+        Ok(taken)
     }
 
     fn validate_offers(&self, framework: &FrameworkId, offer_ids: &[OfferId]) -> Result<(), OfferError> {
@@ -435,6 +450,7 @@ impl Master {
             if offered.framework != *framework {
                 return Err(OfferError::OtherFramework(id.clone()));
             }
+
             if let Some(first) = first {
                 if first.agent != offered.agent {
                     return Err(OfferError::DifferentAgents);
@@ -445,6 +461,7 @@ impl Master {
             }
             first = Some(offered);
         }
+
         if first.is_none() { Err(OfferError::NoOffers) } else { Ok(()) }
     }
 }

@@ -62,7 +62,8 @@ impl Master {
                 }
             }
             Err(error) => {
-                let (agent, reason) = (state.agent.clone(), error.to_string());
+                let agent = state.agent.clone();
+                let reason = error.to_string();
                 self.count_operation_rejected(operation.r#type());
                 self.send_operation_error(&state.framework, operation.id.clone(), Some(&agent), &reason);
             }
@@ -84,6 +85,7 @@ impl Master {
             ("agent", state.agent.as_str()),
             &operation_requirements(operation, &checked),
         )?;
+
         let consumed = Resources::from_proto(&checked.consumed)?;
         let converted = Resources::from_proto(&checked.converted)?;
         let required = consumed.allocate(&state.role);
@@ -93,20 +95,25 @@ impl Master {
         if let Some(volume) = self.find_shared_volume_in_use(state, &consumed) {
             return Err(OperationError::VolumeInUse(volume));
         }
+
         let total = state.total.saturating_sub(&consumed) + &converted;
         if let Some(((role, id), _)) = conversion::volumes(&total).into_iter().find(|(_, copies)| *copies > 1)
         {
             return Err(OperationError::VolumeExists { role, id });
         }
+
         let record = match &operation.id {
             None => None,
             Some(id) => Some(self.build_operation_record(state, id, operation, &checked.converted)?),
         };
+
+        // `state` changes only after every check has passed, so a failed operation does not affect later ones.
         state.total = total;
         state.remaining = state.remaining.saturating_sub(&required);
         if checked.usable {
             state.remaining += &converted.allocate(&state.role);
         }
+
         Ok(Convert {
             consumed: checked.consumed,
             converted: checked.converted,
@@ -120,11 +127,13 @@ impl Master {
         if shared.is_empty() {
             return None;
         }
+
         let charged = self.registry.charges.get(&state.agent).map(|charges| charges.total.clone());
         let pending = self.proposals.launches_on(&state.agent).flat_map(|launch| &launch.tasks);
         let pending =
             pending.chain(&state.tasks).map(|task| crate::registry::unallocated(&task.info.resources));
         let used = pending.chain(charged).fold(Resources::new(), |sum, resources| sum + &resources);
+
         shared
             .iter()
             .find(|(identity, _)| used.iter().any(|(other, _)| other == *identity))
@@ -143,6 +152,7 @@ impl Master {
         if in_call || self.registry.operations.contains_key(&key) || self.is_operation_pending(&key) {
             return Err(OperationError::IdInUse(id.value().to_owned()));
         }
+
         let uuid = self.next_uuid();
         let status = v1::OperationStatus {
             operation_id: Some(id.clone()),
@@ -179,10 +189,12 @@ impl Master {
 
     /// Handles the outcome of a proposal's conversions. Updates the agent and the allocator before any launch is sent.
     pub(crate) fn on_operations_applied(&mut self, launch: &mut PendingLaunch, outcome: &Outcome) {
-        let (request, operations) = (launch.request.take(), std::mem::take(&mut launch.operations));
+        let request = launch.request.take();
+        let operations = std::mem::take(&mut launch.operations);
         if operations.is_empty() && request.is_none() {
             return;
         }
+
         let results = match outcome {
             Outcome::Operated { conversions, .. } => conversions.clone(),
             Outcome::Rejected(rejection) => vec![Err(*rejection); operations.len()],
@@ -191,6 +203,7 @@ impl Master {
         if results.iter().any(Result::is_ok) {
             self.on_resources_changed(&launch.agent);
         }
+
         for (operation, result) in operations.into_iter().zip(&results) {
             self.count_operation_outcome(operation.kind, result.is_ok());
             let Some(id) = operation.id else { continue };
@@ -201,6 +214,7 @@ impl Master {
                 self.send_operation_dropped(&launch.framework, &launch.agent, id, &rejection.to_string());
             }
         }
+
         if let Some(request) = request {
             self.reply_to_operate(request, results.first().copied());
         }
@@ -213,6 +227,7 @@ impl Master {
                 self.send_operation_dropped(&launch.framework, &launch.agent, id, reason);
             }
         }
+
         if let Some(request) = launch.request.take() {
             self.reject(
                 request,
@@ -247,6 +262,7 @@ impl Master {
         {
             status.converted_resources = resources.to_proto_in(ReservationFormat::Single);
         }
+
         self.send_to_framework(connection, operation_event(status));
     }
 
@@ -267,13 +283,15 @@ impl Master {
     /// when it resubscribes.
     fn deliver_with_backoff(&mut self, key: &OperationKey, backoff_ms: u64) {
         let status = self.registry.operations.get(key).and_then(|record| record.status.clone());
-        let Some(status) = status.filter(|_| self.framework_stream(&key.framework).is_some()) else {
+        if let Some(status) = status
+            && self.framework_stream(&key.framework).is_some()
+        {
+            self.send_operation_status(&key.framework, status);
+            self.operation_backoffs.insert(key.clone(), backoff_ms);
+            self.timers.arm(self.now.cluster_ms.saturating_add(backoff_ms), Timer::Operation(key.clone()));
+        } else {
             self.operation_backoffs.remove(key);
-            return;
-        };
-        self.send_operation_status(&key.framework, status);
-        self.operation_backoffs.insert(key.clone(), backoff_ms);
-        self.timers.arm(self.now.cluster_ms.saturating_add(backoff_ms), Timer::Operation(key.clone()));
+        }
     }
 
     pub(crate) fn retry_operation_status(&mut self, key: &OperationKey) {
@@ -288,7 +306,9 @@ impl Master {
     ) {
         let operation = call.operation_id.unwrap_or_default();
         let key = OperationKey::new(id.clone(), operation.value());
-        let (uuid, agent) = (call.uuid.unwrap_or_default(), call.agent_id.unwrap_or_default());
+        let uuid = call.uuid.unwrap_or_default();
+        let agent = call.agent_id.unwrap_or_default();
+
         let error = match self.registry.operations.get(&key) {
             None => {
                 Some(format!("operation_id' is '{}', which has no unacknowledged status", operation.value()))
@@ -305,6 +325,7 @@ impl Master {
             self.warn(format!("'acknowledge_operation_status.{error}: ignored"));
             return;
         }
+
         self.operation_backoffs.remove(&key);
         self.timers.cancel(&Timer::Operation(key));
         self.report(Observation::OperationAcknowledged(ObservedOperationAcknowledgement {
@@ -324,6 +345,7 @@ impl Master {
             }
             return;
         }
+
         for query in call.operations {
             let operation = query.operation_id.clone().unwrap_or_default();
             let key = OperationKey::new(id.clone(), operation.value());
@@ -343,6 +365,7 @@ impl Master {
         if self.is_operation_pending(key) {
             return OperationState::OperationPending;
         }
+
         let Some(agent) = agent.map(AgentId::from) else { return OperationState::OperationUnknown };
         match self.registry.agents.get(&agent) {
             None if self.registry.is_gone(&agent) => OperationState::OperationGoneByOperator,

@@ -98,6 +98,7 @@ impl Master {
         if self.usage.reported.get(agent) == Some(&current) {
             return;
         }
+
         let before = self.usage.reported.remove(agent).unwrap_or_default();
         for (client, old) in &before {
             let released = match current.get(client) {
@@ -108,6 +109,7 @@ impl Master {
                 self.allocator.recover(&client.0, &client.1, agent, &released);
             }
         }
+
         for (client, new) in &current {
             let added = match before.get(client) {
                 Some(old) => new.saturating_sub(old),
@@ -117,6 +119,7 @@ impl Master {
                 self.allocator.charge(&client.0, &client.1, agent, &added);
             }
         }
+
         if !current.is_empty() {
             self.usage.reported.insert(agent.clone(), current);
         }
@@ -133,12 +136,14 @@ impl Master {
     pub(crate) fn usage_on(&self, agent: &AgentId) -> AgentUsage {
         let reachable = self.registry.agents.get(agent).filter(|record| record.unreachable_ms.is_none());
         let Some(record) = reachable else { return AgentUsage::new() };
+
         let mut held = self.registry.held_without(agent, self.reports.terminated_on(agent));
         let idle = self.idle_driver_resources(agent, &held);
         self.add_pending_launches(agent, &mut held);
         for offered in self.offers.on_agent(agent) {
             add(&mut held, &offered.framework, &offered.role, &offered.resources);
         }
+
         for ((framework, role), kept) in idle {
             // The resources may no longer fit, if the agent shrank or the driver grew.
             if unallocated(record.total()).covers(&held.values().chain([&kept]).sum()) {
@@ -166,10 +171,12 @@ impl Master {
         if mutant!("launch-in-flight-not-charged") {
             return;
         }
+
         let charges = self.registry.charges.get(agent);
         let charged = |framework: &FrameworkId, executor: &ExecutorId| {
             charges.is_some_and(|charges| charges.holds_executor(framework, executor))
         };
+
         let mut counted = BTreeSet::new();
         let mut uncounted = Vec::new();
         for launch in self.proposals.launches_on(agent) {
@@ -177,14 +184,17 @@ impl Master {
             for (executor, resources) in launch.executors() {
                 let is_new = launch.new_executors.contains(&executor);
                 match (charged(&launch.framework, &executor), is_new) {
+                    // The registry already charges the executor that this launch was to start.
                     (true, true) => amounts = amounts.saturating_sub(&resources),
                     (true, false) => {}
                     (false, true) => _ = counted.insert((launch.framework.clone(), executor)),
+                    // The launch that was to start this executor may have failed.
                     (false, false) => uncounted.push((launch, executor, resources)),
                 }
             }
             add(held, &launch.framework, &launch.role, &amounts);
         }
+
         for (launch, executor, resources) in uncounted {
             if counted.insert((launch.framework.clone(), executor)) {
                 add(held, &launch.framework, &launch.role, &resources);

@@ -17,6 +17,7 @@ impl Master {
             self.reject(request, RejectionKind::Unavailable, "this master is not the leader");
             return;
         }
+
         self.pending_requests.insert(request);
         if let Some(call) = self.defer(request, call) {
             self.dispatch_operator_call(request, call, principal, token);
@@ -65,6 +66,7 @@ impl Master {
                 self.with_supervisor(|supervisor, cx| supervisor.renew_lease(cx, request, call, token));
             }
         }
+
         if let Err(rejection) = result {
             self.reject(request, rejection.kind, rejection.reason);
         }

@@ -18,6 +18,7 @@ impl Master {
             self.reject(request, RejectionKind::NotFound, format!("framework {id} cannot be found"));
             return;
         };
+
         let roles = record.roles().into_iter().map(|role| self.explain_role(id, role)).collect();
         let explained = ExplainOffers {
             framework_id: Some(id.to_proto()),
@@ -26,6 +27,7 @@ impl Master {
             awaits_agents: Some(self.is_recovering_quota()),
             roles,
         };
+
         let response = Response {
             r#type: Some(response::Type::ExplainOffers as i32),
             explain_offers: Some(explained),
@@ -37,13 +39,17 @@ impl Master {
     /// Returns why an agent is offered to no framework. Disconnection takes precedence over drain and deactivation.
     fn inactive_reason(&self, id: &AgentId) -> NoOfferReason {
         let is_registered = self.agents.get(id).is_some_and(|session| session.registered().is_some());
-        let record = self.registry.agents.get(id).filter(|_| is_registered);
-        match record.map(|record| (&record.drain, record.deactivated)) {
-            Some((Some(drain), _)) if drain.drained => NoOfferReason::AgentDrained,
-            Some((Some(_), _)) => NoOfferReason::AgentDraining,
-            Some((None, true)) => NoOfferReason::AgentDeactivated,
-            Some((None, false)) if self.view.disk_faults.contains_key(id) => NoOfferReason::AgentDiskFault,
-            Some((None, false)) | None => NoOfferReason::AgentNotConnected,
+        if !is_registered {
+            return NoOfferReason::AgentNotConnected;
+        }
+        let Some(record) = self.registry.agents.get(id) else { return NoOfferReason::AgentNotConnected };
+
+        match &record.drain {
+            Some(drain) if drain.drained => NoOfferReason::AgentDrained,
+            Some(_) => NoOfferReason::AgentDraining,
+            None if record.deactivated => NoOfferReason::AgentDeactivated,
+            None if self.view.disk_faults.contains_key(id) => NoOfferReason::AgentDiskFault,
+            None => NoOfferReason::AgentNotConnected,
         }
     }
 
@@ -55,6 +61,7 @@ impl Master {
         let counts = self.offers.counts(id, &role);
         let top = role.split('/').next().unwrap_or(&role).to_owned();
         let quota = self.registry.quotas.get(top.as_str());
+
         RoleOffers {
             blocked: explanation.framework.iter().map(|reason| reason.description().to_owned()).collect(),
             offers_made: Some(counts.made),

@@ -33,11 +33,13 @@ impl Master {
             Ok(checked) => checked,
             Err(rejection) => return self.reject(request, rejection.kind, rejection.reason),
         };
-        let (Ok(consumed), Ok(converted)) =
-            (Resources::from_proto(&checked.consumed), Resources::from_proto(&checked.converted))
-        else {
+        let Ok(consumed) = Resources::from_proto(&checked.consumed) else {
             return self.reject(request, RejectionKind::Invalid, "the operation's resources are invalid");
         };
+        let Ok(converted) = Resources::from_proto(&checked.converted) else {
+            return self.reject(request, RejectionKind::Invalid, "the operation's resources are invalid");
+        };
+
         let total = self.registry.agents.get(agent).map(|record| unallocated(record.total()));
         let total = total.unwrap_or_default();
         let after = total.saturating_sub(&consumed) + &converted;
@@ -50,6 +52,8 @@ impl Master {
             let reason = format!("agent {agent} does not have {consumed}");
             return self.reject(request, RejectionKind::Conflict, reason);
         }
+
+        // Offers count as usage, so they are rescinded before the check. They stay rescinded if it fails.
         self.rescind_conflicting_offers(agent, &consumed);
         if operation.r#type() == Type::Destroy {
             self.rescind_offers_of_volumes(agent, operation);
@@ -62,6 +66,8 @@ impl Master {
                 format!("{consumed} is in use on agent {agent}"),
             );
         }
+
+        // Like a launch, the proposal holds its resources until it is applied, so that they are not offered.
         let role = consumed.iter().find_map(|(identity, _)| identity.reservation_role());
         let pending = PendingLaunch {
             framework: FrameworkId::from(""),
@@ -80,6 +86,7 @@ impl Master {
             agent_id: agent.as_str().to_owned(),
             steps: vec![OperateStep { step: Some(operate_step::Step::Convert(convert)) }],
         };
+
         self.usage.mark_dirty(agent);
         self.count_operation_proposed(operation.r#type());
         self.propose(registry::Operation::Operate(operate), Pending::Launch(pending));
@@ -104,12 +111,14 @@ impl Master {
     fn rescind_conflicting_offers(&mut self, agent: &AgentId, wanted: &Resources) {
         let total = self.registry.agents.get(agent).map(|record| unallocated(record.total()));
         let total = total.unwrap_or_default();
+
         for id in self.offers.of_agent(agent) {
             let held: Resources = self.usage_on(agent).values().sum();
             let missing = wanted.saturating_sub(&total.less(&held));
             if missing.is_empty() {
                 return;
             }
+
             let conflicts = self.offers.get(&id).is_some_and(|offered| {
                 missing
                     .iter()
@@ -126,6 +135,7 @@ impl Master {
         let volumes =
             operation.destroy.as_ref().map(|destroy| destroy.volumes.as_slice()).unwrap_or_default();
         let volumes = unallocated(volumes);
+
         for id in self.offers.of_agent(agent) {
             let has_volume = self.offers.get(&id).is_some_and(|offered| {
                 volumes
@@ -169,6 +179,7 @@ impl Master {
             self.allocator.convert_agent(agent, &total);
             self.rescind_destroyed_volume_offers(agent, &total);
         }
+
         self.usage.mark_dirty(agent);
         self.send_resources(agent);
     }
@@ -190,6 +201,7 @@ impl Master {
         else {
             return;
         };
+
         let update = event::UpdateResources {
             version: Some(record.resources_version),
             resources: conversion::converted_part(&unallocated(record.total())).to_proto(),
@@ -222,6 +234,7 @@ impl Master {
             .filter_map(conversion::volume_name)
             .map(|(role, id)| format!("{role}/{id}"))
             .collect();
+
         if !names.is_empty() {
             let fields = vec![("agent_id", agent.to_string()), ("volumes", names.join(", "))];
             self.log(LogLevel::Warn, "agent holds volumes that the cluster does not know", fields);

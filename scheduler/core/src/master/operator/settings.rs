@@ -36,6 +36,7 @@ impl AppliedSettings {
             imbl::ordmap::DiffItem::Update { new: (role, _), .. } => role.to_string(),
         };
         let weights = self.weights.diff(&registry.weights).map(differ).collect();
+
         let roles: BTreeSet<&str> =
             self.quotas.keys().chain(registry.quotas.keys()).map(|role| &**role).collect();
         let changed = roles.into_iter().filter(|role| self.quotas.get(*role) != registry.quotas.get(*role));
@@ -49,6 +50,7 @@ impl Master {
             self.validate_listed_roles("weight_infos", weights.iter().map(|weight| weight.role.as_str()))
                 .map(|()| weights)
         };
+
         match validation::validate_weights(infos).and_then(listed) {
             Err(rejection) => self.reject(request, rejection.kind, rejection.reason),
             Ok(weights) if weights.is_empty() => self.reply(request, Reply::Ok),
@@ -81,6 +83,7 @@ impl Master {
         let listed = |quota: QuotaRecord| {
             self.validate_listed_roles("quota_request", [quota.role.as_str()]).map(|()| quota)
         };
+
         match validation::validate_quota_request(legacy).and_then(listed) {
             Err(rejection) => self.reject(request, rejection.kind, rejection.reason),
             Ok(quota) if self.registry.quotas.contains_key(quota.role.as_str()) => {
@@ -108,7 +111,9 @@ impl Master {
             self.reply(request, Reply::Ok);
             return;
         }
-        let (mut capacity, mut overcommit_error) = (None, None);
+
+        let mut capacity = None;
+        let mut overcommit_error = None;
         if !force {
             self.sync_usage();
             if let Some(reason) = quotas.iter().find_map(|quota| self.describe_exceeded_limit(quota)) {
@@ -119,10 +124,12 @@ impl Master {
                 );
                 return;
             }
+
             let amounts = self.allocator.cluster_totals();
             overcommit_error = self.describe_overcommit(&quotas, &amounts);
             capacity = Some(Capacity { amounts });
         }
+
         let pending = Pending::Settings { request, overcommit_error };
         self.propose(Operation::SetQuotas(SetQuotas { quotas, capacity }), pending);
     }
@@ -141,6 +148,7 @@ impl Master {
                 quotas.iter().filter(|entry| entry.role != quota.role).map(amount_of),
             );
             let others = others.fold(0, u64::saturating_add);
+
             let capacity = capacity.get(name).copied().unwrap_or_default();
             (others.saturating_add(*amount) > capacity).then(|| {
                 format!(
@@ -158,6 +166,7 @@ impl Master {
         for (_, offered) in self.offers_in_subtree(&quota.role) {
             subtract(&mut used, &unreserved(&offered.resources));
         }
+
         let exceeded =
             quota.limits.iter().find(|(name, limit)| used.get(*name).is_some_and(|used| used > *limit));
         exceeded.map(|(name, limit)| {
@@ -180,12 +189,11 @@ impl Master {
     ) {
         match outcome {
             Outcome::Rejected(rejection) => {
-                let detailed = overcommit_error.filter(|_| *rejection == RejectReason::Overcommitted);
-                self.reject(
-                    request,
-                    RejectionKind::Invalid,
-                    detailed.unwrap_or_else(|| rejection.to_string()),
-                );
+                let reason = match overcommit_error {
+                    Some(detailed) if *rejection == RejectReason::Overcommitted => detailed,
+                    _ => rejection.to_string(),
+                };
+                self.reject(request, RejectionKind::Invalid, reason);
             }
             _ => self.reply(request, Reply::Ok),
         }
@@ -198,9 +206,11 @@ impl Master {
         if same {
             return;
         }
+
         let (weights, quotas) = self.settings.changed_roles(&self.registry);
         self.settings =
             AppliedSettings { weights: self.registry.weights.clone(), quotas: self.registry.quotas.clone() };
+
         for role in &weights {
             let weight = self.registry.weights.get(role.as_str()).copied().unwrap_or(1.0);
             if let Err(error) = self.allocator.set_weight(role, weight) {
@@ -215,6 +225,7 @@ impl Master {
                 self.log_setting_error(role, &error.to_string());
             }
         }
+
         self.sync_usage();
         for role in weights {
             let ids: Vec<OfferId> = self.offers_in_subtree(&role).map(|(id, _)| id.clone()).collect();
@@ -236,6 +247,7 @@ impl Master {
     fn rescind_offers_for_quota(&mut self, role: &str) {
         let Some(quota) = self.registry.quotas.get(role).cloned() else { return };
         let consumed = self.allocator.consumed(role);
+
         // Above the limit: rescind the role's own offers.
         let mut excess = quota.limits.clone();
         for (name, limit) in &mut excess {
@@ -243,6 +255,7 @@ impl Master {
         }
         let own: Vec<_> = self.offers_in_subtree(role).map(offer_amounts).collect();
         self.rescind_enough(excess, own);
+
         // Below the guarantee, with too little free: rescind offers to roles without a guarantee.
         let mut missing = quota.guarantees.clone();
         subtract(&mut missing, &consumed);

@@ -30,12 +30,14 @@ impl Master {
         let key = TaskKey { framework: id.clone(), task: ids::from_wire(call.task_id.as_ref()) };
         let uuid = call.uuid.unwrap_or_default();
         let forwarded = self.acknowledge(&agent, &key, uuid.clone());
+
         let stream = forwarded.as_ref().ok().copied();
         if let Some(session) = self.frameworks.get_mut(id)
             && session.deduplicator.record_ack(self.now.cluster_ms, &key.task, &uuid, stream)
         {
             self.cancel_expected_resend(&agent, &key);
         }
+
         if let Err(reason) = forwarded {
             self.warn(format!("'acknowledge' of task '{}' is dropped: {reason}", key.task));
         }
@@ -55,6 +57,7 @@ impl Master {
             // The agent retries the update after it re-registers.
             return Err(AcknowledgeError::AgentNotRegistered(agent.clone()));
         };
+
         let acknowledgement = Acknowledgement { agent: agent.clone(), task: key.clone(), uuid: uuid.clone() };
         let known = self.registry.tasks.get(key);
         if let Some(record) = known
@@ -62,26 +65,33 @@ impl Master {
         {
             return Err(AcknowledgeError::WrongAgent { given: agent.clone(), actual: record.agent_id() });
         }
-        let (is_last, sent, latest) = match (self.reports.pending(key), known) {
-            (Some(report), _) => {
-                (report.status.uuid.as_ref() == Some(&uuid), Some(report.status.state()), Some(report.latest))
-            }
-            (None, Some(row)) => {
-                (!uuid.is_empty() && *row.status_uuid() == *uuid, row.forwarded_state, Some(row.state()))
-            }
-            (None, None) => (false, None, None),
-        };
-        if known.is_some() && !is_last {
-            if sent.is_none() {
+
+        // A report that is not committed yet is newer than the registry's row.
+        let mut is_last_update = false;
+        let mut forwarded_state = None;
+        let mut latest_state = None;
+        if let Some(report) = self.reports.pending(key) {
+            is_last_update = report.status.uuid.as_ref() == Some(&uuid);
+            forwarded_state = Some(report.status.state());
+            latest_state = Some(report.latest);
+        } else if let Some(row) = known {
+            is_last_update = !uuid.is_empty() && *row.status_uuid() == *uuid;
+            forwarded_state = row.forwarded_state;
+            latest_state = Some(row.state());
+        }
+
+        if known.is_some() && !is_last_update {
+            if forwarded_state.is_none() {
                 return Err(AcknowledgeError::NoUpdateForwarded);
             }
-            if latest.is_some_and(TaskState::is_terminal) {
+            if latest_state.is_some_and(TaskState::is_terminal) {
                 // This may acknowledge a terminal update that an earlier leader forwarded and this one has not seen.
                 // That update would be lost if the agent forgot it now. The agent retries unacknowledged updates.
                 return Err(AcknowledgeError::NotLastUpdate);
             }
         }
-        if is_last && known.is_some() && sent.is_some_and(TaskState::is_terminal) {
+
+        if known.is_some() && is_last_update && forwarded_state.is_some_and(TaskState::is_terminal) {
             self.report_acknowledgement(acknowledgement);
         } else {
             self.forward_ack(acknowledgement);

@@ -77,9 +77,12 @@ impl LaunchBacklog {
         };
         let Some(&launch_seq) = results.iter().flatten().max() else { return self.on_failed(proposal) };
         let Some((agent, launch)) = self.proposed.remove(&proposal) else { return };
+
+        // One agent's launches count for at most a quarter of the window. The excess is released at once.
         let on_agent = self.sent.get(&agent).into_iter().flatten().map(|(_, launch)| launch.bytes).sum();
         let bytes = launch.bytes.min((window_bytes / 4).saturating_sub(on_agent));
         self.release(&launch.framework, launch.bytes - bytes);
+
         if bytes > 0 {
             self.deadlines.push_back((now_ms + CONFIRMATION_TIMEOUT_MS, agent.clone(), launch_seq));
             self.sent
@@ -104,6 +107,7 @@ impl LaunchBacklog {
     fn release(&mut self, framework: &FrameworkId, bytes: usize) {
         self.bytes -= bytes;
         self.changed = true;
+
         if let Some(own) = self.by_framework.get_mut(framework) {
             *own -= bytes;
             if *own == 0 {
@@ -134,7 +138,8 @@ impl Master {
     /// When the window is full, pauses offers to the frameworks with at least an average part of it. They resume when
     /// half of it is free, or when all their own launches are confirmed.
     pub(crate) fn apply_backpressure(&mut self) {
-        let (backlog, now_ms) = (&mut self.backlog, self.now.cluster_ms);
+        let backlog = &mut self.backlog;
+        let now_ms = self.now.cluster_ms;
         while let Some((_, agent, launch_seq)) =
             backlog.deadlines.pop_front_if(|(at_ms, ..)| *at_ms <= now_ms)
         {
@@ -143,12 +148,14 @@ impl Master {
         if !std::mem::take(&mut backlog.changed) {
             return;
         }
+
         let window_bytes = self.config.launch_window_bytes;
         let may_resume =
             |id: &FrameworkId| backlog.bytes <= window_bytes / 2 || !backlog.by_framework.contains_key(id);
         for id in backlog.paused.extract_if(.., may_resume) {
             self.allocator.set_paused(&id, false);
         }
+
         if backlog.bytes >= window_bytes {
             for (id, bytes) in &backlog.by_framework {
                 if bytes * backlog.by_framework.len() >= backlog.bytes && backlog.paused.insert(id.clone()) {

@@ -75,6 +75,7 @@ impl UpdateDeduplicator {
                 return false;
             }
         }
+
         self.last_written += 1;
         let written =
             TrackedUpdate { uuid: uuid.clone(), number: self.last_written, at_ms: now_ms, ack_stream: None };
@@ -82,6 +83,7 @@ impl UpdateDeduplicator {
             self.by_number.remove(&old.number);
         }
         self.by_number.insert(self.last_written, task.clone());
+
         if self.by_number.len() > MAX_TRACKED_UPDATES
             && let Some((_, oldest)) = self.by_number.pop_first()
         {
@@ -103,13 +105,16 @@ impl UpdateDeduplicator {
         let Some(tracked) = self.by_task.get_mut(task).filter(|tracked| tracked.uuid == *uuid) else {
             return false;
         };
-        (tracked.at_ms, tracked.ack_stream) = (now_ms, ack_stream);
+
+        tracked.at_ms = now_ms;
+        tracked.ack_stream = ack_stream;
         let number = tracked.number;
         self.last_read = self.last_read.max(number);
         if ack_stream.is_none() {
             self.by_task.remove(task);
             self.by_number.remove(&number);
         }
+
         while let Some((_, first)) = self.by_number.first_key_value()
             && self.by_task.get(first).is_none_or(|tracked| self.is_expired(tracked, now_ms))
         {
@@ -127,7 +132,8 @@ impl UpdateDeduplicator {
 
     fn admit_retry(&mut self, now_ms: u64) -> bool {
         if now_ms >= self.window_start_ms.saturating_add(WINDOW_MS) {
-            (self.window_start_ms, self.retries) = (now_ms, 0);
+            self.window_start_ms = now_ms;
+            self.retries = 0;
         }
         self.retries += 1;
         self.retries <= MAX_RETRIES_PER_WINDOW

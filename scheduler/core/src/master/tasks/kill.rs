@@ -30,6 +30,7 @@ impl Master {
                 return;
             }
         };
+
         if requested.as_str().is_empty() || requested == agent {
             self.kill_task(&key, kill.kill_policy);
             if self.registry.tasks.get(&key).is_some_and(|record| record.unreachable_wall_ms.is_some()) {
@@ -52,6 +53,7 @@ impl Master {
             task_id: key.task.as_str().to_owned(),
             kill_policy,
         };
+
         if self.proposals.has_task(key) {
             // The marker follows the launch in the log, so a new leader does not deliver the task either.
             if self.proposals.mark_killed(key) {
@@ -59,6 +61,7 @@ impl Master {
             }
             return;
         }
+
         let Some(record) = self.registry.task(key) else { return };
         let known = record.kill.as_ref().map(|marker| &marker.kill_policy);
         if known != Some(&kill_policy) && !record.state().is_terminal() {
@@ -86,10 +89,12 @@ impl Master {
         if !self.lost_kill_agents().contains(id) {
             return;
         }
+
         let mut frameworks: Vec<&FrameworkId> =
             self.registry.rows_on(id).map(|row| &row.key.framework).collect();
         // The keys are sorted.
         frameworks.dedup();
+
         let histories = frameworks.into_iter().filter_map(|framework| self.registry.history.get(framework));
         let has_returned = |lost: &TaskRow| {
             self.registry.tasks.get(&lost.key).is_some_and(|row| {
@@ -100,6 +105,7 @@ impl Master {
         let to_kill =
             histories.flatten().filter(|lost| lost.kill_requested && lost.agent == *id && has_returned(lost));
         let to_kill: Vec<Arc<TaskRow>> = to_kill.cloned().collect();
+
         for lost in to_kill {
             let kill_policy = lost.decode().kill.and_then(|marker| marker.kill_policy);
             self.kill_task(&lost.key, kill_policy);

@@ -19,6 +19,7 @@ impl Master {
         if let Some(tag) = launch.tag.clone() {
             self.with_supervisor(|supervisor, cx| supervisor.on_outcome(cx, tag, outcome));
         }
+
         let results = match outcome {
             Outcome::Launched(results) | Outcome::Operated { launches: results, .. } => results.clone(),
             Outcome::Rejected(rejection) => vec![Err(*rejection); launch.tasks.len()],
@@ -26,12 +27,14 @@ impl Master {
         };
         let is_driver = launch.tag.is_some();
         let mut tasks = launch.tasks;
+
         // Killing one task kills its whole task group.
         let killed: BTreeSet<u32> =
             tasks.iter().filter(|task| task.killed && task.group != 0).map(|task| task.group).collect();
         for task in tasks.iter_mut().filter(|task| killed.contains(&task.group)) {
             task.killed = true;
         }
+
         for (task, result) in tasks.into_iter().zip(results) {
             match result {
                 Ok(launch_seq) => self.on_task_launched(&launch.agent, task, launch_seq),
@@ -51,6 +54,7 @@ impl Master {
         if record.launch_seq != launch_seq {
             return;
         }
+
         if self.registry.is_orphan(&key) {
             // The framework was removed in the meantime. The agent never got the task and reports that, which releases
             // its resources.
@@ -92,8 +96,10 @@ impl Master {
 
     fn send_task(&mut self, agent: &AgentId, key: &TaskKey, info: TaskInfo, launch_seq: u64) {
         let framework = self.registry.frameworks.get(&key.framework).and_then(|record| record.info.clone());
-        let (task, launch_seq) = (Some(info), Some(launch_seq));
+        let task = Some(info);
+        let launch_seq = Some(launch_seq);
         let run = event::RunTask { framework, task, launch_seq, task_group: None };
+
         self.send_to_agent(
             agent,
             Event {
@@ -110,12 +116,14 @@ impl Master {
             self.registry.tasks_between(framework_id, agent).filter(|task| task.group_seq == group_seq);
         let mut members: Vec<_> = members.map(|row| row.decode()).collect();
         members.sort_by_key(|record| record.launch_seq);
+
         let info = |record: &TaskRecord| {
             record.info.as_deref().cloned().or_else(|| self.large_tasks.get(&record.key()).cloned())
         };
         let Some(tasks) = members.iter().map(info).collect::<Option<Vec<TaskInfo>>>() else {
             return;
         };
+
         let framework = self.registry.frameworks.get(framework_id).and_then(|record| record.info.clone());
         let run = event::RunTask {
             framework,
@@ -145,16 +153,19 @@ impl Master {
             RejectReason::TaskExists | RejectReason::Malformed => (TaskState::TaskError, Reason::TaskInvalid),
             _ => (TaskState::TaskDropped, Reason::InvalidOffers),
         };
+
         self.send_task_dropped(agent, task, state, reason, &rejection.to_string());
     }
 
     pub(crate) fn on_launch_failed(&mut self, mut launch: PendingLaunch, reason: &str) {
         self.usage.mark_dirty(&launch.agent);
         self.on_operations_failed(&mut launch, reason);
+
         if let Some(tag) = launch.tag {
             self.with_supervisor(|supervisor, cx| supervisor.on_proposal_failed(cx, tag, false, reason));
             return;
         }
+
         for task in launch.tasks {
             self.large_tasks.remove(&task.key);
             let status_reason = Reason::MasterDisconnected;

@@ -35,6 +35,7 @@ pub(crate) fn split(
     if !items.is_empty() && bytes <= MAX_PART_BYTES {
         return vec![LaunchPart { items, tasks, amounts: amounts.iter().sum(), bytes }];
     }
+
     let mut parts: Vec<LaunchPart> = Vec::new();
     for ((item, task), amount) in items.into_iter().zip(tasks).zip(amounts) {
         let bytes = item.encoded_len();
@@ -45,6 +46,7 @@ pub(crate) fn split(
         if !parts.last().is_some_and(fits) {
             parts.push(LaunchPart::default());
         }
+
         let Some(part) = parts.last_mut() else { continue };
         part.bytes += bytes;
         part.items.push(item);
@@ -60,11 +62,14 @@ pub(crate) fn omit_large_info(item: &mut LaunchItem, limit: usize) -> bool {
     let bytes = info.encode_to_vec();
     item.info_bytes = bytes.len() as u64;
     item.info_sha256 = sha256(&bytes);
+
     if let Some(task) = &mut item.task
         && task.encoded_len() > limit
     {
         // No decision depends on these fields, and a new leader could not launch the task anyway.
-        (task.labels, task.discovery, task.container) = (None, None, None);
+        task.labels = None;
+        task.discovery = None;
+        task.container = None;
         task.health_check = None;
     }
     true

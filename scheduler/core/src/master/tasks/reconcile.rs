@@ -110,15 +110,19 @@ impl Master {
         } else {
             self.hold_for_awaited_agents(id, &reconcile.tasks)
         };
+
+        // One turn's share is processed now and the rest is queued. What the queue cannot take is processed now too.
         let capacity = self.reconcile_queue.remaining_capacity();
         let immediate = if self.agents_have_priority() { 0 } else { MAX_TASKS_PER_TURN };
-        let deferred =
-            requests.split_off(immediate.max(requests.len().saturating_sub(capacity)).min(requests.len()));
+        let overflow = requests.len().saturating_sub(capacity);
+        let deferred = requests.split_off(immediate.max(overflow).min(requests.len()));
+
         for (key, request) in requests {
             if !self.process_reconcile_request(&key, request) {
                 self.warn(format!("'reconcile.tasks' names '{}', whose {UNKNOWN_STATE_WARNING}", key.task));
             }
         }
+
         self.reconcile_queue.ready.extend(deferred);
         self.arm_reconcile_queue();
     }
@@ -132,12 +136,14 @@ impl Master {
     ) -> Vec<(TaskKey, ReconcileRequest)> {
         // Share the registry's copy of the ID, which compares faster.
         let framework = self.registry.frameworks.get_key_value(id).map_or(id, |(known, _)| known).clone();
+
         let mut others = Vec::new();
         for task in tasks {
             let key = TaskKey { framework: framework.clone(), task: ids::from_wire(task.task_id.as_ref()) };
             let launching = self.proposals.has_task(&key);
             let agent_id = self.registry.tasks.get(&key).map(|row| row.agent_id());
             let known = launching || agent_id.is_some();
+
             // Ignore the agent ID in the request if the task is known.
             let named_agent = task.agent_id.as_ref().filter(|agent| !known && !agent.value().is_empty());
             let request = ReconcileRequest {
@@ -146,6 +152,7 @@ impl Master {
                 implicit: false,
                 held: false,
             };
+
             let agent_id = agent_id.or_else(|| request.agent.clone());
             if let Some(agent_id) = agent_id.filter(|agent_id| !launching && self.is_agent_awaited(agent_id))
                 && self.reconcile_queue.remaining_capacity() > 0
@@ -162,6 +169,7 @@ impl Master {
     pub(crate) fn process_reconcile_queue(&mut self) {
         self.reconcile_queue.armed = false;
         let count = if self.agents_have_priority() { 0 } else { MAX_TASKS_PER_TURN };
+
         while self.reconcile_queue.ready.len() < count
             && let Some(released) = self.reconcile_queue.released.pop_front()
         {
@@ -171,11 +179,13 @@ impl Master {
                 self.reconcile_queue.ready.entry(key).or_insert(request);
             }
         }
+
         for _ in 0..count {
             let Some((key, request)) = self.reconcile_queue.ready.pop_first() else { break };
             // The framework retries if it gets no response.
             self.process_reconcile_request(&key, request);
         }
+
         self.arm_reconcile_queue();
     }
 
@@ -215,11 +225,13 @@ impl Master {
             self.reconcile_pending_task(&key.framework, key);
             return true;
         }
+
         let row = self.registry.tasks.get(key).cloned();
         let agent_id = row.as_ref().map(|row| row.agent_id()).or_else(|| request.agent.clone());
         if let Some(agent_id) = agent_id.filter(|agent_id| self.is_agent_awaited(agent_id)) {
             return self.reconcile_queue.hold(agent_id, key, ReconcileRequest { held: true, ..request });
         }
+
         if let Some(row) = &row
             && let Some(tasks) = self.reconcile_queue.awaiting_resend.get_mut(&row.agent)
             && let Some(slot) = tasks.get_mut(key)
@@ -227,6 +239,7 @@ impl Master {
             *slot = Some(request);
             return true;
         }
+
         match row {
             Some(record) if request.implicit || request.held => {
                 // An unreachable task was already reported when its agent was marked unreachable.
@@ -266,6 +279,7 @@ impl Master {
             self.reconcile_known_task(id, key, &record);
             return true;
         }
+
         let Some(state) = self.state_of_unknown_task(agent.as_ref()) else { return false };
         let partition_aware =
             self.registry.frameworks.get(id).is_some_and(|record| record.is_partition_aware());
@@ -281,6 +295,7 @@ impl Master {
         {
             status.unreachable_time = Some(time_info(record.unreachable_wall_ms));
         }
+
         let state = status.state();
         self.send_update(id, status, state);
         true
@@ -292,6 +307,7 @@ impl Master {
             let waiting = awaited.any(|record| self.registry.is_agent_awaited(record));
             return (!waiting && !self.is_arming_deadlines()).then_some(TaskState::TaskUnknown);
         };
+
         if self.registry.is_gone(id) {
             return Some(TaskState::TaskGoneByOperator);
         }
@@ -322,6 +338,7 @@ impl Master {
             .or(record.forwarded_state)
             .unwrap_or(TaskState::TaskStaging);
         let last = report.map(|report| report.status.clone()).or_else(|| record.last_status());
+
         let mut status = last.unwrap_or_default();
         status.task_id = Some(key.task.to_proto());
         status.agent_id = Some(record.agent.to_proto());
@@ -334,6 +351,7 @@ impl Master {
         status.message = Some("reconciliation: the latest state of the task".to_owned());
         status.timestamp = Some(seconds(self.now.wall_ms));
         status.uuid = None;
+
         self.send_update(id, status, state);
     }
 

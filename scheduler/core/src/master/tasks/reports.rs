@@ -151,6 +151,7 @@ impl Master {
         let bytes = status.encoded_len() + key.framework.as_str().len();
         let report = Arc::new(PendingReport { latest, status, agent: agent.clone(), key: key.clone() });
         self.reports.insert(report.clone());
+
         if latest.is_terminal() {
             self.usage.mark_dirty(agent);
             self.large_tasks.remove(key);
@@ -167,6 +168,7 @@ impl Master {
         } else {
             self.forward_ack(acknowledgement);
         }
+
         self.reports.acknowledged.insert(uuid.clone());
         self.report(Observation::Acknowledged(ObservedAcknowledgement {
             framework_id: task.framework.as_str().to_owned(),
@@ -189,15 +191,18 @@ impl Master {
     /// Records that the agent has checkpointed its launches up to `launch_seq`.
     pub(crate) fn report_accepted_launches(&mut self, agent: &AgentId, launch_seq: u64) {
         self.backlog.confirm(agent, launch_seq);
+
         let known = self.registry.agents.get(agent).map_or(0, |record| record.accepted_launch_seq);
         if launch_seq <= known {
             return;
         }
+
         // The agent has checkpointed these tasks, so the leader can drop its copies.
         let tasks = &self.registry.tasks;
         self.large_tasks.retain(|key, _| {
             tasks.get(key).is_none_or(|task| task.agent_id() != *agent || task.launch_seq > launch_seq)
         });
+
         let reported = self.reports.accepted.entry(agent.clone()).or_default();
         if launch_seq > *reported {
             *reported = launch_seq;
@@ -253,12 +258,14 @@ impl Master {
         for batch in std::mem::take(&mut self.reports.failed) {
             self.propose_batch(batch);
         }
+
         let accepted = std::mem::take(&mut self.reports.accepted);
         let accepted = accepted.into_iter().map(|(agent, launch_seq)| {
             let agent_id = agent.as_str().to_owned();
             Report::Other(Box::new(Observation::Accepted(ObservedAccept { agent_id, launch_seq })))
         });
         self.reports.open.events.extend(accepted);
+
         let number = self.reports.open.number + 1;
         if self.reports.open.events.is_empty() && self.reports.open.acknowledgements.is_empty() {
             return;
@@ -293,6 +300,7 @@ impl Master {
                 },
             }
         }
+
         for acknowledgement in batch.acknowledgements {
             self.forward_ack(acknowledgement);
         }
@@ -314,10 +322,12 @@ pub(crate) fn trim_status(status: &mut v1::TaskStatus) {
     if status.encoded_len() <= MAX_STATUS_BYTES {
         return;
     }
+
     status.labels = None;
     status.container_status = None;
     status.check_status = None;
     status.limitation = None;
+
     if let Some(message) = &mut status.message
         && let Some((end, _)) = message.char_indices().nth(MAX_MESSAGE_CHARS)
     {

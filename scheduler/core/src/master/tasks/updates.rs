@@ -19,11 +19,13 @@ impl Master {
         let shared_id = self.registry.frameworks.get_key_value(framework).map_or(framework, |(id, _)| id);
         let key = TaskKey { framework: shared_id.clone(), task: ids::from_wire(status.task_id.as_ref()) };
         self.reconcile_queue.record_resend(agent, &key);
+
         status.agent_id.get_or_insert_with(|| agent.to_proto());
         let latest = latest.unwrap_or_else(|| status.state());
         let uuid = status.uuid.clone().filter(|uuid| !uuid.is_empty());
         let acknowledgement =
             uuid.clone().map(|uuid| Acknowledgement { agent: agent.clone(), task: key.clone(), uuid });
+
         let record = self.registry.tasks.get(&key).cloned();
         if record.as_ref().is_some_and(|record| record.agent != *agent) {
             // A task with the same ID runs on another agent. This copy was sent a kill, and its updates are not
@@ -33,15 +35,18 @@ impl Master {
             }
             return;
         }
+
         let Some(owner) = self.registry.frameworks.get(framework).cloned() else {
             self.on_orphan_status(agent, &key, status, latest, acknowledgement);
             return;
         };
+
         let partition_aware = owner.is_partition_aware() || framework.as_str() == DRIVERS_FRAMEWORK;
         status.state = Some(status.state().for_framework(partition_aware) as i32);
         let latest = latest.for_framework(partition_aware);
         let agent_record = self.registry.agents.get(agent).map(|record| &**record);
         let latest = rewrite_drain_status(&self.registry, agent_record, framework, &mut status, latest);
+
         // A retried update may carry a newer latest state, such as a terminal one that frees resources.
         let known = self.reports.pending(&key).map(|report| report.latest);
         let known = known.or_else(|| record.as_ref().map(|record| record.state()));
@@ -49,6 +54,7 @@ impl Master {
         if !is_duplicate && (record.is_some() || self.proposals.has_task(&key)) {
             self.report_status(agent, &key, status.clone(), latest);
         }
+
         self.send_update(framework, status, latest);
     }
 

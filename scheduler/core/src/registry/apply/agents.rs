@@ -31,6 +31,7 @@ impl ApplyContext<'_> {
             return Err(RejectReason::AgentRemoved);
         }
         self.reject_if_down(admit.info.as_ref(), &admit.ip)?;
+
         self.put_agent(
             id,
             AgentRecord {
@@ -57,6 +58,7 @@ impl ApplyContext<'_> {
         if !mutant!("machine-down-and-agent-taken") {
             self.reject_if_down(report.info.as_ref(), &report.ip)?;
         }
+
         let before = self.tables.agents.get(&id).cloned();
         let known = before.is_some();
         let old = before.clone().unwrap_or_default();
@@ -86,6 +88,8 @@ impl ApplyContext<'_> {
         };
         self.reconcile_resources(before.as_deref(), &mut record, &resources);
         self.put_agent(id.clone(), record);
+
+        // Frameworks are adopted first: a task whose framework is unknown counts as an orphan.
         for framework in &report.frameworks {
             self.adopt_framework(framework, report.framework_grace_ms);
         }
@@ -101,6 +105,7 @@ impl ApplyContext<'_> {
         if !self.tables.is_agent_connected(&agent) {
             return Err(RejectReason::AgentNotConnected);
         }
+
         for framework in &more.frameworks {
             self.adopt_framework(framework, more.framework_grace_ms);
         }
@@ -120,13 +125,11 @@ impl ApplyContext<'_> {
             );
         }
         self.apply_task_reports(id, &report.tasks, &mut result);
+
         let held = self.tables.tasks_on(id);
         for key in held.iter().filter(|key| !named.contains(*key)) {
             let Some(record) = self.tables.task(key) else { continue };
-            let end_forwarded = record.task.as_ref().is_some_and(|task| {
-                task.status_update_state.is_some() && task.status_update_state().is_terminal()
-            });
-            if end_forwarded && record.unreachable_wall_ms.is_none() {
+            if record.is_terminal_update_forwarded() && record.unreachable_wall_ms.is_none() {
                 // The framework received the terminal update, and an agent forgets a task only after the
                 // acknowledgement.
                 self.finish(key, &record);
@@ -166,11 +169,13 @@ impl ApplyContext<'_> {
     }
 
     fn apply_task_report(&mut self, key: &TaskKey, record: TaskRecord, reported: &AgentTask) {
-        let (was_unreachable, agent) = (record.unreachable_wall_ms.is_some(), record.agent_id());
+        let was_unreachable = record.unreachable_wall_ms.is_some();
+        let agent = record.agent_id();
         let mut new = record;
         // The agent reported the task, so the launch was delivered.
         new.info = None;
         new.unreachable_wall_ms = None;
+
         let state = reported.state.and_then(|state| TaskState::try_from(state).ok());
         let drained = self.tables.agents.get(&agent).cloned();
         let state = state.map(|state| match &drained {
@@ -184,6 +189,7 @@ impl ApplyContext<'_> {
                 task.status_update_state = reported.latest_status.as_ref().and_then(|status| status.state);
             }
         }
+
         // If nothing is unacknowledged, the framework has seen the latest status, even if a previous leader failed
         // before committing it. This never applies to a terminal status, because the agent forgets the task when that
         // is acknowledged.
@@ -196,6 +202,7 @@ impl ApplyContext<'_> {
             let state = new.state();
             write_status(&mut new, status, state);
         }
+
         self.put_task(key, Some(new));
     }
 
@@ -206,6 +213,7 @@ impl ApplyContext<'_> {
         if orphan && state.is_some_and(TaskState::is_terminal) {
             return;
         }
+
         let mut task = task_view(info, &key.framework.to_proto());
         task.agent_id = Some(id.to_proto());
         task.state = Some(state.unwrap_or(TaskState::TaskStaging) as i32);
@@ -215,6 +223,7 @@ impl ApplyContext<'_> {
             task.status_update_state = status.state;
             task.statuses = vec![status.clone()];
         }
+
         let record = TaskRecord {
             task: Some(task),
             launch_seq: reported.launch_seq.unwrap_or_default(),
@@ -242,29 +251,33 @@ impl ApplyContext<'_> {
         if record.unreachable_ms.is_some() {
             return Ok(Outcome::Lost(Vec::new()));
         }
-        let mut lost = Vec::new();
-        let mut frameworks = BTreeSet::new();
-        let (cluster_ms, wall_ms) = (self.tables.cluster_ms, self.tables.wall_ms);
+
+        let cluster_ms = self.tables.cluster_ms;
+        let wall_ms = self.tables.wall_ms;
         record.connected_epoch = 0;
         record.disconnected_ms.get_or_insert(cluster_ms);
         record.unreachable_ms = Some(cluster_ms);
         record.unreachable_wall_ms = wall_ms;
         self.put_agent(id.clone(), record);
+
         self.remove_executors(&id);
+
+        let mut lost = Vec::new();
+        let mut frameworks = BTreeSet::new();
         for key in self.tables.tasks_on(&id) {
             let Some(old) = self.tables.task(&key) else { continue };
             let Some(aware) = self.is_partition_aware(&key.framework) else {
                 self.put_task(&key, None);
                 continue;
             };
+
             // Also report a terminal task whose terminal update was not forwarded yet, because that update may never
             // arrive.
-            let end_forwarded = old.task.as_ref().is_some_and(|task| {
-                task.status_update_state.is_some() && task.status_update_state().is_terminal()
-            });
-            if (old.state().is_terminal() && end_forwarded) || old.unreachable_wall_ms.is_some() {
+            let has_ended = old.state().is_terminal() && old.is_terminal_update_forwarded();
+            if has_ended || old.unreachable_wall_ms.is_some() {
                 continue;
             }
+
             let mut new = old;
             self.write_master_status(
                 &mut new,
@@ -283,6 +296,7 @@ impl ApplyContext<'_> {
             self.put_task(&key, Some(new));
             frameworks.insert(key.framework);
         }
+
         self.trim_unreachable(frameworks);
         Ok(Outcome::Lost(lost))
     }
@@ -298,6 +312,7 @@ impl ApplyContext<'_> {
                 message: "agent is gone",
             },
         );
+
         self.drop_agent(&id);
         self.record_gone(&id);
         Ok(Outcome::Lost(lost))

@@ -34,10 +34,12 @@ impl ApplyContext<'_> {
     pub(super) fn operate(&mut self, operate: &Operate) -> Result<Outcome, RejectReason> {
         let framework = FrameworkId::from(operate.framework_id.as_str());
         let agent = AgentId::from(operate.agent_id.as_str());
-        let (mut conversions, mut launches) = (Vec::new(), Vec::new());
         if operate.steps.iter().any(|entry| entry.step.is_none()) {
             return Err(RejectReason::Malformed);
         }
+
+        let mut conversions = Vec::new();
+        let mut launches = Vec::new();
         for step in operate.steps.iter().filter_map(|entry| entry.step.as_ref()) {
             match step {
                 operate_step::Step::Convert(convert) => {
@@ -46,12 +48,14 @@ impl ApplyContext<'_> {
                     conversions.push(result);
                 }
                 operate_step::Step::Launch(launch) => {
-                    let ours =
+                    let is_same_target =
                         launch.framework_id == operate.framework_id && launch.agent_id == operate.agent_id;
-                    match ours.then(|| self.launch(launch)) {
-                        Some(Ok(Outcome::Launched(results))) => launches.extend(results),
-                        Some(Err(reason)) => launches.extend(vec![Err(reason); launch.tasks.len()]),
-                        _ => launches.extend(vec![Err(RejectReason::Malformed); launch.tasks.len()]),
+                    let outcome =
+                        if is_same_target { self.launch(launch) } else { Err(RejectReason::Malformed) };
+                    match outcome {
+                        Ok(Outcome::Launched(results)) => launches.extend(results),
+                        Ok(_) => launches.extend(vec![Err(RejectReason::Malformed); launch.tasks.len()]),
+                        Err(reason) => launches.extend(vec![Err(reason); launch.tasks.len()]),
                     }
                 }
             }
@@ -70,12 +74,15 @@ impl ApplyContext<'_> {
         if !self.tables.is_agent_connected(&agent) {
             return Err(RejectReason::AgentNotConnected);
         }
+
+        // A conversion changes reservations and volumes, never the resources that they are made of.
         let consumed = parse_resources(&convert.consumed)?;
         let converted = parse_resources(&convert.converted)?;
         let bases = conversion::bases(&consumed).zip(conversion::bases(&converted));
         if consumed.is_empty() || bases.is_none_or(|(before, after)| before != after) {
             return Err(RejectReason::Malformed);
         }
+
         let total = amounts::unallocated(agent.total());
         let used = self.tables.charges.get(agent_id).map(|charges| charges.total.clone()).unwrap_or_default();
         let free = if mutant!("used-volume-destroyed") { total.clone() } else { total.less(&used) };
@@ -85,11 +92,14 @@ impl ApplyContext<'_> {
         if consumed.shared().iter().any(|(identity, _)| used.iter().any(|(other, _)| other == identity)) {
             return Err(RejectReason::VolumeInUse);
         }
+
         let total = total.saturating_sub(&consumed) + &converted;
         let volumes = conversion::volumes(&total);
         if volumes.values().any(|copies| *copies > 1) {
             return Err(RejectReason::VolumeExists);
         }
+
+        // The changes go into a copy, so a rejection below leaves the registry as it was.
         let mut record = AgentRecord::clone(&agent);
         record.resources_version += 1;
         record.converted = total.to_proto();
@@ -105,6 +115,7 @@ impl ApplyContext<'_> {
                 });
             }
         }
+
         if record.converted.len() > MAX_AGENT_RESOURCES || record.destroyed.len() > MAX_DESTROYED_VOLUMES {
             return Err(RejectReason::TooMany);
         }
@@ -120,6 +131,7 @@ impl ApplyContext<'_> {
                 None => RejectReason::UnknownFramework,
             });
         }
+
         let Some(record) = &convert.operation else { return Ok(()) };
         let complete = record.status.is_some() && record.info.is_some();
         if !complete || framework.as_str().is_empty() || record.key().framework != *framework {
@@ -145,8 +157,11 @@ impl ApplyContext<'_> {
         if self.check_operation(framework, convert).is_err() {
             return;
         }
+
         let mut record = OperationRecord::clone(record);
-        if let (Some(status), Err(reason)) = (&mut record.status, result) {
+        if let Some(status) = &mut record.status
+            && let Err(reason) = result
+        {
             status.state = Some(OperationState::OperationDropped as i32);
             status.message = Some(reason.to_string());
             status.converted_resources.clear();
@@ -188,6 +203,7 @@ impl ApplyContext<'_> {
             .filter(|(_, record)| on(record))
             .map(|(key, _)| key.clone())
             .collect();
+
         for key in keys {
             self.tables.operations.remove(&key);
         }
@@ -210,6 +226,9 @@ impl ApplyContext<'_> {
             ..AgentRecord::default()
         };
         let old = old.unwrap_or(&fallback);
+
+        // Apply the recorded conversions to the agent's own resources, which may have changed. Those that no longer
+        // fit are lost.
         let made = conversion::converted_part(&amounts::unallocated(old.total())).to_proto();
         let own =
             amounts::unallocated(new.info.as_ref().map(|info| info.resources.as_slice()).unwrap_or_default());
@@ -218,6 +237,8 @@ impl ApplyContext<'_> {
         let made = conversion::converted_part(&total);
         new.converted = total.to_proto();
         new.destroyed.clone_from(&old.destroyed);
+
+        // A volume that is neither part of the result nor about to be destroyed is orphaned.
         let known = conversion::volumes(&made);
         let destroyed = |name: &conversion::VolumeName| {
             old.destroyed.iter().any(|volume| {
@@ -235,6 +256,7 @@ impl ApplyContext<'_> {
             }
         }
         new.orphaned.truncate(MAX_AGENT_RESOURCES);
+
         new.resources_version = old.resources_version;
         let foreign =
             report.version == old.resources_version && amounts::unallocated(report.resources) != made;

@@ -41,6 +41,7 @@ impl ApplyContext<'_> {
         if name.is_empty() {
             return Err(RejectReason::Malformed);
         }
+
         let old = self.tables.drivers.get(name).cloned();
         if let Some(old) = &old {
             // A terminated driver of the same name is run again, regardless of its spec.
@@ -54,6 +55,7 @@ impl ApplyContext<'_> {
         } else if self.tables.drivers.len() >= MAX_DRIVERS {
             self.evict_terminated_driver()?;
         }
+
         self.ensure_drivers_framework();
         let old = old.as_deref().cloned().unwrap_or_default();
         let framework_id = if old.framework_id.is_empty() {
@@ -87,6 +89,7 @@ impl ApplyContext<'_> {
         } else {
             driver.kill = Some(DriverKill { grace_ms: kill.grace_ms });
         }
+
         self.put_driver(driver);
         Ok(Outcome::Done)
     }
@@ -96,12 +99,14 @@ impl ApplyContext<'_> {
         if driver.kill.is_some() {
             return Err(RejectReason::DriverEnded);
         }
+
         if let Some(spec) = &replace.spec {
             if spec.name() != replace.name {
                 return Err(RejectReason::Malformed);
             }
             driver.spec = Some(spec.clone());
         }
+
         if !matches!(driver.state(), DriverState::DriverStaging | DriverState::DriverRunning) {
             // A launch in flight was built from the previous spec. Advancing the generation invalidates it.
             driver.generation = self.tables.next_generation(&driver);
@@ -112,6 +117,7 @@ impl ApplyContext<'_> {
         } else {
             driver.replace = Some(DriverKill { grace_ms: replace.grace_ms });
         }
+
         // Earlier failures do not count against the replacement.
         driver.failed_at_ms.clear();
         driver.backoff_ms = 0;
@@ -134,16 +140,21 @@ impl ApplyContext<'_> {
             // A removed framework ID can never subscribe again; the supervisor must choose a new one.
             return Err(RejectReason::CompletedFramework);
         }
+
+        // The task is added before the driver changes, because this is the last step that can fail.
         let item = launch.item.as_ref().ok_or(RejectReason::Malformed)?;
         let task_id =
             item.task.as_ref().and_then(|task| task.task_id.clone()).ok_or(RejectReason::Malformed)?;
         let agent = AgentId::from(launch.agent_id.as_str());
         let launch_seq = self.launch_one(&FrameworkId::from(DRIVERS_FRAMEWORK), &agent, item)?;
+
+        // A previous run whose end was never observed is recorded as unreachable.
         if let Some(abandoned) = driver.attempts.last_mut().filter(|attempt| attempt.state.is_none()) {
             abandoned.state = Some(v1::TaskState::TaskUnreachable as i32);
             abandoned.message = Some(driver.message.clone()).filter(|text| !text.is_empty());
             abandoned.ended_at_ms = Some(self.tables.wall_ms);
         }
+
         driver.set_state(DriverState::DriverStaging);
         driver.generation = launch.generation;
         driver.token_sha256 = launch.token_sha256.clone();
@@ -159,6 +170,7 @@ impl ApplyContext<'_> {
         if !launch.framework_id.is_empty() {
             driver.framework_id.clone_from(&launch.framework_id);
         }
+
         driver.attempts.push(Attempt {
             generation: Some(launch.generation),
             task_id: Some(task_id),
@@ -169,6 +181,7 @@ impl ApplyContext<'_> {
         if driver.attempts.len() > MAX_ATTEMPTS {
             driver.attempts.remove(0);
         }
+
         self.put_driver(driver);
         Ok(Outcome::Launched(vec![Ok(launch_seq)]))
     }
@@ -185,6 +198,7 @@ impl ApplyContext<'_> {
         if !is_wanted || !driver.is_current(renew.generation, &renew.token_sha256) {
             return Err(RejectReason::WrongGeneration);
         }
+
         driver.exclusive_until_ms =
             self.tables.cluster_ms.saturating_add(driver.exclusive_lease_ms).saturating_add(LEASE_MARGIN_MS);
         self.put_driver(driver);
@@ -196,6 +210,7 @@ impl ApplyContext<'_> {
         if observe.generation != driver.generation {
             return Err(RejectReason::WrongGeneration);
         }
+
         let mut state = DriverState::try_from(observe.state).map_err(|_| RejectReason::Malformed)?;
         // The supervisor made this decision before it saw the replacement request, which asks for another run
         // regardless of how this one ends.
@@ -208,10 +223,12 @@ impl ApplyContext<'_> {
         if superseded {
             state = DriverState::DriverQueued;
         }
+
         driver.set_state(state);
         driver.message.clone_from(&observe.message);
         driver.backoff_ms = if superseded { 0 } else { observe.backoff_ms };
         driver.next_launch_ms = if state == DriverState::DriverBackoff { observe.next_launch_ms } else { 0 };
+
         // A replacement can raise the generation before its launch. The attempt that ends is then identified by its
         // task ID.
         let task_id = driver.task_id.as_str();
@@ -226,11 +243,14 @@ impl ApplyContext<'_> {
             attempt.message = Some(observe.message.clone()).filter(|text| !text.is_empty());
             attempt.ended_at_ms = Some(self.tables.wall_ms);
         }
+
         // Only these states prove that the processes are gone. A lost or gone task may still be running.
         let exits = [v1::TaskState::TaskFinished, v1::TaskState::TaskFailed, v1::TaskState::TaskKilled];
         if exits.iter().any(|state| observe.ended == Some(*state as i32)) {
             driver.exclusive_until_ms = 0;
         }
+
+        // The restart budget needs only one more failure time than it allows restarts.
         if observe.counted && !superseded {
             driver.failed_at_ms.push(self.tables.cluster_ms);
             let allowed = driver.spec.as_ref().and_then(|spec| spec.supervise.as_ref()?.max_restarts);
@@ -238,6 +258,7 @@ impl ApplyContext<'_> {
             let excess = driver.failed_at_ms.len().saturating_sub(kept);
             driver.failed_at_ms.drain(..excess);
         }
+
         self.put_driver(driver);
         Ok(Outcome::Done)
     }
@@ -293,6 +314,7 @@ impl ApplyContext<'_> {
         if self.tables.frameworks.contains_key(&id) {
             return;
         }
+
         self.put_framework(
             id.clone(),
             FrameworkRecord {

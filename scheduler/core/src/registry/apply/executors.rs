@@ -28,6 +28,7 @@ impl ApplyContext<'_> {
         if self.tables.executors.contains_key(&key) {
             return;
         }
+
         let executor = ExecutorRecord {
             agent_id: key.agent.as_str().to_owned(),
             framework_id: key.framework.as_str().to_owned(),
@@ -44,6 +45,7 @@ impl ApplyContext<'_> {
         if status.reason.is_some() && status.reason() == Reason::Reconciliation {
             return;
         }
+
         let Some(key) = row.executor_key() else { return };
         if let Some(executor) = self.tables.executors.get_mut(&key)
             && !executor.confirmed
@@ -79,6 +81,7 @@ impl ApplyContext<'_> {
         let Some(executor) = self.tables.executors.get(key) else { return };
         let tasks = self.tables.tasks_between(&key.framework, &key.agent);
         let next = tasks.filter(|task| task.launch_seq > accepted && task.uses(key));
+
         match next.map(|task| task.launch_seq).min() {
             None => self.tables.put_executor(key, None),
             Some(launch_seq) => {
@@ -100,10 +103,12 @@ impl ApplyContext<'_> {
                 executor: ExecutorId::from(name.as_str()),
             }));
         }
+
         let known: Vec<ExecutorKey> = self.tables.executors_on(id).map(|(key, _)| key.clone()).collect();
         for key in known.iter().filter(|key| !named.contains(*key)) {
             self.remove_exited_executor(key, report.accepted_launch_seq);
         }
+
         self.put_executors(id, &report.executors);
     }
 
@@ -139,6 +144,7 @@ impl Registry {
             Some(record) => self.executors.insert(key.clone(), record.clone()),
             None => self.executors.remove(key),
         };
+
         if let Some(old) = old {
             let overlaps = self.charges.get(&key.agent).is_some_and(|charges| charges.overlaps());
             if overlaps && self.feature_level >= SHARED_HOLDINGS_LEVEL {
@@ -151,6 +157,7 @@ impl Registry {
             }
             self.update_charges(&key.agent, |charges| charges.release_executor(&old));
         }
+
         if let Some(new) = new {
             self.update_charges(&key.agent, |charges| charges.charge_executor(&new));
         }

@@ -26,6 +26,7 @@ impl ApplyContext<'_> {
         if self.tables.agent_state_digest(&id).is_none_or(|digest| digest != request.state_digest) {
             return Err(RejectReason::DigestMismatch);
         }
+
         let mut record = AgentRecord::clone(&old);
         record.connected_epoch = self.tables.epoch;
         record.disconnected_ms = None;

@@ -49,6 +49,7 @@ impl ApplyContext<'_> {
         if self.tables.tasks_by_agent.contains_key(&id) {
             return Err(RejectReason::NotEmpty);
         }
+
         drain.drained = true;
         self.put_agent(id, record);
         Ok(Outcome::Done)
@@ -66,6 +67,7 @@ impl ApplyContext<'_> {
             }
             record.drain = None;
         }
+
         record.deactivated = !activate.active;
         self.put_agent(id, record);
         Ok(Outcome::Done)
@@ -77,6 +79,7 @@ impl ApplyContext<'_> {
             return Ok(Outcome::Lost(Vec::new()));
         }
         self.agent(&id)?;
+
         let lost = self.end_tasks_on(
             &id,
             TerminalStatus {
@@ -85,6 +88,7 @@ impl ApplyContext<'_> {
                 message: "agent was marked gone by an operator",
             },
         );
+
         self.drop_agent(&id);
         self.record_gone(&id);
         Ok(Outcome::Lost(lost))
@@ -97,6 +101,7 @@ impl ApplyContext<'_> {
             if known.is_none_or(|record| record.unreachable_ms.is_none()) {
                 continue;
             }
+
             for key in self.tables.tasks_on(&id) {
                 let Some(record) = self.tables.task(&key) else { continue };
                 if record.state().is_terminal() {
@@ -108,6 +113,7 @@ impl ApplyContext<'_> {
             }
             self.drop_agent(&id);
         }
+
         for id in &prune.gone {
             self.tables.gone_agents.remove(id.as_str());
         }
@@ -128,6 +134,7 @@ impl ApplyContext<'_> {
                 self.put_task(&key, None);
                 continue;
             };
+
             if !new.state().is_terminal() {
                 self.end_task(&mut new, aware, terminal);
                 lost.extend(new.last_status.clone().map(|status| (key.framework.clone(), status)));
@@ -143,12 +150,12 @@ impl ApplyContext<'_> {
     pub(super) fn end_uncheckpointed_tasks_on(&mut self, id: &AgentId) -> Vec<(FrameworkId, TaskStatus)> {
         let mut lost = Vec::new();
         for key in self.tables.tasks_on(id) {
-            let kept = self.survives_disconnect(&key.framework);
-            let Some(mut new) = self.tables.task(&key).filter(|_| !kept) else { continue };
-            let end_forwarded = new.task.as_ref().is_some_and(|task| {
-                task.status_update_state.is_some() && task.status_update_state().is_terminal()
-            });
-            if !end_forwarded {
+            if self.survives_disconnect(&key.framework) {
+                continue;
+            }
+            let Some(mut new) = self.tables.task(&key) else { continue };
+
+            if !new.is_terminal_update_forwarded() {
                 let terminal = TerminalStatus {
                     states: (TaskState::TaskLost, TaskState::TaskLost),
                     reason: Reason::AgentDisconnected,
@@ -159,6 +166,7 @@ impl ApplyContext<'_> {
             }
             self.finish(&key, &new);
         }
+
         // Remove their executors too, including idle ones. The agent reports any that still run when it re-registers.
         let executors: Vec<ExecutorKey> = self.tables.executors_on(id).map(|(key, _)| key.clone()).collect();
         for key in executors {
@@ -179,7 +187,8 @@ impl ApplyContext<'_> {
 
     fn end_task(&self, record: &mut TaskRecord, aware: bool, terminal: TerminalStatus) {
         let state = if aware { terminal.states.0 } else { terminal.states.1 };
-        let (reason, message) = (terminal.reason, terminal.message);
+        let reason = terminal.reason;
+        let message = terminal.message;
         self.write_master_status(
             record,
             MasterStatus { state, reason, message, wall_ms: self.tables.wall_ms },
@@ -208,6 +217,7 @@ impl ApplyContext<'_> {
             let count = self.tables.unreachable_of(&framework).count();
             let excess = count.saturating_sub(MAX_UNREACHABLE_TASKS);
             let oldest: Vec<_> = self.tables.unreachable_of(&framework).take(excess).cloned().collect();
+
             for key in oldest {
                 let record = self.tables.task(&key);
                 match record.filter(|record| record.state().is_terminal()) {
