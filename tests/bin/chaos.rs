@@ -4,10 +4,11 @@
 //! Prints the injected faults, any losses and the recovery times. Exits with code 1 on any loss.
 
 use std::path::PathBuf;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
+use tepui_testkit::{EACH_ONCE, Prerequisite, find_program, require};
 use tepui_tests::benches::Figure;
 use tepui_tests::chaos::isolation::{self, Stage};
 use tepui_tests::chaos::{self, Cycle, Report, Settings, Totals};
@@ -184,7 +185,7 @@ fn run_campaign(arguments: &Arguments, full: bool) -> anyhow::Result<ExitCode> {
 
 /// Runs the campaign on separate hosts.
 fn run_on_hosts(arguments: &Arguments) -> anyhow::Result<ExitCode> {
-    anyhow::ensure!(tepui_testkit::hosts::is_available(), "the campaign did not run");
+    anyhow::ensure!(require(Prerequisite::SeparateHosts), "the campaign did not run");
     let executable = hosts::select_executable(std::env::current_exe()?);
     let faults = arguments.hosts.unwrap_or_default();
     let seed = arguments.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
@@ -227,9 +228,8 @@ fn run_fail_points(arguments: &Arguments) -> anyhow::Result<ExitCode> {
 #[expect(clippy::print_stdout, reason = "a command that prints results")]
 fn run_endurance_test(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     // Fail now rather than at the end of the run.
-    let python = Command::new("python3").arg("--version").output();
     anyhow::ensure!(
-        python.is_ok_and(|python| python.status.success()),
+        find_program("python3").is_some(),
         "python3 is required to verify the output, but was not found"
     );
     let settings = Settings {
@@ -277,11 +277,7 @@ fn run_endurance_test(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         report.kills.len(),
         report.unexpected_exits.len(),
         report.records,
-        match report.recount.as_deref() {
-            Some("each once") => "0 lost, 0 duplicated",
-            Some(wrong) => wrong,
-            None => "not performed",
-        }
+        if report.recount == EACH_ONCE { "0 lost, 0 duplicated" } else { report.recount.as_str() }
     );
     Ok(if report.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

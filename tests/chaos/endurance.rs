@@ -12,6 +12,7 @@ use anyhow::Context;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tepui::cluster::Options;
+use tepui_testkit::EACH_ONCE;
 
 use super::{Settings, isolation};
 use crate::benches::Figure;
@@ -71,18 +72,16 @@ pub struct EnduranceReport {
     pub records: u64,
     pub kills: Vec<KillRecord>,
     pub samples: Vec<ProgressReport>,
-    /// Result of the recount: `each once`, or a description of the lost, wrong or duplicate records. `None` without
-    /// `python3`.
-    pub recount: Option<String>,
+    /// Result of the recount: `each once`, or a description of the lost, wrong or duplicate records.
+    pub recount: String,
     /// Servers that exited unexpectedly, with their last log lines.
     pub unexpected_exits: Vec<String>,
 }
 
 impl EnduranceReport {
-    /// Returns true if no server exited unexpectedly and the recount, if it ran, found no lost or duplicate records.
+    /// Returns true if no server exited unexpectedly and the recount found no lost or duplicate records.
     pub fn is_clean(&self) -> bool {
-        self.unexpected_exits.is_empty()
-            && self.recount.as_deref().is_none_or(|verdict| verdict == "each once")
+        self.unexpected_exits.is_empty() && self.recount == EACH_ONCE
     }
 
     /// Returns each process's median memory use in each third of the run, in MB. `None` marks a third without samples.
@@ -238,12 +237,12 @@ mod tests {
     #[test]
     fn lost_records_and_unexpected_exits_fail_the_run() {
         let mut report = EnduranceReport::default();
-        assert!(report.is_clean());
-        report.recount = Some("each once".to_owned());
+        assert!(!report.is_clean(), "the recount has not run");
+        report.recount = EACH_ONCE.to_owned();
         assert!(report.is_clean());
         report.unexpected_exits.push("master-2".to_owned());
         assert!(!report.is_clean());
-        let lost = EnduranceReport { recount: Some("1 lost".to_owned()), ..EnduranceReport::default() };
+        let lost = EnduranceReport { recount: "1 lost".to_owned(), ..EnduranceReport::default() };
         assert!(!lost.is_clean());
     }
 

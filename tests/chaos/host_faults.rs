@@ -236,10 +236,7 @@ mod tests {
     #[test]
     fn a_clock_offset_affects_only_its_host() {
         let dir = tempfile::tempdir().unwrap();
-        let Ok(clocks) = Clocks::build(dir.path()) else {
-            println!("skipped: no C compiler");
-            return;
-        };
+        let clocks = Clocks::build(dir.path()).unwrap();
         let environment = clocks.environment(0).unwrap();
         let now = |environment: Vec<(String, String)>| {
             let output = Command::new("date").arg("+%s").envs(environment).output().unwrap();

@@ -13,6 +13,7 @@ use nix::errno::Errno;
 use nix::sys::signal::kill;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{Pid, geteuid};
+use tepui_testkit::{Prerequisite, require};
 
 /// Environment variable that marks a process as inside the namespaces and gives its role there.
 const STAGE_VARIABLE: &str = "TEPUI_CHAOS_STAGE";
@@ -74,6 +75,12 @@ pub fn check_support() -> Result<(), String> {
         .map_err(|error| format!("unshare: {error}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
     if output.status.success() { Ok(()) } else { Err(stderr) }
+}
+
+/// Returns whether [`check_support`] succeeds. Otherwise reports a skip.
+pub fn require_support() -> bool {
+    let Err(reason) = check_support() else { return true };
+    require(Prerequisite::Probed { what: &format!("network namespaces ({reason})"), is_met: false })
 }
 
 /// Re-executes this program with the same arguments inside new namespaces.

@@ -1,6 +1,7 @@
 //! `tepui demo --engine`: the demo's job survives its three kills on each engine.
 
 use tepui::cluster::{CLUSTER_VARIABLE, find_processes};
+use tepui_testkit::{Prerequisite, require};
 use tepui_tests::harness::{MachineLock, Watchdog};
 use tokio::process::Command;
 
@@ -8,7 +9,7 @@ use crate::harness::{self, Engine};
 
 /// Runs the demo as a user does: with the embedded plugin, and without the JVM options of the other scenarios.
 async fn check_demo(name: &str, engine: Engine) -> anyhow::Result<()> {
-    if harness::is_skipped() {
+    if !require(Prerequisite::Engines) {
         return Ok(());
     }
     let _locks = (harness::SCENARIO_LOCK.lock().await, MachineLock::shared()?);

@@ -39,13 +39,6 @@ pub fn slow_timers() -> Vec<String> {
         .to_vec()
 }
 
-/// Returns a third-party program that `.ci/peers` has installed or that is on `PATH`.
-pub fn find_peer(name: &str) -> Option<PathBuf> {
-    let (executable, path) = (std::env::current_exe().ok()?, std::env::var_os("PATH")?);
-    let installed = executable.ancestors().take(4).map(|dir| dir.join("peers").join(name).join("bin"));
-    installed.chain(std::env::split_paths(&path)).map(|dir| dir.join(name)).find(|program| program.is_file())
-}
-
 /// Returns the options of a test cluster that runs `executable` with slow timers.
 pub fn options(executable: &str, masters: usize, agents: usize) -> Options {
     let mut options = Options::new(PathBuf::from(executable), PathBuf::new());

@@ -301,12 +301,11 @@ impl SteadyStream {
         memory
     }
 
-    /// Waits for a finite stream to finish and recounts its output. Returns the discrepancy, `each once` if there is
-    /// none, or `None` if `python3` is missing.
+    /// Waits for a finite stream to finish and recounts its output. Returns the discrepancy, or `each once`.
     ///
     /// # Errors
     /// If the stream does not finish.
-    pub async fn recount(&mut self) -> anyhow::Result<Option<String>> {
+    pub async fn recount(&mut self) -> anyhow::Result<String> {
         let records = self.records.context("the stream is not finite")?;
         self.restart_exited()?;
         while self.wait_for_batches(RECOVERY_BATCHES).await? {}

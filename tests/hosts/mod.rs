@@ -10,6 +10,5 @@ mod runner;
 mod sender;
 
 pub use cluster::{HostCluster, StreamProgress};
-pub use database::is_postgres_installed;
 pub use pipeline::Pipeline;
 pub use runner::{EXECUTABLE_VARIABLE, run_in_site, select_executable, wait_for};

@@ -1,6 +1,7 @@
 //! Smoke tests: a task's status updates, killing a task's process group, and the SDK example from the docs.
 
 use tepui_sdk::v1::TaskState::{TaskFailed, TaskFinished, TaskKilled, TaskRunning, TaskStarting};
+use tepui_testkit::{Prerequisite, require};
 use tepui_tests::harness::{self, TestFramework, task};
 
 use crate::TEPUI;
@@ -68,8 +69,8 @@ mod example;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_task_may_use_transparent_huge_pages() -> anyhow::Result<()> {
-    if !std::fs::read_to_string("/proc/self/status")?.contains("THP_enabled:\t1") {
-        eprintln!("skipped: transparent huge pages are disabled here");
+    let is_met = std::fs::read_to_string("/proc/self/status")?.contains("THP_enabled:\t1");
+    if !require(Prerequisite::Probed { what: "transparent huge pages", is_met }) {
         return Ok(());
     }
     let test = harness::start(harness::options(TEPUI, 1, 1)).await?;

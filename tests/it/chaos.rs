@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
+use tepui_testkit::{Prerequisite, require};
 use tepui_tests::chaos::{self, Direction, Fault, Settings, isolation};
 use tepui_tests::harness;
 use tokio::sync::Semaphore;
@@ -123,8 +124,7 @@ async fn a_scheduler_recovers_unattended_from_brief_interruptions_of_every_link(
 /// No process outlives its campaign, even if the campaign is killed and cannot clean up.
 #[tokio::test]
 async fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
-    if let Err(reason) = isolation::check_support() {
-        println!("skipped: the full form is not supported here: {reason}");
+    if !isolation::require_support() {
         return Ok(());
     }
     let _permit = CAMPAIGN_PERMITS.acquire().await?;
@@ -160,8 +160,7 @@ async fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
 /// Runs the `chaos` command in its own network namespaces.
 #[tokio::test]
 async fn nothing_is_lost_with_a_network_namespace_for_each_server() -> anyhow::Result<()> {
-    if let Err(reason) = isolation::check_support() {
-        println!("skipped: the full form is not supported here: {reason}");
+    if !isolation::require_support() {
         return Ok(());
     }
     let _permit = CAMPAIGN_PERMITS.acquire().await?;
@@ -189,6 +188,10 @@ async fn an_agent_killed_at_any_fail_point_loses_no_task_or_status_update() -> a
 /// A 15-second version of the one-hour `chaos --stream 60`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_counts_each_record_once_when_its_components_are_killed() -> anyhow::Result<()> {
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+
     let _permit = CAMPAIGN_PERMITS.acquire().await?;
     let (length, pause) = (Duration::from_secs(15), Duration::from_secs(2));
     let report = Box::pin(chaos::run_endurance(&settings(Vec::new()), length, pause, |_| {})).await?;

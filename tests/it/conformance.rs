@@ -1,6 +1,6 @@
 //! One test for each conformance scenario, each on its own cluster.
 
-use tepui_tests::conformance::{self, Outcome, Settings};
+use tepui_tests::conformance::{self, Settings};
 
 use crate::TEPUI;
 
@@ -23,16 +23,10 @@ macro_rules! tests {
 tepui_tests::conformance_scenarios!(tests);
 
 /// Runs a scenario in each of its encodings.
-#[expect(clippy::print_stdout, reason = "a test's output")]
 async fn check(name: &str) -> anyhow::Result<()> {
     let settings =
         Settings { executable: TEPUI.into(), selectors: vec![name.to_owned()], default_timers: false };
-    let summary = Box::pin(conformance::run(&settings, |report| {
-        if let Outcome::Skipped(reason) = &report.outcome {
-            println!("skipped: {}: {reason}", report.name);
-        }
-    }))
-    .await?;
+    let summary = Box::pin(conformance::run(&settings, |_| {})).await?;
     assert!(!summary.reports.is_empty(), "{name} did not run");
     let failures: Vec<String> =
         summary.failures().iter().map(|(name, reason)| format!("{name}: {reason}")).collect();

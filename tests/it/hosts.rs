@@ -6,19 +6,17 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use tepui_testkit::child_process;
-use tepui_testkit::hosts::{Host, is_available};
+use tepui_testkit::hosts::Host;
+use tepui_testkit::{Prerequisite, child_process, require};
 use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT, eventually};
-use tepui_tests::hosts::{
-    HostCluster, Pipeline, flights, is_postgres_installed, run_in_site, select_executable, wait_for,
-};
+use tepui_tests::hosts::{HostCluster, Pipeline, flights, run_in_site, select_executable, wait_for};
 
 use crate::TEPUI;
 
 #[test]
 #[ignore = "needs idle cores for the default timers; .ci/run has a stage for it"]
 fn flights_are_counted_once_while_each_host_loses_power() -> anyhow::Result<()> {
-    if !is_available() || !is_postgres_installed() {
+    if !require(Prerequisite::SeparateHosts) || !require(Prerequisite::Postgres) {
         return Ok(());
     }
     let _lock = MachineLock::shared()?;
@@ -53,7 +51,7 @@ fn flights_are_counted_once_while_each_host_loses_power() -> anyhow::Result<()> 
 
 #[test]
 fn a_disk_is_private_and_survives_a_power_cut_but_not_a_wipe() -> anyhow::Result<()> {
-    if !is_available() {
+    if !require(Prerequisite::SeparateHosts) {
         return Ok(());
     }
     run_in_site(Path::new(TEPUI), async |site| {
@@ -76,7 +74,7 @@ fn a_disk_is_private_and_survives_a_power_cut_but_not_a_wipe() -> anyhow::Result
 
 #[tokio::test]
 async fn a_killed_campaign_leaves_no_files_or_cgroups() -> anyhow::Result<()> {
-    if !is_available() || !is_postgres_installed() {
+    if !require(Prerequisite::SeparateHosts) || !require(Prerequisite::Postgres) {
         return Ok(());
     }
     let mut command = child_process::command(env!("CARGO_BIN_EXE_chaos"));
@@ -97,7 +95,7 @@ async fn a_killed_campaign_leaves_no_files_or_cgroups() -> anyhow::Result<()> {
 
 #[test]
 fn partitions_and_power_cuts_are_silent() -> anyhow::Result<()> {
-    if !is_available() {
+    if !require(Prerequisite::SeparateHosts) {
         return Ok(());
     }
     run_in_site(Path::new(TEPUI), async |site| {

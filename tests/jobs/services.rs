@@ -4,6 +4,7 @@ use std::fs::File;
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
+use tepui_testkit::{Prerequisite, require};
 use tepui_tests::harness::wait_for_text;
 
 use crate::cluster::{JobCluster, expect_exit};
@@ -37,6 +38,10 @@ fn summarize_plan(plan: &Value) -> Value {
 
 #[tokio::test]
 async fn a_service_is_updated_across_a_driver_kill_rolled_back_scaled_and_stopped() -> Result<()> {
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+
     let cluster = JobCluster::start().await?;
     assert_eq!(cluster.json("status").await?, json!([]));
     write_web(&cluster, "printf one > index.html")?;
@@ -69,6 +74,10 @@ async fn a_service_is_updated_across_a_driver_kill_rolled_back_scaled_and_stoppe
 
 #[tokio::test]
 async fn a_bad_version_is_rolled_back_without_touching_healthy_instances() -> Result<()> {
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+
     let cluster = JobCluster::start().await?;
     write_web(&cluster, "exit 6")?;
     cluster.expect_failure("run web.toml --wait", "status 6").await?;

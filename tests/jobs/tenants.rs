@@ -11,6 +11,7 @@ use tepui_jobs_core::{Command, JobState, Response};
 use tepui_sdk::operator::Client;
 use tepui_sdk::relay::RequestReceiver;
 use tepui_sdk::state_store::RegisterReader;
+use tepui_testkit::{Prerequisite, require};
 use tepui_tests::harness::{self, eventually};
 
 use crate::driver::{build_job, send_raw, to_run, wait_for_result};
@@ -27,7 +28,7 @@ fn assert_mentions(outcome: impl Debug, expected: &str) {
 async fn a_user_cannot_reach_anothers_jobs_secrets_or_unix_user() -> Result<()> {
     let test = harness::start(Options { secure: true, ..harness::stable_options(TEPUI, 1, 1) }).await?;
     // Only agents that run as root switch users. The masters authorize them in any case.
-    let switches_users = nix::unistd::geteuid().is_root();
+    let switches_users = require(Prerequisite::Root);
     let create_user = async |name, roles, unix_user| {
         let flags = ["--user", name, "--preset", "submitter", "--role", roles, "--run-as", unix_user];
         let config = test.cluster.client_config()?.with_token(&test.cluster.create_token(&flags).await?)?;

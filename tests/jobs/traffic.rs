@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tepui::cluster::LocalCluster;
-use tepui_testkit::{child_process, reserve_port};
-use tepui_tests::harness::{self, WAIT_TIMEOUT, eventually, find_peer};
+use tepui_testkit::{Prerequisite, child_process, find_program, require, require_found, reserve_port};
+use tepui_tests::harness::{self, WAIT_TIMEOUT, eventually};
 use tokio::process::{Child, Command};
 
 const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
@@ -82,8 +82,7 @@ impl LoadBalancer {
 
 #[tokio::test]
 async fn no_request_fails_during_an_update_a_drain_and_a_leader_kill() -> Result<()> {
-    if find_peer("python3").is_none() {
-        eprintln!("skipped: python3 is not installed");
+    if !require(Prerequisite::Python) {
         return Ok(());
     }
     let mut options = harness::options(env!("CARGO_BIN_EXE_tepui-under-test"), 3, 3);
@@ -95,8 +94,8 @@ async fn no_request_fails_during_an_update_a_drain_and_a_leader_kill() -> Result
     let cluster = &mut test.cluster;
     deploy(cluster, "v1", &["--wait"]).await?;
     let leader = cluster.wait_for_leader(WAIT_TIMEOUT).await?;
-    let balancer =
-        LoadBalancer::start(&cluster.masters()[(leader + 1) % 3], find_peer("traefik").as_deref())?;
+    let traefik = require_found("Traefik (.ci/peers traefik)", find_program("traefik"));
+    let balancer = LoadBalancer::start(&cluster.masters()[(leader + 1) % 3], traefik.as_deref())?;
     eventually("a first response", || async { balancer.request(0).await.ok() }).await?;
 
     let responses = RefCell::new(Vec::new());

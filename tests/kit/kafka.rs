@@ -1,6 +1,6 @@
 //! A single-node Apache Kafka server.
 //!
-//! `.ci/kafka` installs it. Without it a test is reported as skipped, or fails if `TEPUI_KAFKA_REQUIRED` is `1`.
+//! `.ci/kafka` installs it. Without it a test is reported as skipped.
 
 use std::fs::File;
 use std::net::TcpStream;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::{child_process, reserve_port};
+use crate::{child_process, require_found, reserve_port};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -25,12 +25,7 @@ pub struct KafkaServer {
 impl KafkaServer {
     /// Starts a server and waits until it is ready. Returns `None` if Kafka is not installed.
     pub fn start() -> Option<Self> {
-        let Some(libraries) = lib_dir() else {
-            let required = std::env::var("TEPUI_KAFKA_REQUIRED").is_ok_and(|value| value == "1");
-            assert!(!required, "Apache Kafka is required and not installed");
-            println!("skipped: Apache Kafka is not installed; .ci/kafka installs it");
-            return None;
-        };
+        let libraries = require_found("Apache Kafka (.ci/kafka)", lib_dir())?;
         let dir = tempfile::tempdir().unwrap();
         let (port, controller) = (reserve_port(), reserve_port());
         let settings = format!(

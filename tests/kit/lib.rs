@@ -3,21 +3,26 @@
 //!
 //! Depends on no Tepui package, so any of them can use it. Panics on failure.
 
-#![expect(clippy::unwrap_used, clippy::print_stdout, reason = "test code")]
+#![expect(clippy::unwrap_used, reason = "test code")]
 
 pub mod child_process;
-pub mod container_tools;
 mod cpu_weight;
 pub mod hosts;
 pub mod image;
 mod kafka;
 mod memory;
 mod ports;
+mod prerequisites;
+mod programs;
 mod recount;
 pub mod registry;
+mod skips;
 
 pub use cpu_weight::balance_cpu_weight;
 pub use kafka::KafkaServer;
 pub use memory::{peak_rss, pss};
 pub use ports::reserve_port;
+pub use prerequisites::{Prerequisite, require, require_found};
+pub use programs::{find_postgres_dir, find_program};
 pub use recount::{EACH_ONCE, recount, recount_lines};
+pub use skips::take_skip_summary;

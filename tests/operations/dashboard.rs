@@ -1,20 +1,18 @@
 //! Browser tests of the dashboard: runs the Playwright suite in `tests/dashboard`, which starts its own clusters.
 
-use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 
+use tepui_testkit::{Prerequisite, require};
 use tepui_tests::harness::MachineLock;
 
 fn run_playwright(filter: &str) -> anyhow::Result<()> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboard");
     let playwright = directory.join("node_modules/.bin/playwright");
     let chromium = std::env::var_os("TEPUI_CHROMIUM").unwrap_or_else(|| "/usr/bin/chromium".into());
-    if !playwright.exists() || !Path::new(&chromium).exists() {
-        let needs = "the browser tests need Chromium and Playwright; see .ci/dashboard";
-        anyhow::ensure!(std::env::var_os("TEPUI_DASHBOARD_REQUIRED").is_none(), needs);
-        // The test harness would hide the output of `eprintln!`.
-        return Ok(writeln!(std::io::stderr(), "skipped: {needs}")?);
+    let is_met = playwright.exists() && Path::new(&chromium).exists();
+    if !require(Prerequisite::Probed { what: "Chromium and Playwright (.ci/dashboard)", is_met }) {
+        return Ok(());
     }
     let _lock = MachineLock::shared()?;
     let output = Command::new(playwright)

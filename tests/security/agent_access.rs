@@ -7,6 +7,7 @@ use anyhow::{Context, Result};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 use tepui_proto::recordio::Decoder;
+use tepui_testkit::{Prerequisite, require};
 use tepui_tests::harness::{self, TestCluster, eventually, wait_for_text};
 
 use crate::harness::*;
@@ -254,7 +255,7 @@ async fn users_and_executors_reach_only_their_own_containers_and_sandboxes() -> 
     assert!(executor.expect(400, "/api/v1", &call).await?.contains("declares the image"));
     executor.exec(403, &group.container).await?;
     executor.expect(403, "/api/v1", &json!({ "type": "GET_STATE" })).await?;
-    if nix::unistd::geteuid().is_root() {
+    if require(Prerequisite::Root) {
         check_another_unix_user(&test, &group).await?;
     }
     Ok(())

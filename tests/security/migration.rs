@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::Context;
 use serde_json::Value;
-use tepui_testkit::{EACH_ONCE, recount};
+use tepui_testkit::{EACH_ONCE, Prerequisite, recount, require};
 use tepui_tests::harness::{self, TestCluster, eventually};
 use tokio::process::Command;
 
@@ -33,6 +33,10 @@ async fn wait_for_commit(test: &TestCluster, generation: u64) -> anyhow::Result<
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_stays_exact_from_off_to_strict_and_through_a_ca_rotation() -> anyhow::Result<()> {
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+
     let mut test = harness::start(harness::stable_options(TEPUI, 3, 2)).await?;
     let root = test.cluster.dir().display().to_string();
     let (job, key) = (format!("{root}/job.toml"), format!("{root}/sealing.key"));
@@ -96,7 +100,7 @@ async fn a_stream_stays_exact_from_off_to_strict_and_through_a_ca_rotation() -> 
     tepui(&test, &["stream", "stop", JOB]).await?;
     let (_, records) = progress(&test).await.context("the register")?;
     let verdict = recount("records", &test.cluster.dir().join("out"), 1, records);
-    assert!(verdict.as_ref().is_none_or(|verdict| verdict == EACH_ONCE), "{verdict:?}");
+    assert_eq!(verdict, EACH_ONCE);
     Ok(())
 }
 

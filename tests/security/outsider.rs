@@ -60,8 +60,7 @@ async fn only_the_documented_routes_are_open() -> anyhow::Result<()> {
     let placements = if std::env::var_os(ISOLATED_VARIABLE).is_some() {
         let wrapper = ["nsenter", "--net=/run/netns/servers", "--"].map(str::to_owned).to_vec();
         vec![Placement { listen: SERVERS, advertised: SERVERS, wrapper, environment: Vec::new() }; 2]
-    } else if let Err(reason) = isolation::check_support() {
-        println!("skipped: network namespaces ({reason}); the test uses loopback");
+    } else if !isolation::require_support() {
         Vec::new()
     } else {
         let mut command = Command::new("unshare");

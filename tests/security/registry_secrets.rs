@@ -1,15 +1,15 @@
 //! Registry credentials from `tepui secret set` to a pull, and the isolation of cached images between roles.
 
-use tepui_testkit::container_tools::require;
 use tepui_testkit::image::{BUSYBOX, TestImage};
 use tepui_testkit::registry::{Access, LOGIN, PROGRAM, Registry};
+use tepui_testkit::{Prerequisite, require};
 use tepui_tests::harness;
 
 use crate::harness::{TEPUI, User};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_private_image_starts_only_for_the_role_that_has_its_secret() -> anyhow::Result<()> {
-    if !require(&[PROGRAM, "curl", BUSYBOX]) {
+    if !require(Prerequisite::Containers(&[PROGRAM, "curl", BUSYBOX])) {
         return Ok(());
     }
     let registry = Registry::start(Access::Password);

@@ -99,6 +99,8 @@ fn set_mode(dir: &Path, mode: u32) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use tepui_testkit::{Prerequisite, require};
+
     use super::*;
 
     #[test]
@@ -111,7 +113,7 @@ mod tests {
         let mode = |dir: &Path| fs::metadata(dir).unwrap().mode() & 0o777;
         restrict_all(&layout);
         assert_eq!(mode(&sandbox), 0o700);
-        if is_owned_by_root(&task) {
+        if require(Prerequisite::Root) {
             std::os::unix::fs::chown(&task, Some(1), None).unwrap();
             restrict_nested(&task).unwrap();
             assert_eq!((mode(&sandbox), mode(&task)), (0o711, 0o700));

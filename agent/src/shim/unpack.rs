@@ -75,6 +75,8 @@ pub(super) fn unpack(path: &Path, format: &ArchiveFormat, dir: &Path) -> io::Res
 
 #[cfg(test)]
 mod tests {
+    use tepui_testkit::{Prerequisite, require};
+
     use std::fs;
     use std::process::Command;
 
@@ -100,19 +102,19 @@ mod tests {
             status.success()
         };
         let archivers = [
-            ("a.tar", "tar cf a.tar in"),
-            ("a.tar.gz", "tar cf - in | gzip > a.tar.gz"),
-            ("a.tar.bz2", "command -v bzip2 && tar cf - in | bzip2 > a.tar.bz2"),
-            ("a.tar.xz", "command -v xz && tar cf - in | xz > a.tar.xz"),
-            ("a.tar.zst", "command -v zstd && tar cf - in | zstd > a.tar.zst"),
-            ("a.zip", "command -v zip && zip -r a.zip in"),
-            ("a.zip", "command -v python3 && python3 -m zipfile -c a.zip in/"),
+            ("a.tar", "tar", "tar cf a.tar in"),
+            ("a.tar.gz", "gzip", "tar cf - in | gzip > a.tar.gz"),
+            ("a.tar.bz2", "bzip2", "tar cf - in | bzip2 > a.tar.bz2"),
+            ("a.tar.xz", "xz", "tar cf - in | xz > a.tar.xz"),
+            ("a.tar.zst", "zstd", "tar cf - in | zstd > a.tar.zst"),
+            ("a.zip", "zip", "zip -r a.zip in"),
+            ("a.zip", "python3", "python3 -m zipfile -c a.zip in/"),
         ];
-        for (name, line) in archivers {
-            if !make(line) {
-                println!("skipped: {line}");
+        for (name, program, line) in archivers {
+            if !require(Prerequisite::Program(program)) {
                 continue;
             }
+            assert!(make(line), "{line}");
             let out = dir.join(format!("out-{name}"));
             let _exists = fs::create_dir(&out);
             unpack(&dir.join(name), &ArchiveFormat::from_name(name).unwrap(), &out).unwrap();
@@ -128,6 +130,9 @@ mod tests {
     #[test]
     fn all_frames_are_unpacked_and_a_truncated_frame_is_an_error() {
         for (program, extension) in [("gzip", "gz"), ("bzip2", "bz2"), ("xz", "xz"), ("zstd", "zst")] {
+            if !require(Prerequisite::Program(program)) {
+                continue;
+            }
             let dir = tempfile::tempdir().unwrap();
             // The first frame holds exactly one file, so it looks like a whole archive.
             let line = format!(
@@ -135,10 +140,7 @@ mod tests {
                  tail -c +1025 tar | {program} > second && cat first second > whole &&
                  head -c 14 second | cat first - > cut"
             );
-            if !Command::new("sh").args(["-c", &line]).current_dir(&dir).status().unwrap().success() {
-                println!("skipped: needs {program}");
-                continue;
-            }
+            assert!(Command::new("sh").args(["-c", &line]).current_dir(&dir).status().unwrap().success());
             let (dir, format) =
                 (dir.path(), ArchiveFormat::from_name(&format!("a.tar.{extension}")).unwrap());
             assert!(unpack(&dir.join("cut"), &format, dir).is_err(), "{program}");

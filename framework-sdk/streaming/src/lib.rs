@@ -22,7 +22,7 @@ mod operators;
 mod runtime;
 mod storage;
 #[cfg(any(test, feature = "testing"))]
-#[expect(clippy::unwrap_used, clippy::print_stdout, reason = "it is for tests")]
+#[expect(clippy::unwrap_used, reason = "it is for tests")]
 pub mod testing;
 mod tools;
 

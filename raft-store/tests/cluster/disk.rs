@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tepui_raft_store::{Config, DiskLevel, DiskLimits, ProposeError};
+use tepui_testkit::require_found;
 
 use crate::harness::{Cluster, TIMEOUT, commands, wait_until};
 
@@ -223,7 +224,8 @@ impl SmallDisk {
         std::fs::create_dir_all(&at).unwrap();
         let size = format!("size={mebibytes}m");
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(&at).output();
-        mounted.is_ok_and(|output| output.status.success()).then_some(SmallDisk(at))
+        require_found("the right to mount", mounted.ok().filter(|output| output.status.success()))?;
+        Some(SmallDisk(at))
     }
 }
 
@@ -240,7 +242,6 @@ async fn a_real_full_disk_rejects_commands_and_recovers() {
         config.disk = DiskLimits { low_bytes: 24 << 20, full_bytes: 16 << 20, ..DiskLimits::default() };
     });
     let Some(disk) = SmallDisk::mount(cluster.data_dir(1), 64) else {
-        eprintln!("skipped: this process may not mount");
         return;
     };
     cluster.start(1).await;
@@ -267,10 +268,7 @@ async fn a_real_full_disk_rejects_commands_and_recovers() {
 /// Starts a replica on a 64 MiB disk that has less free space than the size of the state.
 async fn start_on_crowded_disk(adjust: fn(&mut Config)) -> Option<(Cluster, SmallDisk)> {
     let mut cluster = Cluster::new(1, adjust);
-    let Some(disk) = SmallDisk::mount(cluster.data_dir(1), 64) else {
-        eprintln!("skipped: this process may not mount");
-        return None;
-    };
+    let disk = SmallDisk::mount(cluster.data_dir(1), 64)?;
     cluster.start(1).await;
     cluster.store(1).bootstrap(cluster.peers()).await.unwrap();
     for letter in ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"] {

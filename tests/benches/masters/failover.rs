@@ -15,10 +15,11 @@ use tepui_proto::tepui::operator;
 use tepui_proto::v1;
 use tepui_proto::wire;
 use tepui_sdk::operator::Client;
+use tepui_testkit::find_program;
 use tepui_tls::{Expect, Tls};
 
 use crate::benches::{Figure, Settings};
-use crate::harness::{MachineLock, WAIT_TIMEOUT, eventually, find_peer, task};
+use crate::harness::{MachineLock, WAIT_TIMEOUT, eventually, task};
 
 const DRIVER_NAME: &str = "bench";
 
@@ -159,7 +160,7 @@ impl Bench {
 pub(crate) async fn kill(settings: &Settings, secure: bool) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let mut bench = Bench::start(settings, secure).await?;
-    let program = (!secure && !settings.short).then(|| find_peer("etcd")).flatten();
+    let program = (!secure && !settings.short).then(|| find_program("etcd")).flatten();
     let mut etcd = program.map(|program| etcd::EtcdCluster::start(program, bench.dir.path())).transpose()?;
     let (mut samples, mut etcd_samples) = (Vec::new(), Vec::new());
     for _round in 0..if settings.short { 3 } else { 100 } {

@@ -3,15 +3,15 @@
 use std::time::Instant;
 
 use tepui::cluster::Options;
-use tepui_testkit::container_tools::require;
 use tepui_testkit::image::{BUSYBOX, TestImage};
 use tepui_testkit::registry::{self, Access, Registry};
+use tepui_testkit::{Prerequisite, require};
 
 use crate::benches::{Figure, Settings};
 use crate::harness;
 
 pub(crate) async fn start_times(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    if !require(&[BUSYBOX, registry::PROGRAM, "curl"]) {
+    if !require(Prerequisite::Containers(&[BUSYBOX, registry::PROGRAM, "curl"])) {
         return Ok(Vec::new());
     }
     let registry = Registry::start(Access::Open);

@@ -14,6 +14,7 @@ use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tepui::cluster::{CLUSTER_VARIABLE, LocalCluster, Options, Process};
+use tepui_testkit::{Prerequisite, require};
 
 use super::{Figure, Settings};
 use crate::harness::{MachineLock, WAIT_TIMEOUT, Watchdog, eventually, stream_processes};
@@ -32,10 +33,10 @@ const MEASUREMENTS: [(&str, &str); 4] = [
 ];
 
 pub(super) async fn compare(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let Some(engines) = std::env::var_os("TEPUI_ENGINES_DIR") else {
-        eprintln!("skipped: run .ci/engines, and set TEPUI_ENGINES_DIR to the directory that it prints");
+    if !require(Prerequisite::Engines) {
         return Ok(Vec::new());
-    };
+    }
+    let engines = std::env::var("TEPUI_ENGINES_DIR")?;
     let home = Path::new(&engines).join("spark4").canonicalize().context("find Spark; run .ci/engines")?;
     let _lock = MachineLock::exclusive()?;
     let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;

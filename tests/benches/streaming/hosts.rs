@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tepui_testkit::hosts::{Site, is_available};
+use tepui_testkit::hosts::Site;
+use tepui_testkit::{Prerequisite, require};
 
 use crate::benches::masters::elections::BusyLoops;
 use crate::benches::{Figure, Settings};
@@ -37,7 +38,7 @@ pub(crate) async fn run(
     settings: &Settings,
     measure: fn(&Settings) -> anyhow::Result<Vec<Figure>>,
 ) -> anyhow::Result<Vec<Figure>> {
-    if !is_available() {
+    if !require(Prerequisite::SeparateHosts) {
         return Ok(Vec::new());
     }
     let _lock = MachineLock::exclusive()?;

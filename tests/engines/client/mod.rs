@@ -8,10 +8,11 @@ use std::path::Path;
 use anyhow::Context;
 use serde_json::Value;
 use tepui::cluster::LocalCluster;
+use tepui_testkit::{Prerequisite, require};
 use tepui_tests::harness::{WAIT_TIMEOUT, eventually, prepare, stable_options, wait_for_followers};
 use tokio::process::Command;
 
-use crate::harness::{executable, is_skipped, source};
+use crate::harness::{executable, source};
 
 const JVM_OPTIONS: &str = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xmx128m";
 const WEB_UI: &str = "http://probe.invalid:4040";
@@ -48,8 +49,9 @@ async fn wait_for(cluster: &LocalCluster, what: &str, holds: impl Fn(&Value) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Spark and Flink; .ci/run has a stage for it"]
 async fn a_driver_survives_a_killed_leader_a_paused_leader_and_its_own_restart() -> anyhow::Result<()> {
-    if is_skipped() {
+    if !require(Prerequisite::Engines) {
         return Ok(());
     }
     let scratch = tempfile::tempdir()?;

@@ -3,10 +3,11 @@
 use std::fs;
 use std::path::Path;
 
+use tepui_testkit::{Prerequisite, require};
 use tokio::process::Command;
 
 use super::output;
-use crate::harness::{executable, is_skipped};
+use crate::harness::executable;
 
 /// A zip archive without entries.
 const EMPTY_JAR: &[u8; 22] = b"PK\x05\x06\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
@@ -17,8 +18,9 @@ fn write(path: &Path, content: impl AsRef<[u8]>) -> std::io::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs Spark and Flink; .ci/run has a stage for it"]
 async fn a_jar_is_reproducible_and_cached_and_failures_name_their_cause() -> anyhow::Result<()> {
-    if is_skipped() {
+    if !require(Prerequisite::Engines) {
         return Ok(());
     }
     let scratch = tempfile::Builder::new().prefix("with space ").tempdir()?;

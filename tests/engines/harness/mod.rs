@@ -21,6 +21,7 @@ use anyhow::Context;
 use futures::FutureExt;
 use tepui::cluster::{LocalCluster, Options};
 use tepui_sdk::operator::Client;
+use tepui_testkit::{Prerequisite, require};
 use tepui_tests::chaos::AgentPartition;
 use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT, Watchdog, stable_options};
 use tokio::process::Child;
@@ -88,15 +89,6 @@ pub(crate) fn executable() -> String {
         .unwrap_or_else(|_| env!("CARGO_BIN_EXE_tepui-under-test").to_owned())
 }
 
-/// Returns whether tests of the engines are skipped, and reports it if so.
-pub(crate) fn is_skipped() -> bool {
-    let is_unset = std::env::var_os("TEPUI_ENGINES_DIR").is_none();
-    if is_unset {
-        eprintln!("skipped: run .ci/engines, and set TEPUI_ENGINES_DIR to the directory that it prints");
-    }
-    is_unset
-}
-
 /// Returns the sorted entries of a directory, or none if it is missing.
 fn list(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
@@ -119,7 +111,7 @@ pub(crate) async fn run_with(
     configure: impl FnOnce(&mut Options),
     scenario: impl AsyncFnOnce(&mut Cluster) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    if is_skipped() {
+    if !require(Prerequisite::Engines) {
         return Ok(());
     }
     anyhow::ensure!(Path::new(&engine.home()).is_dir(), "{} is missing; run .ci/engines", engine.home());

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use serde_json::json;
 use tepui::cluster::Options;
-use tepui_testkit::container_tools::require;
 use tepui_testkit::image::{Compression, TestImage};
 use tepui_testkit::registry::{self, Access, Registry};
+use tepui_testkit::{Prerequisite, require};
 
 use super::job::assert_contains;
 use crate::harness::{self, Cluster, Engine};
@@ -16,7 +16,9 @@ use crate::harness::{self, Cluster, Engine};
 #[ignore = "long: .ci/full containers"]
 async fn a_job_runs_in_a_pulled_image_whose_jvm_sizes_itself_to_the_container() -> anyhow::Result<()> {
     let base = Path::new(&Engine::Spark4.home()).with_file_name("java-image.tar");
-    if harness::is_skipped() || !require(&[registry::PROGRAM, "curl", &base.to_string_lossy()]) {
+    if !require(Prerequisite::Engines)
+        || !require(Prerequisite::Containers(&[registry::PROGRAM, "curl", &base.to_string_lossy()]))
+    {
         return Ok(());
     }
     let registry = Registry::start(Access::Open);

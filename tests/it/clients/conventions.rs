@@ -11,7 +11,7 @@ use crate::TEPUI;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn py_6_a_zk_address_keeps_the_tasks_while_the_old_leader_stays_down() -> anyhow::Result<()> {
-    let Some(runner) = find_runner(Library::Pymesos)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::Pymesos) else { return Ok(()) };
     let mut test = harness::prepare(harness::options(TEPUI, 3, 1))?;
     let ports = [(); 3].map(|()| tepui_testkit::reserve_port());
     for (index, port) in ports.iter().enumerate() {

@@ -1,17 +1,15 @@
-//! Lookup of the third-party client libraries, which `.ci/clients` installs. A test whose library is missing is skipped
-//! or fails.
+//! Lookup of the third-party client libraries, which `.ci/clients` installs.
 
 use std::env;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+
+use tepui_testkit::require_found;
 
 use crate::TEPUI;
 
 /// Environment variable with the directory into which `.ci/clients` installed the libraries.
 const DIR_VARIABLE: &str = "TEPUI_CLIENTS_DIR";
-/// Environment variable that makes a missing library a failure, unless it is empty or `0`.
-const REQUIRED_VARIABLE: &str = "TEPUI_CLIENTS_REQUIRED";
 
 /// A client library, which also determines the interpreter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,12 +40,8 @@ fn install_dir() -> PathBuf {
     target.map(|target| target.join("clients")).unwrap_or_default()
 }
 
-/// Returns the runner of a library. If the library is missing and optional, prints the reason, bypassing the test's
-/// output capture, and returns `None`.
-///
-/// # Errors
-/// If the library is missing and required.
-pub(crate) fn find_runner(library: Library) -> anyhow::Result<Option<Runner>> {
+/// Returns the runner of a library. If the library is missing, reports a skip and returns `None`.
+pub(crate) fn find_runner(library: Library) -> Option<Runner> {
     let dir = install_dir();
     let (runner, check) = match library {
         Library::Pymesos | Library::Mesoshttp => (
@@ -70,12 +64,5 @@ pub(crate) fn find_runner(library: Library) -> anyhow::Result<Option<Runner>> {
         .stderr(Stdio::null())
         .status()
         .is_ok_and(|status| status.success());
-    if is_installed {
-        return Ok(Some(runner));
-    }
-    let reason = format!("{library:?} is not installed in {}; .ci/clients installs it", dir.display());
-    let required = env::var_os(REQUIRED_VARIABLE).is_some_and(|value| !value.is_empty() && value != "0");
-    anyhow::ensure!(!required, "{reason}");
-    writeln!(std::io::stderr(), "skipped: {reason}")?;
-    Ok(None)
+    require_found(&format!("{library:?} (.ci/clients)"), is_installed.then_some(runner))
 }

@@ -74,7 +74,7 @@ async fn tear_down(test: &TestCluster, client: &mut Client, id: &str) -> anyhow:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nf_1_a_task_with_a_port_is_restarted_when_it_exits() -> anyhow::Result<()> {
-    let Some(runner) = find_runner(Library::MesosFramework)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::MesosFramework) else { return Ok(()) };
     let test = cluster::start(1, 1).await?;
     let leader = test.cluster.masters()[0].clone();
     let settings = json!({
@@ -108,7 +108,7 @@ async fn nf_1_a_task_with_a_port_is_restarted_when_it_exits() -> anyhow::Result<
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nf_2_a_redirect_leads_to_the_new_leader_and_nothing_runs_twice() -> anyhow::Result<()> {
-    let Some(runner) = find_runner(Library::MesosFramework)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::MesosFramework) else { return Ok(()) };
     let mut test = cluster::start(3, 1).await?;
     let dir = tempfile::tempdir()?;
     let (former, follower) = leader_and_follower(&test).await?;
@@ -158,7 +158,7 @@ async fn nf_2_a_redirect_leads_to_the_new_leader_and_nothing_runs_twice() -> any
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nf_3_simultaneous_events_are_all_handled() -> anyhow::Result<()> {
-    let Some(runner) = find_runner(Library::MesosFramework)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::MesosFramework) else { return Ok(()) };
     let test = cluster::start(1, 1).await?;
     let dir = tempfile::tempdir()?;
     let leader = test.cluster.masters()[0].clone();
@@ -221,7 +221,7 @@ fn executor_task(runner: &Runner, id: &str, data: &str) -> v1::TaskInfo {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_executor_of_mesos_framework_runs_tasks_across_a_leader_failover() -> anyhow::Result<()> {
-    let Some(runner) = find_runner(Library::MesosFramework)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::MesosFramework) else { return Ok(()) };
     let mut test = cluster::start(3, 1).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "executes").await?;
     framework

@@ -36,7 +36,7 @@ async fn tear_down(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mh_1_tasks_run_finish_and_are_killed_across_a_leader_failover() -> anyhow::Result<()> {
-    let Some(runner) = find_runner(Library::Mesoshttp)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::Mesoshttp) else { return Ok(()) };
     let mut test = cluster::start(3, 1).await?;
     let dir = tempfile::tempdir()?;
     let (mut client, id) = subscribe(&runner, &test.cluster.masters(), "mh-1").await?;
@@ -68,7 +68,7 @@ async fn mh_1_tasks_run_finish_and_are_killed_across_a_leader_failover() -> anyh
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mh_2_and_3_non_ascii_text_and_a_dead_master_listed_before_a_follower() -> anyhow::Result<()> {
-    let Some(runner) = find_runner(Library::Mesoshttp)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::Mesoshttp) else { return Ok(()) };
     let test = cluster::start_stable(3, 1, &[], &[]).await?;
     let (leader, follower) = leader_and_follower(&test).await?;
     let dead = format!("127.0.0.1:{}", tepui_testkit::reserve_port());

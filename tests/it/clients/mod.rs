@@ -2,7 +2,7 @@
 //!
 //! The scripts in `scripts/` only connect a library to the test that drives it; all expectations are in the tests.
 //! Scenario prefixes are PY for pymesos, MH for mesoshttp and NF for mesos-framework. `.ci/clients` installs the
-//! libraries. Without them a test reports that it is skipped, or fails if `TEPUI_CLIENTS_REQUIRED` is set.
+//! libraries. Without them a test reports that it is skipped.
 
 mod client;
 mod cluster;

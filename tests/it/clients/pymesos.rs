@@ -71,7 +71,7 @@ async fn wait_for_exit(pid: i32) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn py_1_scheduler_and_executor_work_across_a_leader_failover() -> anyhow::Result<()> {
-    let Some(runner) = find_runner(Library::Pymesos)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::Pymesos) else { return Ok(()) };
     let mut test = cluster::start(3, 1).await?;
     let (_, follower) = leader_and_follower(&test).await?;
     let (mut client, id) = register(&runner, &with_executor(&runner, &test, follower, "py-1")).await?;
@@ -107,7 +107,7 @@ async fn py_1_scheduler_and_executor_work_across_a_leader_failover() -> anyhow::
 
 #[tokio::test(flavor = "multi_thread")]
 async fn py_4_an_executor_outlives_the_restart_of_its_agent() -> anyhow::Result<()> {
-    let Some(runner) = find_runner(Library::Pymesos)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::Pymesos) else { return Ok(()) };
     // The library waits at least two seconds before it reconnects, which is the agent's default executor
     // re-registration timeout.
     let arguments = ["--executor-reregistration-timeout".to_owned(), "15secs".to_owned()];
@@ -133,7 +133,7 @@ async fn py_4_an_executor_outlives_the_restart_of_its_agent() -> anyhow::Result<
 
 #[tokio::test(flavor = "multi_thread")]
 async fn py_2_drivers_find_the_new_leader_and_tasks_are_not_disturbed() -> anyhow::Result<()> {
-    let Some(runner) = find_runner(Library::Pymesos)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::Pymesos) else { return Ok(()) };
     let mut test = cluster::start(3, 1).await?;
     let dir = tempfile::tempdir()?;
     let (leader, follower) = leader_and_follower(&test).await?;
@@ -185,7 +185,7 @@ async fn py_2_drivers_find_the_new_leader_and_tasks_are_not_disturbed() -> anyho
 
 #[tokio::test(flavor = "multi_thread")]
 async fn py_3_a_valid_secret_is_accepted_and_an_invalid_one_aborts_the_driver() -> anyhow::Result<()> {
-    let Some(runner) = find_runner(Library::Pymesos)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::Pymesos) else { return Ok(()) };
     let dir = tempfile::tempdir()?;
     let credentials = dir.path().join("credentials");
     let listed = json!({ "credentials": [{ "principal": "alice", "secret": "right: with a colon" }] });
@@ -233,7 +233,7 @@ async fn call(client: &mut Client, server: &str, method: &str, arguments: Value)
 
 #[tokio::test(flavor = "multi_thread")]
 async fn py_5_an_operator_reads_state_and_receives_events_across_a_leader_failover() -> anyhow::Result<()> {
-    let Some(runner) = find_runner(Library::Pymesos)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::Pymesos) else { return Ok(()) };
     let mut test = cluster::start_stable(3, 1, &[], &[]).await?;
     let (leader, follower) = leader_and_follower(&test).await?;
     let masters = test.cluster.masters();

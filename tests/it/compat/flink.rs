@@ -6,6 +6,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use tepui_testkit::{Prerequisite, require};
 use tepui_tests::harness::{self, TestCluster, eventually};
 use tokio::process::Command;
 
@@ -119,12 +120,12 @@ async fn check_resumed(test: &TestCluster) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Flink; run by .ci/full compat"]
 async fn a_released_flink_job_resumes_from_its_record() -> anyhow::Result<()> {
-    let Some(engines) = find_engines() else {
-        eprintln!("skipped: run .ci/engines, and set TEPUI_ENGINES_DIR to the directory that it prints");
+    if !require(Prerequisite::Engines) {
         return Ok(());
-    };
-    let links = Links::create(&engines)?;
+    }
+    let links = Links::create(&find_engines().context("find TEPUI_ENGINES_DIR")?)?;
     on_each_fixture(FIXTURE, async |test| links.point_to(test), check_resumed).await
 }
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use tepui_streaming::Job;
-use tepui_testkit::recount;
+use tepui_testkit::{Prerequisite, recount, require};
 use tepui_tests::harness::{self, WAIT_TIMEOUT, eventually};
 
 use super::previous_build;
@@ -20,6 +20,10 @@ fn is_running(pid: i32, executable: &Path) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rolling_upgrade_under_a_running_stream_counts_each_record_once() -> anyhow::Result<()> {
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+
     let mut test = harness::start(harness::options(&previous_build(), 3, 2)).await?;
     let dir = tempfile::tempdir()?;
     let root = dir.path().display();

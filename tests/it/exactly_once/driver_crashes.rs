@@ -7,7 +7,7 @@ use anyhow::Context;
 use tepui_proto::tepui::operator::{Driver, DriverSpec, DriverState};
 use tepui_sdk::operator::Client;
 use tepui_streaming::Job;
-use tepui_streaming::testing::recount;
+use tepui_testkit::{Prerequisite, recount, require};
 use tepui_tests::harness;
 
 use crate::TEPUI;
@@ -57,6 +57,10 @@ async fn wait_for_finish(operator: &Client, name: &str) -> anyhow::Result<Driver
 
 #[tokio::test(flavor = "multi_thread")]
 async fn driver_crashes_at_every_fail_point_lose_and_duplicate_nothing() -> anyhow::Result<()> {
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+
     let test = harness::start(harness::options(TEPUI, 3, 2)).await?;
     let dir = tempfile::tempdir()?;
     let operator = test.operator()?;
@@ -84,8 +88,7 @@ async fn driver_crashes_at_every_fail_point_lose_and_duplicate_nothing() -> anyh
     let mut files = tepui_streaming::local::published_files(&records)?;
     let file = files.pop().context("a published file")?;
     std::fs::copy(&file, file.with_file_name("part-more.csv"))?;
-    let finds =
-        |word| recount("records", &records, PARTITIONS, RECORDS).is_none_or(|verdict| verdict.contains(word));
+    let finds = |word| recount("records", &records, PARTITIONS, RECORDS).contains(word);
     assert!(finds("twice"));
     std::fs::remove_file(file.with_file_name("part-more.csv"))?;
     std::fs::remove_file(&file)?;

@@ -10,7 +10,8 @@ use nix::sys::signal::Signal::{SIGCONT, SIGKILL, SIGSTOP};
 use tepui_proto::tepui::operator::DriverState;
 use tepui_streaming::Job;
 use tepui_streaming::job::edit;
-use tepui_streaming::testing::{EACH_ONCE, Minio, recount};
+use tepui_streaming::testing::Minio;
+use tepui_testkit::{EACH_ONCE, Prerequisite, recount, require};
 use tepui_tests::harness::{TestCluster, eventually, was_logged};
 
 use crate::streams::fixture::{self, EXECUTOR, SubmittedJob, ensure_exactly_once, signal, wait_for_exit};
@@ -138,7 +139,7 @@ async fn a_receiver_crashes_between_append_and_response(
     stream.wait_until("last record", |register| register.totals.records >= records).await?;
     assert_eq!(stream.stop().await?, records);
     let verdict = recount("records", &stream.job.sink.path, 1, 3);
-    assert!(verdict.as_ref().is_none_or(|verdict| verdict == expected), "{verdict:?}");
+    assert_eq!(verdict, expected);
     Ok(())
 }
 
@@ -237,6 +238,10 @@ async fn the_commit_of_a_replaced_driver_is_fenced(test: &TestCluster, root: &Pa
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_stream_failure_has_its_documented_outcome() -> anyhow::Result<()> {
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+
     let dir = tempfile::tempdir()?;
     let (test, root) = (&fixture::start_cluster().await?, dir.path());
     tokio::try_join!(

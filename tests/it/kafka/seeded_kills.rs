@@ -15,7 +15,8 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use tepui_streaming::Job;
-use tepui_streaming::testing::{Apache, Broker, Postgres, recount_lines, seeds};
+use tepui_streaming::testing::{Apache, Broker, Postgres, seeds};
+use tepui_testkit::{Prerequisite, recount_lines, require};
 use tepui_tests::harness::{TestCluster, WAIT_TIMEOUT};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -159,6 +160,10 @@ fn print_line(line: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn topic_and_table_have_each_record_once_despite_kills() -> anyhow::Result<()> {
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+
     let dir = tempfile::tempdir()?;
     let mut test = fixture::start_cluster().await?;
     let (Some(apache), Some(database)) = (Apache::start(), Postgres::start().await) else { return Ok(()) };

@@ -6,7 +6,8 @@ use std::path::Path;
 
 use anyhow::Context;
 use tepui_streaming::Job;
-use tepui_streaming::testing::{Apache, Broker, Postgres, recount_lines};
+use tepui_streaming::testing::{Apache, Broker, Postgres};
+use tepui_testkit::{Prerequisite, recount_lines, require};
 use tepui_tests::harness::TestCluster;
 
 use crate::streams::fixture::{self, SubmittedJob, ensure_exactly_once};
@@ -33,6 +34,10 @@ async fn start_with_zombie_driver(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replaced_driver_adds_nothing_to_topic_or_table() -> anyhow::Result<()> {
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+
     let dir = tempfile::tempdir()?;
     let test = fixture::start_cluster().await?;
     let (Some(apache), Some(database)) = (Apache::start(), Postgres::start().await) else { return Ok(()) };

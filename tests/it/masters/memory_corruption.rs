@@ -2,11 +2,11 @@
 //! master exits, and it recovers from its disk.
 
 use std::fs::{self, File};
-use std::io::Write;
 use std::os::unix::fs::FileExt;
 
 use anyhow::Context;
 use tepui_sdk::v1::TaskState::TaskRunning;
+use tepui_testkit::{Prerequisite, require};
 use tepui_tests::harness::{self, TestFramework, WAIT_TIMEOUT, task};
 
 use crate::TEPUI;
@@ -73,17 +73,17 @@ async fn a_master_with_corrupt_memory_exits_and_recovers_from_its_disk() -> anyh
     // A pending framework failover makes the leader commit the time, which produces states to compare.
     drop(TestFramework::subscribe(test.cluster.masters(), "gone").await?);
     let pid = test.cluster.master_pid(2).context("a process")?;
+    let is_met = File::options().write(true).open(format!("/proc/{pid}/mem")).is_ok();
+    if !require(Prerequisite::Probed { what: "write access to a child's memory", is_met }) {
+        return Ok(());
+    }
+
     // Pause the master, so that its memory does not change during the edit.
     test.cluster.pause_master(2);
     let overwritten = overwrite_memory(pid, ORIGINAL, CORRUPTED);
     test.cluster.resume_master(2);
-    match overwritten {
-        Ok(count) => assert!(count > 0, "the attribute was not found in memory"),
-        Err(error) => {
-            writeln!(std::io::stderr(), "skipped: the memory of another process cannot be written: {error}")?;
-            return Ok(());
-        }
-    }
+    assert!(overwritten? > 0, "the attribute was not found in memory");
+
     // The same command now produces a different state on this master than on the others.
     let operator = test.operator()?;
     let agents = operator.get_agents().await?.agents;

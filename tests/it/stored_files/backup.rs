@@ -7,6 +7,7 @@ use anyhow::Context;
 use serde_json::{Value, json};
 use tepui_sdk::artifacts::ArtifactId;
 use tepui_sdk::tepui::operator::DriverState;
+use tepui_testkit::{Prerequisite, require};
 use tepui_tests::harness::eventually;
 
 use super::StreamCluster;
@@ -49,6 +50,10 @@ async fn check_corrupt_backup(cluster: &StreamCluster) -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_stream_stops_behind_its_sink_and_resumes_exactly_once_that_is_rolled_back()
 -> anyhow::Result<()> {
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+
     let mut cluster = StreamCluster::start(3).await?;
     let report: Value = serde_json::from_str(&cluster.run("raft backup backup -o json").await?)?;
     assert_eq!((&report["artifacts"], &report["warnings"]), (&json!(1), &json!([])));
@@ -89,6 +94,10 @@ async fn a_restored_stream_stops_behind_its_sink_and_resumes_exactly_once_that_i
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recovery_takes_intact_files_from_every_survivor() -> anyhow::Result<()> {
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+
     let mut cluster = StreamCluster::start(2).await?;
     cluster.test.cluster.kill_master(0);
     cluster.test.cluster.kill_master(1);

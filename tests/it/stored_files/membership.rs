@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use tepui_testkit::{Prerequisite, require};
 use tepui_tests::harness::{eventually, wait_for_text};
 
 use super::StreamCluster;
@@ -18,6 +19,10 @@ async fn expect_wait(cluster: &StreamCluster, line: &str, reason: &str) -> anyho
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_master_that_lacks_a_file_neither_votes_nor_takes_over() -> anyhow::Result<()> {
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+
     let mut cluster = StreamCluster::start(1).await?;
     let small = cluster.test.cluster.add_master()?;
     cluster.test.cluster.master_arguments(small).push("--artifact-max-size=1B".to_owned());
@@ -43,6 +48,10 @@ async fn a_master_that_lacks_a_file_neither_votes_nor_takes_over() -> anyhow::Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_jobs_checkpoint_outlives_the_disks_of_all_its_masters() -> anyhow::Result<()> {
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+
     let mut cluster = StreamCluster::start(3).await?;
     cluster.run("stream stop numbers").await?;
 

@@ -4,6 +4,7 @@ use tepui_agent::{FindingStatus, check_host};
 use tepui_proto::resources::Resources;
 use tepui_proto::tepui::operator::{DriverSpec, DriverState};
 use tepui_streaming::Job;
+use tepui_testkit::{Prerequisite, require};
 use tepui_tests::harness;
 
 use crate::TEPUI;
@@ -18,12 +19,10 @@ const KEYS: u64 = 1400;
 async fn a_driver_gets_more_memory_up_to_its_limit() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let findings = check_host(dir.path());
-    if !findings
+    let is_met = findings
         .iter()
-        .any(|finding| finding.name == "memory limits" && finding.status == FindingStatus::Passed)
-    {
-        anyhow::ensure!(std::env::var_os("TEPUI_CGROUPS_REQUIRED").is_none(), "memory limits are required");
-        println!("skipped: needs root and memory limits");
+        .any(|finding| finding.name == "memory limits" && finding.status == FindingStatus::Passed);
+    if !require(Prerequisite::Probed { what: "memory limits", is_met }) {
         return Ok(());
     }
     let test = harness::start(harness::options(TEPUI, 1, 1)).await?;

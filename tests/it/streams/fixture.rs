@@ -59,9 +59,10 @@ pub(crate) async fn wait_for_exit(pids: &[i32]) -> anyhow::Result<()> {
     eventually("the processes to exit", || async { pids.iter().all(is_gone).then_some(()) }).await
 }
 
-/// Fails with the discrepancy that `recount.py` reported, if it ran.
-pub(crate) fn ensure_exactly_once(verdict: Option<String>) -> anyhow::Result<()> {
-    verdict.filter(|verdict| verdict != EACH_ONCE).map_or(Ok(()), |verdict| Err(anyhow::anyhow!(verdict)))
+/// Fails with the discrepancy that `recount.py` reported.
+pub(crate) fn ensure_exactly_once(verdict: String) -> anyhow::Result<()> {
+    anyhow::ensure!(verdict == EACH_ONCE, verdict);
+    Ok(())
 }
 
 /// A job that has been submitted to the masters.

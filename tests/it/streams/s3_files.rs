@@ -6,7 +6,8 @@ use std::fs;
 use nix::sys::signal::Signal::SIGKILL;
 use tepui::cluster::Options;
 use tepui_streaming::Job;
-use tepui_streaming::testing::{Minio, recount};
+use tepui_streaming::testing::Minio;
+use tepui_testkit::{Prerequisite, recount, require};
 use tepui_tests::harness;
 
 use crate::TEPUI;
@@ -16,7 +17,11 @@ const RECORDS: u64 = 30;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn objects_are_copied_once_with_a_secret_across_a_driver_kill() -> anyhow::Result<()> {
-    let Some(server) = tokio::task::spawn_blocking(|| Minio::start(false)).await? else { return Ok(()) };
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+
+    let Some(server) = tokio::task::block_in_place(|| Minio::start(false)) else { return Ok(()) };
     let rows: Vec<String> = (1..=RECORDS).map(|seq| format!("0,{seq}")).collect();
     server.put("in/a.csv", format!("partition,seq\n{}", rows.join("\n")).as_bytes());
 

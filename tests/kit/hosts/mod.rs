@@ -12,4 +12,5 @@ mod namespaces;
 mod site;
 
 pub use host::Host;
-pub use site::{Site, is_available};
+pub use site::Site;
+pub(crate) use site::is_supported;

@@ -1,29 +1,17 @@
 //! A site: the switch that connects hosts, and the directory that holds their disks.
 
-use std::io::Write;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::{env, fs};
 
 use super::cgroups;
 use super::namespaces::{Namespaces, clean_command};
 
-/// Returns whether hosts can run here. Otherwise reports that the test is skipped.
-///
-/// # Panics
-/// They cannot, although `TEPUI_HOSTS_REQUIRED` is set.
-pub fn is_available() -> bool {
+/// Returns whether hosts can run here.
+pub(crate) fn is_supported() -> bool {
     let script = "ip link add type bridge && ip link add type veth && command -v nsenter";
     let flags = ["--net", "--pid", "--fork", "--mount-proc"];
     let probe = clean_command("unshare").args(flags).args(["bash", "-c", script]).output();
-    if probe.is_ok_and(|output| output.status.success()) {
-        return true;
-    }
-
-    let needs = "separate hosts need root with the right to create namespaces, util-linux and iproute2";
-    assert!(env::var_os("TEPUI_HOSTS_REQUIRED").is_none(), "{needs}");
-    // The test harness would hide the output of `eprintln!`.
-    let _closed = writeln!(std::io::stderr(), "skipped: {needs}; see .ci/hosts");
-    false
+    probe.is_ok_and(|output| output.status.success())
 }
 
 /// A network 192.0.2.0/24 for hosts.

@@ -1,9 +1,8 @@
 //! Checks of the shipped Prometheus alert rules.
 
-use std::io::Write;
 use std::process::Command;
 
-use tepui_tests::harness::find_peer;
+use tepui_testkit::{find_program, require_found};
 
 const RULES: &str = include_str!("../../../docs/operations/alerts.yml");
 
@@ -29,9 +28,8 @@ fn every_alert_fires_and_resolves_in_promtool() -> anyhow::Result<()> {
     for name in RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
         assert!(include_str!("alerts_test.yml").contains(&format!("\"{name}\"")), "{name} has no test");
     }
-    let Some(promtool) = find_peer("promtool") else {
-        anyhow::ensure!(std::env::var_os("TEPUI_PROMTOOL_REQUIRED").is_none(), "promtool is missing");
-        return Ok(writeln!(std::io::stderr(), "skipped: the alert rules need promtool; see .ci/promtool")?);
+    let Some(promtool) = require_found("promtool (.ci/promtool)", find_program("promtool")) else {
+        return Ok(());
     };
     for line in [
         "check rules --lint-fatal ../docs/operations/alerts.yml",

@@ -2,18 +2,15 @@
 
 use anyhow::Result;
 use tepui_proto::address::join;
-use tepui_testkit::reserve_port;
+use tepui_testkit::{Prerequisite, require, reserve_port};
 
 use super::{AGENT, Site};
 
 #[tokio::test]
 async fn a_secure_cluster_moves_to_ipv6_with_its_writes_and_tasks() -> Result<()> {
-    let host = if std::net::TcpListener::bind("[::1]:0").is_ok() {
-        "::1"
-    } else {
-        eprintln!("skipped: the IPv6 part, because this host lacks ::1");
-        "127.0.0.2"
-    };
+    let is_met = std::net::TcpListener::bind("[::1]:0").is_ok();
+    let has_ipv6 = require(Prerequisite::Probed { what: "IPv6 on loopback", is_met });
+    let host = if has_ipv6 { "::1" } else { "127.0.0.2" };
     let ports = [(); 3].map(|()| (reserve_port(), reserve_port()));
     let list = |host| ports.map(|(_, api)| join(host, api)).join(",");
     let mut site = Site::new(list("127.0.0.1"))?;

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::Result;
-use tepui_testkit::reserve_port;
+use tepui_testkit::{Prerequisite, require, reserve_port};
 
 use super::{AGENT, Site};
 
@@ -11,8 +11,7 @@ use super::{AGENT, Site};
 async fn an_agent_with_a_bad_disk_keeps_its_tasks_and_gets_new_ones_only_after_recovery() -> Result<()> {
     let (peer, api) = (reserve_port(), reserve_port());
     let site = Site::new(format!("127.0.0.1:{api}"))?;
-    if site.run("unshare -m true").await.is_err() {
-        eprintln!("skipped: a mount namespace needs root");
+    if !require(Prerequisite::Containers(&[])) {
         return Ok(());
     }
     site.write(

@@ -212,12 +212,14 @@ pub(crate) fn look_up_user(name: &str) -> io::Result<Option<User>> {
 
 #[cfg(test)]
 mod tests {
+    use tepui_testkit::{Prerequisite, require};
+
     use super::*;
 
     #[test]
     fn users_are_looked_up_by_name() {
         assert_eq!(look_up_user("").unwrap(), None);
-        if Uid::effective().is_root() {
+        if require(Prerequisite::Root) {
             assert!(look_up_user("no such user").unwrap_err().to_string().contains("'no such user'"));
             assert_eq!(look_up_user("root").unwrap(), None);
             assert!(

@@ -9,8 +9,8 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
-use tepui_testkit::container_tools::require;
 use tepui_testkit::image::{Compression, Layer, TestImage};
+use tepui_testkit::{Prerequisite, require};
 
 use super::*;
 
@@ -67,7 +67,7 @@ fn list(image: &TestImage) -> String {
 
 #[test]
 fn whiteouts_hide_only_lower_layers_in_any_order() {
-    if !require(&[]) {
+    if !require(Prerequisite::Containers(&[])) {
         return;
     }
     let base = image(files("a/b/old a/gone f"));
@@ -87,7 +87,7 @@ fn whiteouts_hide_only_lower_layers_in_any_order() {
 
 #[test]
 fn nothing_outside_the_root_changes() {
-    if !require(&[]) {
+    if !require(Prerequisite::Containers(&[])) {
         return;
     }
     let outside = unpack(&image(files("kept"))).unwrap();
@@ -107,7 +107,7 @@ fn nothing_outside_the_root_changes() {
 
 #[test]
 fn a_bad_layer_is_rejected_with_its_cause() {
-    if !require(&[]) {
+    if !require(Prerequisite::Containers(&[])) {
         return;
     }
     let large = Layer::new().file("a", vec![0; 1 << 20]);
@@ -140,7 +140,7 @@ fn a_bad_layer_is_rejected_with_its_cause() {
 
 #[test]
 fn archives_of_other_tools_are_read() {
-    if !require(&["tar"]) {
+    if !require(Prerequisite::Containers(&["tar"])) {
         return;
     }
     let long = "n".repeat(150);
@@ -196,7 +196,7 @@ fn generate(rng: &mut StdRng, mut layer: Layer, dir: &str, linkable: &mut Vec<St
 
 #[test]
 fn generated_layers_unpack_as_with_umoci() {
-    if !require(&["umoci"]) {
+    if !require(Prerequisite::Containers(&["umoci"])) {
         return;
     }
     for seed in 0..std::env::var("TEPUI_LAYER_SEEDS").map_or(25, |seeds| seeds.parse().unwrap()) {

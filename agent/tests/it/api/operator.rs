@@ -9,6 +9,7 @@ use tepui_agent::LogLevelSetter;
 use tepui_proto::v1::TaskState as State;
 use tepui_proto::v1::agent::{Response, call::Type};
 use tepui_proto::{MediaType, recordio, wire};
+use tepui_testkit::{Prerequisite, require};
 
 use crate::fixture::{TestAgent, wait_for, wait_for_lines};
 use crate::mock_master::{Master, TEST_TIMEOUT, shell};
@@ -108,7 +109,7 @@ async fn every_read_call_responds_in_both_encodings() {
 
 #[tokio::test]
 async fn a_container_with_its_own_network_namespace_reports_its_traffic() {
-    if !crate::containers::namespaces::is_root() {
+    if !require(Prerequisite::Root) {
         return;
     }
     let master = Master::start().await;

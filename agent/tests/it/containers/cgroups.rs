@@ -6,10 +6,10 @@ use std::path::Path;
 use serde_json::{Value, json};
 use tepui_proto::resources::Resources;
 use tepui_proto::v1::{self, TaskState};
-use tepui_testkit::container_tools::require;
 use tepui_testkit::image::{BUSYBOX, TestImage};
+use tepui_testkit::{Prerequisite, require};
 
-use crate::containers::isolation::{cgroup_root, has_limits, skipped, with_resource};
+use crate::containers::isolation::{cgroup_root, has_limits, with_resource};
 use crate::fixture::{TestAgent, wait_for, wait_for_lines};
 use crate::mock_master::{Master, TEST_TIMEOUT, shell};
 
@@ -67,7 +67,7 @@ async fn statistics_report_the_kernels_accounting_and_limits() {
 
 #[tokio::test]
 async fn a_container_can_lower_its_process_limit_but_not_raise_it() {
-    if !require(&[BUSYBOX]) || !has_limits("process limits") {
+    if !require(Prerequisite::Containers(&[BUSYBOX])) || !has_limits("process limits") {
         return;
     }
     let (master, images) = (Master::start().await, tempfile::tempdir().unwrap());
@@ -90,9 +90,11 @@ async fn a_container_can_lower_its_process_limit_but_not_raise_it() {
 }
 
 #[tokio::test]
+#[ignore = "reclaims memory of the whole host; run by .ci/full qemu"]
 async fn requested_memory_survives_pressure_on_the_host() {
-    if std::env::var_os("TEPUI_DISPOSABLE_HOST").is_none() {
-        return skipped("reclaims memory of the whole host; run .ci/qemu");
+    let is_met = std::env::var_os("TEPUI_DISPOSABLE_HOST").is_some();
+    if !require(Prerequisite::Probed { what: "a disposable host (.ci/qemu)", is_met }) {
+        return;
     }
     let master = Master::start().await;
     let mut agent = TestAgent::start(&master).await;

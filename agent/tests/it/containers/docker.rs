@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tepui_agent::Config;
 use tepui_proto::v1::{self, TaskState as State};
-use tepui_testkit::container_tools::require;
 use tepui_testkit::image::{BUSYBOX, Layer, TestImage};
+use tepui_testkit::{Prerequisite, require};
 
 use crate::containers::nested::call;
 use crate::fixture::{TestAgent, wait_for_lines};
@@ -29,7 +29,7 @@ struct ImageAgent {
 
 impl ImageAgent {
     async fn start(image: impl FnOnce(TestImage) -> TestImage, change: fn(&mut Config)) -> Option<Self> {
-        let images = require(&[BUSYBOX]).then(|| tempfile::tempdir().unwrap())?;
+        let images = require(Prerequisite::Containers(&[BUSYBOX])).then(|| tempfile::tempdir().unwrap())?;
         image(TestImage::busybox()).write_layout(&images.path().join("app"), "latest");
         let master = Master::start().await;
         let agent = TestAgent::start_with(vec![master.address.clone()], |config| {

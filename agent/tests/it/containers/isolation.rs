@@ -1,5 +1,4 @@
-//! Tests of resource limits, users and cleanup of containers. Most need root and the host's cgroups. Without them they
-//! print a skip message, or fail if `TEPUI_CGROUPS_REQUIRED` is set.
+//! Tests of resource limits, users and cleanup of containers. Most need root and the host's cgroups.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -11,6 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tepui_agent::{Finding, FindingStatus, check_host};
 use tepui_proto::v1;
+use tepui_testkit::{Prerequisite, require};
 use v1::TaskState as State;
 use v1::r_limit_info::{RLimit, r_limit::Type as RLimitType};
 use v1::task_status::Reason;
@@ -31,23 +31,10 @@ pub(crate) fn cgroup_root(limits: &str) -> Option<PathBuf> {
     Path::new(path).parent().map(Path::to_path_buf)
 }
 
-/// Returns whether this kind of limit is available. If not, prints that the test is skipped.
+/// Returns whether this kind of limit is available. If not, reports a skip.
 pub(crate) fn has_limits(limits: &str) -> bool {
-    let found = is_root() && cgroup_root(limits).is_some();
-    if !found {
-        assert!(std::env::var_os("TEPUI_CGROUPS_REQUIRED").is_none(), "root and {limits} are required");
-        skipped(&format!("needs root and {limits}"));
-    }
-    found
-}
-
-#[expect(clippy::print_stdout, reason = "a test's output")]
-pub(crate) fn skipped(reason: &str) {
-    println!("skipped: {reason}");
-}
-
-fn is_root() -> bool {
-    nix::unistd::Uid::effective().is_root()
+    require(Prerequisite::Root)
+        && require(Prerequisite::Probed { what: limits, is_met: cgroup_root(limits).is_some() })
 }
 
 pub(crate) fn with_resource(task: v1::TaskInfo, name: &str, value: f64) -> v1::TaskInfo {
@@ -201,8 +188,7 @@ async fn a_detached_process_is_found_through_its_cgroup() {
 
 #[tokio::test]
 async fn a_command_runs_as_its_user_with_its_limits() {
-    if !is_root() {
-        skipped("needs root");
+    if !require(Prerequisite::Root) {
         return;
     }
     let master = Master::start().await;
@@ -339,8 +325,7 @@ async fn a_deleted_sandbox_or_endless_output_does_not_affect_other_tasks() {
 
 #[tokio::test]
 async fn a_task_that_listens_on_an_unallocated_port_is_killed() {
-    if std::process::Command::new("python3").arg("--version").output().is_err() {
-        skipped("needs python3");
+    if !require(Prerequisite::Python) {
         return;
     }
     let [allocated, of_task, foreign, executor_foreign] = [(); 4].map(|()| tepui_testkit::reserve_port());

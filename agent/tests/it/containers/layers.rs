@@ -1,8 +1,8 @@
 //! Test of an image's layers as a task sees them.
 
 use tepui_proto::v1::{self, TaskState};
-use tepui_testkit::container_tools::require;
 use tepui_testkit::image::{BUSYBOX, Compression, Layer, TestImage};
+use tepui_testkit::{Prerequisite, require};
 
 use crate::containers::namespaces::image_container;
 use crate::fixture::{TestAgent, wait_for_lines};
@@ -10,7 +10,7 @@ use crate::mock_master::{Master, shell};
 
 #[tokio::test]
 async fn a_task_sees_the_merged_layers_and_cannot_open_their_devices() {
-    if !require(&[BUSYBOX]) {
+    if !require(Prerequisite::Containers(&[BUSYBOX])) {
         return;
     }
     let (master, images) = (Master::start().await, tempfile::tempdir().unwrap());

@@ -1,5 +1,4 @@
-//! Tests of container namespaces: volumes, a private `/tmp`, a PID namespace, and images. The tests need root and print
-//! a skip message without it.
+//! Tests of container namespaces: volumes, a private `/tmp`, a PID namespace, and images. The tests need root.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -7,21 +6,13 @@ use std::path::Path;
 
 use sha2::{Digest, Sha256};
 use tepui_proto::v1;
+use tepui_testkit::{Prerequisite, require};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use v1::TaskState as State;
 use v1::volume::Mode;
 
 use crate::fixture::{TestAgent, wait_for};
 use crate::mock_master::{Master, TEST_TIMEOUT, shell};
-
-#[expect(clippy::print_stdout, reason = "a test's output")]
-pub(crate) fn is_root() -> bool {
-    let root = nix::unistd::Uid::effective().is_root();
-    if !root {
-        println!("skipped: needs root");
-    }
-    root
-}
 
 pub(crate) fn volume(host_path: &Path, at: &str, mode: Mode) -> v1::Volume {
     v1::Volume {
@@ -59,7 +50,7 @@ async fn read_stdout(agent: &TestAgent, task: &str) -> Vec<String> {
 
 #[tokio::test]
 async fn a_task_has_its_own_volumes_tmp_and_pid_namespace() {
-    if !is_root() {
+    if !require(Prerequisite::Root) {
         return;
     }
     let master = Master::start().await;
@@ -118,7 +109,7 @@ async fn a_task_has_its_own_volumes_tmp_and_pid_namespace() {
 
 #[tokio::test]
 async fn a_protected_agent_does_not_mount_a_sandbox_volume_through_a_symlink() {
-    if !is_root() {
+    if !require(Prerequisite::Root) {
         return;
     }
     let master = Master::start().await;
@@ -201,7 +192,7 @@ pub(crate) fn save_image(path: &Path) {
 
 #[tokio::test]
 async fn a_task_runs_in_its_image_without_modifying_it() {
-    if !is_root() {
+    if !require(Prerequisite::Root) {
         return;
     }
     let images = tempfile::tempdir().unwrap();
@@ -264,7 +255,7 @@ async fn a_task_runs_in_its_image_without_modifying_it() {
 
 #[tokio::test]
 async fn a_command_cannot_write_to_a_read_only_persistent_volume() {
-    if !is_root() {
+    if !require(Prerequisite::Root) {
         return;
     }
     let master = Master::start().await;
@@ -283,7 +274,7 @@ async fn a_command_cannot_write_to_a_read_only_persistent_volume() {
 
 #[tokio::test]
 async fn unused_images_are_removed_on_a_full_disk() {
-    if !is_root() {
+    if !require(Prerequisite::Root) {
         return;
     }
     let images = tempfile::tempdir().unwrap();

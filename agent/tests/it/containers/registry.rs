@@ -11,9 +11,9 @@ use base64::prelude::*;
 use serde_json::json;
 use tepui_agent::Config;
 use tepui_proto::v1::{self, TaskState as State};
-use tepui_testkit::container_tools::require;
 use tepui_testkit::image::{BUSYBOX, Compression, Layer, TestImage, digest};
 use tepui_testkit::registry::{Access, LOGIN, PROGRAM, Registry};
+use tepui_testkit::{Prerequisite, require};
 use tokio_util::sync::CancellationToken;
 
 use crate::fixture::{TestAgent, wait_for};
@@ -135,7 +135,7 @@ impl Cluster {
 
 #[tokio::test]
 async fn tags_digests_and_indexes_are_pulled_and_then_start_without_the_registry() {
-    if !require(&[PROGRAM, "curl", BUSYBOX]) {
+    if !require(Prerequisite::Containers(&[PROGRAM, "curl", BUSYBOX])) {
         return;
     }
     let registry = Registry::start(Access::Open);
@@ -168,7 +168,7 @@ async fn tags_digests_and_indexes_are_pulled_and_then_start_without_the_registry
 
 #[tokio::test]
 async fn a_private_image_needs_credentials_even_when_it_is_cached() {
-    if !require(&[PROGRAM, "curl", BUSYBOX]) {
+    if !require(Prerequisite::Containers(&[PROGRAM, "curl", BUSYBOX])) {
         return;
     }
     let (registry, file) = (Registry::start(Access::Password), tempfile::NamedTempFile::new().unwrap());
@@ -199,7 +199,7 @@ async fn a_private_image_needs_credentials_even_when_it_is_cached() {
 
 #[tokio::test]
 async fn a_private_ca_must_be_configured() {
-    if !require(&[PROGRAM, "curl", "openssl", BUSYBOX]) {
+    if !require(Prerequisite::Containers(&[PROGRAM, "curl", "openssl", BUSYBOX])) {
         return;
     }
     let arguments = "req -x509 -newkey ed25519 -nodes -keyout - -subj /CN=registry \
@@ -216,7 +216,7 @@ async fn a_private_ca_must_be_configured() {
 
 #[tokio::test]
 async fn transient_errors_are_retried_and_the_cache_serves_only_what_the_registry_would() {
-    if !require(&[BUSYBOX]) {
+    if !require(Prerequisite::Containers(&[BUSYBOX])) {
         return;
     }
     let (mock, private) = (MockRegistry::start("127.0.0.1").await, image("private"));
@@ -242,7 +242,7 @@ async fn transient_errors_are_retried_and_the_cache_serves_only_what_the_registr
 
 #[tokio::test]
 async fn a_download_is_shared_resumed_and_stopped_with_its_last_task() {
-    if !require(&[BUSYBOX]) {
+    if !require(Prerequisite::Containers(&[BUSYBOX])) {
         return;
     }
     let (mock, image, reset) =
@@ -266,7 +266,7 @@ async fn a_download_is_shared_resumed_and_stopped_with_its_last_task() {
 
 #[tokio::test]
 async fn a_pull_starts_again_after_an_agent_restart() {
-    if !require(&[BUSYBOX]) {
+    if !require(Prerequisite::Containers(&[BUSYBOX])) {
         return;
     }
     let (mock, image) = (MockRegistry::start("127.0.0.1").await, image("again"));
@@ -280,7 +280,7 @@ async fn a_pull_starts_again_after_an_agent_restart() {
 
 #[tokio::test]
 async fn bad_images_and_responses_fail_the_task_and_leave_nothing() {
-    if !require(&[]) {
+    if !require(Prerequisite::Containers(&[])) {
         return;
     }
     let (mock, unlisted) = (MockRegistry::start("127.0.0.1").await, MockRegistry::start("127.0.0.2").await);
@@ -322,7 +322,7 @@ async fn bad_images_and_responses_fail_the_task_and_leave_nothing() {
 
 #[tokio::test]
 async fn the_image_directory_comes_first_then_mirrors_then_the_registry() {
-    if !require(&[BUSYBOX]) {
+    if !require(Prerequisite::Containers(&[BUSYBOX])) {
         return;
     }
     let (origin, mirror) = (MockRegistry::start("127.0.0.1").await, MockRegistry::start("127.0.0.1").await);
@@ -358,7 +358,7 @@ async fn the_image_directory_comes_first_then_mirrors_then_the_registry() {
 
 #[tokio::test]
 async fn a_full_cache_evicts_the_least_recently_used_image_but_none_in_use() {
-    if !require(&[BUSYBOX]) {
+    if !require(Prerequisite::Containers(&[BUSYBOX])) {
         return;
     }
     let mock = MockRegistry::start("127.0.0.1").await;

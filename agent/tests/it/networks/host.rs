@@ -10,8 +10,8 @@ use nix::sched::{CloneFlags, unshare};
 use serde_json::{Value, json};
 use tepui_agent::Config;
 use tepui_proto::v1::{self, TaskState as State};
-use tepui_testkit::container_tools::require;
 use tepui_testkit::image::{BUSYBOX, TestImage};
+use tepui_testkit::{Prerequisite, require};
 
 use crate::fixture::TestAgent;
 use crate::mock_master::Master;
@@ -30,7 +30,7 @@ echo "$input" | /usr/lib/cni/$plugin
 
 /// Runs a test on a thread with new namespaces, which its agents and their plugins inherit.
 pub(super) fn run_isolated(test: impl AsyncFnOnce(&Path) + Send) {
-    if !require(&["/usr/lib/cni/bridge", "iptables-save", "ip", BUSYBOX]) {
+    if !require(Prerequisite::Containers(&["/usr/lib/cni/bridge", "iptables-save", "ip", BUSYBOX])) {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

@@ -11,6 +11,7 @@ use nix::unistd::{Pid, Uid};
 use tempfile::TempDir;
 use tepui_agent::GroupTask;
 use tepui_proto::v1;
+use tepui_testkit::require_found;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use v1::TaskState as State;
@@ -26,10 +27,7 @@ impl SmallDisk {
         let dir = tempfile::tempdir().unwrap();
         let size = format!("size={megabytes}m");
         let mounted = mount(Some("tmpfs"), dir.path(), Some("tmpfs"), MsFlags::empty(), Some(size.as_str()));
-        if !Uid::effective().is_root() || mounted.is_err() {
-            eprintln!("skipped: mounting a small tmpfs needs root and permission to mount");
-            return None;
-        }
+        require_found("the right to mount", mounted.ok())?;
         Some(Self(dir))
     }
 }

@@ -12,6 +12,7 @@ use axum::extract::{Request, State as Shared};
 use axum::http::StatusCode;
 use sha2::{Digest, Sha256};
 use tepui_proto::v1;
+use tepui_testkit::{Prerequisite, require};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use v1::TaskState as State;
@@ -123,7 +124,7 @@ async fn a_failed_fetch_fails_its_task_with_the_reason() {
         ("/no/such/file".to_owned(), "No such file"),
         ("hdfs://h/x".to_owned(), "'hdfs'"),
     ];
-    if nix::unistd::Uid::effective().is_root() {
+    if require(Prerequisite::Root) {
         bad.push((secret.display().to_string(), "denied"));
     }
     for (launch_seq, (address, expected)) in (1..).zip(bad) {
@@ -237,7 +238,7 @@ async fn a_file_larger_than_the_cache_bypasses_it() {
 /// Output files are opened with the task's privileges, even if an archive put a symlink there before the start.
 #[tokio::test]
 async fn a_symlink_at_stdout_cannot_open_another_users_file() {
-    if !nix::unistd::Uid::effective().is_root() {
+    if !require(Prerequisite::Root) {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

@@ -12,21 +12,21 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use tepui_proto::v1::TaskState as State;
+use tepui_testkit::{Prerequisite, require};
 
-use crate::containers::isolation::skipped;
 use crate::fixture::{TestAgent, wait_for_lines, wrap_shim_command};
 use crate::mock_master::{Master, shell};
 use crate::tasks::fetcher::{RAW_RESPONSE, uri, with_uris};
 
 /// Returns a key and a self-signed certificate for this IP address, as PEM.
-fn identity(name: &str, ip: &str) -> Option<Vec<u8>> {
+fn identity(name: &str, ip: &str) -> Vec<u8> {
     let arguments = format!(
         "req -x509 -newkey ed25519 -nodes -keyout - -subj /CN={name} \
          -addext subjectAltName=IP:{ip} -addext basicConstraints=CA:FALSE"
     );
-    let output = Command::new("openssl").args(arguments.split(' ')).output().ok()?;
+    let output = Command::new("openssl").args(arguments.split(' ')).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Some(output.stdout)
+    output.stdout
 }
 
 /// Serves one request for a file and returns its URL.
@@ -48,10 +48,12 @@ fn serve(identity: &[u8]) -> String {
 
 #[tokio::test]
 async fn files_are_fetched_only_from_servers_with_trusted_certificates() {
+    if !require(Prerequisite::Program("openssl")) {
+        return;
+    }
+
     let all = [("good", "127.0.0.1"), ("unknown", "127.0.0.1"), ("other", "192.0.2.1")];
-    let [Some(good), Some(unknown), Some(other)] = all.map(|(name, ip)| identity(name, ip)) else {
-        return skipped("needs openssl");
-    };
+    let [good, unknown, other] = all.map(|(name, ip)| identity(name, ip));
     let trusted = tempfile::NamedTempFile::new().unwrap();
     fs::write(&trusted, [&good[..], &other].concat()).unwrap();
     // The fetch helper runs as the task's user.

@@ -4,6 +4,7 @@ use serde_json::json;
 use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1::TaskState as State;
 use tepui_testkit::image::{BUSYBOX, TestImage};
+use tepui_testkit::{Prerequisite, require};
 
 use crate::fixture::{TestAgent, wait_for, wait_for_lines};
 use crate::mock_master::{Master, framework, shell};
@@ -59,7 +60,7 @@ async fn a_command_that_ignores_sigterm_is_killed_with_all_its_descendants() {
 #[tokio::test]
 async fn the_grace_period_outlasts_the_shell() {
     for pid_namespace in [false, true] {
-        if pid_namespace && !tepui_testkit::container_tools::require(&[]) {
+        if pid_namespace && !require(Prerequisite::Containers(&[])) {
             continue;
         }
         let master = Master::start().await;
@@ -94,7 +95,7 @@ async fn the_grace_period_outlasts_the_shell() {
 
 #[tokio::test]
 async fn the_workers_of_a_docker_container_are_signalled_after_its_command_exits() {
-    if !tepui_testkit::container_tools::require(&[BUSYBOX]) {
+    if !require(Prerequisite::Containers(&[BUSYBOX])) {
         return;
     }
     let images = tempfile::tempdir().unwrap();

@@ -3,9 +3,10 @@
 use std::fs;
 
 use tepui_proto::v1;
+use tepui_testkit::{Prerequisite, require};
 use v1::TaskState as State;
 
-use crate::containers::namespaces::{container, host_program_volumes, image_container, is_root, save_image};
+use crate::containers::namespaces::{container, host_program_volumes, image_container, save_image};
 use crate::fixture::{TestAgent, wait_for_lines};
 use crate::mock_master::{Master, shell};
 
@@ -78,7 +79,7 @@ async fn an_unusable_secret_fails_the_task() {
 
 #[tokio::test]
 async fn a_task_with_an_image_has_its_secret_files() {
-    if !is_root() {
+    if !require(Prerequisite::Root) {
         return;
     }
     let (master, images) = (Master::start().await, tempfile::tempdir().unwrap());

@@ -12,6 +12,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tepui_agent::{Config, GroupTask};
 use tepui_proto::v1;
+use tepui_testkit::{Prerequisite, require};
 use tokio::sync::mpsc;
 use v1::TaskState as State;
 use v1::task_status::Reason;
@@ -19,7 +20,7 @@ use v1::volume::source::{self, sandbox_path};
 use v1::volume::{Mode, Source};
 
 use crate::containers::isolation::{cgroup_root, has_limits, with_resource};
-use crate::containers::namespaces::{host_program_volumes, image_container, is_root, save_image, volume};
+use crate::containers::namespaces::{host_program_volumes, image_container, save_image, volume};
 use crate::containers::nested::call;
 use crate::fixture::{TestAgent, wait_for, wait_for_lines};
 use crate::mock_executor;
@@ -181,7 +182,7 @@ fn to_json(id: &v1::ContainerId) -> Value {
 
 #[tokio::test]
 async fn a_group_task_with_an_image_and_shared_volumes_survives_an_agent_restart() {
-    if !is_root() {
+    if !require(Prerequisite::Root) {
         return;
     }
     let mut pod = Pod::start().await;
@@ -232,7 +233,7 @@ async fn a_group_task_with_an_image_and_shared_volumes_survives_an_agent_restart
 
 #[tokio::test]
 async fn a_group_task_with_an_image_is_killed_or_rejected_like_any_other() {
-    if !is_root() {
+    if !require(Prerequisite::Root) {
         return;
     }
     let pod = Pod::start().await;
@@ -270,7 +271,7 @@ async fn a_group_task_with_an_image_is_killed_or_rejected_like_any_other() {
 
 #[tokio::test]
 async fn a_check_that_dies_with_its_task_is_not_a_failure() {
-    if !is_root() {
+    if !require(Prerequisite::Root) {
         return;
     }
     let pod = Pod::start().await;
@@ -282,7 +283,7 @@ async fn a_check_that_dies_with_its_task_is_not_a_failure() {
 
 #[tokio::test]
 async fn a_group_task_cannot_write_to_a_read_only_volume() {
-    if !is_root() {
+    if !require(Prerequisite::Root) {
         return;
     }
     let pod = Pod::start_for(mock_executor::task("first", "pod", "exec sleep 1000")).await;
@@ -326,7 +327,7 @@ async fn a_group_task_cannot_write_to_a_read_only_volume() {
 /// The task that creates the symlink sees the image's root, but the shim that would follow it sees the host.
 #[tokio::test]
 async fn a_symlink_cannot_redirect_output_out_of_an_image() {
-    if !is_root() {
+    if !require(Prerequisite::Root) {
         return;
     }
     let pod = Pod::start().await;
@@ -345,7 +346,7 @@ async fn a_symlink_cannot_redirect_output_out_of_an_image() {
 
 #[tokio::test]
 async fn a_symlink_cannot_redirect_a_mount_out_of_an_image() {
-    if !is_root() {
+    if !require(Prerequisite::Root) {
         return;
     }
     let pod = Pod::start().await;
@@ -367,7 +368,7 @@ async fn a_symlink_cannot_redirect_a_mount_out_of_an_image() {
 
 #[tokio::test]
 async fn nested_containers_are_removed_if_their_executor_died_while_the_agent_was_down() {
-    if !is_root() {
+    if !require(Prerequisite::Root) {
         return;
     }
     let mut pod = Pod::start().await;
@@ -394,7 +395,7 @@ async fn nested_containers_are_removed_if_their_executor_died_while_the_agent_wa
 /// resources.
 #[tokio::test]
 async fn an_executor_of_an_older_version_can_launch_tasks_with_images() {
-    if !is_root() {
+    if !require(Prerequisite::Root) {
         return;
     }
     let pod = Pod::start().await;

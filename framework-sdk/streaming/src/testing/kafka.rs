@@ -1,7 +1,6 @@
 //! Kafka brokers for tests: the client library's fake broker, or Apache Kafka.
 //!
-//! If `.ci/kafka` has not installed Apache Kafka, its tests are skipped with a message, unless `TEPUI_KAFKA_REQUIRED`
-//! is `1`.
+//! If `.ci/kafka` has not installed Apache Kafka, its tests are reported as skipped.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;

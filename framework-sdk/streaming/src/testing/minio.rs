@@ -1,6 +1,6 @@
 //! MinIO server for tests, with one bucket.
 //!
-//! If MinIO is not installed, its tests are skipped with a message, unless `TEPUI_MINIO_REQUIRED` is `1`.
+//! If MinIO is not installed, its tests are reported as skipped.
 
 use std::fs::{self, File};
 use std::io;
@@ -9,7 +9,7 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
-use tepui_testkit::child_process;
+use tepui_testkit::{child_process, require_found};
 
 use crate::language::job::{Job, edit};
 use crate::storage::{Disk, StorageLocation};
@@ -32,12 +32,7 @@ impl Minio {
 
     /// Starts a server and waits until it is ready. Returns `None` if MinIO is not installed.
     pub fn start(tls: bool) -> Option<Self> {
-        let Some(program) = find_minio() else {
-            let required = std::env::var("TEPUI_MINIO_REQUIRED").is_ok_and(|value| value == "1");
-            assert!(!required, "MinIO is required and not installed");
-            println!("skipped: MinIO is not installed; .ci/minio installs it");
-            return None;
-        };
+        let program = require_found("MinIO (.ci/minio)", find_minio())?;
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("data/streams")).unwrap();
         fs::write(dir.path().join("ca.pem"), include_str!("tls/ca.pem")).unwrap();

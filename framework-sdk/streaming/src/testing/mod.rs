@@ -10,6 +10,8 @@ mod postgres;
 
 use std::path::Path;
 
+use tepui_testkit::{Prerequisite, require};
+
 pub use kafka::{Apache, Broker};
 pub use minio::Minio;
 pub use postgres::Postgres;
@@ -19,12 +21,12 @@ pub const EACH_ONCE: &str = tepui_testkit::EACH_ONCE;
 
 /// Recounts the `records` or `sums` in a sink's directory with an independent program; `None` without `python3`.
 pub fn recount(what: &str, dir: &Path, partitions: u64, last: u64) -> Option<String> {
-    tepui_testkit::recount(what, dir, partitions, last)
+    require(Prerequisite::Python).then(|| tepui_testkit::recount(what, dir, partitions, last))
 }
 
 /// Recounts the rows of one partition that were read from a table or a topic.
 pub fn recount_lines(what: &str, lines: &[String], last: u64) -> Option<String> {
-    tepui_testkit::recount_lines(what, lines, last)
+    require(Prerequisite::Python).then(|| tepui_testkit::recount_lines(what, lines, last))
 }
 
 /// Returns the seeds to run. `TEPUI_STREAM_SEEDS=1000` sets their number, and `TEPUI_STREAM_SEED=7` selects one.

@@ -1,6 +1,6 @@
 //! PostgreSQL server for tests.
 //!
-//! If PostgreSQL is not installed, its tests are skipped with a message, unless `TEPUI_POSTGRES_REQUIRED` is `1`.
+//! If PostgreSQL is not installed, its tests are reported as skipped.
 
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, User, geteuid};
 use tempfile::TempDir;
+use tepui_testkit::{Prerequisite, find_postgres_dir, find_program, require, require_found};
 use tokio::task::JoinSet;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
@@ -27,10 +28,11 @@ pub struct Postgres {
 impl Postgres {
     /// Starts a server and waits until it is ready. Returns `None` if PostgreSQL is not installed.
     pub async fn start() -> Option<Self> {
-        let Some(bin_dir) = find_bin_dir() else {
-            report_missing("PostgreSQL");
+        if !require(Prerequisite::Postgres) {
             return None;
-        };
+        }
+
+        let bin_dir = find_postgres_dir()?;
         let dir = tempfile::tempdir().unwrap();
         if let Some(user) = unprivileged_user() {
             std::os::unix::fs::chown(dir.path(), Some(user.uid.as_raw()), Some(user.gid.as_raw())).unwrap();
@@ -85,12 +87,8 @@ impl Postgres {
     /// Starts `pgbouncer` in transaction mode and returns its connection string, or `None` if it is not installed. It
     /// rotates its sessions, so that consecutive transactions of a client run in different ones.
     pub async fn start_pooler(&mut self) -> Option<String> {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let dirs = std::env::split_paths(&path).chain(["/usr/sbin".into()]);
-        let Some(program) = dirs.map(|dir| dir.join("pgbouncer")).find(|file| file.is_file()) else {
-            report_missing("PgBouncer");
-            return None;
-        };
+        let program = find_program("pgbouncer").or_else(|| find_program("/usr/sbin/pgbouncer"));
+        let program = require_found("PgBouncer (.ci/postgres)", program)?;
 
         let port = tepui_testkit::reserve_port();
         let config = format!(
@@ -199,12 +197,6 @@ impl Drop for Postgres {
     }
 }
 
-fn report_missing(program: &str) {
-    let required = std::env::var("TEPUI_POSTGRES_REQUIRED").is_ok_and(|value| value == "1");
-    assert!(!required, "{program} is required and not installed");
-    println!("skipped: {program} is not installed");
-}
-
 async fn connect(url: &str) -> Result<(Client, JoinSet<()>), tokio_postgres::Error> {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
     let mut running = JoinSet::new();
@@ -215,15 +207,4 @@ async fn connect(url: &str) -> Result<(Client, JoinSet<()>), tokio_postgres::Err
 fn unprivileged_user() -> Option<User> {
     let named = |name| User::from_name(name).ok().flatten();
     geteuid().is_root().then(|| named("postgres").or_else(|| named("nobody")).unwrap())
-}
-
-/// Finds the directory with `postgres`: on the `PATH`, or else the newest version in Debian's location outside it.
-fn find_bin_dir() -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut dirs: Vec<PathBuf> = std::env::split_paths(&path).collect();
-    let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
-    let mut versions: Vec<PathBuf> = versions.map(|version| version.path().join("bin")).collect();
-    versions.sort_by_key(|dir| dir.parent().and_then(Path::file_name)?.to_str()?.parse::<u32>().ok());
-    dirs.extend(versions.into_iter().rev());
-    dirs.into_iter().find(|dir| dir.join("postgres").is_file() && dir.join("initdb").is_file())
 }

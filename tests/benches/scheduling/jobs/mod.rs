@@ -8,12 +8,12 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use tepui::cluster::{CLUSTER_VARIABLE, LocalCluster, Options, find_processes};
-use tepui_testkit::peak_rss;
+use tepui_testkit::{find_program, peak_rss};
 use tokio::process::Command;
 
 use self::nomad::NomadCluster;
 use crate::benches::{Figure, Settings};
-use crate::harness::{self, TestCluster, eventually, find_peer};
+use crate::harness::{self, TestCluster, eventually};
 
 const TASKS: usize = 1000;
 const WEB_SERVER: &str = "exec python3 -m http.server -b 127.0.0.1";
@@ -22,7 +22,7 @@ const WEB_SERVER: &str = "exec python3 -m http.server -b 127.0.0.1";
 pub(crate) async fn compare(settings: &Settings) -> Result<Vec<Figure>> {
     let test = start_cluster(settings).await?;
     let cluster = &test.cluster;
-    let nomad = match find_peer("nomad") {
+    let nomad = match find_program("nomad") {
         Some(program) => Some(NomadCluster::start(&program, cluster.dir()).await?),
         None => None,
     };

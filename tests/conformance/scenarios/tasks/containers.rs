@@ -11,6 +11,7 @@ use tepui_proto::v1::TaskState;
 use tepui_proto::v1::command_info::Uri;
 use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::volume;
+use tepui_testkit::{Prerequisite, require};
 use tokio::net::TcpListener;
 
 use super::executors::launch_task_group;
@@ -247,7 +248,8 @@ pub(crate) async fn checks(cx: &mut Context) -> anyhow::Result<()> {
 }
 
 pub(crate) async fn limits(cx: &mut Context) -> anyhow::Result<()> {
-    if !nix::unistd::Uid::effective().is_root() || !std::path::Path::new("/sys/fs/cgroup").exists() {
+    let is_met = std::path::Path::new("/sys/fs/cgroup").exists();
+    if !require(Prerequisite::Root) || !require(Prerequisite::Probed { what: "cgroups", is_met }) {
         anyhow::bail!(Skipped("resource limits require root and cgroups".to_owned()));
     }
     let mut framework = cx.subscribe(info("limits")).await?;

@@ -7,6 +7,7 @@ use nix::unistd::Pid;
 use tepui_proto::v1;
 use tepui_proto::v1::TaskState;
 use tepui_proto::v1::task_status::{Reason, Source};
+use tepui_testkit::{Prerequisite, require};
 
 use super::containers::default_executor;
 use super::executors::launch_task_group;
@@ -281,7 +282,7 @@ pub(crate) async fn commands(cx: &mut Context) -> anyhow::Result<()> {
     let ids: Vec<&str> = ids.lines().collect();
     anyhow::ensure!(ids.starts_with(&["varied", &framework.id, offer.agent_id.as_str()]), "{ids:?}");
     anyhow::ensure!(ids.get(3).is_some_and(|sandbox| std::path::Path::new(sandbox).is_dir()), "{ids:?}");
-    if nix::unistd::Uid::effective().is_root() {
+    if require(Prerequisite::Root) {
         let by = |user: &str, line: &str| v1::CommandInfo { user: Some(user.to_owned()), ..shell(line) };
         framework.decline_all(0.0).await?;
         let offer = framework.offer_with_cpus(0.2).await?;

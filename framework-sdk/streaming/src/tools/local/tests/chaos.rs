@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex};
 use krafka::Record;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use tepui_testkit::{EACH_ONCE, Prerequisite, recount_lines, require};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 
@@ -28,7 +29,7 @@ use crate::runtime::driver::{EngineError, Point, Probe, Stopped};
 use crate::storage::Disk;
 use crate::storage::backends::cluster::memory::MemoryStore;
 use crate::storage::register::{RegisterStore, TABLE_KEY};
-use crate::testing::{Apache, Broker, EACH_ONCE, Minio, Postgres as Server, recount_lines, seeds};
+use crate::testing::{Apache, Broker, Minio, Postgres as Server, seeds};
 use crate::tools::local::{MemoryRegister, published_files, run_generation};
 
 const MAX_GENERATIONS: u32 = 12;
@@ -441,13 +442,17 @@ fn assert_exactly_once(reports: Vec<(u64, SeedReport)>) -> (u32, u64) {
 /// Panics unless both recounts report an error that contains `expected`. A seed does not determine who wins a race, so
 /// this tries seeds until one fails.
 async fn assert_recount_fails(scenario: Scenario, expected: &str) {
+    if !require(Prerequisite::Python) {
+        return;
+    }
+
     for first in (0..400).step_by(10) {
         let reports =
             run_seeds(first..first + 10, scenario.clone()).await.into_iter().map(|(_, report)| report);
         let wrong =
             reports.filter(|report| report.recount.as_ref().is_some_and(|found| found.contains(expected)));
         let passed: Vec<_> = wrong.filter_map(|report| report.pass_through).collect();
-        for verdict in passed.iter().filter_map(|(lines, last)| recount_lines("records", lines, *last)) {
+        for verdict in passed.iter().map(|(lines, last)| recount_lines("records", lines, *last)) {
             assert!(verdict != EACH_ONCE && verdict.contains(expected), "{verdict}");
         }
         if !passed.is_empty() {

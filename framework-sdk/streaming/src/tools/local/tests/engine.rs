@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use tempfile::TempDir;
+use tepui_testkit::{EACH_ONCE, Prerequisite, recount_lines, require};
 use toml::Value;
 
 use crate::language::job::{Job, edit};
 use crate::runtime::driver::{EngineError, Point, Probe, Stopped};
 use crate::storage::Disk;
 use crate::storage::register::{Register, RegisterStore};
-use crate::testing::{EACH_ONCE, recount_lines};
 use crate::tools::local::{JOB, MemoryRegister, published_files, run_generation};
 
 /// Probe that calls a function at every point. Returning `true` stops the engine.
@@ -343,6 +343,10 @@ async fn a_far_future_event_time_is_a_bad_record_and_makes_no_record_late() {
 /// Negative control: a batch that is replanned after a crash has different records under the same number.
 #[tokio::test]
 async fn without_the_durable_plan_dead_letters_are_duplicated() {
+    if !require(Prerequisite::Python) {
+        return;
+    }
+
     for plan_is_kept in [true, false] {
         let fixture = Fixture::new();
         // No event time can be parsed, so every record is a dead letter.
@@ -368,9 +372,8 @@ async fn without_the_durable_plan_dead_letters_are_duplicated() {
         };
         let numbers: Vec<String> = letters.lines().map(number).collect();
         assert_eq!(numbers.len() > 40, !plan_is_kept, "{letters}");
-        if let Some(verdict) = recount_lines("records", &numbers, 40) {
-            assert!(if plan_is_kept { verdict == EACH_ONCE } else { verdict.contains("twice") }, "{verdict}");
-        }
+        let verdict = recount_lines("records", &numbers, 40);
+        assert!(if plan_is_kept { verdict == EACH_ONCE } else { verdict.contains("twice") }, "{verdict}");
     }
 }
 

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value as Json;
+use tepui_testkit::require_found;
 
 use super::generator::{Generator, Query};
 use crate::language::job::Job;
@@ -129,9 +130,11 @@ async fn compare(dir: &Path, index: usize, query: &Query) -> anyhow::Result<usiz
 }
 
 #[tokio::test]
+#[ignore = "needs DuckDB; run by .ci/full sql"]
 async fn generated_queries_agree_with_duckdb() {
-    let Some(program) = std::env::var_os("TEPUI_DUCKDB") else {
-        println!("skipped: TEPUI_DUCKDB is not set; `.ci/full sql` installs DuckDB and runs this test");
+    let Some(program) =
+        require_found("DuckDB in TEPUI_DUCKDB (.ci/duckdb)", std::env::var_os("TEPUI_DUCKDB"))
+    else {
         return;
     };
     let setting =
