@@ -7,10 +7,11 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
+use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -113,7 +114,7 @@ pub(crate) fn sweep(
     let frameworks = || entries(&layout.sandboxes()).flat_map(|agent| entries(&agent.join("frameworks")));
     // Iterate lazily: each command has an executor directory, and many thousands may be waiting for collection.
     let executors = Mutex::new(frameworks().flat_map(|framework| entries(&framework.join("executors"))));
-    let next = || executors.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let next = || lock(&executors).next();
     let (removed, failed) = (AtomicU64::new(0), AtomicU64::new(0));
     let work = || {
         while let Some(executor) = next() {

@@ -23,12 +23,13 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use nix::fcntl::OFlag;
 use tepui_agent_core::VolumeName;
+use tepui_std_ext::sync::{lock, read_lock, write_lock};
 
 use crate::Error;
 
@@ -135,21 +136,19 @@ impl Layout {
     /// Prevents the removal of framework directories while a sandbox is created under them. Blocking.
     pub(crate) fn lock_parents_shared(&self) -> RwLockReadGuard<'_, ()> {
         // Poisoning is harmless: the lock guards directories, not data.
-        self.parents_lock.read().unwrap_or_else(PoisonError::into_inner)
+        read_lock(&self.parents_lock)
     }
 
     /// Locks a directory from [`Layout::runs`]. Required to create or remove it, its parent or its `latest` symlink.
     /// Blocking.
     pub(crate) fn lock_runs(&self, runs: &Path) -> MutexGuard<'_, ()> {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(runs);
-        self.runs[usize::from(hash.to_le_bytes()[0]) % self.runs.len()]
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.runs[usize::from(hash.to_le_bytes()[0]) % self.runs.len()])
     }
 
     /// Takes the lock that is required to remove framework directories. Blocking.
     pub(crate) fn lock_parents_exclusive(&self) -> RwLockWriteGuard<'_, ()> {
-        self.parents_lock.write().unwrap_or_else(PoisonError::into_inner)
+        write_lock(&self.parents_lock)
     }
 
     pub(crate) fn meta(&self) -> PathBuf {

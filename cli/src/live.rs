@@ -3,7 +3,7 @@
 //! Fails over to the next master when the connection is lost. Objects are opaque JSON, keyed by kind and ID.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -11,6 +11,7 @@ use futures::StreamExt;
 use serde_json::Value;
 use tepui_sdk::ClientConfig;
 use tepui_sdk::transport::{Opened, Request, Transport};
+use tepui_std_ext::sync::lock;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -59,7 +60,7 @@ impl LiveView {
 
     /// Calls `read` with the current objects.
     pub fn read<T>(&self, read: impl FnOnce(&Objects) -> T) -> T {
-        read(&self.objects.lock().unwrap_or_else(PoisonError::into_inner))
+        read(&lock(&self.objects))
     }
 
     /// Returns one object, if it exists.
@@ -130,7 +131,7 @@ impl EventReader {
             "snapshot-begin" => self.snapshot = Some(Objects::new()),
             "ready" => {
                 if let Some(snapshot) = self.snapshot.take() {
-                    *self.objects.lock().unwrap_or_else(PoisonError::into_inner) = snapshot;
+                    *lock(&self.objects) = snapshot;
                 }
             }
             "object" => {
@@ -142,12 +143,7 @@ impl EventReader {
                 let object = message["object"].take();
                 match &mut self.snapshot {
                     Some(snapshot) => put(snapshot, kind, id, object),
-                    None => put(
-                        &mut self.objects.lock().unwrap_or_else(PoisonError::into_inner),
-                        kind,
-                        id,
-                        object,
-                    ),
+                    None => put(&mut lock(&self.objects), kind, id, object),
                 }
             }
             _heartbeat_or_newer => return Ok(()),

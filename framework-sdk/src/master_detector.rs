@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use tepui_std_ext::sync::lock;
 use thiserror::Error;
 use tokio::time::Instant;
 use tracing::debug;
@@ -309,7 +310,7 @@ impl MasterDetector {
     }
 
     fn state<T>(&self, with: impl FnOnce(&mut DetectorState) -> T) -> T {
-        with(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        with(&mut lock(&self.state))
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Router;
@@ -21,6 +21,7 @@ use tepui_proto::tepui::masters::News;
 use tepui_proto::tepui::scheduler::Answer;
 use tepui_proto::tepui::scheduler::answer::Outcome;
 use tepui_proto::wire::{self, WireMessage};
+use tepui_std_ext::sync::lock;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -274,10 +275,6 @@ impl Shared {
 
 fn event_of(kind: event::Type) -> Event {
     Event { r#type: Some(kind as i32), ..Event::default() }
-}
-
-fn lock(shared: &Master) -> MutexGuard<'_, Shared> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn hang_if_frozen(

@@ -4,9 +4,10 @@
 //! masters and few paths.
 
 use std::str::FromStr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use reqwest::Url;
+use tepui_std_ext::sync::lock;
 
 /// Cache capacity. The cache is cleared when it is full.
 const CAPACITY: usize = 32;
@@ -27,7 +28,7 @@ impl UrlCache {
     /// # Errors
     /// Returns the parse error if the URL is invalid.
     pub(crate) fn get(&self, scheme: &str, address: &str, path: &str) -> Result<Url, <Url as FromStr>::Err> {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = lock(&self.0);
         if let Some(entry) = entries.iter().find(|entry| entry.path == path && entry.address == address) {
             return Ok(entry.url.clone());
         }

@@ -6,12 +6,13 @@
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use openraft::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use tepui_std_ext::sync::{get_unshared, lock};
 
 use crate::disk::snapshot_policy::{AppliedCounts, SnapshotTrigger};
 use crate::env::priority;
@@ -171,10 +172,6 @@ enum EntryOutcome {
     Stale,
 }
 
-fn lock(machine: &Mutex<Box<dyn DynStateMachine>>) -> MutexGuard<'_, Box<dyn DynStateMachine>> {
-    machine.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     type SnapshotData = SnapshotFile;
     type SnapshotBuilder = SnapshotBuilder;
@@ -261,7 +258,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let frozen = self.frozen.get_mut().unwrap_or_else(PoisonError::into_inner).take();
+        let frozen = get_unshared(&mut self.frozen).take();
         let frozen = frozen.ok_or_else(|| io::Error::other("this snapshot was already written"))?;
         let header = SnapshotHeader {
             cluster_id: self.cluster_id.clone(),

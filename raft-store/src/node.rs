@@ -5,11 +5,12 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use openraft::SnapshotPolicy;
+use tepui_std_ext::sync::lock;
 use tepui_tls::Tls;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
@@ -262,7 +263,7 @@ impl Node {
     }
 
     fn stop_runtime(&self) {
-        let runtime = self.runtime.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let runtime = lock(&self.runtime).take();
         if let Some(runtime) = runtime {
             runtime.shutdown_background();
         }

@@ -2,11 +2,12 @@
 //!
 //! A replica gets the commit index from the leader, then waits until it has applied the log up to that index.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{LinearizerOption, ReadPolicy, ServerState};
+use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
 
 use crate::error::ReadError;
@@ -81,7 +82,7 @@ impl StalenessTracker {
 
     /// Records that the leader's commit index was `committed` at `now`, while this replica had applied up to `applied`.
     pub(crate) fn record_commit_index(&self, now: Instant, committed: u64, applied: u64) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         state.advance(applied);
         if committed <= applied {
             (state.up_to_date_at, state.awaited) = (Some(now), None);
@@ -92,7 +93,7 @@ impl StalenessTracker {
 
     /// Returns the time since this replica was last known to be up to date, or `None` if it never was.
     pub(crate) fn age(&self, now: Instant, applied: u64) -> Option<Duration> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         state.advance(applied);
         state.up_to_date_at.map(|at| now.saturating_duration_since(at))
     }

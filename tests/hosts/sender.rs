@@ -1,10 +1,11 @@
 //! An HTTP sender that numbers its requests, and repeats each until a receiver acknowledges it.
 
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use tepui_std_ext::sync::lock;
 
 use crate::harness::WAIT_TIMEOUT;
 
@@ -39,7 +40,7 @@ impl Sender {
     }
 
     pub(super) fn ledger(&self) -> MutexGuard<'_, SenderLedger> {
-        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.ledger)
     }
 
     /// Sends the next request. Calls must not overlap.

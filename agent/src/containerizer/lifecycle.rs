@@ -5,13 +5,14 @@ mod start;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tepui_agent_core::{
     CheckResult, ExecutorKey, Exit, ExposeVolumes, Input, Probe, ResourceLimits, VolumeName,
 };
 use tepui_proto::redact::redact_text;
+use tepui_std_ext::sync::lock;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -286,15 +287,15 @@ impl Shared {
 
     fn running(&self) -> std::sync::MutexGuard<'_, BTreeMap<ContainerOwner, RunningContainer>> {
         // Nothing panics while the lock is held, and the map would be consistent even then.
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.running)
     }
 
     fn warm_pool(&self) -> std::sync::MutexGuard<'_, WarmPool> {
-        self.warm_pool.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.warm_pool)
     }
 
     fn launching(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, CancellationToken>> {
-        self.launching.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.launching)
     }
 
     fn track(&self, owner: &ContainerOwner, container_id: &str, started: StartRecord) {

@@ -15,12 +15,13 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use tepui_agent_core::{Exit, ResourceLimits};
 use tepui_proto::v1;
+use tepui_std_ext::sync::lock;
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -483,11 +484,6 @@ impl NestedContainers {
     async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         self.tracker.spawn_blocking(work).await.ok()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing panics while these locks are held, and the data would be consistent even then.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Terminates a session whose connection has closed.

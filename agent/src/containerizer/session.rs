@@ -5,7 +5,7 @@ use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, Stream, StreamExt};
@@ -14,6 +14,7 @@ use nix::unistd::mkfifo;
 use rustix::fs::{OFlags, ResolveFlags, openat2};
 use rustix::io::ioctl_fionbio;
 use tepui_proto::v1;
+use tepui_std_ext::sync::lock;
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
 use tokio::sync::{OwnedMutexGuard, mpsc};
@@ -149,7 +150,7 @@ impl Session {
 
     fn readers(&self) -> std::sync::MutexGuard<'_, Vec<mpsc::Sender<OutputChunk>>> {
         // Nothing panics while the lock is held.
-        self.readers.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.readers)
     }
 }
 

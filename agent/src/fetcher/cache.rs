@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use tepui_std_ext::sync::lock;
 use tokio::sync::watch;
 
 use crate::runtime::container_metrics::{FETCHER_CACHE_TOTAL_BYTES, FETCHER_CACHE_USED_BYTES};
@@ -143,7 +144,7 @@ impl FetcherCache {
 
     fn entries(&self) -> MutexGuard<'_, Entries> {
         // Nothing panics while the lock is held.
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.entries)
     }
 
     /// Evicts the least recently used files until the rest fit. A file larger than the whole cache is evicted after

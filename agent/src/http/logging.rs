@@ -1,6 +1,6 @@
 //! Temporary log level changes by operators (SET_LOGGING_LEVEL). The level reverts after the requested duration.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -8,6 +8,7 @@ use axum::response::Response;
 use tepui_http::HttpError;
 use tepui_http::response::empty;
 use tepui_proto::v1::agent::call::SetLoggingLevel;
+use tepui_std_ext::sync::lock;
 use tokio::task::JoinHandle;
 
 use super::AppState;
@@ -38,7 +39,7 @@ impl LogLevelControl {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // The state is consistent even after a panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn revert(&self, change: u64) {

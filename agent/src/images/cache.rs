@@ -12,10 +12,11 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use sha2::{Digest, Sha256};
+use tepui_std_ext::sync::lock;
 
 use super::{Image, RuntimeConfig, format_size};
 use crate::layout::{Layout, reset_age};
@@ -197,10 +198,6 @@ impl ImageCache {
         tracing::info!(path = %path.display(), "removing an unused image");
         fs::remove_dir_all(draft)
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn read_size(image: &Path) -> Option<u64> {

@@ -12,12 +12,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tepui_agent_core::{Input, TaskKey};
+use tepui_std_ext::sync::lock;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::TaskTracker;
 
-use super::cache::{ImageCache, lock};
+use super::cache::ImageCache;
 use super::helper::{HelperEvent, HelperRequest, Job, JobResult};
 use super::{PullOptions, run_blocking};
 use crate::runtime::{LoopHandle, container_metrics};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use futures::Stream;
 use tepui_agent_core::{ExecutorKey, Input};
 use tepui_proto::v1::executor::Event;
 use tepui_proto::{MediaType, wire};
+use tepui_std_ext::sync::lock;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -117,7 +118,7 @@ impl ExecutorStreams {
 
     fn table(&self) -> MutexGuard<'_, StreamTable> {
         // Nothing panics while the lock is held, and the table would be consistent even then.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.table)
     }
 }
 

@@ -9,7 +9,7 @@ pub(crate) mod sandboxes;
 mod state;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::{fmt, io};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -17,6 +17,7 @@ use nix::unistd::Uid;
 use reqwest::StatusCode;
 use tepui_http::join::{POLICY_HEADER, Policy};
 use tepui_proto::redact::{is_sensitive_name, redact_text};
+use tepui_std_ext::sync::lock;
 use tepui_tls::{JoinToken, Mode, PrivateKey, Tls};
 use tokio::sync::{Notify, watch};
 
@@ -220,7 +221,7 @@ impl Security {
 
     /// Changes the state, puts it into effect and stores it. Blocking.
     fn update(&self, policy: Policy, identity: Option<state::HostIdentity>) -> Result<(), SecurityError> {
-        let _turn = self.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = lock(&self.update_lock);
         let (previous, is_renewed) = (self.state.load_full(), identity.is_some());
         let state = Arc::new(previous.with_policy(policy, identity)?);
         // Before storing, so that a full disk cannot keep a port open or let a certificate expire.

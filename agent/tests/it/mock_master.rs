@@ -16,6 +16,7 @@ use tepui_proto::recordio;
 use tepui_proto::tepui::agent_link::{Call, Event, call, event};
 use tepui_proto::tepui::masters::News;
 use tepui_proto::v1;
+use tepui_std_ext::sync::lock;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
@@ -98,7 +99,7 @@ impl Master {
 
     fn state(&self) -> std::sync::MutexGuard<'_, MasterState> {
         // A second panic while a failed test unwinds would abort all other tests.
-        self.shared.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        lock(&self.shared.state)
     }
 
     pub(crate) fn hold_acknowledgements(&self) {

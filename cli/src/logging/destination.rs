@@ -3,9 +3,10 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use anyhow::Context;
+use tepui_std_ext::sync::lock;
 
 static LOG_FILE: Mutex<Option<File>> = Mutex::new(None);
 
@@ -13,7 +14,7 @@ static LOG_FILE: Mutex<Option<File>> = Mutex::new(None);
 pub(super) fn open(path: &Path) -> anyhow::Result<()> {
     let file = File::options().create(true).append(true).open(path);
     let file = file.with_context(|| format!("open the log file {}", path.display()))?;
-    *LOG_FILE.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
+    *lock(&LOG_FILE) = Some(file);
     Ok(())
 }
 
@@ -22,7 +23,7 @@ pub(super) struct LogWriter;
 
 impl Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let mut file = LOG_FILE.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut file = lock(&LOG_FILE);
         if file.as_mut().is_none_or(|file| file.write_all(line).is_err()) {
             drop(file);
             let _nowhere_to_report = io::stderr().write_all(line);

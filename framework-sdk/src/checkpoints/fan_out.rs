@@ -1,7 +1,7 @@
 //! Fan-out of one request to the masters. Each master is retried on its own, so a silent one delays no other.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tepui_checkpoints::Refusal;
 use tepui_checkpoints::quorum::QuorumTally;
+use tepui_std_ext::sync::lock;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -56,11 +57,7 @@ impl MasterPool {
     }
 
     pub(super) fn is_throttled(&self) -> bool {
-        self.lock().throttled_at.is_some_and(|at| at.elapsed() < THROTTLED_WINDOW)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, PoolState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state).throttled_at.is_some_and(|at| at.elapsed() < THROTTLED_WINDOW)
     }
 }
 
@@ -121,7 +118,7 @@ impl<'a> FanOut<'a> {
             rejection: None,
         };
 
-        let members = pool.lock().members.clone();
+        let members = lock(&pool.state).members.clone();
         fan_out.add_targets(if members.is_empty() {
             pool.client.caller().detector().masters()
         } else {
@@ -152,7 +149,7 @@ impl<'a> FanOut<'a> {
         let Ok(permit) = self.pool.straggler_permits.clone().try_acquire_many_owned(mib) else { return };
         let mut running = self.running;
 
-        let mut state = self.pool.lock();
+        let mut state = lock(&self.pool.state);
         while state.stragglers.try_join_next().is_some() {}
         state.stragglers.spawn(async move {
             let _permit = permit;
@@ -168,7 +165,7 @@ impl<'a> FanOut<'a> {
 
     /// Returns when the next attempt is due.
     fn start_due_attempts(&mut self) -> Option<Instant> {
-        let preferred = self.pool.lock().preferred.clone();
+        let preferred = lock(&self.pool.state).preferred.clone();
         loop {
             let is_extended = self.attempts.values().any(|state| *state == AttemptState::Running);
             let waiting = self.attempts.iter().filter_map(|(address, state)| match *state {
@@ -213,13 +210,13 @@ impl<'a> FanOut<'a> {
         let failure = match reply {
             MasterReply::Served { master, body, was_throttled } => {
                 if was_throttled {
-                    self.pool.lock().throttled_at = Some(now);
+                    lock(&self.pool.state).throttled_at = Some(now);
                 }
                 self.tally.record(master, Ok(()));
                 self.learn_members();
                 self.failures.remove(&address);
                 self.attempts.insert(address.clone(), AttemptState::Served);
-                self.pool.lock().preferred = address;
+                lock(&self.pool.state).preferred = address;
                 return Ok(Some(body));
             }
             MasterReply::Refused { master, refusal } => {
@@ -229,7 +226,7 @@ impl<'a> FanOut<'a> {
                     Refusal::NoStore(_) => self.rejection = Some(refusal.into()),
                     Refusal::Unavailable(_) => {}
                     Refusal::Throttled { wait_ms } => {
-                        self.pool.lock().throttled_at = Some(now);
+                        lock(&self.pool.state).throttled_at = Some(now);
                         state =
                             AttemptState::RetryAt(now + Duration::from_millis(wait_ms).min(THROTTLED_WINDOW));
                     }
@@ -263,7 +260,7 @@ impl<'a> FanOut<'a> {
     fn learn_members(&mut self) {
         let Some(latest) = self.tally.membership() else { return };
         let members: Vec<_> = latest.voters.values().chain(latest.learners.values()).cloned().collect();
-        self.pool.lock().members.clone_from(&members);
+        lock(&self.pool.state).members.clone_from(&members);
         self.add_targets(members);
     }
 

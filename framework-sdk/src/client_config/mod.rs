@@ -9,8 +9,9 @@ mod tests;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
+use tepui_std_ext::sync::lock;
 use tepui_tls::{JoinToken, Tls};
 
 pub use self::file::{ClientContext, ClientFile};
@@ -83,7 +84,7 @@ impl ClientConfig {
     /// Returns the configuration of clients that are given none: the process default, or else that of the environment.
     /// The default client file is read only if `TEPUI_CONTEXT` is set.
     pub fn current() -> Result<Self> {
-        let default = PROCESS_DEFAULT.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let default = lock(&PROCESS_DEFAULT).clone();
         default.map_or_else(|| ContextSelector::default().select(&read_variable, false), Ok)
     }
 
@@ -94,7 +95,7 @@ impl ClientConfig {
 
     /// Replaces the environment as the source of [`Self::current`].
     pub fn set_process_default(config: Self) {
-        *PROCESS_DEFAULT.lock().unwrap_or_else(PoisonError::into_inner) = Some(config);
+        *lock(&PROCESS_DEFAULT) = Some(config);
     }
 
     /// Returns the `host:port` of the masters, if the source of this configuration names any.

@@ -9,12 +9,13 @@
 //! twice: agents and executors have their own. The account is a task-local that the listener sets; without it, only the
 //! limits on a single request apply. `docs/reference/limits.md` lists the values.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::StatusCode;
 use bytes::Bytes;
+use tepui_std_ext::sync::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
@@ -100,16 +101,12 @@ impl RequestAccount {
         ACCOUNT.try_with(Arc::clone).unwrap_or_else(|_| Self::new(ServerBudgets::new()))
     }
 
-    fn lock(&self) -> MutexGuard<'_, AccountState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn is_reserved(&self) -> bool {
-        self.lock().reserved
+        lock(&self.state).reserved
     }
 
     pub(crate) fn holds_call(&self) -> bool {
-        self.lock().call.is_some()
+        lock(&self.state).call.is_some()
     }
 
     pub(crate) fn class(&self) -> &ClassBudgets {
@@ -118,7 +115,7 @@ impl RequestAccount {
 
     fn charge_body(&self, bytes: usize) -> Result<(), HttpError> {
         let pool = &self.class().bodies;
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.body_bytes += bytes;
         let total = state.body_bytes;
         if total <= UNCHARGED_BYTES {
@@ -132,12 +129,12 @@ impl RequestAccount {
     }
 
     pub(crate) fn release_body(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         (state.body_bytes, state.body) = (0, None);
     }
 
     async fn wait_for_eviction(&self) {
-        let eviction = self.lock().body.as_ref().map(|(_, eviction)| eviction.clone());
+        let eviction = lock(&self.state).body.as_ref().map(|(_, eviction)| eviction.clone());
         match eviction {
             Some(eviction) => eviction.cancelled().await,
             None => std::future::pending().await,
@@ -169,11 +166,11 @@ impl RequestAccount {
             );
             return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
         }
-        self.lock().call = None;
+        lock(&self.state).call = None;
         if bytes > UNCHARGED_BYTES {
             let budget = if bytes <= SMALL_CALL_BYTES { &class.small_calls } else { &class.large_calls };
             let permit = self.acquire(budget, bytes).await?;
-            self.lock().call = Some(permit);
+            lock(&self.state).call = Some(permit);
         }
         self.release_body();
         Ok(())
@@ -187,7 +184,7 @@ pub(crate) fn overloaded() -> HttpError {
 /// Charges the current request to the budgets of agents and executors. Call it after authentication, and before reading
 /// the body.
 pub fn use_reserved() {
-    RequestAccount::current().lock().reserved = true;
+    lock(&RequestAccount::current().state).reserved = true;
 }
 
 /// Checks that the current call holds no shared memory. Call it before a wait whose length the client controls.
@@ -205,7 +202,7 @@ pub fn check_may_wait() -> Result<(), HttpError> {
 
 /// Releases the current call's shared memory before a wait. The handler must have dropped the call and its body.
 pub fn release_call() {
-    RequestAccount::current().lock().call = None;
+    lock(&RequestAccount::current().state).call = None;
 }
 
 /// Keeps the current request's memory charged until the result is dropped, for a call that may outlive its request.
@@ -220,7 +217,7 @@ pub fn hold_call() -> Option<Arc<dyn Send + Sync>> {
 /// 400 if reading fails, 503 if the body is evicted.
 pub async fn receive_chunk(body: &mut Body) -> Result<Option<Bytes>, HttpError> {
     let account = RequestAccount::current();
-    account.lock().call = None;
+    lock(&account.state).call = None;
     let chunk = tokio::select! {
         biased;
         chunk = next_chunk(body) => chunk?,

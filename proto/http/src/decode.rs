@@ -4,12 +4,13 @@
 //! error, it returns 413 if the call needs too much memory and 503 if the budget stays exhausted. Large bodies are
 //! decoded one at a time on a low-priority thread, so that they delay neither other requests nor Raft.
 
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use tepui_proto::wire::{self, WireMessage};
 use tepui_proto::{MediaType, decoded_size};
+use tepui_std_ext::sync::lock;
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::HttpError;
@@ -36,7 +37,7 @@ impl DecodeThread {
 
     /// Runs a job, or drops it if the thread cannot be started.
     fn submit(&self, mut job: Job) {
-        let mut jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut jobs = lock(&self.jobs);
         if let Some(sender) = &*jobs {
             let Err(unsent) = sender.send(job) else { return };
             job = unsent.0;

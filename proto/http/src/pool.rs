@@ -5,9 +5,10 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use tepui_std_ext::sync::lock;
 use tokio_util::sync::CancellationToken;
 
 /// The last eighth of a pool is reserved for holders of up to this size.
@@ -47,15 +48,11 @@ impl MemoryPool {
 
     /// Adds a holder, which must drop its charge when `eviction` is cancelled.
     pub(crate) fn register(self: &Arc<Self>, eviction: CancellationToken) -> PoolCharge {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let id = state.next_id;
         state.next_id += 1;
         state.holders.insert(id, Holder { bytes: 0, since: Instant::now(), eviction });
         PoolCharge { pool: self.clone(), id, bytes: 0 }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, PoolState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -83,7 +80,7 @@ impl PoolCharge {
     /// Raises the charge to `bytes`. Returns false if the holder has been evicted, or the pool was already full.
     pub(crate) fn grow_to(&mut self, bytes: usize) -> bool {
         let eighth = self.pool.capacity / 8;
-        let mut state = self.pool.lock();
+        let mut state = lock(&self.pool.state);
         let has_room = state.used < eighth * if bytes <= SMALL_HOLDER_BYTES { 8 } else { 7 };
         let Some(holder) = state.holders.get_mut(&self.id) else { return false };
         holder.bytes = bytes;
@@ -99,7 +96,7 @@ impl PoolCharge {
 
 impl Drop for PoolCharge {
     fn drop(&mut self) {
-        let mut state = self.pool.lock();
+        let mut state = lock(&self.pool.state);
         state.used -= self.bytes;
         if state.holders.remove(&self.id).is_none() {
             state.evicted -= self.bytes;
@@ -125,7 +122,7 @@ mod tests {
         drop(old);
         assert!(admits(1 << 20));
         drop(new);
-        let state = pool.lock();
+        let state = lock(&pool.state);
         assert_eq!((state.used, state.evicted, state.holders.len()), (0, 0, 0));
     }
 }

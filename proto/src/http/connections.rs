@@ -7,7 +7,7 @@
 use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use hyper::rt::{Read, ReadBufCursor, Timer, Write};
 use hyper::service::Service;
 use hyper::{Request, Response, Version};
+use tepui_std_ext::sync::lock;
 
 /// Connection limits and timeouts of a server.
 #[derive(Clone, Copy, Debug)]
@@ -132,7 +133,7 @@ impl Watch {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // No code panics while holding the lock, and every update leaves the state consistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

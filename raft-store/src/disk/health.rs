@@ -4,8 +4,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
+
+use tepui_std_ext::sync::lock;
 
 use crate::config::NodeId;
 use crate::disk::space::DiskLevel;
@@ -80,7 +82,7 @@ impl DiskHealth {
     }
 
     fn peers(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        self.unfit_peers.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.unfit_peers)
     }
 
     /// Rejects a command if the disk is full. The first command of each leadership is exempt unless the disk is

@@ -6,8 +6,9 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
+use tepui_std_ext::sync::lock;
 use tokio::sync::Notify;
 
 /// Snapshots smaller than this many bytes do not lengthen the snapshot interval.
@@ -113,7 +114,7 @@ impl SnapshotTrigger {
     }
 
     fn marks(&self) -> MutexGuard<'_, LogSizeMarks> {
-        self.marks.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.marks)
     }
 }
 

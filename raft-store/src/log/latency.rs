@@ -5,8 +5,10 @@
 //! enough.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+
+use tepui_std_ext::sync::lock;
 
 /// Number of seconds of history.
 const HISTORY_SECONDS: u64 = 60;
@@ -126,7 +128,7 @@ impl LatencyTracker {
     }
 
     fn history(&self) -> MutexGuard<'_, LatencyHistory> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.history)
     }
 }
 

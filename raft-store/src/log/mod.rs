@@ -22,10 +22,11 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures::{Stream, StreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use tepui_std_ext::sync::lock;
 use tokio::sync::oneshot;
 
 pub(crate) use self::disk::LogIdentity;
@@ -150,7 +151,7 @@ impl LogStore {
     }
 
     fn memory(&self) -> MutexGuard<'_, LogMemory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.memory)
     }
 
     /// Queues a change. The caller holds the memory lock, so that the queue has the same order as the in-memory

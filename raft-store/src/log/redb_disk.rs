@@ -10,12 +10,13 @@ use std::io;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::{PoisonError, RwLock};
+use std::sync::RwLock;
 
 use redb::{
     Builder, Database, DatabaseError, ReadableDatabase, ReadableTable, ReadableTableMetadata,
     TableDefinition, TableError,
 };
+use tepui_std_ext::sync::{read_lock, write_lock};
 
 use super::disk::{Commit, Corruption, LogChange, LogDisk, LogTail, RecoveredLog};
 use super::faults::FaultInjector;
@@ -112,7 +113,7 @@ impl RedbDisk {
 
     /// Runs `f` on the database and converts a panic into an error.
     fn run<T>(&self, f: impl FnOnce(&Database) -> Result<T, redb::Error>) -> io::Result<T> {
-        let slot = self.database.read().unwrap_or_else(PoisonError::into_inner);
+        let slot = read_lock(&self.database);
         let database = slot.as_ref().ok_or_else(|| io::Error::other("the log is closed"))?;
         match catch_unwind(AssertUnwindSafe(|| f(database))) {
             Ok(Ok(value)) => Ok(value),
@@ -312,7 +313,7 @@ impl LogDisk for RedbDisk {
     }
 
     fn close(&self) {
-        let taken = self.database.write().unwrap_or_else(PoisonError::into_inner).take();
+        let taken = write_lock(&self.database).take();
         // Closing writes to the file, but a failure no longer matters.
         let _ = catch_unwind(AssertUnwindSafe(|| drop(taken)));
     }

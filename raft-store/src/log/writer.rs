@@ -9,6 +9,7 @@ use std::time::Duration;
 use std::{io, thread};
 
 use openraft::storage::IOFlushed;
+use tepui_std_ext::sync::lock;
 use tokio::sync::oneshot;
 
 use super::disk::{Commit, LogChange, LogDisk, LogTail};
@@ -200,8 +201,4 @@ fn weight(request: &WriteRequest) -> usize {
         LogChange::Append(entries) => entries.iter().map(entry_weight).sum(),
         _ => 64,
     }
-}
-
-fn lock(memory: &Mutex<LogMemory>) -> std::sync::MutexGuard<'_, LogMemory> {
-    memory.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

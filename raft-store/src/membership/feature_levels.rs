@@ -4,7 +4,9 @@
 //! therefore learns the levels of all followers within one heartbeat.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use tepui_std_ext::sync::lock;
 
 use crate::config::NodeId;
 
@@ -27,11 +29,11 @@ impl FeatureLevels {
 
     /// Records a peer's level. The earliest builds report none and count as level 0.
     pub(crate) fn reported(&self, from: NodeId, level: Option<u32>) {
-        self.reported.lock().unwrap_or_else(PoisonError::into_inner).insert(from, level.unwrap_or(0));
+        lock(&self.reported).insert(from, level.unwrap_or(0));
     }
 
     /// Returns all known levels, including this replica's.
     pub(crate) fn all(&self) -> BTreeMap<NodeId, u32> {
-        self.reported.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.reported).clone()
     }
 }

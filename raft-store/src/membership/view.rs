@@ -6,8 +6,9 @@
 //! fatal error.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use tepui_std_ext::sync::lock;
 use tokio::sync::{Notify, watch};
 
 use crate::config::{NodeId, Peer};
@@ -238,7 +239,7 @@ impl MembershipView {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.shared.state)
     }
 }
 

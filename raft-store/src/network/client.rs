@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::io::Read;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::http::header::InvalidHeaderValue;
@@ -18,6 +18,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use tepui_std_ext::sync::lock;
 
 use super::join::{self, HelloResponse};
 use super::transport::{Lane, PeerRequest, RequestBody, Transport, TransportError};
@@ -247,7 +248,7 @@ impl PeerClient {
                 if let Some(reason) = head.expelled {
                     self.shared.view.expel(reason, &format!("according to replica {}", self.target));
                 }
-                let mut rejected_by = self.shared.rejected_by.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut rejected_by = lock(&self.shared.rejected_by);
                 if rejected_by.insert(self.target) {
                     tracing::warn!(peer = self.target, addr = %self.record.peer.peer_addr, reason = text(), "rejected by peer");
                 }

@@ -4,10 +4,11 @@
 //! that has once responded over TLS is not contacted in plain text again.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use reqwest::{Client, Request, RequestBuilder, Response};
+use tepui_std_ext::sync::lock;
 use tepui_tls::{Expect, Mode, Tls};
 
 const HTTP2_WINDOW_BYTES: u32 = 4 << 20;
@@ -133,8 +134,4 @@ fn to_plain(mut request: Request) -> Request {
     let port = url.port_or_known_default();
     url.set_scheme("http").and_then(|()| url.set_port(port)).expect("an https URL is also valid with http");
     request
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

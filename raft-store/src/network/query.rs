@@ -2,10 +2,11 @@
 //!
 //! Queries use a separate HTTP client, so that they delay neither entries nor heartbeats.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tepui_std_ext::sync::lock;
 use tepui_tls::Tls;
 
 use super::dialer::Dialer;
@@ -89,7 +90,7 @@ impl QueryHandler {
     /// Queries the state machine on a blocking thread, since `apply` may hold its lock.
     pub(crate) async fn handle(&self, query: Bytes) -> Option<Bytes> {
         let machine = Arc::clone(&self.0);
-        let work = move || machine.lock().unwrap_or_else(PoisonError::into_inner).handle_query(&query);
+        let work = move || lock(&machine).handle_query(&query);
         crate::env::blocking::run(work).await.ok()
     }
 }

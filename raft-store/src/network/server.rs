@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Router;
@@ -20,6 +20,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
+use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
 
 use super::client::MIN_ENTRIES_RATE;
@@ -148,7 +149,7 @@ impl PeerServer {
         checked.map_err(|rejection| {
             let from = header_value(headers, header::FROM).unwrap_or("unknown");
             let line = format!("{}: {rejection}", from.get(..20).unwrap_or(from));
-            let mut rejected = self.shared.rejected.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut rejected = lock(&self.shared.rejected);
             if rejected.len() < MAX_LOGGED_REJECTIONS && rejected.insert(line) {
                 tracing::warn!(from, %rejection, "rejected a peer request");
             }

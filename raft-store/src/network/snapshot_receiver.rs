@@ -6,12 +6,12 @@
 use std::fs::{File, remove_file};
 use std::io::Write;
 use std::path::PathBuf;
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, BodyDataStream, Bytes};
 use axum::http::StatusCode;
 use futures::StreamExt;
+use tepui_std_ext::sync::lock;
 use tokio::sync::Mutex;
 
 use super::MAX_SNAPSHOT_BYTES;
@@ -137,7 +137,7 @@ impl SnapshotReceiver {
         if error.status != StatusCode::INSUFFICIENT_STORAGE {
             return;
         }
-        let mut warned_at = self.last_warned_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warned_at = lock(&self.last_warned_at);
         if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             *warned_at = Some(Instant::now());
             tracing::warn!(error = %error.text, "not enough disk space to receive a snapshot yet");

@@ -7,7 +7,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::machine::{Command, Operation, State, lock};
+use tepui_std_ext::sync::lock;
+
+use super::machine::{Command, Operation, State};
 use super::replica::Process;
 use crate::env::seeded_rng::Rng;
 use crate::error::ProposeError;

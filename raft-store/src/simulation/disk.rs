@@ -10,8 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use openraft::EntryPayload;
+use tepui_std_ext::sync::lock;
 
-use super::machine::{Command, lock};
+use super::machine::Command;
 use crate::codec::{self, LogIdRecord, VoteRecord};
 use crate::env::seeded_rng::Rng;
 use crate::log::simulated::{

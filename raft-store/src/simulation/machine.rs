@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tepui_std_ext::sync::lock;
 
 use super::invariants::InvariantChecker;
 use super::trace::fnv1a;
@@ -102,10 +103,6 @@ impl SimStateMachine {
     pub(super) fn shared(&self) -> Arc<Mutex<State>> {
         Arc::clone(&self.state)
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl StateMachine for SimStateMachine {

@@ -14,10 +14,10 @@ use axum::http::{HeaderMap, Request, Response};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
+use tepui_std_ext::sync::lock;
 use tokio::sync::{mpsc, oneshot};
 use tower::ServiceExt;
 
-use super::machine::lock;
 use super::trace::{Trace, fnv1a};
 use crate::env::environment::ServeFn;
 use crate::env::seeded_rng::Rng;

@@ -5,7 +5,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::machine::lock;
+use tepui_std_ext::sync::lock;
+
 use super::replica::{LogRetention, Replica, peer};
 use super::world::World;
 

@@ -2,8 +2,10 @@
 //!
 //! Each scenario does something specific to the leader, and is checked by the same invariants as every other run.
 
+use tepui_std_ext::sync::lock;
+
 use super::faults::Fault;
-use super::machine::{Command, Operation, lock};
+use super::machine::{Command, Operation};
 use super::world::World;
 use super::{Mutant, Settings, Violation};
 use crate::env::sim_context;

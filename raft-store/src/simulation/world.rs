@@ -5,10 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
+use tepui_std_ext::sync::lock;
+
 use super::clients::{Clients, Outcome};
 use super::faults::{self, Fault, FaultTargets};
 use super::invariants::{InvariantChecker, Violation};
-use super::machine::{SharedChecker, lock};
+use super::machine::SharedChecker;
 use super::network::Network;
 use super::operator::OperatorStats;
 use super::replica::{DISK_LIMITS, LogRetention, Replica, peer};

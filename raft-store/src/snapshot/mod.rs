@@ -14,8 +14,9 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use tepui_std_ext::sync::lock;
 use tokio::sync::watch;
 
 pub(crate) use self::format::SnapshotHeader;
@@ -184,7 +185,7 @@ impl SnapshotStore {
 
     /// Returns the latest snapshot.
     pub(crate) fn current(&self) -> Option<SnapshotFile> {
-        self.lock().clone()
+        lock(&self.shared.current).clone()
     }
 
     /// Returns a new temporary path for a snapshot that is being received or written.
@@ -277,12 +278,12 @@ impl SnapshotStore {
             fs::copy(&file.path, &source)?;
             File::open(&source)?.sync_all()?;
         }
-        let _guard = self.shared.dir_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = lock(&self.shared.dir_lock);
         fs::rename(&source, &path)?;
         File::open(&self.shared.dir)?.sync_all()?;
         let file = SnapshotFile { path, ..file };
         // Do not hold this lock during disk I/O: openraft takes it on the threads that send heartbeats.
-        let mut current = self.lock();
+        let mut current = lock(&self.shared.current);
         if current.as_ref().is_none_or(|c| c.header.last_index() <= file.header.last_index()) {
             *current = Some(file.clone());
         }
@@ -302,10 +303,6 @@ impl SnapshotStore {
         all.sort();
         let excess = all.len().saturating_sub(RETAINED_SNAPSHOTS);
         all.iter().take(excess).try_for_each(fs::remove_file)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<SnapshotFile>> {
-        self.shared.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -5,8 +5,9 @@
 //! owner.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use tepui_std_ext::sync::lock;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
@@ -24,7 +25,7 @@ impl OperationTracker {
     /// Fails if the store is closing.
     pub(super) fn begin(&self) -> io::Result<TaskTrackerToken> {
         // Take the token under the lock: either this call sees the close, or the close sees the token.
-        let closing = self.closing.lock().unwrap_or_else(PoisonError::into_inner);
+        let closing = lock(&self.closing);
         if *closing { Err(closed_error()) } else { Ok(self.running.token()) }
     }
 
@@ -33,13 +34,13 @@ impl OperationTracker {
     /// # Errors
     /// Fails if the store is closing.
     pub(super) fn ensure_open(&self) -> io::Result<()> {
-        let closing = self.closing.lock().unwrap_or_else(PoisonError::into_inner);
+        let closing = lock(&self.closing);
         if *closing { Err(closed_error()) } else { Ok(()) }
     }
 
     /// Rejects new operations and waits for the running ones.
     pub(super) async fn close(&self) {
-        *self.closing.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *lock(&self.closing) = true;
         self.running.close();
         self.running.wait().await;
     }

@@ -15,9 +15,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tepui_proto::artifact::{ArtifactHasher, ArtifactId};
+use tepui_std_ext::sync::lock;
 
 use super::retention::StoredCopy;
-use super::{ArtifactError, ArtifactLimits, lock};
+use super::{ArtifactError, ArtifactLimits};
 use crate::config::Config;
 
 const WRITE_STEP_BYTES: usize = 1 << 20;

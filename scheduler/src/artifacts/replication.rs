@@ -15,12 +15,13 @@ use hyper_util::rt::TokioIo;
 use rand::seq::SliceRandom;
 use tepui_proto::artifact::{ArtifactId, TOKEN_HEADER};
 use tepui_raft_store::NodeId;
+use tepui_std_ext::sync::lock;
 use tepui_tls::{Alpn, Expect, MaybeTls, Mode};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use super::{ArtifactError, ArtifactStore, MAX_COPIES, acquire, lock, run_blocking};
+use super::{ArtifactError, ArtifactStore, MAX_COPIES, acquire, run_blocking};
 
 /// How long a request waits for a copy before it reports it as pending.
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);

@@ -13,10 +13,11 @@ use tepui_checkpoints::protocol::{
 };
 use tepui_checkpoints::{Checksum, FileId, Refusal};
 use tepui_raft_store::NodeId;
+use tepui_std_ext::sync::lock;
 use tepui_tls::{Expect, Mode};
 use tokio::time::timeout;
 
-use super::store::{CheckpointStore, lock, run_blocking};
+use super::store::{CheckpointStore, run_blocking};
 use crate::secret::Secret;
 
 /// Request header that marks a master's request, with the result of [`derive_peer_token`].

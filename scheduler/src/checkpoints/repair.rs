@@ -10,9 +10,10 @@ use tepui_checkpoints::protocol::{self, Inventory};
 use tepui_checkpoints::{FileId, Refusal};
 use tepui_raft_store::NodeId;
 use tepui_scheduler_core::Registry;
+use tepui_std_ext::sync::lock;
 
 use super::peers::PeerClient;
-use super::store::{CheckpointStore, RegistryCatalog, lock};
+use super::store::{CheckpointStore, RegistryCatalog};
 
 const MAX_CONCURRENT_FETCHES: usize = 4;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tepui_checkpoints::local::{Catalog, LocalStore, StoreStatus};
@@ -13,6 +13,7 @@ use tepui_checkpoints::rate::RateLimiter;
 use tepui_checkpoints::{FileId, REGISTER_KEY, Refusal, StoreId, StoreRecord};
 use tepui_raft_store::NodeId;
 use tepui_scheduler_core::Registry;
+use tepui_std_ext::sync::lock;
 use tepui_tls::Tls;
 use tokio::sync::Semaphore;
 
@@ -202,9 +203,4 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
 ) -> Result<T, Refusal> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing panics while one of these locks is held.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -9,10 +9,11 @@ use futures::{StreamExt, stream};
 use tepui_checkpoints::local::{CopyReader, WriteOrigin};
 use tepui_checkpoints::{Checksum, FileId, MAX_FILE_BYTES, Refusal, StoreRecord};
 use tepui_http::request::next_chunk;
+use tepui_std_ext::sync::lock;
 use tokio::time::{Instant, timeout_at};
 
 use super::disk::CheckpointDisk;
-use super::store::{CheckpointStore, lock, run_blocking};
+use super::store::{CheckpointStore, run_blocking};
 
 /// A file is synced whenever this much of it has arrived.
 const STEP_BYTES: u64 = 2 << 20;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tepui_raft_store::Status;
+use tepui_std_ext::sync::lock;
 use tokio::task::{JoinError, spawn_blocking};
 
 use super::detect::tasks::TaskWatcher;
@@ -15,7 +16,7 @@ use super::history::{self, Event, History};
 use super::jobs::{self, JobLists};
 use super::object::format_duration;
 use super::problem::{KINDS, Problem, Severity};
-use super::{events, lock, masters};
+use super::{events, masters};
 use crate::http::App;
 use crate::runtime::read_view::ReadView;
 use crate::runtime::timers::wall_ms;

@@ -12,9 +12,9 @@ use tepui_proto::job_driver;
 use tepui_proto::tepui::operator::DriverState;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::DriverRecord;
+use tepui_std_ext::sync::lock;
 use tokio::time::{sleep, timeout};
 
-use super::lock;
 use super::object::quote;
 use crate::http::App;
 

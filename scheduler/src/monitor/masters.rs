@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tepui_raft_store::{DiskLevel, Status};
+use tepui_std_ext::sync::lock;
 
-use super::lock;
 use super::object::{Subject, format_duration};
 use super::problem::{self, Cause, Problem};
 use crate::http::App;

@@ -21,7 +21,7 @@ mod streams;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 
@@ -47,8 +47,4 @@ impl Monitor {
     fn problems(&self) -> Arc<Vec<problem::Problem>> {
         self.problems.load_full()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -8,12 +8,13 @@ use tepui_proto::v1::TaskState;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::{Action, Object};
 use tepui_scheduler_core::registry::DriverRecord;
+use tepui_std_ext::sync::lock;
 
 use super::history::{EventQuery, MAX_RELATED_OBJECTS};
 use super::jobs::{role_of, with_drivers};
 use super::object::{ObjectFilter, Subject, abridge};
 use super::problem::{self, Cause, KINDS, Problem};
-use super::{is_stream, lock, masters, streams};
+use super::{is_stream, masters, streams};
 use crate::http::App;
 use crate::runtime::timers::wall_ms;
 use crate::view::counts;

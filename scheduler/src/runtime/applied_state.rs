@@ -6,10 +6,11 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use tepui_scheduler_core::{Change, LocalView, Outcome, ProposalId, Registry};
+use tepui_std_ext::sync::lock;
 use tokio::sync::{Notify, watch};
 
 use crate::copy_check::CopyReporter;
@@ -156,7 +157,7 @@ impl AppliedState {
     pub(crate) fn take_changes(&self, feed: &ChangeFeed) -> (ChangeBatch, Registry) {
         let (dirty, latest) = {
             let _excludes_publishing = self.outbox();
-            (std::mem::take(&mut *feed.dirty.lock().unwrap_or_else(PoisonError::into_inner)), self.latest())
+            (std::mem::take(&mut *lock(&feed.dirty)), self.latest())
         };
         (ChangeBatch { reset: dirty.reset, keys: dirty.order.into() }, latest.registry.clone())
     }
@@ -243,7 +244,7 @@ impl AppliedState {
 
     fn outbox(&self) -> MutexGuard<'_, Outbox> {
         // Nothing in the critical sections can panic midway, so a poisoned lock still guards consistent data.
-        self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.outbox)
     }
 }
 
@@ -296,7 +297,7 @@ impl ChangeFeed {
         }
         let mut any = false;
         {
-            let mut dirty = self.dirty.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut dirty = lock(&self.dirty);
             for change in changes {
                 if dirty.queued.insert(change.clone()) {
                     dirty.order.push_back(change);
@@ -310,8 +311,7 @@ impl ChangeFeed {
     }
 
     fn reset(&self) {
-        *self.dirty.lock().unwrap_or_else(PoisonError::into_inner) =
-            DirtyKeys { reset: true, ..DirtyKeys::default() };
+        *lock(&self.dirty) = DirtyKeys { reset: true, ..DirtyKeys::default() };
         self.ready.notify_one();
     }
 
@@ -322,7 +322,7 @@ impl ChangeFeed {
 
     /// Takes up to `limit` keys. If any remain, the feed becomes ready again.
     pub(crate) fn take(&self, limit: usize) -> ChangeBatch {
-        let mut dirty = self.dirty.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut dirty = lock(&self.dirty);
         let count = dirty.order.len().min(limit);
         let keys: Vec<Change> = dirty.order.drain(..count).collect();
         for key in &keys {

@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tepui_std_ext::sync::lock;
 use tokio::sync::watch;
 
 /// Maximum size of all waiting bodies. One stream may use half of it.
@@ -68,12 +69,8 @@ pub(crate) struct LaunchTicket {
 }
 
 impl LaunchGate {
-    fn lock(&self) -> MutexGuard<'_, GateState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn set_capacity(&self, capacity: Option<usize>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.capacity = capacity;
         state.admit_waiting();
     }
@@ -84,7 +81,7 @@ impl LaunchGate {
         let mut tasks: Vec<u64> =
             request.task_ids.iter().map(|id| self.hasher.hash_one((stream_id, id))).collect();
         tasks.sort_unstable();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.has_room() {
             state.admitted_bytes += launch_bytes;
             return Some(LaunchTicket { gate: self.clone(), launch_bytes, delay: None });
@@ -119,18 +116,18 @@ impl LaunchGate {
     /// Admits the delayed launches of these tasks, and waits until the core has handled them. A call that names a task
     /// must not overtake its launch: the task would be reported as unknown, and then run.
     pub(crate) async fn expedite(&self, stream_id: &str, task_ids: &[&str]) {
-        if task_ids.is_empty() || self.lock().delayed.is_empty() {
+        if task_ids.is_empty() || lock(&self.state).delayed.is_empty() {
             return;
         }
         let mut named: Vec<u64> = task_ids.iter().map(|id| self.hasher.hash_one((stream_id, id))).collect();
         named.sort_unstable();
         let launches: Vec<_> = {
-            let state = self.lock();
+            let state = lock(&self.state);
             let launches = state.delayed.iter().filter(|(_, request)| intersects(&named, &request.tasks));
             launches.map(|(id, request)| (*id, request.admitted.subscribe())).collect()
         };
         for (id, mut launch) in launches {
-            self.lock().admit(id);
+            lock(&self.state).admit(id);
             while launch.changed().await.is_ok() {}
         }
     }
@@ -183,11 +180,11 @@ impl LaunchTicket {
         let Some((_, admitted, is_concurrent)) = &mut self.delay else { return true };
         let timeout = if *is_concurrent { STALL_TIMEOUT } else { WAIT_TIMEOUT };
         loop {
-            let turns = self.gate.lock().turns;
+            let turns = lock(&self.gate.state).turns;
             if tokio::time::timeout(timeout, admitted.wait_for(|admitted| *admitted)).await.is_ok() {
                 return true;
             }
-            if !*is_concurrent || self.gate.lock().turns == turns {
+            if !*is_concurrent || lock(&self.gate.state).turns == turns {
                 return false;
             }
         }
@@ -196,7 +193,7 @@ impl LaunchTicket {
 
 impl Drop for LaunchTicket {
     fn drop(&mut self) {
-        let mut state = self.gate.lock();
+        let mut state = lock(&self.gate.state);
         if let Some((id, ..)) = self.delay {
             state.admit(id);
             state.delayed.remove(&id);
@@ -255,7 +252,7 @@ mod tests {
         assert_eq!(tickets.each_ref().map(Vec::len), [32, 32, 0]);
         assert!(enter(&gate, "c", 1).is_some());
         drop(tickets);
-        let state = gate.lock();
+        let state = lock(&gate.state);
         assert_eq!(
             (state.waiting_bytes, state.admitted_bytes, state.delayed.len(), state.queues.len()),
             (0, 0, 0, 0)

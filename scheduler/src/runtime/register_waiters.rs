@@ -4,9 +4,10 @@
 //! its key. Only a leader has waiters, so installing a snapshot wakes none.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use tepui_scheduler_core::Change;
+use tepui_std_ext::sync::lock;
 use tokio::sync::watch;
 
 /// Waiters may hold one in this many of the master's connections, and one scope one in this many of those.
@@ -59,7 +60,7 @@ impl RegisterWaiters {
     ) -> Result<RegisterWaiter<'a>, WaiterLimitError> {
         let total_limit = max_connections.div_ceil(SHARE_DIVISOR);
         let scope_limit = total_limit.div_ceil(SHARE_DIVISOR);
-        let mut list = self.lock();
+        let mut list = lock(&self.0);
         if list.count >= total_limit {
             return Err(WaiterLimitError::Total(total_limit));
         }
@@ -79,15 +80,11 @@ impl RegisterWaiters {
         for change in changes {
             if let Change::Register { scope, key } = change
                 && let Some(of_key) =
-                    self.lock().scopes.get(scope).and_then(|of_scope| of_scope.keys.get(key))
+                    lock(&self.0).scopes.get(scope).and_then(|of_scope| of_scope.keys.get(key))
             {
                 of_key.changed.send_replace(());
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, WaitList> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -101,7 +98,7 @@ impl RegisterWaiter<'_> {
 
 impl Drop for RegisterWaiter<'_> {
     fn drop(&mut self) {
-        let mut list = self.waiters.lock();
+        let mut list = lock(&self.waiters.0);
         list.count -= 1;
         let Some(of_scope) = list.scopes.get_mut(self.scope) else { return };
         of_scope.count -= 1;
@@ -139,10 +136,10 @@ mod tests {
         let others = ["b", "b", "c", "c", "d", "d"].map(|scope| add(scope, "x").unwrap());
         assert_eq!(add("e", "x").err(), Some(WaiterLimitError::Total(8)));
         drop(first);
-        assert_eq!(waiters.lock().scopes["a"].keys.len(), 1);
+        assert_eq!(lock(&waiters.0).scopes["a"].keys.len(), 1);
         assert!(add("a", "z").is_ok());
         drop((second, others));
-        let list = waiters.lock();
+        let list = lock(&waiters.0);
         assert_eq!((list.count, list.scopes.len()), (0, 0));
     }
 }

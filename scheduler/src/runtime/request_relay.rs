@@ -4,10 +4,11 @@
 //! the client sends it again.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use tepui_proto::tepui::operator::RelayedMessage;
+use tepui_std_ext::sync::lock;
 use tokio::sync::{oneshot, watch};
 
 /// Maximum number of waiting requests of one driver.
@@ -54,14 +55,10 @@ pub(crate) struct MailboxHandle<'a> {
 
 impl RequestRelay {
     pub(crate) fn open(&self, recipient: Recipient) -> MailboxHandle<'_> {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         let mailbox = state.mailboxes.entry(recipient.clone()).or_default();
         mailbox.handles += 1;
         MailboxHandle { relay: self, recipient, request_id: None, arrivals: mailbox.arrivals.subscribe() }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, RelayState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -73,7 +70,7 @@ impl MailboxHandle<'_> {
         body: &[u8],
         read_only: bool,
     ) -> Option<oneshot::Receiver<Bytes>> {
-        let state = &mut *self.relay.lock();
+        let state = &mut *lock(&self.relay.0);
         let mailbox = state.mailboxes.get_mut(&self.recipient)?;
         let bytes: usize = mailbox.requests.iter().map(|request| request.message.body().len()).sum();
         if mailbox.requests.len() >= MAX_MAILBOX_REQUESTS
@@ -98,7 +95,7 @@ impl MailboxHandle<'_> {
 
     /// Returns the requests that have not been delivered yet, oldest first.
     pub(crate) fn take_requests(&self) -> Vec<RelayedMessage> {
-        let mut state = self.relay.lock();
+        let mut state = lock(&self.relay.0);
         let requests =
             state.mailboxes.get_mut(&self.recipient).into_iter().flat_map(|mailbox| &mut mailbox.requests);
         requests
@@ -110,7 +107,7 @@ impl MailboxHandle<'_> {
 
     /// Passes a response to its client, if that still waits.
     pub(crate) fn respond(&self, response: RelayedMessage) {
-        let mut state = self.relay.lock();
+        let mut state = lock(&self.relay.0);
         let mut requests =
             state.mailboxes.get_mut(&self.recipient).into_iter().flat_map(|mailbox| &mut mailbox.requests);
         if let Some(sender) = requests
@@ -124,7 +121,7 @@ impl MailboxHandle<'_> {
 
 impl Drop for MailboxHandle<'_> {
     fn drop(&mut self) {
-        let state = &mut *self.relay.lock();
+        let state = &mut *lock(&self.relay.0);
         let Some(mailbox) = state.mailboxes.get_mut(&self.recipient) else { return };
         for request in mailbox.requests.extract_if(.., |request| request.message.id == self.request_id) {
             state.total_bytes -= request.message.body().len();
@@ -156,7 +153,7 @@ mod tests {
         open("ana").respond(request);
         assert_eq!(response.try_recv().unwrap(), "ping");
         drop(client);
-        let state = relay.lock();
+        let state = lock(&relay.0);
         assert_eq!((state.mailboxes.len(), state.total_bytes), (0, 0));
     }
 }

@@ -11,12 +11,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tepui_proto::MediaType;
+use tepui_std_ext::sync::lock;
 use tokio::sync::mpsc;
 
 use crate::runtime::wording::Wording;
@@ -63,10 +64,6 @@ struct RecordQueue {
 }
 
 type SharedQueue = Arc<Mutex<RecordQueue>>;
-
-fn lock(queue: &SharedQueue) -> MutexGuard<'_, RecordQueue> {
-    queue.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 impl RecordQueue {
     fn pop(&mut self) -> Option<Bytes> {

@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use axum::body::{Body, HttpBody};
 use axum::response::Response;
 use futures::StreamExt;
+use tepui_std_ext::sync::lock;
 use tepui_tls::Mode;
 
-use super::{Security, lock};
+use super::Security;
 
 /// Maximum number of distinct observations. Further ones are counted together.
 const MAX_OBSERVATIONS: usize = 200;

@@ -10,13 +10,14 @@ use hyper::{Method, StatusCode};
 use tepui_http::join::{JOIN_PATH, POLICY_HEADER, POLICY_PATH, RENEW_PATH};
 use tepui_http::{HttpError, decode, response};
 use tepui_scheduler_core::registry::{ChangeSecurity, SecurityState};
+use tepui_std_ext::sync::lock;
 use tepui_tls::{ConnectionInfo, Mode, TlsError};
 
 use super::messages::{
     ADMIN_PATH, ClientAccess, KEY_ID_HEADER, REVOKE_PATH, ROTATE_PATH, STATUS_PATH, STRICT_PATH, TOKENS_PATH,
 };
 use super::state::{self, Signer};
-use super::{hosts, lock, to_json, tokens, transitions};
+use super::{hosts, to_json, tokens, transitions};
 use crate::http::App;
 use crate::http::middleware::{admission, redirect};
 use crate::http::response::error;

@@ -16,13 +16,14 @@ use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::registry::{
     ChangeSecurity, HostRecord, SecurityMode, SecurityState, TokenKind, TokenRecord,
 };
+use tepui_std_ext::sync::lock;
 use tepui_tls::{CertificateInfo, ConnectionInfo, HostKind, JoinToken, Mode, PublicKey};
 
 use super::activity::AgentLink;
 use super::api::{commit, conflict, forbidden, get_signer, internal, json, with_audit};
 use super::messages::MasterGrant;
 use super::state::{CachedState, host_id};
-use super::{lock, tokens};
+use super::tokens;
 use crate::http::App;
 use crate::http::api::agent_link::check_secret;
 use crate::runtime::timers::wall_ms;

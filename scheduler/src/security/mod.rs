@@ -25,7 +25,7 @@ mod transitions;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -35,6 +35,7 @@ use tepui_proto::basic::Credentials;
 use tepui_scheduler_core::Registry;
 pub use tepui_scheduler_core::authorization::Acls;
 use tepui_scheduler_core::registry::SecurityMode;
+use tepui_std_ext::sync::lock;
 use tepui_tls::{Mode, SealingKey, Tls, TlsError, unix_now};
 use tokio::sync::watch;
 
@@ -289,9 +290,4 @@ async fn refresh(app: &App) {
 fn to_json(message: &impl serde::Serialize) -> Vec<u8> {
     // Serializing fails only for maps whose keys are not strings, which no message has.
     serde_json::to_vec(message).unwrap_or_default()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Every critical section leaves its data consistent.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -11,12 +11,13 @@ use futures::future::join_all;
 use tepui_http::{HttpError, response};
 use tepui_scheduler_core::authorization::{Authorizer, driver_requirements};
 use tepui_scheduler_core::registry::{ChangeSecurity, SecurityMode, TokenKind};
+use tepui_std_ext::sync::lock;
 use tepui_tls::{CA_LIFETIME, ConnectionInfo, HostKind, Mode, unix_now};
 
 use super::api::{build_access, commit, conflict, forbidden, get_signer, internal, json, with_audit};
 use super::messages::{ADMIN_REQUEST_CONTEXT, ADMIN_RESPONSE_CONTEXT, HostInfo, SecurityStatus, Transition};
 use super::state::{self, Signer};
-use super::{client, lock, to_json, tokens};
+use super::{client, to_json, tokens};
 use crate::http::App;
 
 const DEFAULT_QUIET_PERIOD: Duration = Duration::from_secs(30);

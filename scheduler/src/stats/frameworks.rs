@@ -4,7 +4,7 @@
 //! frameworks.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use tepui_proto::ids::FrameworkId;
 use tepui_proto::text::truncate;
@@ -13,6 +13,7 @@ use tepui_proto::v1::scheduler::call::Type;
 use tepui_proto::v1::scheduler::{Call, Event, event};
 use tepui_scheduler_core::registry::FrameworkRecord;
 use tepui_scheduler_core::{ConnectionId, Registry};
+use tepui_std_ext::sync::lock;
 
 use super::names::MAX_NAME_BYTES;
 
@@ -149,7 +150,7 @@ impl FrameworkStats {
     }
 
     fn tracked(&self) -> MutexGuard<'_, Tracked> {
-        self.tracked.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.tracked)
     }
 }
 

@@ -17,13 +17,14 @@ mod registry_size;
 mod storage;
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tepui_http::process::SampleWindow;
 use tepui_proto::v1::{TaskState, TaskStatus, scheduler, task_status};
 use tepui_scheduler_core::{ConnectionId, Registry};
+use tepui_std_ext::sync::lock;
 
 pub(crate) use changes::TransitionCounter;
 pub(crate) use frameworks::{FrameworkStats, metric_prefix};
@@ -85,7 +86,7 @@ impl Stats {
         }
         let reason = status.reason.and_then(|reason| task_status::Reason::try_from(reason).ok());
         let key = (state, status.source(), reason);
-        *self.transitions.lock().unwrap_or_else(PoisonError::into_inner).entry(key).or_default() += 1;
+        *lock(&self.transitions).entry(key).or_default() += 1;
     }
 
     /// Counts an event sent to the framework on `connection`.
@@ -126,7 +127,7 @@ impl Stats {
             .map(|(name, number)| ((*name).to_owned(), number.load(Ordering::Relaxed) as f64))
             .collect();
         all.extend(names::ALWAYS_ZERO.iter().map(|name| ((*name).to_owned(), 0.0)));
-        let transitions = self.transitions.lock().unwrap_or_else(PoisonError::into_inner);
+        let transitions = lock(&self.transitions);
         for ((state, source, reason), number) in transitions.iter() {
             let Some(reason) = reason else { continue };
             let name = format!(

@@ -3,11 +3,12 @@
 //! Principals that no longer have a framework are pruned lazily, so memory is bounded by the number of frameworks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use sha2::{Digest, Sha256};
 use tepui_proto::text::{escape_control, truncate};
 use tepui_scheduler_core::Registry;
+use tepui_std_ext::sync::lock;
 
 use super::names::MAX_NAME_BYTES;
 
@@ -73,7 +74,7 @@ impl PrincipalStats {
     }
 
     fn tracked(&self) -> MutexGuard<'_, Tracked> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

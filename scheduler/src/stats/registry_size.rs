@@ -2,10 +2,11 @@
 //! cached.
 
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tepui_scheduler_core::Registry;
+use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
 
 use crate::priority;
@@ -42,7 +43,7 @@ impl RegistrySize {
     pub(super) fn get(&self, registry: &Registry, applied_index: u64, term: u64) -> Option<u64> {
         let ended: usize = registry.history.values().map(|ended| ended.len()).sum();
         let small = registry.tasks.len() + ended + registry.agents.len() <= SMALL_REGISTRY_ROWS;
-        let mut cache = self.lock();
+        let mut cache = lock(&self.0);
         let last = cache.last;
         if let Some(last) = last
             && (last.applied_index == applied_index || (!small && last.at.elapsed() < MEASURE_INTERVAL))
@@ -61,7 +62,7 @@ impl RegistrySize {
             let thread = std::thread::Builder::new().name("size".to_owned()).spawn(move || {
                 priority::lower();
                 let measured = measure(&registry, applied_index, at);
-                let mut cache = size.lock();
+                let mut cache = lock(&size.0);
                 cache.last = measured.or(cache.last);
                 cache.measuring = false;
             });
@@ -69,10 +70,6 @@ impl RegistrySize {
             cache.measuring = thread.is_ok();
         }
         last.map(|last| last.bytes)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, CacheState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -124,12 +121,12 @@ mod tests {
         let leader = LeaderRecord { elected_wall_ms: wall_ms(), ..Default::default() };
         size.get(&Registry { leader: Some(Arc::new(leader)), ..registry.clone() }, 3, 0);
         size.get(&Registry { leader: Some(Arc::default()), ..registry.clone() }, 3, 1);
-        assert!(!size.lock().measuring, "a new leader does not measure");
+        assert!(!lock(&size.0).measuring, "a new leader does not measure");
         // The caller does not wait for the measurement.
         assert_eq!(size.get(&registry, 3, 0), Some(more));
         while size.get(&registry, 3, 0) == Some(more) {
             std::thread::yield_now();
         }
-        assert!(size.get(&registry, 3, 0).unwrap() > more && !size.lock().measuring);
+        assert!(size.get(&registry, 3, 0).unwrap() > more && !lock(&size.0).measuring);
     }
 }

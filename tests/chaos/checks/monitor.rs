@@ -4,12 +4,13 @@
 //! decrease.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde_json::Value;
 use tepui_proto::v1;
 use tepui_sdk::operator::Client;
+use tepui_std_ext::sync::lock;
 use tokio::task::JoinSet;
 
 /// Polling interval.
@@ -72,7 +73,7 @@ impl InvariantMonitor {
                     poll_agent(&http, agent, &shared).await;
                 }
                 if let Ok(response) = operator.get_agents().await {
-                    let mut observations = shared.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut observations = lock(&shared);
                     for agent in &response.agents {
                         let id = agent
                             .agent_info
@@ -91,7 +92,7 @@ impl InvariantMonitor {
 
     /// Returns the violations since the last call and the total number of checks.
     pub(crate) fn take(&self) -> (Vec<String>, u64) {
-        let mut observations = self.observations.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut observations = lock(&self.observations);
         (std::mem::take(&mut observations.violations), observations.checks)
     }
 }
@@ -113,7 +114,7 @@ async fn poll_agent(http: &reqwest::Client, agent: &str, shared: &Mutex<Observat
             used.insert(name.to_owned(), part);
         }
     }
-    let mut observations = shared.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut observations = lock(shared);
     if let Some(epoch) = epoch {
         // Epochs are far below 2^53.
         observations.check_epoch(agent, epoch as u64);

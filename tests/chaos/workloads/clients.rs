@@ -5,7 +5,7 @@
 
 use std::io::Write as _;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use serde::Serialize;
 use tepui_proto::MediaType;
 use tepui_proto::tepui::operator::{Call, Response, call, response::state_cas};
 use tepui_proto::wire;
+use tepui_std_ext::sync::lock;
 use tokio::task::JoinSet;
 
 use super::drivers::Launch;
@@ -50,21 +51,21 @@ struct LogLine<'a> {
 impl SharedState {
     /// Locks and returns the histories recorded so far.
     pub(crate) fn histories(&self) -> MutexGuard<'_, Histories> {
-        self.histories.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.histories)
     }
 
     /// Makes the clients write with this launch's token and generation from now on.
     pub(crate) fn set_launch(&self, launch: &Launch) {
-        *self.launch.lock().unwrap_or_else(PoisonError::into_inner) = Some(launch.clone());
+        *lock(&self.launch) = Some(launch.clone());
     }
 
     fn launch(&self) -> Option<Launch> {
-        self.launch.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.launch).clone()
     }
 
     fn write(&self, line: &LogLine<'_>) {
         if let Some(file) = &self.file {
-            let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut file = lock(file);
             // Errors are ignored: the file is only for debugging, and the checker uses the in-memory history.
             let _full = serde_json::to_string(line).map(|line| writeln!(file, "{line}"));
         }

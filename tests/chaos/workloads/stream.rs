@@ -4,7 +4,7 @@
 //! once.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -15,6 +15,7 @@ use tepui::commands::work::submit::submit_job;
 use tepui::demo;
 use tepui_proto::tepui::operator::DriverState;
 use tepui_sdk::operator::Client;
+use tepui_std_ext::sync::lock;
 use tokio::task::JoinSet;
 
 use crate::harness::stream_processes;
@@ -114,10 +115,6 @@ impl StreamWorkload {
             let _gone = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
     }
-}
-
-fn lock(tracker: &Mutex<StreamTracker>) -> MutexGuard<'_, StreamTracker> {
-    tracker.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs one job, from submission to recount.

@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tepui_sdk::scheduler::{Driver, Event, Events, Handle, Outcome};
 use tepui_sdk::v1::{self, TaskState};
+use tepui_std_ext::sync::lock;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -108,7 +109,7 @@ impl TaskWorkload {
 
     /// Returns the IDs under which the framework has subscribed so far.
     pub(crate) fn ids(&self) -> BTreeSet<String> {
-        self.ids.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.ids).clone()
     }
 
     /// Waits until every task has a final outcome.
@@ -192,10 +193,6 @@ fn verify(outcomes: &TaskOutcomes, marks: &str, agent_died: bool) -> (Tally, Vec
     (tally, violations)
 }
 
-fn lock(outcomes: &Mutex<TaskOutcomes>) -> std::sync::MutexGuard<'_, TaskOutcomes> {
-    outcomes.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 struct WorkloadScheduler {
     ids: Ids,
     outcomes: Arc<Mutex<TaskOutcomes>>,
@@ -231,7 +228,7 @@ impl WorkloadScheduler {
         match event {
             Event::Subscribed { framework_id, .. } => {
                 let id = framework_id.value().to_owned();
-                self.ids.lock().unwrap_or_else(PoisonError::into_inner).insert(id);
+                lock(&self.ids).insert(id);
             }
             Event::Offers(offers) => self.offers.extend(offers),
             Event::Rescind(id) => self.offers.retain(|offer| offer.id.as_ref() != Some(&id)),

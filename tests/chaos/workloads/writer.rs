@@ -10,6 +10,7 @@ use bytes::Bytes;
 use tepui_proto::MediaType;
 use tepui_proto::tepui::operator::{Call, Response, call, response::state_cas};
 use tepui_proto::wire;
+use tepui_std_ext::sync::lock;
 use tokio_util::sync::CancellationToken;
 
 use crate::chaos::checks::ledger::{Ledger, Write};
@@ -33,7 +34,7 @@ pub(crate) type SharedLedger = Arc<Mutex<Ledger>>;
 
 /// Locks the ledger. Ignores poisoning, which is safe because the ledger is append-only.
 pub(crate) fn lock_ledger(ledger: &SharedLedger) -> MutexGuard<'_, Ledger> {
-    ledger.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    lock(ledger)
 }
 
 /// Register client that tries the masters in turn.

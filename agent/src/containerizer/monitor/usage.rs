@@ -2,8 +2,10 @@
 //! sampling rate.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
+
+use tepui_std_ext::sync::lock;
 
 use crate::containerizer::NetworkTraffic;
 use crate::runtime_dir::records::PriorUsage;
@@ -62,7 +64,7 @@ impl UsageSampler {
     /// one sample is taken at a time.
     pub(crate) fn sample(&self, shims: BTreeSet<i32>, after_ms: u64) -> Arc<ProcessSample> {
         // Poisoning is harmless: the value is only replaced as a whole.
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.last);
         match &*last {
             Some((start_ms, at, sample))
                 if *start_ms > after_ms && at.elapsed() < SAMPLE_TTL && sample.covers(&shims) =>

@@ -19,10 +19,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use tepui_agent_core::container::ContainerOptions;
 use tepui_proto::v1;
+use tepui_std_ext::sync::lock;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
@@ -204,7 +205,7 @@ impl Networks {
     }
 
     fn leases(&self) -> MutexGuard<'_, BTreeMap<String, Arc<AsyncMutex<NetworkLease>>>> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.leases)
     }
 }
 

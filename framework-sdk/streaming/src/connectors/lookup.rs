@@ -8,9 +8,10 @@ use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
+use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
 
 use crate::connectors::source::files::open_file::OpenFile;
@@ -94,7 +95,7 @@ impl Lookup {
 
     fn share_or_load(&self, version: FileVersion) -> Result<Arc<TableRows>, LookupError> {
         let identity = format!("{:?}", (&self.table, self.key_type, version));
-        let mut loaded = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = lock(&LOADED);
         loaded.retain(|(_, rows)| rows.strong_count() > 0);
         if let Some(rows) =
             loaded.iter().find(|(other, _)| *other == identity).and_then(|(_, rows)| rows.upgrade())

@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde_json::json;
+use tepui_std_ext::sync::lock;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
@@ -62,12 +63,12 @@ pub(crate) struct StallTracker {
 impl StallTracker {
     /// Starts a wait, unless one is in progress. Call it before a request, because a hanging request reports no error.
     pub(crate) fn begin(&self, reason: StallReason) {
-        self.lock().entry(reason).or_insert_with(|| Stall { since: Instant::now(), detail: None });
+        lock(&self.stalls).entry(reason).or_insert_with(|| Stall { since: Instant::now(), detail: None });
     }
 
     /// Sets the detail of a stall, or ends the stall if `detail` is `None`.
     pub(crate) fn set(&self, reason: StallReason, detail: Option<&str>) {
-        let mut all = self.lock();
+        let mut all = lock(&self.stalls);
         let since = all.remove(&reason).map_or_else(Instant::now, |stall| stall.since);
         if let Some(text) = detail {
             all.insert(reason, Stall { since, detail: Some(text.chars().take(MAX_REASON_CHARS).collect()) });
@@ -101,7 +102,7 @@ impl StallTracker {
     }
 
     fn describe(&self) -> Option<String> {
-        let all = self.lock();
+        let all = lock(&self.stalls);
         let long = all.iter().filter(|(_, stall)| stall.since.elapsed() >= REPORT_THRESHOLD);
         let texts: Vec<String> = long
             .map(|(reason, stall)| {
@@ -109,10 +110,6 @@ impl StallTracker {
             })
             .collect();
         (!texts.is_empty()).then(|| texts.join("; and for "))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<StallReason, Stall>> {
-        self.stalls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
+use tepui_std_ext::sync::lock;
+
 use super::index::{GarbageMark, StoredCopy};
-use super::{Catalog, Disk, LocalStore, StoreStatus, lock};
+use super::{Catalog, Disk, LocalStore, StoreStatus};
 use crate::{FileId, StoreId};
 
 /// How long garbage stays readable while there is room, for savepoints and backups of a running job.

@@ -17,7 +17,7 @@ mod write;
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 pub use self::collect::GARBAGE_GRACE;
@@ -99,9 +99,4 @@ pub struct LocalStore<D> {
     names: Mutex<()>,
     /// When each pause of the collection expires.
     pauses: Mutex<BTreeMap<u64, Duration>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing panics while one of these locks is held.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

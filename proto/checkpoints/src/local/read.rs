@@ -3,8 +3,10 @@
 use std::io;
 use std::sync::Arc;
 
+use tepui_std_ext::sync::lock;
+
 use super::index::{CopyState, StoredCopy};
-use super::{Catalog, Disk, LocalStore, StoreStatus, lock};
+use super::{Catalog, Disk, LocalStore, StoreStatus};
 use crate::format::{CopyDecoder, HEADER_BYTES};
 use crate::protocol::DirectoryListing;
 use crate::{Checksum, DirectoryId, FileId, Refusal, StoreRecord};

@@ -5,8 +5,10 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use tepui_std_ext::sync::lock;
+
 use super::index::{CopyState, StoredCopy};
-use super::{CheckpointLimits, Disk, LocalStore, lock};
+use super::{CheckpointLimits, Disk, LocalStore};
 use crate::format::HEADER_BYTES;
 use crate::{DirectoryId, FileId, StoreId, verify_copy};
 

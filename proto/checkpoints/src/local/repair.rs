@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tepui_std_ext::sync::lock;
+
 use super::index::CopyState;
-use super::{Catalog, Disk, LocalStore, StoreStatus, lock};
+use super::{Catalog, Disk, LocalStore, StoreStatus};
 use crate::protocol::{Digests, Inventory};
 use crate::{DirectoryId, FileId};
 

@@ -7,8 +7,10 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tepui_std_ext::sync::lock;
+
 use super::index::{Index, MIN_FILE_BYTES};
-use super::{Catalog, Disk, LocalStore, lock};
+use super::{Catalog, Disk, LocalStore};
 use crate::{Checksum, FileId, MAX_FILE_BYTES, Refusal, StoreRecord};
 
 const MAX_DIRECTORIES: usize = 16;

@@ -1,9 +1,10 @@
 //! Sliding window of timer samples from the last hour: reports the latest value and percentiles.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
+use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
 
 /// Samples older than this are ignored.
@@ -20,7 +21,7 @@ pub struct SampleWindow {
 impl SampleWindow {
     /// Records a sample.
     pub fn observe(&self, value: f64) {
-        let mut values = self.values.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut values = lock(&self.values);
         if values.len() == MAX_SAMPLES {
             values.pop_front();
         }
@@ -30,7 +31,7 @@ impl SampleWindow {
     /// Returns the latest sample as `name`, and the count, minimum, maximum and percentiles as `name/...`. Returns
     /// nothing if there are no samples.
     pub fn metrics(&self, name: &str) -> Vec<(String, f64)> {
-        let values = self.values.lock().unwrap_or_else(PoisonError::into_inner);
+        let values = lock(&self.values);
         let recent = values.iter().filter(|(at, _)| at.elapsed() <= WINDOW_DURATION).map(|(_, value)| *value);
         let mut sorted: Vec<f64> = recent.collect();
         drop(values);

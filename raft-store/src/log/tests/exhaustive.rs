@@ -2,10 +2,11 @@
 //! fails.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use tepui_std_ext::sync::lock;
 
 use super::crash::{CrashingDisk, DiskState, DiskWrite, LogModel, WriteLoss, recover_model};
 use crate::codec::LogIdRecord;
@@ -134,7 +135,7 @@ fn is_intact_or_rejected(bytes: Vec<u8>, model: &LogModel, what: &str) -> bool {
 /// Runs `work` with redb's panic messages suppressed. Those panics are expected and surface as errors.
 fn without_panic_output<T>(work: impl FnOnce() -> T) -> T {
     static HOOK: Mutex<()> = Mutex::new(());
-    let _one_at_a_time = HOOK.lock().unwrap_or_else(PoisonError::into_inner);
+    let _one_at_a_time = lock(&HOOK);
     let hook = std::sync::Arc::new(std::panic::take_hook());
     let outer = std::sync::Arc::clone(&hook);
     std::panic::set_hook(Box::new(move |info| {

@@ -9,13 +9,14 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde_json::json;
 use tepui_proto::redact::redact_text;
 use tepui_proto::text::{escape_control, truncate};
 use tepui_scheduler_core::authorization::{AuditEvent, Verdict};
+use tepui_std_ext::sync::lock;
 use tepui_tls::Mode;
 
 use crate::config::Config;
@@ -98,7 +99,7 @@ impl AuditLog {
     }
 
     fn admit_denial(&self, is_authenticated: bool, now_ms: u64) -> bool {
-        let mut denials = self.denials.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut denials = lock(&self.denials);
         let (minute, class) = (now_ms / 60_000, usize::from(is_authenticated));
         if denials.0 != minute {
             *denials = (minute, [0; 2]);

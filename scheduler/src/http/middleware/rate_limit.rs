@@ -3,7 +3,7 @@
 //! Identifies the caller, supplies the clock and returns 429; the limiter itself is in the core. Only the leader counts
 //! calls, and its counts are not carried over to the next leader.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwapOption;
 use hyper::StatusCode;
@@ -13,6 +13,7 @@ use tepui_proto::ids::FrameworkId;
 use tepui_proto::v1::scheduler::Call;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::rate_limits::{RateLimiter, RateLimits};
+use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
 
 use crate::http::middleware::auth::Principal;
@@ -66,7 +67,7 @@ impl CallLimiter {
             return Ok(());
         }
         let now_ms = u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let mut limiter = limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut limiter = lock(&limiter);
         limiter.try_acquire(caller.principal.as_deref(), now_ms).map_err(|exceeded| {
             HttpError::new(StatusCode::TOO_MANY_REQUESTS, exceeded.to_string())
                 .with_header(RETRY_AFTER, HeaderValue::from(exceeded.retry_after_secs))

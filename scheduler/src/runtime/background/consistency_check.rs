@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,6 +21,7 @@ use tepui_scheduler_core::registry::{
     CONSISTENCY_CHECK_LEVEL, ConsistencyCheck, ConsistencyVerdict, HashReport, STATE_HASH_VERSION,
     StateDigest, StateHash,
 };
+use tepui_std_ext::sync::lock;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -71,12 +72,8 @@ pub(crate) struct CheckCounts {
 }
 
 impl CheckResults {
-    fn lock(&self) -> MutexGuard<'_, CheckResultsInner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn record(&self, number: u64, digest: StateDigest) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         inner.digests.insert(number, digest);
         while inner.digests.len() > MAX_KEPT_HASHES {
             inner.digests.pop_first();
@@ -84,21 +81,21 @@ impl CheckResults {
     }
 
     fn digest(&self, number: u64) -> Option<StateDigest> {
-        self.lock().digests.get(&number).copied()
+        lock(&self.inner).digests.get(&number).copied()
     }
 
     /// Returns the hashes of recent checks, oldest first.
     pub(crate) fn digests(&self) -> Vec<(u64, StateDigest)> {
-        self.lock().digests.iter().map(|(number, digest)| (*number, *digest)).collect()
+        lock(&self.inner).digests.iter().map(|(number, digest)| (*number, *digest)).collect()
     }
 
     /// Returns why this master must exit, if its state differs from the majority's.
     pub(crate) fn divergence(&self) -> Option<String> {
-        self.lock().divergence.clone()
+        lock(&self.inner).divergence.clone()
     }
 
     pub(crate) fn counts(&self) -> CheckCounts {
-        let inner = self.lock();
+        let inner = lock(&self.inner);
         CheckCounts {
             latest: inner.digests.last_key_value().map_or(0, |(number, _)| *number),
             compared: inner.compared,
@@ -221,9 +218,9 @@ impl HashWorker {
     fn evaluate(&mut self, check: &ConsistencyCheck) {
         let own = self.results.digest(check.check_number);
         match check.evaluate(own, STATE_HASH_VERSION) {
-            ConsistencyVerdict::Consistent => self.results.lock().compared += u64::from(own.is_some()),
+            ConsistencyVerdict::Consistent => lock(&self.results.inner).compared += u64::from(own.is_some()),
             ConsistencyVerdict::Undecided => {
-                self.results.lock().undecided += 1;
+                lock(&self.results.inner).undecided += 1;
                 let reports: Vec<String> = check.reports.iter().map(format_report).collect();
                 tracing::error!(
                     checkpoint = check.check_number,
@@ -245,7 +242,7 @@ impl HashWorker {
                 );
                 // Set the fatal error first, so that its reason is visible by the time entries are skipped.
                 self.applied_state.fail(reason.clone());
-                self.results.lock().divergence = Some(reason);
+                lock(&self.results.inner).divergence = Some(reason);
             }
         }
     }

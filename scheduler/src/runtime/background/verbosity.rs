@@ -2,9 +2,10 @@
 //!
 //! The code that set up logging defines what each level means.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tepui_std_ext::sync::lock;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -37,7 +38,7 @@ impl Verbosity {
 
     /// Returns the current level.
     pub(crate) fn level(&self) -> u32 {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).level
+        lock(&self.state).level
     }
 
     /// Sets the level for `duration`, starting now.
@@ -47,7 +48,7 @@ impl Verbosity {
     pub(crate) fn raise(&self, level: u32, duration: Duration) -> Result<(), FixedVerbosity> {
         let set = self.set.as_ref().ok_or(FixedVerbosity)?;
         {
-            let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut state = lock(&self.state);
             set(level);
             // A duration that overflows the clock means forever.
             let expires_at = (level > 0).then(|| Instant::now().checked_add(duration)).flatten();
@@ -60,7 +61,7 @@ impl Verbosity {
     /// Reverts the level whenever it expires. Runs until `stop` is cancelled.
     pub(crate) async fn run(self: Arc<Verbosity>, stop: CancellationToken) {
         loop {
-            let expires_at = self.state.lock().unwrap_or_else(PoisonError::into_inner).expires_at;
+            let expires_at = lock(&self.state).expires_at;
             let expiry = async move {
                 match expires_at {
                     Some(at) => tokio::time::sleep_until(at).await,
@@ -76,7 +77,7 @@ impl Verbosity {
     }
 
     fn revert(&self) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         if state.expires_at.is_some_and(|at| at <= Instant::now()) {
             *state = State::default();
             if let Some(set) = &self.set {

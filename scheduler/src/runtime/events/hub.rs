@@ -1,13 +1,14 @@
 //! Broadcast hub of the server-sent event stream: renders each change once and sends it to those who may see it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt, stream};
 use tepui_raft_store::NodeId;
 use tepui_scheduler_core::{Change, Registry};
+use tepui_std_ext::sync::lock;
 use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_stream::wrappers::BroadcastStream;
@@ -77,7 +78,7 @@ impl EventHub {
 
     /// Returns the audiences that still have subscribers.
     fn audiences(&self) -> MutexGuard<'_, Vec<Audience>> {
-        let mut audiences = self.audiences.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut audiences = lock(&self.audiences);
         audiences.retain(|audience| audience.chunks.receiver_count() > 0);
         self.parts.feed.set_paused(audiences.is_empty());
         audiences

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use parquet::column::page::PageReader;
@@ -11,6 +11,7 @@ use parquet::errors::ParquetError;
 use parquet::file::metadata::ColumnChunkMetaData;
 use parquet::file::reader::{ChunkReader, Length};
 use parquet::file::serialized_reader::SerializedPageReader;
+use tepui_std_ext::sync::lock;
 
 use super::corrupt;
 use super::reader::convert_error;
@@ -91,21 +92,15 @@ fn open_pages(
 #[derive(Clone)]
 struct ObjectChunk(Arc<Mutex<ObjectReader>>);
 
-impl ObjectChunk {
-    fn lock(&self) -> MutexGuard<'_, ObjectReader> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl Read for ObjectChunk {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.lock().read(buffer)
+        lock(&self.0).read(buffer)
     }
 }
 
 impl Length for ObjectChunk {
     fn len(&self) -> u64 {
-        self.lock().size()
+        lock(&self.0).size()
     }
 }
 
@@ -113,13 +108,13 @@ impl ChunkReader for ObjectChunk {
     type T = Self;
 
     fn get_read(&self, start: u64) -> Result<Self, ParquetError> {
-        self.lock().seek_to(start);
+        lock(&self.0).seek_to(start);
         Ok(self.clone())
     }
 
     fn get_bytes(&self, start: u64, length: usize) -> Result<Bytes, ParquetError> {
         let mut page = Vec::with_capacity(length);
-        let mut reader = self.lock();
+        let mut reader = lock(&self.0);
         reader.seek_to(start);
         if reader.append_to(&mut page, length)? < length {
             return Err(ParquetError::EOF("a page ends outside its column chunk".to_owned()));

@@ -15,7 +15,9 @@
 use std::borrow::Cow;
 use std::fs;
 use std::io::{self, Write};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+
+use tepui_std_ext::sync::lock;
 
 use crate::connectors::sink::EncodedRows;
 use crate::connectors::sink::format::RowEncoder;
@@ -220,7 +222,7 @@ impl FileSink {
     }
 
     fn verify(&self, file: &OutputFile) -> Result<(), FileFault> {
-        let _guard = MEMORY_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = lock(&MEMORY_LOCK);
         let reference =
             FileRef { name: file.published.clone(), bytes: file.bytes, sha256: file.sha256.clone() };
         read_verified(&self.root, &reference).map(drop)

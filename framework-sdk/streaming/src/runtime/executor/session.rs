@@ -1,9 +1,10 @@
 //! An executor's session with one driver: mutual authentication, then running slots and returning results until the
 //! connection ends.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tepui_std_ext::sync::lock;
 use tepui_tls::{Alpn, Expect, MaybeTls, Tls};
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
@@ -242,10 +243,6 @@ impl Worker {
             }
         }
     }
-}
-
-fn lock(idle: &Mutex<Vec<SlotRunner>>) -> std::sync::MutexGuard<'_, Vec<SlotRunner>> {
-    idle.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn send(mut writer: WriteHalf<MaybeTls>, mut outbox: mpsc::Receiver<FromExecutor>) -> String {

@@ -2,9 +2,10 @@
 //! and the ingestion endpoint.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use tepui_std_ext::sync::lock;
 use tepui_tls::{Tls, server};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -206,7 +207,7 @@ fn load_sender_tls(receiver: &Receiver) -> Result<Tls, ComponentError> {
 async fn serve_senders(context: ReceiverContext) -> ComponentError {
     let receiver = &context.receiver;
     // After a restart, the previous WAL has no writer.
-    *context.current.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    *lock(&context.current) = None;
     let token = match receiver.token_file.as_ref().map(std::fs::read_to_string).transpose() {
         Ok(token) => token.map(|token| token.trim().to_owned()),
         Err(error) => return ComponentError::from_io("read `source.token_file`", &error),

@@ -3,7 +3,7 @@
 //! The driver lists WALs, executors read them, and other receivers replicate to them. The job's token grants full
 //! access.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Router;
@@ -14,6 +14,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use serde::Deserialize;
+use tepui_std_ext::sync::lock;
 use tepui_tls::ConnectionInfo;
 use tepui_tls::server::ServerLimits;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -131,7 +132,7 @@ async fn list(State(server): State<WalServer>) -> Response {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     };
 
-    let current = server.current.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let current = lock(&server.current).clone();
     let logs = logs.into_iter().map(|(name, size, closed)| {
         let writing = !closed && current.as_ref() == Some(&name);
         WalInfo { name, size, closed, writing }

@@ -6,11 +6,12 @@
 //! numbers deduplicate them, if the sender uses any.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures::future::select_ok;
+use tepui_std_ext::sync::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -197,7 +198,7 @@ impl WalWriter {
         let other = replica.as_ref().map_or("alone", |replica| replica.id.as_str());
         let name = format!("{:013}-{}-{other}", self.last_ms, self.store.id());
         info!(log = name, "started a new WAL");
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(name.clone());
+        *lock(&self.current) = Some(name.clone());
         self.log = Some(OpenWal { name, size: 0, replica });
         Ok(())
     }
@@ -227,7 +228,7 @@ impl WalWriter {
 
     /// Ends the WAL. The driver repairs and closes its replicas.
     fn end_wal(&mut self) {
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *lock(&self.current) = None;
         self.log = None;
     }
 }

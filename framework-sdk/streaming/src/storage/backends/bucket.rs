@@ -11,7 +11,7 @@ mod request;
 
 use std::io::{self, Cursor, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock, PoisonError, mpsc};
+use std::sync::{Mutex, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -21,6 +21,7 @@ use object_store::path::Path as Key;
 use object_store::{Error, GetResult, ObjectStore, ObjectStoreExt, PutMode};
 use reqwest::StatusCode;
 use tepui_sdk::backoff::Backoff;
+use tepui_std_ext::sync::lock;
 use tokio::runtime::{Builder, Runtime};
 use tracing::warn;
 
@@ -185,7 +186,7 @@ impl Bucket {
                 Err(error) => error.explain(self.config.used_as.section()),
             };
 
-            *self.client.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *lock(&self.client) = None;
             if let Some(stalls) = stalls {
                 stalls.set(stall_reason, Some(&format!("{subject}{reason}")));
             } else if started_at.elapsed() >= RETRY_TIMEOUT {
@@ -201,7 +202,7 @@ impl Bucket {
     }
 
     fn client(&self) -> Result<S3Client, BucketError> {
-        let mut cached = self.client.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = lock(&self.client);
         match &*cached {
             Some(client) => Ok(client.clone()),
             None => Ok(cached.insert(self.config.build_client(&read_environment())?).clone()),

@@ -1,8 +1,10 @@
 //! Fork-join parallelism over the shards of the keyed state.
 
 use std::num::NonZero;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::{LazyLock, Mutex};
 use std::thread;
+
+use tepui_std_ext::sync::lock;
 
 /// Each thread holds a shard's base or sort keys, so this bounds the driver's peak memory.
 const MAX_THREADS: usize = 4;
@@ -21,7 +23,7 @@ pub(super) fn map<T: Send, R: Send>(
     let threads = items.len().min(groups / MIN_GROUPS_PER_THREAD).min(*THREADS);
     let mut results: Vec<Option<R>> = (0..items.len()).map(|_| None).collect();
     let queue = Mutex::new(items.zip(&mut results));
-    let next = move || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let next = move || lock(&queue).next();
     run_on_threads(threads, &move || {
         while let Some((item, result)) = next() {
             *result = Some(work(item));

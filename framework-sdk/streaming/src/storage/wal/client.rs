@@ -3,11 +3,12 @@
 //! A process has one client for a job, so its writer, slots and scans share the roster and the suspect servers.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tepui_std_ext::sync::lock;
 use tepui_tls::{Alpn, Expect, Tls};
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio::time::{sleep, timeout};
@@ -86,7 +87,7 @@ struct ClientState {
 impl WalClient {
     /// Returns this process's client for the job.
     pub(crate) fn of(job: &Job, receiver: &Receiver) -> Self {
-        let mut shared = receiver.wal_client.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shared = lock(&receiver.wal_client.0);
         shared.get_or_insert_with(|| Self::new(job, EndpointFiles::of(job))).clone()
     }
 

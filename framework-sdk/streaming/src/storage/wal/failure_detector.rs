@@ -4,10 +4,11 @@
 //! without power does not. Requests to a suspect server fail at once, until a probe in the background gets a response.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::future::select_ok;
+use tepui_std_ext::sync::lock;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -45,21 +46,17 @@ pub(super) struct Suspects(Mutex<BTreeMap<String, JoinSet<()>>>);
 impl Suspects {
     /// Suspects a server until `recovery` completes.
     pub(super) fn add(&self, address: &str, recovery: impl Future<Output = ()> + Send + 'static) {
-        self.lock().entry(address.to_owned()).or_insert_with(|| JoinSet::from_iter([recovery]));
+        lock(&self.0).entry(address.to_owned()).or_insert_with(|| JoinSet::from_iter([recovery]));
     }
 
     pub(super) fn contains(&self, address: &str) -> bool {
-        let mut suspects = self.lock();
+        let mut suspects = lock(&self.0);
         suspects.retain(|_, probe| probe.try_join_next().is_none());
         suspects.contains_key(address)
     }
 
     /// Stops probing the addresses that are no longer in use.
     pub(super) fn retain(&self, is_used: impl Fn(&str) -> bool) {
-        self.lock().retain(|address, _| is_used(address));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, JoinSet<()>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).retain(|address, _| is_used(address));
     }
 }

@@ -14,10 +14,11 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
+use tepui_std_ext::sync::lock;
 
 use super::block;
 use crate::storage::{Disk, FileFault, is_plain_name, remove_if_present};
@@ -94,12 +95,12 @@ impl WalStore {
 
     /// Returns the name, size and closed flag of each WAL.
     pub(crate) fn list(&self) -> Vec<(String, u64, bool)> {
-        self.lock().iter().map(|(name, log)| (name.clone(), log.size, log.closed)).collect()
+        lock(&self.logs).iter().map(|(name, log)| (name.clone(), log.size, log.closed)).collect()
     }
 
     /// Returns the total size of all WALs in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        self.lock().values().map(|log| log.size).sum()
+        lock(&self.logs).values().map(|log| log.size).sum()
     }
 
     /// Durably appends blocks to a WAL of `at` bytes. The first append creates the WAL. Blocking.
@@ -116,7 +117,7 @@ impl WalStore {
     /// # Errors
     /// If earlier pieces are missing, or on an I/O error.
     pub(crate) fn copy(&self, name: &str, at: u64, size: u64, bytes: &[u8]) -> Result<(), WalStoreError> {
-        let mut logs = self.lock();
+        let mut logs = lock(&self.logs);
         // A stale driver's copy must not shorten a replica.
         if logs.get(name).is_some_and(|log| log.size > size) {
             drop(logs);
@@ -152,7 +153,7 @@ impl WalStore {
     }
 
     fn write_at(&self, name: &str, at: u64, blocks: &[u8], allow_closed: bool) -> Result<(), WalStoreError> {
-        let mut logs = self.lock();
+        let mut logs = lock(&self.logs);
         let path = self.path(name)?;
         if at == 0 && !logs.contains_key(name) {
             let mut options = OpenOptions::new();
@@ -185,7 +186,7 @@ impl WalStore {
     /// If the WAL does not exist here, or cannot be read.
     pub(crate) fn read(&self, name: &str, from: u64, to: u64) -> Result<Vec<u8>, WalStoreError> {
         let (file, size) = {
-            let logs = self.lock();
+            let logs = lock(&self.logs);
             let log = logs.get(name).ok_or_else(|| WalStoreError::NotFound(name.to_owned()))?;
             (log.file.try_clone().map_err(FileFault::io("read", &self.dir))?, log.size)
         };
@@ -200,7 +201,7 @@ impl WalStore {
     /// # Errors
     /// If the WAL does not exist here, or the `.closed` file cannot be written.
     pub(crate) fn close(&self, name: &str) -> Result<u64, WalStoreError> {
-        let mut logs = self.lock();
+        let mut logs = lock(&self.logs);
         let log = logs.get_mut(name).ok_or_else(|| WalStoreError::NotFound(name.to_owned()))?;
         if !log.closed {
             self.mark_closed(name)?;
@@ -222,7 +223,7 @@ impl WalStore {
     /// If its files cannot be removed.
     pub(crate) fn delete(&self, name: &str) -> Result<(), WalStoreError> {
         let path = self.path(name)?;
-        let mut logs = self.lock();
+        let mut logs = lock(&self.logs);
         if logs.remove(name).is_some() {
             // Remove the `.closed` file last. Otherwise a crash could leave the WAL writable again.
             remove_if_present(&path)?;
@@ -236,10 +237,6 @@ impl WalStore {
             return Err(WalStoreError::NotFound(name.to_owned()));
         }
         Ok(self.dir.join(format!("{name}.log")))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, WalFile>> {
-        self.logs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

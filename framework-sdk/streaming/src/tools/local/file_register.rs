@@ -2,9 +2,10 @@
 //!
 //! Writes block the engine's task. There is no lease to renew, and so no write can outlive the lock.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use tepui_proto::stream_status::StreamStatus;
+use tepui_std_ext::sync::lock;
 
 use super::run_dir::{REGISTER_FILE, RunDir, TABLE_FILE, read_if_present, replace_file};
 use crate::storage::FileFault;
@@ -50,7 +51,7 @@ impl FileRegister {
     }
 
     pub(super) fn current(&self) -> MutexGuard<'_, RegisterState> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.current)
     }
 }
 

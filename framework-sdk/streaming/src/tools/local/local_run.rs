@@ -1,10 +1,11 @@
 //! Local run: a job in this process that commits to a file, so that the next run resumes it after any interruption.
 
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use tepui_proto::stream_status::StreamStatus;
+use tepui_std_ext::sync::lock;
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -157,7 +158,7 @@ impl LocalRun {
     }
 
     fn lock_preview(&self) -> MutexGuard<'_, Vec<TextRow>> {
-        self.preview.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.preview)
     }
 
     /// Reads rows of the batch that was just committed, while its files are still staged.

@@ -2,7 +2,9 @@
 //! applied.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use tepui_std_ext::sync::lock;
 
 use crate::storage::register::{CasOutcome, RegisterStore, StoreError, Versioned};
 
@@ -35,7 +37,7 @@ impl Default for MemoryRegister {
 impl MemoryRegister {
     /// Starts a new generation. Writes from older ones are rejected from now on.
     pub fn next_generation(&self) -> u64 {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         inner.generation += 1;
         inner.generation
     }
@@ -44,10 +46,6 @@ impl MemoryRegister {
     pub(crate) fn writer(&self, generation: u64) -> MemoryWriter {
         MemoryWriter { register: self.clone(), generation }
     }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 #[cfg(test)]
@@ -55,17 +53,17 @@ impl MemoryRegister {
     /// Returns a register that accepts every write, for the negative control of crash tests.
     pub(crate) fn without_fence() -> Self {
         let register = Self::default();
-        register.lock().fenced = false;
+        lock(&register.inner).fenced = false;
         register
     }
 
     /// Overwrites the value without changing the version.
     pub(crate) fn replace(&self, register: &serde_json::Value) {
-        self.lock().value = register.to_string().into_bytes();
+        lock(&self.inner).value = register.to_string().into_bytes();
     }
 
     pub(crate) fn rejected_writes(&self) -> u64 {
-        self.lock().rejected
+        lock(&self.inner).rejected
     }
 }
 
@@ -78,12 +76,12 @@ pub(crate) struct MemoryWriter {
 
 impl RegisterStore for MemoryWriter {
     async fn get(&self) -> Result<Option<Versioned>, StoreError> {
-        let inner = self.register.lock();
+        let inner = lock(&self.register.inner);
         Ok((inner.version > 0).then(|| Versioned { version: inner.version, value: inner.value.clone() }))
     }
 
     async fn cas(&self, expected: u64, value: Vec<u8>) -> Result<CasOutcome, StoreError> {
-        let mut inner = self.register.lock();
+        let mut inner = lock(&self.register.inner);
         if inner.fenced && self.generation != inner.generation {
             inner.rejected += 1;
             return Ok(CasOutcome::Fenced { generation: inner.generation });
@@ -96,11 +94,11 @@ impl RegisterStore for MemoryWriter {
         Ok(CasOutcome::Ok { version: inner.version })
     }
     async fn read_note(&self, key: &str) -> Result<Vec<u8>, StoreError> {
-        Ok(self.register.lock().side_registers.get(key).cloned().unwrap_or_default())
+        Ok(lock(&self.register.inner).side_registers.get(key).cloned().unwrap_or_default())
     }
 
     async fn note(&self, key: &str, value: Vec<u8>) -> Result<(), StoreError> {
-        let mut inner = self.register.lock();
+        let mut inner = lock(&self.register.inner);
         if inner.fenced && self.generation != inner.generation {
             return Err(StoreError(format!("register `{key}` is fenced by generation {}", inner.generation)));
         }

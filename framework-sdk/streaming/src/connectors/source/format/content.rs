@@ -2,10 +2,11 @@
 //! rendered as JSON Lines. Text in other encodings is left as it is, and decoded record by record.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use encoding_rs::{DecoderResult, Encoding, UTF_16BE, UTF_16LE};
 use flate2::bufread::MultiGzDecoder;
+use tepui_std_ext::sync::get_unshared;
 
 use super::error::FormatError;
 use super::name::partition_values;
@@ -30,9 +31,7 @@ impl Read for ContentReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Plain(file) => file.read(buffer),
-            Self::Stream(stream) => {
-                stream.get_mut().unwrap_or_else(PoisonError::into_inner).read(buffer).map_err(classify_error)
-            }
+            Self::Stream(stream) => get_unshared(stream).read(buffer).map_err(classify_error),
         }
     }
 }

@@ -13,9 +13,10 @@ mod listener;
 mod slots;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tepui_std_ext::sync::lock;
 use tokio::sync::{mpsc, watch};
 
 use crate::runtime::batch::{SlotFailure, SlotResult};
@@ -87,7 +88,8 @@ impl Default for ConnectedExecutors {
 impl ConnectedExecutors {
     /// Returns the task IDs of the connected executors.
     pub(crate) fn executors(&self) -> Vec<String> {
-        let mut executors: Vec<String> = self.lock().values().map(|member| member.executor.clone()).collect();
+        let mut executors: Vec<String> =
+            lock(&self.members).values().map(|member| member.executor.clone()).collect();
         executors.sort();
         executors.dedup();
         executors
@@ -95,7 +97,7 @@ impl ConnectedExecutors {
 
     /// Returns the task IDs of the executors that are connected, but respond on no connection.
     pub(crate) fn silent_executors(&self) -> BTreeSet<String> {
-        let members = self.lock();
+        let members = lock(&self.members);
         let silent = members.values().filter(|member| member.is_silent);
         let mut executors: BTreeSet<String> = silent.map(|member| member.executor.clone()).collect();
         for member in members.values().filter(|member| !member.is_silent) {
@@ -105,11 +107,12 @@ impl ConnectedExecutors {
     }
 
     fn is_silent(&self, connection: ConnectionId) -> bool {
-        self.lock().get(&connection).is_some_and(|member| member.is_silent)
+        lock(&self.members).get(&connection).is_some_and(|member| member.is_silent)
     }
 
     fn set_silent(&self, connection: ConnectionId, is_silent: bool) {
-        if let Some(member) = self.lock().get_mut(&connection).filter(|member| member.is_silent != is_silent)
+        if let Some(member) =
+            lock(&self.members).get_mut(&connection).filter(|member| member.is_silent != is_silent)
         {
             member.is_silent = is_silent;
             let change = if is_silent { "stopped responding" } else { "responds again" };
@@ -133,26 +136,26 @@ impl ConnectedExecutors {
     }
 
     fn set_store_delay(&self, connection: ConnectionId, delay: Option<StoreDelay>) {
-        if let Some(member) = self.lock().get_mut(&connection) {
+        if let Some(member) = lock(&self.members).get_mut(&connection) {
             member.store_delay = delay;
         }
     }
 
     /// Returns the worst delay that an executor reports.
     fn store_delay(&self) -> Option<StoreDelay> {
-        self.lock().values().filter_map(|member| member.store_delay.clone()).min()
+        lock(&self.members).values().filter_map(|member| member.store_delay.clone()).min()
     }
 
     /// Asks every executor to exit.
     pub(crate) fn stop_all(&self, reason: &str) {
-        for member in self.lock().values() {
+        for member in lock(&self.members).values() {
             // An executor with a full queue is killed later with the framework's other tasks.
             let _ = member.outbox.try_send(ToExecutor::Stop { reason: reason.to_owned(), exit: true });
         }
     }
 
     fn join(&self, connection: ConnectionId, executor: &str, outbox: mpsc::Sender<ToExecutor>) {
-        self.lock().insert(
+        lock(&self.members).insert(
             connection,
             Member { executor: executor.to_owned(), outbox, is_silent: false, store_delay: None },
         );
@@ -160,12 +163,8 @@ impl ConnectedExecutors {
     }
 
     fn leave(&self, connection: ConnectionId) {
-        self.lock().remove(&connection);
+        lock(&self.members).remove(&connection);
         self.changes.send_modify(|count| *count += 1);
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<ConnectionId, Member>> {
-        self.members.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,11 +2,12 @@
 //! cannot confirm that a file was never written. It has no fence, so even a stale driver's rules must be safe.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tepui_sdk::checkpoints::CheckpointError;
+use tepui_std_ext::sync::lock;
 
 use super::RetentionRule;
 use super::masters::CheckpointStore;
@@ -37,11 +38,7 @@ impl MemoryStore {
     }
 
     pub(crate) fn set_full(&self, is_full: bool) {
-        self.lock().is_full = is_full;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Content> {
-        self.0.lock().unwrap()
+        lock(&self.0).is_full = is_full;
     }
 }
 
@@ -54,7 +51,7 @@ fn is_garbage(rules: &[RetentionRule], dir: &str, name: &str) -> bool {
 
 impl CheckpointStore for MemoryStore {
     fn put(&self, dir: &str, name: &str, bytes: Bytes) -> Result<(), CheckpointError> {
-        let mut content = self.lock();
+        let mut content = lock(&self.0);
         if is_garbage(&content.rules, dir, name) {
             return Err(CheckpointError::Obsolete("it is garbage".to_owned()));
         }
@@ -71,7 +68,7 @@ impl CheckpointStore for MemoryStore {
     }
 
     fn get(&self, dir: &str, name: &str) -> Result<Bytes, CheckpointError> {
-        let content = self.lock();
+        let content = lock(&self.0);
         if is_garbage(&content.rules, dir, name) {
             return Err(CheckpointError::NotFound("it is garbage".to_owned()));
         }
@@ -84,11 +81,11 @@ impl CheckpointStore for MemoryStore {
     }
 
     fn list(&self, dir: &str) -> Result<Vec<String>, CheckpointError> {
-        Ok(self.lock().files.keys().filter(|(own, _)| own == dir).map(|(_, name)| name.clone()).collect())
+        Ok(lock(&self.0).files.keys().filter(|(own, _)| own == dir).map(|(_, name)| name.clone()).collect())
     }
 
     fn retain(&self, rules: &[RetentionRule]) -> Result<(), CheckpointError> {
-        let mut content = self.lock();
+        let mut content = lock(&self.0);
         content.files.retain(|(dir, name), _| !is_garbage(rules, dir, name));
         content.rules.extend_from_slice(rules);
         Ok(())

@@ -4,9 +4,10 @@
 //! later batch and generation. So rules are written in the background, and most are skipped.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tepui_std_ext::sync::lock;
 use tracing::{debug, warn};
 
 use super::masters::CheckpointStore;
@@ -53,7 +54,7 @@ impl RetentionWriter {
     }
 
     pub(super) fn submit(self: &Arc<Self>, rules: Vec<RetentionRule>) {
-        let mut queue = self.lock();
+        let mut queue = lock(&self.queue);
         queue.latest = Some(rules);
         if queue.has_thread {
             return;
@@ -74,7 +75,7 @@ impl RetentionWriter {
                 Err(error) if error.is_transient() => {
                     // A job that waits for space submits no later rules.
                     debug!(%error, "failed to release old checkpoint files; will retry");
-                    self.lock().latest.get_or_insert(rules);
+                    lock(&self.queue).latest.get_or_insert(rules);
                 }
                 Err(error) => warn!(%error, "failed to release old checkpoint files"),
             }
@@ -82,12 +83,8 @@ impl RetentionWriter {
     }
 
     fn take_latest(&self) -> Option<Vec<RetentionRule>> {
-        let mut queue = self.lock();
+        let mut queue = lock(&self.queue);
         queue.has_thread = queue.latest.is_some();
         queue.latest.take()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, RuleQueue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
