@@ -7,8 +7,8 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::manifest::parse_json;
 use super::reference::{parse_host, strip_scheme};
-use super::registry::parse_json;
 
 /// The credentials for one host.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,6 @@
 //! Pull helper: the process that talks to registries and unpacks layers, `tepui supervise pull`.
 //!
-//! `oci-client` buffers responses of any size, so this runs outside the agent and under a memory limit. It reads one
+//! A manifest or a layer can have any size, so this runs outside the agent and under a memory limit. It reads one
 //! line of JSON from standard input, writes events to standard output, and exits when its input closes.
 
 use std::collections::BTreeMap;
@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::cache::{self, BLOBS};
 use super::layers::{UnpackLimits, Unpacker};
-use super::registry::{Descriptor, Platform, RegistryClient, RemoteImage, ResolvedImage, parse_json};
+use super::manifest::{Descriptor, Platform, parse_json};
+use super::registry::{RegistryClient, RemoteImage, ResolvedImage};
 use super::source::{ImageConfig, ImageSource};
 use super::{Failure, RuntimeConfig, format_size};
 
@@ -75,7 +76,6 @@ fn run() -> JobResult {
     for (resource, limit) in [(Resource::RLIMIT_DATA, memory), (Resource::RLIMIT_CORE, 0)] {
         let _already_lower = setrlimit(resource, limit, limit);
     }
-    let _installed = rustls::crypto::ring::default_provider().install_default();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let create_unpacker = || {
         fs::create_dir_all(draft.join("root"))?;

@@ -15,6 +15,7 @@ mod helper;
 mod image_dir;
 mod jobs;
 mod layers;
+mod manifest;
 mod options;
 mod reference;
 mod registry;

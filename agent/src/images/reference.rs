@@ -1,6 +1,4 @@
 //! Image references by Docker's rules: `[HOST[:PORT]/]PATH[:TAG][@DIGEST]`.
-//!
-//! The parser of `oci-client` has a fixed default registry, and would keep a large regular expression in the agent.
 
 use std::fmt;
 use std::net::Ipv6Addr;

@@ -3,9 +3,6 @@
 //!
 //! Sources: the OCI image specification 1.1 (index, manifest, configuration), and the `manifest.json` of Docker's
 //! archives.
-//!
-//! `oci-spec` is not used: it would add four macro crates to the build to replace a few small structs, and it does not
-//! cover Docker's manifest.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,10 +12,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::RuntimeConfig;
-
-const REF_NAME: &str = "org.opencontainers.image.ref.name";
-/// Maximum nesting of image indexes. Anything deeper is treated as a cycle.
-const MAX_INDEX_DEPTH: usize = 4;
+use super::manifest::{Descriptor, MAX_INDEX_DEPTH, Manifest, select_native};
 
 /// Location and tag of an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,35 +20,6 @@ pub(super) struct ImageSource {
     /// An archive file or an OCI layout directory.
     pub(super) path: PathBuf,
     pub(super) tag: String,
-}
-
-#[derive(Deserialize)]
-struct Index {
-    #[serde(default)]
-    manifests: Vec<Descriptor>,
-}
-
-#[derive(Clone, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Descriptor {
-    #[serde(default)]
-    media_type: String,
-    digest: String,
-    platform: Option<Platform>,
-    #[serde(default)]
-    annotations: std::collections::BTreeMap<String, String>,
-}
-
-#[derive(Clone, Deserialize)]
-struct Platform {
-    architecture: String,
-    os: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct Manifest {
-    config: Descriptor,
-    layers: Vec<Descriptor>,
 }
 
 #[derive(Deserialize)]
@@ -121,41 +86,37 @@ fn find_blobs(dir: &Path, tag: &str) -> io::Result<(String, Vec<String>)> {
             saved.into_iter().next().ok_or_else(|| io::Error::other("manifest.json lists no image"))?;
         return Ok((manifest.config, manifest.layers));
     }
-    let index: Index = read_json(dir, "index.json")?;
-    let mut descriptor = select_manifest(&index, Some(tag))?;
+
+    let mut entries = find_tagged(dir, tag)?;
     for _depth in 0..MAX_INDEX_DEPTH {
-        if !descriptor.media_type.contains("index") && !descriptor.media_type.contains("manifest.list") {
-            let manifest: Manifest = read_json(dir, &blob_path(&descriptor.digest)?)?;
-            let layers =
-                manifest.layers.iter().map(|layer| blob_path(&layer.digest)).collect::<io::Result<_>>()?;
-            return Ok((blob_path(&manifest.config.digest)?, layers));
+        let native = select_native(&entries).map_err(io::Error::other)?;
+        match read_manifest(dir, &blob_path(&native.digest)?)? {
+            Manifest::Index(inner) => entries = inner,
+            Manifest::Image { config, layers } => {
+                let layers =
+                    layers.iter().map(|layer| blob_path(&layer.digest)).collect::<io::Result<_>>()?;
+                return Ok((blob_path(&config.digest)?, layers));
+            }
         }
-        descriptor = select_manifest(&read_json(dir, &blob_path(&descriptor.digest)?)?, None)?;
     }
+
     Err(io::Error::other("the image index does not resolve to a manifest"))
 }
 
-/// Returns the manifest with this tag for Linux on this CPU architecture.
-fn select_manifest(index: &Index, tag: Option<&str>) -> io::Result<Descriptor> {
-    let name = |entry: &Descriptor| entry.annotations.get(REF_NAME).cloned();
-    let tagged: Vec<&Descriptor> = match tag {
-        Some(tag) if index.manifests.iter().any(|entry| name(entry).is_some()) => {
-            let matches = |text: &str| text == tag || text.ends_with(&format!(":{tag}"));
-            index.manifests.iter().filter(|entry| name(entry).is_some_and(|text| matches(&text))).collect()
-        }
-        _ => index.manifests.iter().collect(),
+/// Returns the entries with this tag in the index of a layout, or all entries if none has a name.
+fn find_tagged(dir: &Path, tag: &str) -> io::Result<Vec<Descriptor>> {
+    let Manifest::Index(mut entries) = read_manifest(dir, "index.json")? else {
+        return Err(io::Error::other("index.json is not an image index"));
     };
-    let arch = match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    };
-    let is_native =
-        |entry: &Platform| entry.architecture == arch && entry.os.as_ref().is_none_or(|os| os == "linux");
-    let matches = |entry: &&&Descriptor| entry.platform.as_ref().is_none_or(is_native);
-    let descriptor = tagged.iter().find(matches).copied().cloned();
-    descriptor
-        .ok_or_else(|| io::Error::other(format!("no manifest for tag '{}' and {arch}", tag.unwrap_or("any"))))
+
+    if entries.iter().any(|entry| entry.ref_name().is_some()) {
+        let suffix = format!(":{tag}");
+        entries.retain(|entry| entry.ref_name().is_some_and(|name| name == tag || name.ends_with(&suffix)));
+    }
+    if entries.is_empty() {
+        return Err(io::Error::other(format!("no manifest for tag '{tag}'")));
+    }
+    Ok(entries)
 }
 
 fn blob_path(digest: &str) -> io::Result<String> {
@@ -166,9 +127,19 @@ fn blob_path(digest: &str) -> io::Result<String> {
 }
 
 fn read_json<T: DeserializeOwned>(dir: &Path, path: &str) -> io::Result<T> {
-    let with_context = |error: &dyn std::fmt::Display| io::Error::other(format!("{path}: {error}"));
-    let bytes = fs::read(resolve_inside(dir, path)?).map_err(|error| with_context(&error))?;
-    serde_json::from_slice(&bytes).map_err(|error| with_context(&error))
+    serde_json::from_slice(&read_inside(dir, path)?).map_err(|error| error_in(path, error))
+}
+
+fn read_manifest(dir: &Path, path: &str) -> io::Result<Manifest> {
+    Manifest::parse(&read_inside(dir, path)?).map_err(|error| error_in(path, error))
+}
+
+fn read_inside(dir: &Path, path: &str) -> io::Result<Vec<u8>> {
+    fs::read(resolve_inside(dir, path)?).map_err(|error| error_in(path, error))
+}
+
+fn error_in(path: &str, error: impl std::fmt::Display) -> io::Error {
+    io::Error::other(format!("{path}: {error}"))
 }
 
 /// Resolves a path inside the image. Rejects paths that escape it.
@@ -294,7 +265,7 @@ mod tests {
             (named("sha256:../../../other"), "not inside the image"),
             (named("sha256:"), "is not a valid digest"),
             (named("sha256:missing"), "blobs/sha256/missing"),
-            (layout.put(MANIFEST, "{}"), "missing field"),
+            (layout.put(MANIFEST, "{}"), "neither OCI nor Docker"),
             (layout.manifest("short", &["base"]), "1 layers but 2 digests"),
         ] {
             let error = layout.open(&[descriptor], "1").unwrap_err();

@@ -202,8 +202,16 @@ async fn a_private_ca_must_be_configured() {
     if !require(Prerequisite::Containers(&[PROGRAM, "curl", "openssl", BUSYBOX])) {
         return;
     }
-    let arguments = "req -x509 -newkey ed25519 -nodes -keyout - -subj /CN=registry \
-                     -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE";
+    assert_pull_needs_ca(
+        "/CN=registry -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE",
+    )
+    .await;
+    // By default, OpenSSL marks the certificate as a CA and adds no alternative name.
+    assert_pull_needs_ca("/CN=127.0.0.1").await;
+}
+
+async fn assert_pull_needs_ca(subject: &str) {
+    let arguments = format!("req -x509 -newkey ed25519 -nodes -keyout - -subj {subject}");
     let pem = tempfile::NamedTempFile::new().unwrap();
     fs::write(&pem, Command::new("openssl").args(arguments.split(' ')).output().unwrap().stdout).unwrap();
     let registry = Registry::start(Access::Tls(pem.path()));
