@@ -21,6 +21,7 @@ use tepui_proto::tepui::masters::News;
 use tepui_proto::tepui::scheduler::Answer;
 use tepui_proto::tepui::scheduler::answer::Outcome;
 use tepui_proto::wire::{self, WireMessage};
+use tepui_std_ext::clock::unix_time;
 use tepui_std_ext::sync::lock;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -300,7 +301,7 @@ async fn redirect(State(master): State<Master>, headers: HeaderMap) -> Response<
 
 /// Returns a leader update. The epoch is the current time, so it increases across all scripted masters.
 fn leader_update_for(address: &str) -> News {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    let since = unix_time();
     News {
         leader: Some(address.to_owned()),
         serving: Some(true),

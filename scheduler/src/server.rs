@@ -21,6 +21,7 @@ use tepui_raft_store::{
     BootstrapError, Expelled, HandOverError, JoinError, NodeId, OpenError, Peer, RaftStore,
 };
 use tepui_scheduler_core::{Master, MasterIdentity};
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_tls::{Mode, Tls};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
@@ -42,13 +43,13 @@ use crate::runtime::background::verbosity::Verbosity;
 use crate::runtime::background::{feature_level, regions, whitelist};
 use crate::runtime::effects::EffectRunner;
 use crate::runtime::event_loop::{self, EventLoop};
+use crate::runtime::events;
 use crate::runtime::handle::EventLoopHandle;
 use crate::runtime::operator_events::{self, OperatorEvents};
 use crate::runtime::registrar::Registrar;
 use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;
 use crate::runtime::streams::{QueueLimits, StreamTable};
-use crate::runtime::{events, timers};
 use crate::security::{self, Reloader, Security, SecurityError};
 use crate::settings;
 use crate::stats::{Metrics, Stats, TransitionCounter};
@@ -498,7 +499,7 @@ fn info(config: &Config, addresses: &Addresses) -> ProcessInfo {
         api_address: addresses.advertised.clone(),
         cluster: config.cluster.clone(),
         origin: config.origin,
-        started_wall_ms: timers::wall_ms(),
+        started_wall_ms: unix_time_ms(),
         log_file: config.log.file.clone(),
         flags: settings::flags(config),
     }

@@ -1,13 +1,13 @@
 //! The legacy (v0) endpoints `/state`, `/flags` and `/version`, with the field names that existing web UIs expect.
 
 use std::sync::Arc;
-use std::time::UNIX_EPOCH;
 
 use axum::response::Response;
 use serde_json::{Map, Value, json};
 use tepui_http::HttpError;
 use tepui_http::process::{BUILD_USER, build_time};
 use tepui_proto::v1;
+use tepui_std_ext::clock::since_unix_epoch;
 
 use super::access::views::{self, ViewKind};
 use super::access::{Caller, actions};
@@ -59,7 +59,7 @@ pub(super) async fn state(
 
 fn render(app: &AppState, snapshot: &AgentSnapshot) -> Value {
     let info = &snapshot.info;
-    let start_time = app.started_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+    let start_time = since_unix_epoch(app.started_at).as_secs_f64();
     let mut object = version_fields(app);
     let fields = json!({
         "id": snapshot.agent_id,

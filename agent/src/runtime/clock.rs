@@ -1,8 +1,9 @@
 //! The monotonic and wall clocks. This is the core's only source of time.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use tepui_agent_core::Now;
+use tepui_std_ext::clock::unix_time;
 
 /// A clock whose monotonic milliseconds count from its creation.
 #[derive(Clone, Copy, Debug)]
@@ -16,7 +17,7 @@ impl Clock {
     }
 
     pub(crate) fn now(&self) -> Now {
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let wall = unix_time();
         Now { mono_ms: milliseconds(self.start.elapsed()), wall_ms: milliseconds(wall) }
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use tepui_std_ext::clock::unix_time_ms;
 
 use super::live_view::{self, StreamProgress};
 use crate::cluster::{CLUSTER_VARIABLE, LocalCluster, find_processes};
@@ -86,7 +87,7 @@ pub(super) async fn kill_victim(
         victim,
         description: String::new(),
         batch: stream.batch,
-        at_ms: now_ms(),
+        at_ms: unix_time_ms(),
         gap_ms: None,
         master: None,
     };
@@ -117,7 +118,7 @@ pub(super) async fn kill_victim(
         }
     }
     // Taken after the victim is dead, so that a commit it still completed does not count as recovery.
-    record.at_ms = now_ms();
+    record.at_ms = unix_time_ms();
     Ok(record)
 }
 
@@ -137,12 +138,6 @@ pub fn driver_processes(dir: &Path, generation: u64) -> Vec<i32> {
             (is_jvm || has(&command, "stream-driver")) && has(&read("environ"), &wanted)
         })
         .collect()
-}
-
-/// Returns the current time in milliseconds since the Unix epoch.
-pub(super) fn now_ms() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)).unwrap_or_default()
 }
 
 #[cfg(test)]

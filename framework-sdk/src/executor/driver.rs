@@ -4,10 +4,11 @@
 //! Everything runs inside [`Driver::run`].
 
 use std::collections::VecDeque;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt};
 use tepui_proto::{MediaType, wire};
+use tepui_std_ext::clock::unix_time;
 use thiserror::Error;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -157,7 +158,7 @@ impl Driver {
                 self.handles_dropped = command.is_none();
                 let mut command = command.unwrap_or(Command::Stop);
                 if let Command::Update(status) = &mut command {
-                    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+                    let now = unix_time();
                     status.timestamp.get_or_insert(now.as_secs_f64());
                 }
                 self.handle(Input::Command(command));

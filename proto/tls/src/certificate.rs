@@ -2,9 +2,10 @@
 
 use std::fmt;
 
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, UnixTime};
 use serde::{Deserialize, Serialize};
+use tepui_std_ext::clock::unix_time;
 use webpki::EndEntityCert;
 use x509_cert::der::{self, Decode, Header, Reader, SliceReader};
 use x509_cert::time::Validity;
@@ -20,7 +21,7 @@ pub const AGENT_NAME: &str = "agent.tepui";
 
 /// Returns the current time in Unix seconds.
 pub fn unix_now() -> u64 {
-    UnixTime::now().as_secs()
+    unix_time().as_secs()
 }
 
 /// What a host is to its cluster.

@@ -11,11 +11,11 @@ use bytes::Bytes;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
+use tepui_std_ext::clock::unix_time_ms;
 
 use crate::http::{App, legacy};
 use crate::monitor::Report;
 use crate::runtime::read_view::ReadView;
-use crate::runtime::timers::wall_ms;
 use crate::stats::StateLabel;
 use crate::view::counts;
 
@@ -30,7 +30,7 @@ pub(crate) fn render(app: &App, view: &ReadView) -> Bytes {
         if let Some(viewer) = &view.viewer {
             Report::new(app, viewer).write_metric(&mut text);
         }
-        text.push_str(&streams::render(&view.visible_registry(), to_gauge(wall_ms())));
+        text.push_str(&streams::render(&view.visible_registry(), to_gauge(unix_time_ms())));
         text.push_str(&exposition::render(&legacy::metrics_snapshot(app, view)));
         encode_eof(&mut text)
     });

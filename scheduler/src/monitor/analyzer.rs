@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tepui_raft_store::Status;
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::sync::lock;
 use tokio::task::{JoinError, spawn_blocking};
 
@@ -19,7 +20,6 @@ use super::problem::{KINDS, Problem, Severity};
 use super::{events, masters};
 use crate::http::App;
 use crate::runtime::read_view::ReadView;
-use crate::runtime::timers::wall_ms;
 
 const FILE_NAME: &str = "timeline.json";
 /// The pause after an analysis is a multiple of its duration, within these bounds.
@@ -96,7 +96,7 @@ impl Analyzer {
     }
 
     fn analyze(&mut self, status: Status, mut found: Vec<Problem>) {
-        let (app, started, now_ms) = (&*self.app, Instant::now(), wall_ms());
+        let (app, started, now_ms) = (&*self.app, Instant::now(), unix_time_ms());
         let (monitor, view) = (&app.stats.monitor, app.read_view());
         let (registry, jobs) = (&view.registry, lock(&monitor.jobs).clone());
 

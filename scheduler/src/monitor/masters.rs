@@ -7,13 +7,13 @@ use bytes::Bytes;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tepui_raft_store::{DiskLevel, Status};
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::sync::lock;
 
 use super::object::{Subject, format_duration};
 use super::problem::{self, Cause, Problem};
 use crate::http::App;
 use crate::runtime::role::Role;
-use crate::runtime::timers::wall_ms;
 
 /// The peer query for a master's [`DiskReport`]. Older masters send an empty response.
 pub(crate) const DISK_QUERY: &[u8] = b"disk";
@@ -235,7 +235,7 @@ pub(super) async fn watch_leader(app: &App) {
 
 fn sample_contact(app: &App) {
     // The term is read after the age, so that the age cannot belong to a later leader.
-    let (now_ms, age, term) = (wall_ms(), app.replica.age(), app.replica.status().term);
+    let (now_ms, age, term) = (unix_time_ms(), app.replica.age(), app.replica.status().term);
     let registry = &app.applied_state.latest().registry;
     let Some(leader) = &registry.leader else { return };
     let mut contact = lock(&app.stats.monitor.contact);

@@ -8,6 +8,7 @@ use tepui_proto::v1::TaskState;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::{Action, Object};
 use tepui_scheduler_core::registry::DriverRecord;
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::sync::lock;
 
 use super::history::{EventQuery, MAX_RELATED_OBJECTS};
@@ -16,7 +17,6 @@ use super::object::{ObjectFilter, Subject, abridge};
 use super::problem::{self, Cause, KINDS, Problem};
 use super::{is_stream, masters, streams};
 use crate::http::App;
-use crate::runtime::timers::wall_ms;
 use crate::view::counts;
 use crate::view::viewer::Viewer;
 
@@ -43,7 +43,7 @@ impl<'a> Report<'a> {
         let (leader, no_leader) = (masters::find_leader(app, &status), masters::check_leader(app, &status));
         let (problems, omitted) = self.list_problems(no_leader.as_ref(), filter);
         json!({
-            "now_ms": wall_ms(), "name": app.info.cluster, "cluster_id": *registry.cluster_id,
+            "now_ms": unix_time_ms(), "name": app.info.cluster, "cluster_id": *registry.cluster_id,
             "version": env!("CARGO_PKG_VERSION"), "node_id": app.info.node_id, "leader": leader,
             "epoch": registry.epoch, "elected_ms": registry.leader.as_ref().map(|leader| leader.elected_wall_ms),
             "masters": masters::list(&status, leader), "problems": problems, "problems_omitted": omitted,
@@ -85,13 +85,13 @@ impl<'a> Report<'a> {
 
     pub(crate) fn streams(&self) -> Vec<Value> {
         let drivers = self.registry.drivers.values().filter(|driver| self.sees_stream(driver));
-        drivers.map(|driver| streams::render_row(&self.registry, driver, wall_ms())).collect()
+        drivers.map(|driver| streams::render_row(&self.registry, driver, unix_time_ms())).collect()
     }
 
     pub(crate) fn stream(&self, name: &str) -> Option<Value> {
         let driver = self.registry.driver(name).filter(|driver| self.sees_stream(driver))?;
         let sees_records = self.viewer.allows_on_driver(&self.registry, Action::ManageDrivers, name);
-        let mut detail = streams::render_detail(&self.registry, driver, sees_records, wall_ms());
+        let mut detail = streams::render_detail(&self.registry, driver, sees_records, unix_time_ms());
         detail["markers"] = streams::list_markers(driver, &lock(&self.app.stats.monitor.history));
         detail["problems"] = self.problems_of("stream", name, None);
         Some(detail)

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{ChangeSecurity, Envelope, Operation, Outcome, SecurityMode};
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_tls::SealingKey;
 
 use super::{OfflineError, StateError};
-use crate::runtime::timers;
 use crate::security::state::{CachedState, Signer};
 
 /// Where the sealing key comes from, if the cluster is secure.
@@ -46,7 +46,7 @@ pub(super) fn prepare(
             let envelope = Envelope {
                 epoch: registry.epoch,
                 cluster_ms: registry.cluster_ms,
-                wall_ms: timers::wall_ms(),
+                wall_ms: unix_time_ms(),
                 operation: Some(Operation::ChangeSecurity(change)),
                 ..Default::default()
             };

@@ -19,6 +19,7 @@ use sha2::{Digest, Sha256};
 use tepui_raft_store::{BackupInfo, NewCluster, NodeId, OfflineReplica, Peer, Position};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{Bootstrap, Envelope, FEATURE_LEVEL, Operation, Outcome};
+use tepui_std_ext::clock::unix_time_ms;
 
 pub use self::error::{OfflineError, StateError, UnsupportedLevel};
 use self::files::FileSource;
@@ -26,7 +27,6 @@ pub use self::files::FileSummary;
 pub use self::keys::KeySource;
 use self::replay::Replay;
 use crate::backup::{archive, find_checkpoint_owners};
-use crate::runtime::timers;
 use crate::security::state::{self, CachedState};
 
 /// Subdirectory of a master's working directory that holds the Raft store.
@@ -342,7 +342,7 @@ fn bootstrap(
             let envelope = Envelope {
                 epoch: registry.epoch,
                 cluster_ms: registry.cluster_ms,
-                wall_ms: timers::wall_ms(),
+                wall_ms: unix_time_ms(),
                 proposal: 0,
                 node_id,
                 operation: Some(Operation::Bootstrap(Bootstrap { cluster_id: id.clone() })),

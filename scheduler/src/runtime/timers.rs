@@ -3,9 +3,10 @@
 //! Converts between cluster time, which advances only through committed operations, and the process's monotonic time.
 //! Instants are passed in, so that tests need not sleep.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use tepui_scheduler_core::Now;
+use tepui_std_ext::clock::unix_time_ms;
 use tokio::time::Instant;
 
 /// Maximum interval between ticks to the core on the leader.
@@ -29,7 +30,7 @@ impl Clock {
     pub(crate) fn now(&self, instant: Instant) -> Now {
         let elapsed = instant.saturating_duration_since(self.started_at);
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-        Now { cluster_ms: self.cluster_ms_at_start.saturating_add(elapsed_ms), wall_ms: wall_ms() }
+        Now { cluster_ms: self.cluster_ms_at_start.saturating_add(elapsed_ms), wall_ms: unix_time_ms() }
     }
 
     /// Sets the timer to a cluster time, replacing the previous deadline.
@@ -53,13 +54,6 @@ impl Clock {
     pub(crate) fn deadline(&self) -> Instant {
         self.wake_at
     }
-}
-
-/// Returns the milliseconds since the Unix epoch, for display only.
-pub(crate) fn wall_ms() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::registry::{
     ChangeSecurity, HostRecord, SecurityMode, SecurityState, TokenKind, TokenRecord,
 };
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::sync::lock;
 use tepui_tls::{CertificateInfo, ConnectionInfo, HostKind, JoinToken, Mode, PublicKey};
 
@@ -26,7 +27,6 @@ use super::state::{CachedState, host_id};
 use super::tokens;
 use crate::http::App;
 use crate::http::api::agent_link::check_secret;
-use crate::runtime::timers::wall_ms;
 
 const MAX_NAME_BYTES: usize = 255;
 
@@ -95,7 +95,7 @@ pub(super) async fn join(
     let token = token.map_err(|error| forbidden(error.to_string()))?;
     let kind = if request.master { TokenKind::Master } else { TokenKind::Agent };
     // Before the queue for changes, so that strangers cannot fill it.
-    find_token(&app.applied_state.latest().registry.security, token.as_ref(), kind, wall_ms())?;
+    find_token(&app.applied_state.latest().registry.security, token.as_ref(), kind, unix_time_ms())?;
     if token.is_none() {
         check_secret(app.secret.as_ref(), headers)?;
     }
@@ -112,7 +112,7 @@ pub(super) async fn join(
     };
     check_name("hostname", &host.hostname)?;
     check_name("agent_id", &host.agent_id)?;
-    commit(app, &|state| plan_join(state, token.as_ref(), &host, wall_ms())).await?;
+    commit(app, &|state| plan_join(state, token.as_ref(), &host, unix_time_ms())).await?;
     let response = if request.master {
         let mut state = CachedState::from_settings(&app.applied_state.latest().registry.security.settings);
         state.peers = app.replica.status().members.into_values().map(|(peer, _)| peer.peer_addr).collect();

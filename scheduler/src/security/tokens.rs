@@ -5,13 +5,13 @@ use tepui_http::HttpError;
 use tepui_scheduler_core::registry::{
     ChangeSecurity, Preset, SecurityState, TokenKind, TokenRecord, UserRecord,
 };
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_tls::JoinToken;
 
 use super::api::{build_access, commit, conflict, get_signer, json, with_audit};
 use super::messages::{CreateToken, Revocation, TokenInfo};
 use super::speaks_for;
 use crate::http::App;
-use crate::runtime::timers::wall_ms;
 
 const ADMIN_USER: &str = "admin";
 const AGENT_TTL_MS: u64 = 24 * 3_600_000;
@@ -46,7 +46,7 @@ pub(super) fn add_admin(id: &str, digest: &[u8]) -> ChangeSecurity {
         digest: digest.to_vec(),
         kind: TokenKind::User as i32,
         user: ADMIN_USER.to_owned(),
-        created_ms: wall_ms(),
+        created_ms: unix_time_ms(),
         ..Default::default()
     };
     let user = UserRecord { name: ADMIN_USER.to_owned(), preset: Preset::Admin as i32, ..Default::default() };
@@ -61,7 +61,8 @@ pub(super) async fn create(app: &App, request: CreateToken) -> Result<Response, 
         (_, None) => return Err(HttpError::bad_request("expecting 'kind' to be agent, master or user")),
         _ => return Err(HttpError::bad_request("'uses' applies only to agents, and must be at least 1")),
     };
-    let (signer, now_ms, ttl_ms) = (get_signer(app)?, wall_ms(), request.ttl_ms.unwrap_or(default_ttl_ms));
+    let (signer, now_ms, ttl_ms) =
+        (get_signer(app)?, unix_time_ms(), request.ttl_ms.unwrap_or(default_ttl_ms));
     let user = (kind == TokenKind::User).then(|| parse_user(request)).transpose()?;
     let token = JoinToken::generate(signer.ca.pin());
     let record = TokenRecord {
@@ -154,7 +155,7 @@ fn delete_tokens(state: &SecurityState, matches: &dyn Fn(&TokenRecord) -> bool) 
 }
 
 pub(super) fn list(state: &SecurityState) -> Vec<TokenInfo> {
-    let now_ms = wall_ms();
+    let now_ms = unix_time_ms();
     let valid = state.tokens.values().filter(|token| !is_expired(token, now_ms));
     let described = valid.map(|token| {
         let user = state.users.get(token.user.as_str());
@@ -174,7 +175,7 @@ pub(super) fn list(state: &SecurityState) -> Vec<TokenInfo> {
 }
 
 pub(super) async fn revoke(app: &App, revocation: Revocation) -> Result<Response, HttpError> {
-    commit(app, &|state| plan_revocation(state, &revocation, wall_ms()).map(Some)).await?;
+    commit(app, &|state| plan_revocation(state, &revocation, unix_time_ms()).map(Some)).await?;
     let detail = match revocation {
         Revocation::Token(id) => format!("revoked token {id}"),
         Revocation::User(name) => {

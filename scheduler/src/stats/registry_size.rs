@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tepui_scheduler_core::Registry;
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
 
 use crate::priority;
-use crate::runtime::timers::wall_ms;
 
 /// A registry with more rows than this is measured at most once per [`MEASURE_INTERVAL`].
 const SMALL_REGISTRY_ROWS: usize = 1000;
@@ -55,7 +55,7 @@ impl RegistrySize {
             return cache.last.map(|last| last.bytes);
         }
         let is_new = registry.leader.as_ref().is_some_and(|leader| {
-            leader.term < term || wall_ms().abs_diff(leader.elected_wall_ms) < NEW_LEADER_DELAY_MS
+            leader.term < term || unix_time_ms().abs_diff(leader.elected_wall_ms) < NEW_LEADER_DELAY_MS
         });
         if !is_new && !std::mem::replace(&mut cache.measuring, true) {
             let (size, registry, at) = (self.clone(), registry.clone(), Instant::now());
@@ -118,7 +118,7 @@ mod tests {
         }
         assert_eq!(size.get(&registry, 3, 0), Some(more));
         tokio::time::advance(MEASURE_INTERVAL).await;
-        let leader = LeaderRecord { elected_wall_ms: wall_ms(), ..Default::default() };
+        let leader = LeaderRecord { elected_wall_ms: unix_time_ms(), ..Default::default() };
         size.get(&Registry { leader: Some(Arc::new(leader)), ..registry.clone() }, 3, 0);
         size.get(&Registry { leader: Some(Arc::default()), ..registry.clone() }, 3, 1);
         assert!(!lock(&size.0).measuring, "a new leader does not measure");

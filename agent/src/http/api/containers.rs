@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::iter;
 use std::sync::Arc;
-use std::time::UNIX_EPOCH;
 
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -14,6 +13,7 @@ use tepui_agent_core::{Agent, ResourceLimits, TaskView};
 use tepui_http::HttpError;
 use tepui_http::response::empty;
 use tepui_proto::v1;
+use tepui_std_ext::clock::since_unix_epoch;
 use v1::agent::response::{GetContainers, WaitContainer, get_containers};
 
 use crate::containerizer::cgroups::read_statistics;
@@ -153,9 +153,7 @@ fn statistics(executor: &ExecutorSnapshot, sampled: &UsageSnapshot) -> Option<v1
     let cpus = granted.cpus_milli as f64 / 1000.0;
     let mem_mb = executor.limit("mem").max(granted.mem_bytes as f64 / MEGABYTE);
     Some(v1::ResourceStatistics {
-        timestamp: Some(
-            sampled.processes.taken_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64(),
-        ),
+        timestamp: Some(since_unix_epoch(sampled.processes.taken_at).as_secs_f64()),
         cpus_limit: accounting
             .cpus_limit
             .or(Some(executor.limit("cpus").max(cpus)).filter(|cpus| cpus.is_finite())),

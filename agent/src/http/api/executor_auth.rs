@@ -1,11 +1,10 @@
 //! Bearer authentication for the executor API, with the token that the executor was launched with. Defines the realm
 //! and its challenges. A token is valid for one container only. Authentication is off by default.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use axum::http::StatusCode;
 use axum::http::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use tepui_http::HttpError;
+use tepui_std_ext::clock::unix_time;
 
 use crate::executor_tokens::{Claims, TokenSigner};
 
@@ -39,7 +38,7 @@ pub(crate) fn authenticate(
     let token =
         token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case(SCHEME)).map(|(_, token)| token.trim());
     let Some(token) = token else { return Err(invalid("expecting a Bearer token")) };
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = unix_time();
     tokens.verify(token, now.as_secs_f64()).map(Some).map_err(invalid)
 }
 

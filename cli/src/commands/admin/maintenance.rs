@@ -3,12 +3,13 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::Context;
 use tepui_proto::{MediaType, wire};
 use tepui_sdk::v1::maintenance::{Schedule, Window};
 use tepui_sdk::v1::{DurationInfo, MachineId, TimeInfo, Unavailability};
+use tepui_std_ext::clock::unix_time;
 
 use crate::args::{ClientArgs, parse_duration};
 use crate::output::{self, Table};
@@ -140,7 +141,7 @@ pub async fn run(args: MaintenanceArgs) -> anyhow::Result<ExitCode> {
 
 fn window(machine_ids: Vec<MachineId>, begin: Duration, length: Option<Duration>) -> Window {
     let nanoseconds = |duration: Duration| Some(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX));
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since_epoch = unix_time();
     let start = Some(TimeInfo { nanoseconds: nanoseconds(since_epoch.saturating_add(begin)) });
     let duration = length.map(|length| DurationInfo { nanoseconds: nanoseconds(length) });
     Window { machine_ids, unavailability: Some(Unavailability { start, duration }) }

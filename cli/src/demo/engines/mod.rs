@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use tepui_std_ext::clock::unix_time_ms;
 
 use super::chaos::{self, Kill};
 use super::data::{DemoFiles, RECORDS};
@@ -139,7 +140,7 @@ pub(super) async fn run(
         progress.batch += 1;
         progress.records += batch.records;
         if let Some(mut survived) = kill.take_if(|_| is_after_kill) {
-            survived.gap_ms = Some(chaos::now_ms().saturating_sub(survived.at_ms));
+            survived.gap_ms = Some(unix_time_ms().saturating_sub(survived.at_ms));
             if let Some(master) = survived.master {
                 // The job needs no master to continue, so there may be no new leader yet.
                 cluster.wait_for_leader(BATCH_TIMEOUT).await?;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::mem::take;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures::FutureExt;
@@ -17,6 +17,7 @@ use tepui_sdk::relay::RequestReceiver;
 use tepui_sdk::scheduler::{DriverGone, Event, Events, Handle, Outcome};
 use tepui_sdk::state_store::{Cas, RegisterClient, RegisterError};
 use tepui_sdk::tepui::operator::{RegisterWrite, RelayedMessage};
+use tepui_std_ext::clock::unix_time_ms;
 use tracing::{info, warn};
 
 use super::CommandRequest;
@@ -54,7 +55,7 @@ impl EventLoop {
         let mut receiving = receive(receiver).boxed();
         let (mut sequence, mut calls) = (0, Vec::new());
         loop {
-            for effect in self.scheduler.poll(now_ms()) {
+            for effect in self.scheduler.poll(unix_time_ms()) {
                 match effect {
                     Effect::Write(write) => {
                         sequence += 1;
@@ -78,7 +79,7 @@ impl EventLoop {
                 .scheduler
                 .next_deadline_ms()
                 .unwrap_or(u64::MAX)
-                .saturating_sub(now_ms())
+                .saturating_sub(unix_time_ms())
                 .min(MAX_SLEEP_MS);
             tokio::select! {
                 event = events.next() => {
@@ -126,7 +127,7 @@ impl EventLoop {
             | Event::Message(_)
             | Event::Failure(_) => return Ok(()),
         };
-        self.scheduler.handle(now_ms(), input);
+        self.scheduler.handle(unix_time_ms(), input);
         Ok(())
     }
 
@@ -141,7 +142,7 @@ impl EventLoop {
             }
         }
         match result.context("write the registers")? {
-            Cas::Ok(_) => self.scheduler.handle(now_ms(), Input::Written),
+            Cas::Ok(_) => self.scheduler.handle(unix_time_ms(), Input::Written),
             Cas::Fenced { generation } => bail!("this driver was replaced by generation {generation}"),
             Cas::Conflict { .. } => bail!("another process wrote the registers with this driver's token"),
         }
@@ -156,7 +157,7 @@ impl EventLoop {
             Ok(CommandRequest { key, command }) if command.is_read_only() || !request.read_only() => {
                 return self
                     .scheduler
-                    .handle(now_ms(), Input::Command { id, key, command: Box::new(command) });
+                    .handle(unix_time_ms(), Input::Command { id, key, command: Box::new(command) });
             }
             Ok(_) => "a read-only request cannot change a job".to_owned(),
             Err(error) => {
@@ -208,9 +209,4 @@ async fn send_responses(receiver: &RequestReceiver, responses: Vec<RelayedMessag
     if let Err(error) = receiver.respond(responses).await {
         warn!(%error, "failed to send responses; the clients will retry");
     }
-}
-
-/// Returns the Unix time.
-pub(super) fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64)
 }

@@ -15,8 +15,9 @@ use tepui_sdk::scheduler::Driver;
 use tepui_sdk::state_store::RegisterClient;
 use tepui_sdk::tepui::operator::{Call, DriverSpec, call};
 use tepui_sdk::v1;
+use tepui_std_ext::clock::unix_time_ms;
 
-use super::event_loop::{EventLoop, now_ms};
+use super::event_loop::EventLoop;
 
 /// How long a read or write of the registers is retried.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -58,7 +59,7 @@ async fn serve(environment: &DriverEnvironment, client: &Client) -> anyhow::Resu
     };
     tracing::info!(registers = entries.len(), generation, "recovering the jobs");
     let records = entries.into_iter().map(|entry| (entry.key, entry.value.unwrap_or_default())).collect();
-    let scheduler = JobScheduler::recover(config, records, now_ms()).context("recover the jobs")?;
+    let scheduler = JobScheduler::recover(config, records, unix_time_ms()).context("recover the jobs")?;
     let (driver, handle, events) = Driver::builder(framework)
         .masters(environment.masters.clone())
         .transport(client.caller().transport().clone())

@@ -13,6 +13,7 @@ use tepui_http::HttpError;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::Verdict;
 use tepui_scheduler_core::registry::SecurityMode;
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_tls::ConnectionInfo;
 
 use super::caller::Caller;
@@ -24,7 +25,6 @@ use crate::http::api::{artifacts, checkpoints};
 use crate::http::middleware::auth::Realm;
 use crate::http::middleware::redirect::{self, NotServing};
 use crate::http::route::Route;
-use crate::runtime::timers::wall_ms;
 use crate::security::api::AuditDetail;
 use crate::view::viewer::Identity;
 
@@ -213,7 +213,7 @@ pub(crate) fn finish(app: &App, route: Route, caller: Caller, mut response: Resp
 
 fn guard_stream(app: &App, caller: Caller, mut response: Response) -> Response {
     if let Proof::User { expires_ms: Some(expires_ms), .. } = caller.proof {
-        let expiry = tokio::time::sleep(Duration::from_millis(expires_ms.saturating_sub(wall_ms())));
+        let expiry = tokio::time::sleep(Duration::from_millis(expires_ms.saturating_sub(unix_time_ms())));
         response = response.map(|body| Body::from_stream(body.into_data_stream().take_until(expiry)));
     }
     let applied_state = app.applied_state.clone();

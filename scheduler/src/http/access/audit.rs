@@ -16,11 +16,11 @@ use serde_json::json;
 use tepui_proto::redact::redact_text;
 use tepui_proto::text::{escape_control, truncate};
 use tepui_scheduler_core::authorization::{AuditEvent, Verdict};
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::sync::lock;
 use tepui_tls::Mode;
 
 use crate::config::Config;
-use crate::runtime::timers::wall_ms;
 use crate::security::Security;
 
 const MAX_FILE_BYTES: u64 = 32 << 20;
@@ -92,7 +92,7 @@ impl AuditLog {
             return;
         }
         let is_admitted =
-            verdict == Verdict::Allow || self.admit_denial(record.principal.is_some(), wall_ms());
+            verdict == Verdict::Allow || self.admit_denial(record.principal.is_some(), unix_time_ms());
         if !is_admitted || self.lines.try_send(format_line(verdict, record)).is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
@@ -121,7 +121,8 @@ fn format_line(verdict: Verdict, record: &AuditRecord<'_>) -> String {
         Verdict::Deny => "denied",
     };
     let AuditRecord { principal, client, action, object, rule, detail } = *record;
-    let mut line = json!({ "time_ms": wall_ms(), "outcome": outcome, "principal": principal.map(sanitize) });
+    let mut line =
+        json!({ "time_ms": unix_time_ms(), "outcome": outcome, "principal": principal.map(sanitize) });
     let fields =
         [("client", client), ("action", action), ("object", object), ("rule", rule), ("detail", detail)];
     for (name, text) in fields.into_iter().filter(|(_, text)| !text.is_empty()) {
@@ -140,7 +141,8 @@ fn write_lines(path: &Path, queue: &Receiver<String>, dropped: &AtomicU64) {
         let lines: Vec<String> = first.into_iter().chain(queue.try_iter().take(MAX_QUEUED_LINES)).collect();
         let (mut text, count) = (lines.concat(), dropped.swap(0, Ordering::Relaxed));
         if count > 0 {
-            text += &format!("{}\n", json!({ "time_ms": wall_ms(), "outcome": "dropped", "count": count }));
+            text +=
+                &format!("{}\n", json!({ "time_ms": unix_time_ms(), "outcome": "dropped", "count": count }));
         }
         if text.is_empty() {
             continue;

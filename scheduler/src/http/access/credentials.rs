@@ -3,11 +3,11 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{DriverRecord, Preset, SecurityMode, TokenKind};
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_tls::{JoinToken, constant_time_eq, digest};
 
 use super::signed::{self, Audience, Claims};
 use crate::http::App;
-use crate::runtime::timers::wall_ms;
 use crate::security::Security;
 use crate::view::viewer::Identity;
 
@@ -38,7 +38,7 @@ impl Proof {
         match (self, identity) {
             (Proof::User { token_id, expires_ms }, Identity::User(name)) => {
                 token_id.as_deref().is_none_or(|id| registry.security.tokens.contains_key(id))
-                    && expires_ms.is_none_or(|expires_ms| wall_ms() < expires_ms)
+                    && expires_ms.is_none_or(|expires_ms| unix_time_ms() < expires_ms)
                     && !is_revoked(registry, name)
             }
             (_, Identity::Driver(name) | Identity::DriverTask(name)) => {
@@ -130,7 +130,7 @@ pub(super) fn verify_signed(
     audience: Audience<'_>,
     text: &str,
 ) -> Verification {
-    match app.security.sealing_key().and_then(|key| signed::verify(&key, audience, text, wall_ms())) {
+    match app.security.sealing_key().and_then(|key| signed::verify(&key, audience, text, unix_time_ms())) {
         // A session outlives the master's process. A ticket without a token may be a driver's, and expires soon.
         Some(Claims { principal, token_id: None, .. })
             if matches!(audience, Audience::Dashboard | Audience::SessionKey)

@@ -15,6 +15,7 @@ use tepui_proto::artifact::ArtifactId;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::{Action, Decision, Object, Verdict, is_root};
 use tepui_scheduler_core::registry::{HostRecord, SecurityMode, TokenKind};
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_tls::ConnectionInfo;
 
 use super::admission::ensure_authoritative;
@@ -28,7 +29,6 @@ use crate::http::api::agent_link::check_secret;
 use crate::http::legacy::codec;
 use crate::http::middleware::auth::Realm;
 use crate::http::response::error;
-use crate::runtime::timers::wall_ms;
 use crate::security::{agent_host, speaks_for};
 use crate::view::viewer::{Identity, framework_object};
 
@@ -93,7 +93,7 @@ pub(crate) async fn handle(
             };
             let id: String = decode::json(&read_body(request, MAX_BODY_BYTES).await?).await?;
             let id = ArtifactId::parse(&id).ok_or_else(|| HttpError::bad_request("expecting a SHA-256"))?;
-            let expires_ms = wall_ms() + ARTIFACT_TOKEN_LIFETIME_MS;
+            let expires_ms = unix_time_ms() + ARTIFACT_TOKEN_LIFETIME_MS;
             let claims = Claims { principal: host.id, token_id: None, expires_ms };
             Ok(to_response(&signed::sign(&key, Audience::Artifact(id), &claims)))
         }
@@ -158,7 +158,7 @@ pub(crate) fn issue_ticket(
         ensure_authoritative(app, registry, uri)?;
         return Err(HttpError::not_found(format!("agent '{}' is unknown or revoked", sanitize(agent_id))));
     }
-    let now_ms = wall_ms();
+    let now_ms = unix_time_ms();
     let until_ms = now_ms - now_ms % TICKET_ROUNDING_MS + TICKET_LIFETIME_MS;
     let (ticket, expires_ms) = caller.delegate(app, Audience::Agent(agent_id), until_ms).unzip();
     let expires_in_ms = expires_ms.unwrap_or(until_ms).saturating_sub(now_ms);

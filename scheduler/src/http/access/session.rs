@@ -16,6 +16,7 @@ use tepui_http::HttpError;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::Verdict;
 use tepui_scheduler_core::registry::SecurityMode;
+use tepui_std_ext::clock::unix_time_ms;
 
 use super::admission::get_header;
 use super::caller::Caller;
@@ -27,7 +28,6 @@ use crate::http::App;
 use crate::http::middleware::auth::Realm;
 use crate::http::response::error;
 use crate::http::route::Route;
-use crate::runtime::timers::wall_ms;
 use crate::view::viewer::Identity;
 
 pub(crate) const SESSION_HEADER: &str = "tepui-session";
@@ -48,7 +48,7 @@ pub(super) async fn handle(app: &App, request: Request, mut caller: Caller) -> R
     };
     let registry = &app.applied_state.latest().registry;
     // Only a login has identified the caller so far, so neither a cookie nor a key can be exchanged for a new key.
-    let key = caller.delegate(app, Audience::SessionKey, wall_ms() + SESSION_LIFETIME_S * 1000);
+    let key = caller.delegate(app, Audience::SessionKey, unix_time_ms() + SESSION_LIFETIME_S * 1000);
     let session = match get_header(&head.headers, SESSION_HEADER) {
         Some(key) => verify_key(app, registry, key),
         None => verify_cookie(app, registry, &head.headers),
@@ -91,7 +91,8 @@ async fn log_in(app: &App, headers: &HeaderMap, caller: &mut Caller) -> Result<S
     if let Verification::Valid(identity, proof) = verify() {
         caller.identify(identity, proof);
     }
-    let Some((cookie, _)) = caller.delegate(app, Audience::Dashboard, wall_ms() + SESSION_LIFETIME_S * 1000)
+    let Some((cookie, _)) =
+        caller.delegate(app, Audience::Dashboard, unix_time_ms() + SESSION_LIFETIME_S * 1000)
     else {
         let reason = "the token is unknown, revoked or expired";
         caller.record(app, Verdict::Deny, AUDIT_OBJECT, reason);

@@ -15,6 +15,7 @@ use tepui_proto::plain;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::Action;
 use tepui_scheduler_core::registry::SecurityMode;
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_tls::{ConnectionInfo, HostKind};
 
 use crate::artifacts::{ArtifactError, Durability};
@@ -22,7 +23,6 @@ use crate::http::App;
 use crate::http::access::Caller;
 use crate::http::access::signed::{self, Audience};
 use crate::http::response::error;
-use crate::runtime::timers::wall_ms;
 use crate::secret::Secret;
 
 /// Handles one request.
@@ -89,7 +89,7 @@ pub(crate) fn is_from_server(app: &App, registry: &Registry, request: &Request) 
     }
     let token = request.headers().get(TOKEN_HEADER).and_then(|token| token.to_str().ok()).unwrap_or_default();
     let key = app.security.sealing_key();
-    if key.is_some_and(|key| signed::verify(&key, Audience::Artifact(id), token, wall_ms()).is_some()) {
+    if key.is_some_and(|key| signed::verify(&key, Audience::Artifact(id), token, unix_time_ms()).is_some()) {
         return is_download;
     }
     app.security.mode(registry) != SecurityMode::Strict

@@ -10,10 +10,10 @@ use tepui_proto::v1::scheduler::{call, event};
 use tepui_scheduler_core::authorization::Action;
 use tepui_scheduler_core::registry::FrameworkRecord;
 use tepui_scheduler_core::{OperationMetrics, Registry};
+use tepui_std_ext::clock::unix_time_ms;
 
 use crate::http::App;
 use crate::runtime::read_view::ReadView;
-use crate::runtime::timers::wall_ms;
 use crate::stats;
 use crate::view::amounts::{Scalars, scalars};
 use crate::view::counts::{self, ClusterCounts};
@@ -80,7 +80,7 @@ fn collect_metrics(app: &App, view: &ReadView) -> Vec<(String, f64)> {
 }
 
 fn report_master(app: &App, view: &ReadView, counts: &ClusterCounts, put: &mut impl FnMut(&str, f64)) {
-    let uptime_ms = wall_ms().saturating_sub(app.info.started_wall_ms);
+    let uptime_ms = unix_time_ms().saturating_sub(app.info.started_wall_ms);
     let offers = view.local.as_ref().map_or(0, |local| local.offers.len());
     let (messages, requests) = app.handle.queued();
     put("master/elected", if app.role.borrow().is_leader() { 1.0 } else { 0.0 });

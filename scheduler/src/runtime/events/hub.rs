@@ -8,6 +8,7 @@ use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt, stream};
 use tepui_raft_store::NodeId;
 use tepui_scheduler_core::{Change, Registry};
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::sync::lock;
 use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -234,7 +235,7 @@ impl EventHub {
         let data = serde_json::json!({
             "applied_index": view.applied_index,
             "applied_age_ms": view.age_ms(),
-            "wall_ms": crate::runtime::timers::wall_ms(),
+            "wall_ms": unix_time_ms(),
         });
         render::event("heartbeat", &data).into()
     }

@@ -1,7 +1,6 @@
 //! `tepui job validate`, `plan` and `import`: the commands that read a file and change no job.
 
 use std::path::Path;
-use std::time::SystemTime;
 
 use anyhow::{Context, anyhow, bail};
 use serde_json::json;
@@ -9,6 +8,7 @@ use tepui_jobs::job_file::JobFile;
 use tepui_jobs::marathon;
 use tepui_jobs_core::spec::JobSpec;
 use tepui_jobs_core::{Command, Response};
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_streaming::job::read_job_text;
 
 use super::target::{DriverArgs, UNEXPECTED_RESPONSE};
@@ -65,7 +65,7 @@ pub(super) fn describe_schedule(spec: &JobSpec) -> String {
 
 fn list_next_runs(spec: &JobSpec) -> Vec<String> {
     let Some(schedule) = &spec.schedule else { return Vec::new() };
-    let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+    let now_ms = unix_time_ms();
     let times = std::iter::successors(schedule.next_after(now_ms), |time| schedule.next_after(*time));
     times.take(LISTED_RUNS).map(|time| schedule.format_time(time)).collect()
 }

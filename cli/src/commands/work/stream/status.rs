@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use serde::Serialize;
@@ -12,6 +11,7 @@ use tepui_proto::stream_status::{HISTORY_KEY, LAGS_KEY, REGISTER_KEY, StallNote,
 use tepui_sdk::leader_call::CallError;
 use tepui_sdk::operator::{Client, OperatorError};
 use tepui_sdk::tepui::operator::Driver;
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_streaming::infer::escape_controls;
 use tepui_streaming::receiver::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
 
@@ -116,8 +116,7 @@ async fn fetch_stream(client: &Client, driver: &Driver) -> anyhow::Result<JobRep
     let name = driver.spec.as_ref().map(|spec| spec.name().to_owned()).unwrap_or_default();
     let status = read_register(client, &name, REGISTER_KEY).await?;
     let stall: StallNote = read_register(client, &name, WAITING_KEY).await?;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+    let now_ms = unix_time_ms();
     Ok(JobReport {
         state: drivers::state_name(driver),
         generation: driver.generation(),

@@ -17,8 +17,9 @@ mod sweep;
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
+use tepui_std_ext::clock::unix_time_ms;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -315,7 +316,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         extension.pinned_error = None;
         register.unread_bytes = scan.unread_bytes;
         let (records, delay_ms) = (plan.records, self.delay_ms);
-        let stats = BatchStats { records, ms, delay_ms, ..register.batch_stats(now_ms()) };
+        let stats =
+            BatchStats { records, ms, delay_ms, ..register.batch_stats(unix_time_ms().cast_signed()) };
         register.push_stats(stats);
         register.limit_records =
             backpressure::next_limit(&self.setup.job, register.limit_records, &register.stats);
@@ -328,7 +330,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         }
         // The commit latency is known only now, so it reaches the register with the next write.
         if let Some(stats) = self.register.stats.last_mut() {
-            (stats.commit_ms, stats.at) = (commit_ms, now_ms());
+            (stats.commit_ms, stats.at) = (commit_ms, unix_time_ms().cast_signed());
         }
         debug!(batch, records = plan.records, ms, commit_ms, "batch committed");
         self.setup.probe.reach(Point::Committed, batch).await?;
@@ -433,11 +435,6 @@ pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, EngineError> {
     tokio::task::spawn_blocking(work).await.map_err(|error| EngineError::Thread(error.to_string()))
-}
-
-fn now_ms() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -2,9 +2,9 @@
 //! bad record would stop the job for all senders. The check is a dry run of the slots' own code.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use tepui_std_ext::clock::unix_time_ms;
 use tokio::sync::Mutex;
 
 use crate::language::job::{Job, OnBadRecord};
@@ -30,8 +30,7 @@ impl RecordChecker {
     pub(super) async fn check(&self, lines: &Bytes) -> Result<(), CheckError> {
         let Some(runner) = &self.runner else { return Ok(()) };
         let (mut runner, lines) = (Arc::clone(runner).lock_owned().await, lines.clone());
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let now_ms = i64::try_from(now.as_millis()).unwrap_or(i64::MAX);
+        let now_ms = unix_time_ms().cast_signed();
         let checked = tokio::task::spawn_blocking(move || {
             runner.check_records(split_records(&lines).map(|record| lines.slice_ref(record)), now_ms)
         });

@@ -7,10 +7,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::select_ok;
+use tepui_std_ext::clock::unix_time;
 use tepui_std_ext::sync::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -193,7 +194,7 @@ impl WalWriter {
             replica = Some(found.inspect_err(|_| self.client.request_refresh())?);
         }
 
-        let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+        let now_ms = unix_time().as_millis();
         self.last_ms = now_ms.max(self.last_ms + 1);
         let other = replica.as_ref().map_or("alone", |replica| replica.id.as_str());
         let name = format!("{:013}-{}-{other}", self.last_ms, self.store.id());

@@ -6,10 +6,11 @@
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use serde_json::Value;
 use tepui_sdk::operator::Client;
+use tepui_std_ext::clock::unix_time_ms;
 use tokio::time::{Instant, sleep};
 
 use super::manifest::Manifest;
@@ -121,9 +122,8 @@ fn copy_state(job: &Job, register: &[u8], pending: &Path) -> Result<Manifest, Sa
     }
     let files = register.committed.state.files().chain(extension.state_files()).collect();
     copy_files(&dir, files, &StorageLocation::local(pending).join(STATE_DIR))?;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Ok(Manifest {
-        taken_at: i64::try_from(now.as_millis()).unwrap_or(i64::MAX),
+        taken_at: unix_time_ms().cast_signed(),
         description: job.as_toml().to_owned(),
         extension,
         register: Register {

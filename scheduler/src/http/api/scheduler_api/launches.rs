@@ -11,10 +11,10 @@ use tepui_proto::v1::scheduler::Call;
 use tepui_proto::v1::scheduler::call::Type;
 use tepui_proto::v1::{TaskId, TaskInfo};
 use tepui_scheduler_core::master::launch_bytes;
+use tepui_std_ext::clock::unix_time_ms;
 
 use crate::http::App;
 use crate::runtime::launch_gate::{LaunchRequest, LaunchTicket};
-use crate::runtime::timers::wall_ms;
 
 /// The SDK recognizes the text before the colon.
 const OVERLOADED: &str = "the leader is overloaded: too many launches are waiting; \
@@ -89,7 +89,7 @@ impl LaunchAdmission {
         if self.ticket.is_some() || !self.may_shed || launched_tasks(call).next().is_none() {
             return Ok(());
         }
-        let second = wall_ms() / 1_000;
+        let second = unix_time_ms() / 1_000;
         if LOGGED_SECOND.swap(second, Ordering::Relaxed) != second {
             let framework_id = call.framework_id.as_ref().map(|id| id.value());
             tracing::warn!(framework_id, "rejected launches with 429: too many are waiting");

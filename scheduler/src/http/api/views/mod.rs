@@ -29,6 +29,7 @@ use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use tepui_http::HttpError;
 use tepui_scheduler_core::authorization::{Action, Object};
+use tepui_std_ext::clock::unix_time_ms;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -38,7 +39,6 @@ use crate::http::access::{Caller, endpoints, origin};
 use crate::http::response::{error, respond};
 use crate::http::{App, proxy};
 use crate::monitor::{EventQuery, ObjectFilter};
-use crate::runtime::timers::wall_ms;
 
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -108,7 +108,7 @@ pub(crate) async fn handle(app: &Arc<App>, request: Request, caller: &Caller) ->
     if view.get("leader").is_none() {
         view["leader"] = app.replica.status().leader.into();
     }
-    let envelope = json!({"now_ms": wall_ms(), "node_id": app.info.node_id, "from_leader": from_leader});
+    let envelope = json!({"now_ms": unix_time_ms(), "node_id": app.info.node_id, "from_leader": from_leader});
     Ok(endpoints::to_response(&merge(view, envelope)))
 }
 

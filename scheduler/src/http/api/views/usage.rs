@@ -11,6 +11,7 @@ use tepui_http::HttpError;
 use tepui_scheduler_core::authorization::Action;
 use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::registry::TaskRow;
+use tepui_std_ext::clock::unix_time_ms;
 use tokio::sync::Semaphore;
 
 use super::scope::Scope;
@@ -87,7 +88,7 @@ async fn sample_agent(request: &ViewRequest<'_>, agent: &AgentId) -> Result<Agen
 
 fn to_json(row: &TaskRow, usage: Option<&Usage>) -> Value {
     json!({
-        "at_ms": usage.map_or_else(crate::runtime::timers::wall_ms, |usage| (usage.at_s * 1000.0) as u64),
+        "at_ms": usage.map_or_else(unix_time_ms, |usage| (usage.at_s * 1000.0) as u64),
         "cpu_seconds": usage.map(|usage| usage.cpu_seconds),
         "cpus_limit": usage.and_then(|usage| usage.cpus_limit),
         "mem_bytes": usage.map(|usage| usage.mem_bytes),

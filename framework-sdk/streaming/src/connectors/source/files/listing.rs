@@ -6,10 +6,11 @@ use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
+use tepui_std_ext::clock::since_unix_epoch;
 
 use super::objects::list_objects;
 use crate::connectors::source::error::SourceError;
@@ -64,7 +65,7 @@ impl FileStamp {
 }
 
 fn unix_ns(time: SystemTime) -> u64 {
-    u64::try_from(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos()).unwrap_or(u64::MAX)
+    u64::try_from(since_unix_epoch(time).as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// The rules that select input files. They are stored with the position, so that a job keeps them.

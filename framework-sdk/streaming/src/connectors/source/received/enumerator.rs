@@ -2,8 +2,9 @@
 //! and deletion.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
+use tepui_std_ext::clock::unix_time_ms;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
@@ -94,7 +95,7 @@ impl WalEnumerator {
         hidden |= unreachable.len() as u64 >= self.copies;
 
         let (mut senders, mut left, mut chunks) =
-            (SenderSequences::new(position, now_ms()), limits, Vec::new());
+            (SenderSequences::new(position, unix_time_ms().cast_signed()), limits, Vec::new());
         let mut logs = Vec::new();
         for (name, replicas) in wals {
             let known = position.get(&name).or_else(|| position.get(&format!("{LOST_PREFIX}{name}")));
@@ -376,11 +377,6 @@ async fn delete_replicas(client: &WalClient, log: &str, replicas: WalReplicas) {
             debug!(%error, log, "failed to delete WAL; will retry");
         }
     }
-}
-
-fn now_ms() -> i64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(now.as_millis()).unwrap_or(i64::MAX)
 }
 
 /// Returns the last sequence number of each sender in a position.
