@@ -2,7 +2,8 @@
 //! agent flags. It contains no secrets.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+
+use tepui_std_ext::duration::DurationStyle;
 
 use crate::config::Config;
 
@@ -10,17 +11,20 @@ use crate::config::Config;
 pub(crate) fn flags(config: &Config, address: SocketAddr) -> Vec<(String, String)> {
     let timers = &config.timers;
     let always = [
-        ("container_disk_watch_interval", format_duration(timers.disk_watch_interval)),
-        ("container_ports_watch_interval", format_duration(timers.ports_watch_interval)),
-        ("executor_registration_timeout", format_duration(timers.executor_registration_timeout)),
-        ("executor_reregistration_timeout", format_duration(timers.executor_reregistration_timeout)),
-        ("executor_shutdown_grace_period", format_duration(timers.executor_shutdown_grace)),
-        ("recovery_timeout", format_duration(timers.recovery_timeout)),
+        ("container_disk_watch_interval", DurationStyle::Flag.format(timers.disk_watch_interval)),
+        ("container_ports_watch_interval", DurationStyle::Flag.format(timers.ports_watch_interval)),
+        ("executor_registration_timeout", DurationStyle::Flag.format(timers.executor_registration_timeout)),
+        (
+            "executor_reregistration_timeout",
+            DurationStyle::Flag.format(timers.executor_reregistration_timeout),
+        ),
+        ("executor_shutdown_grace_period", DurationStyle::Flag.format(timers.executor_shutdown_grace)),
+        ("recovery_timeout", DurationStyle::Flag.format(timers.recovery_timeout)),
         ("authenticate_http_executors", config.authenticate_http_executors.to_string()),
         ("bridge_subnet", config.network.bridge_subnet.clone()),
         ("confine_tasks", config.isolation.confine_tasks.to_string()),
         ("image_pulls", config.pull.enabled.to_string()),
-        ("gc_delay", format_duration(timers.gc_delay)),
+        ("gc_delay", DurationStyle::Flag.format(timers.gc_delay)),
         ("gc_disk_headroom", config.gc_disk_headroom.to_string()),
         ("ip", config.ip.to_string()),
         ("isolation", config.isolation.isolator_names()),
@@ -28,15 +32,15 @@ pub(crate) fn flags(config: &Config, address: SocketAddr) -> Vec<(String, String
         ("container_pids_max", config.isolation.cgroup_options.max_pids.to_string()),
         ("enforce_container_disk_quota", config.isolation.enforce_disk.to_string()),
         ("fetcher_cache_size", format!("{}B", config.fetcher_cache_bytes)),
-        ("fetcher_stall_timeout", format_duration(timers.fetcher_stall_timeout)),
+        ("fetcher_stall_timeout", DurationStyle::Flag.format(timers.fetcher_stall_timeout)),
         ("switch_user", config.isolation.switch_user.to_string()),
         ("master", config.masters.join(",")),
         ("port", address.port().to_string()),
         ("reconfiguration_policy", config.reconfiguration.name().to_owned()),
-        ("registration_backoff_max", format_duration(timers.reconnect_max)),
-        ("kill_grace", format_duration(timers.kill_grace)),
-        ("update_retry_min", format_duration(timers.update_retry_min)),
-        ("update_retry_max", format_duration(timers.update_retry_max)),
+        ("registration_backoff_max", DurationStyle::Flag.format(timers.reconnect_max)),
+        ("kill_grace", DurationStyle::Flag.format(timers.kill_grace)),
+        ("update_retry_min", DurationStyle::Flag.format(timers.update_retry_min)),
+        ("update_retry_max", DurationStyle::Flag.format(timers.update_retry_max)),
         ("work_dir", config.work_dir.display().to_string()),
     ];
     let optional = [
@@ -63,16 +67,10 @@ pub(crate) fn flags(config: &Config, address: SocketAddr) -> Vec<(String, String
     all
 }
 
-/// Formats a duration in flag syntax.
-fn format_duration(duration: Duration) -> String {
-    match duration.as_millis() {
-        millis if millis % 1000 == 0 => format!("{}secs", millis / 1000),
-        millis => format!("{millis}ms"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::Secret;
 

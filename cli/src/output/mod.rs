@@ -104,16 +104,6 @@ pub(crate) fn megabytes(value: f64) -> String {
     format!("{} {unit}", text.trim_end_matches(".0"))
 }
 
-/// Formats milliseconds as a human-readable duration.
-pub(crate) fn milliseconds(value: u64) -> String {
-    match value {
-        0..=999 => format!("{value} ms"),
-        1_000..=59_999 => format!("{} s", quantity((value / 100) as f64 / 10.0)),
-        60_000..=3_599_999 => format!("{} min {} s", value / 60_000, value / 1_000 % 60),
-        _ => format!("{} h {} min", value / 3_600_000, value / 60_000 % 60),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -122,9 +112,5 @@ mod tests {
     fn quantities_are_short_and_exact() {
         assert_eq!([0.0, 0.1, 2.0, 1.2345, 100.0].map(quantity), ["0", "0.1", "2", "1.234", "100"]);
         assert_eq!([32.0, 1024.0, 1536.0, 1048576.0].map(megabytes), ["32 MiB", "1 GiB", "1.5 GiB", "1 TiB"]);
-        assert_eq!(
-            [0, 999, 1_500, 61_000, 3_660_000].map(milliseconds),
-            ["0 ms", "999 ms", "1.5 s", "1 min 1 s", "1 h 1 min"]
-        );
     }
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use tepui_raft_store::Status;
 use tepui_std_ext::clock::unix_time_ms;
+use tepui_std_ext::duration::DurationStyle;
 use tepui_std_ext::sync::lock;
 use tokio::task::{JoinError, spawn_blocking};
 
@@ -15,7 +16,6 @@ use super::detect::tasks::TaskWatcher;
 use super::detect::{self, Inputs};
 use super::history::{self, Event, History};
 use super::jobs::{self, JobLists};
-use super::object::format_duration;
 use super::problem::{KINDS, Problem, Severity};
 use super::{events, masters};
 use crate::http::App;
@@ -202,7 +202,11 @@ impl ProblemTracker {
                 (0..KINDS.len()).filter_map(|kind| self.tracked.get(&(Some(kind), problem.key.clone())));
             if !successors.any(|other| other.first_seen_ms == now_ms) {
                 let duration_ms = now_ms.saturating_sub(problem.since_ms.unwrap_or(now_ms));
-                let message = format!("Resolved after {}: {}", format_duration(duration_ms), problem.what);
+                let message = format!(
+                    "Resolved after {}: {}",
+                    DurationStyle::Approximate.format_ms(duration_ms),
+                    problem.what
+                );
                 let mut event = Event::new("problem_resolved", Severity::Info, problem.subject, &message);
                 event.duration_ms = Some(duration_ms);
                 events.push(event);

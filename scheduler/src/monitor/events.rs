@@ -9,18 +9,21 @@ use tepui_raft_store::Status;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::master::view::changed_agents;
 use tepui_scheduler_core::registry::{AgentRecord, DriverRecord};
+use tepui_std_ext::duration::DurationStyle;
 
 use super::detect::is_failure;
 use super::history::Event;
 use super::jobs::{JobLists, with_drivers};
 use super::masters::Election;
-use super::object::{ObjectRef, Right, Subject, find_driver, format_duration};
+use super::object::{ObjectRef, Right, Subject, find_driver};
 use super::problem::Severity::{Info, Warning};
 
 pub(super) const LEADER_ELECTED: &str = "leader_elected";
 
 pub(super) fn describe_election(election: &Election) -> Event {
-    let failover = election.duration_ms.map(|ms| format!(" after a failover of {}", format_duration(ms)));
+    let failover = election
+        .duration_ms
+        .map(|ms| format!(" after a failover of {}", DurationStyle::Approximate.format_ms(ms)));
     let predicate = format!("became the leader{}", failover.unwrap_or_default());
     let severity = if election.epoch > 1 { Warning } else { Info };
     let mut event = Event::about(LEADER_ELECTED, severity, Subject::master(election.node_id), &predicate);

@@ -8,9 +8,10 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tepui_raft_store::{DiskLevel, Status};
 use tepui_std_ext::clock::unix_time_ms;
+use tepui_std_ext::duration::DurationStyle;
 use tepui_std_ext::sync::lock;
 
-use super::object::{Subject, format_duration};
+use super::object::Subject;
 use super::problem::{self, Cause, Problem};
 use crate::http::App;
 use crate::runtime::role::Role;
@@ -127,7 +128,8 @@ pub(super) fn check_members(rows: &[MasterRow], now_ms: u64) -> Vec<Problem> {
     let problems = rows.iter().filter_map(|row| {
         let (kind, why, remedy) = match row.state {
             "down" => {
-                let silence = row.heard_ms_ago.map(|ms| format!("for {}", format_duration(ms)));
+                let silence =
+                    row.heard_ms_ago.map(|ms| format!("for {}", DurationStyle::Approximate.format_ms(ms)));
                 let silence = silence.as_deref().unwrap_or("since the last election");
                 let risk = if up == voters / 2 + 1 { "; one more failure stops the cluster" } else { "" };
                 let why = format!(

@@ -229,12 +229,3 @@ pub(super) fn quote(word: &str) -> String {
 pub(super) fn count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
-
-pub(super) fn format_duration(ms: u64) -> String {
-    match ms {
-        0..2_000 => format!("{ms} ms"),
-        2_000..120_000 => format!("{} s", ms / 1000),
-        120_000..7_200_000 => format!("{} min", ms / 60_000),
-        _ => format!("{} h", ms / 3_600_000),
-    }
-}

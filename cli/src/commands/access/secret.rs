@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use tepui_http::secrets::{SECRETS_PATH, SecretChange, SecretInfo};
 use tepui_proto::secret::{MAX_VALUE_BYTES, SecretSyntaxError, parse_binding, validate_name};
 use tepui_sdk::v1;
+use tepui_std_ext::duration::format_duration_ms;
 use tepui_streaming::submit::find_defaults;
 
 use crate::api::{get, post};
@@ -129,7 +130,7 @@ fn render(secrets: &[SecretInfo]) -> String {
     let mut table = Table::new(["ROLE", "NAME", "AGE"], "no secrets that you may list");
     for secret in secrets {
         let age_s = tepui_tls::unix_now().saturating_sub(secret.updated_ms / 1000);
-        table.row([secret.role.clone(), secret.name.clone(), output::milliseconds(age_s * 1000)]);
+        table.row([secret.role.clone(), secret.name.clone(), format_duration_ms(age_s * 1000)]);
     }
     table.render()
 }

@@ -8,6 +8,7 @@ use clap::ArgGroup;
 use tepui_scheduler::security::messages::{
     ClientAccess, CreateToken, REVOKE_PATH, Revocation, TOKENS_PATH, TokenInfo,
 };
+use tepui_std_ext::duration::DurationStyle;
 
 use super::security::{check_new_file, to_millis, write_client_file};
 use crate::api::{get, post};
@@ -145,19 +146,13 @@ fn render(tokens: &[TokenInfo]) -> String {
             token.preset.clone(),
             token.roles.join(","),
             token.unix_users.join(","),
-            format_span(now_ms.saturating_sub(token.created_ms)),
-            token.expires_ms.map(|ms| format_span(ms.saturating_sub(now_ms))).unwrap_or_default(),
+            DurationStyle::Compact.format_ms(now_ms.saturating_sub(token.created_ms)),
+            token
+                .expires_ms
+                .map(|ms| DurationStyle::Compact.format_ms(ms.saturating_sub(now_ms)))
+                .unwrap_or_default(),
             token.uses_left.map(|uses| uses.to_string()).unwrap_or_default(),
         ]);
     }
     table.render()
-}
-
-fn format_span(ms: u64) -> String {
-    match ms / 1000 {
-        seconds @ ..120 => format!("{seconds}s"),
-        seconds @ 120..7200 => format!("{}m", seconds / 60),
-        seconds @ 7200..172_800 => format!("{}h", seconds / 3600),
-        seconds => format!("{}d", seconds / 86_400),
-    }
 }

@@ -9,10 +9,11 @@ use tepui_proto::tepui::operator::{OfferObstacle, RoleOffers};
 use tepui_proto::v1::value::Scalar;
 use tepui_sdk::leader_call::CallError;
 use tepui_sdk::operator::{Client, OperatorError};
+use tepui_std_ext::duration::format_duration_ms;
 
 use crate::args::ClientArgs;
 use crate::commands::work::drivers::{self, web_ui};
-use crate::output::{self, Table, milliseconds, quantity};
+use crate::output::{self, Table, quantity};
 
 /// Flags of `tepui explain`.
 #[derive(Clone, Debug, clap::Args)]
@@ -97,7 +98,7 @@ fn render_role(role: &RoleOffers, line: &mut impl FnMut(String)) {
         role.offers_outstanding()
     ));
     if role.filters() > 0 {
-        let until = role.filters_end_in_ms.map(milliseconds).unwrap_or_default();
+        let until = role.filters_end_in_ms.map(format_duration_ms).unwrap_or_default();
         line(format!("  active decline filters: {}, the last expires in {until}", role.filters()));
     }
     let share = role.dominant_share() * 100.0;
@@ -124,7 +125,7 @@ fn render_obstacles(obstacles: &[OfferObstacle]) -> String {
         table.row([
             obstacle.agents().to_string(),
             obstacle.text().to_owned(),
-            obstacle.ends_in_ms.map(|ms| format!("in {}", milliseconds(ms))).unwrap_or_default(),
+            obstacle.ends_in_ms.map(|ms| format!("in {}", format_duration_ms(ms))).unwrap_or_default(),
             examples.join(" "),
         ]);
     }

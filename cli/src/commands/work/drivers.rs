@@ -12,10 +12,11 @@ use serde::Serialize;
 use tepui_proto::resources::Resources;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{Attempt, Driver, DriverState};
+use tepui_std_ext::duration::format_duration_ms;
 
 use crate::args::ClientArgs;
 use crate::output::task::HostNames;
-use crate::output::{self, Format, Table, milliseconds};
+use crate::output::{self, Format, Table};
 use crate::watch::WatchFlag;
 
 /// Flags of `tepui drivers`.
@@ -112,9 +113,12 @@ pub(crate) fn framework_id(driver: &Driver) -> &str {
 pub(crate) fn describe(driver: &Driver) -> Option<String> {
     let next = driver.next_launch_in_ms.map(|ms| match driver.state() {
         DriverState::DriverQueued | DriverState::DriverUnreachable => {
-            format!("next launch in {}, when the previous generation's lease has expired", milliseconds(ms))
+            format!(
+                "next launch in {}, when the previous generation's lease has expired",
+                format_duration_ms(ms)
+            )
         }
-        _ => format!("next launch in {}", milliseconds(ms)),
+        _ => format!("next launch in {}", format_duration_ms(ms)),
     });
     next.or_else(|| queued_reason(driver)).or_else(|| driver.message.clone()).filter(|note| !note.is_empty())
 }
@@ -157,7 +161,7 @@ fn render_detail(driver: &Driver) -> String {
             attempt.task_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
             attempt.agent_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
             attempt.state.map(|_| attempt.state().as_str_name().to_owned()).unwrap_or_default(),
-            format_duration(attempt),
+            format_run_time(attempt),
             attempt.message().to_owned(),
         ]);
     }
@@ -173,9 +177,9 @@ fn render_detail(driver: &Driver) -> String {
     format!("\n{}\n{}", attempts.render(), registers.render())
 }
 
-fn format_duration(attempt: &Attempt) -> String {
+fn format_run_time(attempt: &Attempt) -> String {
     match (attempt.started_at_ms, attempt.ended_at_ms) {
-        (Some(started), Some(ended)) => milliseconds(ended.saturating_sub(started)),
+        (Some(started), Some(ended)) => format_duration_ms(ended.saturating_sub(started)),
         _ => String::new(),
     }
 }

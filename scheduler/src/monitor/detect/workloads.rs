@@ -5,11 +5,12 @@ use tepui_proto::resources::{Millis, Resources};
 use tepui_proto::tepui::operator::DriverState;
 use tepui_scheduler_core::ids::{AgentId, FrameworkId};
 use tepui_scheduler_core::registry::{DriverRecord, FrameworkRecord};
+use tepui_std_ext::duration::DurationStyle;
 
 use super::placement::{Need, PlacementExplainer};
 use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, is_failure, is_recurring};
 use crate::monitor::jobs::{role_of, status_command, with_drivers};
-use crate::monitor::object::{ObjectRef, Subject, count, find_driver, format_duration, quote};
+use crate::monitor::object::{ObjectRef, Subject, count, find_driver, quote};
 use crate::monitor::problem::{self, Cause, Problem};
 use crate::monitor::streams;
 use crate::view::tasks;
@@ -223,7 +224,9 @@ impl Detector<'_> {
                 .deadline_ms
                 .zip(record.disconnected_ms)
                 .map(|(end_ms, start_ms)| end_ms.saturating_sub(start_ms));
-            let timeout = timeout.map(|ms| format!(" of {}", format_duration(ms))).unwrap_or_default();
+            let timeout = timeout
+                .map(|ms| format!(" of {}", DurationStyle::Approximate.format_ms(ms)))
+                .unwrap_or_default();
             let why = format!(
                 "its scheduler is not subscribed. Its tasks are killed after its failover timeout{timeout}"
             );

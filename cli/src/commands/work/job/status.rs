@@ -8,6 +8,7 @@ use serde_json::json;
 use tepui_jobs::driver::JobClient;
 use tepui_jobs_core::schedule::format_utc;
 use tepui_jobs_core::{Command, JobState, JobStatus, JobSummary, Response};
+use tepui_std_ext::duration::format_duration_ms;
 
 use super::target::{DriverArgs, JobHandle, UNEXPECTED_RESPONSE, describe_missing, ensure_one_role};
 use crate::api::{self, items, to_text};
@@ -156,8 +157,7 @@ fn format_status(status: &JobStatus, role: &str) -> String {
     ];
     let mut runs = Table::new(["RUN", "STATE", "STARTED", "DURATION", "SUCCEEDED", "FAILED INDEXES"], "");
     for run in &status.runs {
-        let duration =
-            run.finished_at_ms.map(|ms| output::milliseconds(ms.saturating_sub(run.started_at_ms)));
+        let duration = run.finished_at_ms.map(|ms| format_duration_ms(ms.saturating_sub(run.started_at_ms)));
         let succeeded = format!("{}/{}", run.counts.succeeded, run.counts.desired);
         runs.row([
             run.run.to_string(),

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use serde::Serialize;
 use tepui_proto::stream_status::{StreamStatus, StreamTotals};
+use tepui_std_ext::duration::format_duration_ms;
 use tepui_streaming::Job;
 use tepui_streaming::driver::EngineError;
 use tepui_streaming::infer::escape_controls;
@@ -114,7 +115,7 @@ pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let printed = output::print(args.output, &report, || {
         render_preview(&columns, &report.preview, status.totals.output_rows)
     });
-    let elapsed = output::milliseconds(u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX));
+    let elapsed = format_duration_ms(u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX));
     if before.finished {
         print_summary(&job, "had already finished", &status);
         print_status("nothing was read; use --fresh to delete the output and run it again");

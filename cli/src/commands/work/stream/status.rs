@@ -12,13 +12,14 @@ use tepui_sdk::leader_call::CallError;
 use tepui_sdk::operator::{Client, OperatorError};
 use tepui_sdk::tepui::operator::Driver;
 use tepui_std_ext::clock::unix_time_ms;
+use tepui_std_ext::duration::format_duration_ms;
 use tepui_streaming::infer::escape_controls;
 use tepui_streaming::receiver::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
 
 use super::summary::{Backlog, StreamSummary};
 use crate::args::ClientArgs;
 use crate::commands::work::drivers;
-use crate::output::{self, Table, milliseconds, quantity};
+use crate::output::{self, Table, quantity};
 use crate::watch::WatchFlag;
 
 /// Flags of `tepui stream status`.
@@ -164,7 +165,7 @@ fn render_overview(streams: &[JobReport]) -> String {
         "BAD",
     ];
     let mut table = Table::new(headings, "no streams");
-    let time = |ms: Option<u64>| ms.map(milliseconds).unwrap_or_default();
+    let time = |ms: Option<u64>| ms.map(format_duration_ms).unwrap_or_default();
     for stream in streams {
         let summary = &stream.summary;
         table.row([
@@ -176,7 +177,7 @@ fn render_overview(streams: &[JobReport]) -> String {
             summary.records_per_second.map(|rate| quantity(rate.round())).unwrap_or_default(),
             time(summary.processing_ms),
             time(summary.commit_ms),
-            summary.idle_ms.map(|ms| format!("{} ago", milliseconds(ms))).unwrap_or_default(),
+            summary.idle_ms.map(|ms| format!("{} ago", format_duration_ms(ms))).unwrap_or_default(),
             match format_backlog(summary.backlog) {
                 // The backlog was measured at the last commit and may have grown since.
                 backlog if !backlog.is_empty() && stream.waits_for.is_some() => format!("{backlog} or more"),
@@ -218,7 +219,7 @@ fn format_size(bytes: Option<u64>) -> String {
 }
 
 fn format_lag(lag_ms: Option<u64>) -> String {
-    lag_ms.map(|ms| format!("{} behind", milliseconds(ms))).unwrap_or_default()
+    lag_ms.map(|ms| format!("{} behind", format_duration_ms(ms))).unwrap_or_default()
 }
 
 fn render_batches(stream: &JobReport, count: usize) -> String {
@@ -239,9 +240,9 @@ fn render_batches(stream: &JobReport, count: usize) -> String {
         table.row([
             batch.batch.to_string(),
             batch.records.to_string(),
-            milliseconds(batch.delay_ms),
-            milliseconds(batch.ms),
-            Some(batch.commit_ms).filter(|ms| *ms > 0).map(milliseconds).unwrap_or_default(),
+            format_duration_ms(batch.delay_ms),
+            format_duration_ms(batch.ms),
+            Some(batch.commit_ms).filter(|ms| *ms > 0).map(format_duration_ms).unwrap_or_default(),
             format_backlog(batch.backlog),
             format_lag(batch.watermark_lag_ms),
             format_size(batch.state_bytes),

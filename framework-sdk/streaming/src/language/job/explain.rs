@@ -1,6 +1,7 @@
 //! Human-readable plan of a job, as shown by `tepui stream plan`.
 
 use serde::Serialize;
+use tepui_std_ext::duration::DurationStyle;
 use tokio_postgres::config::Host;
 use toml::{Table, Value};
 
@@ -25,7 +26,7 @@ impl Job {
         add("source", describe_source(&self.source));
         add("columns", describe_columns(&self.source.columns));
         if let Some(event_time) = &self.source.event_time {
-            let delay = format_duration(event_time.watermark_delay.as_millis());
+            let delay = DurationStyle::Exact.format(event_time.watermark_delay);
             let is_finite_files = self.source.finite && matches!(self.source.input, Input::Files(_));
             let watermark = if is_finite_files && !event_time.has_watermark_delay {
                 "in a new job no record is late".to_owned()
@@ -94,7 +95,7 @@ impl Job {
         } else {
             add("state", self.checkpoint.path.display().to_string());
         }
-        let interval = format_duration(self.batch.interval.as_millis());
+        let interval = DurationStyle::Exact.format(self.batch.interval);
         let grows = !self.has_max_records() && crate::runtime::batch::pacing::can_grow(self);
         let backlog = match (self.has_batch_interval(), grows) {
             (true, false) => "",
@@ -249,18 +250,7 @@ fn describe_sink(sink: &Sink) -> String {
 }
 
 fn format_millis(ms: i64) -> String {
-    format!("{}{}", if ms < 0 { "-" } else { "" }, format_duration(ms.unsigned_abs().into()))
-}
-
-fn format_duration(ms: u128) -> String {
-    match ms {
-        0 => "0 s".to_owned(),
-        ms if ms % 86_400_000 == 0 => format!("{} d", ms / 86_400_000),
-        ms if ms % 3_600_000 == 0 => format!("{} h", ms / 3_600_000),
-        ms if ms % 60_000 == 0 => format!("{} min", ms / 60_000),
-        ms if ms % 1000 == 0 => format!("{} s", ms / 1000),
-        ms => format!("{ms} ms"),
-    }
+    format!("{}{}", if ms < 0 { "-" } else { "" }, DurationStyle::Exact.format_ms(ms.unsigned_abs()))
 }
 
 #[cfg(test)]
