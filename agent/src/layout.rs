@@ -20,7 +20,6 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -29,6 +28,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nix::fcntl::OFlag;
 use tepui_agent_core::VolumeName;
+use tepui_std_ext::fs::AtomicWrite;
 use tepui_std_ext::sync::{lock, read_lock, write_lock};
 
 use crate::Error;
@@ -179,10 +179,9 @@ impl Layout {
                 Ok(found) => Err(Error::UnknownFormat { path, found, supported: FORMAT_VERSION }),
                 Err(_) => Err(Error::Corrupt { path, offset: 0, reason: "not a format number".to_owned() }),
             },
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                write_atomically(&path, format!("{FORMAT_VERSION}\n").as_bytes())
-                    .map_err(Error::file("write", &path))
-            }
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => AtomicWrite::new(&path)
+                .write(format!("{FORMAT_VERSION}\n").as_bytes())
+                .map_err(Error::file("write", &path)),
             Err(error) => Err(Error::file("read", &path)(error)),
         }
     }
@@ -192,21 +191,6 @@ impl Layout {
 #[derive(Debug)]
 pub(crate) struct WorkDirLock {
     _file: File,
-}
-
-/// Replaces a file atomically and durably.
-///
-/// # Errors
-/// Any I/O error.
-pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(".new");
-    let temp = path.with_file_name(name);
-    let mut file = File::create(&temp)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temp, path)?;
-    sync_parent_dir(path)
 }
 
 /// Resets the age of a sandbox to zero. Called when its task terminates, because the task may not have modified the top
@@ -222,14 +206,6 @@ pub(crate) fn reset_age(sandbox: &Path) {
 /// Returns whether an error means that the disk is full or the disk quota is exceeded.
 pub(crate) fn is_disk_full(error: &std::io::Error) -> bool {
     matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
-}
-
-/// Fsyncs the directory that contains `path`.
-///
-/// # Errors
-/// Any I/O error.
-pub(crate) fn sync_parent_dir(path: &Path) -> std::io::Result<()> {
-    File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
 
 #[cfg(test)]

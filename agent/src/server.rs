@@ -14,6 +14,7 @@ use rand::RngCore;
 use tepui_agent_core::checkpoint::State;
 use tepui_agent_core::{Agent, Input};
 use tepui_proto::v1;
+use tepui_std_ext::fs::AtomicWrite;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -31,7 +32,7 @@ use crate::fetcher::artifacts::ArtifactResolver;
 use crate::fetcher::cache::FetcherCache;
 use crate::images::ImageStore;
 use crate::isolation::CgroupMode;
-use crate::layout::{Layout, WorkDirLock, is_disk_full, write_atomically};
+use crate::layout::{Layout, WorkDirLock, is_disk_full};
 use crate::master_link::{MasterLink, merge_addresses};
 use crate::runtime::{AgentStats, EventLoop, EventLoopParts, LoopHandle, LoopReceivers};
 use crate::secrets::SecretResolver;
@@ -392,7 +393,8 @@ fn check_isolation(config: &Config, layout: &Layout) -> Result<(), Error> {
 fn write_endpoint(layout: &Layout, advertised: SocketAddr, bound: SocketAddr) -> Result<(), Error> {
     let endpoint =
         format!("{{\"api\":\"{advertised}\",\"listen\":\"{bound}\",\"pid\":{}}}\n", std::process::id());
-    write_atomically(&layout.endpoint(), endpoint.as_bytes())
+    AtomicWrite::new(&layout.endpoint())
+        .write(endpoint.as_bytes())
         .or_else(|error| match is_disk_full(&error) {
             // Overwriting the old file in place needs no free space.
             true => std::fs::write(layout.endpoint(), &endpoint),

@@ -5,13 +5,14 @@
 //! interprets the state and may transform it in between.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
+use tepui_std_ext::fs::sync_parent_dir;
 
 use crate::backup::{Position, list_members};
 use crate::config::{NodeId, Peer};
@@ -189,8 +190,7 @@ pub async fn bootstrap_from_state(
             fs::remove_dir(dir).map_err(io_error)?;
         }
         fs::rename(&temp_dir, dir).map_err(io_error)?;
-        let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
-        File::open(parent.unwrap_or(Path::new("."))).and_then(|parent| parent.sync_all()).map_err(io_error)
+        sync_parent_dir(dir).map_err(io_error)
     });
     if moved.is_err() {
         // If this fails, the next attempt removes it.

@@ -17,9 +17,10 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate};
 use tepui_agent_core::checkpoint::{DecodeError, FORMAT as RECORD_FORMAT, Record, State};
+use tepui_std_ext::fs::{AtomicWrite, Durability, sync_parent_dir};
 
 use crate::Error;
-use crate::layout::{is_disk_full, sync_parent_dir};
+use crate::layout::is_disk_full;
 
 const MAGIC: &[u8; 8] = b"tepuiagt";
 const FORMAT_VERSION: u32 = 1;
@@ -113,9 +114,7 @@ impl JournalFile {
 
     /// Replaces the file with a compacted one.
     fn rewrite(&mut self) -> std::io::Result<()> {
-        // A partial new file would take up scarce space.
-        let (file, bytes) = write_compacted(&self.path, &self.state)
-            .inspect_err(|_| drop(fs::remove_file(self.path.with_extension("new"))))?;
+        let (file, bytes) = write_compacted(&self.path, &self.state)?;
         (self.file, self.bytes, self.compacted_bytes, self.reserved) = (file, bytes, bytes, 0);
         self.needs_rewrite = false;
         Ok(())
@@ -154,13 +153,14 @@ fn truncate(file: &mut File, bytes: u64) -> std::io::Result<()> {
 
 /// Atomically replaces the journal with a compacted one for `state`. Returns it open for appending, with its size.
 fn write_compacted(path: &Path, state: &State) -> std::io::Result<(File, u64)> {
-    let temp = path.with_extension("new");
-    let mut file = OpenOptions::new().create(true).truncate(true).read(true).write(true).open(&temp)?;
-    file.write_all(MAGIC)?;
-    file.write_all(&FORMAT_VERSION.to_le_bytes())?;
-    file.write_all(&encode_frame(&state.records()))?;
-    file.sync_all()?;
-    fs::rename(&temp, path)?;
+    let options =
+        AtomicWrite::new(path).temp_path(path.with_extension("new")).durability(Durability::ContentOnly);
+    let mut file = options.write_with(|file| {
+        file.write_all(MAGIC)?;
+        file.write_all(&FORMAT_VERSION.to_le_bytes())?;
+        file.write_all(&encode_frame(&state.records()))
+    })?;
+
     // Never report a full disk from here on: the caller would keep using the journal that has just been replaced.
     sync_parent_dir(path).map_err(std::io::Error::other)?;
     let size = file.seek(SeekFrom::End(0))?;

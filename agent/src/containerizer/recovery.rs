@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use tepui_agent_core::checkpoint::{ExecutorRecord, State};
 use tepui_agent_core::{ExecutorKey, Input, RecoveredProcess, TaskKey};
+use tepui_std_ext::fs::AtomicWrite;
 
 use super::cleanup::{self, exit_of};
 use super::launch::request::ContainerOwner;
 use super::network::record::{NetworkRecord, network_dir};
 use crate::Error;
-use crate::layout::{Layout, is_disk_full, write_atomically};
+use crate::layout::{Layout, is_disk_full};
 use crate::runtime_dir::records::{self, ExitRecord, StartRecord};
 use crate::shim::processes;
 
@@ -105,7 +106,7 @@ fn record_boot_id(layout: &Layout, rebooted: bool) -> io::Result<()> {
         return Ok(());
     }
     let boot_id = fs::read_to_string(BOOT_ID_PATH).unwrap_or_default();
-    write_atomically(&layout.boot_id(), boot_id.as_bytes()).or_else(|error| {
+    AtomicWrite::new(&layout.boot_id()).write(boot_id.as_bytes()).or_else(|error| {
         if !is_disk_full(&error) {
             return Err(error);
         }

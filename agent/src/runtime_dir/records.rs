@@ -9,6 +9,7 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use tepui_std_ext::fs::{AtomicWrite, Durability, ExistingTemp};
 
 use super::spec::ContainerSpec;
 use crate::secrets;
@@ -18,11 +19,11 @@ const FORMAT_VERSION: u32 = 1;
 const SPEC: &str = "spec";
 const LOCK: &str = "lock";
 const STARTED: &str = "started";
+/// The temporary file that [`replace_record`] uses for [`STARTED`].
 const STARTED_TEMP: &str = "started.new";
 const DISK_USAGE: &str = "disk_usage";
 const KILL: &str = "kill";
 const EXIT: &str = "exit";
-const EXIT_TEMP: &str = "exit.new";
 /// Space reserved for an exit record; enough for all but the longest messages.
 const EXIT_BYTES: usize = 2048;
 
@@ -135,6 +136,15 @@ fn write<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     replace(&file, &bytes)
 }
 
+/// Replaces a record atomically, without waiting for the disk.
+fn replace_record<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
+    AtomicWrite::new(path)
+        .existing_temp(ExistingTemp::Overwrite)
+        .mode(0o600)
+        .durability(Durability::Volatile)
+        .write(&encode(path.parent(), value)?)
+}
+
 fn replace(file: &File, bytes: &[u8]) -> io::Result<()> {
     file.write_all_at(bytes, 0)?;
     if file.metadata()?.len() > bytes.len() as u64 {
@@ -184,9 +194,7 @@ pub(crate) fn read_spec(dir: &Path) -> io::Result<ContainerSpec> {
 
 /// Writes the record atomically but not durably. If a power loss drops it, the process is gone too.
 pub(crate) fn write_started(dir: &Path, started: StartRecord) -> io::Result<()> {
-    let temp = dir.join(STARTED_TEMP);
-    write(&temp, &started)?;
-    fs::rename(temp, dir.join(STARTED))
+    replace_record(&dir.join(STARTED), &started)
 }
 
 pub(crate) fn read_started(dir: &Path) -> io::Result<Option<StartRecord>> {
@@ -194,9 +202,7 @@ pub(crate) fn read_started(dir: &Path) -> io::Result<Option<StartRecord>> {
 }
 
 pub(crate) fn write_kill(dir: &Path, kill: KillRecord) -> io::Result<()> {
-    let temp = dir.join("kill.new");
-    write(&temp, &kill)?;
-    fs::rename(temp, dir.join(KILL))
+    replace_record(&dir.join(KILL), &kill)
 }
 
 pub(crate) fn read_kill(dir: &Path) -> io::Result<Option<KillRecord>> {
@@ -205,9 +211,7 @@ pub(crate) fn read_kill(dir: &Path) -> io::Result<Option<KillRecord>> {
 
 /// Records the latest measurement of a container's disk usage in bytes.
 pub(crate) fn write_disk_usage(dir: &Path, bytes: u64) -> io::Result<()> {
-    let temp = dir.join("disk_usage.new");
-    write(&temp, &bytes)?;
-    fs::rename(temp, dir.join(DISK_USAGE))
+    replace_record(&dir.join(DISK_USAGE), &bytes)
 }
 
 pub(crate) fn read_disk_usage(dir: &Path) -> io::Result<Option<u64>> {
@@ -235,9 +239,7 @@ pub(crate) fn write_reserved_exit(dir: &Path, lock: &File, exit: &ExitRecord) ->
     replace(lock, &bytes)?;
     fs::hard_link(dir.join(LOCK), dir.join(EXIT)).or_else(|_| {
         // A torn record from a power loss has that name, or the file system does not support hard links.
-        let temp = dir.join(EXIT_TEMP);
-        write(&temp, exit)?;
-        fs::rename(temp, dir.join(EXIT))
+        replace_record(&dir.join(EXIT), exit)
     })
 }
 

@@ -3,12 +3,13 @@
 //! A jar appears in the cache atomically, so concurrent commands need no lock. Its bytes depend only on the sources,
 //! the engine and the compiler, so a repeated submission names the same artifact.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{Cursor, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use sha2::{Digest, Sha256};
+use tepui_std_ext::fs::{AtomicWrite, Durability, ExistingTemp};
 use tokio::process::Command;
 use zip::write::SimpleFileOptions;
 
@@ -124,12 +125,13 @@ fn pack(entries: &FileTree) -> anyhow::Result<Vec<u8>> {
 
 fn store(dir: &Path, jar: &Path, bytes: &[u8]) -> std::io::Result<()> {
     fs::create_dir_all(dir)?;
-    // Unlike the default of a temporary file, this respects the umask, so that a cache can be shared.
-    let mut file = tempfile::Builder::new().make_in(dir, |path| File::create_new(path))?;
-    file.write_all(bytes)?;
-    file.as_file().sync_all()?;
-    file.persist(jar)?;
-    Ok(())
+
+    // Users may share the cache, so the temporary name is unique and only the umask limits the mode.
+    AtomicWrite::new(jar)
+        .temp_path(dir.join(format!(".tmp{}", uuid::Uuid::new_v4().simple())))
+        .existing_temp(ExistingTemp::Reject)
+        .durability(Durability::ContentOnly)
+        .write(bytes)
 }
 
 /// Returns whether a jar exists and all its checksums match.

@@ -1,9 +1,11 @@
 //! Files of keys and tokens: readable only by their owner, and replaced atomically.
 
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::io::Read;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
+
+use tepui_std_ext::fs::{AtomicWrite, ExistingTemp, parent_dir};
 
 use crate::{Result, TlsError, random_id};
 
@@ -22,20 +24,17 @@ pub fn write_private(path: &Path, content: &[u8]) -> Result<()> {
     if fs::metadata(path).is_ok_and(|found| !found.is_file()) || path.parent() == Some(Path::new("/dev")) {
         return Err(TlsError::invalid("path", "it is not a regular file").in_file(path));
     }
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let temporary = dir.join(format!(".{}.tmp", random_id()));
-    let write = || {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)?;
-        File::open(dir)?.sync_all()
-    };
-    write().map_err(|error| {
-        drop(fs::remove_file(&temporary));
-        TlsError::io("write", path, error)
-    })
+
+    let dir = parent_dir(path);
+    let write_error = |error| TlsError::io("write", path, error);
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(write_error)?;
+
+    AtomicWrite::new(path)
+        .temp_path(dir.join(format!(".{}.tmp", random_id())))
+        .existing_temp(ExistingTemp::Reject)
+        .mode(0o600)
+        .write(content)
+        .map_err(write_error)
 }
 
 /// Reads up to 1 MiB of UTF-8, without a byte order mark and surrounding whitespace.

@@ -9,6 +9,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use tepui_std_ext::fs::sync_dir;
+
 use super::disk::{Corruption, LogTail};
 use crate::codec;
 
@@ -53,7 +55,7 @@ impl GuardFile {
         // Sync even if the file existed: the process that created it may have been killed before syncing.
         guard.file.sync_all()?;
         if let Some(parent) = path.parent() {
-            File::open(parent)?.sync_all()?;
+            sync_dir(parent)?;
         }
         Ok(guard)
     }

@@ -2,10 +2,11 @@
 //!
 //! Any inconsistency is an error that names the file and the reason. The first commit of a new log records its node ID.
 
-use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+
+use tepui_std_ext::fs::sync_dir;
 
 use super::disk::{Commit, LogChange, LogDisk, LogIdentity, LogTail, RecoveredLog};
 use super::faults::FaultInjector;
@@ -95,7 +96,7 @@ fn open_for_node(
         }
         (None, Some(node_id)) => {
             recovered = write_first_commit(&disk, node_id).map_err(|e| io_error(&file, e))?;
-            File::open(dir).and_then(|d| d.sync_all()).map_err(|e| io_error(dir, e))?;
+            sync_dir(dir).map_err(|e| io_error(dir, e))?;
         }
     }
     let guard = GuardFile::open(&guard_file, recovered.tail).map_err(|e| io_error(&guard_file, e))?;
@@ -125,7 +126,7 @@ fn create_log_file(dir: &Path, file: &Path, node_id: NodeId) -> Result<(), OpenE
     write_first_commit(&disk, node_id).map_err(error)?;
     disk.close();
     std::fs::rename(&temp_path, file).map_err(error)?;
-    File::open(dir).and_then(|d| d.sync_all()).map_err(|e| io_error(dir, e))
+    sync_dir(dir).map_err(|e| io_error(dir, e))
 }
 
 /// Writes the first commit, which records the node ID.

@@ -4,12 +4,13 @@
 //! directory that the cluster knows from one that was wiped or lost its log. A directory whose log is missing is
 //! rejected.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs;
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use tepui_std_ext::fs::AtomicWrite;
 
 use crate::codec;
 use crate::config::NodeId;
@@ -88,16 +89,9 @@ impl NodeIdentity {
 
     /// Writes the file atomically and durably.
     fn write(&self, dir: &Path) -> Result<(), OpenError> {
-        let (path, temp_path) = (dir.join(IDENTITY_FILE), dir.join(format!("{IDENTITY_FILE}.new")));
+        let path = dir.join(IDENTITY_FILE);
         let bytes = codec::seal(CHECKSUM_SEED, &codec::to_bytes(self));
-        let written = (|| {
-            let mut file =
-                OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
-            file.write_all(&bytes)?;
-            file.sync_all()?;
-            fs::rename(&temp_path, &path)?;
-            File::open(dir)?.sync_all()
-        })();
+        let written = AtomicWrite::new(&path).mode(0o600).write(&bytes);
         written.map_err(|source| OpenError::Io { what: path.display().to_string(), source })
     }
 }

@@ -6,12 +6,13 @@
 //! deleted once all moves are committed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Permissions};
+use std::fs::{self, Permissions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use tepui_std_ext::fs::AtomicWrite;
 
 use crate::{Entry, NodeId, OpenError, Peer, RaftStore, StateMachine, codec, read_offline};
 
@@ -53,15 +54,13 @@ impl PendingMoves {
         }
     }
 
-    fn write(&self, dir: &Path) -> io::Result<()> {
-        let temp = self.file.with_extension("new");
-        let mut file = File::create(&temp)?;
-        // The replica may run as another user. Its directory is private.
-        file.set_permissions(Permissions::from_mode(0o644))?;
-        file.write_all(&codec::seal(CHECKSUM_SEED, &codec::to_bytes(&self.moves)))?;
-        file.sync_all()?;
-        fs::rename(&temp, &self.file)?;
-        File::open(dir)?.sync_all()
+    fn write(&self) -> io::Result<()> {
+        AtomicWrite::new(&self.file).temp_path(self.file.with_extension("new")).write_with(|file| {
+            // The replica may run as another user. Its directory is private.
+            file.set_permissions(Permissions::from_mode(0o644))?;
+            file.write_all(&codec::seal(CHECKSUM_SEED, &codec::to_bytes(&self.moves)))
+        })?;
+        Ok(())
     }
 }
 
@@ -90,7 +89,7 @@ impl RaftStore {
         }
         let pending = PendingMoves { file: dir.join(MOVES_FILE), moves };
         pending
-            .write(dir)
+            .write()
             .map_err(|source| OpenError::Io { what: pending.file.display().to_string(), source })?;
         Ok(pending.moves)
     }

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use tepui_std_ext::fs::sync_dir;
 use tepui_std_ext::sync::lock;
 use tokio::sync::watch;
 
@@ -280,7 +281,7 @@ impl SnapshotStore {
         }
         let _guard = lock(&self.shared.dir_lock);
         fs::rename(&source, &path)?;
-        File::open(&self.shared.dir)?.sync_all()?;
+        sync_dir(&self.shared.dir)?;
         let file = SnapshotFile { path, ..file };
         // Do not hold this lock during disk I/O: openraft takes it on the threads that send heartbeats.
         let mut current = lock(&self.shared.current);

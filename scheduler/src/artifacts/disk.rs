@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tepui_proto::artifact::{ArtifactHasher, ArtifactId};
+use tepui_std_ext::fs::sync_dir;
 use tepui_std_ext::sync::lock;
 
 use super::retention::StoredCopy;
@@ -70,7 +71,7 @@ impl ArtifactDisk {
                 }
             }
             // The previous process may have been killed between a rename and its sync.
-            File::open(&dir)?.sync_all()?;
+            sync_dir(&dir)?;
         }
         Ok(Arc::new(Self {
             limits: config.artifacts,
@@ -159,13 +160,13 @@ impl ArtifactDisk {
     ) -> Result<(), ArtifactError> {
         let mut reservation = self.reserve(bytes)?;
         DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
-        File::open(&self.work_dir)?.sync_all()?;
+        sync_dir(&self.work_dir)?;
         let partial = self.dir.join(format!("{}{PARTIAL_SUFFIX}", uuid::Uuid::new_v4()));
         let file = File::create_new(&partial)?;
         let stored = reservation.fill(&file, id, chunks).and_then(|()| {
             let _names = lock(&self.names);
             fs::rename(&partial, self.path(id))?;
-            File::open(&self.dir)?.sync_all()?;
+            sync_dir(&self.dir)?;
             let now = Instant::now();
             lock(&self.index)
                 .stored

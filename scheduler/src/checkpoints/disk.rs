@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tepui_checkpoints::local::Disk;
+use tepui_std_ext::fs::sync_dir;
 
 use super::DIRECTORY;
 use crate::config::Config;
@@ -63,7 +64,7 @@ impl Disk for CheckpointDisk {
 
     fn sync_directory(&self, path: &str) -> io::Result<()> {
         if path.is_empty() {
-            File::open(&self.work_dir)?.sync_all()?;
+            sync_dir(&self.work_dir)?;
         }
         self.open(path)?.sync_all()
     }

@@ -3,15 +3,15 @@
 //! The file is not synced: after a crash its last seconds may be missing, and a corrupt one is replaced.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fs::{self, File};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::Object;
+use tepui_std_ext::fs::{AtomicWrite, Durability};
 
 use super::object::{ObjectFilter, Right, Subject, abridge};
 use super::problem::Severity;
@@ -239,8 +239,9 @@ impl History {
 }
 
 pub(super) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary);
-    let written = file.and_then(|mut file| file.write_all(bytes)).and_then(|()| fs::rename(&temporary, path));
-    written.inspect_err(|_| drop(fs::remove_file(&temporary)))
+    AtomicWrite::new(path)
+        .temp_path(path.with_extension("new"))
+        .mode(0o600)
+        .durability(Durability::Volatile)
+        .write(bytes)
 }

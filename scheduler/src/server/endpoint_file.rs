@@ -1,5 +1,7 @@
 //! The file `endpoint.json` in the work directory, which lists the addresses of a running master.
 
+use tepui_std_ext::fs::{AtomicWrite, Durability};
+
 use super::{Addresses, ServerError};
 use crate::config::Config;
 
@@ -27,8 +29,10 @@ pub(super) fn write_endpoint(config: &Config, addresses: &Addresses) -> Result<(
         "peer": addresses.peer.to_string(),
         "pid": std::process::id(),
     });
-    let (path, temp) = (config.work_dir.join("endpoint.json"), config.work_dir.join("endpoint.json.new"));
-    std::fs::write(&temp, format!("{text}\n"))
-        .and_then(|()| std::fs::rename(&temp, &path))
+
+    let path = config.work_dir.join("endpoint.json");
+    AtomicWrite::new(&path)
+        .durability(Durability::Volatile)
+        .write(format!("{text}\n").as_bytes())
         .map_err(|source| ServerError::File { what: "write", path, source })
 }

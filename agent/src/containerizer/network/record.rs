@@ -9,9 +9,8 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tepui_proto::v1;
+use tepui_std_ext::fs::AtomicWrite;
 use v1::network_info::{IpAddress, Protocol};
-
-use crate::layout::write_atomically;
 
 const RECORD_FILE: &str = "record";
 
@@ -66,7 +65,7 @@ impl NetworkRecord {
     /// Writes the record durably, since address leases survive a power loss.
     pub(super) async fn write(&self, dir: &Path) -> io::Result<()> {
         let (path, bytes) = (network_dir(dir).join(RECORD_FILE), serde_json::to_vec(self)?);
-        tokio::task::spawn_blocking(move || write_atomically(&path, &bytes)).await?
+        tokio::task::spawn_blocking(move || AtomicWrite::new(&path).write(&bytes)).await?
     }
 
     /// Returns the networks for a task's status. There is always one, because frameworks read the first unchecked.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use serde::Deserialize;
+use tepui_std_ext::fs::{AtomicWrite, Durability};
 
 use super::DemoEngine;
 
@@ -80,9 +81,12 @@ impl JobFiles {
 
     /// Adds a file to the job's input, atomically.
     pub(super) fn add_input(&self, name: &str, lines: &str) -> anyhow::Result<()> {
-        let (temporary, path) = (self.source.with_extension("tmp"), self.source.join(format!("{name}.csv")));
-        let written = fs::write(&temporary, lines).and_then(|()| fs::rename(&temporary, &path));
-        written.with_context(|| format!("write {}", path.display()))
+        let path = self.source.join(format!("{name}.csv"));
+        AtomicWrite::new(&path)
+            .temp_path(self.source.with_extension("tmp"))
+            .durability(Durability::Volatile)
+            .write(lines.as_bytes())
+            .with_context(|| format!("write {}", path.display()))
     }
 
     /// Returns whether the window of this day is published. Both engines commit all its rows together.

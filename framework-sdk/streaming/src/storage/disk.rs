@@ -6,6 +6,7 @@ use std::path::Path;
 
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+use tepui_std_ext::fs::sync_dir;
 
 use super::{FileFault, FileRef, StorageLocation, hex_sha256};
 
@@ -112,7 +113,7 @@ impl Disk {
     /// Fsyncs a directory.
     pub(crate) fn sync_dir(self, dir: &Path) -> Result<(), FileFault> {
         if self.sync {
-            File::open(dir).and_then(|f| f.sync_all()).map_err(FileFault::io("fsync directory", dir))?;
+            sync_dir(dir).map_err(FileFault::io("fsync directory", dir))?;
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 //! The backup is written to a temporary file, fsynced and verified before it gets its final name. It is taken from a
 //! follower if one responds.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io::{BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -15,6 +15,7 @@ use serde::Serialize;
 use tepui_scheduler::offline::{BackupReport, FileSummary, verify_backup};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::response::GetRaft;
+use tepui_std_ext::fs::{parent_dir, sync_dir};
 
 use super::status::{MasterReport, query_all};
 use crate::args::ClientArgs;
@@ -154,8 +155,8 @@ fn finalize(partial: &Path, file: &Path, force: bool) -> anyhow::Result<()> {
         fs::hard_link(partial, file).and_then(|()| fs::remove_file(partial))
     };
     renamed.with_context(|| format!("rename the backup to {}", file.display()))?;
-    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(dir).and_then(|dir| dir.sync_all()).with_context(|| format!("sync {}", dir.display()))
+    let dir = parent_dir(file);
+    sync_dir(dir).with_context(|| format!("sync {}", dir.display()))
 }
 
 fn render(result: &BackupResult) -> String {

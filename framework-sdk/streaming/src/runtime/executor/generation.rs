@@ -4,10 +4,11 @@
 //! is stale.
 
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use tepui_std_ext::fs::{AtomicWrite, Durability};
 
 use crate::storage::FileFault;
 
@@ -58,14 +59,11 @@ impl HighestGeneration {
         }
         let content = serde_json::to_vec(&GenerationFile { format: FORMAT, generation })
             .map_err(|e| FileFault::corrupt(&self.path, e.to_string()))?;
-        let temp_path = self.path.with_extension("draft");
-        let write = || -> io::Result<()> {
-            let mut file = fs::File::create(&temp_path)?;
-            file.write_all(&content)?;
-            file.sync_all()?;
-            fs::rename(&temp_path, &self.path)
-        };
-        write().map_err(FileFault::io("write", &self.path))?;
+        AtomicWrite::new(&self.path)
+            .temp_path(self.path.with_extension("draft"))
+            .durability(Durability::ContentOnly)
+            .write(&content)
+            .map_err(FileFault::io("write", &self.path))?;
         self.generation = generation;
         Ok(true)
     }

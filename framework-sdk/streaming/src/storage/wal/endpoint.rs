@@ -1,11 +1,12 @@
 //! WAL endpoints: the record of one WAL disk, and the endpoint files that hold these records in a checkpoint directory.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use tepui_std_ext::fs::{AtomicWrite, Durability};
 
 use crate::language::job::Job;
 use crate::storage::{Disk, FileFault, remove_if_present};
@@ -94,17 +95,18 @@ impl EndpointFiles {
     }
 
     pub(crate) fn write(&self, endpoint: &WalEndpoint, disk: Disk) -> Result<(), FileFault> {
-        let path = self.path(endpoint);
-        let temp_path = self.dir.join(format!(".{}", endpoint.id));
-        let write = || {
-            let mut file = File::create(&temp_path)?;
-            file.write_all(&serde_json::to_vec(endpoint)?)?;
-            disk.sync_file(&file)?;
-            fs::rename(&temp_path, &path)
-        };
-
         disk.create_dir(&self.dir)?;
-        write().map_err(FileFault::io("write", &path))?;
+
+        // `disk` decides what is fsynced.
+        let path = self.path(endpoint);
+        AtomicWrite::new(&path)
+            .temp_path(self.dir.join(format!(".{}", endpoint.id)))
+            .durability(Durability::Volatile)
+            .write_with(|file| {
+                file.write_all(&serde_json::to_vec(endpoint)?)?;
+                disk.sync_file(file)
+            })
+            .map_err(FileFault::io("write", &path))?;
         disk.sync_dir(&self.dir)
     }
 

@@ -10,11 +10,12 @@
 //! ```
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use tepui_proto::stream_status::CommitStatus;
+use tepui_std_ext::fs::{AtomicWrite, Durability};
 
 use super::error::LocalRunError;
 use crate::connectors::sink::files::FileSink;
@@ -196,13 +197,11 @@ pub(super) fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, FileFault>
 
 /// Replaces a file atomically and durably.
 pub(super) fn replace_file(dir: &Path, name: &str, content: &[u8]) -> Result<(), FileFault> {
-    let (path, temp_path) = (dir.join(name), dir.join(format!(".{name}.new")));
-    let write = || {
-        let mut file = File::create(&temp_path)?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        fs::rename(&temp_path, &path)
-    };
-    write().map_err(FileFault::io("write", &path))?;
+    let path = dir.join(name);
+    AtomicWrite::new(&path)
+        .temp_path(dir.join(format!(".{name}.new")))
+        .durability(Durability::ContentOnly)
+        .write(content)
+        .map_err(FileFault::io("write", &path))?;
     Disk::DURABLE.sync_dir(dir)
 }
