@@ -9,7 +9,6 @@ use std::time::Duration;
 use anyhow::Context;
 use futures::StreamExt;
 use serde_json::Value;
-use tepui_sdk::ClientConfig;
 use tepui_sdk::transport::{Opened, Request, Transport};
 use tepui_std_ext::sync::lock;
 use tokio::sync::watch;
@@ -34,22 +33,13 @@ pub struct LiveView {
 impl LiveView {
     /// Follows the events of these masters (`host:port`), one at a time.
     pub fn follow(masters: Vec<String>) -> Self {
-        Self::start(masters, None)
-    }
-
-    /// Like [`Self::follow`], with a CA and a token that do not come from the environment.
-    pub fn follow_with(masters: Vec<String>, config: &ClientConfig) -> Self {
-        Self::start(masters, Some(config.clone()))
-    }
-
-    fn start(masters: Vec<String>, config: Option<ClientConfig>) -> Self {
         let objects = Arc::new(Mutex::new(Objects::new()));
         let (sender, changed) = watch::channel(0);
         let mut reader = EventReader { objects: Arc::clone(&objects), changed: sender, snapshot: None };
         #[expect(clippy::disallowed_methods, reason = "owned by this value, aborted when it is dropped")]
         let task = tokio::spawn(async move {
             for master in masters.iter().cycle() {
-                if let Err(reason) = reader.read_events(master, config.as_ref()).await {
+                if let Err(reason) = reader.read_events(master).await {
                     tracing::debug!(%master, %reason, "event stream ended");
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -100,8 +90,8 @@ struct EventReader {
 }
 
 impl EventReader {
-    async fn read_events(&mut self, master: &str, config: Option<&ClientConfig>) -> anyhow::Result<()> {
-        let transport = config.map_or_else(Transport::new, Transport::with_config)?;
+    async fn read_events(&mut self, master: &str) -> anyhow::Result<()> {
+        let transport = Transport::new()?;
         let response = match transport.open(master, &Request::get("/tepui/v1/events")).await? {
             Opened::Stream(response) => response,
             Opened::Answer(response) => anyhow::bail!("{} {}", response.status, response.reason()),

@@ -62,7 +62,7 @@ pub use tasks::exit::terminal_status;
 pub use tasks::gpus::{GPU_VARIABLE, count_gpus};
 pub use tasks::key::TaskKey;
 pub use tasks::task::KillReason;
-pub use tasks::validation::{UnsupportedFeature, validate_features};
+pub use tasks::validation::UnsupportedFeature;
 pub use view::{CompletedExecutor, CompletedTask, ExecutorView, TaskView};
 
 /// Version of the agent-master protocol that this agent implements.

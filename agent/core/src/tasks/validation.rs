@@ -101,14 +101,6 @@ fn validate_command(
     Ok(())
 }
 
-/// Rejects features that agents do not support, whether the agent or an executor runs the command.
-///
-/// # Errors
-/// Returns the first unsupported feature.
-pub fn validate_features(container: Option<&v1::ContainerInfo>) -> Result<(), UnsupportedFeature> {
-    ContainerOptions::parse(container).map(drop)
-}
-
 /// Returns whether an ID is safe to use as a path component.
 fn is_valid_id(id: &str) -> bool {
     !id.is_empty()
@@ -152,7 +144,7 @@ mod tests {
             |name: Option<&str>| v1::NetworkInfo { name: name.map(str::to_owned), ..Default::default() };
         let on = |name| v1::ContainerInfo { network_infos: vec![network(name)], ..linux(shared.clone()) };
         let rejection_of =
-            |container| validate_features(Some(&container)).err().map(|error| error.to_string());
+            |container| ContainerOptions::parse(Some(&container)).err().map(|error| error.to_string());
         assert_eq!(rejection_of(on(None)), None);
         assert_eq!(rejection_of(on(Some("own"))), None);
         let image = v1::Image { docker: Some(Default::default()), ..Default::default() };

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use serde_json::{Value, json};
+use tepui_http::auth::{CAN_I_PATH, WHOAMI_PATH};
 use tepui_proto::text::escape_control;
 use tepui_scheduler::Action;
 
@@ -68,7 +69,7 @@ pub async fn run(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
         AuthCommand::CanI(args) => return check_permission(&args).await,
         AuthCommand::Whoami(client) => {
-            let identity: Value = get(&client, "/tepui/v1/auth/whoami").await?;
+            let identity: Value = get(&client, WHOAMI_PATH).await?;
             output::print(client.output, &identity, || render_identity(&identity))?;
         }
         AuthCommand::Actions => {
@@ -91,7 +92,7 @@ async fn check_permission(args: &CanIArgs) -> anyhow::Result<ExitCode> {
         "owner": args.owner,
         "as": args.subject,
     });
-    let decision: Value = post(&args.client, "/tepui/v1/auth/can-i", &request).await?;
+    let decision: Value = post(&args.client, CAN_I_PATH, &request).await?;
     let (verdict, code) = match (decision["allowed"] == true, decision["would_deny"] == true) {
         (true, false) => ("yes: allowed", ExitCode::SUCCESS),
         (true, true) => ("yes, but in mode strict denied", ExitCode::SUCCESS),
