@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! args, settings   command-line definition; environment and settings file
+//! help             the groups of `tepui --help`
 //! commands/        one module per command, grouped by task
 //! output/          table and JSON output
 //! cluster/, live   local clusters of child processes; a live view of a cluster
@@ -22,6 +23,7 @@ pub mod demo;
 mod exit;
 mod files;
 mod fit;
+mod help;
 mod jvm;
 pub mod live;
 pub mod logging;

@@ -33,7 +33,7 @@ pub(crate) fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli
 
 /// Returns the definition of the whole command line, with all aliases and environment variables.
 pub fn command_line() -> clap::Command {
-    add_aliases_and_env(Cli::command(), None)
+    crate::help::group_commands(add_aliases_and_env(Cli::command(), None))
 }
 
 pub(crate) fn matches(arguments: &[OsString]) -> Result<ArgMatches, ParseError> {

@@ -210,6 +210,22 @@ async fn commands_time_out_without_a_leader() {
 }
 
 #[tokio::test]
+async fn help_groups_the_commands_by_task() {
+    for argument in ["--help", "-h", "help"] {
+        let output = tepui("", &[argument]).await;
+        let help = text(&output.stdout);
+        assert!(output.status.success(), "{output:?}");
+        for expected in ["\nRun work:\n  job ", "Run a master", "--config <FILE>", "\nExamples:\n"] {
+            assert!(help.contains(expected), "{expected}: {help}");
+        }
+        assert!(!help.contains("stream-driver") && !help.contains('\x1b'), "{help}");
+    }
+
+    let help = text(&tepui("", &["stream", "--help"]).await.stdout);
+    assert!(help.contains("\nCommands:\n  init "), "{help}");
+}
+
+#[tokio::test]
 async fn help_has_examples() {
     for command in [
         "master",
