@@ -26,10 +26,10 @@ const EXAMPLES: &str = "Examples:
   tepui status                 find out what is wrong, why, and what to do
   tepui local                  start a cluster on this host
   tepui run -- echo hello      run one command as a task
-  tepui job run web.toml       run a service or a batch job
-  tepui submit job.toml        submit a streaming job
+  tepui job run web.toml       run a service, a batch job or a stream
+  tepui job status             list your jobs and streams
   tepui tasks --output json    list tasks as JSON
-  tepui demo                   run a streaming job through injected failures
+  tepui demo                   run a stream through injected failures
 
 Exit codes: 0 success, 1 failure, 2 usage error, 3 no leading master found. `run` and `exec` exit with the
 exit code of their command.";
@@ -55,19 +55,19 @@ pub(crate) enum Command {
     Agent(Box<commands::servers::agent::AgentArgs>),
     /// Run a cluster on this host until Ctrl-C.
     Local(commands::servers::local::LocalArgs),
-    /// Run a streaming job on a local cluster, kill its leader, driver and agent, and verify the output.
+    /// Run a stream on a local cluster, kill its leader, driver and agent, and verify the output.
     Demo(DemoArgs),
     /// Run one command as a task and stream its output.
     Run(Box<commands::work::run::RunArgs>),
-    /// Run and manage services, batch jobs and scheduled jobs.
+    /// Run and manage services, batch jobs, schedules and streams.
     Job(Box<commands::work::job::JobArgs>),
-    /// Submit a streaming job, or any command, as a supervised driver.
+    /// Submit any command, or a stream, as a supervised driver.
     Submit(Box<commands::work::submit::SubmitArgs>),
-    /// Inspect and manage streaming jobs.
+    /// Write and try streams, and manage their savepoints, executors and dead letters.
     Stream(commands::work::stream::StreamArgs),
     /// Run Apache Spark applications.
     Spark(Box<commands::work::spark::SparkArgs>),
-    /// Run Apache Flink jobs.
+    /// Run Apache Flink applications.
     Flink(Box<commands::work::flink::FlinkArgs>),
     /// List supervised drivers, or show one in detail.
     Drivers(commands::work::drivers::DriversArgs),

@@ -7,3 +7,4 @@ pub mod run;
 pub mod spark;
 pub mod stream;
 pub mod submit;
+mod workload_file;

@@ -41,9 +41,6 @@ impl JobFile {
         let table = text
             .parse::<toml::Table>()
             .map_err(|error| reject(error.span().map(|span| line_at(span.start)), error.message()))?;
-        if table.contains_key("source") && table.contains_key("sink") {
-            return Err(reject(None, "this is a streaming job; run it with `tepui submit`"));
-        }
         let mut problems = Vec::new();
         let mut root = Section::root(table, &mut problems);
         let file = Self { spec: keys::read_job(&mut root), role: root.optional_text("role") };

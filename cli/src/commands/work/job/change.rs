@@ -9,33 +9,54 @@ use serde_json::json;
 use tepui_jobs_core::spec::MAX_BATCH_COUNT;
 use tepui_jobs_core::{Applied, Command, Response};
 
-use super::file;
 use super::target::{DriverArgs, JobHandle, UNEXPECTED_RESPONSE, describe_missing};
 use super::wait::{self, WaitGoal};
+use super::{file, stream};
 use crate::args::parse_duration;
+use crate::commands::work::workload_file::WorkloadFile;
 use crate::output::{self, print_status};
 
 #[derive(Clone, Debug, clap::Args)]
-pub(super) struct ChangeArgs {
+pub(crate) struct ChangeArgs {
     /// Show progress until the change or the batch run is complete, and exit with 1 if it fails. Ctrl-C ends only the
-    /// waiting.
+    /// waiting. `run` waits for the end of a finite stream, and for a commit of any other.
     #[arg(long, short)]
-    wait: bool,
+    pub(super) wait: bool,
     /// Stop waiting after this long, and exit with 1.
     #[arg(long, requires = "wait", value_parser = parse_duration, value_name = "DURATION")]
-    wait_timeout: Option<Duration>,
+    pub(super) wait_timeout: Option<Duration>,
     #[command(flatten)]
-    driver: DriverArgs,
+    pub(super) driver: DriverArgs,
 }
 
 impl ChangeArgs {
     pub(super) async fn run_file(&self, path: &Path) -> anyhow::Result<()> {
-        let file = file::read(path)?;
+        let file = WorkloadFile::read(path)?;
+        if file.is_stream() {
+            return Box::pin(stream::change::run(&file.parse_stream()?, self)).await;
+        }
+
+        let file = file.parse_job()?;
         let job = self.driver.select_for_file(&file).await?;
         self.apply(&job, &Command::Run { spec: Box::new(file.spec) }).await
     }
 
+    pub(super) async fn stop(&self, name: &str, only_streams: bool, purge: bool) -> anyhow::Result<()> {
+        if stream::select::is_selected(&self.driver, name, only_streams).await? {
+            anyhow::ensure!(
+                !purge,
+                "--purge does not apply to a stream, so {name} was not stopped; stop it, then use `tepui stream purge`"
+            );
+            return Box::pin(stream::change::stop(name, self)).await;
+        }
+
+        let job = self.driver.find_job(name).await?;
+        self.apply(&job, &Command::Stop { name: name.to_owned(), purge }).await
+    }
+
+    /// Sends a command that streams do not have.
     pub(super) async fn change(&self, name: &str, command: Command) -> anyhow::Result<()> {
+        stream::select::ensure_not_selected(&self.driver, name).await?;
         self.apply(&self.driver.find_job(name).await?, &command).await
     }
 

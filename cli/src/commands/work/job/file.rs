@@ -12,23 +12,19 @@ use tepui_std_ext::clock::unix_time_ms;
 use tepui_streaming::job::read_job_text;
 
 use super::target::{DriverArgs, UNEXPECTED_RESPONSE};
+use crate::commands::work::workload_file::WorkloadFile;
 use crate::output::{self, Format, print_status};
 
 const LISTED_RUNS: usize = 3;
 
-pub(super) fn read(path: &Path) -> anyhow::Result<JobFile> {
-    let text = read_job_text(path).with_context(|| format!("read {}", path.display()))?;
-    JobFile::parse(&text).map_err(|error| anyhow!("invalid job file {}:\n{error}", path.display()))
-}
-
 pub(super) fn validate(path: &Path, format: Format) -> anyhow::Result<()> {
-    let JobFile { spec, role } = read(path)?;
+    let JobFile { spec, role } = WorkloadFile::read(path)?.parse_job()?;
     let result = json!({"job": spec, "role": role, "next_runs": list_next_runs(&spec)});
     output::print(format, &result, || format!("job {} is valid\n{}", spec.name, describe_schedule(&spec)))
 }
 
 pub(super) async fn plan(path: &Path, args: &DriverArgs) -> anyhow::Result<()> {
-    let file = read(path)?;
+    let file = WorkloadFile::read(path)?.parse_job()?;
     let (job, schedule) = (args.select_for_file(&file).await?, describe_schedule(&file.spec));
     let Some(Response::Plan(plan)) = job.send(&Command::Plan { spec: Box::new(file.spec) }).await? else {
         bail!(UNEXPECTED_RESPONSE)

@@ -1,43 +1,35 @@
 //! `tepui job logs`: merges the output of a job's tasks, including tasks that start while it is followed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use anyhow::Context;
-use futures::StreamExt;
 use tepui_jobs_core::{JobState, JobStatus};
 use tepui_sdk::operator::Client;
 
+use super::log_merger::{ListedTask, LogFileFlags, LogMerger, POLL_INTERVAL};
+use super::stream;
 use super::target::DriverArgs;
-use crate::commands::inspect::logs::merged::TaskLog;
 use crate::output::{Format, print_status};
-use crate::sandbox::{SandboxFile, SandboxId};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const MAX_CONCURRENT_READS: usize = 16;
+use crate::sandbox::SandboxId;
 
 #[derive(Clone, Debug, clap::Args)]
-pub(super) struct JobLogsArgs {
-    /// Job name.
-    name: String,
+pub(crate) struct JobLogsArgs {
+    /// Name of a job or a stream.
+    pub(super) name: String,
+    /// Select the stream, even if a job has the same name.
+    #[arg(long)]
+    stream: bool,
     /// Keep printing until the job finishes or is stopped.
     #[arg(long, short)]
-    follow: bool,
+    pub(super) follow: bool,
     /// Print only the tasks of this index.
     #[arg(long, value_name = "N")]
     index: Option<u32>,
-    /// Include earlier runs, versions and attempts.
+    /// Include earlier runs, versions and attempts, or a stream's earlier generations.
     #[arg(long)]
-    all: bool,
-    /// Print only stdout.
-    #[arg(long, conflicts_with = "stderr")]
-    stdout: bool,
-    /// Print only stderr.
-    #[arg(long)]
-    stderr: bool,
-    /// Start this many bytes before the current end of each file.
-    #[arg(long, value_name = "SIZE", value_parser = crate::args::parse_bytes)]
-    tail: Option<u64>,
+    pub(super) all: bool,
+    #[command(flatten)]
+    pub(super) files: LogFileFlags,
     #[command(flatten)]
     driver: DriverArgs,
 }
@@ -50,70 +42,41 @@ struct TaskKey {
     run: u64,
 }
 
-struct ListedTask {
-    sandbox: SandboxId,
-    is_active: bool,
-}
-
-struct OpenLog {
-    key: TaskKey,
-    task_id: String,
-    log: TaskLog,
-    has_failed: bool,
-}
-
 pub(super) async fn run(args: &JobLogsArgs) -> anyhow::Result<()> {
     anyhow::ensure!(args.driver.client.output == Format::Table, "logs are plain text; remove --output");
-    let (client, job) = (args.driver.client.client()?, args.driver.find_job(&args.name).await?);
-    let mut status = Some(job.get_status(args.index).await?);
+    let client = args.driver.client.client()?;
+    if stream::select::is_selected(&args.driver, &args.name, args.stream).await? {
+        anyhow::ensure!(args.index.is_none(), stream::NO_INDEXES);
+        return Box::pin(stream::logs::run(&client, args)).await;
+    }
+
+    let job = args.driver.find_job(&args.name).await?;
+    let status = job.get_status(args.index).await?;
     let framework_id = job.driver.framework_id().await?.unwrap_or_default();
-    let (mut seen, mut logs, mut is_first) = (BTreeSet::new(), Vec::new(), true);
+    let mut tasks = args.list_tasks(&client, &framework_id, Some(&status)).await?;
+    let skipped = if args.all { BTreeSet::new() } else { find_superseded(&tasks, &status) };
+    let indexes: BTreeSet<u32> =
+        tasks.keys().filter(|key| !skipped.contains(*key)).map(|key| key.index).collect();
+    args.report_missing(indexes.len(), &status);
+
+    let mut merger = LogMerger::new(&client, args.files, skipped);
+    let mut is_last = !args.follow || has_ended(&status);
     loop {
-        // States are read before the files, so that the last output of a task is not missed.
-        let tasks = args.list_tasks(&client, &framework_id, status.as_deref()).await?;
-        if let Some(status) = status.as_ref().filter(|_| is_first && !args.all) {
-            seen = find_superseded(&tasks, status);
-        }
-        for (key, task) in tasks.iter().filter(|(key, _)| !seen.contains(*key)) {
-            for (name, _) in [("stdout", args.stderr), ("stderr", args.stdout)]
-                .iter()
-                .filter(|(_, is_omitted)| !is_omitted)
-            {
-                let mut file = SandboxFile::new(client.caller(), &task.sandbox, name);
-                if let Some(bytes) = args.tail.filter(|_| is_first) {
-                    // The first read reports an agent that does not respond.
-                    let _ = file.skip_to_last(bytes).await;
-                }
-                logs.push(OpenLog {
-                    key: *key,
-                    task_id: task.sandbox.task_id.clone(),
-                    log: TaskLog::new(file),
-                    has_failed: false,
-                });
-            }
-        }
-        if let Some(status) = status.as_ref().filter(|_| is_first) {
-            args.report_missing(&logs, status);
-        }
-        seen = tasks.keys().copied().collect();
-        let is_last = !args.follow
-            || status.is_none_or(|status| {
-                matches!(status.summary.state, JobState::Succeeded | JobState::Failed | JobState::Stopped)
-                    && status.summary.counts.active == 0
-            });
-        let is_open = |log: &OpenLog| !is_last && tasks.get(&log.key).is_some_and(|task| task.is_active);
-        let reads = futures::stream::iter(logs.iter_mut().map(|log| log.copy(!is_open(log))));
-        let results: Vec<_> =
-            reads.buffer_unordered(if is_last { 1 } else { MAX_CONCURRENT_READS }).collect().await;
-        results.into_iter().collect::<anyhow::Result<()>>()?;
+        merger.print(&tasks, is_last).await?;
         if is_last {
-            anyhow::ensure!(!logs.iter().any(|log| log.has_failed), "the output is incomplete");
             return Ok(());
         }
-        logs.retain(is_open);
+
         tokio::time::sleep(POLL_INTERVAL).await;
-        (status, is_first) = (job.find_status(args.index).await?, false);
+        let status = job.find_status(args.index).await?;
+        tasks = args.list_tasks(&client, &framework_id, status.as_deref()).await?;
+        is_last = status.as_deref().is_none_or(has_ended);
     }
+}
+
+fn has_ended(status: &JobStatus) -> bool {
+    matches!(status.summary.state, JobState::Succeeded | JobState::Failed | JobState::Stopped)
+        && status.summary.counts.active == 0
 }
 
 impl JobLogsArgs {
@@ -151,8 +114,7 @@ impl JobLogsArgs {
         self.index.is_none_or(|index| index == key.index).then_some(key)
     }
 
-    fn report_missing(&self, logs: &[OpenLog], status: &JobStatus) {
-        let listed = logs.iter().map(|log| log.key.index).collect::<BTreeSet<_>>().len();
+    fn report_missing(&self, listed: usize, status: &JobStatus) {
         let finished = status.summary.counts.succeeded + status.summary.counts.failed;
         if listed == 0 {
             print_status(&format!("no matching task is on record; see `tepui job status {}`", self.name));
@@ -170,16 +132,4 @@ fn find_superseded(tasks: &BTreeMap<TaskKey, ListedTask>, status: &JobStatus) ->
     let is_current =
         |key: &TaskKey| latest[&key.index] == key && status.runs.last().is_none_or(|run| key.run >= run.run);
     tasks.iter().filter(|(key, task)| !task.is_active && !is_current(key)).map(|(key, _)| *key).collect()
-}
-
-impl OpenLog {
-    async fn copy(&mut self, is_final: bool) -> anyhow::Result<()> {
-        let error = self.log.copy(&self.task_id).await?.err();
-        if !std::mem::replace(&mut self.has_failed, error.is_some())
-            && let Some(error) = error
-        {
-            print_status(&format!("failed to read the output of {}: {}", self.task_id, error.root_cause()));
-        }
-        self.log.print_lines(&self.task_id, is_final)
-    }
 }

@@ -1,9 +1,12 @@
-//! `tepui job`: subcommands for services, batch jobs and scheduled jobs.
+//! `tepui job`: subcommands for services, batch jobs and scheduled jobs. `run`, `status`, `logs` and `stop` also
+//! handle streams, in `stream/`.
 
 mod change;
 mod file;
+mod log_merger;
 mod logs;
 mod status;
+mod stream;
 mod target;
 mod wait;
 
@@ -15,12 +18,11 @@ use tepui_jobs_core::Command;
 use self::change::ChangeArgs;
 use self::target::DriverArgs;
 use crate::output::Format;
-use crate::watch::WatchFlag;
 
 /// Flags of `tepui job`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
-  tepui job run web.toml --wait       create or update a job, and wait for the result
+  tepui job run web.toml --wait       create or update a job or a stream, and wait for the result
   tepui job status web                show its tasks, and why any of them wait
   tepui job endpoints web -o json     list its healthy instances
   tepui job logs web -f")]
@@ -31,9 +33,9 @@ pub struct JobArgs {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 enum JobCommand {
-    /// Create or update a job from a job file. A finished batch job runs again.
+    /// Create or update a job or a stream. A finished batch job runs again, and a stopped stream resumes.
     Run {
-        /// Job file (TOML).
+        /// Job file or stream file (TOML).
         file: PathBuf,
         #[command(flatten)]
         args: ChangeArgs,
@@ -53,19 +55,9 @@ enum JobCommand {
         #[arg(long, short, value_enum, default_value_t = Format::Table)]
         output: Format,
     },
-    /// List jobs, or show one with its runs, tasks and events.
+    /// List jobs and streams, or show one in detail.
     #[command(visible_alias = "list")]
-    Status {
-        /// Job name.
-        name: Option<String>,
-        /// Show only the tasks of this index.
-        #[arg(long, requires = "name", value_name = "N")]
-        index: Option<u32>,
-        #[command(flatten)]
-        watch: WatchFlag,
-        #[command(flatten)]
-        args: DriverArgs,
-    },
+    Status(status::JobStatusArgs),
     /// List the hosts and ports of a service's healthy instances.
     Endpoints {
         /// Job name.
@@ -76,7 +68,7 @@ enum JobCommand {
         #[command(flatten)]
         args: DriverArgs,
     },
-    /// Print the output of a job's tasks, prefixing lines with the task ID.
+    /// Print the output of a job's or a stream's tasks, prefixing lines with the task ID.
     Logs(logs::JobLogsArgs),
     /// Change the number of instances of a service.
     Scale {
@@ -104,10 +96,13 @@ enum JobCommand {
         #[command(flatten)]
         args: ChangeArgs,
     },
-    /// Stop a job's tasks and its schedule.
+    /// Stop a job's tasks and its schedule, or stop a stream at a position from which `run` resumes it.
     Stop {
-        /// Job name.
+        /// Name of a job or a stream.
         name: String,
+        /// Select the stream, even if a job has the same name.
+        #[arg(long)]
+        stream: bool,
         /// Also delete the job, and its persistent volumes with their data.
         #[arg(long)]
         purge: bool,
@@ -143,12 +138,7 @@ pub async fn run(args: JobArgs) -> anyhow::Result<ExitCode> {
         JobCommand::Plan { file, args } => file::plan(&file, &args).await,
         JobCommand::Validate { file, output } => file::validate(&file, output),
         JobCommand::Import { file, output } => file::import(&file, output),
-        JobCommand::Status { name: None, watch, args, .. } => {
-            watch.print(args.client.output, &|| Box::pin(status::list(&args))).await.map(drop)
-        }
-        JobCommand::Status { name: Some(name), index, watch, args } => {
-            watch.print(args.client.output, &|| Box::pin(status::show(&name, index, &args))).await.map(drop)
-        }
+        JobCommand::Status(args) => Box::pin(status::run(&args)).await,
         JobCommand::Endpoints { name, port, args } => {
             status::list_endpoints(&name, port.as_deref(), &args).await
         }
@@ -167,9 +157,7 @@ pub async fn run(args: JobArgs) -> anyhow::Result<ExitCode> {
         JobCommand::AbandonVolumes { name, index, args } => {
             args.change(&name.clone(), Command::AbandonVolumes { name, index }).await
         }
-        JobCommand::Stop { name, purge, args } => {
-            args.change(&name.clone(), Command::Stop { name, purge }).await
-        }
+        JobCommand::Stop { name, stream, purge, args } => Box::pin(args.stop(&name, stream, purge)).await,
     }?;
     Ok(ExitCode::SUCCESS)
 }

@@ -10,19 +10,77 @@ use tepui_jobs_core::schedule::format_utc;
 use tepui_jobs_core::{Command, JobState, JobStatus, JobSummary, Response};
 use tepui_std_ext::duration::format_duration_ms;
 
+use super::stream;
 use super::target::{DriverArgs, JobHandle, UNEXPECTED_RESPONSE, describe_missing, ensure_one_role};
 use crate::api::{self, items, to_text};
 use crate::commands::inspect::status::describe_problems;
+use crate::commands::work::drivers;
+use crate::commands::work::stream::status as stream_status;
 use crate::output::{self, Format, Table};
+use crate::watch::WatchFlag;
 
 /// How long `endpoints` waits for a driver to confirm that a job without endpoints exists.
 const EXISTENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn list(args: &DriverArgs) -> anyhow::Result<String> {
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct JobStatusArgs {
+    /// Name of a job or a stream.
+    name: Option<String>,
+    /// Show only streams, with their progress. Without it, the JSON list has only jobs.
+    #[arg(long)]
+    stream: bool,
+    /// Show only the tasks of this index.
+    #[arg(long, requires = "name", value_name = "N")]
+    index: Option<u32>,
+    #[command(flatten)]
+    watch: WatchFlag,
+    #[command(flatten)]
+    driver: DriverArgs,
+}
+
+pub(super) async fn run(args: &JobStatusArgs) -> anyhow::Result<()> {
+    let driver = &args.driver;
+    let is_stream = match &args.name {
+        Some(name) => stream::select::is_selected(driver, name, args.stream).await?,
+        None => args.stream,
+    };
+    anyhow::ensure!(!is_stream || args.index.is_none(), stream::NO_INDEXES);
+
+    let format = driver.client.output;
+    match (args.name.as_deref(), is_stream) {
+        (None, false) => args.watch.print(format, &|| Box::pin(list(driver))).await?,
+        (None, true) => args.watch.print(format, &|| Box::pin(list_streams(driver))).await?,
+        (Some(name), false) => args.watch.print(format, &|| Box::pin(show(name, args.index, driver))).await?,
+        (Some(name), true) => args.watch.print(format, &|| Box::pin(show_stream(name, driver))).await?,
+    };
+    Ok(())
+}
+
+async fn list_streams(args: &DriverArgs) -> anyhow::Result<String> {
+    let streams = stream::select::list(args).await?;
+    stream_status::render_list(&args.client.client()?, &streams, args.client.output).await
+}
+
+async fn show_stream(name: &str, args: &DriverArgs) -> anyhow::Result<String> {
+    let client = args.client.client()?;
+    let format = args.client.output;
+    let status = stream_status::render_one(&client, name, stream_status::DEFAULT_BATCHES, format).await?;
+    Ok(status + &describe_problems(&client, format, &[("kind", "driver"), ("id", name)]).await)
+}
+
+async fn list(args: &DriverArgs) -> anyhow::Result<String> {
+    // Scripts rely on the JSON list having only jobs.
+    let streams = match args.client.output {
+        Format::Json => Vec::new(),
+        Format::Table => stream::select::list(args).await?,
+    };
+    let drivers =
+        if streams.is_empty() { args.list_drivers().await? } else { args.list_drivers_if_any().await? };
+    let is_empty = drivers.is_empty() && streams.is_empty();
+    let hint = if is_empty { args.describe_owners().await? } else { String::new() };
+
     let mut table = Table::new(["NAME", "ROLE", "KIND", "VERSION", "STATE", "TASKS", "DETAILS"], "no jobs");
     let mut jobs = Vec::new();
-    let drivers = args.list_drivers().await?;
-    let hint = if drivers.is_empty() { args.describe_owners().await? } else { String::new() };
     for driver in drivers {
         let mut reasons = fetch_waiting_reasons(args, &driver).await?;
         let mut after = None;
@@ -51,10 +109,23 @@ pub(super) async fn list(args: &DriverArgs) -> anyhow::Result<String> {
             }
         }
     }
+
+    for driver in &streams {
+        let Some(spec) = &driver.spec else { continue };
+        table.row([
+            spec.name().to_owned(),
+            spec.role().to_owned(),
+            "stream".to_owned(),
+            String::new(),
+            drivers::state_name(driver).to_owned(),
+            String::new(),
+            drivers::describe(driver).unwrap_or_default(),
+        ]);
+    }
     output::render(args.client.output, &jobs, || table.render() + hint.trim_start())
 }
 
-pub(super) async fn show(name: &str, index: Option<u32>, args: &DriverArgs) -> anyhow::Result<String> {
+async fn show(name: &str, index: Option<u32>, args: &DriverArgs) -> anyhow::Result<String> {
     let job = args.find_job(name).await?;
     let mut status = job.get_status(index).await?;
     let object = [("kind", "job"), ("id", name), ("parent", job.driver.driver_name())];
@@ -93,7 +164,10 @@ pub(super) async fn list_endpoints(name: &str, port: Option<&str>, args: &Driver
     ensure_one_role(name, &roles)?;
     if endpoints.is_empty() {
         let is_missing = tokio::time::timeout(EXISTENCE_TIMEOUT, is_missing(name, drivers)).await;
-        anyhow::ensure!(is_missing != Ok(true), describe_missing(name));
+        if is_missing == Ok(true) {
+            stream::select::ensure_not_selected(args, name).await?;
+            bail!(describe_missing(name));
+        }
     } else if let Some(port) = port {
         endpoints.retain(|endpoint| endpoint.port_name == port);
         anyhow::ensure!(

@@ -11,19 +11,20 @@ use tepui_jobs_core::{Command, JobStatus, Rejection, Response};
 use tepui_proto::job_driver;
 use tepui_proto::resources::{Millis, Resources};
 
+use super::stream::select::is_stream;
 use crate::args::ClientArgs;
 use crate::{api, fit};
 
 pub(super) const UNEXPECTED_RESPONSE: &str = "the job driver sent an unexpected response";
 
 #[derive(Clone, Debug, clap::Args)]
-pub(super) struct DriverArgs {
+pub(crate) struct DriverArgs {
     /// Role of the job [default: for a job file, its `role`, a submitter's first role, or *; else any role].
     #[arg(long)]
-    role: Option<String>,
+    pub(super) role: Option<String>,
     /// Principal that owns the job, for administrators [default: you].
     #[arg(long, value_name = "PRINCIPAL")]
-    owner: Option<String>,
+    pub(super) owner: Option<String>,
     #[command(flatten)]
     pub(super) client: ClientArgs,
 }
@@ -46,15 +47,32 @@ impl DriverArgs {
                 bail!("{owner:?} has no jobs, or you may not view them; see `tepui auth whoami`{hint}");
             }
         }
-        drivers.retain(|driver| self.role.as_ref().is_none_or(|role| role == driver.role()));
+
+        drivers.retain(|driver| self.selects_role(driver.role()));
         Ok(drivers)
     }
 
-    /// Returns a line that names the owners of the visible job drivers, if there are any.
+    /// Like [`Self::list_drivers`], but accepts an owner without jobs, and masters of 0.1.0, which run none.
+    pub(super) async fn list_drivers_if_any(&self) -> anyhow::Result<Vec<JobClient>> {
+        let found = Box::pin(JobClient::connect_all(self.client.client()?, self.owner.as_deref())).await;
+        let mut drivers = match found.map_err(anyhow::Error::from) {
+            Err(error) if api::rejection_status(&error) == Some(404) => Vec::new(),
+            found => found?,
+        };
+
+        drivers.retain(|driver| self.selects_role(driver.role()));
+        Ok(drivers)
+    }
+
+    pub(super) fn selects_role(&self, role: &str) -> bool {
+        self.role.as_ref().is_none_or(|selected| selected == role)
+    }
+
+    /// Returns a line that names the owners of the visible job drivers and streams, if there are any.
     pub(super) async fn describe_owners(&self) -> anyhow::Result<String> {
         let specs =
             self.client.client()?.get_drivers(None).await?.into_iter().filter_map(|driver| driver.spec);
-        let specs = specs.filter(|spec| job_driver::is_reserved(spec.name()));
+        let specs = specs.filter(|spec| job_driver::is_reserved(spec.name()) || is_stream(spec));
         let owners: BTreeSet<_> = specs.map(|spec| format!("{:?}", spec.principal())).collect();
         let owners = Vec::from_iter(owners).join(", ");
         Ok(if owners.is_empty() { owners } else { format!("\nvalues for --owner: {owners}") })

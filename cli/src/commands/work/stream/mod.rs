@@ -10,8 +10,9 @@ mod run;
 mod run_view;
 pub(crate) mod savepoint;
 mod scale;
-mod status;
-mod stop;
+pub(super) mod status;
+pub(super) mod stop;
+pub(super) mod submit;
 mod summary;
 
 use std::process::ExitCode;
@@ -25,23 +26,25 @@ pub struct StreamArgs {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 enum StreamCommand {
-    /// Write a job file for a data file or directory, with column types inferred from a sample.
+    /// Write a stream file for a data file or directory, with column types inferred from a sample.
     Init(init::InitArgs),
-    /// Run a job in this process, without a cluster, and preview its output. An interrupted run resumes.
+    /// Run a stream in this process, without a cluster, and preview its output. An interrupted run resumes.
     Run(run::RunArgs),
-    /// Show the steps of a job and its delivery guarantee. Contacts no cluster.
+    /// Show the steps of a stream and its delivery guarantee. Contacts no cluster.
     Plan(plan::PlanArgs),
-    /// Show the progress, throughput and backlog of streaming jobs.
+    /// Run a stream on a cluster. Unlike `tepui job run`, it takes savepoints, uploads and driver settings.
+    Submit(Box<submit::StreamSubmitArgs>),
+    /// Show the progress, throughput and backlog of streams.
     Status(status::StatusArgs),
-    /// Copy a job's last committed state to a savepoint directory, from which another job can start.
+    /// Copy a stream's last committed state to a savepoint directory, from which another stream can start.
     Savepoint(savepoint::SavepointArgs),
-    /// Change the number of executors of a running job.
+    /// Change the number of executors of a running stream.
     Scale(scale::ScaleArgs),
-    /// Stop a job after all its committed output has been published to the sink.
+    /// Stop a stream after all its committed output has been published to the sink.
     Stop(stop::StopArgs),
-    /// Print the bad and late records that a job has set aside.
+    /// Print the bad and late records that a stream has set aside.
     DeadLetters(dead_letters::DeadLettersArgs),
-    /// Delete the checkpoint that the masters keep for a stopped job.
+    /// Delete the checkpoint that the masters keep for a stopped stream.
     Purge(purge::PurgeArgs),
 }
 
@@ -54,6 +57,7 @@ pub async fn run(args: StreamArgs) -> anyhow::Result<ExitCode> {
         StreamCommand::Init(args) => init::run(&args),
         StreamCommand::Run(args) => Box::pin(run::run(args)).await,
         StreamCommand::Plan(args) => plan::run(&args),
+        StreamCommand::Submit(args) => submit::run(&args).await,
         StreamCommand::Status(args) => status::run(args).await,
         StreamCommand::Savepoint(args) => savepoint::run(args).await,
         StreamCommand::Scale(args) => scale::run(args).await,

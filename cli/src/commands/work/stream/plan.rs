@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use serde::Serialize;
 use tepui_streaming::job::{Guarantee, Step};
 
-use crate::commands::work::submit::read_job;
+use crate::commands::work::workload_file::WorkloadFile;
 use crate::output::{self, Format, Table};
 
 /// Flags of `tepui stream plan`.
@@ -29,7 +29,7 @@ struct Plan {
 }
 
 pub(super) fn run(args: &PlanArgs) -> anyhow::Result<ExitCode> {
-    let job = read_job(&args.job)?;
+    let job = WorkloadFile::read(&args.job)?.parse_stream()?;
     let (guarantee, because) = match job.guarantee() {
         Guarantee::ExactlyOnce => ("exactly-once", None),
         Guarantee::AtLeastOnce { because } => ("at-least-once", Some(because)),

@@ -21,7 +21,7 @@ use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
 use super::run_view::{ProgressLine, format_count, render_preview};
-use crate::commands::work::submit::read_job;
+use crate::commands::work::workload_file::WorkloadFile;
 use crate::exit::INTERRUPTED;
 use crate::output::{self, Format, print_status};
 use crate::signals::ShutdownSignals;
@@ -65,7 +65,7 @@ struct RunReport<'a> {
 }
 
 pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
-    let job = read_job(&args.job)?.for_local_run();
+    let job = WorkloadFile::read(&args.job)?.parse_stream()?.for_local_run();
     let name = &job.name;
     if (args.fresh || args.clean) && LocalRun::delete(&job)? {
         print_status(&format!("deleted the previous run of {name}"));

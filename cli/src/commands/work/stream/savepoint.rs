@@ -59,7 +59,7 @@ pub(crate) async fn take(client: &Client, name: &str, dir: &Path) -> anyhow::Res
 }
 
 /// Returns the driver of a streaming job, and the job as last submitted.
-pub(super) async fn find_job(client: &Client, name: &str) -> anyhow::Result<(Driver, Job)> {
+pub(crate) async fn find_job(client: &Client, name: &str) -> anyhow::Result<(Driver, Job)> {
     let found = client.get_drivers(Some(name)).await.context("look up the driver")?;
     let driver = found.into_iter().next().with_context(|| format!("driver {name:?} not found"))?;
     let spec = driver.spec.clone().unwrap_or_default();

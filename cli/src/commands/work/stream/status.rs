@@ -19,8 +19,10 @@ use tepui_streaming::receiver::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
 use super::summary::{Backlog, StreamSummary};
 use crate::args::ClientArgs;
 use crate::commands::work::drivers;
-use crate::output::{self, Table, quantity};
+use crate::output::{self, Format, Table, quantity};
 use crate::watch::WatchFlag;
+
+pub(crate) const DEFAULT_BATCHES: usize = 15;
 
 /// Flags of `tepui stream status`.
 #[derive(Clone, Debug, clap::Args)]
@@ -34,7 +36,7 @@ pub(super) struct StatusArgs {
     /// Show only this job, with its recent batches.
     name: Option<String>,
     /// Number of recent batches to show with NAME; JSON output may have more. About 1000 are retained.
-    #[arg(long, default_value_t = 15, value_name = "N")]
+    #[arg(long, default_value_t = DEFAULT_BATCHES, value_name = "N")]
     batches: usize,
     #[command(flatten)]
     watch: WatchFlag,
@@ -66,44 +68,50 @@ pub(super) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn render(args: &StatusArgs, client: &Client) -> anyhow::Result<String> {
-    let streams = fetch_streams(client, args.name.as_deref(), args.batches).await?;
-    output::render(args.client.output, &streams, || {
-        let mut text = render_overview(&streams);
-        if args.name.is_some() {
-            streams.iter().for_each(|stream| text.push_str(&render_batches(stream, args.batches)));
-        }
-        text
-    })
+    if let Some(name) = &args.name {
+        return render_one(client, name, args.batches, args.client.output).await;
+    }
+
+    let mut drivers = client.get_drivers(None).await.context("get the drivers")?;
+    drivers.retain(|driver| driver.registers.iter().any(|register| register.key() == REGISTER_KEY));
+    render_list(client, &drivers, args.client.output).await
 }
 
-async fn fetch_streams(
+pub(crate) async fn render_list(
     client: &Client,
-    name: Option<&str>,
-    batches: usize,
-) -> anyhow::Result<Vec<JobReport>> {
-    let drivers = client.get_drivers(name).await.context("get the drivers")?;
-    if let Some(name) = name {
-        anyhow::ensure!(!drivers.is_empty(), "driver {name:?} not found");
-    }
+    drivers: &[Driver],
+    format: Format,
+) -> anyhow::Result<String> {
     let mut streams = Vec::new();
     for driver in drivers {
-        let is_stream = driver.registers.iter().any(|register| register.key() == REGISTER_KEY);
-        if !is_stream && name.is_none() {
-            continue;
-        }
-        let mut stream = fetch_stream(client, &driver).await?;
-        if name.is_some() && batches > stream.summary.batches.len() {
-            // Jobs run by other builds, and newly started jobs, have no history.
-            let history = read_register(client, &stream.name, HISTORY_KEY).await?;
-            stream.summary.add_history(&history, &read_register(client, &stream.name, LAGS_KEY).await?);
-        }
-        streams.push(stream);
+        streams.push(fetch_stream(client, driver).await?);
     }
-    Ok(streams)
+    output::render(format, &streams, || render_overview(&streams))
+}
+
+/// Renders a stream with its recent batches.
+pub(crate) async fn render_one(
+    client: &Client,
+    name: &str,
+    batches: usize,
+    format: Format,
+) -> anyhow::Result<String> {
+    let drivers = client.get_drivers(Some(name)).await.context("get the drivers")?;
+    let driver = drivers.first().with_context(|| format!("driver {name:?} not found"))?;
+
+    let mut stream = fetch_stream(client, driver).await?;
+    if batches > stream.summary.batches.len() {
+        // Jobs run by other builds, and newly started jobs, have no history.
+        let history = read_register(client, &stream.name, HISTORY_KEY).await?;
+        stream.summary.add_history(&history, &read_register(client, &stream.name, LAGS_KEY).await?);
+    }
+
+    let streams = [stream];
+    output::render(format, &streams, || render_overview(&streams) + &render_batches(&streams[0], batches))
 }
 
 /// Reads a register. One that is missing or has another form reads as the default.
-async fn read_register<T: DeserializeOwned + Default>(
+pub(crate) async fn read_register<T: DeserializeOwned + Default>(
     client: &Client,
     job: &str,
     key: &str,

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tepui_sdk::artifacts;
-use tepui_sdk::tepui::operator::DriverState;
+use tepui_sdk::operator::Client;
+use tepui_sdk::tepui::operator::{Driver, DriverState};
+use tepui_streaming::Job;
 use tepui_streaming::job::Input;
 use tepui_streaming::submit::publish_only;
 use tokio::time::{Instant, sleep};
@@ -24,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
   tepui stream stop clicks
   tepui stream stop clicks --savepoint savepoints/last
 
-`tepui submit` with the same job name resumes the job.")]
+`tepui job run` or `tepui stream submit` with the same name resumes the stream.")]
 pub(super) struct StopArgs {
     /// Job name.
     name: String,
@@ -36,8 +38,6 @@ pub(super) struct StopArgs {
     client: ClientArgs,
 }
 
-/// Launches a final driver that only publishes the committed output; the masters restart it if it fails. When it has
-/// finished, all committed output has reached the sink and no batch is in progress.
 pub(super) async fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
     let (client, name) = (args.client.client()?, args.name.as_str());
     let (driver, job) = savepoint::find_job(&client, name).await?;
@@ -49,45 +49,67 @@ pub(super) async fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
                 .with_context(|| format!("create {}; the job was not stopped", parent.display()))?;
         }
     }
+
+    begin(&client, &driver).await?;
+    wait_until_published(&client, name, savepoint::PUBLISH_TIMEOUT).await?;
+    output::print_status(&format!("{name} has stopped; all committed output is published"));
+    warn_of_received_records(&job);
+
+    if let Some(dir) = &args.savepoint {
+        savepoint::take(&client, name, dir).await?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Launches a final driver that only publishes the committed output; the masters restart it if it fails. When it has
+/// finished, all committed output has reached the sink and no batch is in progress.
+pub(crate) async fn begin(client: &Client, driver: &Driver) -> anyhow::Result<()> {
     let mut spec = driver.spec.clone().unwrap_or_default();
     publish_only(&mut spec);
-    if drivers::is_terminal(&driver) {
+
+    if drivers::is_terminal(driver) {
         let uris = &spec.command.get_or_insert_default().uris;
-        artifacts::renew(&client, uris)
+        artifacts::renew(client, uris)
             .await
             .context("find the job's files, which `tepui submit` uploads again")?;
         client.submit_driver(spec).await.context("submit the final driver")?;
     } else {
         client.update_driver(spec, None).await.context("stop the driver")?;
     }
-    let deadline = Instant::now() + savepoint::PUBLISH_TIMEOUT;
+    Ok(())
+}
+
+pub(crate) async fn wait_until_published(
+    client: &Client,
+    name: &str,
+    timeout: Duration,
+) -> anyhow::Result<()> {
+    let started = Instant::now();
     loop {
-        let (driver, _) = savepoint::find_job(&client, name).await?;
+        let (driver, _) = savepoint::find_job(client, name).await?;
         if driver.state() == DriverState::DriverFinished {
-            break;
+            return Ok(());
         }
+
         let state = drivers::state_name(&driver);
         anyhow::ensure!(
             !drivers::is_terminal(&driver),
             "the final driver of {name} is {state} with output still unpublished; see `tepui stream status {name}`"
         );
         anyhow::ensure!(
-            Instant::now() < deadline,
+            started.elapsed() < timeout,
             "{name} has stopped processing, but its output is not yet published; its driver, now {state}, \
              exits once it is"
         );
         sleep(POLL_INTERVAL).await;
     }
-    output::print_status(&format!("{name} has stopped; all committed output is published"));
+}
+
+pub(crate) fn warn_of_received_records(job: &Job) {
     if matches!(job.source.input, Input::Received(_)) {
         output::print_status(
             "warning: records that were acknowledged but not yet committed stay in the WALs on the agents until the \
              job resumes; a savepoint does not contain them",
         );
     }
-
-    if let Some(dir) = &args.savepoint {
-        savepoint::take(&client, name, dir).await?;
-    }
-    Ok(ExitCode::SUCCESS)
 }
