@@ -75,6 +75,7 @@ impl ConsistencyCheck {
                 voters_by_hash.entry(digest).or_default().insert(report.node_id);
             }
         }
+
         let majority = voters_by_hash
             .iter()
             .find(|(_, nodes)| nodes.len() * 2 > voters.len())

@@ -86,8 +86,10 @@ impl Registry {
         if self.machines.is_empty() {
             return None;
         }
-        let (hostname, ip, empty) =
-            (Arc::<str>::from(hostname.to_ascii_lowercase()), Arc::<str>::from(ip), Arc::<str>::from(""));
+
+        let hostname = Arc::<str>::from(hostname.to_ascii_lowercase());
+        let ip = Arc::<str>::from(ip);
+        let empty = Arc::<str>::from("");
         let keys = [(hostname.clone(), ip.clone()), (hostname, empty.clone()), (empty, ip)];
         let found = keys.iter().filter_map(|key| self.machines.get(key));
         found.reduce(|best, other| if other.down && !best.down { other } else { best })
@@ -104,6 +106,7 @@ impl Registry {
                 self.machines.insert(machine_key(id), machine);
             }
         }
+
         for id in &record.down {
             if let Some(machine) = self.machines.get_mut(&machine_key(id)) {
                 machine.down = true;
@@ -116,9 +119,11 @@ impl Registry {
     /// KILLED becomes GONE_BY_OPERATOR for a partition-aware framework if the agent will be marked gone. For a driver
     /// it always does, so that the drain does not count against the driver.
     pub fn drained_state(&self, agent: &AgentRecord, framework: &FrameworkId, state: TaskState) -> TaskState {
-        let Some(drain) = agent.drain.as_ref().filter(|_| state == TaskState::TaskKilled) else {
+        if state != TaskState::TaskKilled {
             return state;
-        };
+        }
+        let Some(drain) = &agent.drain else { return state };
+
         if framework.as_str() == DRIVERS_FRAMEWORK {
             return TaskState::TaskGoneByOperator;
         }

@@ -43,6 +43,7 @@ impl InvariantChecker {
     pub fn advance(&mut self, registry: &Registry) {
         let before = std::mem::replace(&mut self.last, registry.clone());
         registry.check_tables();
+
         let mut recounted = BTreeSet::new();
         for key in changed_keys(&before.tasks, &registry.tasks) {
             let new = registry.tasks.get(key).and_then(|row| check_row(key, row));
@@ -52,6 +53,7 @@ impl InvariantChecker {
             }
             self.charged.extend(new.map(|new| (key.clone(), new)));
         }
+
         // History rows are immutable, so checking the newest is enough.
         for (framework, rows) in &registry.history {
             let known = before.history.get(framework).and_then(|rows| rows.back());
@@ -59,14 +61,18 @@ impl InvariantChecker {
                 assert_eq!(**row, TaskRow::from(row.decode()), "a history row differs from its record");
             }
         }
+
         for id in changed_keys(&before.agents, &registry.agents) {
             if let Some(record) = registry.agents.get(id) {
                 registry.check_resources(id, record);
             }
         }
+
         recounted.extend(changed_keys(&before.executors, &registry.executors).map(|key| key.agent.clone()));
         recounted.extend(changed_keys(&before.charges, &registry.charges).cloned());
-        recounted.iter().for_each(|agent| self.check_charges(agent));
+        for agent in &recounted {
+            self.check_charges(agent);
+        }
     }
 
     /// Asserts that an agent's charges equal the resources of its tasks and executors.
@@ -78,6 +84,7 @@ impl InvariantChecker {
         for (_, record) in self.last.executors_on(agent) {
             charges.charge_executor(record);
         }
+
         let expected = Some(&charges).filter(|charges| !charges.is_empty());
         let stored = self.last.charges.get(agent).map(|charges| &**charges);
         assert_eq!(expected, stored, "charges of agent {agent}");
@@ -92,7 +99,8 @@ impl InvariantChecker {
     pub fn check_capacity(&self) {
         self.last.check_capacity();
         for (id, agent) in &self.last.agents {
-            let (total, tasks) = (cpus(agent.total()), self.charged_on(id));
+            let total = cpus(agent.total());
+            let tasks = self.charged_on(id);
             let charged: f64 = tasks.map(|task| cpus(&task.resources)).sum();
             assert!(charged <= total + 0.0001, "agent {id} has {total} CPUs, {charged} are charged");
         }
@@ -129,6 +137,7 @@ impl Registry {
             undelivered.extend(undelivered_key(row));
             unreachable.extend(unreachable_key(row));
         }
+
         let indexed: BTreeMap<AgentId, Vec<(&TaskKey, *const TaskRow)>> = self
             .tasks_by_agent
             .iter()
@@ -142,10 +151,12 @@ impl Registry {
         assert_eq!(by_agent, indexed, "tasks by agent");
         assert_eq!(undelivered, self.undelivered.iter().cloned().collect(), "undelivered launches");
         assert_eq!(unreachable, self.unreachable.iter().cloned().collect(), "unreachable tasks");
+
         let mut rebuilt = self.clone();
         rebuilt.index_machines();
         assert_eq!(rebuilt.machines, self.machines, "machines");
         assert_eq!(self.build_agent_index(), self.agent_index, "agent indexes");
+
         for (id, record) in &self.agents {
             assert_eq!(*id, record.id(), "key of an agent");
             assert!(!self.is_gone(id), "agent {id} is both gone and registered");
@@ -165,6 +176,7 @@ impl Registry {
             assert_eq!(**name, *record.name(), "key of a driver");
             assert!(record.attempts.len() <= MAX_ATTEMPTS, "attempts of {name}");
         }
+
         assert!(self.completed_frameworks.len() <= MAX_COMPLETED_FRAMEWORKS, "completed frameworks");
         assert!(self.gone_agents.len() <= MAX_GONE_AGENTS, "gone agents");
         for (role, quota) in &self.quotas {
@@ -181,13 +193,16 @@ impl Registry {
             assert!(record.converted.is_empty() && record.destroyed.is_empty(), "resources of agent {id}");
             return;
         }
+
         let own = record.info.as_ref().map(|info| info.resources.as_slice()).unwrap_or_default();
-        let (total, own) = (super::unallocated(record.total()), super::unallocated(own));
+        let total = super::unallocated(record.total());
+        let own = super::unallocated(own);
         assert_eq!(
             conversion::bases(&total),
             conversion::bases(&own),
             "agent {id}: conversions changed its total"
         );
+
         let volumes = conversion::volumes(&total);
         assert!(volumes.values().all(|copies| *copies == 1), "agent {id}: duplicate volume");
         for volume in &record.orphaned {

@@ -84,6 +84,7 @@ impl Registry {
         for (key, value) in writes {
             after.count(key, self.register(driver.name(), key).map(|old| &old.value), *value);
         }
+
         let max_registers = driver.max_registers().map_or(MAX_REGISTERS as u64, u64::from);
         let growth = after.shared_bytes().saturating_sub(before.shared_bytes());
         let shared =

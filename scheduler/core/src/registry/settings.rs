@@ -118,6 +118,7 @@ impl QuotaRecord {
         if self.role.contains('/') {
             return Err(RoleSettingError::QuotaOfNestedRole { role: self.role.clone() });
         }
+
         for (field, amounts) in [("guarantees", &self.guarantees), ("limits", &self.limits)] {
             for (name, amount) in amounts {
                 if name.is_empty() || name.len() > MAX_NAME_BYTES {
@@ -136,6 +137,7 @@ impl QuotaRecord {
                 }
             }
         }
+
         let exceeding = self
             .guarantees
             .iter()

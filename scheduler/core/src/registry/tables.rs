@@ -116,7 +116,8 @@ impl Registry {
     /// Returns whether an agent is charged for more than it has. This happens if it re-registers with fewer resources,
     /// or with a task whose resources were reallocated.
     pub fn is_overcommitted(&self, id: &AgentId) -> bool {
-        let (Some(agent), Some(charges)) = (self.agents.get(id), self.charges.get(id)) else { return false };
+        let Some(agent) = self.agents.get(id) else { return false };
+        let Some(charges) = self.charges.get(id) else { return false };
         !amounts::unallocated(agent.total()).covers(&charges.total)
     }
 

@@ -125,25 +125,33 @@ impl TaskRow {
                 _ => record.merge(value.field)?,
             }
         }
+
         Ok(TaskRow::from_parts(record.key(), record.agent_id(), &record, bytes))
     }
 
     fn from_parts(key: TaskKey, agent: AgentId, record: &TaskRecord, bytes: &[u8]) -> TaskRow {
         let task = record.task.as_ref();
-        let (mut resources, mut statuses, mut newest) = (0, 0, None);
+        let mut resources = 0;
+        let mut statuses = 0;
+        let mut newest = None;
         for (number, value) in fields(task_in(bytes)) {
             match number {
                 of_task::RESOURCES => resources += 1,
-                of_task::STATUSES => (statuses, newest) = (statuses + 1, Some(value.bytes)),
+                of_task::STATUSES => {
+                    statuses += 1;
+                    newest = Some(value.bytes);
+                }
                 _ => {}
             }
         }
+
         let last_status_elided = newest.is_some() && newest == messages(bytes, of_record::LAST_STATUS).next();
         let packed = if last_status_elided {
             without(bytes, &[of_record::LAST_STATUS]).concat()
         } else {
             bytes.to_vec()
         };
+
         TaskRow {
             key,
             agent,
@@ -212,6 +220,7 @@ impl TaskRow {
             Task { status_update_state: status.state, status_update_uuid: uuid, ..Default::default() };
         let forwarded = forwarded.encode_to_vec();
 
+        // The new status replaces a last one of the same state, and the list stays bounded.
         let mut task: Vec<(u32, Value<'_>)> = Vec::with_capacity(16);
         task.extend(fields(task_in(&self.packed)));
         let old = |tags: Range<u32>| {
@@ -227,6 +236,7 @@ impl TaskRow {
             statuses.remove(0);
         }
 
+        // Splice old and new fields in the order of their numbers, which gives the bytes of a full encoding.
         let mut parts: Vec<&[u8]> = Vec::with_capacity(task.len() + 10);
         parts.extend(old(0..of_task::STATE));
         parts.push(&state_field);
@@ -238,6 +248,7 @@ impl TaskRow {
         parts.insert(0, &header);
         let replaced = [of_record::TASK, of_record::UNREACHABLE, of_record::LAST_STATUS, of_record::INFO];
         parts.extend(without(&self.packed, if delivered { &replaced } else { &replaced[..3] }));
+
         TaskRow {
             unreachable_wall_ms: None,
             undelivered: self.undelivered && !delivered,
@@ -282,12 +293,14 @@ impl TaskRow {
             ..Default::default()
         });
         let mut record = TaskRecord { task, ..Default::default() };
+
         let result = record.merge(&*self.packed);
         debug_assert!(result.is_ok(), "a row holds a valid encoded record");
         if result.is_err() {
             // Return an empty record instead of a partial one.
             return TaskRecord::default();
         }
+
         if self.last_status_elided {
             record.last_status = record.task.as_ref().and_then(|task| task.statuses.last().cloned());
         }
@@ -309,7 +322,10 @@ impl TaskRow {
     pub fn encoded_parts(&self) -> Option<(&[u8], Option<&[u8]>)> {
         let task = messages(&self.packed, of_record::TASK).next()?;
         let last = messages(&self.packed, of_record::LAST_STATUS).next();
-        Some((task, last.filter(|_| messages(task, of_task::STATUSES).next().is_none())))
+        if last.is_some() && messages(task, of_task::STATUSES).next().is_some() {
+            return Some((task, None));
+        }
+        Some((task, last))
     }
 
     /// Returns the full encoding of the record.
@@ -317,6 +333,7 @@ impl TaskRow {
         if !self.last_status_elided {
             return Cow::Borrowed(&self.packed);
         }
+
         let last = messages(task_in(&self.packed), of_task::STATUSES).last().unwrap_or_default();
         let before = fields(&self.packed).take_while(|(number, _)| *number < of_record::LAST_STATUS);
         let (before, after) = self.packed.split_at(before.map(|(_, value)| value.field.len()).sum());

@@ -39,6 +39,7 @@ impl Tombstones {
         if self.generation != generation {
             *self = Tombstones { highest_version: self.highest_version, generation, ..Tombstones::default() };
         }
+
         self.highest_version = self.highest_version.max(version).saturating_add(1);
         self.recent.retain(|tombstone| tombstone.key != key);
         self.recent.push(Tombstone { key: key.to_owned(), version: self.highest_version });

@@ -25,6 +25,7 @@ pub fn validate_agent_call(call: &Call) -> Result<(), Rejection> {
     if call.more.len() >= MAX_AGENT_BATCH_CALLS as usize {
         return Err(Rejection::new(format!("'more' has more than {} calls", MAX_AGENT_BATCH_CALLS - 1)));
     }
+
     let unbatchable = |call: &Call| matches!(call.r#type(), Type::Register | Type::Attach | Type::Tell);
     for (index, next) in call.more.iter().enumerate() {
         if unbatchable(call) || unbatchable(next) || !next.more.is_empty() || next.agent_id != call.agent_id {
@@ -32,6 +33,7 @@ pub fn validate_agent_call(call: &Call) -> Result<(), Rejection> {
         }
         check_call(next)?;
     }
+
     check_call(call)
 }
 
@@ -48,10 +50,12 @@ fn check_call(call: &Call) -> Result<(), Rejection> {
     if let Some(field) = call.missing() {
         return Err(Rejection::new(format!("required field '{field}' is not set")));
     }
+
     let absent = |member: &str| Rejection::new(format!("'{member}' is not set"));
     if call.r#type() != Type::Register {
         check_id("agent_id", call.agent_id.as_ref().map(v1::AgentId::value))?;
     }
+
     match call.r#type() {
         Type::Unknown => Err(absent("type")),
         Type::Register | Type::Tell => {
@@ -92,6 +96,7 @@ fn check_register(call: &Call, register: &Register) -> Result<(), Rejection> {
     if register.boot_id().is_empty() {
         return Err(Rejection::new("'register.boot_id' is not set"));
     }
+
     let info =
         register.agent_info.as_ref().ok_or_else(|| Rejection::new("'register.agent_info' is not set"))?;
     if info.hostname().is_empty() {
@@ -100,10 +105,12 @@ fn check_register(call: &Call, register: &Register) -> Result<(), Rejection> {
     if !(1..=65_535).contains(&info.port()) {
         return Err(Rejection::new(format!("'register.agent_info.port' is {}, not a port", info.port())));
     }
+
     check_resources("register.agent_info.resources", &info.resources)?;
     super::validate_agent_resources("register.agent_info.resources", &info.resources)?;
     check_resources("register.resources", &register.resources)?;
     check_resources("register.orphaned_volumes", &register.orphaned_volumes)?;
+
     let mut seen = BTreeSet::new();
     for task in &register.tasks {
         check_agent_task(task)?;
@@ -114,6 +121,7 @@ fn check_register(call: &Call, register: &Register) -> Result<(), Rejection> {
             return Err(Rejection::new(format!("'register.tasks' names '{framework_id}/{task_id}' twice")));
         }
     }
+
     for framework in &register.frameworks {
         check_id("register.frameworks.id", framework.id.as_ref().map(v1::FrameworkId::value))?;
     }
@@ -125,6 +133,7 @@ fn check_agent_task(task: &AgentTask) -> Result<(), Rejection> {
     let info = task.task.as_ref().ok_or_else(|| Rejection::new("'register.tasks.task' is not set"))?;
     check_id("register.tasks.task.task_id", info.task_id.as_ref().map(v1::TaskId::value))?;
     check_resources("register.tasks.task.resources", &info.resources)?;
+
     if let Some(executor) = &info.executor {
         check_id(
             "register.tasks.task.executor.executor_id",
@@ -132,6 +141,7 @@ fn check_agent_task(task: &AgentTask) -> Result<(), Rejection> {
         )?;
         check_resources("register.tasks.task.executor.resources", &executor.resources)?;
     }
+
     for status in [&task.unacknowledged, &task.latest_status].into_iter().flatten() {
         self::check_status("register.tasks.status", status)?;
     }

@@ -24,6 +24,7 @@ pub fn validate_call(call: &Call) -> Result<(), Rejection> {
     if let Some(field) = call.missing() {
         return Err(Rejection::new(format!("required field '{field}' is not set")));
     }
+
     if kind == Type::Subscribe {
         return check_subscribe(call);
     }

@@ -27,6 +27,7 @@ pub(crate) fn validate_command_parts(field: &str, command: &CommandInfo) -> Resu
             uri.output_file()
         )));
     }
+
     for variable in command.environment.iter().flat_map(|environment| &environment.variables) {
         let name = variable.name();
         if name.is_empty() || name.contains('=') || name.contains('\0') {
@@ -34,6 +35,7 @@ pub(crate) fn validate_command_parts(field: &str, command: &CommandInfo) -> Resu
             let name = tepui_proto::redact::redact_text(name);
             return Err(Rejection::new(format!("'{field}.environment' has a variable named {name:?}")));
         }
+
         let secret = variable.r#type() == v1::environment::variable::Type::Secret;
         if secret != variable.secret.is_some() || secret == variable.value.is_some() {
             return Err(Rejection::new(format!(
@@ -74,6 +76,7 @@ fn validate_port(field: &str, number: u32) -> Result<(), Rejection> {
 /// Checks that a container has the fields that its type requires, and that each volume has exactly one source.
 pub(crate) fn validate_container(field: &str, container: &ContainerInfo) -> Result<(), Rejection> {
     use container_info::Type;
+
     for volume in &container.volumes {
         let sources = [volume.host_path.is_some(), volume.image.is_some(), volume.source.is_some()];
         if sources.iter().filter(|is_set| **is_set).count() != 1 {
@@ -88,6 +91,7 @@ pub(crate) fn validate_container(field: &str, container: &ContainerInfo) -> Resu
             return Err(Rejection::new(format!("'{field}.volumes' has a source without 'docker_volume'")));
         }
     }
+
     let problem = match &container.docker {
         _ if container.r#type() != Type::Docker => return Ok(()),
         None => "is not set",
@@ -108,6 +112,7 @@ pub(crate) fn share_cgroups(container: Option<&ContainerInfo>) -> Option<bool> {
 /// Validates a `CheckInfo`, including its durations.
 pub(crate) fn validate_check(field: &str, check: &CheckInfo) -> Result<(), Rejection> {
     use check_info::Type;
+
     let missing = |member: &str| Rejection::new(format!("'{field}.{member}' is not set"));
     match check.r#type() {
         Type::Unknown => return Err(missing("type")),
@@ -125,6 +130,7 @@ pub(crate) fn validate_check(field: &str, check: &CheckInfo) -> Result<(), Rejec
             validate_port(&format!("{field}.tcp"), tcp.port())?;
         }
     }
+
     validate_seconds(field, "delay_seconds", check.delay_seconds())?;
     validate_seconds(field, "interval_seconds", check.interval_seconds())?;
     validate_seconds(field, "timeout_seconds", check.timeout_seconds())
@@ -133,6 +139,7 @@ pub(crate) fn validate_check(field: &str, check: &CheckInfo) -> Result<(), Rejec
 /// Validates a health check, including its durations. Its type must already be set or inferred.
 pub(crate) fn validate_health_check(field: &str, health: &HealthCheck) -> Result<(), Rejection> {
     use health_check::Type;
+
     let missing = |member: &str| Rejection::new(format!("'{field}.{member}' is not set"));
     match health.r#type() {
         Type::Unknown => return Err(missing("type")),
@@ -153,6 +160,7 @@ pub(crate) fn validate_health_check(field: &str, health: &HealthCheck) -> Result
             validate_port(&format!("{field}.tcp"), tcp.port())?;
         }
     }
+
     validate_seconds(field, "delay_seconds", health.delay_seconds())?;
     validate_seconds(field, "interval_seconds", health.interval_seconds())?;
     validate_seconds(field, "timeout_seconds", health.timeout_seconds())?;

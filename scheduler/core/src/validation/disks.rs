@@ -20,6 +20,7 @@ pub(super) fn check_disks(field: &str, list: &[Resource]) -> Result<(), Rejectio
         if resource.revocable.is_some() && is_dynamic(resource) {
             return bad("that is dynamically reserved and revocable");
         }
+
         let Some(disk) = &resource.disk else { continue };
         let Some(persistence) = &disk.persistence else {
             if disk.volume.is_some() {
@@ -30,12 +31,14 @@ pub(super) fn check_disks(field: &str, list: &[Resource]) -> Result<(), Rejectio
             }
             continue;
         };
+
         if resource.revocable.is_some() {
             return bad("that is a volume and revocable");
         }
         if !is_reserved(resource) {
             return bad("that is a volume but not reserved");
         }
+
         let Some(mount) = &disk.volume else { return bad("without 'disk.volume'") };
         if mount.host_path.is_some() {
             return bad("whose 'disk.volume' has a host_path");
@@ -72,6 +75,7 @@ pub(super) fn check_container_path(container_path: &str) -> Result<(), &'static 
     if container_path.starts_with('/') {
         return Err("is absolute: it must be relative to the sandbox");
     }
+
     let parts = || container_path.split('/').filter(|part| !part.is_empty() && *part != ".");
     if parts().next().is_none() {
         return Err("is empty or refers to the sandbox itself");

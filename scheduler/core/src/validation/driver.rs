@@ -47,17 +47,20 @@ pub fn validate_driver(mut spec: DriverSpec, default_lease_ms: u64) -> Result<Dr
         let reason = format!("'spec' has {bytes} bytes, more than {MAX_SPEC_BYTES}");
         return Err(Rejection::with_kind(RejectionKind::TooLarge, reason));
     }
+
     let role = spec.role.get_or_insert_with(|| "*".to_owned());
     check_role("spec.role", role)?;
     let command = spec.command.clone().unwrap_or_default();
     super::common::validate_command("spec.command", &command)?;
     check_resources(&spec)?;
+
     spec.supervise = Some(check_supervise(spec.supervise.take().unwrap_or_default())?);
     let failover_ms = *spec.failover_timeout_ms.get_or_insert(DEFAULT_FAILOVER_MS);
     check_duration("failover_timeout_ms", failover_ms, 1)?;
     if lease_ms != 0 {
         check_duration("lease_ms", lease_ms, MIN_LEASE_MS)?;
     }
+
     // An explicit `false` is dropped, so that it needs no feature level.
     spec.exclusive = spec.exclusive.filter(|exclusive| *exclusive);
     spec.retain_registers = spec.retain_registers.filter(|retain| *retain);
@@ -78,6 +81,7 @@ fn check_name(name: &str) -> Result<(), Rejection> {
             name.len()
         )));
     }
+
     // `a.g1` would collide with the first task of driver `a`.
     let generation = name.rsplit_once(".g").map_or("", |(_, digits)| digits);
     if !generation.is_empty() && generation.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -114,6 +118,7 @@ fn check_supervise(mut supervise: Supervise) -> Result<Supervise, Rejection> {
             return Err(Rejection::new("'spec.supervise.policy' is not ALWAYS, ON_FAILURE or NEVER"));
         }
     }
+
     let restarts = *supervise.max_restarts.get_or_insert(DEFAULT_MAX_RESTARTS);
     if restarts > MAX_RESTARTS {
         return Err(Rejection::new(format!(
@@ -121,6 +126,7 @@ fn check_supervise(mut supervise: Supervise) -> Result<Supervise, Rejection> {
         )));
     }
     check_duration("supervise.within_ms", *supervise.within_ms.get_or_insert(DEFAULT_RESTART_WINDOW_MS), 1)?;
+
     let initial = *supervise.backoff_initial_ms.get_or_insert(DEFAULT_BACKOFF_INITIAL_MS);
     // If only the initial backoff is set and it exceeds the default maximum, it is also the maximum.
     let max = *supervise.backoff_max_ms.get_or_insert(DEFAULT_BACKOFF_MAX_MS.max(initial));
@@ -131,6 +137,7 @@ fn check_supervise(mut supervise: Supervise) -> Result<Supervise, Rejection> {
             "'spec.supervise.backoff_max_ms' is {max}, less than the initial {initial}"
         )));
     }
+
     check_duration(
         "supervise.healthy_after_ms",
         *supervise.healthy_after_ms.get_or_insert(DEFAULT_HEALTHY_AFTER_MS),

@@ -56,6 +56,7 @@ pub fn validate_framework(
         ids::validate_id(given)
             .map_err(|error| Rejection::new(format!("'framework_info.id' is not valid: {error}")))?;
     }
+
     if let Some(principal) = principal {
         match info.principal.as_deref() {
             None => info.principal = Some(principal.to_owned()),
@@ -67,6 +68,7 @@ pub fn validate_framework(
             }
         }
     }
+
     let bytes = info.encoded_len() + constraints.map_or(0, OfferConstraints::encoded_len);
     if bytes > MAX_FRAMEWORK_BYTES {
         let text = format!(
@@ -74,6 +76,7 @@ pub fn validate_framework(
         );
         return Err(Rejection::new(text));
     }
+
     let resolve_roles = roles_of(&info)?;
     check_failover_timeout(&info)?;
     check_offer_filters(&info)?;
@@ -81,6 +84,7 @@ pub fn validate_framework(
     if let Some(constraints) = constraints {
         check_offer_constraints(constraints, &resolve_roles)?;
     }
+
     Ok(CheckedFramework { info, suppressed_roles: suppressed_roles.to_vec(), resolve_roles })
 }
 
@@ -108,6 +112,7 @@ fn roles_of(info: &FrameworkInfo) -> Result<Vec<String>, Rejection> {
         check_role("framework_info.role", own)?;
         return Ok(vec![own.to_owned()]);
     }
+
     if info.role.is_some() {
         return Err(Rejection::new(
             "'framework_info.role' must not be set with the capability MULTI_ROLE; use 'roles'",
@@ -116,6 +121,7 @@ fn roles_of(info: &FrameworkInfo) -> Result<Vec<String>, Rejection> {
     if info.roles.len() > MAX_ROLES {
         return Err(Rejection::new(format!("'framework_info.roles' has more than {MAX_ROLES} roles")));
     }
+
     let mut seen = BTreeSet::new();
     for name in &info.roles {
         check_role("framework_info.roles", name)?;

@@ -38,8 +38,10 @@ pub fn validate_task_group(
     if tasks.is_empty() {
         return Err(Rejection::new("'launch_group.task_group' has no tasks"));
     }
+
     let mut executor = executor.clone();
     let needs = check_shared_executor(&mut executor, &context.task)?;
+
     let mut checked = Vec::new();
     let mut ids = BTreeSet::new();
     for (task, id_in_use) in tasks.iter().zip(context.id_in_use) {
@@ -49,11 +51,15 @@ pub fn validate_task_group(
         let context = TaskContext { id_in_use, ..context.task.clone() };
         checked.push(check_member(task, &executor, &needs, &context).map_err(named)?);
     }
+
     check_share_cgroups(tasks, context.share_cgroups)?;
     let sum = checked.iter().map(|task| &task.parse_resources).sum::<Resources>() + &needs;
     task::check_unmixed("resources' of the tasks and 'executor.resources", &sum)?;
+
     // The executor is charged with the first task.
-    if let Some(first) = checked.first_mut().filter(|_| context.task.live_executor.is_none()) {
+    if context.task.live_executor.is_none()
+        && let Some(first) = checked.first_mut()
+    {
         first.parse_resources += &needs;
     }
     let required = checked.iter().map(|task| &task.parse_resources).sum::<Resources>();
@@ -63,6 +69,7 @@ pub fn validate_task_group(
             context.task.remaining
         )));
     }
+
     // Subtract task by task, because a sum would hide two tasks that request the same port.
     let mut left = context.task.remaining.clone();
     for task in &checked {
@@ -92,12 +99,14 @@ fn check_shared_executor(
     context: &TaskContext<'_>,
 ) -> Result<Resources, Rejection> {
     use executor_info::Type;
+
     if let Some(field) = executor.missing() {
         return Err(Rejection::new(format!("required field 'executor.{field}' is not set")));
     }
     if executor.r#type.is_none() {
         return Err(Rejection::new("'executor.type' is not set"));
     }
+
     let container = executor.container.as_ref();
     if container.is_some_and(is_docker) {
         return Err(Rejection::new("'executor.container' must not be a docker container"));
@@ -107,16 +116,13 @@ fn check_shared_executor(
     if executor.r#type() == Type::Default && has_image {
         return Err(Rejection::new("'executor.container' must not have an image for the DEFAULT executor"));
     }
+
     let needs = task::check_executor(executor, context)?;
-    let require = |name: &str, amount: f64| {
-        let require = Millis::from_f64(amount).unwrap_or_default();
-        if needs.scalar(name) >= require { Ok(()) } else { Err(name.to_owned()) }
-    };
-    let too_little = |name: String| Rejection::new(format!("'executor.resources' has too little '{name}'"));
-    require("cpus", 0.01)
-        .and_then(|()| require("mem", 32.0))
-        .and_then(|()| require("disk", 0.001))
-        .map_err(too_little)?;
+    for (name, minimum) in [("cpus", 0.01), ("mem", 32.0), ("disk", 0.001)] {
+        if needs.scalar(name) < Millis::from_f64(minimum).unwrap_or_default() {
+            return Err(Rejection::new(format!("'executor.resources' has too little '{name}'")));
+        }
+    }
     Ok(needs)
 }
 
@@ -131,12 +137,14 @@ fn check_member(
     if let Some(field) = info.missing() {
         return Err(Rejection::new(format!("required field '{field}' is not set")));
     }
+
     let mut own_executor = info.executor.clone().unwrap_or_default();
     task::check_executor(&mut own_executor, context)?;
     if !is_same_executor(executor, &own_executor) || executor.data != own_executor.data {
         return Err(Rejection::new("'executor' differs from that of the group"));
     }
     info.executor = Some(executor.clone());
+
     task::set_allocation_role("resources", &mut info.resources, context.role)?;
     let own = task::parse_resources("resources", &info.resources)?;
     if own.is_empty() {
@@ -148,6 +156,7 @@ fn check_member(
             "'limits' need 'container.linux_info.share_cgroups' to be false in a task group",
         ));
     }
+
     task::check_options(&mut info)?;
     if let Some(command) = &info.command {
         common::validate_command_parts("command", command)?;
@@ -164,6 +173,7 @@ fn check_member(
             ));
         }
     }
+
     task::check_disjoint(&own, needs)?;
     Ok(CheckedTask { info, parse_resources: own })
 }

@@ -28,6 +28,7 @@ pub fn validate_schedule(schedule: &Schedule) -> Result<(), Rejection> {
         if duration.is_some_and(|nanoseconds| nanoseconds < 0) {
             return Err(Rejection::new(format!("'{field}.unavailability.duration' is negative")));
         }
+
         check_machine_list(&format!("{field}.machine_ids"), &window.machine_ids, &mut seen)?;
     }
     Ok(())
@@ -49,6 +50,7 @@ fn check_machine_list(
     if ids.is_empty() {
         return Err(Rejection::new(format!("'{field}' is empty")));
     }
+
     for id in ids {
         if id.hostname().is_empty() && id.ip().is_empty() {
             return Err(Rejection::new(format!("'{field}' has a machine with neither hostname nor ip")));
@@ -59,6 +61,7 @@ fn check_machine_list(
         if !id.ip().is_empty() && id.ip().parse::<IpAddr>().is_err() {
             return Err(Rejection::new(format!("'{field}' has the ip '{}', which is not valid", id.ip())));
         }
+
         if !seen.insert(machine_key(id)) {
             return Err(Rejection::new(format!("machine {} is named twice", name(id))));
         }

@@ -127,10 +127,13 @@ fn check_reserve(
         }
         principal(field, requester, last.principal.as_deref())?;
     }
+
     if source.is_empty() {
         let consumed = resources.iter().map(pop_reservation).collect();
         return Ok(CheckedOperation { consumed, converted: resources, usable: true });
     }
+
+    // With a source, the operation moves resources from their present reservation to the new one.
     if matches!(requester, Requester::Framework { .. }) {
         return Err(Rejection::new("'reserve.source' can only be used by operators"));
     }
@@ -141,8 +144,10 @@ fn check_reserve(
     {
         return Err(Rejection::new("'reserve.source' has a volume or a revocable resource"));
     }
-    let sums = (sum_resources("reserve.source", &source)?, sum_resources(field, &resources)?);
-    if conversion::bases(&sums.0) != conversion::bases(&sums.1) {
+
+    let source_sum = sum_resources("reserve.source", &source)?;
+    let target_sum = sum_resources(field, &resources)?;
+    if conversion::bases(&source_sum) != conversion::bases(&target_sum) {
         return Err(Rejection::new("'reserve.source' and 'reserve.resources' are not the same amounts"));
     }
     Ok(CheckedOperation { consumed: source, converted: resources, usable: true })
@@ -162,6 +167,7 @@ fn check_unreserve(list: &[Resource], requester: Requester<'_>) -> Result<Checke
             return bad("that is a volume, which must be destroyed first");
         }
     }
+
     let converted = resources.iter().map(pop_reservation).collect();
     Ok(CheckedOperation { consumed: resources, converted, usable: true })
 }
@@ -170,6 +176,7 @@ fn check_create(list: &[Resource], requester: Requester<'_>) -> Result<CheckedOp
     let field = "create.volumes";
     let volumes = parse_resources(field, list, requester)?;
     disks::check_volumes(field, &volumes)?;
+
     let mut seen = BTreeSet::new();
     for resource in &volumes {
         let bad =
@@ -180,6 +187,7 @@ fn check_create(list: &[Resource], requester: Requester<'_>) -> Result<CheckedOp
         else {
             return bad("without 'disk.persistence' or 'disk.volume'");
         };
+
         if mount.image.is_some() || mount.source.is_some() {
             return bad("whose 'disk.volume' has an image or a source");
         }
@@ -194,6 +202,7 @@ fn check_create(list: &[Resource], requester: Requester<'_>) -> Result<CheckedOp
         }
         principal(field, requester, persistence.principal.as_deref())?;
     }
+
     let consumed = volumes.iter().map(without_volume).collect();
     Ok(CheckedOperation { consumed, converted: volumes, usable: true })
 }
@@ -220,6 +229,7 @@ fn check_grow(volume: Resource, addition: Resource) -> Result<CheckedOperation, 
             "'grow_volume.addition' is shared, revocable or from a resource provider",
         ));
     }
+
     let size = size("grow_volume.volume", &volume)? + size("grow_volume.addition", &addition)?;
     let grown = with_size(&volume, size);
     Ok(CheckedOperation { consumed: vec![volume, addition], converted: vec![grown], usable: false })
@@ -235,6 +245,7 @@ fn check_shrink(volume: Resource, subtract: Option<&Scalar>) -> Result<CheckedOp
     if less >= size {
         return Err(Rejection::new("'shrink_volume.subtract' leaves nothing of the volume"));
     }
+
     let converted = vec![with_size(&volume, size - less), with_size(&without_volume(&volume), less)];
     Ok(CheckedOperation { consumed: vec![volume], converted, usable: false })
 }
@@ -248,6 +259,7 @@ fn check_resizable(field: &str, volume: &Resource) -> Result<(), Rejection> {
     if volume.provider_id.is_some() {
         return bad("is from a resource provider");
     }
+
     let source = volume.disk.as_ref().and_then(|disk| disk.source.as_ref());
     match source.map(disk_info::Source::r#type) {
         None | Some(disk_info::source::Type::Path) => Ok(()),
@@ -287,6 +299,7 @@ fn parse_resources(
     if sum_resources(field, &upgraded)?.is_empty() {
         return Err(Rejection::new(format!("'{field}' is empty")));
     }
+
     for (given, resource) in list.iter().zip(&upgraded) {
         let allocated = given.allocation_info.as_ref().and_then(|info| info.role.as_deref());
         match (requester, allocated) {
@@ -302,6 +315,7 @@ fn parse_resources(
             }
             _ => {}
         }
+
         if resource.reservations.len() > 1 && requester.lacks(Capability::ReservationRefinement) {
             return Err(Rejection::new(format!(
                 "'{field}' has a refined reservation, for a framework without RESERVATION_REFINEMENT"

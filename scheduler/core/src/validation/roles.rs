@@ -28,6 +28,7 @@ pub fn validate_weights(infos: &[WeightInfo]) -> Result<Vec<WeightRecord>, Rejec
         }
         records.push(record);
     }
+
     check_role_tree("weight_infos", seen.iter().map(String::as_str))?;
     Ok(records)
 }
@@ -48,6 +49,7 @@ pub fn validate_quotas(configs: &[quota::QuotaConfig]) -> Result<Vec<QuotaRecord
             limits: parse_amounts(&config.limits, "limits", &role)?,
             role,
         };
+
         record
             .validate()
             .map_err(|error| Rejection::new(format!("'quota_configs' is not valid: {error}")))?;
@@ -56,6 +58,7 @@ pub fn validate_quotas(configs: &[quota::QuotaConfig]) -> Result<Vec<QuotaRecord
         }
         records.push(record);
     }
+
     check_role_tree("quota_configs", seen.iter().map(String::as_str))?;
     Ok(records)
 }
@@ -72,6 +75,7 @@ pub fn validate_quota_request(request: &quota::QuotaRequest) -> Result<QuotaReco
     }
     let resources = Resources::from_proto(&request.guarantee)
         .map_err(|error| invalid(format!("'guarantee': {error}")))?;
+
     let mut amounts = BTreeMap::new();
     for (identity, amount) in resources.iter() {
         let plain = identity.kind() == ValueKind::Scalar
@@ -87,10 +91,12 @@ pub fn validate_quota_request(request: &quota::QuotaRequest) -> Result<QuotaReco
         let milli = u64::try_from(amount.total().0).unwrap_or_default();
         amounts.insert(identity.name().to_owned(), milli);
     }
+
     let mut names = BTreeSet::new();
     if let Some(duplicate) = request.guarantee.iter().find(|resource| !names.insert(resource.name())) {
         return Err(invalid(format!("'guarantee' names '{}' twice", duplicate.name())));
     }
+
     let record = QuotaRecord { role, guarantees: amounts.clone(), limits: amounts };
     record.validate().map_err(|error| invalid(error.to_string()))?;
     Ok(record)

@@ -28,6 +28,7 @@ pub fn validate_state_cas(call: &StateCas) -> Result<(), Rejection> {
             return Err(Rejection::new(format!("'state_cas.{field}' is not set")));
         }
     }
+
     let bytes = call.value.as_ref().map_or(0, bytes::Bytes::len);
     if bytes > MAX_VALUE_BYTES {
         let reason = format!("'state_cas.value' has {bytes} bytes, more than {MAX_VALUE_BYTES}");
@@ -57,6 +58,7 @@ pub fn validate_state_batch(call: &StateBatch) -> Result<(), Rejection> {
         return Err(Rejection::new(format!("'state_batch.{field}' is not set")));
     }
     check_name("state_batch.scope", call.scope.as_deref())?;
+
     let sizes = call.writes.iter().map(|write| write.value().len());
     for (amount, unit, limit) in [
         (call.writes.len(), "writes", MAX_BATCH_WRITES),
@@ -68,6 +70,7 @@ pub fn validate_state_batch(call: &StateBatch) -> Result<(), Rejection> {
             return Err(Rejection::with_kind(RejectionKind::TooLarge, reason));
         }
     }
+
     let mut keys = BTreeSet::new();
     for write in &call.writes {
         check_name("state_batch.writes.key", write.key.as_deref())?;

@@ -61,12 +61,14 @@ pub(crate) fn validate_task_in_place(
     if let Some(field) = info.missing() {
         return Err(Rejection::new(format!("required field '{field}' is not set")));
     }
+
     set_allocation_role("resources", &mut info.resources, context.role)?;
     let own = parse_resources("resources", &info.resources)?;
     if own.is_empty() {
         return Err(Rejection::new("'resources' is empty"));
     }
     check_limits(info, &own)?;
+
     check_options(info)?;
     if drain::parse_notice_ms(info.labels.as_ref()).is_none() {
         return Err(Rejection::new(format!(
@@ -74,6 +76,8 @@ pub(crate) fn validate_task_in_place(
             drain::NOTICE_LABEL
         )));
     }
+
+    // The offers must cover the task, and also its executor unless that is running already.
     let mut required = own.clone();
     match (&info.command, &mut info.executor) {
         (Some(_), Some(_)) => return Err(Rejection::new("both 'command' and 'executor' are set")),
@@ -98,6 +102,7 @@ pub(crate) fn validate_task_in_place(
             }
         }
     }
+
     if common::share_cgroups(info.container.as_ref()) == Some(false) {
         return Err(Rejection::new("'container.linux_info.share_cgroups' can be false in a task group only"));
     }
@@ -116,6 +121,7 @@ pub(super) fn check_ids(info: &TaskInfo, context: &TaskContext<'_>) -> Result<()
     if context.id_in_use {
         return Err(Rejection::new(format!("'task_id' is in use: {task_id}")));
     }
+
     let agent_id = info.agent_id.as_ref().map_or("", v1::AgentId::value);
     if agent_id != context.agent_id.as_str() {
         return Err(Rejection::new(format!(
@@ -130,6 +136,7 @@ pub(super) fn check_options(info: &mut TaskInfo) -> Result<(), Rejection> {
     let grace = info.kill_policy.as_ref().and_then(|policy| policy.grace_period.as_ref());
     common::validate_duration("kill_policy.grace_period", grace)?;
     common::validate_duration("max_completion_time", info.max_completion_time.as_ref())?;
+
     if let Some(container) = &info.container {
         common::validate_container("container", container)?;
     }
@@ -171,6 +178,7 @@ pub(super) fn parse_resources(field: &str, list: &[v1::Resource]) -> Result<Reso
         .map_err(|error| Rejection::new(format!("'{field}' is not valid: {error}")))?;
     super::disks::check_disks(field, list)?;
     check_unmixed(field, &parsed)?;
+
     let mut volumes = BTreeSet::new();
     for (identity, amount) in parsed.iter() {
         let Some(persistence_id) = identity.persistence_id() else { continue };
@@ -212,6 +220,7 @@ pub(super) fn check_limits(info: &TaskInfo, own: &Resources) -> Result<(), Rejec
         if requested.is_zero() {
             return Err(Rejection::new(format!("'limits' has '{name}' but 'resources' has none of it")));
         }
+
         let limit = limit.value();
         // A limit too large to represent exceeds any request, and infinity means unlimited.
         let enough = Millis::from_f64(limit).map_or(limit > 0.0, |limit| limit >= requested);
@@ -229,9 +238,11 @@ pub(super) fn check_executor(
     context: &TaskContext<'_>,
 ) -> Result<Resources, Rejection> {
     use executor_info::Type;
+
     let executor_id = executor.executor_id.as_ref().map_or("", v1::ExecutorId::value);
     validate_id(executor_id)
         .map_err(|error| Rejection::new(format!("'executor.executor_id' is not valid: {error}")))?;
+
     let framework_id = context.framework.id();
     match executor.framework_id.as_ref().map(v1::FrameworkId::value) {
         None => executor.framework_id = Some(framework_id.to_proto()),
@@ -242,6 +253,7 @@ pub(super) fn check_executor(
             )));
         }
     }
+
     if executor.r#type.is_none() {
         executor.r#type = Some(Type::Custom as i32);
     }
@@ -261,6 +273,7 @@ pub(super) fn check_executor(
         Type::Default => {}
         Type::Unknown => return Err(Rejection::new("'executor.type' is not DEFAULT or CUSTOM")),
     }
+
     if let Some(container) = &executor.container {
         common::validate_container("executor.container", container)?;
     }
@@ -268,11 +281,13 @@ pub(super) fn check_executor(
         return Err(Rejection::new("'executor.container.linux_info.share_cgroups' must not be true"));
     }
     common::validate_duration("executor.shutdown_grace_period", executor.shutdown_grace_period.as_ref())?;
+
     set_allocation_role("executor.resources", &mut executor.resources, context.role)?;
     let needs = parse_resources("executor.resources", &executor.resources)?;
     if needs.iter().any(|(identity, _)| identity.is_shared()) {
         return Err(Rejection::new("'executor.resources' must not be shared"));
     }
+
     if context.live_executor.is_some_and(|live| !is_same_executor(live, executor)) {
         return Err(Rejection::new(format!(
             "'executor' differs from the live executor '{}' on this agent",

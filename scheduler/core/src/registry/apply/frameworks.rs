@@ -23,6 +23,7 @@ impl ApplyContext<'_> {
         if self.tables.completed_framework(&id).is_some() {
             return Err(RejectReason::CompletedFramework);
         }
+
         self.put_framework(
             id,
             FrameworkRecord {
@@ -44,13 +45,16 @@ impl ApplyContext<'_> {
         if old.internal {
             return Err(RejectReason::UnknownFramework);
         }
+
         let mut record = FrameworkRecord::clone(&old);
+        // Only a framework that was recovered from an agent's report may change these two fields.
         if let Some(kept) = &record.info
             && !record.recovered
         {
             info.user = kept.user.clone();
             info.checkpoint = kept.checkpoint;
         }
+
         let info_changed = record.info.as_ref() != Some(&info);
         record.info = Some(info);
         record.suppressed_roles = update.suppressed_roles.clone();
@@ -62,6 +66,7 @@ impl ApplyContext<'_> {
             record.recovered = false;
             record.reregistered_wall_ms = self.tables.wall_ms;
         }
+
         if record != *old {
             self.put_framework(id, record);
         }
@@ -71,6 +76,7 @@ impl ApplyContext<'_> {
     pub(super) fn suppress_roles(&mut self, suppress: &SuppressRoles) -> Result<Outcome, RejectReason> {
         let id = FrameworkId::from(suppress.framework_id.as_str());
         let old = self.framework(&id)?;
+
         let mut record = FrameworkRecord::clone(&old);
         let subscribed: BTreeSet<String> = record.roles().into_iter().collect();
         let mut roles: BTreeSet<String> = record.suppressed_roles.iter().cloned().collect();
@@ -81,6 +87,7 @@ impl ApplyContext<'_> {
                 roles.remove(role);
             }
         }
+
         record.suppressed_roles = roles.into_iter().collect();
         if record != *old {
             self.put_framework(id, record);
@@ -97,6 +104,7 @@ impl ApplyContext<'_> {
         if record.internal {
             return Err(RejectReason::UnknownFramework);
         }
+
         record.connected_epoch = 0;
         record.disconnected_ms = Some(self.tables.cluster_ms);
         record.deadline_ms = Some(disconnect.deadline_ms);
@@ -110,11 +118,13 @@ impl ApplyContext<'_> {
         if record.internal {
             return Err(RejectReason::UnknownFramework);
         }
+
         for key in self.tables.tasks_of(&id) {
             self.orphan_task(&key);
         }
         self.remove_operations_of(&id);
         self.tables.frameworks.remove(&id);
+
         record.connected_epoch = 0;
         record.unregistered_wall_ms = self.tables.wall_ms;
         record.removal_reason = remove.reason.clone();
@@ -124,6 +134,7 @@ impl ApplyContext<'_> {
                 self.tables.history.remove(&oldest.id());
             }
         }
+
         self.changes.push(Change::Framework(id));
         Ok(Outcome::Done)
     }
@@ -137,6 +148,7 @@ impl ApplyContext<'_> {
         if self.tables.frameworks.contains_key(&id) || self.tables.completed_framework(&id).is_some() {
             return;
         }
+
         let now = self.tables.cluster_ms;
         let timeout_ms = failover_timeout_ms(&info);
         self.put_framework(
@@ -169,6 +181,7 @@ impl ApplyContext<'_> {
     fn orphan_task(&mut self, key: &TaskKey) {
         let Some(old) = self.tables.task(key) else { return };
         let running = !old.state().is_terminal() && old.unreachable_wall_ms.is_none();
+
         let mut ended = old.clone();
         if !old.state().is_terminal() || old.unreachable_wall_ms.is_some() {
             self.write_master_status(
@@ -183,6 +196,7 @@ impl ApplyContext<'_> {
         }
         let ended = self.tables.pack(key, &ended);
         self.append_history(Arc::new(ended));
+
         if running {
             self.put_task(key, Some(TaskRecord { info: None, ..old }));
         } else {

@@ -20,6 +20,7 @@ impl ApplyContext<'_> {
         if bootstrap.cluster_id.is_empty() || *tables.cluster_id == *bootstrap.cluster_id || known {
             return Err(RejectReason::Malformed);
         }
+
         if !tables.cluster_id.is_empty() {
             tables.former_clusters.push_back(Arc::new(FormerCluster {
                 cluster_id: tables.cluster_id.to_string(),
@@ -30,12 +31,15 @@ impl ApplyContext<'_> {
                 tables.former_clusters.pop_front();
             }
         }
+
         tables.cluster_id = Arc::from(bootstrap.cluster_id.as_str());
         tables.epoch = tables.epoch.saturating_add(EPOCH_MARGIN);
         tables.leader = None;
+
         let generations = tables.drivers.values().map(|driver| driver.generation);
         let newest = generations.chain([tables.generation_floor]).max().unwrap_or_default();
         tables.generation_floor = newest.saturating_add(GENERATION_MARGIN);
+
         // Older builds do not understand some of this state.
         tables.feature_level = tables.feature_level.max(BOOTSTRAP_LEVEL);
         self.changes.extend([Change::Cluster, Change::Leadership]);

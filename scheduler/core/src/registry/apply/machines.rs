@@ -33,10 +33,12 @@ impl ApplyContext<'_> {
         if !schedule.windows.iter().all(is_valid_window) || !are_valid_machines(named.clone()) {
             return Err(RejectReason::Malformed);
         }
+
         let named: BTreeSet<_> = named.map(machine_key).collect();
         if self.tables.maintenance.down.iter().any(|id| !named.contains(&machine_key(id))) {
             return Err(RejectReason::MachineDown);
         }
+
         let down = self.tables.maintenance.down.clone();
         self.put_maintenance(MaintenanceRecord { schedule: Some(schedule.clone()), down });
         Ok(Outcome::Done)
@@ -44,9 +46,11 @@ impl ApplyContext<'_> {
 
     pub(super) fn start_maintenance(&mut self, start: &StartMaintenance) -> Result<Outcome, RejectReason> {
         self.check_machines(&start.machines, false)?;
+
         let mut record = MaintenanceRecord::clone(&self.tables.maintenance);
         record.down.extend(start.machines.iter().cloned());
         self.put_maintenance(record);
+
         let affected = self.tables.agents.iter().filter(|(_, agent)| self.is_down(agent));
         let agents: Vec<AgentId> = affected.map(|(id, _)| id.clone()).collect();
         let mut lost = Vec::new();
@@ -66,6 +70,7 @@ impl ApplyContext<'_> {
 
     pub(super) fn stop_maintenance(&mut self, stop: &StopMaintenance) -> Result<Outcome, RejectReason> {
         self.check_machines(&stop.machines, true)?;
+
         let up: BTreeSet<_> = stop.machines.iter().map(machine_key).collect();
         let mut record = MaintenanceRecord::clone(&self.tables.maintenance);
         record.down.retain(|id| !up.contains(&machine_key(id)));
@@ -75,6 +80,7 @@ impl ApplyContext<'_> {
             }
             schedule.windows.retain(|window| !window.machine_ids.is_empty());
         }
+
         self.put_maintenance(record);
         Ok(Outcome::Done)
     }

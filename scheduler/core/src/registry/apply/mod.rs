@@ -62,12 +62,15 @@ impl Registry {
         if !matches!(operation, Operation::TakeLead(_)) && stale {
             return (Outcome::Stale { epoch: self.epoch }, Vec::new());
         }
+
         if !mutant!("time-stands-still") {
             self.cluster_ms = self.cluster_ms.max(envelope.cluster_ms);
         }
         self.wall_ms = envelope.wall_ms;
+
         let mut context = ApplyContext { tables: self, changes: Vec::new() };
         let outcome = context.run(operation).unwrap_or_else(Outcome::Rejected);
+
         let mut changes = context.changes;
         changes.sort();
         changes.dedup();
@@ -134,6 +137,7 @@ impl ApplyContext<'_> {
         // would have the same time as the new leadership, and an agent or framework that disconnected from the previous
         // leader would appear to have disconnected from the new one.
         tables.cluster_ms += 1;
+
         tables.leader = Some(Arc::new(LeaderRecord {
             node_id: take.node_id,
             master_id: take.master_id.clone(),
@@ -146,6 +150,7 @@ impl ApplyContext<'_> {
             domain: take.domain.clone(),
             term: take.term,
         }));
+
         if tables.cluster_id.is_empty() && !take.cluster_id.is_empty() {
             tables.cluster_id = Arc::from(take.cluster_id.as_str());
             self.changes.push(Change::Cluster);

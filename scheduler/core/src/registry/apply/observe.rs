@@ -42,21 +42,25 @@ impl ApplyContext<'_> {
         let Some(old) = self.tables.tasks.get(&key).cloned() else { return };
         let latest = observed.latest_state.and_then(|state| TaskState::try_from(state).ok());
         let latest = latest.unwrap_or_else(|| status.state());
+
         let from_agent = status.source() != Source::Master;
         if from_agent {
             self.confirm_executor(&old, status);
         }
+
         if self.tables.is_orphan(&key) {
             if latest.is_terminal() || status.state().is_terminal() {
                 self.put_task(&key, None);
             }
             return;
         }
+
         let ended = old.state().is_terminal() && old.unreachable_wall_ms.is_none();
         // A terminal state is final, although earlier updates may still be in flight to the framework.
         let state = if ended { old.state() } else { latest };
         // A status from the agent shows that the launch was delivered.
         let new = Arc::new(old.with_status(status, state, from_agent));
+
         let unacknowledged = status.uuid.as_ref().is_some_and(|uuid| !uuid.is_empty());
         if status.state().is_terminal() && !unacknowledged {
             self.finish_row(&key, new);
@@ -80,6 +84,7 @@ impl ApplyContext<'_> {
             return;
         }
         Arc::make_mut(agent).accepted_launch_seq = observed.launch_seq;
+
         let first = (id.clone(), 0, TaskKey::new("", ""));
         let waiting = self.tables.undelivered.range(first..);
         let delivered: Vec<TaskKey> = waiting
@@ -102,6 +107,7 @@ pub(super) fn write_status(record: &mut TaskRecord, status: &v1::TaskStatus, sta
         task.set_state(state);
         task.status_update_state = status.state;
         task.status_update_uuid = status.uuid.clone().filter(|uuid| !uuid.is_empty());
+
         match task.statuses.last_mut() {
             Some(last) if last.state == status.state => *last = status.clone(),
             _ => task.statuses.push(status.clone()),
@@ -110,6 +116,7 @@ pub(super) fn write_status(record: &mut TaskRecord, status: &v1::TaskStatus, sta
             task.statuses.remove(0);
         }
     }
+
     record.last_status = Some(status);
 }
 

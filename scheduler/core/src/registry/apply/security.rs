@@ -18,6 +18,8 @@ impl ApplyContext<'_> {
         if change.expected_version != self.tables.security.settings.version {
             return Err(RejectReason::Conflict);
         }
+
+        // The changes go into a copy, so a rejection below leaves the registry as it was.
         let mut next = self.tables.security.clone();
         let settings = Arc::make_mut(&mut next.settings);
         settings.version = settings.version.saturating_add(1);
@@ -31,12 +33,14 @@ impl ApplyContext<'_> {
         if !change.authorities.is_empty() {
             settings.authorities.clone_from(&change.authorities);
         }
+
         if change.delete_secrets {
             next.secrets.clear();
         }
         update(&mut next.tokens, &change.delete_tokens, &change.put_tokens, |token| &token.id)?;
         update(&mut next.users, &change.delete_users, &change.put_users, |user| &user.name)?;
         update(&mut next.hosts, &change.delete_hosts, &change.put_hosts, |host| &host.id)?;
+
         if change.authorities.len() > MAX_AUTHORITIES
             || next.tokens.len() > MAX_TOKENS
             || next.users.len() > MAX_USERS
@@ -44,6 +48,7 @@ impl ApplyContext<'_> {
         {
             return Err(RejectReason::TooMany);
         }
+
         self.tables.security = next;
         Ok(Outcome::Done)
     }
@@ -52,6 +57,7 @@ impl ApplyContext<'_> {
         if [&secret.role, &secret.name].iter().any(|part| part.is_empty() || part.contains(' ')) {
             return Err(RejectReason::Malformed);
         }
+
         let key = secret_key(&secret.role, &secret.name);
         let mut next = self.tables.security.secrets.clone();
         if secret.sealed_value.is_empty() {
@@ -60,10 +66,12 @@ impl ApplyContext<'_> {
             let record = SecretRecord { updated_ms: self.tables.wall_ms, ..secret.clone() };
             next.insert(Arc::from(key), Arc::new(record));
         }
+
         let total_bytes: usize = next.values().map(|secret| secret.sealed_value.len()).sum();
         if next.len() > MAX_SECRETS || total_bytes > MAX_TOTAL_SECRET_BYTES {
             return Err(RejectReason::TooMany);
         }
+
         self.tables.security.secrets = next;
         Ok(Outcome::Done)
     }
@@ -78,6 +86,7 @@ fn update<R: Message + Clone>(
     for id in deleted {
         table.remove(id.as_str());
     }
+
     for record in inserted {
         if key(record).is_empty() {
             return Err(RejectReason::Malformed);

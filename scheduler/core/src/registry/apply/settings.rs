@@ -12,6 +12,7 @@ impl ApplyContext<'_> {
         if set.weights.is_empty() || set.weights.iter().any(|weight| weight.validate().is_err()) {
             return Err(RejectReason::Malformed);
         }
+
         let mut weights = self.tables.weights.clone();
         for weight in &set.weights {
             weights.insert(Arc::from(weight.role.as_str()), weight.weight);
@@ -19,6 +20,7 @@ impl ApplyContext<'_> {
         if weights.len() > MAX_CONFIGURED_ROLES {
             return Err(RejectReason::TooMany);
         }
+
         self.tables.weights = weights;
         self.changes.push(Change::Cluster);
         Ok(Outcome::Done)
@@ -28,6 +30,7 @@ impl ApplyContext<'_> {
         if set.quotas.is_empty() || set.quotas.iter().any(|quota| quota.validate().is_err()) {
             return Err(RejectReason::Malformed);
         }
+
         let mut quotas = self.tables.quotas.clone();
         for quota in &set.quotas {
             if quota.is_default() {
@@ -36,6 +39,7 @@ impl ApplyContext<'_> {
                 quotas.insert(Arc::from(quota.role.as_str()), Arc::new(quota.clone()));
             }
         }
+
         if quotas.len() > MAX_CONFIGURED_ROLES || !kinds_fit(quotas.values().map(Arc::as_ref)) {
             return Err(RejectReason::TooMany);
         }
@@ -46,6 +50,7 @@ impl ApplyContext<'_> {
                 return Err(RejectReason::Overcommitted);
             }
         }
+
         self.tables.quotas = quotas;
         self.changes.push(Change::Cluster);
         Ok(Outcome::Done)

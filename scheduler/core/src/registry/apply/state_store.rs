@@ -28,13 +28,17 @@ impl ApplyContext<'_> {
         if cas.key.is_empty() || cas.key.len() > MAX_KEY_BYTES || cas.value.len() > MAX_REGISTER_BYTES {
             return Err(RejectReason::Malformed);
         }
+
         let key = RegisterKey { scope: Arc::from(cas.scope.as_str()), key: Arc::from(cas.key.as_str()) };
         let old = self.tables.registers.get(&key).cloned();
         let version = self.tables.register_version(&cas.scope, &cas.key);
         let outcome = |result, version| Outcome::Cas { result, version, generation: driver.generation };
+
+        // Fencing comes first, so that a replaced generation never sees a success, not even for a retry.
         if !driver.is_current(cas.generation, &cas.token_sha256) && !mutant!("write-without-generation") {
             return Ok(outcome(CasResult::Fenced, version));
         }
+
         let hash = sha256(&cas.value);
         if let Some(old) = &old
             && old.expected_version.or(old.version.checked_sub(1)) == Some(cas.expected_version)
@@ -47,12 +51,16 @@ impl ApplyContext<'_> {
         if version != cas.expected_version && !mutant!("write-without-version") {
             return Ok(outcome(CasResult::Conflict, version));
         }
+
+        // The limits are the last check, because recording the scope's new size is the first change.
         if driver.scope.is_some() || driver.max_registers().is_some() {
             let scope = Some(self.tables.resize_scope(&driver, &[(&cas.key, Some(&cas.value))])?);
             self.put_driver(DriverRecord { scope, ..DriverRecord::clone(&driver) });
         } else if old.is_none() && self.tables.registers_of(&cas.scope).len() >= MAX_REGISTERS {
             return Err(RejectReason::TooMany);
         }
+
+        // A new key starts above every deleted version, so that no version of a key is ever reused.
         let base = match (&old, &driver.tombstones) {
             (None, Some(tombstones)) => tombstones.highest_version,
             _ => version,
@@ -83,11 +91,14 @@ impl ApplyContext<'_> {
         if !writes.iter().all(|(key, _)| (1..=MAX_KEY_BYTES).contains(&key.len()) && keys.insert(*key)) {
             return Err(RejectReason::Malformed);
         }
+
         let generation = driver.generation;
         let outcome = |result, version| Ok(Outcome::Cas { result, version, generation });
         if !driver.is_current(batch.generation, &batch.token_sha256) {
             return outcome(CasResult::Fenced, 0);
         }
+
+        // A retry of the last batch succeeds again. It is recognized first, because its sequence number is used up.
         let hash = sha256(&batch.encode_to_vec());
         let last =
             driver.scope.clone().filter(|scope| scope.batch_generation == generation).unwrap_or_default();
@@ -97,6 +108,8 @@ impl ApplyContext<'_> {
         if batch.sequence != last.batch_sequence + 1 {
             return outcome(CasResult::Conflict, 0);
         }
+
+        // All writes get one version, above that of each written key and of every deleted one.
         let mut highest = driver.tombstones.as_ref().map_or(0, |tombstones| tombstones.highest_version);
         for write in &batch.writes {
             let current = self.tables.register_version(name, write.key());
@@ -106,10 +119,15 @@ impl ApplyContext<'_> {
             highest = highest.max(current);
         }
         let version = highest + 1;
+
+        // The size limits are the last check. Nothing after them fails, so the batch is atomic.
         let mut scope = self.tables.resize_scope(&driver, &writes)?;
-        (scope.batch_generation, scope.batch_sequence) = (generation, batch.sequence);
-        (scope.batch_sha256, scope.batch_version) = (hash, version);
+        scope.batch_generation = generation;
+        scope.batch_sequence = batch.sequence;
+        scope.batch_sha256 = hash;
+        scope.batch_version = version;
         driver.scope = Some(scope);
+
         for (key, value) in writes {
             let id = RegisterKey { scope: name.into(), key: key.into() };
             if let Some(value) = value {
@@ -132,6 +150,7 @@ impl ApplyContext<'_> {
             }
             self.changes.push(Change::Register { scope: name.to_owned(), key: key.to_owned() });
         }
+
         self.put_driver(driver);
         outcome(CasResult::Ok, version)
     }
@@ -142,6 +161,7 @@ impl ApplyContext<'_> {
         let version = self.tables.register_version(scope, key);
         let generation = driver.generation;
         let outcome = |result, version| Ok(Outcome::Cas { result, version, generation });
+
         if !driver.is_current(delete.generation, &delete.token_sha256) {
             return outcome(CasResult::Fenced, version);
         }
@@ -152,10 +172,12 @@ impl ApplyContext<'_> {
         if version != delete.expected_version && !mutant!("delete-without-version") {
             return outcome(CasResult::Conflict, version);
         }
+
         let mut driver = DriverRecord::clone(&driver);
         if driver.scope.is_some() {
             driver.scope = Some(self.tables.resize_scope(&driver, &[(key, None)])?);
         }
+
         self.tables.registers.remove(&RegisterKey { scope: scope.as_str().into(), key: key.as_str().into() });
         self.changes.push(Change::Register { scope: scope.clone(), key: key.clone() });
         let version = driver.tombstones.get_or_insert_default().insert(key, version, generation);

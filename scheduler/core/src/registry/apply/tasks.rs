@@ -23,6 +23,7 @@ impl ApplyContext<'_> {
     pub(super) fn launch(&mut self, launch: &Launch) -> Result<Outcome, RejectReason> {
         let framework = FrameworkId::from(launch.framework_id.as_str());
         let agent = AgentId::from(launch.agent_id.as_str());
+
         let mut results = Vec::with_capacity(launch.tasks.len());
         let mut parsed = ParsedResources::default();
         let of_same_group =
@@ -45,7 +46,9 @@ impl ApplyContext<'_> {
         agent: &AgentId,
         group: &[LaunchItem],
     ) -> Vec<Result<u64, RejectReason>> {
-        let (before, changes) = (self.tables.clone(), self.changes.len());
+        // The tables share their structure, so this copy for a rollback is cheap.
+        let before = self.tables.clone();
+        let changes = self.changes.len();
         let mut launched = Vec::new();
         for item in group {
             match self.launch_one(framework, agent, item) {
@@ -57,6 +60,7 @@ impl ApplyContext<'_> {
                 }
             }
         }
+
         let first = launched.first().map_or(0, |(_, launch_seq)| *launch_seq);
         for (item, _) in &launched {
             let task: TaskId = ids::from_wire(item.task.as_ref().and_then(|task| task.task_id.as_ref()));
@@ -65,6 +69,7 @@ impl ApplyContext<'_> {
                 self.put_task(&key, Some(TaskRecord { group_seq: first, ..record }));
             }
         }
+
         launched.into_iter().map(|(_, launch_seq)| Ok(launch_seq)).collect()
     }
 
@@ -87,12 +92,14 @@ impl ApplyContext<'_> {
     ) -> Result<u64, RejectReason> {
         let CheckedLaunch { key, agent_id, task, launch_seq, needs } =
             self.check_launch(framework, agent_id, item, parsed)?;
+
         let client = (key.framework.clone(), role_of(&task.resources));
         let row = Arc::new(TaskRow::launched(key, agent_id, launch_seq, &task, item));
         if let Some(agent) = self.tables.agents.get_mut(&row.agent) {
             // Not reported as an agent change, because this field is not externally visible.
             Arc::make_mut(agent).launch_seq = launch_seq;
         }
+
         self.add_executor(&row, item.executor.as_ref());
         self.changes.push(Change::Task(row.key()));
         self.tables.add_task(row, &client, &needs);
@@ -112,6 +119,7 @@ impl ApplyContext<'_> {
                 None => RejectReason::UnknownFramework,
             });
         };
+
         let known = self.tables.agents.get_key_value(agent_id);
         let (agent_id, agent) = known.ok_or(RejectReason::UnknownAgent)?;
         if !self.tables.is_agent_connected(agent) {
@@ -120,6 +128,7 @@ impl ApplyContext<'_> {
         if agent.is_draining() {
             return Err(RejectReason::AgentDraining);
         }
+
         let task = item.task.as_ref().ok_or(RejectReason::Malformed)?;
         let named = task.task_id.as_ref().is_some_and(|id| !id.value().is_empty());
         let ours = task.framework_id.as_ref().is_some_and(|id| id.value() == framework.as_str());
@@ -132,10 +141,12 @@ impl ApplyContext<'_> {
         if !named || !ours || !here {
             return Err(RejectReason::Malformed);
         }
+
         let key = TaskKey { framework: framework.clone(), task: ids::from_wire(task.task_id.as_ref()) };
         if self.tables.tasks.contains_key(&key) {
             return Err(RejectReason::TaskExists);
         }
+
         let total = parsed.agent_total.get_or_insert_with(|| amounts::unallocated(agent.total()));
         let executor = item.executor.as_ref();
         let fits = match self.tables.charges.get(agent_id) {
@@ -145,7 +156,9 @@ impl ApplyContext<'_> {
         if !fits {
             return Err(RejectReason::InsufficientResources);
         }
-        let (agent_id, launch_seq) = (agent_id.clone(), agent.launch_seq + 1);
+
+        let agent_id = agent_id.clone();
+        let launch_seq = agent.launch_seq + 1;
         Ok(CheckedLaunch { key, agent_id, task: as_staging(task), launch_seq, needs })
     }
 
@@ -192,7 +205,7 @@ impl ApplyContext<'_> {
     pub(super) fn put_row(&mut self, key: &TaskKey, new: Option<Arc<TaskRow>>) {
         let ends = new.as_ref().is_none_or(|row| !row.is_charged());
         let old = self.tables.put_row(key, new);
-        if let Some(old) = old.filter(|_| ends) {
+        if ends && let Some(old) = old {
             self.release_unstarted(&old);
         }
         self.changes.push(Change::Task(key.clone()));
@@ -222,6 +235,7 @@ fn as_staging(task: &v1::Task) -> Cow<'_, v1::Task> {
     if task.state == Some(TaskState::TaskStaging as i32) && task.statuses.is_empty() && !forwarded {
         return Cow::Borrowed(task);
     }
+
     Cow::Owned(v1::Task {
         state: Some(TaskState::TaskStaging as i32),
         statuses: Vec::new(),
@@ -265,6 +279,7 @@ impl Registry {
             old.and_then(unreachable_key),
             new.and_then(|row| unreachable_key(row)),
         );
+
         if let Some(row) = old.filter(|old| new.is_none_or(|new| new.agent != old.agent))
             && let Some(rows) = self.tasks_by_agent.get_mut(&row.agent)
         {
@@ -273,6 +288,7 @@ impl Registry {
                 self.tasks_by_agent.remove(&row.agent);
             }
         }
+
         let Some(row) = new else { return };
         match self.tasks_by_agent.get_mut(&row.agent) {
             Some(rows) => drop(rows.insert(row.key(), row.clone())),
@@ -294,21 +310,26 @@ impl Registry {
             },
             |old| old.key(),
         );
+
         let agent = record.task.as_ref().and_then(|task| task.agent_id.as_ref()).map_or("", |id| id.value());
         let same = old.filter(|old| old.agent == *agent).map(|old| old.agent_id());
         let known = || self.agents.get_key_value(agent).map(|(known, _)| known.clone());
         let agent = same.or_else(known).unwrap_or_else(|| AgentId::from(agent));
+
         TaskRow::pack(key, agent, record)
     }
 
     fn move_charge(&mut self, old: Option<&TaskRow>, new: Option<&TaskRow>) {
-        let (old, new) = (old.filter(|row| row.is_charged()), new.filter(|row| row.is_charged()));
-        if let (Some(old), Some(new)) = (old, new)
+        let old = old.filter(|row| row.is_charged());
+        let new = new.filter(|row| row.is_charged());
+        if let Some(old) = old
+            && let Some(new) = new
             && old.agent == new.agent
             && old.resources().eq(new.resources())
         {
             return;
         }
+
         if let Some(old) = old {
             self.release_charge(old);
         }
@@ -394,6 +415,7 @@ fn update_index<K: Ord + Clone>(index: &mut OrdSet<K>, old: Option<K>, new: Opti
     if old == new {
         return;
     }
+
     if let Some(old) = old {
         index.remove(&old);
     }

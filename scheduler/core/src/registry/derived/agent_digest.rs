@@ -17,6 +17,7 @@ impl Registry {
         if agent.unreachable_ms.is_some() || !agent.orphaned.is_empty() {
             return None;
         }
+
         let mut hasher = StateDigest::new(AgentFacts {
             boot_id: &agent.boot_id,
             version: &agent.version,
@@ -24,6 +25,7 @@ impl Registry {
             info: agent.info.as_ref()?,
             resources_version: agent.resources_version,
         });
+
         for row in self.rows_on(id) {
             let key = &row.key;
             if row.unreachable_wall_ms.is_some() || self.is_orphan(key) {
@@ -37,12 +39,14 @@ impl Registry {
                 uuid: &row.status_uuid(),
             });
         }
+
         for (key, executor) in self.executors_on(id) {
             if !executor.confirmed || !self.frameworks.contains_key(&key.framework) {
                 return None;
             }
             hasher.executor(key.framework.as_str(), key.executor.as_str());
         }
+
         Some(hasher.digest())
     }
 }

@@ -64,11 +64,13 @@ impl Registry {
             Some(record) => self.agents.insert(id.clone(), record.clone()),
             None => self.agents.remove(id),
         };
-        if let (Some(old), Some(new)) = (&old, &new)
+        if let Some(old) = &old
+            && let Some(new) = &new
             && has_same_index_keys(old, new)
         {
             return;
         }
+
         if let Some(old) = old {
             self.agent_index.remove(id, &old);
         }

@@ -114,6 +114,7 @@ impl AgentCharges {
         if !free.covers(needs) {
             return false;
         }
+
         let Some(info) = executor else { return true };
         let executor: ExecutorId = ids::from_wire(info.executor_id.as_ref());
         self.holds_executor(framework, &executor)
@@ -121,31 +122,34 @@ impl AgentCharges {
     }
 
     pub(in crate::registry) fn add(&mut self, client: &Client, amounts: &Resources) {
-        if !amounts.is_empty() {
-            match self.by_client.get_mut(client) {
-                Some(held) => *held += amounts,
-                None => {
-                    // Tasks on one agent often have equal sizes and there are very many of these amounts, so equal ones
-                    // share storage. Only a few are compared, however many frameworks the agent has. Volumes are
-                    // excluded: they compare equal regardless of their mount path, and each framework must see its own.
-                    let plain = amounts.iter().all(|(identity, _)| identity.disk().is_none());
-                    let mut known =
-                        self.by_client.values().take(if plain { MAX_SHARING_CANDIDATES } else { 0 });
-                    let same = known.find(|held| *held == amounts);
-                    self.by_client.insert(client.clone(), same.unwrap_or(amounts).clone());
-                }
-            }
-            // Scalars cannot overlap. Their sum is exact unless it saturates.
-            if amounts.iter().all(|(_, amount)| matches!(amount, Amount::Scalar(_))) {
-                self.total += amounts;
-                self.overlaps |=
-                    self.total.iter().any(|(_, sum)| matches!(sum, Amount::Scalar(Millis(i64::MAX))));
-                return;
-            }
-            let sum = self.total.clone() + amounts;
-            self.overlaps |= sum.saturating_sub(amounts) != self.total;
-            self.total = sum;
+        if amounts.is_empty() {
+            return;
         }
+
+        match self.by_client.get_mut(client) {
+            Some(held) => *held += amounts,
+            None => {
+                // Tasks on one agent often have equal sizes and there are very many of these amounts, so equal ones
+                // share storage. Only a few are compared, however many frameworks the agent has. Volumes are
+                // excluded: they compare equal regardless of their mount path, and each framework must see its own.
+                let plain = amounts.iter().all(|(identity, _)| identity.disk().is_none());
+                let mut known = self.by_client.values().take(if plain { MAX_SHARING_CANDIDATES } else { 0 });
+                let same = known.find(|held| *held == amounts);
+                self.by_client.insert(client.clone(), same.unwrap_or(amounts).clone());
+            }
+        }
+
+        // Scalars cannot overlap. Their sum is exact unless it saturates.
+        if amounts.iter().all(|(_, amount)| matches!(amount, Amount::Scalar(_))) {
+            self.total += amounts;
+            self.overlaps |=
+                self.total.iter().any(|(_, sum)| matches!(sum, Amount::Scalar(Millis(i64::MAX))));
+            return;
+        }
+
+        let sum = self.total.clone() + amounts;
+        self.overlaps |= sum.saturating_sub(amounts) != self.total;
+        self.total = sum;
     }
 
     fn subtract(&mut self, client: &Client, amounts: &Resources) {

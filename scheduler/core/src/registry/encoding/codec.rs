@@ -150,6 +150,7 @@ pub fn decode_envelope(mut bytes: Bytes) -> Result<Envelope, CodecError> {
     }
     let body = bytes.split_off(4);
     check_format(&bytes)?;
+
     let envelope = Envelope::decode(body).map_err(|source| CodecError::BadEnvelope { source })?;
     if envelope.operation.is_none() {
         return Err(CodecError::UnknownOperation);
@@ -167,6 +168,7 @@ impl Registry {
         writer.write_bytes(MAGIC)?;
         writer.write_bytes(&FORMAT.to_be_bytes())?;
         writer.write_record(kind::META, &self.meta())?;
+
         writer.write_records(kind::AGENT, self.agents.values())?;
         for (agent_id, at_ms) in &self.gone_agents {
             writer.write_record(
@@ -195,6 +197,7 @@ impl Registry {
         writer.write_records(kind::USER, self.security.users.values())?;
         writer.write_records(kind::HOST, self.security.hosts.values())?;
         writer.write_records(kind::SECRET, self.security.secrets.values())?;
+
         let hash = StateHash::compute(self).digest();
         let state_hash_version = STATE_HASH_VERSION;
         writer.write_record(
@@ -233,13 +236,16 @@ impl Registry {
         if magic != *MAGIC {
             return Err(CodecError::BadMagic);
         }
+
         let mut format = [0; 4];
         reader.read_exact(&mut format, "its format number")?;
         check_format(&format)?;
+
         let mut registry = Self::default();
         let mut declared = None;
         let mut records = 0;
-        let (mut tasks, mut body) = (TaskLoader::default(), Vec::new());
+        let mut tasks = TaskLoader::default();
+        let mut body = Vec::new();
         loop {
             let offset = reader.offset;
             let mut kind = [0];
@@ -247,6 +253,7 @@ impl Registry {
             if kind[0] == TRAILER {
                 break;
             }
+
             reader.read_body(&mut body)?;
             let restored = match kind[0] {
                 kind::TASK => tasks.add(&mut registry, &body).map_err(Some),
@@ -258,6 +265,7 @@ impl Registry {
             })?;
             records += 1;
         }
+
         reader.read_trailer(records)?;
         registry.check_hash(declared)?;
         tasks.finish(&mut registry);
@@ -273,6 +281,7 @@ impl Registry {
                 decoded.map_err(|source| CodecError::BadTask { task: row.key.to_string(), source })
             });
         };
+
         let found = StateHash::compute(self).digest();
         if found == declared { Ok(()) } else { Err(CodecError::WrongStateHash { declared, found }) }
     }
@@ -296,8 +305,12 @@ impl Registry {
                 self.consistency_checks = meta.consistency_checks;
                 self.generation_floor = meta.generation_floor;
                 self.security.settings = Arc::new(meta.security.unwrap_or_default());
-                let hash = meta.state_hash.filter(|_| meta.state_hash_version == STATE_HASH_VERSION);
-                *declared = hash.as_deref().and_then(StateDigest::from_slice);
+                *declared = match meta.state_hash {
+                    Some(hash) if meta.state_hash_version == STATE_HASH_VERSION => {
+                        StateDigest::from_slice(&hash)
+                    }
+                    _ => None,
+                };
             }
             kind::AGENT => {
                 let record = AgentRecord::decode(body)?;
@@ -405,6 +418,7 @@ impl Writer<'_> {
         let length = u32::try_from(body.len()).map_err(|_| {
             io::Error::new(io::ErrorKind::InvalidData, "cannot write a record larger than 4 GiB")
         })?;
+
         self.write_bytes(&[kind])?;
         self.write_bytes(&length.to_be_bytes())?;
         self.write_bytes(body)?;
@@ -456,12 +470,14 @@ impl Reader<'_> {
         let mut length = [0; 4];
         self.read_exact(&mut length, what)?;
         let length = u64::from(u32::from_be_bytes(length));
+
         body.clear();
         let read = (&mut *self.input).take(length).read_to_end(body);
         let read = read.map_err(|source| self.map_io_error(source, what))?;
         if read as u64 != length {
             return Err(CodecError::Truncated { what, offset: self.offset + read as u64 });
         }
+
         self.hash.update(body);
         self.offset += length;
         Ok(())
@@ -471,6 +487,8 @@ impl Reader<'_> {
         let mut count = [0; 8];
         self.read_exact(&mut count, "its trailer")?;
         let declared = u64::from_be_bytes(count);
+
+        // The checksum covers everything before itself, so it is computed before it is read.
         let expected: [u8; 32] = self.hash.clone().finalize().into();
         let length = self.offset;
         let mut hash = [0; 32];
@@ -481,6 +499,7 @@ impl Reader<'_> {
         if declared != records {
             return Err(CodecError::WrongCount { declared, found: records });
         }
+
         let mut extra = [0];
         match self.input.read(&mut extra) {
             Ok(0) => Ok(()),

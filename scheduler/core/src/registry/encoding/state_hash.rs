@@ -69,7 +69,9 @@ impl StateHash {
     /// Updates the hash to that of `registry`, which is usually a later state but may be any.
     pub fn advance(&mut self, registry: &Registry) {
         let before = std::mem::replace(&mut self.compute, registry.clone());
-        let (old, new) = (&before, registry);
+        let old = &before;
+        let new = registry;
+
         let mut rows = RowHasher { sum: &mut self.sum, buffer: Vec::new() };
         rows.records(kind::AGENT, &old.agents, &new.agents);
         rows.records(kind::FRAMEWORK, &old.frameworks, &new.frameworks);
@@ -106,6 +108,7 @@ impl StateHash {
         for lane in self.sum.0 {
             hash.update(lane.to_be_bytes());
         }
+
         let mut add_field = |bytes: Vec<u8>| {
             hash.update((bytes.len() as u64).to_be_bytes());
             hash.update(bytes);
@@ -115,6 +118,7 @@ impl StateHash {
         for record in &self.compute.completed_frameworks {
             add_field(record.encode_to_vec());
         }
+
         StateDigest(hash.finalize().into())
     }
 }
@@ -152,6 +156,7 @@ impl RowHasher<'_> {
         self.buffer.push(kind);
         row.encode_into(&mut self.buffer);
         let hash: [u8; 32] = Sha256::digest(&self.buffer).into();
+
         let mut lanes = [0; LANES];
         for (lane, bytes) in lanes.iter_mut().zip(hash.chunks_exact(8)) {
             *lane = bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
@@ -228,14 +233,17 @@ impl RowHasher<'_> {
         if old.ptr_eq(new) {
             return;
         }
+
         let same = |row: &&Arc<TaskRow>, other: &&Arc<TaskRow>| Arc::ptr_eq(row, other) || row == other;
         let evicted = new.front().and_then(|first| old.iter().position(|row| same(&row, &first)));
         let evicted = evicted.unwrap_or(old.len());
         let kept = old.iter().skip(evicted).zip(new).take_while(|(row, other)| same(row, other)).count();
-        old.iter()
-            .take(evicted)
-            .chain(old.iter().skip(evicted + kept))
-            .for_each(|row| self.remove(kind::HISTORY, row.as_ref()));
-        new.iter().skip(kept).for_each(|row| self.add(kind::HISTORY, row.as_ref()));
+
+        for row in old.iter().take(evicted).chain(old.iter().skip(evicted + kept)) {
+            self.remove(kind::HISTORY, row.as_ref());
+        }
+        for row in new.iter().skip(kept) {
+            self.add(kind::HISTORY, row.as_ref());
+        }
     }
 }

@@ -41,6 +41,7 @@ impl TaskLoader {
             registry.unreachable.extend(rows.iter().filter_map(|row| unreachable_key(row)));
             let index = rows.iter().map(|row| (row.key(), row.clone())).collect();
             registry.tasks_by_agent.insert(agent.clone(), index);
+
             registry.update_charges(agent, |charges| {
                 for row in rows.iter().filter(|row| row.is_charged()) {
                     if sizes.len() >= MAX_CACHED_SIZES {
