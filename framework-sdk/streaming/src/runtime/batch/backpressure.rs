@@ -24,21 +24,28 @@ use crate::storage::register::BatchStats;
 /// slow.
 pub(crate) fn next_limit(job: &Job, limit: u64, batches: &[BatchStats]) -> u64 {
     let pressure = &job.back_pressure;
-    let (low, high) = (pressure.min_records, job.batch.max_records);
+    let low = pressure.min_records;
+    let high = job.batch.max_records;
     if !pressure.enabled {
         return high;
     }
+
     let limit = limit.clamp(low, high);
     let Some((last, before)) = batches.split_last() else { return limit };
     let target_ms = u64::try_from(pressure.target.as_millis()).unwrap_or(u64::MAX).max(1);
+
     // A batch is planned while the previous one runs, so its size may lag the limit by one growth step.
     let is_full = |batch: &BatchStats| batch.records.saturating_mul(4) >= limit.saturating_mul(3);
     if last.records == 0 || (!is_full(last) && last.ms <= target_ms) {
         return limit;
     }
-    let (now, target) = (limit as f64, target_ms as f64);
+
+    let now = limit as f64;
+    let target = target_ms as f64;
     let took = |batch: &BatchStats| batch.ms.max(1) as f64;
     let fits = |batch: &BatchStats| batch.records as f64 * target / took(batch);
+
+    // The time by which the batches have overrun the target, capped at one target.
     let behind =
         batches.iter().fold(0.0, |behind: f64, batch| (behind + batch.ms as f64 - target).clamp(0.0, target));
     let trend = before.last().filter(|batch| is_full(batch)).map_or(0.0, |batch| fits(last) - fits(batch));
@@ -46,6 +53,7 @@ pub(crate) fn next_limit(job: &Job, limit: u64, batches: &[BatchStats]) -> u64 {
         - pressure.proportional * (now - fits(last))
         - pressure.integral * behind * last.records as f64 / took(last)
         + pressure.derivative * trend;
+
     // Round away from the current limit, so that small limits can change: 3 grows to 4.
     let wanted = if wanted > now { wanted.ceil() } else { wanted.floor() };
     (wanted as u64).clamp(limit / 2, limit.saturating_mul(5).div_ceil(4)).clamp(low, high)

@@ -31,14 +31,19 @@ pub(crate) fn validate_results(plan: &Plan, results: &[SlotResult]) -> Result<()
     let inconsistent = |detail: String| Err(Inconsistent { batch: plan.batch, detail });
     let hash = plan.hash();
     let mut seen = BTreeSet::new();
+
     for result in results {
         if result.batch != plan.batch || result.plan_hash != hash {
             return inconsistent(format!("slot {} returned a result for a different plan", result.slot));
         }
+
         let ranges = usize::try_from(result.slot).ok().and_then(|slot| plan.slots.get(slot));
-        let Some(ranges) = ranges.filter(|_| seen.insert(result.slot)) else {
-            return inconsistent(format!("slot {} is unknown or has two results", result.slot));
+        let is_first_result = seen.insert(result.slot);
+        let ranges = match ranges {
+            Some(ranges) if is_first_result => ranges,
+            _ => return inconsistent(format!("slot {} is unknown or has two results", result.slot)),
         };
+
         let planned: u64 = ranges.iter().map(|range| range.records).sum();
         if result.records + result.absent != planned {
             return inconsistent(format!(
@@ -47,6 +52,7 @@ pub(crate) fn validate_results(plan: &Plan, results: &[SlotResult]) -> Result<()
             ));
         }
     }
+
     if seen.len() != plan.slots.len() {
         return inconsistent(format!("{} of {} slots returned a result", seen.len(), plan.slots.len()));
     }
@@ -77,6 +83,7 @@ pub(crate) fn next_register(
         return Err(inconsistent("the plan's batch number is out of sequence"));
     }
     validate_results(plan, &outcome.results)?;
+
     let mut updated = register.clone();
     let committed = &mut updated.committed;
     committed.batch = plan.batch;
@@ -92,6 +99,7 @@ pub(crate) fn next_register(
         .filter_map(|result| result.output.clone())
         .chain(outcome.closed_output)
         .collect();
+
     let totals = &mut updated.totals;
     for result in &outcome.results {
         totals.records += result.records;
@@ -102,6 +110,7 @@ pub(crate) fn next_register(
     totals.windows_closed += outcome.windows_closed;
     totals.output_rows += updated.committed.outputs.iter().map(|file| file.rows).sum::<u64>();
     totals.output_files += updated.committed.outputs.len() as u64;
+
     updated.published = false;
     updated.finished = plan.end_of_input;
     updated.plan = if plan.end_of_input { None } else { next };

@@ -86,7 +86,10 @@ impl DeadLetters {
         if self.lines.is_empty() {
             return Ok(());
         }
-        let (dir, staging) = (job.checkpoint.dead_letter_dir(), job.checkpoint.state_dir());
+
+        let dir = job.checkpoint.dead_letter_dir();
+        let staging = job.checkpoint.state_dir();
+
         // A backup can hold the files of batches after its register, which the restored job plans differently.
         let restores = task.generation / GENERATIONS_PER_RESTORE;
         let suffix = if restores > 0 && job.checkpoint.is_in_cluster() {
@@ -101,10 +104,13 @@ impl DeadLetters {
 
         let target = dir.path.join(name);
         disk.create_dir(&dir.path)?;
+
         // Stage in the state directory, where orphans are swept.
         let name = names::unique(task.batch, task.generation, "letters");
         disk.write_new(&staging, &name, &self.lines)?;
         let staged = staging.path.join(name);
+
+        // The first attempt of a slot wins.
         match disk.link_new(&staged, &target) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 return Err(FileFault::io("publish", &target)(error));

@@ -27,7 +27,9 @@ impl SlotRunner {
             .with_total_check(!task.legacy && !has_filter);
         let fail =
             |offset, error: &dyn Display| source_failure(bad_record(source, &range.file, offset, error));
-        let (mut found, mut ignored) = (0, 0);
+
+        let mut found = 0;
+        let mut ignored = 0;
         while let Some(record) = decoder.next() {
             found += 1;
             let processed = match record.decoded {
@@ -44,12 +46,14 @@ impl SlotRunner {
                     continue;
                 }
             };
+
             if let Err(error) = processed {
                 self.handle_bad_record(&range.file, record.offset, error, record.text, progress)
                     .map_err(|error| fail(record.offset, &error))?;
             }
             self.check_output_size(progress)?;
         }
+
         if found != range.records {
             let detail = format!(
                 "{} records planned, {found} found; if `quote`, `escape` or `delimiter` was changed since, \
@@ -58,6 +62,7 @@ impl SlotRunner {
             );
             return Err(source_failure(SourceError::Changed { file: range.file.clone(), detail }));
         }
+
         decoder.merge_absent(&mut progress.absent_columns);
         Ok(found - ignored)
     }

@@ -41,6 +41,7 @@ impl SlotRunner {
         let Some(decoder) = self.new_message_decoder() else { return Ok(0) };
         let decoder = decoder.with_legacy(task.legacy);
         let skip_tombstones = matches!(&self.job.source.input, Input::Kafka(topic) if topic.skip_tombstones);
+
         let mut newest_ms = None;
         for message in messages {
             progress.bytes += message.bytes();
@@ -48,14 +49,17 @@ impl SlotRunner {
                 progress.filtered += 1;
                 continue;
             }
+
             let decoded = decoder.decode(message).map_err(decode_error).and_then(|row| {
                 let event_ms = row.event_ms;
                 self.process_row(row, task, progress)?;
                 newest_ms = newest_ms.max(event_ms);
                 Ok(())
             });
+
             if let Err(error) = decoded {
-                let (partition, offset) = (range.file.clone(), message.offset);
+                let partition = range.file.clone();
+                let offset = message.offset;
                 let hint = if message.is_tombstone() {
                     "; it is a tombstone: set `source.skip_tombstones`"
                 } else {
@@ -69,8 +73,10 @@ impl SlotRunner {
                     })
                     .map_err(source_failure)?;
             }
+
             self.check_output_size(progress)?;
         }
+
         decoder.merge_absent(&mut progress.absent_columns);
         if let Some(newest_ms) = newest_ms {
             let latest_ms = progress.newest_ms.entry(range.file.clone()).or_insert(newest_ms);
@@ -87,6 +93,7 @@ impl SlotRunner {
     ) -> Result<(), CheckError> {
         self.pipeline.refresh().map_err(|error| CheckError::Unavailable(error.message))?;
         let Some(decoder) = self.new_message_decoder() else { return Ok(()) };
+
         let limits = match &self.job.sink.target {
             SinkTarget::Kafka(target) => Some(MessageLimits::new(target)),
             _ => None,
@@ -95,6 +102,7 @@ impl SlotRunner {
         let mut progress = SlotProgress::default();
         // Only size limits depend on the encoding.
         progress.discards_output = limits.is_none() && !self.fans_out;
+
         for (index, record) in records.enumerate() {
             let bad = |reason: String| CheckError::BadRecord { index, reason };
             let start = progress.output.text.len();
@@ -102,6 +110,7 @@ impl SlotRunner {
                 decoder.decode(&Message::from_line(0, record)).map_err(|error| bad(error.to_string()))?;
             self.process_row(row, &task, &mut progress).map_err(|error| bad(error.to_string()))?;
             self.check_output_size(&progress).map_err(|failure| bad(failure.message))?;
+
             if let Some(limits) = &limits
                 && let Some(reason) = progress.output.text[start..]
                     .lines()

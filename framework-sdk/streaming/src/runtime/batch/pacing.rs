@@ -52,12 +52,15 @@ impl Pacer {
         if job.has_max_records() || plan.records < job.back_pressure.min_records {
             return;
         }
+
         let default = job.batch.max_records;
         // Half of an executor is left for its code, buffers and lookup tables. It runs one slot per whole CPU.
         let concurrent_slots = (job.executors.cpus as u64).clamp(1, job.slots.into());
         let budget_bytes = (job.executors.mem_mib << 19) / concurrent_slots * u64::from(job.slots);
+
         let per_record = |result: &SlotResult| result.memory_bytes.div_ceil(result.records.max(1));
         let used_bytes = results.iter().map(per_record).max().unwrap_or(0);
+
         // Executors of release 0.1.0 report no memory, and need several times as much for a group.
         let is_released = results.iter().any(|result| result.memory_bytes == 0 && result.delta.is_some());
         let mut limit = default;
@@ -70,9 +73,11 @@ impl Pacer {
                 limit = limit
                     .min((plan.records as f64 * job.back_pressure.target.div_duration_f64(elapsed)) as u64);
             }
+
             // The watermark advances between batches. Whole multiples add no boundary, and so no late record.
             limit = (limit / default).max(1) * default;
         }
+
         self.max_records =
             Some(limit.min(budget_bytes / used_bytes.max(1)).max(job.back_pressure.min_records));
     }
@@ -103,18 +108,21 @@ fn estimate_record_bytes(job: &Job, input_bytes: u64) -> u64 {
             job.output_columns().iter().map(|column| column.name.len() as u64 + VALUE_BYTES).sum();
         return 2 * (input_bytes + fields);
     };
+
     let windows = match aggregate.window {
         Window::Hopping { size_ms: size, every_ms: every, .. } | Window::Calendar { size, every, .. } => {
             size.unsigned_abs().div_ceil(every.unsigned_abs())
         }
         Window::Tumbling { .. } | Window::Session { .. } | Window::Running { .. } => 1,
     };
+
     let value_bytes = |value: &AggregateValue| match value.function {
         AggregateFunction::CountDistinct => 14 * VALUE_BYTES,
         AggregateFunction::Sum | AggregateFunction::Avg if value.output == Type::Float => 7 * VALUE_BYTES,
         AggregateFunction::First | AggregateFunction::Last => 3 * VALUE_BYTES,
         _ => VALUE_BYTES,
     };
+
     windows * (2 * input_bytes + GROUP_BYTES + aggregate.values.iter().map(value_bytes).sum::<u64>())
 }
 

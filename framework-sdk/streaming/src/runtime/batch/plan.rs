@@ -18,6 +18,7 @@ pub(crate) fn plan_next(
     if records == 0 && !end_of_input && !scan.must_commit {
         return None;
     }
+
     let after: Position = scan.chunks.iter().map(|chunk| (chunk.file.clone(), chunk.after.clone())).collect();
     let slots = u64::from(slots).min(records);
     let bounds = |slot: u64| (slot * records / slots, (slot + 1) * records / slots);
@@ -47,6 +48,7 @@ fn slot_ranges(chunks: &[Chunk], (first, last): (u64, u64)) -> SlotRanges {
         if from == to {
             continue;
         }
+
         let offset_of = |record: u64| match record {
             0 => 0,
             _ => usize::try_from(record - 1)
@@ -55,12 +57,15 @@ fn slot_ranges(chunks: &[Chunk], (first, last): (u64, u64)) -> SlotRanges {
                 .copied()
                 .unwrap_or(chunk.data.len()),
         };
-        let (start, end) = (offset_of(from), offset_of(to));
+        let start = offset_of(from);
+        let end = offset_of(to);
+
         let mut crc = crc32fast::Hasher::new();
         crc.update(chunk.data.get(start..end.min(chunk.data.len())).unwrap_or_default());
         for block in chunk.blocks.iter().filter(|block| (start..end).contains(&block.bytes.start)) {
             crc.combine(&crc32fast::Hasher::new_with_initial_len(block.crc, block.bytes.len() as u64));
         }
+
         ranges.push(Range {
             file: chunk.file.clone(),
             start: chunk.start + start as u64,

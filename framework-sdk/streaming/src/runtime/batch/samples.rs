@@ -35,7 +35,11 @@ pub(super) fn sample_late(
     watermark_ms: Option<i64>,
     values: &[Value],
 ) -> Option<RecordSample> {
-    let watermark = format_rfc3339_ms(watermark_ms.filter(|_| number <= MAX_SAMPLES)?);
+    if number > MAX_SAMPLES {
+        return None;
+    }
+
+    let watermark = format_rfc3339_ms(watermark_ms?);
     let reason = format!("event time {} is behind the watermark {watermark}", format_rfc3339_ms(time_ms));
     let record = values.iter().map(Value::to_text).collect::<Vec<_>>().join(", ");
     Some(RecordSample::new(SampleKind::Late, &reason, &record))

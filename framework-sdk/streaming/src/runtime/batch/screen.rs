@@ -25,11 +25,16 @@ pub(crate) fn screen_output(
     limits: &MessageLimits,
     mut register: Register,
 ) -> Result<Register, PublishError> {
-    let (batch, generation) = (register.committed.batch, register.generation);
+    let batch = register.committed.batch;
+    let generation = register.generation;
     let mut dead_letters = DeadLetters::default();
     for file in register.committed.outputs.iter_mut().filter(|file| limits.may_reject(file.bytes)) {
         let mut content = read_verified(staging, &file.reference())?;
-        let (mut start, mut kept_bytes, mut rejected) = (0, 0, 0);
+
+        // Move the accepted rows to the front of the buffer.
+        let mut start = 0;
+        let mut kept_bytes = 0;
+        let mut rejected = 0;
         while let Some(length) = memchr::memchr(b'\n', &content[start..]) {
             let row = &content[start..start + length];
             if let Some(reason) = limits.rejection_reason(row) {
@@ -41,15 +46,19 @@ pub(crate) fn screen_output(
             }
             start += length + 1;
         }
+
         if rejected > 0 {
             let name = names::unique(batch, generation, "screened");
             let kept = disk.write_new(staging, &name, &content[..kept_bytes])?;
-            (file.staged, file.bytes, file.sha256) = (kept.name, kept.bytes, kept.sha256);
+            file.staged = kept.name;
+            file.bytes = kept.bytes;
+            file.sha256 = kept.sha256;
             file.rows -= rejected;
             register.totals.output_rows -= rejected;
             register.totals.bad_records += rejected;
         }
     }
+
     dead_letters.publish(
         job,
         &SlotTask { generation, batch, slot: SINK_SLOT, ..SlotTask::default() },

@@ -90,10 +90,12 @@ impl SlotRunner {
         self.pipeline
             .refresh()
             .map_err(|error| SlotFailure { message: error.message, transient: error.transient })?;
+
         for (index, range) in task.ranges.iter().enumerate() {
             let head = task.heads.get(index).copied().flatten();
             let range = &*task.locate(range);
-            let (mut at, mut records) = (range.start, 0);
+            let mut at = range.start;
+            let mut records = 0;
             while at < range.end {
                 let piece =
                     self.reader.read(range, head, &mut at).map_err(|error| read_failure(&self.job, error))?;
@@ -104,13 +106,16 @@ impl SlotRunner {
                     }
                 };
             }
+
             progress.records += records;
             progress.absent += range.records.saturating_sub(records);
         }
+
         progress
             .dead_letters
             .publish(&self.job, task, self.disk)
             .map_err(|error| SlotFailure::transient(error.to_string()))?;
+
         let mut delta = None;
         let groups = progress.groups.unwrap_or_default();
         if !groups.is_empty() {
@@ -122,10 +127,12 @@ impl SlotRunner {
             delta =
                 Some(progress.candidates.write(self.disk, &self.state_dir, &name).map_err(state_failure)?);
         }
+
         let output = self
             .sink
             .stage_encoded(task.batch, task.generation, task.slot, &progress.output)
             .map_err(|error| SlotFailure::transient(error.to_string()))?;
+
         let buffered = groups.memory_bytes() + progress.output.text.len() + progress.output.columns.bytes();
         Ok(SlotResult {
             generation: task.generation,
@@ -159,6 +166,7 @@ impl SlotRunner {
         if !self.fans_out || (bytes() as u64) < mib << 19 {
             return Ok(());
         }
+
         Err(SlotFailure::fatal(format!(
             "a slot's output exceeds half of the executor's {mib} MiB; raise `executors.mem`"
         )))
@@ -179,6 +187,7 @@ impl SlotRunner {
         if matches!(*error, RecordError::Late(_)) {
             return progress.dead_letters.add_late(file, offset, &error, text, self.job.executors.mem_mib);
         }
+
         progress.bad += 1;
         progress.samples.extend(sample_bad(progress.bad, file, offset, &error, text));
         match self.job.source.on_bad_record {
@@ -210,11 +219,13 @@ impl SlotRunner {
         if self.pipeline.is_empty() {
             return self.add_rows(std::slice::from_ref(values), event_ms, task, progress);
         }
+
         let mut rows = std::mem::take(&mut progress.rows);
         rows.clear();
         let applied =
             self.pipeline.apply(values, &mut rows).map_err(|error| RecordError::Operator(error).into());
         let added = applied.and_then(|()| self.add_rows(&rows, event_ms, task, progress));
+
         if let Some(row) = rows.pop() {
             *values = row;
         }
@@ -239,8 +250,9 @@ impl SlotRunner {
     /// Rejects rows with a value that the sink cannot write.
     fn check_writable(&self, rows: &[Vec<Value>], event_ms: Option<i64>) -> Result<(), Box<RecordError>> {
         let aggregator = self.stateful.as_ref().and_then(|stateful| stateful.aggregator.as_ref());
-        let event_time = event_ms.filter(|_| aggregator.is_some()).map(Value::Time);
+        let event_time = if aggregator.is_some() { event_ms.map(Value::Time) } else { None };
         let rejection_of = |value: &Value| rejection_reason(self.job.sink.format, value);
+
         for values in rows {
             let reason = match aggregator {
                 Some(aggregator) => aggregator
@@ -250,6 +262,7 @@ impl SlotRunner {
                     .find_map(rejection_of),
                 None => values.iter().find_map(rejection_of),
             };
+
             if let Some(reason) = reason {
                 return Err(RecordError::Unwritable(reason).into());
             }
@@ -273,12 +286,18 @@ impl SlotRunner {
         }
         // Check filtered records too, since their event time also advances the watermark.
         self.check_event_time(event_ms, task)?;
+
         match &self.stateful {
             _ if rows.is_empty() => progress.filtered += 1,
             Some(stateful) => self.add_to_state(stateful, rows, event_ms, task, progress)?,
             None if progress.discards_output => {}
-            None => rows.iter().for_each(|values| self.sink.encode(values, &mut progress.output)),
+            None => {
+                for values in rows {
+                    self.sink.encode(values, &mut progress.output);
+                }
+            }
         }
+
         progress.max_event_ms = progress.max_event_ms.max(event_ms);
         Ok(())
     }
@@ -295,6 +314,7 @@ impl SlotRunner {
         let Some(time_ms) = stateful.time_of(event_ms, task.batch_time_ms, task.watermark_ms) else {
             return Err(RecordError::NoEventTime.into());
         };
+
         let mut observed = Observed::Added;
         match &stateful.aggregator {
             Some(aggregator) if !aggregator.is_in_range(time_ms) => {
@@ -311,8 +331,13 @@ impl SlotRunner {
             _ if task.watermark_ms.is_some_and(|at| stateful.is_late(time_ms, at)) => {
                 observed = Observed::Late
             }
-            _ => rows.iter().for_each(|values| progress.candidates.push(time_ms, values)),
+            _ => {
+                for values in rows {
+                    progress.candidates.push(time_ms, values);
+                }
+            }
         }
+
         if observed == Observed::Late {
             progress.late += 1;
             progress.samples.extend(sample_late(progress.late, time_ms, task.watermark_ms, &rows[0]));
