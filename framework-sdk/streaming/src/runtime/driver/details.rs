@@ -27,6 +27,7 @@ impl DetailsWriter {
         for step in job.steps().iter().filter(|step| !settings.contains(&step.part)) {
             details.add_step(step.part, &step.text);
         }
+
         details.executors = Some(job.executors.count.into());
         details.executor_resources = format!("cpus:{};mem:{}", job.executors.cpus, job.executors.mem_mib);
         Self { details, is_loaded: false, is_saved: false, next_write: Instant::now() }
@@ -47,14 +48,18 @@ impl DetailsWriter {
             return;
         }
         self.next_write = Instant::now() + WRITE_INTERVAL;
+
+        // The samples of earlier generations come before this driver's.
         if !self.is_loaded {
             let Ok(text) = store.read_note(DETAILS_KEY).await else { return };
             let stored: StreamDetails = serde_json::from_slice(&text).unwrap_or_default();
             for sample in std::mem::replace(&mut self.details.samples, stored.samples.clone()) {
                 self.details.add_sample(sample);
             }
-            (self.is_loaded, self.is_saved) = (true, stored == self.details);
+            self.is_loaded = true;
+            self.is_saved = stored == self.details;
         }
+
         if !self.is_saved {
             let text = serde_json::to_vec(&self.details).expect("plain data always serializes to JSON");
             let written = store.note(DETAILS_KEY, text).await;

@@ -155,6 +155,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         } else {
             self.run_batches().await
         };
+
         // Unreadable state or input may be readable on another agent, but operators should still see the error.
         if let Err(error) = &result
             && (error.is_final() || matches!(error, EngineError::State(_) | EngineError::Source(_)))
@@ -368,15 +369,16 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let committed = &self.register.committed;
         let max_event_ms =
             results.iter().map(|result| result.max_event_ms).max().flatten().max(committed.max_event_ms);
-        let event_ms = watermark_event_ms(
-            &self.setup.job,
-            &batch::position_after(&self.register, &results),
-            max_event_ms,
-        );
-        let event_ms = event_ms.filter(|_| !self.extension.holds_watermark);
+        let event_ms = if self.extension.holds_watermark {
+            None
+        } else {
+            let position = batch::position_after(&self.register, &results);
+            watermark_event_ms(&self.setup.job, &position, max_event_ms)
+        };
         let watermark_ms = watermark_ms(&self.setup.job, event_ms, plan.end_of_input)
             .max(committed.watermark_ms)
             .max(self.idle_watermark_ms);
+
         let Some(mut shards) = self.shards.take() else {
             let state = StateRefs::default();
             return Ok(BatchOutcome {
@@ -387,6 +389,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 watermark_ms,
             });
         };
+
         let merger = Merger {
             sink: self.sink.clone(),
             disk: self.setup.disk,
@@ -402,21 +405,21 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
     async fn load_state(&mut self) -> Result<(), EngineError> {
         let RegisterExtension { files, planned_files, legacy, .. } = self.extension.clone();
-        match self
-            .enumerator
-            .with_files(move |enumerator| enumerator.resume(planned_files.or(files), legacy))
-            .await?
-        {
+        // The next scan starts after the stored plan, if there is one.
+        let index = planned_files.or(files);
+        match self.enumerator.with_files(move |enumerator| enumerator.resume(index, legacy)).await? {
             Some(Err(error)) if error.is_absent() => return Err(EngineError::NoState(error)),
             resumed => resumed.transpose()?,
         };
+
         let Some(operators) = StatefulOperators::new(&self.setup.job) else { return Ok(()) };
-        let (checkpoint, committed) = (self.setup.job.checkpoint.clone(), self.register.committed.clone());
-        self.shards =
-            Some(match blocking(move || ShardedState::load(operators, &checkpoint, &committed)).await? {
-                Err(StateError::File(error)) if error.is_absent() => return Err(EngineError::NoState(error)),
-                loaded => loaded?,
-            });
+        let checkpoint = self.setup.job.checkpoint.clone();
+        let committed = self.register.committed.clone();
+        let shards = match blocking(move || ShardedState::load(operators, &checkpoint, &committed)).await? {
+            Err(StateError::File(error)) if error.is_absent() => return Err(EngineError::NoState(error)),
+            loaded => loaded?,
+        };
+        self.shards = Some(shards);
         Ok(())
     }
 

@@ -110,6 +110,7 @@ impl Fleet {
             self.tasks.remove(task);
             return;
         }
+
         let running = state == TaskState::TaskRunning;
         let fresh = ExecutorTask {
             agent: agent.clone(),
@@ -119,6 +120,7 @@ impl Fleet {
             killed: false,
             is_silent: agent.is_some() && agent == self.silent_agent,
         };
+
         let executor = self.tasks.entry(task.to_owned()).or_insert(fresh);
         executor.agent = agent.or(executor.agent.take());
         if running && !executor.running {
@@ -135,6 +137,7 @@ impl Fleet {
                 executor.since_ms = now_ms;
             }
         }
+
         for task in &connected {
             let Some(executor) = self.tasks.get_mut(task) else { continue };
             executor.awaiting_connect = false;
@@ -143,6 +146,7 @@ impl Fleet {
                 self.sharing_confirmed |= self.driver_agent.as_ref() != Some(agent);
             }
         }
+
         if now_ms >= STARTUP_PERIOD_MS {
             self.driver_agent = None;
         }
@@ -252,19 +256,17 @@ impl Fleet {
     pub(super) fn take_surplus(&mut self, now_ms: u64) -> Vec<KillTarget> {
         let excess = self.working().count().saturating_sub(self.desired as usize);
         let excess_tasks: BTreeSet<String> = self.working().rev().take(excess).cloned().collect();
-        let connected = &self.connected;
-        let should_kill = |task: &String, executor: &ExecutorTask| {
-            !executor.killed
-                && (excess_tasks.contains(task)
-                    || (!connected.contains(task) && is_overdue(executor, now_ms, self.startup_timeout_ms)))
-        };
+
         let mut targets = Vec::new();
         for (task, executor) in &mut self.tasks {
-            if should_kill(task, executor) {
+            let has_timed_out =
+                !self.connected.contains(task) && is_overdue(executor, now_ms, self.startup_timeout_ms);
+            if !executor.killed && (excess_tasks.contains(task) || has_timed_out) {
                 executor.killed = true;
                 targets.push((task.clone(), executor.agent.clone()));
             }
         }
+
         targets
     }
 
@@ -291,6 +293,7 @@ impl Fleet {
     pub(super) fn launch(&mut self, now_ms: u64, agent: Option<String>) -> String {
         self.launched += 1;
         let task = format!("{}-x{}-{}", self.job, self.generation, self.launched);
+
         let executor = ExecutorTask {
             agent,
             running: false,

@@ -174,6 +174,7 @@ impl FrameworkScheduler {
             }
             self.tick().await?;
         }
+
         self.shut_down(&mut events).await;
         Ok(())
     }
@@ -193,6 +194,7 @@ impl FrameworkScheduler {
                     Duration::ZERO
                 };
                 self.launch_after.get_or_insert_with(|| Instant::now() + wait);
+
                 // Decline filters outlive a connection, so revive again.
                 self.revived = false;
                 info!(again, "subscribed");
@@ -208,12 +210,14 @@ impl FrameworkScheduler {
                     message = status.message(),
                     "executor status update"
                 );
+
                 if let Some((dir, agent)) =
                     SharedDir::from_status_message(status.message()).zip(agent.as_deref())
                 {
                     self.on_missing_dir(agent, dir).await;
                 }
                 self.fleet.on_status(self.now_ms(), &task, agent, status.state());
+
                 if was_killed(&status) {
                     let reason = status.message().to_owned();
                     // The inbox is full only if the engine is not reading it, and then no slot is running.
@@ -254,11 +258,14 @@ impl FrameworkScheduler {
                 "{dir} was replaced or emptied after this driver started"
             )));
         }
+
         let unshared = self.fleet.unshared_agents();
         let count = unshared.len();
         if count == 0 {
-            return Ok(self.shortage().filter(|_| !self.connected.executors().is_empty()));
+            let has_executors = !self.connected.executors().is_empty();
+            return Ok(if has_executors { self.shortage() } else { None });
         }
+
         let named: Vec<String> = unshared
             .take(MAX_LISTED_AGENTS)
             .map(|(agent, dir)| format!("{} on agent {agent}", dir.describe(&self.job)))
@@ -273,6 +280,7 @@ impl FrameworkScheduler {
             "executors did not find the driver's directories, which all agents must share: {}{more}; {remedy}",
             named.join(", ")
         );
+
         if self.fleet.has_no_usable_agent(now_ms) { Err(SlotFailure::fatal(text)) } else { Ok(Some(text)) }
     }
 
@@ -284,6 +292,7 @@ impl FrameworkScheduler {
         if self.fleet.unshared_agents().len() > 0 {
             return self.pool_health(now_ms).unwrap_or_else(|failure| Some(failure.message));
         }
+
         let dirs: Vec<_> =
             shared_dirs::list_shared(&self.job).iter().map(|dir| dir.describe(&self.job)).collect();
         (!dirs.is_empty())
@@ -321,15 +330,14 @@ impl FrameworkScheduler {
             self.fleet.set_desired(placement.desired_executors());
         }
         self.update_fleet(now_ms);
+
         self.connected.set_health(self.pool_health(now_ms));
         self.connected.hold.send_replace(self.describe_hold(now_ms));
         if let Input::Received(receiver) = &self.job.source.input {
             // With too few receivers, senders are rejected, so no batch exists that would report the stall.
             let too_few = (self.connected.executors().len() as u64) < receiver.copies;
-            self.stalls.set(
-                StallReason::Receivers,
-                self.describe_missing_receivers(now_ms).filter(|_| too_few).as_deref(),
-            );
+            let reason = if too_few { self.describe_missing_receivers(now_ms) } else { None };
+            self.stalls.set(StallReason::Receivers, reason.as_deref());
         }
 
         let mut surplus = if self.has_receivers() { self.fleet.take_duplicates() } else { Vec::new() };
@@ -355,6 +363,7 @@ impl FrameworkScheduler {
                 self.handle.revive(Vec::new()).await?;
             }
         }
+
         self.probe_agents().await
     }
 
@@ -387,12 +396,15 @@ impl FrameworkScheduler {
     async fn on_offers(&mut self, mut offers: Vec<v1::Offer>) -> Result<(), DriverGone> {
         let now_ms = self.now_ms();
         self.update_fleet(now_ms);
+
         let spread = self.missing_since.is_none_or(|since| since.elapsed() < SPREAD_TIMEOUT);
         // Spread over at least two agents if possible. Only one receiver can use an agent's disk.
-        let per_agent = match spread {
-            _ if self.has_receivers() => 1,
-            true => self.fleet.desired().div_ceil(2),
-            false => u32::MAX,
+        let per_agent = if self.has_receivers() {
+            1
+        } else if spread {
+            self.fleet.desired().div_ceil(2)
+        } else {
+            u32::MAX
         };
 
         let placement = DiskPlacement::of(&self.job);
@@ -404,6 +416,7 @@ impl FrameworkScheduler {
             let Some(id) = offer.id.clone() else { continue };
             let agent = offer.agent_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
             let mut remaining = Resources::from_proto(&offer.resources).unwrap_or_default();
+
             let mut tasks = Vec::new();
             while self.may_launch()
                 && self.fleet.missing(now_ms) > 0
@@ -414,12 +427,14 @@ impl FrameworkScheduler {
                 if placement.as_ref().is_some_and(|placement| !placement.accepts(&offer, running)) {
                     break;
                 }
+
                 let Some(taken) = resources::take(&remaining, &self.job.executors) else { break };
                 let Some(rest) = remaining.checked_sub(&taken) else { break };
                 remaining = rest;
                 let task = self.fleet.launch(now_ms, Some(agent.clone()));
                 tasks.push(self.task_info(&task, &offer, &taken));
             }
+
             if tasks.is_empty() {
                 let wanted = self.fleet.missing(now_ms) > 0 || !self.may_launch();
                 self.handle.decline(vec![id], Some(if wanted { 1.0 } else { REFUSE_SECONDS })).await?;
@@ -440,6 +455,7 @@ impl FrameworkScheduler {
         let mut command = environment::command("stream-executor", variables);
         environment::forward_access(&mut command);
         fail_point::forward_to_executor(self.environment.generation, &mut command);
+
         v1::TaskInfo {
             name: Some(format!("{} executor", self.job.name)),
             task_id: Some(v1::TaskId { value: Some(task.to_owned()) }),
@@ -461,6 +477,7 @@ impl FrameworkScheduler {
     async fn shut_down(&mut self, events: &mut Events) {
         self.fleet.retire();
         self.connected.stop_all("the job has finished");
+
         let mut kill_at = Some(Instant::now() + SHUTDOWN_TIMEOUT / 2);
         let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
         while !self.fleet.tasks().is_empty() && Instant::now() < deadline {

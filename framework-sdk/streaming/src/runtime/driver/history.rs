@@ -39,17 +39,20 @@ impl BatchHistory {
         if unsaved < MAX_STATS / 2 {
             return;
         }
+
         if !self.loaded {
             let Some(before) = read(store).await else { return };
             let first = stats.first().map_or(0, |first| first.batch);
             self.batches = before.into_iter().filter(|entry| entry.batch < first).collect();
             self.loaded = true;
         }
+
         let last_saved = self.batches.last().map_or(0, |last| last.batch);
         let older = &stats[..stats.len() - 1];
         self.batches.extend(older.iter().filter(|entry| entry.batch > last_saved).cloned());
         let excess = self.batches.len().saturating_sub(MAX_BATCHES);
         self.batches.drain(..excess);
+
         write(store, LAGS_KEY, self.batches.iter().map(lags_of).collect()).await;
         write(store, HISTORY_KEY, self.batches.iter().map(times_of).collect()).await;
     }
@@ -67,6 +70,7 @@ async fn read(store: &impl RegisterStore) -> Option<Vec<BatchStats>> {
     let rows = |text: Vec<u8>| serde_json::from_slice::<HistoryDocument>(&text).unwrap_or_default().batches;
     let times = rows(store.read_note(HISTORY_KEY).await.ok()?);
     let lags = rows(store.read_note(LAGS_KEY).await.ok()?);
+
     // Rows may be missing: a driver may have died between the two writes, or predate the second register.
     let lags_at = |row: &Row| match lags.binary_search_by(|other| other.first().cmp(&row.first())) {
         Ok(index) => lags[index].as_slice(),

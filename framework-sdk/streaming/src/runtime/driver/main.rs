@@ -73,6 +73,7 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
         job.name,
         environment.name
     );
+
     if let Some((key, path)) = job.relative_path() {
         error!(key, path = %path.display(), "path must be absolute");
         return Ok(EXIT_DATA);
@@ -84,8 +85,10 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
             return Ok(EXIT_DATA);
         }
     };
+
     info!(job = job.name, generation = environment.generation, "driver starting");
     Box::pin(put_leader_first(&mut environment.masters)).await?;
+
     let mut options = environment::driver_options();
     match Box::pin(memory::adjust(&job, &environment)).await {
         Ok(MemoryDecision::Run(note)) => options.note = note,
@@ -93,6 +96,7 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
         Ok(MemoryDecision::Fail(error)) => options.fatal_error = Some(error),
         Err(error) => warn!(%error, "failed to check whether the previous driver ran out of memory"),
     }
+
     super::requests::spawn_server();
     let code = Box::pin(run(&job, &environment, options)).await?;
     info!(code, "driver exiting");
@@ -118,6 +122,7 @@ pub(super) async fn run(
     let probe = FailPoint::from_env(environment.generation)?;
     let may_have_moved = options.savepoint.is_some() && !job.checkpoint.is_in_cluster();
     let publish_only = options.publish_only;
+
     let (listener, address) = listen().await?;
     let (pool_events, inbox) = pool::event_channel();
     let connected = ConnectedExecutors::default();
@@ -132,6 +137,7 @@ pub(super) async fn run(
         address: Some(address.clone()),
         options,
     });
+
     let stalls = engine.stalls();
     let lease = Lease::from_environment(environment)?.fenced(connected.suspicion_timeout.clone());
     let mut lease = pin!(keep_lease_and_report(lease, &stalls, store()?, environment.generation, probe));
@@ -159,8 +165,10 @@ pub(super) async fn run(
         }
         key => key?,
     };
+
     let admission = Admission::new(job, environment.generation, key);
     let listener = Listener::new(listener, admission, connected.clone(), pool_events.clone());
+
     // Claim first: that fences older generations, and a finished job needs no framework.
     let claimed = tokio::select! {
         claimed = engine.claim() => claimed,
@@ -177,6 +185,7 @@ pub(super) async fn run(
         }
         Err(error) => return Ok(exit_code(Err(error))),
     }
+
     if may_have_moved {
         tokio::select! {
             released = release_former_store(environment, &register, engine.register().committed.batch) => released?,
@@ -189,6 +198,7 @@ pub(super) async fn run(
             .masters(environment.masters.clone())
             .driver_token(environment.token.clone())
             .build()?;
+
     let mark = engine.register().driver.as_ref().and_then(|driver| driver.mark.clone());
     let framework =
         FrameworkScheduler::new(job, environment, mark, connected, stalls.clone(), pool_events, handle);
@@ -265,6 +275,7 @@ async fn run_with_executors(
         }
         () = &mut listening => return EXIT_FAILED,
     };
+
     if result.is_ok() {
         finished.cancel();
         tokio::select! {

@@ -43,6 +43,7 @@ impl RegisterStore for MastersRegister {
             let response = self.client.cas(REGISTER_KEY, expected, value.clone()).await;
             warn!("fail point: response lost on purpose: {response:?}");
         }
+
         loop {
             // Retrying the same bytes is idempotent: the masters recognize a write whose response was lost.
             match self.client.cas(REGISTER_KEY, expected, value.clone()).await {

@@ -39,22 +39,26 @@ pub(super) async fn adjust(job: &Job, environment: &DriverEnvironment) -> anyhow
     if environment.generation <= 1 {
         return Ok(MemoryDecision::Run(None));
     }
+
     let masters = Masters { client: Client::new(environment.masters.clone())?, environment };
     let driver = masters.read_driver().await?;
     let mut spec = driver.spec.clone().unwrap_or_default();
     let mem = mem_mib(&spec.resources);
-    if driver.generation() != environment.generation
-        || exceeded_limit_mib(&driver).is_none_or(|limit| limit < mem)
-    {
+
+    let has_run_out = driver.generation() == environment.generation
+        && exceeded_limit_mib(&driver).is_some_and(|limit| limit >= mem);
+    if !has_run_out {
         let note =
             |submitted| format!("the driver ran out of memory with {submitted} MiB and now has {mem} MiB");
         return Ok(MemoryDecision::Run(submitted_mem_mib(&spec).map(note)));
     }
+
     let agents = masters.read_agents_mib().await?;
     let raised = match next_mem_mib(job, mem, &agents) {
         Ok(raised) => raised,
         Err(exhausted) => return Ok(MemoryDecision::Fail(exhausted.to_string())),
     };
+
     // Updates are unconditional, so check once more that no operator has changed the job.
     if masters.read_driver().await?.spec == driver.spec {
         info!(from_mib = mem, to_mib = raised, "relaunching the driver with more memory");
@@ -73,7 +77,8 @@ struct Masters<'a> {
 
 impl Masters<'_> {
     async fn call(&self, kind: call::Type, call: Call) -> anyhow::Result<Response> {
-        let (call, token) = (Call { r#type: Some(kind.into()), ..call }, &self.environment.token);
+        let call = Call { r#type: Some(kind.into()), ..call };
+        let token = &self.environment.token;
         Ok(self.client.tepui_with(&call, Some(token), Instant::now() + MASTERS_TIMEOUT).await?)
     }
 
@@ -90,6 +95,7 @@ impl Masters<'_> {
         let response =
             self.client.caller().call(&request, Repeat::Idempotent, Instant::now() + MASTERS_TIMEOUT).await?;
         let response: v1::master::Response = wire::decode(MediaType::Json, &response.body)?;
+
         let agents = response.get_agents.unwrap_or_default().agents;
         anyhow::ensure!(!agents.is_empty(), "no agent has reregistered with the leader yet");
         Ok(agents.iter().map(|agent| mem_mib(&agent.total_resources)).collect())
@@ -98,7 +104,8 @@ impl Masters<'_> {
 
 /// Gives `spec` the memory that `previous` has grown to, if both were submitted with the same.
 pub(crate) fn inherit(spec: &mut DriverSpec, previous: &DriverSpec, max_mem_mib: u64) {
-    let (submitted, grown) = (mem_mib(&spec.resources), mem_mib(&previous.resources).min(max_mem_mib));
+    let submitted = mem_mib(&spec.resources);
+    let grown = mem_mib(&previous.resources).min(max_mem_mib);
     if submitted_mem_mib(previous) == Some(submitted) && grown > submitted {
         raise(spec, grown);
     }
@@ -121,6 +128,7 @@ fn next_mem_mib(job: &Job, mem_mib: u64, agents_mib: &[u64]) -> Result<u64, Memo
     // The job's executors may all be on the largest agent.
     let executors_mib = u64::from(job.executors.count) * job.executors.mem_mib;
     let available = agents_mib.iter().max().map_or(0, |mib| mib - executors_mib.min(mib / 2));
+
     let (limit, remedy) = if mem_mib >= job.driver_max_mem_mib {
         ("which is its limit", "raise `driver.max_mem`")
     } else if mem_mib >= available {
@@ -159,6 +167,7 @@ fn raise(spec: &mut DriverSpec, to_mib: u64) {
         spec.labels
             .push(v1::Label { key: Some(SUBMITTED_MEM_LABEL.to_owned()), value: Some(from_mib.to_string()) });
     }
+
     if let Some(scalar) =
         spec.resources.iter_mut().find(|r| r.name() == "mem").and_then(|r| r.scalar.as_mut())
     {

@@ -39,11 +39,11 @@ impl Merger {
         if operators.deduplicator.is_some() {
             self.deduplicate(shards, &mut results)?;
         } else {
-            results
-                .iter()
-                .filter_map(|result| result.delta.as_ref())
-                .try_for_each(|delta| shards.add(delta))?;
+            for delta in results.iter().filter_map(|result| result.delta.as_ref()) {
+                shards.add(delta)?;
+            }
         }
+
         let watermark_ms = operators.watermark_after(self.batch_time_ms, self.watermark_ms);
         let (closed_output, windows_closed) = match &operators.aggregator {
             Some(aggregator) => self.emit(aggregator, shards, watermark_ms)?,
@@ -52,6 +52,8 @@ impl Merger {
                 (Vec::new(), 0)
             }
         };
+
+        // The state is saved last, so that new bases omit the windows that have just closed.
         let state = shards.save(self.disk, self.batch, self.generation)?;
         Ok(BatchOutcome { results, state, closed_output, windows_closed, watermark_ms })
     }
@@ -84,9 +86,11 @@ impl Merger {
                 written = parts.push(row);
             }
         });
+
         let windows = shards.advance(watermark_ms, |row| selector.push(row).map_err(EngineError::from))?;
         selector.finish();
         written?;
+
         parts.stage()?;
         Ok((parts.files, windows))
     }
@@ -113,7 +117,8 @@ impl PartWriter<'_> {
     }
 
     fn stage(&mut self) -> Result<(), FileFault> {
-        let (Merger { sink, batch, generation, .. }, part) = (self.merger, self.files.len() as u32);
+        let Merger { sink, batch, generation, .. } = self.merger;
+        let part = self.files.len() as u32;
         self.files.extend(sink.stage_encoded(*batch, *generation, part, &self.rows)?);
         self.rows.text = std::mem::take(&mut self.rows).text;
         self.rows.text.clear();

@@ -126,13 +126,16 @@ impl Publisher {
     ) -> Result<(), EngineError> {
         let batch = register.committed.batch;
         let mut retry = PublishRetry::new(stalls);
+
         match self {
             Self::Files(sink) => {
                 if batch == 0 {
                     // Check that publishing works before anything is committed.
-                    let (sink, generation) = (sink.clone(), register.generation);
+                    let sink = sink.clone();
+                    let generation = register.generation;
                     blocking(move || sink.check_publishable(generation)).await??;
                 }
+
                 let files = &register.committed.outputs;
                 let (first, others) = files.split_at(files.len().min(1));
                 publish_files(sink, first).await?;
@@ -152,6 +155,7 @@ impl Publisher {
                         continue;
                     }
                 };
+
                 probe.reach(Point::MidPublish, batch).await?;
                 match loaded.apply().await {
                     Ok(()) => break,
@@ -167,6 +171,7 @@ impl Publisher {
                         continue;
                     }
                 }
+
                 probe.reach(Point::MidPublish, batch).await?;
                 match sink.commit(register).await {
                     Ok(()) => break,
@@ -194,6 +199,7 @@ impl Publisher {
                 }
             }
         }
+
         retry.finish();
         Ok(())
     }
@@ -205,6 +211,7 @@ async fn check_newest_batch(sink: FileSink, batch: u64) -> Result<(), EngineErro
     if newest <= batch {
         return Ok(());
     }
+
     let message = format!(
         "it already has batch {newest}, but the job is at batch {batch}, so the job was restored from older state; \
          move the directories after batch={batch:010} away and submit the job again, which rewrites their rows"
@@ -215,9 +222,11 @@ async fn check_newest_batch(sink: FileSink, batch: u64) -> Result<(), EngineErro
 async fn publish_files(sink: &FileSink, files: &[OutputFile]) -> Result<(), EngineError> {
     let mut publishing = JoinSet::new();
     for file in files {
-        let (sink, file) = (sink.clone(), file.clone());
+        let sink = sink.clone();
+        let file = file.clone();
         publishing.spawn_blocking(move || sink.publish(&file));
     }
+
     while let Some(published) = publishing.join_next().await {
         published.map_err(|error| EngineError::Thread(error.to_string()))??;
     }

@@ -63,6 +63,7 @@ async fn serve() -> anyhow::Result<()> {
     let registers = RegisterClient::from_environment(&driver)?;
     let receiver = RequestReceiver::new(Client::new(driver.masters.clone())?, &driver.name, &driver.token);
     let mut cache = VecDeque::new();
+
     loop {
         let messages = match Box::pin(receiver.receive()).await {
             Ok(messages) => messages,
@@ -72,6 +73,7 @@ async fn serve() -> anyhow::Result<()> {
                 continue;
             }
         };
+
         for message in messages {
             let result = Box::pin(execute_once(&message, &registers, &mut cache)).await;
             let response = RelayedMessage { body: Some(serde_json::to_vec(&result)?.into()), ..message };
@@ -90,15 +92,18 @@ async fn execute_once(
     if message.read_only() {
         return Err("a streaming driver has no read-only requests".to_owned());
     }
+
     let Request { key, command } =
         serde_json::from_slice(message.body()).map_err(|error| error.to_string())?;
     if let Some((_, result)) = cache.iter().find(|(known, _)| *known == key) {
         return result.clone();
     }
+
     let result = Box::pin(execute(command, registers)).await.map_err(|error| format!("{error:#}"));
     if let Err(error) = &result {
         warn!(error, "a request failed");
     }
+
     cache.push_front((key, result.clone()));
     cache.truncate(MAX_CACHED_RESPONSES);
     result
@@ -113,11 +118,13 @@ async fn execute(command: Command, registers: &RegisterClient) -> anyhow::Result
                 let found = Box::pin(registers.get(REGISTER_KEY)).await;
                 found.map(|found| found.value.to_vec()).map_err(|error| StoreError(error.to_string()))
             };
+
             let taken = Box::pin(savepoint::take(&job, &path, PUBLISH_TIMEOUT, read)).await?;
             Ok(format!("saved {} after batch {} to {}", job.name, taken.committed.batch, path.display()))
         }
         Command::Scale { job, count } => {
             anyhow::ensure!(!environment::driver_options().publish_only, "the job is being stopped");
+
             let mut spec = DriverSpec::default();
             environment::set(spec.command.get_or_insert_default(), environment::JOB, job);
             submit::scale(&mut spec, count)?;

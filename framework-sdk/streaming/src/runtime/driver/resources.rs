@@ -10,6 +10,7 @@ use crate::language::job::Executors;
 pub(super) fn take(offered: &Resources, executors: &Executors) -> Option<Resources> {
     let mut taken = Resources::new();
     let mem = Millis(i64::try_from(executors.mem_mib).ok()?.checked_mul(1000)?);
+
     for (name, wanted) in [("cpus", Millis::from_f64(executors.cpus)?), ("mem", mem)] {
         let mut left = wanted;
         for (identity, amount) in offered.iter() {
@@ -17,10 +18,12 @@ pub(super) fn take(offered: &Resources, executors: &Executors) -> Option<Resourc
             if identity.name() != name || identity.is_revocable() || left <= Millis::ZERO {
                 continue;
             }
+
             let part = left.min(*available);
             taken.insert(identity.clone(), Amount::Scalar(part));
             left -= part;
         }
+
         if left > Millis::ZERO {
             return None;
         }

@@ -41,7 +41,11 @@ pub(super) async fn merge(
     let Some(mut shards) = state.take_if(|shards| shards.operators().deduplicator.is_none()) else {
         return Ok(merged);
     };
-    while let Some(mut result) = results.recv().await.filter(|result| result.slot as usize == merged.len()) {
+
+    // Deltas must be merged in slot order, which is input order.
+    while let Some(mut result) = results.recv().await
+        && result.slot as usize == merged.len()
+    {
         if let Some(delta) = result.delta.take() {
             stalls.begin(StallReason::Checkpoint);
             shards = blocking(move || shards.add(&delta).map(|()| shards)).await??;
@@ -49,6 +53,7 @@ pub(super) async fn merge(
         }
         merged.push(result);
     }
+
     *state = Some(shards);
     Ok(merged)
 }

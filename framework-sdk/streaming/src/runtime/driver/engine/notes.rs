@@ -12,7 +12,9 @@ const MAX_NOTE_BYTES: usize = 400;
 
 impl<S, X, P> Engine<S, X, P> {
     pub(super) fn update_notes(&self, register: &Register, extension: &mut RegisterExtension) {
-        let (job, files) = (&self.setup.job, self.enumerator.files());
+        let job = &self.setup.job;
+        let files = self.enumerator.files();
+
         let mut notes = Vec::from_iter(late_note(job, register.totals.dropped_late));
         if let Some(columns) = extension.absent_columns.as_ref().filter(|columns| !columns.is_empty()) {
             let names = columns.iter().map(String::as_str).collect::<Vec<_>>().join("`, `");
@@ -26,7 +28,10 @@ impl<S, X, P> Engine<S, X, P> {
             job.checkpoint.cluster().and_then(|cluster| cluster.find_delay()).map(|delay| delay.describe()),
         );
         notes.extend(self.setup.options.note.clone());
-        notes.iter_mut().for_each(|note| note.truncate(note.floor_char_boundary(MAX_NOTE_BYTES)));
+        for note in &mut notes {
+            note.truncate(note.floor_char_boundary(MAX_NOTE_BYTES));
+        }
+
         extension.notes = notes;
         extension.skipped_files = files.map(|files| files.skipped_files());
         if let Ok(disks) = receiver::snapshot_disks(job) {

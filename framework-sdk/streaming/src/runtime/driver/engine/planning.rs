@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 
+use tepui_std_ext::clock::unix_time_ms;
 use tokio::time::Instant;
 use tracing::info;
 
-use super::{BatchWork, Engine, SlotExecutor, blocking, now_ms};
+use super::{BatchWork, Engine, SlotExecutor, blocking};
 use crate::connectors::source::{Scan, ScanLimits, SourceError, files};
 use crate::language::job::Input;
 use crate::operators::watermark_ms;
@@ -36,8 +37,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 scan => scan?,
             };
         self.check_source(&scan)?;
+
         self.idle_watermark_ms = self.idle_watermark(&scan);
         scan.must_commit |= self.idle_watermark_ms.is_some();
+
         let mut extension = self.extension.clone();
         self.update_notes(&self.register, &mut extension);
         let Some(plan) = self.plan(self.register.committed.batch + 1, &scan, &mut extension).await? else {
@@ -46,7 +49,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             }
             return self.mark_published().await;
         };
-        let (source, unread_bytes) = (scan.source, scan.unread_bytes);
+
+        // The plan is stored before any slot runs, so that every attempt reads the same records.
+        let source = scan.source;
+        let unread_bytes = scan.unread_bytes;
         let planned = Register { plan: Some(plan), source, unread_bytes, ..self.register.clone() };
         self.write_extended(planned, extension).await.map(drop)
     }
@@ -81,10 +87,13 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     ) -> Result<Option<Plan>, EngineError> {
         self.pacer.record_scan(scan.has_backlog);
         let job = &self.setup.job;
-        let Some(plan) = plan_next(batch, scan, job.slots, job.source.finite, now_ms()) else {
+        let Some(plan) = plan_next(batch, scan, job.slots, job.source.finite, unix_time_ms().cast_signed())
+        else {
             return Ok(None);
         };
-        let (disk, name) = (self.setup.disk, names::unique(batch, self.setup.generation, "files"));
+
+        let disk = self.setup.disk;
+        let name = names::unique(batch, self.setup.generation, "files");
         extension.planned_files =
             self.enumerator.with_files(move |files| files.save(disk, &name)).await?.transpose()?;
         Ok(Some(plan))
@@ -97,14 +106,20 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             self.active_at = Instant::now();
             return None;
         }
+
         let job = &self.setup.job;
         let timeout = job.source.event_time.as_ref()?.idle_timeout?;
         let may_have_files = self.enumerator.files().is_some() && !scan.exhausted;
         if job.source.finite || may_have_files || self.active_at.elapsed() < timeout {
             return None;
         }
-        let end_ms = self.shards.as_ref()?.latest_window_end(watermark_ms(job, Some(now_ms()), false)?);
-        end_ms.filter(|_| end_ms > self.register.committed.watermark_ms)
+
+        let end_ms = self.shards.as_ref()?.latest_window_end(watermark_ms(
+            job,
+            Some(unix_time_ms().cast_signed()),
+            false,
+        )?);
+        if end_ms > self.register.committed.watermark_ms { end_ms } else { None }
     }
 
     /// Runs the slots of a failed batch again if their files have been renamed. Otherwise returns the error.
@@ -115,26 +130,33 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         mut failure: SlotFailure,
     ) -> Result<Vec<SlotResult>, EngineError> {
         let Input::Files(dir) = self.setup.job.source.input.clone() else { return Err(failure.into()) };
+
         let mut moved = BTreeMap::new();
         for _ in 0..MAX_RELOCATIONS {
-            let (job, dir, slots) = (self.setup.job.clone(), dir.clone(), plan.slots.clone());
+            let job = self.setup.job.clone();
+            let dir = dir.clone();
+            let slots = plan.slots.clone();
             let index = self.extension.planned_files.clone();
             match blocking(move || files::find_moved(&job, &dir, index?, slots.iter().flatten())).await? {
                 Some(found) if found != moved => moved = found,
                 _ => break,
             }
+
             info!(
                 batch = plan.batch,
                 files = moved.len(),
                 "planned files were renamed; running the batch again"
             );
             let mut work = planned_work.clone();
-            work.tasks.iter_mut().for_each(|task| task.moved.clone_from(&moved));
+            for task in &mut work.tasks {
+                task.moved.clone_from(&moved);
+            }
             match self.setup.slots.run(work, &self.stalls).await {
                 Ok(results) => return Ok(results),
                 Err(next) => failure = next,
             }
         }
+
         // A slot cannot tell a deleted file from one that only its host cannot see. If the driver cannot see it either,
         // the error is permanent.
         let ranges: Vec<_> =

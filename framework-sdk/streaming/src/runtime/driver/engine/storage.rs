@@ -26,12 +26,15 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     /// # Errors
     /// If a newer generation exists, or the register belongs to another job.
     pub(crate) async fn claim(&mut self) -> Result<bool, EngineError> {
-        let (sink, disk, dir) = (self.sink.clone(), self.setup.disk, self.setup.job.checkpoint.state_dir());
+        let sink = self.sink.clone();
+        let disk = self.setup.disk;
+        let dir = self.setup.job.checkpoint.state_dir();
         blocking(move || {
             sink.prepare()?;
             disk.prepare(&dir)
         })
         .await??;
+
         for _ in 0..MAX_CLAIM_ATTEMPTS {
             let stored = self.setup.store.get().await?;
             let version = stored.as_ref().map_or(0, |stored| stored.version);
@@ -40,6 +43,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             if register.generation > own_generation {
                 return Err(EngineError::Fenced { mine: own_generation, current: register.generation });
             }
+
             extension.resume(&self.setup.job, &register);
             register.generation = own_generation;
             register.trouble = extension.pinned_error.clone();
@@ -58,6 +62,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 Input::Received(_) => "receivers",
             };
             register.source_kind = Some(kind.to_owned());
+
+            // The sentinel files are written before the register names them, so an executor that misses one lacks the
+            // directory.
             register.driver = match self.setup.address.clone() {
                 Some(address) => {
                     let mark = self.write_sentinels(&register).await?;
@@ -65,6 +72,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 }
                 None => None,
             };
+
             let (bytes, spilled) = self.encode(&register, &extension).await?;
             match self.setup.store.cas(version, bytes).await? {
                 CasOutcome::Ok { version } => {
@@ -83,6 +91,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 }
             }
         }
+
         Err(StoreError("failed to claim it: too many concurrent writes".to_owned()).into())
     }
 
@@ -109,6 +118,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 return self.restore(dir, Some(summary)).await;
             }
         }
+
         self.spilled = register::list_spilled(&stored);
         self.decode(stored).await
     }
@@ -134,7 +144,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         if register.finished || self.setup.options.publish_only {
             return Ok(None);
         }
-        let (job, disk, generation) = (self.setup.job.clone(), self.setup.disk, self.setup.generation);
+        let job = self.setup.job.clone();
+        let disk = self.setup.disk;
+        let generation = self.setup.generation;
         let batch = register.committed.batch;
         Ok(Some(blocking(move || shared_dirs::write_sentinels(&job, disk, batch, generation)).await??))
     }
@@ -150,6 +162,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         extension: RegisterExtension,
     ) -> Result<u64, EngineError> {
         let (bytes, spilled) = self.encode(&register, &extension).await?;
+
         let started = Instant::now();
         let version = match self.setup.store.cas(self.version, bytes.clone()).await? {
             CasOutcome::Ok { version } => version,
@@ -162,6 +175,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 _ => return Err(EngineError::Superseded { version }),
             },
         };
+
+        // The engine adopts the register only once it is stored.
         self.set_register(register, extension, version, spilled);
         Ok(millis(started.elapsed()))
     }
@@ -216,6 +231,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     async fn decode(&self, bytes: Vec<u8>) -> Result<(Register, RegisterExtension), EngineError> {
         let dir = self.setup.job.checkpoint.state_dir();
         let (mut register, extension) = blocking(move || register::decode(&bytes, &dir)).await??;
+
         let own_hash = self.setup.job.topology_hash();
         if register.job != self.setup.job.name {
             return Err(EngineError::OtherJob(register.job));
@@ -224,6 +240,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             return Err(EngineError::OtherTopology { found: register.topology_hash, mine: own_hash });
         }
         register.topology_hash = own_hash;
+
         let savepoint = &self.setup.options.savepoint;
         if savepoint.is_some() && *savepoint != register.from {
             return Err(SavepointError::HasPosition(register.job).into());

@@ -36,12 +36,14 @@ impl<S, X, P> Engine<S, X, P> {
             if let Some((cluster, rules)) = checkpoint.cluster().zip(final_rules) {
                 cluster.retain(&checkpoint.path, &rules)?;
             }
+
             let mut count = 0;
             for dir in dirs.iter().filter(|dir| dir.cluster().is_none()) {
                 count += names::sweep(dir, batch, generation, &keep)?;
             }
             Ok::<_, EngineError>(count)
         });
+
         match swept.await {
             Ok(Ok(0)) => {}
             Ok(Ok(count)) => debug!(count, "removed orphaned files"),

@@ -108,6 +108,7 @@ async fn send(
                 ToExecutor::Ping
             }
         };
+
         if let Err(error) = write_frame(&mut writer, &frame).await {
             return error.to_string();
         }

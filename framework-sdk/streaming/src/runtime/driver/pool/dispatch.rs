@@ -48,7 +48,8 @@ struct Slot {
 
 impl Slot {
     fn new(task: SlotTask, policy: RestartPolicy) -> Self {
-        let (running, lost) = (Vec::new(), BTreeSet::new());
+        let running = Vec::new();
+        let lost = BTreeSet::new();
         Self {
             task,
             running,
@@ -69,6 +70,7 @@ impl Slot {
             .take(MAX_LISTED_RANGES)
             .map(|r| format!("{} from {} to {}", r.file, r.start, r.end));
         let named = named.collect::<Vec<_>>().join(", ");
+
         let more = ranges.len().saturating_sub(MAX_LISTED_RANGES);
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         format!("slot {} ({named}{more})", self.task.slot)
@@ -102,7 +104,9 @@ impl SlotScheduler {
     ) -> Vec<(ConnectionId, SlotTask)> {
         let mut starts = Vec::new();
         let all_placed = self.slots.iter().all(|slot| slot.result.is_some() || !slot.running.is_empty());
-        let straggler_ms = all_placed.then(|| self.straggler_ms()).flatten();
+        // A straggler gets a second attempt only once every slot has a first.
+        let straggler_ms = if all_placed { self.straggler_ms() } else { None };
+
         for slot in self.slots.iter_mut().filter(|slot| slot.result.is_none()) {
             let awaited = slot.running.iter().filter(|attempt| !attempt.is_suspect);
             let oldest = awaited.clone().map(|attempt| attempt.started_ms).min();
@@ -118,12 +122,15 @@ impl SlotScheduler {
             if !needs_attempt {
                 continue;
             }
+
+            // Never two attempts on one executor, and preferably not the executor of the last failure.
             let elsewhere = |id: &ConnectionId| slot.running.iter().all(|attempt| attempt.connection != *id);
             let Some(connection) = least_loaded(capacity, |id| elsewhere(id) && slot.avoid != Some(*id))
                 .or_else(|| least_loaded(capacity, elsewhere))
             else {
                 continue;
             };
+
             if let Some(left) = capacity.get_mut(&connection) {
                 *left -= 1;
             }
@@ -157,9 +164,11 @@ impl SlotScheduler {
     ) -> Result<(), SlotFailure> {
         let found = self.slots.iter_mut().find(|slot| slot.running.iter().any(|a| a.id == attempt));
         let Some(slot) = found else { return Ok(()) };
+
         slot.avoid = slot.running.iter().find(|a| a.id == attempt).map(|a| a.connection);
         slot.running.retain(|a| a.id != attempt);
         slot.last_failure = Some(failure.message.clone());
+
         let fault = if failure.transient { ComponentError::Transient } else { ComponentError::Permanent };
         match slot.restarts.decide(now_ms, &fault(failure.message.clone()), 0.0) {
             // No backoff: the retry runs elsewhere, and readers have already retried their source.
@@ -194,13 +203,17 @@ impl SlotScheduler {
     /// If that has happened too often with the same slot.
     pub(super) fn on_killed(&mut self, executor: &str, reason: &str) -> Result<(), SlotFailure> {
         for slot in self.slots.iter_mut().filter(|slot| slot.result.is_none()) {
-            slot.killed += u32::from(slot.lost.remove(executor));
+            if slot.lost.remove(executor) {
+                slot.killed += 1;
+            }
         }
+
         // Several slots are suspects if they always ran on the same executors.
         let suspects =
             self.slots.iter().filter(|slot| slot.result.is_none() && slot.killed >= MAX_EXECUTOR_KILLS);
         let suspects: Vec<&Slot> = suspects.collect();
         let Some(batch) = suspects.first().map(|slot| slot.task.batch) else { return Ok(()) };
+
         let named: Vec<String> = suspects.into_iter().map(Slot::describe).collect();
         Err(SlotFailure::fatal(format!(
             "{MAX_EXECUTOR_KILLS} executors were killed while running the same part of batch {batch}, \

@@ -42,9 +42,12 @@ pub(crate) struct Admission {
 
 impl Admission {
     pub(crate) fn new(job: &Job, generation: u64, key: JobKey) -> Self {
-        let (job_hash, work_hash) = (job.text_hash(), job.work_hash());
+        let job_hash = job.text_hash();
+        let work_hash = job.work_hash();
         let parses_input = !matches!(job.source.input, Input::Generator(_));
-        let (tls, requires_tls) = (Tls::new(), environment::cluster_ca().is_some());
+
+        let tls = Tls::new();
+        let requires_tls = environment::cluster_ca().is_some();
         key.configure_tls(&tls);
         Self { job: job.name.clone(), job_hash, work_hash, parses_input, generation, key, requires_tls, tls }
     }
@@ -78,8 +81,10 @@ impl Listener {
     /// Runs until dropped, which closes all connections.
     pub(crate) async fn run(self) {
         let mut connections = JoinSet::new();
-        let (mut handshakes, mut pending) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
+        let mut handshakes = JoinSet::new();
+        let mut pending = VecDeque::<AbortHandle>::new();
         let mut next = 0;
+
         loop {
             tokio::select! {
                 accepted = self.listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
@@ -98,7 +103,8 @@ impl Listener {
                 },
                 Some(ended) = handshakes.join_next() => if let Ok(Some((admitted, peer))) = ended {
                     next += 1;
-                    let (connected, events) = (self.connected.clone(), self.events.clone());
+                    let connected = self.connected.clone();
+                    let events = self.events.clone();
                     connections.spawn(serve(ConnectionId(next), admitted, peer, connected, events));
                 },
                 Some(ended) = connections.join_next() => {
@@ -135,12 +141,14 @@ async fn serve(
     let AdmittedExecutor { executor, capacity, stream } = admitted;
     info!(executor, capacity, %peer, tls = stream.is_tls(), "executor connected");
     connected.join(id, &executor, outbox.clone());
+
     let joined = PoolEvent::Joined { connection: id, executor: executor.clone(), capacity, outbox };
     let reason = if events.send(joined).await.is_ok() {
         Connection::new(id, stream, frames, events.clone(), connected.clone()).run().await
     } else {
         "the driver is shutting down".to_owned()
     };
+
     connected.leave(id);
     info!(executor, reason, "executor disconnected");
     if events.send(PoolEvent::Left { connection: id }).await.is_err() {
@@ -155,6 +163,7 @@ async fn handshake(stream: TcpStream, admission: &Admission) -> Result<AdmittedE
     if connection.tls && connection.host.is_none() {
         return Err(HandshakeError::UnauthenticatedExecutor);
     }
+
     let hello = read_handshake_frame(&mut stream).await?;
     let FromExecutor::Hello {
         job,
@@ -169,6 +178,8 @@ async fn handshake(stream: TcpStream, admission: &Admission) -> Result<AdmittedE
     else {
         return Err(HandshakeError::ExpectedHello);
     };
+
+    // The reason, and whether the executor must exit.
     let rejection = if job != admission.job {
         Some((format!("the executor belongs to job {job}"), false))
     } else if highest_generation > admission.generation {
@@ -184,11 +195,14 @@ async fn handshake(stream: TcpStream, admission: &Admission) -> Result<AdmittedE
     } else {
         None
     };
-    let (generation, own_nonce) = (admission.generation.to_string(), auth::nonce());
+
+    let generation = admission.generation.to_string();
+    let own_nonce = auth::nonce();
     let mac =
         admission.key.mac(&auth::driver_mac_input(&admission.job, &generation, &peer_nonce, &own_nonce));
     let welcome = ToExecutor::Welcome { generation: admission.generation, nonce: own_nonce.clone(), mac };
     write_frame(&mut stream, &welcome).await?;
+
     let FromExecutor::Proof { mac } = read_handshake_frame(&mut stream).await? else {
         return Err(HandshakeError::ExpectedProof);
     };
@@ -198,6 +212,8 @@ async fn handshake(stream: TcpStream, admission: &Admission) -> Result<AdmittedE
     {
         return Err(HandshakeError::UnauthenticatedExecutor);
     }
+
+    // The rejection is sent last, because an executor obeys only a driver that has proved to have the key.
     if let Some((reason, exit)) = rejection {
         write_frame(&mut stream, &ToExecutor::Stop { reason: reason.clone(), exit }).await?;
         return Err(HandshakeError::Rejected(reason));

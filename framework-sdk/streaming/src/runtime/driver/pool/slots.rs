@@ -125,6 +125,7 @@ impl<P: Probe> PoolSlots<P> {
                     executor.running.remove(&result.attempt);
                 }
                 scheduler.on_done(self.now_ms(), *result);
+
                 let stopped = self.probe.reach(Point::MidSlots, batch).await;
                 stopped.map_err(|stopped| SlotFailure::transient(stopped.to_string()))?;
             }
@@ -147,12 +148,14 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
         let start = Instant::now();
         let mut warn_at = start + WARNING_INTERVAL;
         let mut reported = 0;
+
         loop {
             self.connected.health()?;
             let hold = self.connected.hold.borrow().clone();
             if hold.is_none() {
                 self.start_attempts(&mut scheduler);
             }
+
             while let Some(result) = scheduler.result(reported) {
                 work.early_results.report(result);
                 reported += 1;
@@ -161,6 +164,7 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
                 stalls.set(StallReason::Executors, None);
                 return Ok(results);
             }
+
             let stall_reason = if hold.is_some() {
                 hold
             } else if let Some(delay) = self.connected.store_delay() {
@@ -173,14 +177,17 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
                 None
             };
             stalls.set(StallReason::Executors, stall_reason.as_deref());
+
             if Instant::now() >= warn_at {
                 warn_at += WARNING_INTERVAL;
-                let (waiting, executors) = (scheduler.waiting(), self.executors.len());
+                let waiting = scheduler.waiting();
+                let executors = self.executors.len();
                 warn!(
                     batch = work.batch,
                     waiting, executors, "slots are still running or waiting for executors"
                 );
             }
+
             tokio::select! {
                 event = self.events.recv() => match event {
                     Some(event) => self.on_event(event, &mut scheduler, work.batch).await?,
