@@ -117,6 +117,7 @@ pub(crate) fn command<const N: usize>(subcommand: &str, variables: [(&str, Strin
         value: Some(format!("exec \"$TEPUI_BIN\" {subcommand}")),
         ..v1::CommandInfo::default()
     };
+
     for (name, value) in variables {
         set(&mut command, name, value);
     }

@@ -56,6 +56,7 @@ fn parse_point(text: &str) -> anyhow::Result<FailPoint> {
     let at = |name, batch: &str, fault: fn(Point, u64) -> FailPoint| {
         Some(fault(named(name)?, batch.parse().ok()?))
     };
+
     let found = match text.split(':').collect::<Vec<_>>()[..] {
         ["Unanswered"] => Some(FailPoint::Unanswered),
         [APPENDED] => Some(FailPoint::Appended),
@@ -92,6 +93,7 @@ impl Probe for FailPoint {
             }
             _ => return Ok(()),
         };
+
         // As with an external signal, nothing is flushed, closed or reported.
         let _sent = raise(signal);
         Ok(())

@@ -57,6 +57,7 @@ impl HighestGeneration {
         if generation <= self.generation {
             return Ok(generation == self.generation);
         }
+
         let content = serde_json::to_vec(&GenerationFile { format: FORMAT, generation })
             .map_err(|e| FileFault::corrupt(&self.path, e.to_string()))?;
         AtomicWrite::new(&self.path)
@@ -64,6 +65,7 @@ impl HighestGeneration {
             .durability(Durability::ContentOnly)
             .write(&content)
             .map_err(FileFault::io("write", &self.path))?;
+
         self.generation = generation;
         Ok(true)
     }

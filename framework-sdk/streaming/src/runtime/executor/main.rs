@@ -66,9 +66,11 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
     let masters = parse_masters(&variable(MASTERS)?);
     let name = variable("MESOS_TASK_ID")?;
     let sandbox = PathBuf::from(variable("MESOS_SANDBOX")?);
+
     let client = Client::new(masters).context("create the master client")?;
     let mut highest = HighestGeneration::load(&sandbox).context("read the highest generation")?;
     info!(executor = name, job = job.name, generation = highest.get(), "executor starting");
+
     let locator = MastersLocator::new(client.clone(), &scope);
     let receiving = async {
         let Input::Received(receiver) = &job.source.input else { return std::future::pending().await };
@@ -77,10 +79,12 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
         tokio::time::sleep(RECEIVER_FAILURE_DELAY).await;
         reason
     };
+
     let exit = tokio::select! {
         exit = serve_driver(&job, &name, &locator, &mut highest, Disk::DURABLE, ORPHAN_TIMEOUT) => exit,
         reason = receiving => anyhow::bail!("the receiver of this agent has failed: {reason}"),
     };
+
     info!(?exit, "executor exiting");
     Ok(match exit {
         ExecutorExit::Dismissed => 0,
@@ -110,6 +114,7 @@ pub(crate) async fn serve_driver(
     let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     let mut last_connected_at = Instant::now();
     let mut missing_since = None;
+
     while last_connected_at.elapsed() < orphan_timeout {
         match locator.locate().await {
             Ok(DriverLocation::Finished) => return ExecutorExit::Dismissed,
@@ -124,6 +129,7 @@ pub(crate) async fn serve_driver(
                     continue;
                 }
                 missing_since = None;
+
                 let mut authenticated = false;
                 let end = tokio::select! {
                     end = worker.serve(&address, highest, || authenticated = true) => end,
@@ -138,6 +144,7 @@ pub(crate) async fn serve_driver(
                     SessionEnd::Lost(reason) if authenticated => info!(address, reason, "driver lost"),
                     SessionEnd::Lost(reason) => debug!(address, reason, "failed to connect to the driver"),
                 }
+
                 if authenticated {
                     last_connected_at = Instant::now();
                     backoff.reset();
@@ -146,6 +153,7 @@ pub(crate) async fn serve_driver(
             Ok(location) => debug!(?location, "no driver yet"),
             Err(error) => debug!(reason = error.to_string(), "failed to read the job's register"),
         }
+
         tokio::time::sleep(backoff.next(rand::random())).await;
     }
     ExecutorExit::Orphaned

@@ -83,6 +83,7 @@ impl Worker {
             Err(_) => return SessionEnd::Lost(format!("failed to connect to {address}: timed out")),
         };
         drop(stream.set_nodelay(true));
+
         match timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, highest)).await {
             Ok(Ok((stream, generation))) => {
                 info!(address, generation, "connected to the driver");
@@ -130,6 +131,7 @@ impl Worker {
         } else {
             MaybeTls::Plain(stream)
         };
+
         let own_nonce = auth::nonce();
         let hello = FromExecutor::Hello {
             job: self.job.name.clone(),
@@ -142,6 +144,7 @@ impl Worker {
             nonce: own_nonce.clone(),
         };
         write_frame(&mut stream, &hello).await?;
+
         let welcome = read_handshake_frame(&mut stream).await?;
         let ToExecutor::Welcome { generation, nonce: peer_nonce, mac } = welcome else {
             return Err(HandshakeError::ExpectedWelcome);
@@ -150,9 +153,12 @@ impl Worker {
         if !key.verify(&auth::driver_mac_input(&self.job.name, &text, &own_nonce, &peer_nonce), &mac) {
             return Err(HandshakeError::UnauthenticatedDriver);
         }
+
+        // Only an authenticated driver may raise the generation. Otherwise any peer could lock out the real one.
         if !highest.raise(generation)? {
             return Err(HandshakeError::StaleDriver { generation, highest: highest.get() });
         }
+
         let mac = key.mac(&auth::executor_mac_input(&self.job.name, &self.name, &peer_nonce, &own_nonce));
         write_frame(&mut stream, &FromExecutor::Proof { mac }).await?;
         Ok((stream, generation))
@@ -181,6 +187,7 @@ impl Worker {
                     warn!(%error, "slot task failed");
                 }
             }
+
             let message = match timeout(IDLE_TIMEOUT, read_frame(&mut reader)).await {
                 Err(_) => {
                     return SessionEnd::Lost(format!("no message from the driver for {IDLE_TIMEOUT:?}"));
@@ -221,7 +228,10 @@ impl Worker {
         task: SlotTask,
         responses: mpsc::Sender<FromExecutor>,
     ) -> impl Future<Output = ()> + use<> {
-        let (idle, job, disk) = (Arc::clone(&self.idle), self.job.clone(), self.disk);
+        let idle = Arc::clone(&self.idle);
+        let job = self.job.clone();
+        let disk = self.disk;
+
         async move {
             let attempt = task.attempt.clone();
             let handle = tokio::task::spawn_blocking(move || {
@@ -234,6 +244,7 @@ impl Worker {
             let result = handle
                 .await
                 .unwrap_or_else(|error| Err(SlotFailure::fatal(format!("the slot panicked: {error}"))));
+
             let response = match result {
                 Ok(done) => FromExecutor::Done { done },
                 Err(failure) => FromExecutor::Failed { attempt, failure },

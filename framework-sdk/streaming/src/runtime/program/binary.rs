@@ -24,6 +24,7 @@ pub(crate) fn program_uri(given: Option<&str>) -> anyhow::Result<String> {
     if has_checksum(&address) {
         return Ok(address);
     }
+
     let mut digest = Sha256::new();
     let read = File::open(&executable).and_then(|mut file| io::copy(&mut file, &mut digest));
     read.with_context(|| format!("read {}", executable.display()))?;
@@ -39,6 +40,7 @@ fn has_checksum(uri: &str) -> bool {
 pub(crate) fn attach_program(job: &Job, mut command: v1::CommandInfo) -> v1::CommandInfo {
     job.apply_identity(&mut command);
     command.uris.extend(job.artifacts.iter().map(JobArtifact::to_uri));
+
     let Some(address) = &job.binary else { return command };
     command.uris.push(v1::command_info::Uri {
         value: Some(address.clone()),
@@ -48,6 +50,7 @@ pub(crate) fn attach_program(job: &Job, mut command: v1::CommandInfo) -> v1::Com
         cache: Some(has_checksum(address)),
         output_file: Some(PROGRAM_FILE.to_owned()),
     });
+
     // The command's variable overrides the agent's variable of the same name.
     environment::set(&mut command, "TEPUI_BIN", format!("./{PROGRAM_FILE}"));
     command

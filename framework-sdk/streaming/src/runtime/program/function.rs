@@ -65,6 +65,7 @@ where
         }));
         result.unwrap_or_else(|_| Err(CallError::Panicked.into()))
     };
+
     Function {
         check_input: |columns| record::mismatches::<I>(columns, false),
         check_output: |columns| record::mismatches::<R::Record>(columns, true),

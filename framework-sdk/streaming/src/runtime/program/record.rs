@@ -38,6 +38,7 @@ pub(super) fn write<T: Serialize>(record: &T, columns: &[Column]) -> Result<Vec<
         Ok(_) => return Err(CallError::NoNamedFields.into()),
         Err(error) => return Err(CallError::Serde(error.into()).into()),
     };
+
     let mut row = Vec::with_capacity(columns.len());
     for Column { name, kind } in columns {
         let field = fields.remove(name).unwrap_or_default();
@@ -46,6 +47,7 @@ pub(super) fn write<T: Serialize>(record: &T, columns: &[Column]) -> Result<Vec<
                 .ok_or_else(|| CallError::InvalidValue { column: name.clone(), kind: *kind })?,
         );
     }
+
     match fields.keys().next() {
         Some(name) => Err(CallError::UnknownField(name.clone()).into()),
         None => Ok(row),
@@ -77,11 +79,13 @@ pub(super) fn mismatches<T: DeserializeOwned>(columns: &[Column], require_all: b
     {
         return vec![format!("the record type has no named fields: {error}")];
     }
+
     // `None` for a type that accepts arbitrary field names, such as a map.
     let fields = empty_row.fields;
     let missing = fields.unwrap_or_default().iter().filter(|field| columns.iter().all(|c| c.name != **field));
     let mut problems: Vec<String> =
         missing.map(|field| format!("record field `{field}` has no matching column")).collect();
+
     for column in columns {
         // Try one column at a time, so that every mismatch is reported. The missing fields are not type errors.
         let mut row = RowDeserializer::new(slice::from_ref(column), vec![sample_value(column.kind)]);
@@ -182,9 +186,10 @@ impl<'de> MapAccess<'de> for RowDeserializer<'_> {
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, RecordError> {
-        let (Some(column), Some(value)) = (self.column, self.values.next()) else {
+        let Some((column, value)) = self.column.zip(self.values.next()) else {
             return Err(RecordError::custom("the record has fewer values than columns"));
         };
+
         seed.deserialize(FieldDeserializer(value)).map_err(|error| RecordError {
             message: format!("column `{}` ({}): {error}", column.name, column.kind),
             ..error

@@ -62,6 +62,7 @@ impl Announcer {
     pub(super) async fn run(mut self) -> Infallible {
         let mut rosters = self.client.roster().subscribe();
         drop(self.endpoint.wait_for(|endpoint| !endpoint.address.is_empty()).await);
+
         loop {
             let endpoint = self.endpoint.borrow_and_update().clone();
             let admission = if self.client.files().is_some() {

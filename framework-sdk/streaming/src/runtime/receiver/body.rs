@@ -47,10 +47,12 @@ pub(super) fn decode_body(body: Bytes, encoding: &[u8], format: MessageFormat) -
         _ => return Err(BodyError::UnsupportedEncoding),
     };
     let body = body.slice_ref(body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&body));
+
     let is_object = |line: &[u8]| line.starts_with(b"{") && line.ends_with(b"}");
     if format == MessageFormat::Csv || split_records(&body).all(is_object) {
         return Ok(body);
     }
+
     match flatten_json(&body) {
         Ok(lines) => Ok(lines.into()),
         // Read line by line, a malformed document would yield its nested objects as records.
@@ -75,8 +77,10 @@ fn is_document(body: &[u8]) -> bool {
     if let Some(elements) = body.strip_prefix(b"[") {
         return elements.trim_ascii_start().starts_with(b"{");
     }
+
     let mut lines = split_records(body);
-    let (first, second) = (lines.next().unwrap_or_default().trim_ascii(), lines.next().unwrap_or_default());
+    let first = lines.next().unwrap_or_default().trim_ascii();
+    let second = lines.next().unwrap_or_default();
     let is_indented = second.first().is_some_and(u8::is_ascii_whitespace);
     first == b"{" || (first.starts_with(b"{") && !first.ends_with(b"}") && is_indented)
 }
@@ -86,13 +90,18 @@ fn flatten_json(body: &[u8]) -> serde_json::Result<Vec<u8>> {
     let mut lines = Vec::with_capacity(body.len() + 1);
     let mut append = |record: &RawValue| {
         // JSON strings contain no raw line breaks, so this removes only insignificant whitespace.
-        record.get().lines().for_each(|part| lines.extend_from_slice(part.trim_ascii().as_bytes()));
+        for part in record.get().lines() {
+            lines.extend_from_slice(part.trim_ascii().as_bytes());
+        }
         lines.push(b'\n');
     };
+
     for value in serde_json::Deserializer::from_slice(body).into_iter::<&RawValue>() {
         let value = value?;
         if value.get().starts_with('[') {
-            serde_json::from_str::<Vec<&RawValue>>(value.get())?.into_iter().for_each(&mut append);
+            for element in serde_json::from_str::<Vec<&RawValue>>(value.get())? {
+                append(element);
+            }
         } else {
             append(value);
         }

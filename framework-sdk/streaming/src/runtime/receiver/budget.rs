@@ -40,6 +40,7 @@ impl<'a> BodyCharge<'a> {
         let held = self.held.take();
         let missing =
             bytes.saturating_sub(FREE_BYTES + held.as_ref().map_or(0, SemaphorePermit::num_permits));
+
         let permit = self.budget.try_acquire_many(u32::try_from(missing).unwrap_or(u32::MAX));
         let permit = self.held.insert(permit.map_err(|_| ReadBodyError::Busy)?);
         if let Some(held) = held {
@@ -50,13 +51,16 @@ impl<'a> BodyCharge<'a> {
 
     /// Reads a body. Without budget it discards the rest, because many senders read no response before that.
     pub(super) async fn read(&mut self, body: Body) -> Result<Bytes, ReadBodyError> {
-        let (mut chunks, mut length, mut content) = (body.into_data_stream(), 0, Ok(Vec::new()));
+        let mut chunks = body.into_data_stream();
+        let mut length = 0;
+        let mut content = Ok(Vec::new());
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.map_err(|_| ReadBodyError::Incomplete)?;
             length += chunk.len();
             if length > MAX_REQUEST_BYTES {
                 return Err(ReadBodyError::TooLarge);
             }
+
             content = content.and_then(|mut bytes: Vec<u8>| {
                 self.grow_to(length)?;
                 bytes.extend_from_slice(&chunk);

@@ -29,8 +29,10 @@ impl RecordChecker {
     /// Checks that no record in `lines` would stop the job.
     pub(super) async fn check(&self, lines: &Bytes) -> Result<(), CheckError> {
         let Some(runner) = &self.runner else { return Ok(()) };
-        let (mut runner, lines) = (Arc::clone(runner).lock_owned().await, lines.clone());
+        let mut runner = Arc::clone(runner).lock_owned().await;
+        let lines = lines.clone();
         let now_ms = unix_time_ms().cast_signed();
+
         let checked = tokio::task::spawn_blocking(move || {
             runner.check_records(split_records(&lines).map(|record| lines.slice_ref(record)), now_ms)
         });

@@ -64,10 +64,17 @@ pub(crate) fn on_agent_probe(job: &Job, status: &v1::TaskStatus) {
 
 /// Removes the endpoint files of gone agents. `stored` must be in the register, so that a crash cannot hide a loss.
 pub(super) fn remove_gone_files(client: &WalClient, stored: &Roster) -> Result<(), FileFault> {
-    let Some(files) = client.files().filter(|_| !stored.gone_agents.is_empty()) else { return Ok(()) };
-    let disks = files.read()?.unwrap_or_default();
+    let Some(files) = client.files() else { return Ok(()) };
+    if stored.gone_agents.is_empty() {
+        return Ok(());
+    }
 
-    disks.iter().filter(|disk| stored.is_gone(disk)).try_for_each(|disk| files.remove(disk))
+    for disk in files.read()?.unwrap_or_default() {
+        if stored.is_gone(&disk) {
+            files.remove(&disk)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns a note for the job's status if disks were retired, since the driver cannot know all that they held.

@@ -85,11 +85,13 @@ async fn admit(State(state): State<IngestState>, request: Request, next: Next) -
     if state.requires_tls && request.extensions().get::<ConnectionInfo>().is_none_or(|info| !info.tls) {
         return (StatusCode::FORBIDDEN, "this receiver requires https; nothing was stored\n").into_response();
     }
+
     // The port of a receiver that has exited can be reused by another job, which must not acknowledge its records.
     if request.headers().get("tepui-job").is_some_and(|name| name.as_bytes() != state.job_name.as_bytes()) {
         let reason = "this receiver belongs to another job than `Tepui-Job` names; nothing was stored\n";
         return (StatusCode::MISDIRECTED_REQUEST, reason).into_response();
     }
+
     if let Some(token) = &state.token {
         let presented = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         if hex_sha256(presented.unwrap_or_default().as_bytes())
@@ -98,6 +100,7 @@ async fn admit(State(state): State<IngestState>, request: Request, next: Next) -
             return (StatusCode::UNAUTHORIZED, "missing or invalid bearer token\n").into_response();
         }
     }
+
     let Ok(_permit) = state.permits.try_acquire() else { return unavailable("too many concurrent requests") };
     match timeout(REQUEST_TIMEOUT, next.run(request)).await {
         Ok(response) => response,
@@ -111,6 +114,7 @@ fn unavailable(reason: &str) -> Response {
 
 async fn post_records(State(state): State<IngestState>, headers: HeaderMap, body: Body) -> Response {
     let reject = |reason: &str| (StatusCode::BAD_REQUEST, format!("{reason}\n")).into_response();
+
     let mut charge = BodyCharge::new(&state.budget);
     let body = match charge.read(body).await {
         Ok(body) => body,
@@ -120,6 +124,7 @@ async fn post_records(State(state): State<IngestState>, headers: HeaderMap, body
         Err(error @ ReadBodyError::Busy) => return unavailable(&error.to_string()),
         Err(error @ ReadBodyError::Incomplete) => return reject(&error.to_string()),
     };
+
     let sender = match parse_sender(&headers) {
         Ok(None) if state.numbered => {
             return reject(
@@ -129,6 +134,7 @@ async fn post_records(State(state): State<IngestState>, headers: HeaderMap, body
         Ok(sender) => sender,
         Err(reason) => return reject(reason),
     };
+
     let encoding = headers.get(header::CONTENT_ENCODING).map(|value| value.as_bytes());
     let body = match decode_body(body, encoding.unwrap_or_default(), state.format) {
         Ok(lines) => lines,
@@ -137,10 +143,13 @@ async fn post_records(State(state): State<IngestState>, headers: HeaderMap, body
     if let Err(error) = charge.grow_to(body.len()) {
         return unavailable(&error.to_string());
     }
+
     let (block, count) = match block::encode(sender.clone(), &body) {
         Ok(encoded) => encoded,
         Err(reason) => return reject(reason),
     };
+
+    // The records are checked before they are stored, because a bad one in the WAL would stop the job.
     match state.checker.check(&body).await {
         Ok(()) => {}
         Err(error @ CheckError::BadRecord { .. }) => {
@@ -150,12 +159,14 @@ async fn post_records(State(state): State<IngestState>, headers: HeaderMap, body
         }
         Err(error @ CheckError::Unavailable(_)) => return unavailable(&error.to_string()),
     }
+
     // An empty request still consumes its sequence number.
     if (count > 0 || sender.is_some())
         && let Err(reason) = state.wal.write(block).await
     {
         return unavailable(&reason.to_string());
     }
+
     if headers.contains_key("tepui-fail-point") {
         fail_point::crash_after_append();
     }
@@ -170,10 +181,12 @@ fn parse_sender(headers: &HeaderMap) -> Result<Option<(String, u64)>, &'static s
         (Some(name), Some(number)) => (name, number),
         _ => return Err("`Tepui-Sender` and `Tepui-Number` must be set together"),
     };
+
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._:-".contains(&byte);
     if name.is_empty() || name.len() > MAX_SENDER_BYTES || !name.bytes().all(allowed) {
         return Err("`Tepui-Sender` must be 1 to 128 characters from A-Z, a-z, 0-9, `.`, `_`, `:` and `-`");
     }
+
     match number.parse() {
         Ok(number) if number > 0 => Ok(Some((name.to_owned(), number))),
         _ => Err("`Tepui-Number` must be a positive integer"),

@@ -123,6 +123,8 @@ async fn serve(
         task: Some(task),
         error: None,
     };
+
+    // The WALs move before the announcement, which removes their old disks from the roster.
     for predecessor in endpoint.find_predecessors(&client.endpoints()?) {
         take_over(&store, &predecessor, disk).await?;
     }
@@ -147,6 +149,7 @@ async fn serve(
         own_ip,
         uses_tls,
     };
+
     tokio::select! {
         never = announcer.run() => match never {},
         reason = supervise_components(&context) => Ok(reason),
@@ -163,6 +166,7 @@ async fn supervise_components(context: &ReceiverContext) -> String {
         ("logs", component(|context| Box::pin(serve_wals(context)))),
         ("senders", component(|context| Box::pin(serve_senders(context)))),
     ];
+
     let stopped = |_: &str, reason: &str| {
         // Withdraw the ingestion address, so that senders do not try it.
         context.endpoint.send_modify(|endpoint| {
@@ -179,6 +183,7 @@ async fn serve_wals(context: ReceiverContext) -> ComponentError {
         Ok(_) => Tls::new(),
         Err(error) => return ComponentError::Transient(error.to_string()),
     };
+
     let listener = match TcpListener::bind(SocketAddr::new(context.own_ip, 0)).await {
         Ok(listener) => listener,
         Err(error) => return ComponentError::from_io("listen for other agents", &error),
@@ -188,6 +193,7 @@ async fn serve_wals(context: ReceiverContext) -> ComponentError {
         Err(error) => return ComponentError::from_io("get the listen address", &error),
     };
     context.endpoint.send_modify(|endpoint| endpoint.address.clone_from(&address));
+
     let ReceiverContext { store, client, current, receiver, .. } = &context;
     let router = wal_server::router(store, client, current, address, receiver.max_backlog, context.uses_tls);
     match server::serve(listener, router, tls, wal_server::LIMITS).await {}
@@ -208,6 +214,7 @@ async fn serve_senders(context: ReceiverContext) -> ComponentError {
     let receiver = &context.receiver;
     // After a restart, the previous WAL has no writer.
     *lock(&context.current) = None;
+
     let token = match receiver.token_file.as_ref().map(std::fs::read_to_string).transpose() {
         Ok(token) => token.map(|token| token.trim().to_owned()),
         Err(error) => return ComponentError::from_io("read `source.token_file`", &error),
@@ -228,10 +235,12 @@ async fn serve_senders(context: ReceiverContext) -> ComponentError {
             Err(error) => return ComponentError::from_io(&format!("listen on {}", receiver.listen), &error),
         }
     };
+
     let address =
         listener.local_addr().map_or_else(|_| receiver.listen.to_string(), |address| address.to_string());
     info!(address, "listening for senders");
     context.endpoint.send_modify(|endpoint| endpoint.listens = Some(address));
+
     let (writer, wal) = WalWriter::new(
         &context.store,
         &context.client,
@@ -252,6 +261,7 @@ async fn serve_senders(context: ReceiverContext) -> ComponentError {
             ),
         }
     };
+
     tokio::select! {
         error = served => error,
         () = writer.run() => ComponentError::Transient("the WAL writer stopped".to_owned()),

@@ -62,6 +62,7 @@ impl RestartTracker {
         if matches!(error, ComponentError::Permanent(_)) {
             return RestartDecision::Stop;
         }
+
         let window_ms = u64::try_from(self.policy.within.as_millis()).unwrap_or(u64::MAX);
         while self.restarts.front().is_some_and(|at| now_ms.saturating_sub(*at) >= window_ms) {
             self.restarts.pop_front();
@@ -72,6 +73,7 @@ impl RestartTracker {
                 OnExhausted::Stop => RestartDecision::Stop,
             };
         }
+
         let doublings = u32::try_from(self.restarts.len()).unwrap_or(u32::MAX).min(6);
         let wait = (MIN_BACKOFF_MS << doublings).min(MAX_BACKOFF_MS);
         self.restarts.push_back(now_ms);
@@ -94,6 +96,7 @@ pub(super) async fn supervise(
     let mut tracker = RestartTracker::new(policy);
     let mut running = JoinSet::new();
     let mut down = vec![false; components.len()];
+
     let start = |running: &mut JoinSet<(usize, ComponentError)>, index: usize, after: Duration| {
         let component = components[index].1();
         running.spawn(async move {
@@ -104,6 +107,7 @@ pub(super) async fn supervise(
     for index in 0..components.len() {
         start(&mut running, index, Duration::ZERO);
     }
+
     loop {
         let Some(ended) = running.join_next().await else {
             // All components are down for good. The executor's slots are unaffected.
@@ -113,6 +117,7 @@ pub(super) async fn supervise(
             Ok(ended) => ended,
             Err(error) => return format!("a receiver component panicked: {error}"),
         };
+
         let name = components[index].0;
         let (ComponentError::Transient(reason) | ComponentError::Permanent(reason)) = &failure;
         let now_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);

@@ -50,7 +50,9 @@ pub(super) async fn serve(
         tokio::select! {
             accepted = listener.accept(), if senders.len() < MAX_SENDERS => match accepted {
                 Ok((stream, peer)) => {
-                    let (wal, checker, permits) = (wal.clone(), checker.clone(), Arc::clone(&permits));
+                    let wal = wal.clone();
+                    let checker = checker.clone();
+                    let permits = Arc::clone(&permits);
                     let tls = tls.clone();
                     senders.spawn(async move {
                         let result = serve_connection(stream, &tls, &wal, &checker, &permits).await;
@@ -78,7 +80,8 @@ async fn serve_connection(
         return close_with_error(stream, "this receiver requires TLS; nothing was stored", 0).await;
     }
 
-    let (mut buffer, mut written) = (Vec::new(), 0u64);
+    let mut buffer = Vec::new();
+    let mut written = 0u64;
     let mut long_record = None;
     loop {
         if buffer.len() <= READ_BYTES {
@@ -86,6 +89,7 @@ async fn serve_connection(
         } else if long_record.is_none() {
             long_record = Some((permits.acquire().await, Instant::now() + LONG_RECORD_TIMEOUT));
         }
+
         // A sender whose host died never closes the connection.
         let deadline = long_record.as_ref().map_or(Instant::now() + IDLE_TIMEOUT, |(_, deadline)| *deadline);
         let Ok(read) =
@@ -97,6 +101,7 @@ async fn serve_connection(
             return close_with_error(stream, "a long record did not arrive in time", written).await;
         };
         let at_eof = read? == 0;
+
         // A last line without a newline may be an incomplete record.
         let complete_len = buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |result| result + 1);
         if complete_len > 0 {
@@ -109,13 +114,17 @@ async fn serve_connection(
             if records > 0 {
                 write_with_retries(wal, block).await;
             }
+
+            // The count is the acknowledgement, so it is sent only after the write.
             written += u64::from(records);
             timeout(IDLE_TIMEOUT, stream.write_all(format!("{written}\n").as_bytes())).await??;
             timeout(IDLE_TIMEOUT, stream.flush()).await??;
+
             if let Some(reason) = rejection {
                 return close_with_error(stream, &format!("record {}: {reason}", written + 1), written).await;
             }
         }
+
         if at_eof && !buffer.is_empty() {
             return close_with_error(stream, "the last line has no newline and was not stored", written)
                 .await;
@@ -154,6 +163,7 @@ async fn close_with_error(mut stream: MaybeTls, reason: &str, written: u64) -> s
     let line = format!("error: {}\n", reason.replace(['\r', '\n'], " "));
     timeout(LINGER_TIMEOUT, stream.write_all(line.as_bytes())).await??;
     timeout(LINGER_TIMEOUT, stream.shutdown()).await??;
+
     // Closing a socket with unread input resets the connection, which can discard the reply.
     drop(timeout(LINGER_TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await);
     Ok(written)

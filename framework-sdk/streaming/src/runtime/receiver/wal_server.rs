@@ -77,7 +77,9 @@ pub(super) fn router(
     max_backlog: u64,
     requires_tls: bool,
 ) -> Router {
-    let (store, client, current) = (Arc::clone(store), client.clone(), Arc::clone(current));
+    let store = Arc::clone(store);
+    let client = client.clone();
+    let current = Arc::clone(current);
     let server = WalServer {
         store,
         client,
@@ -103,6 +105,7 @@ async fn authenticate(State(server): State<WalServer>, request: Request, next: N
     {
         return (StatusCode::FORBIDDEN, "this server requires TLS with the job key").into_response();
     }
+
     let presented = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = match server.client.token(server.store.id(), &server.address).await {
         Ok(token) => format!("Bearer {token}"),
@@ -112,9 +115,11 @@ async fn authenticate(State(server): State<WalServer>, request: Request, next: N
     if hex_sha256(presented.unwrap_or_default().as_bytes()) != hex_sha256(token.as_bytes()) {
         return (StatusCode::UNAUTHORIZED, "missing or invalid job token").into_response();
     }
+
     if request.uri().path().split('/').nth(1) != Some(server.store.id()) {
         return (StatusCode::MISDIRECTED_REQUEST, "this server has a different disk ID").into_response();
     }
+
     let length = request.body().size_hint().upper().unwrap_or(u64::MAX).min(MAX_APPEND_BYTES);
     let handling = async {
         let _permit = reserve(&server.append_budget, length).await;
@@ -181,6 +186,7 @@ async fn append(
     if checksum != Some(hex_sha256(&blocks).as_str()) {
         return (StatusCode::BAD_REQUEST, "the body does not match its checksum").into_response();
     }
+
     blocking(move || {
         let AppendQuery { at, complete, size } = query;
         let added = match size {

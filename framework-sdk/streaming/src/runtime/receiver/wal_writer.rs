@@ -70,6 +70,7 @@ impl WalHandle {
         let bytes = u32::try_from(block.len()).unwrap_or(u32::MAX).min(QUEUE_BYTES);
         let space =
             Arc::clone(&self.space).acquire_many_owned(bytes).await.map_err(|_| WriteError::ShuttingDown)?;
+
         self.entries
             .send(PendingWrite { block, _space: space, written })
             .await
@@ -126,13 +127,16 @@ impl WalWriter {
     /// Writes requests until every handle has been dropped.
     pub(super) async fn run(mut self) {
         while let Some(first) = self.entries.recv().await {
-            let (mut blocks, mut waiting) = (first.block, vec![first.written]);
+            // Queued requests share one write.
+            let mut blocks = first.block;
+            let mut waiting = vec![first.written];
             while blocks.len() < MAX_REQUEST_BYTES
                 && let Ok(next) = self.entries.try_recv()
             {
                 blocks.extend(next.block);
                 waiting.push(next.written);
             }
+
             let written = self.write(blocks.into()).await;
             for sender in waiting {
                 // A sender that has disconnected will retry.
@@ -159,12 +163,14 @@ impl WalWriter {
             self.end_wal();
             return Err(WriteError::BacklogFull(backlog));
         }
+
         let mut failed_replicas = BTreeSet::new();
         loop {
             if self.log.is_none() {
                 self.start_wal(&failed_replicas).await?;
             }
             let Some(log) = &mut self.log else { continue };
+
             match append_replicated(&self.store, &self.client, log, &blocks).await {
                 Ok(()) if log.size < MAX_WAL_BYTES => return Ok(()),
                 Ok(()) => {
@@ -198,6 +204,7 @@ impl WalWriter {
         self.last_ms = now_ms.max(self.last_ms + 1);
         let other = replica.as_ref().map_or("alone", |replica| replica.id.as_str());
         let name = format!("{:013}-{}-{other}", self.last_ms, self.store.id());
+
         info!(log = name, "started a new WAL");
         *lock(&self.current) = Some(name.clone());
         self.log = Some(OpenWal { name, size: 0, replica });
@@ -253,10 +260,15 @@ async fn append_replicated(
         let added = client.append(replica, &log.name, log.size, blocks.clone()).await;
         added.map_err(|error| AppendError::Replica(error.to_string()))?;
     }
-    let (store, name, at, own) = (Arc::clone(store), log.name.clone(), log.size, blocks.clone());
+
+    let store = Arc::clone(store);
+    let name = log.name.clone();
+    let at = log.size;
+    let own = blocks.clone();
     let written = tokio::task::spawn_blocking(move || store.append(&name, at, &own)).await;
     let own = |error: &dyn std::error::Error| AppendError::Local(error.to_string());
     written.map_err(|error| own(&error))?.map_err(|error| own(&error))?;
+
     log.size += blocks.len() as u64;
     Ok(())
 }

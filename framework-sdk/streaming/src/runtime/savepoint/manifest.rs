@@ -54,6 +54,7 @@ impl Manifest {
             path: path.clone(),
             detail: error.to_string(),
         };
+
         let envelope: Envelope = serde_json::from_slice(text).map_err(invalid)?;
         if !(1..=FORMAT).contains(&envelope.format) {
             return Err(SavepointError::UnknownFormat { path, found: envelope.format });
@@ -61,6 +62,7 @@ impl Manifest {
         if hex_sha256(envelope.savepoint.get().as_bytes()) != envelope.sha256 {
             return Err(FileFault::corrupt(&path, "SHA-256 mismatch").into());
         }
+
         let mut manifest: Self = serde_json::from_str(envelope.savepoint.get()).map_err(invalid)?;
         manifest.extension.legacy |= envelope.format < 3;
         Ok(manifest)

@@ -63,6 +63,7 @@ impl Savepoint {
                 "the manifest references a file outside this directory",
             ));
         }
+
         match &self.upload {
             Some(upload) => upload.read(&dir.path.join(&file.name), &file.sha256, file.bytes),
             None => read_verified(&dir, file),
@@ -128,6 +129,7 @@ impl Savepoint {
             }
             return Err(SavepointError::OtherTopology(keys.join(", ")));
         }
+
         if matches!(job.source.input, Input::Received(_)) && job.name != register.job {
             return Err(SavepointError::Received(register.job.clone()));
         }
@@ -202,16 +204,19 @@ impl Savepoint {
             shard.batch = batch;
         }
         state.deltas = state.deltas.iter().map(copy).collect::<Result<_, _>>()?;
+
         let mut extension = self.manifest.extension.clone();
         extension.wal_disks = self.find_wal_disks(job)?;
         if let Some(warning) = self.describe_unknown_disks(job) {
             tracing::warn!("{warning}");
         }
+
         extension.pinned_error = None;
         for segment in extension.files.iter_mut().flat_map(|index| &mut index.segments) {
             *segment = copy(segment)?;
         }
         extension.paths = shared_dirs::list_paths(job);
+
         if moved.is_none() {
             extension.moved_batches.clear();
         } else if job.checkpoint.is_in_cluster() {

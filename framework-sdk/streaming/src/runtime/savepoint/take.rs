@@ -76,8 +76,10 @@ pub async fn take(
     timeout: Duration,
     read: impl AsyncFn() -> Result<Vec<u8>, StoreError>,
 ) -> Result<Register, SavepointError> {
-    let (mut attempt, start) = (1, Instant::now());
+    let mut attempt = 1;
+    let start = Instant::now();
     let pending = PendingSavepoint::create(dir)?;
+
     let manifest = loop {
         let register = read().await?;
         match copy_state(job, &register, &pending.path) {
@@ -90,6 +92,8 @@ pub async fn take(
             Err(error) => return Err(error),
         }
     };
+
+    // A savepoint holds no output, so it may appear only once its batch is published.
     let batch = manifest.register.committed.batch;
     let deadline = Instant::now() + timeout;
     while !is_published(&read().await?, batch) {
@@ -98,6 +102,7 @@ pub async fn take(
         }
         sleep(POLL_INTERVAL).await;
     }
+
     DISK.write_new(&StorageLocation::local(&pending.path), "job.toml", manifest.description.as_bytes())?;
     manifest.write(DISK, &pending.path)?;
     pending.finish(dir)?;
@@ -108,9 +113,11 @@ fn copy_state(job: &Job, register: &[u8], pending: &Path) -> Result<Manifest, Sa
     if register.is_empty() {
         return Err(SavepointError::Nothing);
     }
+
     let dir = job.checkpoint.state_dir();
     let (register, mut extension) = register::decode(register, &dir)?;
     extension.planned_files = None;
+
     if register.job != job.name || !job.can_resume(&register.topology_hash) {
         return Err(SavepointError::OtherDescription);
     }
@@ -120,6 +127,7 @@ fn copy_state(job: &Job, register: &[u8], pending: &Path) -> Result<Manifest, Sa
     if register.committed.batch == 0 {
         return Err(SavepointError::Nothing);
     }
+
     let files = register.committed.state.files().chain(extension.state_files()).collect();
     copy_files(&dir, files, &StorageLocation::local(pending).join(STATE_DIR))?;
     Ok(Manifest {
@@ -195,8 +203,9 @@ struct PendingSavepoint {
 
 impl PendingSavepoint {
     fn create(dir: &Path) -> Result<Self, SavepointError> {
-        let (Some(parent), Some(name), false) = (dir.parent(), dir.file_name(), dir.exists()) else {
-            return Err(SavepointError::Occupied(dir.to_owned()));
+        let (parent, name) = match dir.parent().zip(dir.file_name()) {
+            Some(parts) if !dir.exists() => parts,
+            _ => return Err(SavepointError::Occupied(dir.to_owned())),
         };
         let path = parent.join(format!(".{}-{}", name.to_string_lossy(), uuid::Uuid::new_v4().simple()));
 

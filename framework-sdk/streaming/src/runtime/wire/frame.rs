@@ -53,6 +53,7 @@ async fn read_limited<T: DeserializeOwned>(
     if length > limit {
         return Err(FrameError::TooLarge(length as usize));
     }
+
     let mut content = vec![0; length as usize];
     stream.read_exact(&mut content).await?;
     match content.split_first() {
@@ -69,10 +70,12 @@ pub(crate) async fn write_frame(
 ) -> Result<(), FrameError> {
     let mut content = vec![0, 0, 0, 0, FORMAT];
     serde_json::to_writer(&mut content, message)?;
+
     let length = content.len() - 4;
     let prefix =
         u32::try_from(length).ok().filter(|l| *l <= MAX_FRAME_BYTES).ok_or(FrameError::TooLarge(length))?;
     content[..4].copy_from_slice(&prefix.to_be_bytes());
+
     stream.write_all(&content).await?;
     stream.flush().await?;
     Ok(())
