@@ -7,6 +7,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Once;
 
+use tepui_std_ext::sync::lock;
+
 use super::hierarchy::CgroupVersion;
 use super::{Cgroups, limits};
 use crate::kernel_files::read_number;
@@ -43,7 +45,7 @@ impl Cgroups {
         let Some((agent, root)) = memory.and_then(|memory| Some((&memory.dir, memory.dir.parent()?))) else {
             return Ok(());
         };
-        let _guard = self.protection.lock();
+        let _guard = lock(&self.protection);
         limits::write(agent, LOW, &total(agent)?.to_string())?;
         // Other agents write here too, so repeat if the sum has changed meanwhile.
         for _ in 0..MAX_ATTEMPTS {

@@ -8,7 +8,8 @@ use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use tepui_std_ext::fs::sync_dir;
 
-use super::{FileFault, FileRef, StorageLocation, hex_sha256};
+use super::{FileFault, FileRef, StorageLocation};
+use crate::language::digest::hex_sha256;
 
 /// Durability mode of file operations. Simulated runs skip fsync, since their crashes never lose the page cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

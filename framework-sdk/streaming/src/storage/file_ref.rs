@@ -2,10 +2,10 @@
 
 use std::io::Read;
 
-use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::{FileFault, StorageLocation, StoredFile};
+use crate::language::digest::hex_sha256;
 
 /// A reference to a file in a known directory, with its expected length and checksum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,12 +51,6 @@ pub(crate) fn read_and_verify(
         return Err(FileFault::corrupt(&path, "SHA-256 mismatch"));
     }
     Ok(content)
-}
-
-/// Returns the SHA-256 of `content` in lowercase hexadecimal.
-pub(crate) fn hex_sha256(content: &[u8]) -> String {
-    // Everything written is hashed, and `ring` is faster than `sha2` on CPUs without SHA instructions.
-    hex::encode(digest(&SHA256, content))
 }
 
 #[cfg(test)]

@@ -21,8 +21,7 @@ impl Storage {
     /// Returns the file that this process lacks to open a bucket with `credentials_secret`. Only tasks are given it.
     pub(crate) fn find_missing_secret(&self) -> Option<&Path> {
         let Self::Bucket(bucket) = self else { return None };
-        let file = bucket.config.credentials_file.as_deref()?;
-        (bucket.config.has_secret && !file.exists()).then_some(file)
+        bucket.config.find_missing_secret()
     }
 }
 

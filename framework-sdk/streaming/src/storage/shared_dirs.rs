@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 use tepui_proto::final_exit;
 use tracing::debug;
 
-use crate::connectors::sink::files::FileSink;
 use crate::language::job::{Input, Job};
 use crate::storage::register::RegisterSummary;
 use crate::storage::{Disk, FileFault, StorageLocation, names};
@@ -81,7 +80,7 @@ impl SharedDir {
     fn sentinel_dir(self, job: &Job) -> Option<StorageLocation> {
         let location = match self {
             Self::Checkpoint => job.checkpoint.state_dir(),
-            Self::Sink => FileSink::new(job, Disk::DURABLE).staging().to_owned(),
+            Self::Sink => job.staging_dir(),
             Self::Source => return None,
         };
         location.cluster().is_none().then_some(location)
@@ -171,12 +170,11 @@ fn find_used_dir_among(
 ) -> Result<Option<PathBuf>, FileFault> {
     // Files from an earlier start attempt belong to batch 0.
     let is_batch_file: IsUsed = |name| names::batch_of(name).is_some_and(|batch| batch > 0);
-    let sink = FileSink::new(job, Disk::DURABLE);
     let dirs: [(StorageLocation, IsUsed); 4] = [
         (job.checkpoint.state_dir(), is_batch_file),
         (job.checkpoint.dead_letter_dir(), |_| true),
-        (sink.staging().clone(), is_batch_file),
-        (sink.root().clone(), |name| name.starts_with("batch=")),
+        (job.staging_dir(), is_batch_file),
+        (job.output_dir(), |name| name.starts_with("batch=")),
     ];
     // A store in the cluster belongs to one register.
     for (dir, is_used) in dirs.into_iter().filter(|(dir, _)| dir.cluster().is_none() && is_selected(dir)) {

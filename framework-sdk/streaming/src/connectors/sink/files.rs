@@ -21,7 +21,7 @@ use tepui_std_ext::sync::lock;
 
 use crate::connectors::sink::EncodedRows;
 use crate::connectors::sink::format::RowEncoder;
-use crate::language::job::{Job, SinkCompression, SinkFormat, SinkTarget};
+use crate::language::job::{Job, SinkCompression, SinkFormat};
 use crate::language::value::{Column, Value};
 use crate::storage::backends::bucket::CopyOutcome;
 use crate::storage::register::OutputFile;
@@ -29,7 +29,6 @@ use crate::storage::{
     Bucket, Disk, FileFault, FileRef, Storage, StorageLocation, is_plain_name, names, read_verified,
 };
 
-const STAGING_DIR: &str = ".staging";
 /// Objects up to this size are copied without [`MEMORY_LOCK`].
 const MAX_CONCURRENT_COPY_BYTES: u64 = 2 << 20;
 
@@ -49,12 +48,8 @@ pub struct FileSink {
 
 impl FileSink {
     pub fn new(job: &Job, disk: Disk) -> Self {
-        let root = if matches!(job.sink.target, SinkTarget::Files) {
-            job.sink.location()
-        } else {
-            job.checkpoint.location().join("output")
-        };
-        let staging = root.join(STAGING_DIR);
+        let root = job.output_dir();
+        let staging = job.staging_dir();
         let columns = job.output_columns();
         let encoder =
             RowEncoder::new(job.sink.format, &columns).with_escaped_formulas(job.sink.escape_formulas);
@@ -203,7 +198,7 @@ impl FileSink {
         let staged = self.staging.path.join(&file.staged);
         let target = self.root.path.join(&file.published);
 
-        let guard = (file.bytes > MAX_CONCURRENT_COPY_BYTES).then(|| MEMORY_LOCK.lock());
+        let guard = (file.bytes > MAX_CONCURRENT_COPY_BYTES).then(|| lock(&MEMORY_LOCK));
         let outcome = bucket.copy_if_absent(&staged, &target, &file.sha256);
         drop(guard);
 

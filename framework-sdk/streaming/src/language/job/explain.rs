@@ -96,7 +96,7 @@ impl Job {
             add("state", self.checkpoint.path.display().to_string());
         }
         let interval = DurationStyle::Exact.format(self.batch.interval);
-        let grows = !self.has_max_records() && crate::runtime::batch::pacing::can_grow(self);
+        let grows = !self.has_max_records() && self.can_grow_batches();
         let backlog = match (self.has_batch_interval(), grows) {
             (true, false) => "",
             (true, true) => "; larger with a backlog",

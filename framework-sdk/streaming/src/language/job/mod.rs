@@ -14,7 +14,7 @@
 //!   window.rs, aggregate.rs             windows; keys and aggregate functions
 //!   selection.rs, guarantee.rs          `having` and `top`; exactly-once or at-least-once
 //!   artifact.rs, secrets.rs             uploaded files; the Unix user and secrets
-//!   bucket.rs                           the keys of a path in S3
+//!   bucket.rs, shared_client.rs         the keys of a path in S3; the client that clones of a job share
 //! expr/        predicates, value expressions and their parser
 //! file.rs      the text of a job file, in any Unicode encoding
 //! functions.rs the registry of user-defined functions
@@ -45,9 +45,10 @@ pub use parse::inputs::Inputs;
 pub(crate) use parse::validate::{MAX_BATCH_RECORDS, MAX_COLUMNS};
 pub(crate) use spec::artifact::JobArtifact;
 pub use spec::bucket::BucketAccess;
+pub(crate) use spec::bucket::{BucketConfig, BucketUse, is_valid_segment};
 pub use spec::call::Call;
-pub(crate) use spec::checkpoint::CLUSTER_SCHEME;
 pub use spec::checkpoint::Checkpoint;
+pub(crate) use spec::checkpoint::{CLUSTER_SCHEME, CheckpointBackend};
 pub use spec::directory::{Compression, Dialect, Directory, FileFormat, LinePattern};
 pub use spec::generator::Generator;
 #[cfg(test)]

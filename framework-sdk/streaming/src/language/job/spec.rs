@@ -15,6 +15,7 @@ pub(super) mod receiver;
 pub(super) mod restart;
 pub(super) mod secrets;
 pub(super) mod selection;
+pub(super) mod shared_client;
 pub(super) mod sink;
 pub(super) mod source;
 pub(super) mod split;
@@ -32,11 +33,11 @@ use super::expr::Expr;
 use super::expr::term::Term;
 use super::parse::validate;
 use super::{
-    Call, Checkpoint, FunctionRegistry, Guarantee, JobError, Join, RestartPolicy, Sink, Source, Split, edit,
-    topology,
+    Call, Checkpoint, FunctionRegistry, Guarantee, Input, JobError, Join, OnBadRecord, OnLate, RestartPolicy,
+    Sink, SinkTarget, Source, Split, edit, topology,
 };
+use crate::language::digest::hex_sha256;
 use crate::language::value::{Column, Type};
-use crate::storage::hex_sha256;
 
 /// A validated streaming job.
 #[derive(Clone, Debug)]
@@ -141,6 +142,24 @@ impl Job {
     /// Returns whether the job file or a program has set the interval, which then also holds with a backlog.
     pub(crate) fn has_batch_interval(&self) -> bool {
         self.default_interval != Some(self.batch.interval)
+    }
+
+    /// Returns whether nothing but time and predictable memory limits the size of a batch.
+    pub(crate) fn can_grow_batches(&self) -> bool {
+        let source = &self.source;
+        let is_unbounded = |operator: &Operator| {
+            matches!(operator, Operator::Split(_) | Operator::Call(_) | Operator::Join(_))
+        };
+        // Other sinks take a batch in one request or transaction.
+        matches!(self.sink.target, SinkTarget::Files)
+        // Messages are planned without their sizes, or held in memory one by one.
+        && matches!(source.input, Input::Files(_))
+        && !self.operators.iter().any(is_unbounded)
+        // Its rows all pass through the driver.
+        && self.deduplicate.is_none()
+        // Dead letters are limited per slot.
+        && !matches!(source.on_bad_record, OnBadRecord::DeadLetter)
+        && source.event_time.as_ref().is_none_or(|time| time.on_late != OnLate::DeadLetter)
     }
 
     /// Like [`Self::has_batch_interval`], for `batch.max_records`.

@@ -4,9 +4,9 @@ use serde::Serialize;
 
 use super::spec::*;
 use super::{Generator, Input, Missing, OnBadRecord, SinkFormat, SinkTarget, Taken, TimeFormat};
+use crate::language::digest::hex_sha256;
 use crate::language::time::Zone;
 use crate::language::value::Column;
-use crate::storage::hex_sha256;
 
 /// Incremented when the meaning of state or positions changes between versions of this crate.
 const FORMAT: u32 = 1;

@@ -8,10 +8,7 @@
 use std::time::Duration;
 
 use super::SlotResult;
-use crate::language::job::{
-    AggregateFunction, AggregateValue, Input, Job, MAX_BATCH_RECORDS, OnBadRecord, OnLate, Operator,
-    SinkTarget, Window,
-};
+use crate::language::job::{AggregateFunction, AggregateValue, Job, MAX_BATCH_RECORDS, Window};
 use crate::language::value::Type;
 use crate::storage::register::Plan;
 
@@ -64,7 +61,7 @@ impl Pacer {
         // Executors of release 0.1.0 report no memory, and need several times as much for a group.
         let is_released = results.iter().any(|result| result.memory_bytes == 0 && result.delta.is_some());
         let mut limit = default;
-        if can_grow(job) && !is_released {
+        if job.can_grow_batches() && !is_released {
             let planned: u64 = plan.slots.iter().flatten().map(|range| range.end - range.start).sum();
             let input_bytes = planned.div_ceil(plan.records).max(1);
             let worst_bytes = input_bytes + estimate_record_bytes(job, input_bytes).max(used_bytes);
@@ -81,23 +78,6 @@ impl Pacer {
         self.max_records =
             Some(limit.min(budget_bytes / used_bytes.max(1)).max(job.back_pressure.min_records));
     }
-}
-
-/// Returns whether nothing but time and predictable memory limits the size of a batch.
-pub(crate) fn can_grow(job: &Job) -> bool {
-    let source = &job.source;
-    let is_unbounded =
-        |operator: &Operator| matches!(operator, Operator::Split(_) | Operator::Call(_) | Operator::Join(_));
-    // Other sinks take a batch in one request or transaction.
-    matches!(job.sink.target, SinkTarget::Files)
-        // Messages are planned without their sizes, or held in memory one by one.
-        && matches!(source.input, Input::Files(_))
-        && !job.operators.iter().any(is_unbounded)
-        // Its rows all pass through the driver.
-        && job.deduplicate.is_none()
-        // Dead letters are limited per slot.
-        && !matches!(source.on_bad_record, OnBadRecord::DeadLetter)
-        && source.event_time.as_ref().is_none_or(|time| time.on_late != OnLate::DeadLetter)
 }
 
 /// Returns the memory that a record leaves in a slot if it shares no group and passes every filter. Its text exists

@@ -24,10 +24,10 @@ use super::budget::{BODY_BUDGET_BYTES, BodyCharge, ReadBodyError};
 use super::check::RecordChecker;
 use super::wal_server::json_response;
 use super::wal_writer::WalHandle;
+use crate::language::digest::hex_sha256;
 use crate::language::job::{MessageFormat, Receiver};
 use crate::runtime::batch::messages::CheckError;
 use crate::runtime::fail_point;
-use crate::storage::hex_sha256;
 use crate::storage::wal::block;
 
 pub(super) const LIMITS: ServerLimits = ServerLimits {

@@ -85,7 +85,8 @@ impl Fixture {
         if let Input::Received(receiver) = &job.source.input
             && !self.has_endpoint_files
         {
-            *receiver.wal_client.0.lock().unwrap() = Some(WalClient::new(&job, None));
+            let client = receiver.wal_client.get_or_init(|| WalClient::new(&job, None));
+            assert!(client.files().is_none());
         }
         job
     }

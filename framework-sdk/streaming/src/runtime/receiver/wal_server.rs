@@ -19,7 +19,7 @@ use tepui_tls::ConnectionInfo;
 use tepui_tls::server::ServerLimits;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::storage::hex_sha256;
+use crate::language::digest::hex_sha256;
 use crate::storage::wal::client::{WalClient, WalInfo};
 use crate::storage::wal::store::{WalStore, WalStoreError};
 use crate::storage::wal::{MAX_APPEND_BYTES, MAX_READ_BYTES};

@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::SavepointError;
+use crate::language::digest::hex_sha256;
 use crate::storage::register::{Register, RegisterExtension};
-use crate::storage::{Disk, FileFault, FileRef, StorageLocation, hex_sha256};
+use crate::storage::{Disk, FileFault, FileRef, StorageLocation};
 
 /// Format version of the file. It increases with that of the register, which the file contains.
 const FORMAT: u32 = 3;

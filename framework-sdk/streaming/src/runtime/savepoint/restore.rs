@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 
 use super::manifest::{FILE_NAME, Manifest};
 use super::{STATE_DIR, SavepointError, SavepointUpload};
+use crate::language::digest::hex_sha256;
 use crate::language::job::{Input, Job};
 use crate::runtime::receiver::read_disk_files;
 use crate::storage::backends::cluster::{self, RetentionRule};
 use crate::storage::register::{Committed, Register, RegisterExtension, RegisterSummary};
 use crate::storage::wal::endpoint::WalEndpoint;
 use crate::storage::{
-    Disk, FileFault, FileRef, StorageLocation, hex_sha256, is_plain_name, names, read_verified, shared_dirs,
+    Disk, FileFault, FileRef, StorageLocation, is_plain_name, names, read_verified, shared_dirs,
 };
 
 /// Number of moves that a register remembers.

@@ -14,8 +14,9 @@ use tepui_sdk::transport::{DRIVER_TOKEN, Request, Transport};
 
 use super::manifest::FILE_NAME;
 use super::{STATE_DIR, Savepoint};
+use crate::language::digest::hex_sha256;
+use crate::storage::FileFault;
 use crate::storage::backends::cluster::block_on;
-use crate::storage::{FileFault, hex_sha256};
 
 /// A download times out after this, plus the time that its bytes take at the rate below.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(10);

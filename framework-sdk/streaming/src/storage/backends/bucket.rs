@@ -11,7 +11,7 @@ mod request;
 
 use std::io::{self, Cursor, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -26,10 +26,11 @@ use tokio::runtime::{Builder, Runtime};
 use tracing::warn;
 
 use super::Backend;
+use crate::language::digest::hex_sha256;
+use crate::language::job::{BucketConfig, BucketUse};
 use crate::storage::stall::{StallReason, StallTracker};
-use crate::storage::{Disk, FileFault, StoredFile, hex_sha256};
+use crate::storage::{Disk, FileFault, StoredFile};
 
-pub(crate) use config::{BucketConfig, BucketUse};
 use config::{S3Client, read_environment};
 use error::{BucketError, root_cause};
 use listing::Depth;
@@ -62,7 +63,7 @@ pub(crate) enum CopyOutcome {
 
 /// A blocking S3 client that retries. Paths are full URIs: `s3://bucket/key`.
 pub(crate) struct Bucket {
-    pub(crate) config: BucketConfig,
+    pub(crate) config: Arc<BucketConfig>,
     /// Rebuilt after each failure, so that credentials can be rotated while a job runs.
     client: Mutex<Option<S3Client>>,
     stalls: OnceLock<StallTracker>,
@@ -76,7 +77,7 @@ impl std::fmt::Debug for Bucket {
 
 impl Bucket {
     /// Creates a client without connecting.
-    pub(crate) fn new(config: BucketConfig) -> Self {
+    pub(crate) fn new(config: Arc<BucketConfig>) -> Self {
         Self { config, client: Mutex::default(), stalls: OnceLock::new() }
     }
 
@@ -242,11 +243,6 @@ impl Backend for Bucket {
     fn retry_forever(&self, stalls: StallTracker) {
         self.stalls.get_or_init(|| stalls);
     }
-}
-
-/// Returns whether the client can address a key with this text between two slashes.
-pub(crate) fn is_valid_segment(name: &str) -> bool {
-    !matches!(name, "" | "." | "..") && !name.contains(|character: char| character.is_ascii_control())
 }
 
 /// Returns the object key: the part after `s3://bucket/`.

@@ -6,10 +6,11 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::codec::FORMAT;
+use crate::language::digest::hex_sha256;
 use crate::language::job::{Job, SinkTarget};
+use crate::storage::FileRef;
 use crate::storage::position::{FilePosition, Position, Range, TOMBSTONE};
 use crate::storage::state::StateRefs;
-use crate::storage::{FileRef, hex_sha256};
 
 /// Number of recent batches whose statistics the register keeps.
 pub(crate) const MAX_STATS: usize = 60;

@@ -3,12 +3,11 @@
 //! A process has one client for a job, so its writer, slots and scans share the roster and the suspect servers.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tepui_std_ext::sync::lock;
 use tepui_tls::{Alpn, Expect, Tls};
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio::time::{sleep, timeout};
@@ -16,9 +15,10 @@ use tokio::time::{sleep, timeout};
 use super::endpoint::{EndpointFiles, WalEndpoint};
 use super::failure_detector::{CHECK_INTERVAL, Suspects, wait_for_silence};
 use super::roster::Roster;
+use crate::language::digest::hex_sha256;
 use crate::language::job::{Job, Receiver};
 use crate::runtime::wire::auth::JobKey;
-use crate::storage::{FileFault, StorageLocation, hex_sha256};
+use crate::storage::{FileFault, StorageLocation};
 
 /// A process that does not respond within this time to a request that needs no disk is frozen.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
@@ -56,16 +56,6 @@ pub(crate) enum WalClientError {
     Rejected { address: String, status: u16, reason: String },
 }
 
-/// Holds the client that the clones of a job share.
-#[derive(Clone, Default)]
-pub(crate) struct SharedWalClient(pub(crate) Arc<Mutex<Option<WalClient>>>);
-
-impl std::fmt::Debug for SharedWalClient {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("SharedWalClient")
-    }
-}
-
 /// Client for all WAL servers of one job.
 #[derive(Clone)]
 pub(crate) struct WalClient {
@@ -87,8 +77,7 @@ struct ClientState {
 impl WalClient {
     /// Returns this process's client for the job.
     pub(crate) fn of(job: &Job, receiver: &Receiver) -> Self {
-        let mut shared = lock(&receiver.wal_client.0);
-        shared.get_or_insert_with(|| Self::new(job, EndpointFiles::of(job))).clone()
+        receiver.wal_client.get_or_init(|| Self::new(job, EndpointFiles::of(job))).clone()
     }
 
     pub(crate) fn new(job: &Job, files: Option<EndpointFiles>) -> Self {

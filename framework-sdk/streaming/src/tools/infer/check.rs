@@ -76,7 +76,7 @@ fn check_bucket(
     bucket: Option<&BucketAccess>,
     report: &mut InputReport,
 ) -> Result<bool, SampleError> {
-    let Some(Err(failure)) = bucket.map(|bucket| bucket.0.check_access(path)) else { return Ok(true) };
+    let Some(Err(failure)) = bucket.map(|bucket| bucket.client().check_access(path)) else { return Ok(true) };
     if failure.is_rejected {
         return Err(SampleError::Access { path: path.to_owned(), source: io::Error::other(failure.message) });
     }

@@ -65,7 +65,10 @@ fn locate_uri(uri: &str) -> Result<Directory, SampleError> {
     };
     let failed = |source| SampleError::Access { path: uri.into(), source };
     if let Some(bucket) = &dir.bucket {
-        bucket.0.check_access(&dir.path).map_err(|failure| failed(io::Error::other(failure.message)))?;
+        bucket
+            .client()
+            .check_access(&dir.path)
+            .map_err(|failure| failed(io::Error::other(failure.message)))?;
     }
 
     let key = uri.rsplit_once('/').filter(|(parent, name)| *parent != "s3:/" && !name.is_empty());

@@ -67,7 +67,7 @@ pub(super) fn read_sample(input: &Path, base: &Path) -> Result<InputSample, Samp
     let mut sample = InputSample { dir: dir.path.clone(), ..InputSample::default() };
     if let Some(bucket) = &dir.bucket {
         sample.keys.extend(
-            bucket.0.config.server_keys().iter().map(|(key, value)| format!("{key} = {}", quote(value))),
+            bucket.config.server_keys().iter().map(|(key, value)| format!("{key} = {}", quote(value))),
         );
         sample
             .keys

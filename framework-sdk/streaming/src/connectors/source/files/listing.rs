@@ -235,7 +235,7 @@ pub(super) fn list(
 ) -> Result<Listing, SourceError> {
     let root_name = dir.path.display().to_string();
     let mut listing = match &dir.bucket {
-        Some(bucket) => list_objects(&bucket.0, dir, selection, outputs)?,
+        Some(bucket) => list_objects(bucket.client(), dir, selection, outputs)?,
         None => list_directory(dir, selection, outputs, now)?,
     };
 

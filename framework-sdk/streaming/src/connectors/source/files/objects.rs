@@ -15,9 +15,9 @@ use super::matching::Candidate;
 use super::reconcile::SETTLE_TIME;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::format::partition_values;
-use crate::language::job::{Directory, Source};
+use crate::language::job::{Directory, Source, is_valid_segment};
 use crate::storage::Bucket;
-use crate::storage::backends::bucket::{ListedObject, PageStart, is_valid_segment};
+use crate::storage::backends::bucket::{ListedObject, PageStart};
 
 /// Hadoop's older clients mark a directory with an empty object that has this suffix.
 const HADOOP_MARKER_SUFFIX: &str = "_$folder$"; // released

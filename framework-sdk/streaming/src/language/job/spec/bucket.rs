@@ -5,17 +5,71 @@ use std::sync::Arc;
 
 use reqwest::Url;
 
+use super::checkpoint::CheckpointBackend;
 use super::secrets::read_secret_path;
+use super::shared_client::SharedClient;
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::{parse_local_path, read_path};
 use crate::language::job::{Input, Job};
-use crate::storage::backends::bucket::{BucketUse, is_valid_segment};
-use crate::storage::{Bucket, BucketConfig, Storage, StorageLocation};
 
 /// The endpoint and credentials of a path in S3.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct BucketAccess(pub(crate) Arc<Bucket>);
+pub struct BucketAccess {
+    pub(crate) config: Arc<BucketConfig>,
+    pub(crate) client: SharedClient,
+}
+
+/// The section of a job file that names a bucket.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum BucketUse {
+    #[default]
+    Checkpoint,
+    Source,
+    Sink,
+}
+
+impl BucketUse {
+    pub(crate) fn section(self) -> &'static str {
+        match self {
+            Self::Checkpoint => "checkpoint",
+            Self::Source => "source",
+            Self::Sink => "sink",
+        }
+    }
+
+    pub(crate) fn credentials_key(self) -> &'static str {
+        match self {
+            Self::Checkpoint => "checkpoint.credentials_file",
+            Self::Source => "source.credentials_file",
+            Self::Sink => "sink.credentials_file",
+        }
+    }
+
+    pub(crate) fn ca_key(self) -> &'static str {
+        match self {
+            Self::Checkpoint => "checkpoint.ca_file",
+            Self::Source => "source.ca_file",
+            Self::Sink => "sink.ca_file",
+        }
+    }
+}
+
+/// Connection settings of a bucket, from the job file.
+#[derive(Debug, Default)]
+pub(crate) struct BucketConfig {
+    pub(crate) used_as: BucketUse,
+    pub(crate) bucket: String,
+    pub(crate) endpoint: Option<Url>,
+    pub(crate) region: Option<String>,
+    pub(crate) credentials_file: Option<PathBuf>,
+    /// `credentials_file` is where the agent puts a secret.
+    pub(crate) has_secret: bool,
+    /// PEM file with the CA certificates to trust, instead of the host's.
+    pub(crate) ca_file: Option<PathBuf>,
+    /// Always or never use the host's role. If unset, it is the last resort for Amazon S3.
+    pub(crate) instance_role: Option<bool>,
+}
 
 /// Reads `path`, a directory or an S3 URI, and the keys that go with a URI.
 pub(super) fn read_files_path(
@@ -26,17 +80,12 @@ pub(super) fn read_files_path(
     let Some(rest) = text.strip_prefix("s3://") else {
         return (parse_local_path(section, "path", &text, "local paths, file:// URIs and s3:// URIs"), None);
     };
-    let bucket = Bucket::new(read_bucket_access(section, rest, used_as));
-    (text.into(), Some(BucketAccess(Arc::new(bucket))))
-}
-
-pub(super) fn locate(path: &Path, bucket: Option<&BucketAccess>) -> StorageLocation {
-    let storage = bucket.map_or(Storage::Directory, |bucket| Storage::Bucket(bucket.0.clone()));
-    StorageLocation { path: path.to_owned(), storage }
+    let bucket = read_bucket_access(section, rest, used_as);
+    (text.into(), Some(bucket))
 }
 
 /// Reads the S3 settings. `rest` is the path after `s3://`.
-pub(super) fn read_bucket_access(section: &mut Section<'_>, rest: &str, used_as: BucketUse) -> BucketConfig {
+pub(super) fn read_bucket_access(section: &mut Section<'_>, rest: &str, used_as: BucketUse) -> BucketAccess {
     let mut segments = rest.strip_suffix('/').unwrap_or(rest).split('/');
     let bucket = segments.next().unwrap_or_default().to_owned();
     if !is_name(&bucket) {
@@ -60,7 +109,23 @@ pub(super) fn read_bucket_access(section: &mut Section<'_>, rest: &str, used_as:
     if instance_role == Some(true) && credentials_file.is_some() {
         section.report("instance_role", "cannot be combined with `credentials_file` or `credentials_secret`");
     }
-    BucketConfig { used_as, bucket, endpoint, region, credentials_file, has_secret, ca_file, instance_role }
+
+    let config = BucketConfig {
+        used_as,
+        bucket,
+        endpoint,
+        region,
+        credentials_file,
+        has_secret,
+        ca_file,
+        instance_role,
+    };
+    BucketAccess { config: Arc::new(config), client: SharedClient::default() }
+}
+
+/// Returns whether the client can address a key with this text between two slashes.
+pub(crate) fn is_valid_segment(name: &str) -> bool {
+    !matches!(name, "" | "." | "..") && !name.contains(|character: char| character.is_ascii_control())
 }
 
 fn is_name(text: &str) -> bool {
@@ -93,12 +158,12 @@ impl BucketConfig {
 
 impl Job {
     /// Returns the source's and the sink's URI and bucket, for those that are in S3.
-    pub(crate) fn file_buckets(&self) -> impl Iterator<Item = (&Path, &Bucket)> {
+    pub(crate) fn file_buckets(&self) -> impl Iterator<Item = (&Path, &BucketAccess)> {
         let source = match &self.source.input {
-            Input::Files(dir) => dir.bucket.as_ref().map(|bucket| (dir.path.as_path(), &*bucket.0)),
+            Input::Files(dir) => dir.bucket.as_ref().map(|bucket| (dir.path.as_path(), bucket)),
             _ => None,
         };
-        let sink = self.sink.bucket.as_ref().map(|bucket| (self.sink.path.as_path(), &*bucket.0));
+        let sink = self.sink.bucket.as_ref().map(|bucket| (self.sink.path.as_path(), bucket));
         source.into_iter().chain(sink)
     }
 
@@ -106,7 +171,7 @@ impl Job {
     pub(super) fn credentials_files(&self) -> Vec<PathBuf> {
         let mut files: Vec<_> =
             self.file_buckets().filter_map(|(_, bucket)| bucket.config.credentials_file.clone()).collect();
-        if let Storage::Bucket(bucket) = self.checkpoint.location().storage {
+        if let CheckpointBackend::Bucket(bucket) = &self.checkpoint.backend {
             files.extend(bucket.config.credentials_file.clone());
         }
         files

@@ -10,11 +10,9 @@ use encoding_rs::{Encoding, ISO_2022_JP};
 use regex::Regex;
 use serde::{Deserialize, Serialize};
 
-use super::bucket::{BucketAccess, locate, read_files_path};
+use super::bucket::{BucketAccess, BucketUse, read_files_path};
 use crate::language::job::parse::section::Section;
 use crate::language::value::Column;
-use crate::storage::StorageLocation;
-use crate::storage::backends::bucket::BucketUse;
 
 const MAX_INCLUDE_PATTERNS: usize = 32;
 const MAX_SKIP_LINES: u64 = 10_000;
@@ -47,12 +45,6 @@ pub struct Directory {
     pub pattern: Option<LinePattern>,
     /// Set if `path` is in S3.
     pub bucket: Option<BucketAccess>,
-}
-
-impl Directory {
-    pub(crate) fn location(&self) -> StorageLocation {
-        locate(&self.path, self.bucket.as_ref())
-    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use super::kafka::{MessageFormat, OnGap, Taken};
 use super::restart::{RestartPolicy, read_restart_policy};
 use super::secrets::read_secret_path;
+use super::shared_client::SharedClient;
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::read_path;
-use crate::storage::wal::client::SharedWalClient;
 
 /// Placeholder for the agent ID in `source.wal`, so that agents on one host do not share a directory.
 const AGENT_PLACEHOLDER: &str = "{agent}";
@@ -37,7 +37,7 @@ pub struct Receiver {
     pub(crate) tls: Option<TlsFiles>,
     /// Agents whose WALs the job no longer waits for.
     pub(crate) retired_agents: Vec<String>,
-    pub(crate) wal_client: SharedWalClient,
+    pub(crate) wal_client: SharedClient,
 }
 
 /// The PEM files of a certificate chain and its key.
@@ -84,7 +84,7 @@ impl Receiver {
             restarts: section.section("supervision", read_restart_policy),
             tls: read_tls(section),
             retired_agents: section.texts("retired_agents", MAX_RETIRED_AGENTS).unwrap_or_default(),
-            wal_client: SharedWalClient::default(),
+            wal_client: SharedClient::default(),
         }
     }
 

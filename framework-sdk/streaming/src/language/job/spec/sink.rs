@@ -9,14 +9,12 @@ use std::str::FromStr as _;
 
 use serde::Serialize;
 
-use super::bucket::{BucketAccess, locate, read_files_path};
+use super::bucket::{BucketAccess, BucketUse, read_files_path};
 use super::kafka::{KafkaCluster, read_topic};
 use super::secrets::{read_password_path, sink_password_key};
 use crate::language::job::expr;
 use crate::language::job::parse::section::Section;
 use crate::language::value::Column;
-use crate::storage::StorageLocation;
-use crate::storage::backends::bucket::BucketUse;
 
 pub use ssl_mode::SslMode;
 use ssl_mode::{read_tls, split_tls_parameters};
@@ -162,16 +160,11 @@ impl Sink {
         ))
     }
 
-    /// Returns where the file sink writes.
-    pub(crate) fn location(&self) -> StorageLocation {
-        locate(&self.path, self.bucket.as_ref())
-    }
-
     /// Returns the paths that the job file sets explicitly, each with its key.
     pub(crate) fn paths(&self) -> Vec<(&'static str, &Path)> {
         match &self.target {
             SinkTarget::Files => match &self.bucket {
-                Some(bucket) => bucket.0.config.paths(),
+                Some(bucket) => bucket.config.paths(),
                 None => vec![("sink.path", &self.path)],
             },
             SinkTarget::Postgres(table) => {

@@ -117,7 +117,7 @@ impl Source {
     /// Returns the paths in this section, each with its key.
     pub(crate) fn paths(&self) -> Vec<(&'static str, &Path)> {
         match &self.input {
-            Input::Files(Directory { bucket: Some(bucket), .. }) => bucket.0.config.paths(),
+            Input::Files(Directory { bucket: Some(bucket), .. }) => bucket.config.paths(),
             Input::Files(dir) => vec![("source.path", &dir.path)],
             Input::Generator(_) => Vec::new(),
             Input::Kafka(topic) => topic.cluster.paths(["source.ca_file", "source.password_file"]),

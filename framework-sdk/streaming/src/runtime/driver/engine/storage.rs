@@ -6,6 +6,7 @@ use tokio::time::Instant;
 use tracing::{debug, info};
 
 use super::{Engine, SlotExecutor, blocking, millis};
+use crate::language::digest::hex_sha256;
 use crate::language::job::Input;
 use crate::runtime::driver::EngineError;
 use crate::runtime::probe::Probe;
@@ -14,7 +15,7 @@ use crate::runtime::savepoint::{Savepoint, SavepointError};
 use crate::storage::register::{
     self, CasOutcome, DriverAddress, Register, RegisterExtension, RegisterStore, RegisterSummary, StoreError,
 };
-use crate::storage::{FileRef, hex_sha256, names, shared_dirs};
+use crate::storage::{FileRef, names, shared_dirs};
 
 /// Maximum number of attempts to claim a register that is being written concurrently.
 const MAX_CLAIM_ATTEMPTS: u32 = 100;

@@ -19,6 +19,7 @@ use reqwest::Url;
 use tepui_sdk::transport::install_crypto;
 
 use super::root_cause;
+use crate::language::job::{BucketConfig, BucketUse};
 
 /// Timeout of one request, including the transfer of its object.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -49,41 +50,6 @@ pub(super) fn read_environment() -> Environment {
         .collect()
 }
 
-/// The section of a job file that names a bucket.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) enum BucketUse {
-    #[default]
-    Checkpoint,
-    Source,
-    Sink,
-}
-
-impl BucketUse {
-    pub(crate) fn section(self) -> &'static str {
-        match self {
-            Self::Checkpoint => "checkpoint",
-            Self::Source => "source",
-            Self::Sink => "sink",
-        }
-    }
-
-    pub(crate) fn credentials_key(self) -> &'static str {
-        match self {
-            Self::Checkpoint => "checkpoint.credentials_file",
-            Self::Source => "source.credentials_file",
-            Self::Sink => "sink.credentials_file",
-        }
-    }
-
-    pub(crate) fn ca_key(self) -> &'static str {
-        match self {
-            Self::Checkpoint => "checkpoint.ca_file",
-            Self::Source => "source.ca_file",
-            Self::Sink => "sink.ca_file",
-        }
-    }
-}
-
 /// The client of a bucket, and what listings need besides.
 #[derive(Clone)]
 pub(super) struct S3Client {
@@ -91,22 +57,6 @@ pub(super) struct S3Client {
     pub(super) http: HttpClient,
     pub(super) bucket_url: String,
     pub(super) region: String,
-}
-
-/// Connection settings of a bucket, from the job file.
-#[derive(Debug, Default)]
-pub(crate) struct BucketConfig {
-    pub(crate) used_as: BucketUse,
-    pub(crate) bucket: String,
-    pub(crate) endpoint: Option<Url>,
-    pub(crate) region: Option<String>,
-    pub(crate) credentials_file: Option<PathBuf>,
-    /// `credentials_file` is where the agent puts a secret.
-    pub(crate) has_secret: bool,
-    /// PEM file with the CA certificates to trust, instead of the host's.
-    pub(crate) ca_file: Option<PathBuf>,
-    /// Always or never use the host's role. If unset, it is the last resort for Amazon S3.
-    pub(crate) instance_role: Option<bool>,
 }
 
 /// Why no client can be built. `origin` is a job file key or a variable.
