@@ -17,8 +17,10 @@
 pub(crate) mod backends;
 mod disk;
 mod error;
+pub(crate) mod file_index;
 mod file_ref;
 mod input_file;
+pub(crate) mod job_key;
 mod job_locations;
 mod location;
 pub(crate) mod names;

@@ -16,7 +16,7 @@ pub use self::defaults::{SubmitterDefaults, apply_defaults, find_defaults};
 pub use self::files::attach_files;
 pub(crate) use self::files::{find_previous, upload_program};
 pub use self::storage::{attach_savepoint, check_savepoint, check_storage, list_sharing_warnings};
-use crate::language::job::{Job, JobError, edit};
+use crate::language::job::{Job, JobError};
 use crate::runtime::driver::{EXIT_DATA, memory, scalars};
 use crate::runtime::environment;
 use crate::runtime::program::attach_program;
@@ -205,9 +205,7 @@ pub fn scale(spec: &mut DriverSpec, executors: u32) -> anyhow::Result<u32> {
         environment::get(command, environment::PUBLISH_ONLY).is_none(),
         "the job is being stopped"
     );
-    let text = edit(job.as_toml(), &[("executors.count", toml::Value::Integer(executors.into()))])?;
-    // This validation does not need the job's user-defined functions.
-    environment::set(command, environment::JOB, environment::encode(&Job::from_toml_str(&text)?));
+    environment::set(command, environment::JOB, environment::encode(&job.with_executor_count(executors)?));
     Ok(job.executors.count)
 }
 

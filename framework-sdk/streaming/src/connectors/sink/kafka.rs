@@ -20,13 +20,11 @@ use krafka::{Kafka, Record};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::{PublishError, PublishRetry, Refused};
+use super::PublishError;
 use crate::connectors::kafka::{KafkaFault, connect, list_offsets};
 use crate::language::job::{Job, KafkaTarget};
-use crate::runtime::batch::screen::screen_output;
 use crate::storage::register::{OutputFile, Register};
-use crate::storage::stall::StallTracker;
-use crate::storage::{Disk, StorageLocation, fetch_verified};
+use crate::storage::{StorageLocation, fetch_verified};
 
 pub(crate) use limits::MessageLimits;
 use limits::message_key;
@@ -84,31 +82,12 @@ impl KafkaPublisher {
         }
     }
 
-    /// Treats the staged rows that the topic would reject as bad records. Call it before `register` is committed.
-    pub(crate) async fn screen(
-        &mut self,
-        job: &Job,
-        disk: Disk,
-        register: &mut Register,
-        stalls: &StallTracker,
-    ) -> Result<(), Refused> {
-        if register.committed.outputs.is_empty() {
-            return Ok(());
-        }
-        let mut retry = PublishRetry::new(stalls);
-        while let Err(error) = self.try_screen(job, disk, register).await {
-            retry.back_off(error).await?;
-        }
-        retry.finish();
-        Ok(())
+    pub(crate) fn staging(&self) -> &StorageLocation {
+        &self.staging
     }
 
-    async fn try_screen(
-        &mut self,
-        job: &Job,
-        disk: Disk,
-        register: &mut Register,
-    ) -> Result<(), PublishError> {
+    /// Returns what the topic currently accepts.
+    pub(crate) async fn read_limits(&mut self) -> Result<MessageLimits, PublishError> {
         let kafka = match self.config_client.take() {
             Some(kafka) => kafka,
             None => connect(&self.target.cluster, &self.job).await?,
@@ -116,13 +95,7 @@ impl KafkaPublisher {
         let mut limits = TopicConfig::read(&kafka, &self.target.topic).await?.to_limits(&self.target)?;
         limits.legacy = self.legacy;
         self.config_client = Some(kafka);
-        if register.committed.outputs.iter().any(|file| limits.may_reject(file.bytes)) {
-            let (job, staging, staged) = (job.clone(), self.staging.clone(), register.clone());
-            let screened =
-                tokio::task::spawn_blocking(move || screen_output(&job, disk, &staging, &limits, staged));
-            *register = screened.await.map_err(|error| PublishError::Transient(error.to_string()))??;
-        }
-        Ok(())
+        Ok(limits)
     }
 
     /// Sends the last committed batch in an open transaction. Returns `false` if it is empty or already published.

@@ -4,13 +4,14 @@
 use std::time::{Duration, SystemTime};
 
 use super::error::SourceError;
-use super::files::{FileEnumerator, FileRangeReader, Fingerprint};
+use super::files::{FileEnumerator, FileRangeReader};
 use super::format::RangeData;
 use super::generator::{self, GeneratorEnumerator};
 use super::kafka::{KafkaEnumerator, KafkaRangeReader, Message};
 use super::received::{WalEnumerator, WalRangeReader};
 use super::scan::{Scan, ScanLimits};
 use crate::language::job::{Generator, Input, Job};
+use crate::storage::file_index::Fingerprint;
 use crate::storage::position::{Position, Range};
 use crate::storage::stall::{StallReason, StallTracker};
 

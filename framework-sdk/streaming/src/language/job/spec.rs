@@ -103,6 +103,11 @@ impl Job {
         Ok(Self { functions: self.functions.clone(), ..job })
     }
 
+    /// Returns the job with another `executors.count`, and without its user-defined functions.
+    pub(crate) fn with_executor_count(&self, count: u32) -> Result<Self, JobError> {
+        Self::from_toml_str(&edit(&self.text, &[("executors.count", toml::Value::Integer(count.into()))])?)
+    }
+
     /// Returns the first relative path, with its key. A job that has one cannot run on other hosts.
     pub fn relative_path(&self) -> Option<(String, &Path)> {
         self.paths().find(|(_, path)| path.is_relative())

@@ -6,10 +6,11 @@
 use super::bad_record::RecordError;
 use super::dead_letters::DeadLetters;
 use super::task::SlotTask;
-use crate::connectors::sink::PublishError;
-use crate::connectors::sink::kafka::MessageLimits;
+use crate::connectors::sink::kafka::{KafkaPublisher, MessageLimits};
+use crate::connectors::sink::{PublishError, PublishRetry, Refused};
 use crate::language::job::{Job, OnBadRecord};
 use crate::storage::register::{OutputFile, Register};
+use crate::storage::stall::StallTracker;
 use crate::storage::{Disk, StorageLocation, names, read_verified};
 
 /// The slot number in the name of these dead letters. No batch has that many slots.
@@ -17,8 +18,47 @@ const SINK_SLOT: u32 = 99_999;
 /// How much of a row an error shows.
 const EXCERPT_CHARS: usize = 100;
 
+/// Treats the staged rows that the topic would reject as bad records. Call it before `register` is committed.
+pub(crate) async fn screen_for_topic(
+    publisher: &mut KafkaPublisher,
+    job: &Job,
+    disk: Disk,
+    register: &mut Register,
+    stalls: &StallTracker,
+) -> Result<(), Refused> {
+    if register.committed.outputs.is_empty() {
+        return Ok(());
+    }
+
+    let mut retry = PublishRetry::new(stalls);
+    while let Err(error) = try_screen(publisher, job, disk, register).await {
+        retry.back_off(error).await?;
+    }
+    retry.finish();
+    Ok(())
+}
+
+async fn try_screen(
+    publisher: &mut KafkaPublisher,
+    job: &Job,
+    disk: Disk,
+    register: &mut Register,
+) -> Result<(), PublishError> {
+    let limits = publisher.read_limits().await?;
+    if !register.committed.outputs.iter().any(|file| limits.may_reject(file.bytes)) {
+        return Ok(());
+    }
+
+    let job = job.clone();
+    let staging = publisher.staging().clone();
+    let staged = register.clone();
+    let screened = tokio::task::spawn_blocking(move || screen_output(&job, disk, &staging, &limits, staged));
+    *register = screened.await.map_err(|error| PublishError::Transient(error.to_string()))??;
+    Ok(())
+}
+
 /// Returns `register`, which is not committed yet, without the rejected rows and with its totals corrected.
-pub(crate) fn screen_output(
+fn screen_output(
     job: &Job,
     disk: Disk,
     staging: &StorageLocation,

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use tepui_proto::stream_status::RecordSample;
 
-use crate::connectors::source::files::Fingerprint;
 use crate::storage::FileRef;
+use crate::storage::file_index::Fingerprint;
 use crate::storage::position::Range;
 use crate::storage::register::{OutputFile, SlotRanges};
 

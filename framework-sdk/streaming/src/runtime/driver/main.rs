@@ -8,13 +8,12 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::BoxFuture;
-use tepui_sdk::MasterDetector;
 use tepui_sdk::environment::DriverEnvironment;
 use tepui_sdk::lease::{Lease, LeaseLost};
 use tepui_sdk::operator::Client;
 use tepui_sdk::state::RegisterClient;
 use tepui_sdk::transport::Transport;
-use tepui_sdk::{checkpoints, scheduler};
+use tepui_sdk::{MasterDetector, checkpoints, scheduler};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
@@ -31,11 +30,11 @@ use crate::runtime::environment::{self, DriverOptions};
 use crate::runtime::fail_point::FailPoint;
 use crate::runtime::program::Program;
 use crate::runtime::receiver::run_registrar;
-use crate::runtime::wire::auth::JobKey;
 use crate::storage::Disk;
 use crate::storage::backends::cluster::{
     ClusterAccess, ClusterStorage, OUTPUT_DIR, RetentionRule, STATE_DIR,
 };
+use crate::storage::job_key::JobKey;
 use crate::storage::register::RegisterStore;
 use crate::storage::stall::StallTracker;
 

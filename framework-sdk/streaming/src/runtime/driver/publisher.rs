@@ -13,6 +13,7 @@ use crate::connectors::sink::table::TablePublisher;
 use crate::connectors::sink::webhook::{GENERATIONS_PER_RESTORE, WebhookPublisher};
 use crate::connectors::sink::{PublishRetry, Refused};
 use crate::language::job::{Job, SinkTarget};
+use crate::runtime::batch::screen::screen_for_topic;
 use crate::runtime::probe::{Point, Probe};
 use crate::storage::Disk;
 use crate::storage::register::{OutputFile, Register, RegisterStore};
@@ -41,7 +42,7 @@ impl Publisher {
         stalls: &StallTracker,
     ) -> Result<(), EngineError> {
         match self {
-            Self::Kafka(sink) => Ok(Box::pin(sink.screen(job, disk, register, stalls)).await?),
+            Self::Kafka(sink) => Ok(Box::pin(screen_for_topic(sink, job, disk, register, stalls)).await?),
             _ => Ok(()),
         }
     }

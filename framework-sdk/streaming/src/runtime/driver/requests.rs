@@ -12,12 +12,11 @@ use tepui_sdk::environment::DriverEnvironment;
 use tepui_sdk::operator::Client;
 use tepui_sdk::relay::RequestReceiver;
 use tepui_sdk::state::RegisterClient;
-use tepui_sdk::tepui::operator::{DriverSpec, RelayedMessage};
+use tepui_sdk::tepui::operator::RelayedMessage;
 use tracing::{debug, warn};
 
 use crate::runtime::{environment, savepoint};
 use crate::storage::register::{REGISTER_KEY, StoreError};
-use crate::tools::submit;
 
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// How long a savepoint waits for its batch's output to be published.
@@ -125,12 +124,7 @@ async fn execute(command: Command, registers: &RegisterClient) -> anyhow::Result
         Command::Scale { job, count } => {
             anyhow::ensure!(!environment::driver_options().publish_only, "the job is being stopped");
 
-            let mut spec = DriverSpec::default();
-            environment::set(spec.command.get_or_insert_default(), environment::JOB, job);
-            submit::scale(&mut spec, count)?;
-            Ok(environment::get(&spec.command.unwrap_or_default(), environment::JOB)
-                .unwrap_or_default()
-                .to_owned())
+            Ok(environment::encode(&environment::decode(&job)?.with_executor_count(count)?))
         }
     }
 }

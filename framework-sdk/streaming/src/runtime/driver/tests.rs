@@ -19,9 +19,10 @@ use super::{EXIT_DATA, EXIT_FINISHED, EXIT_REPLACED};
 use crate::language::job::Job;
 use crate::runtime::environment::DriverOptions;
 use crate::runtime::executor::{ExecutorExit, MastersLocator, TestGeneration, serve_driver};
-use crate::runtime::wire::auth::{self, JobKey};
+use crate::runtime::wire::auth;
 use crate::runtime::wire::{FromExecutor, ToExecutor, read_frame, write_frame};
 use crate::storage::Disk;
+use crate::storage::job_key::JobKey;
 use crate::tools::local::published_files;
 
 const TOKEN: &str = "secret";

@@ -18,12 +18,13 @@ use crate::language::job::Job;
 use crate::runtime::batch::slot::SlotRunner;
 use crate::runtime::batch::{SlotFailure, SlotTask};
 use crate::runtime::environment;
-use crate::runtime::wire::auth::{self, JobKey};
+use crate::runtime::wire::auth;
 use crate::runtime::wire::{
     FromExecutor, HANDSHAKE_TIMEOUT, HandshakeError, IDLE_TIMEOUT, ToExecutor, read_frame,
     read_handshake_frame, write_frame,
 };
 use crate::storage::Disk;
+use crate::storage::job_key::JobKey;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Silence after which the executor looks for a successor of its driver. Just above the longest ping interval.

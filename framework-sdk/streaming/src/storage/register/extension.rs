@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::Register;
-use crate::connectors::source::files::IndexSnapshot;
 use crate::language::job::{Input, Job};
 use crate::storage::FileRef;
+use crate::storage::file_index::IndexSnapshot;
 use crate::storage::wal::endpoint::WalEndpoint;
 
 /// The part of a job's register that is not in [`Register`].

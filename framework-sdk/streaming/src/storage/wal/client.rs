@@ -17,7 +17,7 @@ use super::failure_detector::{CHECK_INTERVAL, Suspects, wait_for_silence};
 use super::roster::Roster;
 use crate::language::digest::hex_sha256;
 use crate::language::job::{Job, Receiver};
-use crate::runtime::wire::auth::JobKey;
+use crate::storage::job_key::JobKey;
 use crate::storage::{FileFault, StorageLocation};
 
 /// A process that does not respond within this time to a request that needs no disk is frozen.

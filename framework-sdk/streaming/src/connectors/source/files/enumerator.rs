@@ -11,15 +11,18 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::{Instant, SystemTime};
 
-use super::fingerprint::{ContentHasher, Fingerprint, ReadContent};
-use super::index::{FileIndex, IndexSnapshot, TrackedFile};
-use super::listing::{self, FileSelection, FileStamp, SkippedFiles};
+use super::fingerprint::ContentHasher;
+use super::index::FileIndex;
+use super::listing::{self, SkippedFiles};
 use super::objects::RenameDetector;
 use super::open_file::{OpenFile, is_sealed};
 use super::reconcile::{ContentVerifier, PAUSE_FACTOR, RENAME_HINT, Reconciler, SETTLE_TIME, tolerate};
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::scan::{Block, Chunk, Scan, ScanLimits};
 use crate::language::job::{Directory, Job, Source};
+use crate::storage::file_index::{
+    FileSelection, FileStamp, Fingerprint, IndexSnapshot, ReadContent, TrackedFile,
+};
 use crate::storage::position::{FilePosition, Position, TOMBSTONE};
 use crate::storage::{Disk, FileFault, StorageLocation};
 

@@ -3,51 +3,17 @@
 
 use std::io::{ErrorKind, Read};
 
-use serde::{Deserialize, Serialize};
-
 use super::open_file::{OpenFile, open_content};
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::scan::ScanLimits;
 use crate::language::job::Source;
+use crate::storage::file_index::{Fingerprint, ReadContent};
 
 /// Maximum length of [`ReadContent::tail`].
 const TAIL_BYTES: usize = 4096;
 /// Maximum length of [`ReadContent::opening`] beyond the head.
 const OPENING_BYTES: u64 = 4096;
 const BUFFER_BYTES: u64 = 64 << 10;
-
-/// Length, CRC-32 and CRC-32C of some bytes. Unlike a cryptographic hash, it can be extended from its stored value.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Fingerprint(u64, u32, u32);
-
-impl Fingerprint {
-    pub(super) fn of(bytes: &[u8]) -> Self {
-        Self::default().extend(bytes)
-    }
-
-    pub(super) fn length(self) -> u64 {
-        self.0
-    }
-
-    fn extend(self, bytes: &[u8]) -> Self {
-        let mut crc = crc32fast::Hasher::new_with_initial(self.1);
-        crc.update(bytes);
-        Self(self.0 + bytes.len() as u64, crc.finalize(), crc32c::crc32c_append(self.2, bytes))
-    }
-}
-
-/// The fingerprints of a file of which at least one record has been read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ReadContent {
-    /// Up to the end of the first record. Finds the few files that are worth comparing in full.
-    pub(super) head: Fingerprint,
-    /// Up to a few KiB further. Tells a partial copy from another file with the same first record.
-    pub(super) opening: Fingerprint,
-    /// Everything that has been read.
-    pub(super) all: Fingerprint,
-    /// The last bytes that were read.
-    tail: Fingerprint,
-}
 
 impl ReadContent {
     /// Returns the fingerprints of a file whose header has been read, given its first record.

@@ -6,11 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
-
-use super::fingerprint::ReadContent;
-use super::listing::{FileSelection, FileStamp};
-use crate::storage::position::FilePosition;
+use crate::storage::file_index::{FileSelection, IndexSnapshot, TrackedFile};
 use crate::storage::{Disk, FileFault, FileRef, StorageLocation, read_verified};
 
 /// Magic number and format version of a segment. Postcard-encoded entries follow.
@@ -23,42 +19,6 @@ pub(super) const MAX_GONE_FILES: usize = 10_000;
 const MAX_FORGOTTEN_PER_LISTING: usize = 10_000;
 /// Number of recent events that are kept for the job's status.
 const MAX_EVENTS: usize = 3;
-
-/// One entry of the index.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct TrackedFile {
-    /// The file's metadata when `content` was last verified.
-    pub(super) stamp: FileStamp,
-    /// The end of the last record that was read.
-    pub(super) offset: u64,
-    pub(super) records: u64,
-    /// The file has no further complete record at its current size.
-    pub(super) done: bool,
-    /// The file is a compressed copy of another input file, and is not read.
-    pub(super) is_copy: bool,
-    /// `None` before the first record, and for files that were gone when a position of release 0.1.0 was migrated.
-    pub(super) content: Option<ReadContent>,
-}
-
-impl TrackedFile {
-    pub(super) fn unread(stamp: FileStamp) -> Self {
-        Self { stamp, ..Self::default() }
-    }
-
-    pub(super) fn position(&self) -> FilePosition {
-        let Self { offset, records, done, .. } = *self;
-        FilePosition { offset, records, size: self.stamp.size, done, event_ms: None }
-    }
-}
-
-/// The stored form of an index, as part of the register. An entry of `None` is a deletion.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct IndexSnapshot {
-    selection: FileSelection,
-    pub(crate) segments: Vec<FileRef>,
-    changes: Vec<(String, Option<TrackedFile>)>,
-    events: Vec<String>,
-}
 
 /// The files of a source by relative path. Files that are gone have the key `/<sequence number>/<path>`.
 #[derive(Default)]

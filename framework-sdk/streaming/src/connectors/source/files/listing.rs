@@ -9,13 +9,13 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use nix::errno::Errno;
-use serde::{Deserialize, Serialize};
 use tepui_std_ext::clock::since_unix_epoch;
 
 use super::objects::list_objects;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::format::classify;
 use crate::language::job::{Directory, FileFormat};
+use crate::storage::file_index::{FileSelection, FileStamp};
 
 /// Maximum number of input files of a source.
 pub(super) const MAX_FILES: usize = 1_000_000;
@@ -23,19 +23,6 @@ pub(super) const MAX_FILES: usize = 1_000_000;
 const MAX_SKIPPED_NAMES: usize = 5;
 /// Upper bound of the kernel's timestamp resolution. Two writes this close together can leave the same change time.
 const TIMESTAMP_RESOLUTION: Duration = Duration::from_millis(20);
-
-/// The metadata that shows whether a file may have changed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct FileStamp {
-    /// The inode number, mixed with the birth time because inode numbers are reused. For an object, a hash of its name
-    /// and ETag.
-    pub(super) id: u64,
-    pub(super) size: u64,
-    /// `ctime`, in nanoseconds since the Unix epoch.
-    pub(super) changed_ns: u64,
-    /// An equal stamp does not prove equal content, so the content has to be verified again.
-    pub(super) provisional: bool,
-}
 
 impl FileStamp {
     pub(super) fn new(metadata: &Metadata, now: SystemTime) -> Self {
@@ -66,19 +53,6 @@ impl FileStamp {
 
 fn unix_ns(time: SystemTime) -> u64 {
     u64::try_from(since_unix_epoch(time).as_nanos()).unwrap_or(u64::MAX)
-}
-
-/// The rules that select input files. They are stored with the position, so that a job keeps them.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct FileSelection {
-    /// The rule of release 0.1.0: only `.csv` and `.csv.gz`, in lower case, and no subdirectories.
-    legacy: bool,
-    /// `None` until the first files show it.
-    pub(super) format: Option<FileFormat>,
-    /// Also selects `.txt`, `.log` and other names that do not show a format.
-    plain_text: bool,
-    recursive: bool,
-    include: Vec<String>,
 }
 
 impl FileSelection {

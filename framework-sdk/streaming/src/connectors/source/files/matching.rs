@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::fingerprint::{ContentHasher, Fingerprint, read_head};
-use super::index::{FileIndex, TrackedFile, former_name};
-use super::listing::FileStamp;
+use super::fingerprint::{ContentHasher, read_head};
+use super::index::{FileIndex, former_name};
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::format::{classify, partition_values};
 use crate::language::job::Source;
+use crate::storage::file_index::{FileStamp, Fingerprint, TrackedFile};
 
 /// A listed file that has no entry.
 pub(super) struct Candidate<'a> {

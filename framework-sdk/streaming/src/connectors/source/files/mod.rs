@@ -27,8 +27,6 @@ mod relocate;
 mod tests;
 
 pub(crate) use enumerator::FileEnumerator;
-pub(crate) use fingerprint::Fingerprint;
-pub(crate) use index::IndexSnapshot;
 pub(crate) use listing::select_files;
 pub(crate) use reader::FileRangeReader;
 pub(crate) use relocate::{find_deleted, find_moved};

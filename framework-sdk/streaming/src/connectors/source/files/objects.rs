@@ -8,9 +8,9 @@ use std::time::{Duration, SystemTime};
 
 use ring::digest::{SHA256, digest};
 
-use super::fingerprint::{Fingerprint, read_head};
+use super::fingerprint::read_head;
 use super::index::FileIndex;
-use super::listing::{FileSelection, FileStamp, Listing, MAX_FILES, is_hidden, is_ignored};
+use super::listing::{Listing, MAX_FILES, is_hidden, is_ignored};
 use super::matching::Candidate;
 use super::reconcile::SETTLE_TIME;
 use crate::connectors::source::error::SourceError;
@@ -18,6 +18,7 @@ use crate::connectors::source::format::partition_values;
 use crate::language::job::{Directory, Source, is_valid_segment};
 use crate::storage::Bucket;
 use crate::storage::backends::bucket::{ListedObject, PageStart};
+use crate::storage::file_index::{FileSelection, FileStamp, Fingerprint};
 
 /// Hadoop's older clients mark a directory with an empty object that has this suffix.
 const HADOOP_MARKER_SUFFIX: &str = "_$folder$"; // released

@@ -7,8 +7,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use super::fingerprint::Fingerprint;
-use super::listing::FileStamp;
 use super::objects::object_id;
 use crate::connectors::source::error::SourceError;
 pub(crate) use crate::connectors::source::format::content::open_content;
@@ -19,6 +17,7 @@ use crate::connectors::source::scan::ScanLimits;
 use crate::language::job::{Compression, Directory, FileFormat, Source};
 use crate::storage::InputFile;
 use crate::storage::backends::bucket::ObjectReader;
+use crate::storage::file_index::{FileStamp, Fingerprint};
 
 /// Maximum size of a record.
 pub(crate) const MAX_RECORD_BYTES: u64 = 1 << 20;

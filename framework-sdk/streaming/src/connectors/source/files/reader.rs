@@ -1,10 +1,10 @@
 //! File range reader: reads exactly one planned range and verifies it against the plan's checksum.
 
-use super::fingerprint::Fingerprint;
 use super::open_file::OpenFile;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::format::RangeData;
 use crate::language::job::Source;
+use crate::storage::file_index::Fingerprint;
 use crate::storage::position::Range;
 
 /// Maximum number of compressed files and objects kept open for the next range.

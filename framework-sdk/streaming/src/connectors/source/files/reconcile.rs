@@ -15,14 +15,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::time::{Duration, Instant, SystemTime};
 
-use super::fingerprint::{ContentHasher, ReadContent, read_head};
-use super::index::{FileIndex, TrackedFile, former_name};
-use super::listing::{FileStamp, Listing};
+use super::fingerprint::{ContentHasher, read_head};
+use super::index::{FileIndex, former_name};
+use super::listing::Listing;
 use super::matching::{Candidate, GoneContents, VanishedUnread, continue_gone_files};
 use super::objects::RenameDetector;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::format::classify;
 use crate::language::job::{Directory, Source};
+use crate::storage::file_index::{FileStamp, ReadContent, TrackedFile};
 use crate::storage::position::Position;
 
 /// A file that changed this recently may still be being written.

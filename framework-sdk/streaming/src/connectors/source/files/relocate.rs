@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::time::SystemTime;
 
-use super::index::{FileIndex, IndexSnapshot};
-use super::listing::{self, FileStamp};
+use super::index::FileIndex;
+use super::listing::{self};
 use crate::connectors::source::format::partition_values;
 use crate::language::job::{Directory, Job};
+use crate::storage::file_index::{FileStamp, IndexSnapshot};
 use crate::storage::position::Range;
 
 /// Returns the current names of those files of `ranges` that are found under another name. `planned` is the index that

@@ -16,10 +16,11 @@ use super::connection::Connection;
 use super::{ConnectedExecutors, ConnectionId, OUTBOX_CAPACITY, PoolEvent};
 use crate::language::job::{Input, Job};
 use crate::runtime::environment;
-use crate::runtime::wire::auth::{self, JobKey};
+use crate::runtime::wire::auth;
 use crate::runtime::wire::{
     FromExecutor, HANDSHAKE_TIMEOUT, HandshakeError, ToExecutor, read_handshake_frame, write_frame,
 };
+use crate::storage::job_key::JobKey;
 
 /// Maximum number of concurrent connections. Further ones wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 2048;

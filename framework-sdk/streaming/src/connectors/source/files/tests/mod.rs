@@ -9,10 +9,11 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use super::{FileEnumerator, IndexSnapshot};
+use super::FileEnumerator;
 use crate::connectors::source::{Scan, ScanLimits, SourceError};
 use crate::language::job::{Input, Job};
 use crate::runtime::batch::plan_next;
+use crate::storage::file_index::IndexSnapshot;
 use crate::storage::position::{Position, TOMBSTONE};
 use crate::storage::{Disk, names};
 

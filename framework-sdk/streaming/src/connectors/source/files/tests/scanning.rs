@@ -2,8 +2,9 @@
 
 use super::*;
 use crate::connectors::source::files::enumerator::{MAX_FILES_PER_SCAN, MAX_POSITION_FILES};
-use crate::connectors::source::files::index::{FileIndex, MAX_GONE_FILES, TrackedFile, former_name};
+use crate::connectors::source::files::index::{FileIndex, MAX_GONE_FILES, former_name};
 use crate::storage::StorageLocation;
+use crate::storage::file_index::TrackedFile;
 use crate::storage::position::FilePosition;
 
 #[test]
