@@ -17,8 +17,9 @@ use tokio::time::Instant;
 use crate::connectors::source::files::open_file::OpenFile;
 use crate::connectors::source::format::{Decoded, RecordDecoder, find_line};
 use crate::connectors::source::{ScanLimits, SourceError};
-use crate::language::job::{Directory, Executors, Join, LookupTable, Source};
+use crate::language::job::{Directory, Executors, Job, Join, LookupTable, Source};
 use crate::language::value::{Column, Type, Value};
+use crate::operators::{LookupRows, Pipeline};
 
 /// A table's content may be at most the executor's memory divided by this. Loaded, it takes several times its size.
 const MEMORY_DIVISOR: u64 = 8;
@@ -57,8 +58,26 @@ pub(crate) fn check_table(join: &Join, executors: &Executors) -> Result<(), Look
     Lookup::new(join, executors).refresh()
 }
 
+impl Pipeline<Lookup> {
+    /// Compiles the operators of a job. Their tables are empty until [`Self::refresh`].
+    pub(crate) fn new(job: &Job) -> Self {
+        Self::compile(job, |join| Lookup::new(join, &job.executors))
+    }
+
+    /// Reloads the lookup tables that have changed. Called before each slot.
+    pub(crate) fn refresh(&mut self) -> Result<(), LookupError> {
+        self.tables_mut().try_for_each(Lookup::refresh)
+    }
+}
+
+impl LookupRows for Lookup {
+    fn get(&self, key: &Value) -> Option<&[Value]> {
+        self.rows.get(key).map(Vec::as_slice)
+    }
+}
+
 impl Lookup {
-    pub(crate) fn new(join: &Join, executors: &Executors) -> Self {
+    fn new(join: &Join, executors: &Executors) -> Self {
         Self {
             table: Box::new(join.table.clone()),
             max_bytes: (executors.mem_mib << 20) / MEMORY_DIVISOR,
@@ -69,12 +88,8 @@ impl Lookup {
         }
     }
 
-    pub(crate) fn get(&self, key: &Value) -> Option<&[Value]> {
-        self.rows.get(key).map(Vec::as_slice)
-    }
-
     /// Reloads the file if it has changed since the last load.
-    pub(crate) fn refresh(&mut self) -> Result<(), LookupError> {
+    fn refresh(&mut self) -> Result<(), LookupError> {
         let metadata = fs::metadata(&self.table.path).map_err(|source| {
             let error = self.explain(SourceError::Io { file: String::new(), source });
             let missing_for = self.missing_since.get_or_insert_with(Instant::now).elapsed();
@@ -197,7 +212,7 @@ impl Lookup {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::language::job::{Job, Operator};
+    use crate::language::job::Operator;
 
     #[tokio::test(start_paused = true)]
     async fn a_loaded_table_is_shared_and_may_be_missing_for_a_while() {

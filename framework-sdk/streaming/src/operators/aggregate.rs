@@ -13,10 +13,9 @@ use super::accumulate::{Accumulator, Overflow};
 use super::calendar_windows::{CALENDAR_RANGE_MS, CalendarWindows};
 use super::fixed_windows::FixedWindows;
 use super::groups::{Group, GroupLayout, GroupTable};
-use crate::language::job::{Aggregate, Input, Job, Selection, Window};
+use crate::language::job::{Aggregate, Job, Selection, Window};
 use crate::language::time::Zone;
 use crate::language::value::{Column, Value};
-use crate::storage::position::Position;
 
 /// Whether a record was aggregated or dropped as late.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -184,18 +183,6 @@ impl Aggregator {
         }
         Ok(())
     }
-}
-
-/// Returns the event time that drives the watermark, normally the latest one seen.
-///
-/// Partitions are read in parallel, and one with a large backlog may lag far behind. While any partition has unread
-/// input, this is the minimum of the latest event times of those partitions.
-pub(crate) fn watermark_event_ms(job: &Job, position: &Position, newest_ms: Option<i64>) -> Option<i64> {
-    if !matches!(job.source.input, Input::Kafka(_) | Input::Received(_)) {
-        return newest_ms;
-    }
-    let lagging = position.values().filter(|progress| !progress.done).map(|progress| progress.event_ms);
-    lagging.min().unwrap_or(newest_ms)
 }
 
 /// Returns the watermark for the highest event time seen, `max_event_ms`. The end of input closes all windows.

@@ -1,7 +1,8 @@
-//! Stream operators, compiled from a job: filter, map, split, call, project, join, deduplicate, window, aggregate.
+//! Layer 2, operators and state: filter, map, split, call, project, join, deduplicate, window and aggregate, compiled
+//! from a job, and their keyed state in memory. No I/O.
 //!
-//! They are pure: rows in, rows or mergeable partial aggregates out. All results are exact and ordered, so a slot is
-//! deterministic wherever and however often it runs.
+//! Operators are pure: rows in, rows or mergeable partial aggregates out. All results are exact and ordered, so a slot
+//! is deterministic wherever and however often it runs.
 
 mod accumulate;
 mod aggregate;
@@ -11,14 +12,15 @@ mod fixed_windows;
 mod float_sum;
 mod groups;
 mod pipeline;
+pub(crate) mod state;
 mod stateful;
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub(crate) use accumulate::Accumulator;
 pub use accumulate::Overflow;
-pub(crate) use aggregate::{Aggregator, Observed, watermark_event_ms, watermark_ms};
+pub(crate) use aggregate::{Aggregator, Observed, watermark_ms};
 pub(crate) use deduplicate::{Deduplicator, SeenKey, SeenKeys};
 pub(crate) use groups::{GroupId, GroupLayout, GroupTable, StoredGroup, merge_sorted};
-pub(crate) use pipeline::{OperatorError, Pipeline};
+pub(crate) use pipeline::{LookupRows, OperatorError, Pipeline};
 pub(crate) use stateful::StatefulOperators;

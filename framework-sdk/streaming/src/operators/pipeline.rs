@@ -1,8 +1,7 @@
 //! The pipeline of stateless, per-row operators: filter, map, split, call, project and join.
 
-use crate::connectors::lookup::{Lookup, LookupError};
 use crate::language::job::expr::EvalError;
-use crate::language::job::{Call, CallError, Expr, Function, Job, Missing, Operator, Term};
+use crate::language::job::{Call, CallError, Expr, Function, Job, Join, Missing, Operator, Term};
 use crate::language::value::{Column, Type, Value};
 
 /// Memory limit for the rows that splits and functions produce from one record. Copied columns count for every row.
@@ -25,7 +24,12 @@ pub(crate) enum OperatorError {
     Cast { column: String, text: String, kind: Type },
 }
 
-enum Step {
+/// The rows of a lookup table, in memory.
+pub(crate) trait LookupRows {
+    fn get(&self, key: &Value) -> Option<&[Value]>;
+}
+
+enum Step<T> {
     Filter(Expr),
     Map {
         term: Term,
@@ -44,20 +48,20 @@ enum Step {
     /// Input index and target type of each output column.
     Project(Vec<(usize, Column)>),
     Join {
-        lookup: Lookup,
+        lookup: T,
         on: usize,
         missing: Missing,
         width: usize,
     },
 }
 
-/// The compiled operators of a job.
-pub(crate) struct Pipeline {
-    steps: Vec<Step>,
+/// The compiled operators of a job. `T` is the type of its lookup tables.
+pub(crate) struct Pipeline<T> {
+    steps: Vec<Step<T>>,
 }
 
-impl Pipeline {
-    pub(crate) fn new(job: &Job) -> Self {
+impl<T: LookupRows> Pipeline<T> {
+    pub(crate) fn compile(job: &Job, create_table: impl Fn(&Join) -> T) -> Self {
         let mut columns = job.source.columns.clone();
         let mut steps = Vec::new();
         for operator in &job.operators {
@@ -82,7 +86,7 @@ impl Pipeline {
                     steps.push(Step::Project(project.collect()));
                 }
                 Operator::Join(join) => steps.push(Step::Join {
-                    lookup: Lookup::new(join, &job.executors),
+                    lookup: create_table(join),
                     on: index_of(&columns, &join.on.name),
                     missing: join.missing,
                     width: join.table.columns.len(),
@@ -93,11 +97,11 @@ impl Pipeline {
         Self { steps }
     }
 
-    /// Reloads the lookup tables that have changed. Called before each slot.
-    pub(crate) fn refresh(&mut self) -> Result<(), LookupError> {
-        self.steps.iter_mut().try_for_each(|step| match step {
-            Step::Join { lookup, .. } => lookup.refresh(),
-            _ => Ok(()),
+    /// Returns the tables of the joins, in order.
+    pub(crate) fn tables_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.steps.iter_mut().filter_map(|step| match step {
+            Step::Join { lookup, .. } => Some(lookup),
+            _ => None,
         })
     }
 
@@ -121,7 +125,7 @@ impl Pipeline {
 }
 
 fn run_steps(
-    steps: &[Step],
+    steps: &[Step<impl LookupRows>],
     row: &mut Vec<Value>,
     rows: &mut Vec<Vec<Value>>,
     bytes_left: &mut usize,

@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::language::job::{Input, Job};
+
 /// Tombstone offset: the entry is to be removed from the position.
 pub(crate) const TOMBSTONE: u64 = u64::MAX;
 
@@ -43,4 +45,16 @@ pub struct Range {
     pub records: u64,
     /// CRC-32 of the bytes, to detect a file that changes between planning and reading.
     pub crc: u32,
+}
+
+/// Returns the event time that drives the watermark, normally the latest one seen.
+///
+/// Partitions are read in parallel, and one with a large backlog may lag far behind. While any partition has unread
+/// input, this is the minimum of the latest event times of those partitions.
+pub(crate) fn watermark_event_ms(job: &Job, position: &Position, newest_ms: Option<i64>) -> Option<i64> {
+    if !matches!(job.source.input, Input::Kafka(_) | Input::Received(_)) {
+        return newest_ms;
+    }
+    let lagging = position.values().filter(|progress| !progress.done).map(|progress| progress.event_ms);
+    lagging.min().unwrap_or(newest_ms)
 }

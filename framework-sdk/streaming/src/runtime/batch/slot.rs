@@ -11,6 +11,7 @@ use super::bad_record::{FatalRecordError, RecordError};
 use super::dead_letters::DeadLetters;
 use super::samples::{sample_bad, sample_late};
 use super::task::{SlotFailure, SlotResult, SlotTask};
+use crate::connectors::lookup::Lookup;
 use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::postgres::find_key_inputs;
 use crate::connectors::sink::{EncodedRows, rejection_reason};
@@ -26,7 +27,7 @@ use crate::storage::{Disk, StorageLocation, names};
 /// Runs the slots of one job, one at a time.
 pub(crate) struct SlotRunner {
     pub(super) job: Job,
-    pub(super) pipeline: Pipeline,
+    pub(super) pipeline: Pipeline<Lookup>,
     /// Whether one record can become several.
     pub(super) fans_out: bool,
     stateful: Option<StatefulOperators>,

@@ -6,9 +6,10 @@ use crate::connectors::sink::EncodedRows;
 use crate::connectors::sink::files::FileSink;
 use crate::language::value::Value;
 use crate::operators::Aggregator;
+use crate::operators::state::PendingDelta;
 use crate::runtime::batch::{BatchOutcome, SlotResult};
 use crate::storage::register::OutputFile;
-use crate::storage::state::{PendingDelta, ShardedState};
+use crate::storage::state::ShardedState;
 use crate::storage::{Disk, FileFault};
 
 /// A part is at least this fraction of the parts before it, so that their number grows only logarithmically and the

@@ -13,7 +13,6 @@
 //! This module never modifies or removes a file. The state consists of the files that the register references.
 
 mod file;
-mod parallel;
 mod refs;
 mod rows;
 mod shards;
@@ -24,4 +23,4 @@ pub use file::StateError;
 pub(crate) use file::write;
 pub use refs::{Shard, StateRefs};
 pub(crate) use rows::RowBuffer;
-pub(crate) use shards::{PendingDelta, ShardedState};
+pub(crate) use shards::ShardedState;

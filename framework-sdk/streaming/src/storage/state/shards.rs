@@ -1,38 +1,26 @@
-//! The driver's in-memory keyed state, by shard, with references to the files from which another driver can restore it.
+//! The driver's keyed state, with references to the files from which another driver can restore it.
 
 use super::file::{self, StateError, StateReader};
-use super::parallel;
 use super::refs::{Shard, StateRefs};
 use super::rows::read_rows;
 use crate::language::job::Checkpoint;
 use crate::language::value::Value;
-use crate::operators::{GroupId, GroupTable, SeenKeys, StatefulOperators, merge_sorted};
+use crate::operators::StatefulOperators;
+use crate::operators::state::{
+    KeyedState, PendingDelta, RowOutcome, ShardContent, hash_seen_key, parallel, shard_hasher,
+};
 use crate::storage::register::Committed;
 use crate::storage::{Disk, FileRef, StorageLocation, names, read_each, read_verified};
 
 /// Number of a file's groups that are divided among the shards and merged in one step.
 const MERGE_STEP_GROUPS: usize = if cfg!(test) { 1 << 12 } else { 1 << 16 };
 
-/// The content of a shard.
-type StateContent = (GroupTable, SeenKeys);
-
-/// The delta that the driver builds while it deduplicates a batch.
-#[derive(Default)]
-pub(crate) struct PendingDelta {
-    groups: Option<GroupTable>,
-    seen: SeenKeys,
-}
-
 /// The keyed state held by a driver. After an error it is invalid and must be reloaded.
 pub(crate) struct ShardedState {
-    operators: StatefulOperators,
+    memory: KeyedState,
     dir: StorageLocation,
-    /// One entry per configured shard. `refs` has a different count if the job was changed and no batch has been
-    /// committed since.
-    shards: Vec<StateContent>,
+    /// Has another number of shards than `memory` if the job was changed and no batch has been committed since.
     refs: StateRefs,
-    /// The watermark that the state was last advanced to.
-    watermark_ms: Option<i64>,
 }
 
 impl ShardedState {
@@ -42,10 +30,9 @@ impl ShardedState {
         checkpoint: &Checkpoint,
         committed: &Committed,
     ) -> Result<Self, StateError> {
-        let (dir, refs) = (checkpoint.state_dir(), &committed.state);
-        let shards = (0..checkpoint.shards).map(|_| (operators.new_table(), SeenKeys::new())).collect();
-        let mut state =
-            Self { operators, dir, shards, refs: refs.clone(), watermark_ms: committed.watermark_ms };
+        let refs = &committed.state;
+        let memory = KeyedState::new(operators, checkpoint.shards, committed.watermark_ms);
+        let mut state = Self { memory, dir: checkpoint.state_dir(), refs: refs.clone() };
 
         let files: Vec<_> = refs.files().collect();
         let bases = files.len() - refs.deltas.len();
@@ -56,19 +43,20 @@ impl ShardedState {
             };
             state.merge_file(files[index], &content, &covered, false)
         })?;
+
         state.expire(committed.watermark_ms);
         Ok(state)
     }
 
     pub(crate) fn operators(&self) -> &StatefulOperators {
-        &self.operators
+        self.memory.operators()
     }
 
     /// Merges a delta. Deltas must be merged in input order.
     pub(crate) fn add(&mut self, reference: &FileRef) -> Result<(), StateError> {
         self.refs.deltas.push(reference.clone());
         let content = read_verified(&self.dir, reference)?;
-        self.merge_file(reference, &content, &[], self.is_running())
+        self.merge_file(reference, &content, &[], self.memory.is_running())
     }
 
     /// Reads the row file of a slot and returns the number of duplicates. The other rows are recorded in `delta`, and
@@ -79,24 +67,12 @@ impl ShardedState {
         delta: &mut PendingDelta,
         mut emit: impl FnMut(&[Value]),
     ) -> Result<u64, StateError> {
-        let deduplicator =
-            self.operators.deduplicator.as_ref().expect("only deduplicating jobs have row files");
         let mut duplicates = 0;
         read_rows(&self.dir, rows, |time_ms, row| {
-            let key = deduplicator.key_of(row, time_ms);
-            let (_, seen) = &self.shards[self.shard_of(crc32fast::hash(&key.0))];
-            if deduplicator.is_duplicate(seen, &key) || deduplicator.is_duplicate(&delta.seen, &key) {
-                duplicates += 1;
-                return Ok(());
-            }
-            delta.seen.insert(key);
-            match &self.operators.aggregator {
-                // The slot has already removed the late rows.
-                Some(aggregator) => {
-                    let groups = delta.groups.get_or_insert_with(|| aggregator.new_table());
-                    aggregator.observe(groups, row, time_ms, self.watermark_ms)?;
-                }
-                None => emit(row),
+            match self.memory.deduplicate(row, time_ms, delta)? {
+                RowOutcome::Duplicate => duplicates += 1,
+                RowOutcome::Aggregated => {}
+                RowOutcome::Output => emit(row),
             }
             Ok(())
         })?;
@@ -120,61 +96,51 @@ impl ShardedState {
         self.add(&reference)
     }
 
-    /// Removes the state that has ended at the watermark, and returns the number of windows closed. Passes their rows
-    /// to `emit` in output order, or for a running aggregate, the rows of the keys updated since the last call.
+    /// See [`KeyedState::advance`].
     pub(crate) fn advance<E: From<StateError>>(
         &mut self,
         watermark_ms: Option<i64>,
-        mut emit: impl FnMut(&[Value]) -> Result<(), E>,
+        emit: impl FnMut(&[Value]) -> Result<(), E>,
     ) -> Result<u64, E> {
-        if self.is_running() {
-            let mut updated: Vec<_> =
-                self.shards.iter_mut().map(|(groups, _)| groups.take_updated()).collect();
-            self.emit_sorted(&mut updated, &mut emit)?;
-            // A running aggregate was emitted when it was last updated, so it expires without a row.
-            self.expire(watermark_ms);
-            return Ok(0);
-        }
-        let mut closed = self.take_closed(watermark_ms);
-        let windows = self.emit_sorted(&mut closed, &mut emit)?;
-        self.remove(&closed);
-        Ok(windows)
+        self.memory.advance(watermark_ms, emit, |overflow| E::from(StateError::Overflow(overflow)))
     }
 
-    /// Removes the state that has ended at the watermark, without output.
+    /// See [`KeyedState::expire`].
     pub(crate) fn expire(&mut self, watermark_ms: Option<i64>) {
-        let closed = self.take_closed(watermark_ms);
-        self.remove(&closed);
+        self.memory.expire(watermark_ms);
     }
 
-    /// Returns the latest end, up to `at_most_ms`, of an open window.
+    /// See [`KeyedState::latest_window_end`].
     pub(crate) fn latest_window_end(&self, at_most_ms: i64) -> Option<i64> {
-        let aggregator = self.operators.aggregator.as_ref().filter(|_| !self.is_running())?;
-        let cutoff_ms = aggregator.find_cutoff(at_most_ms)?;
-        Some(
-            aggregator
-                .end_of(self.shards.iter().filter_map(|(groups, _)| groups.find_latest(cutoff_ms)).max()?),
-        )
+        self.memory.latest_window_end(at_most_ms)
     }
 
     /// Writes the bases that are due, and returns the references for the commit of `batch`.
     pub(crate) fn save(&mut self, disk: Disk, batch: u64, generation: u64) -> Result<StateRefs, StateError> {
-        let (refs, count) = (&mut self.refs, self.shards.len());
-        let is_empty = |(groups, seen): &StateContent| groups.is_empty() && seen.is_empty();
-        if self.shards.iter().all(is_empty) {
+        let shards = self.memory.shards();
+        let refs = &mut self.refs;
+        if shards.iter().all(ShardContent::is_empty) {
             *refs = StateRefs::default();
             return Ok(StateRefs::default());
         }
-        let resharded = !refs.shards.is_empty() && refs.shards.len() != count;
-        refs.shards.resize(count, Shard { base: None, batch: batch.saturating_sub(1), covers: 0 });
-        let due = if resharded { (0..count).collect() } else { refs.due_shards(batch) };
-        let groups = due.iter().map(|index| self.shards[*index].0.len()).sum();
+
+        // With another number of shards, keys change their shard, so every base is written again.
+        let is_resharded = !refs.shards.is_empty() && refs.shards.len() != shards.len();
+        refs.shards.resize(shards.len(), Shard { base: None, batch: batch.saturating_sub(1), covers: 0 });
+        let due = if is_resharded { (0..shards.len()).collect() } else { refs.due_shards(batch) };
+
+        let groups = due.iter().map(|index| shards[*index].groups.len()).sum();
         let bases = parallel::map(due.iter(), groups, |index| {
-            let (shard, name) = (&self.shards[*index], names::unique(batch, generation, "base"));
-            (!is_empty(shard)).then(|| file::write_with_seen(disk, &self.dir, &name, &shard.0, &shard.1))
+            let shard = &shards[*index];
+            let name = names::unique(batch, generation, "base");
+            if shard.is_empty() {
+                return Ok(None);
+            }
+            file::write_with_seen(disk, &self.dir, &name, &shard.groups, &shard.seen).map(Some)
         });
+
         for (index, base) in due.into_iter().zip(bases) {
-            refs.shards[index] = Shard { base: base.transpose()?, batch, covers: refs.deltas.len() };
+            refs.shards[index] = Shard { base: base?, batch, covers: refs.deltas.len() };
         }
         refs.trim();
         Ok(refs.clone())
@@ -191,95 +157,35 @@ impl ShardedState {
     ) -> Result<(), StateError> {
         let is_needed = |hash: u32| covered.is_empty() || !covered[hash as usize % covered.len()];
         let mut reader = StateReader::new(&reference.name, content)?;
-        let layout = self.shards[0].0.layout().clone();
+        let layout = self.memory.layout().clone();
+        let hash_key = shard_hasher(layout.keys);
         // Old files have windows that are closed by now. An ended session may be a part of one that is still open.
-        let cutoff_ms = self.find_cutoff().filter(|_| !layout.has_sessions);
-        let (hash_key, mut parts) = (shard_hasher(layout.keys), vec![Vec::new(); self.shards.len()]);
+        let cutoff_ms = if layout.has_sessions { None } else { self.memory.find_cutoff() };
+
+        let mut parts = vec![Vec::new(); self.memory.shards().len()];
         while reader.groups_left > 0 {
+            for part in &mut parts {
+                part.clear();
+            }
+
             let groups = reader.groups_left.min(MERGE_STEP_GROUPS);
-            parts.iter_mut().for_each(Vec::clear);
             for _ in 0..groups {
                 let group = reader.read_group(&layout)?;
                 let hash = hash_key(group.key);
                 if is_needed(hash) && Some(group.start_ms) > cutoff_ms {
-                    parts[self.shard_of(hash)].push(group);
+                    parts[self.memory.shard_of(hash)].push(group);
                 }
             }
-            let shards = self.shards.iter_mut().zip(&parts);
-            for merged in parallel::map(shards, groups, |(shard, part)| shard.0.merge(part, tracks_updates)) {
-                merged?;
-            }
+            self.memory.merge(&parts, groups, tracks_updates)?;
         }
+
         for key in reader.read_seen_keys()? {
-            let hash = crc32fast::hash(&key.0);
+            let hash = hash_seen_key(&key);
             if is_needed(hash) {
-                let index = self.shard_of(hash);
-                self.shards[index].1.insert(key);
+                self.memory.insert_seen(hash, key);
             }
         }
         Ok(())
-    }
-
-    /// Sets the watermark, forgets expired seen keys, and returns the groups of each shard that have ended.
-    fn take_closed(&mut self, watermark_ms: Option<i64>) -> Vec<Vec<GroupId>> {
-        self.watermark_ms = watermark_ms;
-        if let Some((deduplicator, watermark_ms)) = self.operators.deduplicator.as_ref().zip(watermark_ms) {
-            self.shards.iter_mut().for_each(|(_, seen)| deduplicator.expire(seen, watermark_ms));
-        }
-        let Some(cutoff_ms) = self.find_cutoff() else { return Vec::new() };
-        self.shards.iter_mut().map(|(groups, _)| groups.take_closed(cutoff_ms)).collect()
-    }
-
-    fn remove(&mut self, ids: &[Vec<GroupId>]) {
-        let groups = ids.iter().map(Vec::len).sum();
-        parallel::map(self.shards.iter_mut().zip(ids), groups, |(shard, ids)| shard.0.remove(ids));
-    }
-
-    /// Emits these groups of each shard, and returns the number of their windows.
-    fn emit_sorted<E: From<StateError>>(
-        &self,
-        ids: &mut [Vec<GroupId>],
-        emit: &mut impl FnMut(&[Value]) -> Result<(), E>,
-    ) -> Result<u64, E> {
-        let Some(aggregator) = &self.operators.aggregator else { return Ok(0) };
-        let groups = ids.iter().map(Vec::len).sum();
-        let runs = parallel::map(self.shards.iter().zip(ids), groups, |((table, _), ids)| {
-            table.sort(ids);
-            (table, ids.as_slice())
-        });
-        let (layout, mut row) = (self.shards[0].0.layout(), Vec::new());
-        let (mut windows, mut start_ms) = (0, None);
-        for group in merge_sorted(runs) {
-            windows +=
-                u64::from(start_ms.replace(group.start_ms) != Some(group.start_ms) || layout.has_sessions);
-            aggregator.fill_row(layout, &group, &mut row).map_err(StateError::from)?;
-            emit(&row)?;
-        }
-        Ok(windows)
-    }
-
-    fn find_cutoff(&self) -> Option<i64> {
-        self.operators.aggregator.as_ref()?.find_cutoff(self.watermark_ms?)
-    }
-
-    fn is_running(&self) -> bool {
-        self.operators.aggregator.as_ref().is_some_and(|aggregator| aggregator.is_running())
-    }
-
-    fn shard_of(&self, hash: u32) -> usize {
-        hash as usize % self.shards.len()
-    }
-}
-
-/// Returns the hash function that shards packed keys of `values` values: the CRC-32 of their postcard encoding as a
-/// sequence. This is part of the state format.
-fn shard_hasher(values: usize) -> impl Fn(&[u8]) -> u32 {
-    let mut prefix = crc32fast::Hasher::new();
-    prefix.update(&postcard::to_extend(&values, Vec::new()).expect("integers always serialize"));
-    move |key| {
-        let mut crc = prefix.clone();
-        crc.update(key);
-        crc.finalize()
     }
 }
 

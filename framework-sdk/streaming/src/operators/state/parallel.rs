@@ -15,7 +15,7 @@ static THREADS: LazyLock<usize> =
     LazyLock::new(|| thread::available_parallelism().map_or(1, NonZero::get).min(MAX_THREADS));
 
 /// Applies `work` to each item and returns the results in order. `groups` is the size of all items together.
-pub(super) fn map<T: Send, R: Send>(
+pub(crate) fn map<T: Send, R: Send>(
     items: impl ExactSizeIterator<Item = T> + Send,
     groups: usize,
     work: impl Fn(T) -> R + Sync,
