@@ -3,6 +3,7 @@
 mod language;
 mod manual;
 mod packages;
+mod std_ext;
 
 use std::fs;
 use std::path::{Path, PathBuf};

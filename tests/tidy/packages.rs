@@ -37,6 +37,7 @@ fn packages_depend_only_on_what_they_may() {
         ["tepui-scheduler", "tepui-scheduler-core", "tepui-agent", "tepui-agent-core", "tepui-raft-store"];
     for core in ["scheduler/core/Cargo.toml", "agent/core/Cargo.toml", "framework-sdk/jobs/core/Cargo.toml"] {
         assert_never(core, &io_crates);
+        assert_never(core, &["tepui-std-ext"]);
         assert_never(
             core,
             &["tepui-http", "tepui-tls", "tepui-raft-store", "tepui-sdk", "tepui-scheduler", "tepui-agent"],
