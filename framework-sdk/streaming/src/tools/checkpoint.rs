@@ -56,6 +56,7 @@ impl DeadLetterFiles {
             files.in_store = listing.files;
             files.unreachable = listing.unreachable;
         }
+
         if !job.checkpoint.is_in_cluster() {
             match files.dir.run_blocking(StorageLocation::list).await {
                 Err(error) if error.is_absent() => anyhow::ensure!(
@@ -91,9 +92,12 @@ impl DeadLetterFiles {
     /// # Errors
     /// If it cannot be read.
     pub async fn read(&self, name: &str) -> anyhow::Result<Bytes> {
-        if let Some(store) = self.store.as_ref().filter(|_| !self.in_dir.contains(name)) {
+        if let Some(store) = &self.store
+            && !self.in_dir.contains(name)
+        {
             return Ok(store.get(DEAD_LETTERS, name).await?);
         }
+
         let name = name.to_owned();
         let read = self.dir.run_blocking(move |dir| {
             let mut content = Vec::new();
@@ -115,6 +119,7 @@ impl DeadLetterFiles {
             "{} did not respond and may hold dead letters that were not listed; try again when it is back or removed",
             self.unreachable.join(", ")
         );
+
         if let Some(store) = &self.store {
             store.purge(DEAD_LETTERS, &self.end).await?;
         }

@@ -119,6 +119,7 @@ fn run(command: Command, program: &Program) -> anyhow::Result<u8> {
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
     // Keep a subscriber that the program's author has already installed.
     let _ = log.with_ansi(io::stderr().is_terminal()).try_init();
+
     tepui_sdk::transport::install_crypto();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("start the async runtime")?;
@@ -129,6 +130,7 @@ fn run(command: Command, program: &Program) -> anyhow::Result<u8> {
             Command::StreamExecutor => Box::pin(executor_main(program)).await,
         }
     });
+
     // A user-defined function may never return.
     runtime.shutdown_timeout(Duration::from_secs(1));
     result
@@ -136,16 +138,21 @@ fn run(command: Command, program: &Program) -> anyhow::Result<u8> {
 
 async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
     use DriverState::{DriverFailed, DriverFinished, DriverKilled};
+
     let job = read_job(args, program)?.with_identity(args.user.as_deref(), &args.secret)?;
     let given = args.binary.as_deref().or(job.binary.as_deref());
-    let (names_binary, binary) = (given.is_some(), binary::program_uri(given)?);
+    let names_binary = given.is_some();
+    let binary = binary::program_uri(given)?;
     let job = program.job(&edit(job.as_toml(), &[("binary", binary.into())])?)?;
+
     let files = args.file.iter().map(|flag| LocalFile::parse(flag)).collect::<Result<Vec<_>, _>>()?;
-    let (name, mut spec) = (&job.name, driver_spec(&job)?);
+    let name = &job.name;
+    let mut spec = driver_spec(&job)?;
     let client = || {
         let config = ClientConfig::discover(args.masters.as_deref())?;
         anyhow::Ok(Client::with_config(config.masters(), &config)?.retry_timeout(LEADER_TIMEOUT))
     };
+
     if let Some(dir) = &args.from {
         // --check does not contact the cluster.
         if args.check {
@@ -154,6 +161,7 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
             print_stderr(&format!("warning: {warning}"));
         }
     }
+
     for warning in job.expression_warnings().into_iter().chain(job.sink.warnings()) {
         print_stderr(&format!("warning: {warning}"));
     }
@@ -165,9 +173,11 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
         print_stderr(&format!("{name} is a valid job, {}", job.guarantee()));
         return Ok(());
     }
+
     let client = client()?;
     crate::tools::submit::apply_defaults(&client, &mut spec).await?;
     ensure_resumable(&client, &spec).await?;
+
     let previous = find_previous(&client, name).await?.and_then(|job| job.binary);
     if args.upload_binary || (!names_binary && previous.is_some_and(|uri| uri.starts_with(URI_PREFIX))) {
         upload_program(&client, &mut spec).await?;
@@ -175,6 +185,7 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
     for message in attach_files(&client, &mut spec, &files, !args.clear_files).await? {
         print_stderr(&message);
     }
+
     inherit_default_resources(&client, &mut spec).await?;
     inherit_memory(&client, &mut spec).await?;
     for warning in Box::pin(check_storage(&client, &spec)).await? {
@@ -185,6 +196,7 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
     {
         print_stderr(&format!("{name} has no position yet and still starts from savepoint {dir}"));
     }
+
     if args.replace {
         let drivers = client.get_drivers(Some(name)).await.context("look up the driver")?;
         let is_terminal =
@@ -195,6 +207,7 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
             return Ok(());
         }
     }
+
     let response = client.submit_driver(spec).await.context("submit the driver")?;
     let verb = if response.created() { "submitted" } else { "was already submitted" };
     print_stderr(&format!("driver {name} {verb}"));

@@ -48,6 +48,7 @@ pub fn driver_spec(job: &Job) -> Result<DriverSpec, JobError> {
         return Err(JobError::single(key, message));
     }
     job.validate_functions()?;
+
     let command = environment::command("stream-driver", [(environment::JOB, environment::encode(job))]);
     Ok(DriverSpec {
         name: Some(job.name.clone()),
@@ -117,6 +118,7 @@ pub async fn inherit_savepoint(client: &Client, spec: &mut DriverSpec) -> anyhow
     if has_position(client, &name).await? {
         return Ok(None);
     }
+
     environment::set(spec.command.get_or_insert_default(), environment::SAVEPOINT, dir.to_owned());
     if let Some(sha256) = before.and_then(|command| environment::get(command, environment::SAVEPOINT_UPLOAD))
     {
@@ -170,6 +172,7 @@ pub async fn ensure_resumable(client: &Client, spec: &DriverSpec) -> anyhow::Res
     let Some(hash) = register["topology_hash"].as_str().filter(|hash| !job.can_resume(hash)) else {
         return Ok(());
     };
+
     let drivers = client.get_drivers(Some(name)).await.context("look up the driver")?;
     let before = drivers.first().and_then(|driver| job_of(driver.spec.as_ref()?).ok()?);
     let keys = before

@@ -52,21 +52,25 @@ pub(crate) fn encode(
 ) -> Result<Vec<u8>, CodecError> {
     let document = Document { register, extension };
     let mut bytes = serde_json::to_vec(&document)?;
+
     // Fast path: a JSON tree costs many times more than the text, on every batch, and few registers need spilling.
     if bytes.len() <= SPILL_ABOVE_BYTES {
         return Ok(bytes);
     }
+
     let mut value = serde_json::to_value(document)?;
     for pointer in SPILLABLE {
         if bytes.len() <= SPILL_ABOVE_BYTES {
             return Ok(bytes);
         }
+
         let Some(part) = value.pointer_mut(pointer).filter(|part| !part.is_null()) else { continue };
         let content = serde_json::to_vec(part)?;
         let reference = spill(&content)?;
         *part = serde_json::json!({ FILE_KEY: reference });
         bytes = serde_json::to_vec(&value)?;
     }
+
     if bytes.len() > MAX_REGISTER_BYTES { Err(CodecError::TooLarge(bytes.len())) } else { Ok(bytes) }
 }
 
@@ -89,12 +93,14 @@ pub(crate) fn decode(
     if !(1..=u64::from(FORMAT)).contains(&found) {
         return Err(CodecError::UnknownFormat { found });
     }
+
     for pointer in SPILLABLE {
         let Some(part) = value.pointer_mut(pointer) else { continue };
         let Some(reference) = part.get(FILE_KEY) else { continue };
         let reference: FileRef = serde_json::from_value(reference.clone())?;
         *part = serde_json::from_slice(&read_verified(dir, &reference)?)?;
     }
+
     let mut extension = RegisterExtension::deserialize(&value)?;
     extension.legacy |= found < 3;
     Ok((Register { format: FORMAT, ..serde_json::from_value(value)? }, extension))

@@ -237,11 +237,12 @@ impl Register {
         let Committed { batch, position, watermark_ms, state, .. } = &self.committed;
         let lag_ms = |watermark: i64| u64::try_from(at.saturating_sub(watermark)).unwrap_or_default();
         let backlog = position.values().map(|partition| partition.size.saturating_sub(partition.offset));
+
         BatchStats {
             batch: *batch,
             at,
             generation: self.generation,
-            watermark_lag_ms: watermark_ms.filter(|_| !self.finished).map(lag_ms),
+            watermark_lag_ms: if self.finished { None } else { watermark_ms.map(lag_ms) },
             ahead: self.source.is_some().then(|| backlog.sum()),
             ahead_bytes: self.unread_bytes,
             state_bytes: state.files().map(|file| file.bytes).reduce(u64::saturating_add),

@@ -52,9 +52,11 @@ pub(crate) fn encode(sender: Option<(String, u64)>, body: &[u8]) -> Result<(Vec<
         lines.push(b'\n');
         records += 1;
     }
+
     let mut crc = flate2::Crc::new();
     crc.update(&lines);
     let header = BlockHeader { sender, records, bytes: lines.len() as u64, crc: crc.sum() };
+
     let mut block = vec![HEADER_MARKER];
     block.extend(serde_json::to_vec(&header).expect("plain data always serializes to JSON"));
     block.push(b'\n');
@@ -99,8 +101,10 @@ pub(crate) fn valid_prefix_len(bytes: &[u8]) -> usize {
         let Some(Ok(WalLine::Block(header, first))) = parse_lines(&bytes[at..=at + length]).next() else {
             break;
         };
+
         let end = usize::try_from(header.bytes).ok().and_then(|records| (at + first).checked_add(records));
         let Some(records) = end.and_then(|end| bytes.get(at + first..end)) else { break };
+
         let mut crc = flate2::Crc::new();
         crc.update(records);
         if crc.sum() != header.crc {

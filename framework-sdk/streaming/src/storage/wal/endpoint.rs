@@ -45,7 +45,7 @@ impl WalEndpoint {
     pub(crate) fn find_predecessors(&self, known: &[Self]) -> Vec<Self> {
         // A known disk at the address of another one has only been given that address.
         let is_new = known.iter().all(|disk| disk.id != self.id);
-        let address = self.agent_address.filter(|_| is_new);
+        let address = if is_new { self.agent_address } else { None };
 
         known.iter().filter(|disk| disk.id != self.id && disk.is_on(&self.agent, address)).cloned().collect()
     }
@@ -89,6 +89,7 @@ impl EndpointFiles {
                 endpoints.push(read_endpoint(&path));
             }
         }
+
         endpoints.sort_by(|left, right| left.id.cmp(&right.id));
         endpoints.dedup_by(|left, right| left.id == right.id);
         Ok(Some(endpoints))

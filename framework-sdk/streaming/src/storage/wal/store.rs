@@ -75,6 +75,7 @@ impl WalStore {
             Err((_, Errno::EWOULDBLOCK)) => return Ok(None),
             Err((_, error)) => return Err(FileFault::io("lock", &path)(error.into())),
         };
+
         let id = load_or_create_id(dir, disk)?;
         let mut logs = BTreeMap::new();
         for entry in fs::read_dir(dir).map_err(FileFault::io("read", dir))? {
@@ -85,6 +86,7 @@ impl WalStore {
             let Some(name) = name.to_str().and_then(|name| name.strip_suffix(".log")) else { continue };
             logs.insert(name.to_owned(), open_log(dir, name, disk)?);
         }
+
         Ok(Some(Self { dir: dir.to_owned(), id, disk, logs: Mutex::new(logs), _lock: lock }))
     }
 
@@ -124,21 +126,27 @@ impl WalStore {
             return self.close(name).map(drop);
         }
 
-        let (path, part) = (self.path(name)?, self.dir.join(format!("{name}.part")));
+        let path = self.path(name)?;
+        let part = self.dir.join(format!("{name}.part"));
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(at == 0).open(&part);
         let file = file.map_err(FileFault::io("create", &part))?;
         let actual = file.metadata().map_err(FileFault::io("read", &part))?.len();
         if actual != at {
             return Err(WalStoreError::SizeMismatch { log: name.to_owned(), actual, expected: at });
         }
+
         file.write_all_at(bytes, at).map_err(FileFault::io("write", &part))?;
         if at + (bytes.len() as u64) < size {
             return Ok(());
         }
+
+        // The copy is synced and marked closed before it gets its name, so a crash leaves no torn or writable
+        // replica.
         self.disk.sync_file(&file).map_err(FileFault::io("fsync", &part))?;
         self.mark_closed(name)?;
         fs::rename(&part, &path).map_err(FileFault::io("rename", &part))?;
         self.disk.sync_dir(&self.dir)?;
+
         logs.insert(name.to_owned(), WalFile { file, size, closed: true });
         Ok(())
     }
@@ -162,6 +170,7 @@ impl WalStore {
             self.disk.sync_dir(&self.dir)?;
             logs.insert(name.to_owned(), WalFile { file, size: 0, closed: false });
         }
+
         let log = logs.get_mut(name).ok_or_else(|| WalStoreError::NotFound(name.to_owned()))?;
         if log.closed && !allow_closed {
             return Err(WalStoreError::Closed(name.to_owned()));
@@ -169,6 +178,7 @@ impl WalStore {
         if log.size != at {
             return Err(WalStoreError::SizeMismatch { log: name.to_owned(), actual: log.size, expected: at });
         }
+
         let written = log.file.write_all_at(blocks, at).and_then(|()| self.disk.sync_file(&log.file));
         if let Err(error) = written {
             // It is unknown how much reached the disk, so end the WAL before this write.
@@ -176,6 +186,8 @@ impl WalStore {
             drop(log.file.set_len(at));
             return Err(FileFault::io("write", &path)(error).into());
         }
+
+        // The size grows only after the fsync, because the driver takes it for durable.
         log.size += blocks.len() as u64;
         Ok(())
     }
@@ -190,6 +202,7 @@ impl WalStore {
             let log = logs.get(name).ok_or_else(|| WalStoreError::NotFound(name.to_owned()))?;
             (log.file.try_clone().map_err(FileFault::io("read", &self.dir))?, log.size)
         };
+
         let length = usize::try_from(to.min(size).saturating_sub(from)).unwrap_or(0);
         let mut bytes = vec![0; length];
         file.read_exact_at(&mut bytes, from).map_err(FileFault::io("read", &self.path(name)?))?;
@@ -262,6 +275,7 @@ fn load_or_create_id(dir: &Path, disk: Disk) -> Result<String, FileFault> {
         fs::write(&path, &id)?;
         disk.sync_file(&File::open(&path)?)
     };
+
     write().map_err(FileFault::io("write", &path))?;
     disk.sync_dir(dir)?;
     Ok(id)

@@ -32,6 +32,7 @@ impl fmt::Display for InputReport {
         for warning in &self.warnings {
             writeln!(f, "warning: {}", escape_controls(warning))?;
         }
+
         match self.sampled_files {
             0 => f.write_str("no input was sampled"),
             sampled => write!(
@@ -55,12 +56,14 @@ pub fn check_input(job: &Job) -> Result<InputReport, SampleError> {
     {
         check_files(&job.source, dir, &mut report)?;
     }
+
     for operator in &job.operators {
         let Operator::Join(join) = operator else { continue };
         match File::open(&join.table.path) {
             Ok(_) => check_table(join, &job.executors).map_err(|error| SampleError::Table(error.message))?,
             Err(error) => {
-                let (name, path) = (&join.table.name, join.table.path.display());
+                let name = &join.table.name;
+                let path = join.table.path.display();
                 report
                     .warnings
                     .push(format!("tables.{name}.path: {path} is not readable on this host: {error}"));
@@ -92,6 +95,7 @@ fn check_files(source: &Source, dir: &Directory, report: &mut InputReport) -> Re
         report.warnings.push(format!("source.path: {path} is not readable on this host: {error}"));
         return Ok(());
     }
+
     let files = match select_files(dir) {
         // A job that watches the directory waits for files that it can read.
         Err(error) if !source.finite || is_unavailable(source, &error) => {
@@ -104,6 +108,7 @@ fn check_files(source: &Source, dir: &Directory, report: &mut InputReport) -> Re
         report.warnings.push(format!("source.path: {path} has no input files"));
     }
     report.files = files.len();
+
     let (chosen, max_records) = choose_files(&files);
     let mut absent: Option<BTreeSet<String>> = None;
     for name in chosen {
@@ -114,7 +119,9 @@ fn check_files(source: &Source, dir: &Directory, report: &mut InputReport) -> Re
             }
             sample => sample?,
         };
-        let (bad, records) = (sample.bad.len(), sample.bad.len() + sample.rows.len());
+
+        let bad = sample.bad.len();
+        let records = sample.bad.len() + sample.rows.len();
         report.sampled_files += 1;
         report.sampled_records += records;
         if let Some(first) = sample.bad.into_iter().next() {
@@ -125,10 +132,12 @@ fn check_files(source: &Source, dir: &Directory, report: &mut InputReport) -> Re
                 .warnings
                 .push(format!("{bad} of {records} sampled records would be skipped as bad: {first}"));
         }
+
         if let Some(columns) = sample.absent_columns {
             absent = Some(absent.as_ref().unwrap_or(&columns) & &columns);
         }
     }
+
     for column in absent.unwrap_or_default() {
         report.warnings.push(format!("no sampled record has the member `{column}`; check `source.columns`"));
     }

@@ -47,6 +47,7 @@ pub(super) fn infer_schema(sample: &InputSample) -> InferredSchema {
             example: format!("{:.40}", values.first().unwrap_or(&"")),
             epoch_format: None,
         };
+
         let is_bool = |value: &&str| matches!(*value, "true" | "True" | "TRUE" | "false" | "False" | "FALSE");
         let kind = match column.kind {
             FieldKind::Typed(kind) if values.is_empty() || kind == Type::Float => Some(kind),
@@ -67,6 +68,7 @@ pub(super) fn infer_schema(sample: &InputSample) -> InferredSchema {
                 .infer_number(&column.name, &values, mark, sample.is_comma_separated)
                 .or_else(|| schema.infer_time(&mut inferred, &values)),
         };
+
         if kind.is_none() && column.kind == FieldKind::Untyped {
             schema.warnings.extend(describe_outlier(&column.name, &values));
         }
@@ -76,6 +78,7 @@ pub(super) fn infer_schema(sample: &InputSample) -> InferredSchema {
         }
         schema.columns.push(inferred);
     }
+
     schema.infer_null_values(&sample.columns);
     schema
 }
@@ -84,7 +87,11 @@ pub(super) fn infer_schema(sample: &InputSample) -> InferredSchema {
 fn describe_outlier(name: &str, values: &[&str]) -> Option<String> {
     [(Type::Float, "number"), (Type::Time, "time")].into_iter().find_map(|(kind, noun)| {
         let outliers: Vec<_> = values.iter().filter(|value| kind.parse(value).is_none()).collect();
-        let first = outliers.first().filter(|_| 2 * outliers.len() < values.len())?;
+        if 2 * outliers.len() >= values.len() {
+            return None;
+        }
+
+        let first = outliers.first()?;
         Some(format!("`{name}` stays text, because `{first:.40}` is not a {noun}"))
     })
 }
@@ -114,6 +121,7 @@ impl InferredSchema {
         let kind = mark.unwrap_or(DecimalMark::Point).infer_type(values)?;
         let find = |characters: &[char]| values.iter().find(|value| value.contains(characters));
         let Some(example) = find(&['.', ',']) else { return Some(kind) };
+
         let Some(mark) = mark else {
             if is_comma_separated && find(&[',']).is_none() {
                 self.warnings.push(format!("`{name}`: the point in {example} is read as a decimal point"));
@@ -125,12 +133,14 @@ impl InferredSchema {
             ));
             return None;
         };
+
         if mark == DecimalMark::Comma {
             self.keys.insert("decimal_comma = true".to_owned());
             if let Some(example) = find(&[',']) {
                 self.warnings.push(format!("`{name}`: the comma in {example} is read as a decimal comma"));
             }
         }
+
         let separator = mark.thousands_separator();
         if let Some(example) = find(&[separator]) {
             self.keys.insert(format!("thousands_separator = \"{separator}\""));
@@ -150,6 +160,7 @@ impl InferredSchema {
             ));
             return None;
         }
+
         if !matches!(spelling, TimeSpelling::WithOffset) {
             self.keys.insert(
                 "zone = \"UTC\"  # for times without an offset; or a name like \"Europe/Berlin\"".to_owned(),
@@ -161,6 +172,7 @@ impl InferredSchema {
         if let TimeSpelling::Pattern(pattern) = spelling {
             *time_format = Some(pattern);
         }
+
         if values.iter().any(|value| is_finer_than_ms(value)) {
             self.warnings.push(format!("`{name}` is truncated to milliseconds; as text it keeps all digits"));
         }
@@ -177,11 +189,13 @@ impl InferredSchema {
             if affected.iter().all(|(column, _)| column.kind == Type::Text) {
                 continue;
             }
+
             markers.push(quote(marker));
             let names: Vec<&str> = affected.iter().map(|(column, _)| column.name.as_str()).collect();
             self.warnings
                 .push(format!("`{marker}` is read as null in `{}`; see `null_values`", names.join("`, `")));
         }
+
         if markers.len() > 1 {
             self.keys.insert(format!("null_values = [{}]", markers.join(", ")));
         }
@@ -195,6 +209,7 @@ pub(super) fn are_names_data(columns: &[SampledColumn]) -> bool {
             [DecimalMark::Point, DecimalMark::Comma].iter().any(|mark| mark.infer_type(values).is_some());
         !values.is_empty() && (is_number || infer_spelling(values).is_some())
     };
+
     let named = columns
         .iter()
         .filter(|column| !column.name.is_empty() && !NULL_MARKERS.contains(&column.name.as_str()));

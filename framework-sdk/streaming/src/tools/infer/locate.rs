@@ -34,14 +34,17 @@ pub(super) fn locate_input(input: &Path, base: &Path) -> Result<Directory, Sampl
         let files = select_files(&dir)?;
         (dir, files)
     };
+
     dir.format = files.iter().find_map(|name| classify(name).format);
     if dir.format.is_some() {
         return Ok(dir);
     }
+
     let has_content =
         |name: &&String| !matches!(dir.location().open_input(name).and_then(|file| file.size()), Ok(0));
     let first = files.iter().find(has_content).ok_or_else(|| SampleError::NoData(input.to_owned()))?;
     let format = detect_format(&dir, first)?;
+
     // These formats select files by their extension only.
     if dir.include.is_empty() && matches!(format, FileFormat::Csv | FileFormat::Parquet) {
         let pattern = |name: &String| match Path::new(classify(name).unrotated).extension() {
@@ -74,6 +77,7 @@ fn locate_uri(uri: &str) -> Result<Directory, SampleError> {
     let key = uri.rsplit_once('/').filter(|(parent, name)| *parent != "s3:/" && !name.is_empty());
     let Some((parent, name)) = key else { return Ok(dir) };
     let object = Directory { path: parent.into(), include: include_only(&dir.path), ..dir.clone() };
+
     // Credentials that are limited to a prefix may not read the key of its name, so that is tried last.
     if search_directory(dir.clone(), Path::new("/")).is_ok() {
         return Ok(dir);
@@ -106,10 +110,12 @@ fn detect_format(dir: &Directory, name: &str) -> Result<FileFormat, SourceError>
     {
         return Ok(FileFormat::Parquet);
     }
+
     let read_as = |format| sniff(&Directory { format: Some(format), ..dir.clone() }, name, DETECTION_LINES);
     if read_as(FileFormat::JsonLines).is_ok_and(|json| json.rows.len() as u64 > json.malformed) {
         return Ok(FileFormat::JsonLines);
     }
+
     let table = read_as(FileFormat::Csv)?;
     // Each line of a log may have a comma in its timestamp.
     let is_log = classify(name).unrotated.to_lowercase().ends_with(".log");

@@ -80,8 +80,10 @@ pub fn infer_job(input: &Path, job_file: &Path) -> Result<InferredJob, SampleErr
     if schema.columns.is_empty() {
         return Err(SampleError::NoData(input.to_owned()));
     }
+
     let text = template::render_job(&choose_name(input, job_file), &base, &sample, &schema);
     let job = Job::from_toml_str(&text)?.with_base(&base)?;
+
     let mut warnings: Vec<String> = schema.warnings.iter().map(|text| escape_controls(text)).collect();
     if let Err(error) = check_input(&job) {
         warnings.push(format!("the job will fail on this input: {error}"));

@@ -19,7 +19,9 @@ impl DecimalMark {
 
     /// Returns the narrowest type that holds all digits of all values, if they are numbers with this mark.
     pub(super) fn infer_type(self, values: &[&str]) -> Option<Type> {
-        let (mut is_int, mut is_decimal, mut is_float) = (true, true, true);
+        let mut is_int = true;
+        let mut is_decimal = true;
+        let mut is_float = true;
         for value in values {
             let plain = self.normalize(value)?;
             let mantissa = plain.split(['e', 'E']).next()?;
@@ -28,10 +30,12 @@ impl DecimalMark {
             if !plain.contains(['.', 'e', 'E']) && plain.parse::<i64>().is_err() {
                 return None;
             }
+
             is_decimal &= mantissa.len() == plain.len() && Type::Decimal.parse(&plain).is_some();
             let digits = mantissa.trim_matches(['-', '0', '.']).bytes().filter(u8::is_ascii_digit).count();
             is_float &= digits <= MAX_FLOAT_DIGITS && Type::Float.parse(&plain).is_some();
         }
+
         let candidates = [(is_int, Type::Int), (is_decimal, Type::Decimal), (is_float, Type::Float)];
         candidates.into_iter().find_map(|(fits, kind)| fits.then_some(kind))
     }
@@ -40,12 +44,15 @@ impl DecimalMark {
     /// rejected: `007`, `+4930123` and `12E3`.
     fn normalize(self, text: &str) -> Option<String> {
         let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-        let (mark, separator) = (if self == Self::Point { '.' } else { ',' }, self.thousands_separator());
+        let mark = if self == Self::Point { '.' } else { ',' };
+        let separator = self.thousands_separator();
+
         let unsigned = text.strip_prefix('-').unwrap_or(text);
         let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "+0"));
         let (whole, fraction) = mantissa.split_once(mark).unwrap_or((mantissa, "0"));
         let mut groups = whole.split(separator);
         let first = groups.next()?;
+
         let is_number = (is_digits(first) || (whole.is_empty() && mantissa.starts_with('.')))
             && (whole == "0" || !first.starts_with('0'))
             && groups.all(|group| first.len() <= 3 && group.len() == 3 && is_digits(group))

@@ -63,8 +63,10 @@ impl SampledColumn {
 
 pub(super) fn read_sample(input: &Path, base: &Path) -> Result<InputSample, SampleError> {
     let mut dir = locate_input(input, base)?;
-    let (files, format) = (select_files(&dir)?, dir.format.unwrap_or(FileFormat::Csv));
+    let files = select_files(&dir)?;
+    let format = dir.format.unwrap_or(FileFormat::Csv);
     let mut sample = InputSample { dir: dir.path.clone(), ..InputSample::default() };
+
     if let Some(bucket) = &dir.bucket {
         sample.keys.extend(
             bucket.config.server_keys().iter().map(|(key, value)| format!("{key} = {}", quote(value))),
@@ -77,12 +79,16 @@ pub(super) fn read_sample(input: &Path, base: &Path) -> Result<InputSample, Samp
         let patterns: Vec<String> = dir.include.iter().map(|pattern| quote(pattern)).collect();
         sample.keys.push(format!("include = [{}]  # file names, with * and ?", patterns.join(", ")));
     }
+
     let is_file = if dir.bucket.is_some() { dir.path != input } else { input.is_file() };
     if let Some(other) = files.iter().find(|name| is_file && !dir.include.contains(name)) {
         sample.warn(format!("`include` selects {} files, such as {other}", files.len()));
     }
-    sample.keys.extend(dir.recursive.then(|| "recursive = true".to_owned()));
+    if dir.recursive {
+        sample.keys.push("recursive = true".to_owned());
+    }
     sample.keys.push(format!("format = \"{format}\""));
+
     let (chosen, max_records) = choose_files(&files);
     let mut tables = 0;
     for name in chosen {
@@ -92,9 +98,12 @@ pub(super) fn read_sample(input: &Path, base: &Path) -> Result<InputSample, Samp
             }
             _ => sample.read_text(&mut dir, name, max_records)?,
         };
-        tables += usize::from(!columns.is_empty());
+        if !columns.is_empty() {
+            tables += 1;
+        }
         sample.merge(columns, format);
     }
+
     if format != FileFormat::JsonLines {
         for SampledColumn { name, .. } in sample.columns.extract_if(.., |column| column.files < tables) {
             sample.warnings.push(format!("`{name}` is left out, because only some of the files have it"));
@@ -104,6 +113,7 @@ pub(super) fn read_sample(input: &Path, base: &Path) -> Result<InputSample, Samp
             return Err(SourceError::invalid(&input.display().to_string(), detail).into());
         }
     }
+
     if format == FileFormat::Lines {
         sample.split_lines();
     }
@@ -143,16 +153,19 @@ impl InputSample {
             ));
             raw = sniff(dir, name, max_records as u64)?;
         }
+
         if raw.malformed > 0 && raw.format.is_delimited() && dir.dialect.escape.is_none() {
             let mut escaping = dir.clone();
             escaping.dialect.escape = Some(b'\\');
             let retried = sniff(&escaping, name, max_records as u64)?;
             if retried.malformed == 0 && retried.rows.len() > raw.rows.len() {
-                (*dir, raw) = (escaping, retried);
+                *dir = escaping;
+                raw = retried;
                 self.keys.push(r"escape = '\'".to_owned());
                 self.warn("a backslash within quotes is read as an escape, as Spark writes it".to_owned());
             }
         }
+
         self.is_comma_separated |= raw.delimiter == Some(b',');
         let kind = |is_string: &bool| match raw.format {
             FileFormat::JsonLines if *is_string => FieldKind::JsonString,
@@ -163,6 +176,7 @@ impl InputSample {
         let mut columns: Vec<_> =
             named.map(|(name, is_string)| SampledColumn::new(name, kind(is_string))).collect();
         self.add_rows(&mut columns, raw.rows);
+
         let partitions = partition_values(name);
         let is_field = |column: &SampledColumn| partitions.iter().all(|(key, _)| *key != column.name);
         let Some(last_field) = columns.iter().rposition(is_field) else { return Ok(Vec::new()) };
@@ -178,6 +192,7 @@ impl InputSample {
         if !*self.lacks_header.get_or_insert_with(|| are_names_data(columns)) {
             return;
         }
+
         if is_first_file {
             self.keys.push("header = false".to_owned());
             self.warn(
@@ -185,6 +200,7 @@ impl InputSample {
                     .to_owned(),
             );
         }
+
         self.records += 1;
         for (number, column) in (1..).zip(columns) {
             column.values.insert(0, std::mem::replace(&mut column.name, format!("column{number}")));
@@ -205,6 +221,7 @@ impl InputSample {
                 None => self.warn(format!("`{name}` is left out, because its Parquet type is not supported")),
             }
         }
+
         let rows =
             read_json_rows(&mut open_rows(file, &readable)?, &readable, max_records, MAX_PARQUET_BYTES)?;
         let mut columns: Vec<_> = readable
@@ -212,6 +229,7 @@ impl InputSample {
             .map(|column| SampledColumn::new(&column.name, FieldKind::Typed(column.kind)))
             .collect();
         self.add_rows(&mut columns, rows);
+
         // Some writers do not mark strings as such, so only the values show that a column is binary.
         let is_binary = |column: &mut SampledColumn| {
             10 * column.values.iter().filter(|value| value.contains('\u{fffd}')).count() > column.values.len()
@@ -219,6 +237,7 @@ impl InputSample {
         for SampledColumn { name, .. } in columns.extract_if(.., is_binary) {
             self.warn(format!("`{name}` is left out, because it has binary values"));
         }
+
         for (key, value) in partition_values(name) {
             if !columns.iter().any(|column| column.name.eq_ignore_ascii_case(&key)) {
                 columns.push(SampledColumn {
@@ -243,6 +262,7 @@ impl InputSample {
                 }
                 continue;
             }
+
             // Headers may differ in letter case from file to file.
             let is_same = |known: &&mut SampledColumn| {
                 let is_alias = format != FileFormat::JsonLines && known.name.eq_ignore_ascii_case(name);
@@ -252,6 +272,7 @@ impl InputSample {
                 self.columns.push(column);
                 continue;
             };
+
             known.kind = match (known.kind, column.kind) {
                 (old, new) if old == new || known.values.is_empty() => new,
                 (old, _) if column.values.is_empty() => old,
@@ -275,6 +296,7 @@ impl InputSample {
             );
             return;
         };
+
         let field = |name| SampledColumn {
             values: matches
                 .iter()
@@ -284,6 +306,7 @@ impl InputSample {
         };
         let fields: Vec<_> =
             regex.capture_names().flatten().map(field).filter(|field| !field.values.is_empty()).collect();
+
         self.columns.splice(..1, fields);
         self.keys.push(format!("pattern = '{ACCESS_LOG_PATTERN}'"));
     }

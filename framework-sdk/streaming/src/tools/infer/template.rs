@@ -16,12 +16,15 @@ pub(super) fn render_job(name: &str, base: &Path, sample: &InputSample, schema: 
     let path = sample.dir.strip_prefix(base).unwrap_or(&sample.dir).to_string_lossy();
     let path = quote(if path.is_empty() { "." } else { &path });
     let keys: String = sample.keys.iter().chain(&schema.keys).flat_map(|line| [line, "\n"]).collect();
+
     let mut columns = String::new();
     for warning in schema.warnings.iter().take(MAX_COMMENTED_WARNINGS) {
         columns.push_str(&format!("# Check: {:.300}\n", escape_controls(warning)));
     }
     columns.push_str(&render_columns(&schema.columns));
-    let (records, steps) = (sample.records, render_next_steps(&schema.columns));
+
+    let records = sample.records;
+    let steps = render_next_steps(&schema.columns);
     format!(
         r#"# Run this job with `tepui stream run`, or on a cluster with `tepui submit`.
 # Relative paths start at this file's directory.
@@ -55,9 +58,11 @@ fn render_columns(columns: &[InferredColumn]) -> String {
         )
     };
     let width = columns.iter().map(|column| declare(column).chars().count()).max().unwrap_or(0).min(60);
+
     let mut text = "columns = [\n".to_owned();
     for (index, column) in columns.iter().enumerate() {
-        let (entry, mut comment) = (declare(column), escape_controls(&column.example));
+        let entry = declare(column);
+        let mut comment = escape_controls(&column.example);
         if let Some(format) = column.epoch_format {
             comment.push_str(&format!("; as a timestamp: type = \"time\", format = \"{format}\""));
         }
@@ -76,16 +81,19 @@ fn render_next_steps(columns: &[InferredColumn]) -> String {
     let first = columns.first().map_or("", |column| &column.name);
     let filter = quote(&format!("{} is not null", quote_name(first)));
     let key = find(Type::Text).map(quote).unwrap_or_default();
+
     let mut text = format!(
         "# Keep only some records:\n#[[operators]]\n#filter = {filter}\n\n\
          # Aggregate by key:\n#[aggregate]\n#keys = [{key}]\n#values = [\n\
          #    {{ function = \"count\", as = \"record_count\" }},\n"
     );
     if let Some(number) = [Type::Decimal, Type::Float, Type::Int].into_iter().find_map(find) {
-        let (column, sum) = (quote(number), quote(&format!("{number}_sum")));
+        let column = quote(number);
+        let sum = quote(&format!("{number}_sum"));
         text.push_str(&format!("#    {{ function = \"sum\", column = {column}, as = {sum} }},\n"));
     }
     text.push_str("#]\n");
+
     if let Some(time) = find(Type::Time).map(quote) {
         text.push_str(&format!(
             "\n# Aggregate each day separately:\n#[source.event_time]\n#column = {time}\n#[window]\n#size = \"1 day\"\n"

@@ -19,6 +19,7 @@ pub(super) fn infer_spelling(values: &[&str]) -> Option<TimeSpelling> {
     if values.iter().any(|value| value.bytes().all(|byte| byte.is_ascii_digit())) {
         return None;
     }
+
     let is_readable = |zone: Option<&Zone>| values.iter().all(|value| parse_timestamp(value, zone).is_some());
     if is_readable(None) {
         return Some(TimeSpelling::WithOffset);
@@ -26,6 +27,7 @@ pub(super) fn infer_spelling(values: &[&str]) -> Option<TimeSpelling> {
     if is_readable(Some(&Zone::utc())) {
         return Some(TimeSpelling::WithoutOffset);
     }
+
     let mut patterns = DATE_PATTERNS.iter().filter_map(|date| {
         let mut candidates = CLOCK_PATTERNS.iter().map(|clock| format!("{date}{clock}"));
         candidates.find(|pattern| values.iter().all(|value| matches_pattern(value, pattern)))
@@ -55,6 +57,7 @@ pub(super) fn suggest_epoch_format(name: &str, values: &[&str]) -> Option<&'stat
     let name = name.to_lowercase();
     let is_named_as_time = ["time", "date", "epoch"].iter().any(|word| name.contains(word))
         || matches!(name.rsplit(['_', '.']).next(), Some("at" | "ts"));
+
     let has_digits =
         |count| values.iter().all(|value| value.len() == count && value.starts_with(['1', '2', '3']));
     let formats = [(10, "unix_s"), (13, "unix_ms"), (16, "unix_us"), (19, "unix_ns")];

@@ -14,10 +14,12 @@ impl<X: SlotExecutor> SlotExecutor for DeterminismCheck<X> {
         stalls: &StallTracker,
     ) -> Result<Vec<SlotResult>, SlotFailure> {
         let results = self.0.run(work.clone(), stalls).await?;
+
         // Reverse the order: the result must not depend on what an executor ran before.
         work.tasks.reverse();
         work.early_results = Default::default();
         let rerun: Vec<SlotResult> = self.1.run(work, stalls).await?.iter().map(without_names).collect();
+
         match results.iter().find(|result| !rerun.contains(&without_names(result))) {
             Some(SlotResult { slot, batch, .. }) => Err(SlotFailure::fatal(format!(
                 "slot {slot} of batch {batch} gave a different result when run again: \

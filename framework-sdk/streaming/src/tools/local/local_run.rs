@@ -55,6 +55,7 @@ impl LocalRun {
     pub fn open(job: &Job, max_preview_rows: usize) -> Result<Self, LocalRunError> {
         let job = &job.for_local_run();
         let dir = lock_dir(job)?;
+
         // These sinks store the ID of the run before its first commit.
         let is_known_to_sink = matches!(job.sink.target, SinkTarget::Postgres(_) | SinkTarget::Kafka(_));
         match dir.read_run(job, REGISTER_FILE)? {
@@ -72,13 +73,16 @@ impl LocalRun {
                 dir.begin_run(job)?;
             }
         }
+
         let mut job = job.clone();
         let is_paced = matches!(job.source.input, Input::Generator(generator) if generator.paced);
         if job.source.finite && !is_paced {
             job.batch.interval = FINITE_INTERVAL;
             job.back_pressure.enabled = false;
         }
-        let (register, is_publishing) = (FileRegister::open(dir)?, watch::Sender::new(false));
+
+        let register = FileRegister::open(dir)?;
+        let is_publishing = watch::Sender::new(false);
         Ok(Self { job, register, max_preview_rows, preview: Mutex::default(), is_publishing })
     }
 
@@ -105,6 +109,7 @@ impl LocalRun {
                 warn!("the last batch is not published yet; the next run will publish it");
             }
         };
+
         tokio::select! {
             biased;
             result = self.run_engine() => Ok(result.map(|()| true)?),
@@ -114,7 +119,8 @@ impl LocalRun {
 
     // Boxed, so that the engine is compiled in this crate and not in each caller.
     fn run_engine(&self) -> futures::future::LocalBoxFuture<'_, Result<(), EngineError>> {
-        let (store, generation) = (&self.register, self.register.current().status.generation + 1);
+        let store = &self.register;
+        let generation = self.register.current().status.generation + 1;
         Box::pin(async move {
             let mut engine = Engine::new(EngineSetup {
                 job: self.job.clone(),
@@ -128,6 +134,7 @@ impl LocalRun {
             });
             let stalls = engine.stalls();
             engine.claim().await?;
+
             tokio::select! {
                 result = Box::pin(engine.run()) => result,
                 never = stalls.run_reporter(&store, generation) => match never {},
@@ -169,6 +176,7 @@ impl LocalRun {
         if max_rows == 0 || (running.is_none() && rows.len() == max_rows) {
             return Ok(());
         }
+
         let (register, _) =
             register::decode(&self.register.current().value, &self.job.checkpoint.state_dir())?;
         let sink = FileSink::new(&self.job, Disk::DURABLE);
@@ -182,11 +190,13 @@ impl LocalRun {
                 read.map_err(FileFault::io("read", &path))
             });
             let read = Box::pin(read).await?;
+
             match running {
                 Some(aggregate) => upsert_rows(&mut rows, read, aggregate.keys.len(), max_rows),
                 None => rows.extend(read),
             }
         }
+
         *self.lock_preview() = rows;
         Ok(())
     }
@@ -200,8 +210,10 @@ fn lock_dir(job: &Job) -> Result<RunDir, LocalRunError> {
     if !job.checkpoint.location().is_directory() {
         return Err(LocalRunError::NeedsCluster("a `checkpoint.path` in S3"));
     }
+
     for (path, bucket) in job.file_buckets() {
         bucket
+            .client()
             .check_access(path)
             .map_err(|failure| FileFault::io("access", path)(io::Error::other(failure.message)))?;
     }

@@ -28,7 +28,8 @@ struct Inner {
 
 impl Default for MemoryRegister {
     fn default() -> Self {
-        let (value, side_registers) = (Vec::new(), BTreeMap::new());
+        let value = Vec::new();
+        let side_registers = BTreeMap::new();
         let inner = Inner { version: 0, generation: 0, value, fenced: true, rejected: 0, side_registers };
         Self { inner: Arc::new(Mutex::new(inner)) }
     }
@@ -89,6 +90,7 @@ impl RegisterStore for MemoryWriter {
         if inner.fenced && expected != inner.version {
             return Ok(CasOutcome::Conflict { version: inner.version });
         }
+
         inner.version += 1;
         inner.value = value;
         Ok(CasOutcome::Ok { version: inner.version })

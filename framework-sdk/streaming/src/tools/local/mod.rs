@@ -135,6 +135,7 @@ async fn run_engine(
         address: None,
         options,
     });
+
     engine.claim().await?;
     engine.run().await?;
     Ok(engine.register().clone())
@@ -155,6 +156,7 @@ pub fn published_files(sink: &std::path::Path) -> std::io::Result<Vec<PathBuf>> 
             files.push(part?.path());
         }
     }
+
     files.sort();
     Ok(files)
 }

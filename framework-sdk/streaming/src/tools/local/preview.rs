@@ -14,13 +14,15 @@ use crate::storage::InputFile;
 pub(crate) type TextRow = Vec<Option<String>>;
 
 pub(super) fn read_output_rows(job: &Job, file: InputFile, max_rows: usize) -> io::Result<Vec<TextRow>> {
-    let (format, columns) = (job.sink.format, job.output_columns());
+    let format = job.sink.format;
+    let columns = job.output_columns();
     let mut content: Box<dyn Read> = match job.sink.compression {
         _ if format == SinkFormat::Parquet => Box::new(open_rows(file, &columns)?),
         SinkCompression::None => Box::new(file),
         SinkCompression::Gzip => Box::new(flate2::read::GzDecoder::new(file)),
         SinkCompression::Zstd => Box::new(zstd::Decoder::new(file)?),
     };
+
     let field = |text: &str, null: &str| (text != null).then(|| text.to_owned());
     match format {
         SinkFormat::Jsonl | SinkFormat::Parquet => {
@@ -67,7 +69,8 @@ pub(crate) fn read_json_rows(
     max_rows: usize,
     max_bytes: usize,
 ) -> io::Result<Vec<TextRow>> {
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut bytes = 0;
     for line in BufReader::new(content).split(b'\n').take(max_rows) {
         let line = line?;
         let line = String::from_utf8_lossy(&line);
@@ -82,6 +85,7 @@ pub(crate) fn read_json_rows(
             other => Some(other.to_owned()),
         };
         rows.push(columns.iter().map(field).collect());
+
         bytes += line.len();
         if bytes > max_bytes {
             break;

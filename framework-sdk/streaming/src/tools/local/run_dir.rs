@@ -74,6 +74,7 @@ impl RunDir {
             TryLockError::WouldBlock => LocalRunError::Locked(job.checkpoint.path.clone()),
             TryLockError::Error(error) => FileFault::io("lock", &path)(error).into(),
         })?;
+
         let dir = Self { path, sink: FileSink::new(job, Disk::DURABLE), lock };
         dir.finish_deletion(job)?;
         Ok(dir)
@@ -89,6 +90,7 @@ impl RunDir {
                 format!("{error}; empty `checkpoint.path` and `sink.path` to start over"),
             )
         })?;
+
         if run.job != job.name {
             return Err(EngineError::OtherOwner(run.job).into());
         }
@@ -106,10 +108,12 @@ impl RunDir {
         if let Some(dir) = shared_dirs::find_used_dir(job)? {
             return Err(LocalRunError::ForeignFiles(dir));
         }
+
         let owner = shared_dirs::claim_owner(job)?;
         if owner != job.name {
             return Err(EngineError::OtherOwner(owner).into());
         }
+
         self.sink.prepare()?;
         let id = uuid::Uuid::new_v4().to_string();
         replace_file(&self.path, ID_FILE, id.as_bytes())?;
@@ -137,10 +141,12 @@ impl RunDir {
         if self.read_run(job, REGISTER_FILE)?.is_none() {
             return Ok(false);
         }
+
         // A run must not resume once a part of its output is gone.
         let register = self.path.join(REGISTER_FILE);
         fs::rename(&register, self.path.join(DELETING_FILE)).map_err(FileFault::io("rename", &register))?;
         Disk::DURABLE.sync_dir(&self.path)?;
+
         self.finish_deletion(job)?;
         Ok(true)
     }
@@ -148,6 +154,7 @@ impl RunDir {
     fn finish_deletion(&self, job: &Job) -> Result<(), LocalRunError> {
         let Some(run) = self.read_run(job, DELETING_FILE)? else { return Ok(()) };
         let is_batch_file = |name: &str| names::batch_of(name).is_some();
+
         if self.owns_sink()? {
             for name in list(self.sink.root())? {
                 let batch = name.strip_prefix("batch=").and_then(|number| number.parse::<u64>().ok());
@@ -162,8 +169,11 @@ impl RunDir {
             remove_matching(self.sink.staging(), &is_batch_file)?;
             self.sink.staging().remove(&[ID_FILE.to_owned()])?;
         }
+
         remove_matching(&job.checkpoint.state_dir(), &is_batch_file)?;
         remove_matching(&job.checkpoint.dead_letter_dir(), &|name| name.starts_with(&job.name))?;
+
+        // The marker goes last, so that an interrupted deletion is resumed.
         for name in [TABLE_FILE, ID_FILE, DELETING_FILE] {
             remove_if_present(&self.path.join(name))?;
         }

@@ -33,6 +33,7 @@ impl<P: Probe> SlotExecutor for LocalSlots<P> {
             });
             let (runner, result) = handle.await.map_err(|error| SlotFailure::transient(error.to_string()))?;
             self.runner = Some(runner);
+
             results.push(result.inspect(|result| work.early_results.report(result))?);
             let stopped = self.probe.reach(Point::MidSlots, work.batch).await;
             stopped.map_err(|stopped| SlotFailure::transient(stopped.to_string()))?;

@@ -26,7 +26,9 @@ pub async fn find_defaults(client: &Client) -> anyhow::Result<SubmitterDefaults>
     if client.caller().transport().config().token().is_none() {
         return Ok(SubmitterDefaults::default());
     }
-    let (request, deadline) = (Request::get("/tepui/v1/auth/whoami"), client.deadline());
+
+    let request = Request::get("/tepui/v1/auth/whoami");
+    let deadline = client.deadline();
     let identity: Value = match Box::pin(client.caller().call(&request, Repeat::Idempotent, deadline)).await {
         // The submission itself reports a problem with the credentials.
         Err(CallError::Refused { .. }) => Value::Null,
@@ -34,8 +36,12 @@ pub async fn find_defaults(client: &Client) -> anyhow::Result<SubmitterDefaults>
             serde_json::from_slice(&response.context("look up the user")?.body).context("look up the user")?
         }
     };
+
     let first = |key: &str| {
-        let names = identity[key].as_array().filter(|_| identity["preset"] == "submitter")?;
+        if identity["preset"] != "submitter" {
+            return None;
+        }
+        let names = identity[key].as_array()?;
         names.iter().filter_map(Value::as_str).find(|name| !name.ends_with("/%")).map(str::to_owned)
     };
     Ok(SubmitterDefaults { role: first("roles"), user: first("unix_users") })
@@ -47,14 +53,23 @@ pub async fn find_defaults(client: &Client) -> anyhow::Result<SubmitterDefaults>
 /// If no master responds.
 pub async fn apply_defaults(client: &Client, spec: &mut DriverSpec) -> anyhow::Result<()> {
     let SubmitterDefaults { role, user } = find_defaults(client).await?;
+
     if let Some(job) = job_of(spec)? {
         let keys: toml::Table = toml::from_str(job.as_toml()).unwrap_or_default();
-        if let Some(role) = role.filter(|_| !keys.contains_key("role")) {
+        if let Some(role) = role
+            && !keys.contains_key("role")
+        {
             set_key(spec, "role", role.as_str().into())?;
             spec.role = Some(role);
         }
-        return user.filter(|_| job.user.is_none()).map_or(Ok(()), |user| set_key(spec, "user", user.into()));
+        if let Some(user) = user
+            && job.user.is_none()
+        {
+            set_key(spec, "user", user.into())?;
+        }
+        return Ok(());
     }
+
     spec.role = spec.role.take().or(role);
     let command = spec.command.get_or_insert_default();
     command.user = command.user.take().or(user);

@@ -27,16 +27,20 @@ pub async fn attach_files(
     inherit: bool,
 ) -> anyhow::Result<Vec<String>> {
     let job = job_of(spec)?.context("the driver does not run a streaming job")?;
-    let mut kept = match inherit {
-        false => Vec::new(),
-        true if !job.artifacts.is_empty() => job.artifacts.clone(),
-        true => find_previous(client, &job.name).await?.map(|job| job.artifacts).unwrap_or_default(),
+    let mut kept = if !inherit {
+        Vec::new()
+    } else if job.artifacts.is_empty() {
+        find_previous(client, &job.name).await?.map(|job| job.artifacts).unwrap_or_default()
+    } else {
+        job.artifacts.clone()
     };
     kept.retain(|old| !files.iter().any(|file| file.name == old.name || is_same_file(old, &file.path)));
+
     let names = kept.iter().map(|old| old.name.as_str()).chain(files.iter().map(|file| file.name.as_str()));
     artifacts::check_names([PROGRAM_FILE, GENERATION_FILE].into_iter().chain(names))?;
 
-    let (mut all, mut messages) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut messages = Vec::new();
     for (file, uri) in files.iter().zip(artifacts::upload(client, files).await?) {
         let id = ArtifactId::from_uri(uri.value()).context("parse the URI of an upload")?;
         let paths = vec![std::path::absolute(&file.path).context("resolve the path of a file")?];
@@ -47,12 +51,14 @@ pub async fn attach_files(
         all.push(artifact);
     }
     all.sort_by(|left, right| left.name.cmp(&right.name));
+
     for artifact in &mut all {
         // A user's program may open any file in its sandbox.
         if !bind(&job, artifact)? && job.binary.is_none() {
             messages.push(format!("warning: no path in the job names the uploaded file {}", artifact.name));
         }
     }
+
     if all != job.artifacts {
         set_key(spec, "artifacts", Value::Array(all.iter().map(JobArtifact::to_toml).collect()))?;
     }
@@ -96,6 +102,7 @@ async fn keep(client: &Client, artifact: &JobArtifact) -> anyhow::Result<String>
         }
         message = format!("warning: {message}, although {} differs; --file updates it", file.path.display());
     }
+
     let uris = [artifact.to_uri()];
     match artifacts::renew(client, &uris).await {
         Ok(()) => Ok(message),
@@ -117,6 +124,7 @@ fn bind(job: &Job, artifact: &mut JobArtifact) -> anyhow::Result<bool> {
             "{key}: the name {:?} must end with {extensions}, which selects the table's format",
             artifact.name
         );
+
         if !artifact.has_path(path) {
             artifact.paths.push(path.to_path_buf());
         }

@@ -33,6 +33,7 @@ pub async fn attach_savepoint(
 ) -> anyhow::Result<Option<String>> {
     let dir = std::path::absolute(dir).context("resolve the savepoint path")?;
     let savepoint = Savepoint::open(&dir).context("open the savepoint")?;
+
     let stored = client.state_get(&job.name, REGISTER_KEY).await.context("look up the job's position")?;
     let checked = match RegisterSummary::parse(stored.value()) {
         Some(register) if savepoint.is_move_of(job) => savepoint.check_move(job, &register),
@@ -64,6 +65,7 @@ pub async fn attach_savepoint(
         }
         Err(error) => return Err(error).context("upload the savepoint"),
     }
+
     Ok((!warnings.is_empty()).then(|| warnings.join("; also, ")))
 }
 
