@@ -177,30 +177,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
     async fn run_batches(&mut self) -> Result<(), EngineError> {
         self.setup.probe.reach(Point::Claimed, self.register.committed.batch).await?;
-        let mistake = self.setup.job.expression_error().or_else(|| self.setup.job.sink.new_job_error());
-        if let Some(error) = mistake.filter(|_| !self.extension.legacy) {
-            return Err(SlotFailure::fatal(error).into());
-        }
-        Box::pin(self.details.flush(&self.setup.store, self.register.finished)).await;
-        self.stalls.begin(StallReason::Checkpoint);
-        let job = self.setup.job.clone();
-        let owner = blocking(move || shared_dirs::claim_owner(&job)).await??;
-        if owner != self.setup.job.name {
-            return Err(EngineError::OtherOwner(owner));
-        }
-        if self.register.committed.batch == 0 && self.register.plan.is_none() {
-            // No slot of this job has run, so any batch files belong to another job, possibly a namesake on another
-            // cluster.
-            let job = self.setup.job.clone();
-            if let Some(dir) = blocking(move || shared_dirs::find_used_dir(&job)).await?? {
-                return Err(EngineError::Used(dir));
-            }
-        }
-        self.load_state().await?;
-        self.stalls.set(StallReason::Checkpoint, None);
-        self.publish().await?;
-        Box::pin(self.publisher.check_marker(&self.register, &self.stalls)).await?;
+        self.recover().await?;
         self.setup.probe.reach(Point::Recovered, self.register.committed.batch).await?;
+
         let mut due = Instant::now();
         // Input has piled up during the restart, so the first new plan is already overdue.
         let mut is_resuming = self.register.committed.batch > 0;
@@ -212,25 +191,61 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 None => self.plan_first().await?,
             }
             Box::pin(self.details.flush(&self.setup.store, self.register.finished)).await;
+
             due = started + self.setup.job.batch.interval;
-            if self
-                .register
-                .plan
-                .as_ref()
-                .is_some_and(|plan| is_resuming || self.pacer.is_due(&self.setup.job, plan))
-            {
+            let runs_at_once = match &self.register.plan {
+                Some(plan) => is_resuming || self.pacer.is_due(&self.setup.job, plan),
+                None => false,
+            };
+            if runs_at_once {
                 due = due.min(Instant::now());
             } else if !self.register.finished {
                 tokio::time::sleep_until(due).await;
             }
             is_resuming = false;
         }
+
         self.sweep().await;
         for note in &self.extension.notes {
             info!(note, "note on the job");
         }
         info!(batch = self.register.committed.batch, records = self.register.totals.records, "job finished");
         Ok(())
+    }
+
+    /// Checks that the job may use its directories, loads its state, and brings the sink up to the last commit.
+    async fn recover(&mut self) -> Result<(), EngineError> {
+        let mistake = self.setup.job.expression_error().or_else(|| self.setup.job.sink.new_job_error());
+        if let Some(error) = mistake
+            && !self.extension.legacy
+        {
+            return Err(SlotFailure::fatal(error).into());
+        }
+        Box::pin(self.details.flush(&self.setup.store, self.register.finished)).await;
+
+        self.stalls.begin(StallReason::Checkpoint);
+        let job = self.setup.job.clone();
+        let owner = blocking(move || shared_dirs::claim_owner(&job)).await??;
+        if owner != self.setup.job.name {
+            return Err(EngineError::OtherOwner(owner));
+        }
+
+        if self.register.committed.batch == 0 && self.register.plan.is_none() {
+            // No slot of this job has run, so any batch files belong to another job, possibly a namesake on another
+            // cluster.
+            let job = self.setup.job.clone();
+            if let Some(dir) = blocking(move || shared_dirs::find_used_dir(&job)).await?? {
+                return Err(EngineError::Used(dir));
+            }
+        }
+
+        self.load_state().await?;
+        self.stalls.set(StallReason::Checkpoint, None);
+
+        // The previous driver may have died between its commit and the publication. That output must be published
+        // before the next commit replaces the list of its files.
+        self.publish().await?;
+        Box::pin(self.publisher.check_marker(&self.register, &self.stalls)).await
     }
 
     async fn run_publish_only(&mut self) -> Result<(), EngineError> {
@@ -256,16 +271,65 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.stalls.clone()
     }
 
+    /// Takes one batch from its plan to its published output. The plan is already in the register, so a successor that
+    /// repeats the batch reads the same records.
     async fn run_batch(&mut self, plan: Plan) -> Result<(), EngineError> {
         let batch = plan.batch;
         self.setup.probe.reach(Point::Planned, batch).await?;
+
+        let (results, next_scan, slot_time) = self.run_slots(&plan).await?;
+        self.check_source(&next_scan)?;
+        let mut extension = self.accept_results(&plan, &results)?;
+
+        let merge_started = Instant::now();
+        self.stalls.begin(StallReason::Checkpoint);
+        let outcome = self.merge(&plan, results).await?;
+        self.stalls.set(StallReason::Checkpoint, None);
+
+        // Excludes the time spent scanning the next batch's input.
+        let ms = millis(slot_time + merge_started.elapsed());
+        self.pacer.record_batch(&self.setup.job, &plan, &outcome.results, Duration::from_millis(ms));
+
+        let next_plan =
+            if plan.end_of_input { None } else { self.plan(batch + 1, &next_scan, &mut extension).await? };
+        let mut register = batch::next_register(&self.register, outcome, next_plan)?;
+        // Rows that the sink would reject are removed now, because committed output must be published in full.
+        self.publisher.screen(&self.setup.job, self.setup.disk, &mut register, &self.stalls).await?;
+
+        register.unread_bytes = next_scan.unread_bytes;
+        self.update_status(&mut register, &mut extension, plan.records, ms);
+        register.limit_records =
+            backpressure::next_limit(&self.setup.job, register.limit_records, &register.stats);
+
+        // The commit point: one fenced write holds the position, the state, the list of outputs and the next plan.
+        self.setup.probe.reach(Point::BeforeCommit, batch).await?;
+        let commit_ms = self.write_extended(register, extension).await?;
+        self.record_commit(plan.records, commit_ms);
+        debug!(batch, records = plan.records, ms, commit_ms, "batch committed");
+        self.setup.probe.reach(Point::Committed, batch).await?;
+
+        // Publishing follows the commit, so a fenced driver never shows its output.
+        self.publish().await?;
+        self.setup.probe.reach(Point::Published, batch).await?;
+
+        // Sweeping follows the publication, because it may delete the staged output.
+        self.sweep().await;
+        self.history.record(&self.register.stats, &self.setup.store).await;
+        Ok(())
+    }
+
+    /// Runs the slots of `plan`. Meanwhile, it merges their deltas and scans the input of the next batch. Returns the
+    /// results, that scan, and the time that the slots took.
+    async fn run_slots(&mut self, plan: &Plan) -> Result<(Vec<SlotResult>, Scan, Duration), EngineError> {
         let started = Instant::now();
         let next_position = self.register.planned_position();
-        let mut work = self.batch_work(&plan);
+        let mut work = self.batch_work(plan);
         let planned_work = work.clone();
         let early_results = work.early_results.subscribe(work.tasks.len());
-        // Scan the input of the next batch while this one runs.
-        let (limits, enumerator, stalls) = (self.scan_limits(), &mut self.enumerator, &self.stalls);
+
+        let limits = self.scan_limits();
+        let enumerator = &mut self.enumerator;
+        let stalls = &self.stalls;
         let slots_done = CancellationToken::new();
         let scanning = async {
             let scan = if plan.end_of_input {
@@ -277,6 +341,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             stalls.set(StallReason::Source, scan.stall_reason.as_deref());
             Ok::<_, SourceError>(scan)
         };
+
         let slots = &mut self.setup.slots;
         let merging = Box::pin(early_merge::merge(&mut self.shards, early_results, stalls));
         let running = async {
@@ -284,62 +349,77 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             slots_done.cancel();
             (results, merged, started.elapsed())
         };
+
         let (scan, (results, merged, slot_time)) = tokio::join!(scanning, running);
         let mut results = match results {
             Ok(results) => results,
-            Err(failure) => Box::pin(self.rerun_with_moved_files(&plan, &planned_work, failure)).await?,
+            Err(failure) => Box::pin(self.rerun_with_moved_files(plan, &planned_work, failure)).await?,
         };
+
+        // A delta that is already in the state must not be merged again.
         early_merge::substitute(&mut results, &merged?);
-        let scan = scan?;
-        self.check_source(&scan)?;
-        let sum = |of: fn(&SlotResult) -> u64| results.iter().map(of).sum();
-        self.enumerator.update_estimates(sum(|result| result.records), sum(|result| result.bytes));
-        batch::validate_results(&plan, &results)?;
+        Ok((results, scan?, slot_time))
+    }
+
+    /// Checks the results against the plan, and returns the register extension to commit with them.
+    fn accept_results(
+        &mut self,
+        plan: &Plan,
+        results: &[SlotResult],
+    ) -> Result<RegisterExtension, EngineError> {
+        let records = results.iter().map(|result| result.records).sum();
+        let bytes = results.iter().map(|result| result.bytes).sum();
+        self.enumerator.update_estimates(records, bytes);
+        batch::validate_results(plan, results)?;
+
         let mut extension = self.extension.clone();
         extension.files = extension.planned_files.take();
         extension.paths = shared_dirs::list_paths(&self.setup.job);
+
+        // A column is absent only while no slot of any batch has seen it.
         let absent = results.iter().map(|result| &result.absent_columns).chain([&extension.absent_columns]);
         extension.absent_columns = absent.flatten().cloned().reduce(|left, right| &left & &right);
-        // They are written only after the commit.
-        results.iter().for_each(|result| self.details.add_samples(batch, &result.samples));
-        let merging = Instant::now();
-        self.stalls.begin(StallReason::Checkpoint);
-        let outcome = self.merge(&plan, results).await?;
-        self.stalls.set(StallReason::Checkpoint, None);
-        // Excludes the time spent scanning the next batch's input.
-        let ms = millis(slot_time + merging.elapsed());
-        self.pacer.record_batch(&self.setup.job, &plan, &outcome.results, Duration::from_millis(ms));
-        let next = if plan.end_of_input { None } else { self.plan(batch + 1, &scan, &mut extension).await? };
-        let mut register = batch::next_register(&self.register, outcome, next)?;
-        self.publisher.screen(&self.setup.job, self.setup.disk, &mut register, &self.stalls).await?;
-        self.update_notes(&register, &mut extension);
+
+        // The samples are written only after the commit.
+        for result in results {
+            self.details.add_samples(plan.batch, &result.samples);
+        }
+        Ok(extension)
+    }
+
+    /// Sets what the job's status shows after a batch that has processed `records` in `ms`.
+    fn update_status(
+        &self,
+        register: &mut Register,
+        extension: &mut RegisterExtension,
+        records: u64,
+        ms: u64,
+    ) {
+        self.update_notes(register, extension);
         register.trouble = None;
         extension.pinned_error = None;
-        register.unread_bytes = scan.unread_bytes;
-        let (records, delay_ms) = (plan.records, self.delay_ms);
-        let stats =
-            BatchStats { records, ms, delay_ms, ..register.batch_stats(unix_time_ms().cast_signed()) };
+
+        let stats = BatchStats {
+            records,
+            ms,
+            delay_ms: self.delay_ms,
+            ..register.batch_stats(unix_time_ms().cast_signed())
+        };
         register.push_stats(stats);
-        register.limit_records =
-            backpressure::next_limit(&self.setup.job, register.limit_records, &register.stats);
         register.warning =
             self.setup.slots.warning().map(|text| text.chars().take(MAX_ERROR_CHARS).collect());
-        self.setup.probe.reach(Point::BeforeCommit, batch).await?;
-        let commit_ms = self.write_extended(register, extension).await?;
+    }
+
+    fn record_commit(&mut self, records: u64, commit_ms: u64) {
         if records > 0 {
             self.active_at = Instant::now();
         }
+
         // The commit latency is known only now, so it reaches the register with the next write.
         if let Some(stats) = self.register.stats.last_mut() {
-            (stats.commit_ms, stats.at) = (commit_ms, unix_time_ms().cast_signed());
+            stats.commit_ms = commit_ms;
+            stats.at = unix_time_ms().cast_signed();
         }
-        debug!(batch, records = plan.records, ms, commit_ms, "batch committed");
-        self.setup.probe.reach(Point::Committed, batch).await?;
-        self.publish().await?;
-        self.setup.probe.reach(Point::Published, batch).await?;
-        self.sweep().await;
-        self.history.record(&self.register.stats, &self.setup.store).await;
-        Ok(())
     }
 
     /// Must precede the next scan, which changes the file index.
