@@ -134,7 +134,9 @@ impl InputSample {
     fn add_rows(&mut self, columns: &mut [SampledColumn], rows: Vec<TextRow>) {
         self.records += rows.len();
         for row in rows {
-            columns.iter_mut().zip(row).for_each(|(column, field)| column.values.extend(field));
+            for (column, field) in columns.iter_mut().zip(row) {
+                column.values.extend(field);
+            }
         }
     }
 

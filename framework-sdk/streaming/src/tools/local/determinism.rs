@@ -33,8 +33,12 @@ impl<X: SlotExecutor> SlotExecutor for DeterminismCheck<X> {
 /// Clears the attempt-specific names in a result. File lengths and checksums remain.
 fn without_names(result: &SlotResult) -> SlotResult {
     let mut result = SlotResult { attempt: String::new(), ..result.clone() };
-    result.delta.iter_mut().for_each(|file| file.name.clear());
-    result.output.iter_mut().for_each(|file| file.staged.clear());
+    if let Some(file) = &mut result.delta {
+        file.name.clear();
+    }
+    if let Some(file) = &mut result.output {
+        file.staged.clear();
+    }
     result
 }
 
