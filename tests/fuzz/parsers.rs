@@ -361,7 +361,7 @@ fn constraints(constraints: &OfferConstraints) -> String {
         ..FrameworkInfo::default()
     };
     match validation::validate_framework(&info, &[], Some(constraints), None) {
-        Ok(checked) => format!("constraints of {} roles", checked.resolve_roles.len()),
+        Ok(checked) => format!("constraints of {} roles", checked.roles.len()),
         Err(rejection) => rejection.reason,
     }
 }

@@ -250,7 +250,7 @@ fn scheduler_call(call: &scheduler::Call) -> String {
     match framework {
         Some((Some(info), suppressed, constraints)) => {
             match validation::validate_framework(info, suppressed, constraints, Some("alice")) {
-                Ok(checked) => format!("{kind} with roles {:?}", checked.resolve_roles),
+                Ok(checked) => format!("{kind} with roles {:?}", checked.roles),
                 Err(rejection) => format!("{kind} {}", rejection.reason),
             }
         }

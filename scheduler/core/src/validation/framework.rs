@@ -37,7 +37,7 @@ pub struct CheckedFramework {
     /// The info as received, with the authenticated principal filled in.
     pub info: FrameworkInfo,
     pub suppressed_roles: Vec<String>,
-    pub resolve_roles: Vec<String>,
+    pub roles: Vec<String>,
 }
 
 /// Validates a framework's subscription or update. `principal` is the authenticated principal.
@@ -77,15 +77,15 @@ pub fn validate_framework(
         return Err(Rejection::new(text));
     }
 
-    let resolve_roles = roles_of(&info)?;
+    let roles = roles_of(&info)?;
     check_failover_timeout(&info)?;
     check_offer_filters(&info)?;
-    check_subset("suppressed_roles", suppressed_roles, &resolve_roles)?;
+    check_subset("suppressed_roles", suppressed_roles, &roles)?;
     if let Some(constraints) = constraints {
-        check_offer_constraints(constraints, &resolve_roles)?;
+        check_offer_constraints(constraints, &roles)?;
     }
 
-    Ok(CheckedFramework { info, suppressed_roles: suppressed_roles.to_vec(), resolve_roles })
+    Ok(CheckedFramework { info, suppressed_roles: suppressed_roles.to_vec(), roles })
 }
 
 /// Returns the roles that a REVIVE or SUPPRESS applies to: those listed, or all subscribed roles if none is.
@@ -217,9 +217,7 @@ mod tests {
     }
 
     fn check(info: &FrameworkInfo) -> Result<Vec<String>, String> {
-        validate_framework(info, &[], None, None)
-            .map(|checked| checked.resolve_roles)
-            .map_err(|error| error.reason)
+        validate_framework(info, &[], None, None).map(|checked| checked.roles).map_err(|error| error.reason)
     }
 
     #[test]

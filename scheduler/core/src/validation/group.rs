@@ -53,16 +53,16 @@ pub fn validate_task_group(
     }
 
     check_share_cgroups(tasks, context.share_cgroups)?;
-    let sum = checked.iter().map(|task| &task.parse_resources).sum::<Resources>() + &needs;
+    let sum = checked.iter().map(|task| &task.resources).sum::<Resources>() + &needs;
     task::check_unmixed("resources' of the tasks and 'executor.resources", &sum)?;
 
     // The executor is charged with the first task.
     if context.task.live_executor.is_none()
         && let Some(first) = checked.first_mut()
     {
-        first.parse_resources += &needs;
+        first.resources += &needs;
     }
-    let required = checked.iter().map(|task| &task.parse_resources).sum::<Resources>();
+    let required = checked.iter().map(|task| &task.resources).sum::<Resources>();
     if !context.task.remaining.covers(&required) {
         return Err(Rejection::new(format!(
             "the group wants {required}, more than the {} that the offers have left",
@@ -73,10 +73,10 @@ pub fn validate_task_group(
     // Subtract task by task, because a sum would hide two tasks that request the same port.
     let mut left = context.task.remaining.clone();
     for task in &checked {
-        if !left.covers(&task.parse_resources) {
+        if !left.covers(&task.resources) {
             return Err(Rejection::new("'resources' of two tasks of the group overlap"));
         }
-        left = left.less(&task.parse_resources);
+        left = left.less(&task.resources);
     }
     Ok(checked)
 }
@@ -175,7 +175,7 @@ fn check_member(
     }
 
     task::check_disjoint(&own, needs)?;
-    Ok(CheckedTask { info, parse_resources: own })
+    Ok(CheckedTask { info, resources: own })
 }
 
 fn is_docker(container: &v1::ContainerInfo) -> bool {

@@ -85,8 +85,8 @@ fn docker() -> ContainerInfo {
 #[test]
 fn the_executor_is_charged_once_and_set_on_every_task() {
     let checked = validate(&[member("x"), member("y")], Some(&default_executor()), &remaining()).unwrap();
-    assert_eq!(checked[0].parse_resources.scalar("cpus"), Millis(1_100));
-    assert_eq!(checked[1].parse_resources.scalar("cpus"), Millis(1_000));
+    assert_eq!(checked[0].resources.scalar("cpus"), Millis(1_100));
+    assert_eq!(checked[1].resources.scalar("cpus"), Millis(1_000));
     for task in &checked {
         let executor = task.info.executor.as_ref().unwrap();
         assert_eq!(executor.framework_id.as_ref().unwrap().value(), "f");

@@ -39,7 +39,7 @@ pub struct CheckedTask {
     /// The task with its allocation info, the executor's framework ID and type, and the health check's type filled in.
     pub info: TaskInfo,
     /// The resources of the task, plus those of its executor unless that is live; allocated to the role.
-    pub parse_resources: Resources,
+    pub resources: Resources,
 }
 
 /// Validates a task of a LAUNCH.
@@ -48,8 +48,8 @@ pub struct CheckedTask {
 /// Names the first invalid field.
 pub fn validate_task(task: &TaskInfo, context: &TaskContext<'_>) -> Result<CheckedTask, Rejection> {
     let mut info = task.clone();
-    let parse_resources = validate_task_in_place(&mut info, context)?;
-    Ok(CheckedTask { info, parse_resources })
+    let resources = validate_task_in_place(&mut info, context)?;
+    Ok(CheckedTask { info, resources })
 }
 
 /// Like [`validate_task`], but completes the given task and returns only its resources.

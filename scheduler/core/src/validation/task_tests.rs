@@ -69,10 +69,7 @@ fn a_valid_task_gets_its_allocation_role_and_its_resources_are_summed() {
         .map(|resource| resource.allocation_info.as_ref().unwrap().role())
         .collect();
     assert_eq!(roles, ["r", "r", "r"]);
-    assert_eq!(
-        checked.parse_resources,
-        Resources::from_proto(&valid_task().resources).unwrap().allocate("r")
-    );
+    assert_eq!(checked.resources, Resources::from_proto(&valid_task().resources).unwrap().allocate("r"));
 }
 
 #[test]
@@ -282,12 +279,12 @@ fn a_health_check_gets_its_type_from_its_member() {
 #[test]
 fn an_executor_is_charged_once_and_must_stay_the_same() {
     let first = validate(&with_executor(custom_executor())).unwrap();
-    assert_eq!(first.parse_resources.scalar("cpus"), Millis(1_500));
+    assert_eq!(first.resources.scalar("cpus"), Millis(1_500));
     let live = first.info.executor.clone().unwrap();
     assert_eq!(live.r#type(), executor_info::Type::Custom);
     let left = "cpus:1;mem:64;ports:[1-100]";
     let again = validate_against(&with_executor(custom_executor()), left, Some(&live), false).unwrap();
-    assert_eq!(again.parse_resources.scalar("cpus"), Millis(1_000));
+    assert_eq!(again.resources.scalar("cpus"), Millis(1_000));
     let other = ExecutorInfo { name: Some("x".into()), ..custom_executor() };
     assert!(
         validate_against(&with_executor(other), left, Some(&live), false).unwrap_err().contains("differs")

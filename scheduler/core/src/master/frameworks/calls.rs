@@ -180,8 +180,8 @@ impl Master {
 
         let constraints = update.offer_constraints.as_ref();
         let checked = validation::validate_framework(new, &update.suppressed_roles, constraints, None)?;
-        self.validate_listed_roles("framework_info.roles", checked.resolve_roles.iter().map(String::as_str))?;
-        self.authorize_roles(&self.framework_subject(id), new, &checked.resolve_roles)?;
+        self.validate_listed_roles("framework_info.roles", checked.roles.iter().map(String::as_str))?;
+        self.authorize_roles(&self.framework_subject(id), new, &checked.roles)?;
 
         Ok(Operation::UpdateFramework(UpdateFramework {
             info: Some(checked.info),

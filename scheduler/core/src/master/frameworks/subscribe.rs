@@ -141,7 +141,7 @@ impl Master {
             subscribe.offer_constraints.as_ref(),
             principal,
         )?;
-        self.validate_listed_roles("framework_info.roles", checked.resolve_roles.iter().map(String::as_str))?;
+        self.validate_listed_roles("framework_info.roles", checked.roles.iter().map(String::as_str))?;
 
         let mut info = checked.info;
         let suppressed_roles = checked.suppressed_roles;
@@ -151,7 +151,7 @@ impl Master {
         let offer_constraints = subscribe.offer_constraints.clone();
         let id: FrameworkId = ids::from_wire(info.id.as_ref());
         self.supervisor.authorize(&self.registry, &id, driver_token)?;
-        self.authorize_roles(subject, &info, &checked.resolve_roles)?;
+        self.authorize_roles(subject, &info, &checked.roles)?;
 
         if id.as_str().is_empty() {
             let id = self.generate_framework_id();

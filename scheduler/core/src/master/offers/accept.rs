@@ -228,7 +228,7 @@ impl Master {
             live_executor: live_executor.as_ref(),
         };
         let checked = match validation::validate_task_in_place(task, &context) {
-            Ok(parse_resources) => CheckedTask { info, parse_resources },
+            Ok(resources) => CheckedTask { info, resources },
             Err(rejection) => {
                 self.send_task_error(state, task, Reason::TaskInvalid, &rejection.reason);
                 return;
@@ -249,8 +249,8 @@ impl Master {
 
     /// Adds a validated task. `group` is 0 for a task outside any task group.
     fn add_checked_task(&mut self, state: &mut AcceptState, checked: CheckedTask, group: u32) {
-        state.remaining = state.remaining.less(&checked.parse_resources);
-        state.amounts.push(checked.parse_resources.unallocated());
+        state.remaining = state.remaining.less(&checked.resources);
+        state.amounts.push(checked.resources.unallocated());
 
         let info = checked.info;
         let key = TaskKey { framework: state.framework.clone(), task: ids::from_wire(info.task_id.as_ref()) };

@@ -54,7 +54,7 @@ impl fmt::Debug for StateDigest {
 /// The hash of a registry, stored with that registry so that hashing a later state costs only the difference.
 #[derive(Clone, Debug, Default)]
 pub struct StateHash {
-    compute: Registry,
+    registry: Registry,
     sum: HashSum,
 }
 
@@ -68,7 +68,7 @@ impl StateHash {
 
     /// Updates the hash to that of `registry`, which is usually a later state but may be any.
     pub fn advance(&mut self, registry: &Registry) {
-        let before = std::mem::replace(&mut self.compute, registry.clone());
+        let before = std::mem::replace(&mut self.registry, registry.clone());
         let old = &before;
         let new = registry;
 
@@ -98,7 +98,7 @@ impl StateHash {
 
     /// Returns the registry that was hashed.
     pub fn registry(&self) -> &Registry {
-        &self.compute
+        &self.registry
     }
 
     /// Returns the value to compare with other replicas.
@@ -113,9 +113,9 @@ impl StateHash {
             hash.update((bytes.len() as u64).to_be_bytes());
             hash.update(bytes);
         };
-        add_field(self.compute.meta().encode_to_vec());
-        add_field(self.compute.maintenance.encode_to_vec());
-        for record in &self.compute.completed_frameworks {
+        add_field(self.registry.meta().encode_to_vec());
+        add_field(self.registry.maintenance.encode_to_vec());
+        for record in &self.registry.completed_frameworks {
             add_field(record.encode_to_vec());
         }
 
