@@ -48,7 +48,9 @@ pub fn time_info(wall_ms: u64) -> v1::TimeInfo {
 /// stack format.
 pub fn task_view(info: &v1::TaskInfo, framework_id: &v1::FrameworkId) -> v1::Task {
     let mut resources = info.resources.clone();
-    resources.iter_mut().for_each(upgrade_format);
+    for resource in &mut resources {
+        upgrade_format(resource);
+    }
     v1::Task {
         name: info.name.clone(),
         task_id: info.task_id.clone(),

@@ -80,8 +80,12 @@ impl Timers {
         if timer.is_unique() {
             self.cancel(&timer);
             self.unique.insert(timer.clone(), at_ms);
-            self.deadlines += usize::from(timer.is_deadline());
-            self.agents += usize::from(matches!(timer, Timer::Agent(_)));
+            if timer.is_deadline() {
+                self.deadlines += 1;
+            }
+            if matches!(timer, Timer::Agent(_)) {
+                self.agents += 1;
+            }
         }
         self.due.insert((at_ms, timer));
     }
@@ -89,8 +93,12 @@ impl Timers {
     /// Cancels a timer of a kind that is armed at most once.
     pub(super) fn cancel(&mut self, timer: &Timer) {
         if let Some(at_ms) = self.unique.remove(timer) {
-            self.deadlines -= usize::from(timer.is_deadline());
-            self.agents -= usize::from(matches!(timer, Timer::Agent(_)));
+            if timer.is_deadline() {
+                self.deadlines -= 1;
+            }
+            if matches!(timer, Timer::Agent(_)) {
+                self.agents -= 1;
+            }
             self.due.remove(&(at_ms, timer.clone()));
         }
     }

@@ -30,7 +30,13 @@ pub struct ScopeRecord {
 impl ScopeRecord {
     fn count(&mut self, key: &str, old: Option<&Bytes>, new: Option<&Bytes>) {
         let charge = |value: &Bytes| (key.len() + value.len() + REGISTER_OVERHEAD_BYTES) as u64;
-        self.registers = (self.registers + u64::from(new.is_some())).saturating_sub(old.is_some().into());
+        if new.is_some() {
+            self.registers += 1;
+        }
+        if old.is_some() {
+            self.registers = self.registers.saturating_sub(1);
+        }
+
         self.bytes = (self.bytes + new.map_or(0, charge)).saturating_sub(old.map_or(0, charge));
     }
 
@@ -69,7 +75,9 @@ impl Registry {
     /// Counts a driver's registers.
     pub(super) fn measure_scope(&self, name: &str) -> ScopeRecord {
         let mut scope = ScopeRecord::default();
-        self.scope_registers(name, "").for_each(|record| scope.count(&record.key, None, Some(&record.value)));
+        for record in self.scope_registers(name, "") {
+            scope.count(&record.key, None, Some(&record.value));
+        }
         scope
     }
 

@@ -72,7 +72,9 @@ impl UsageTracker {
         if !Arc::ptr_eq(&self.driver_resources, resources) {
             let before = std::mem::replace(&mut self.driver_resources, resources.clone());
             let differs = |agent: &&AgentId| before.get(*agent) != resources.get(*agent);
-            before.keys().chain(resources.keys()).filter(differs).for_each(|agent| self.mark_dirty(agent));
+            for agent in before.keys().chain(resources.keys()).filter(differs) {
+                self.mark_dirty(agent);
+            }
         }
     }
 

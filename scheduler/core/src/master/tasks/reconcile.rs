@@ -69,7 +69,9 @@ impl ReconcileQueue {
         if !has_capacity && !held.contains_key(key) {
             return false;
         }
-        self.held_count += usize::from(held.insert(key.clone(), request).is_none());
+        if held.insert(key.clone(), request).is_none() {
+            self.held_count += 1;
+        }
         true
     }
 

@@ -369,7 +369,9 @@ impl Registry {
     pub(super) fn recount_overlaps(&mut self) {
         let overlapping = self.charges.iter().filter(|(_, charges)| charges.overlaps());
         let agents: Vec<AgentId> = overlapping.map(|(agent, _)| agent.clone()).collect();
-        agents.iter().for_each(|agent| self.recount_charges(agent));
+        for agent in &agents {
+            self.recount_charges(agent);
+        }
     }
 
     /// Returns what each framework holds on an agent in each role, excluding `ended`. For a leader that knows these

@@ -94,7 +94,9 @@ impl Registry {
     /// Rebuilds the indexes from the agent table.
     pub(in crate::registry) fn build_agent_index(&self) -> AgentIndex {
         let mut index = AgentIndex::default();
-        self.agents.iter().for_each(|(id, record)| index.add(id, record));
+        for (id, record) in &self.agents {
+            index.add(id, record);
+        }
         index
     }
 }

@@ -158,6 +158,18 @@ pub fn decode_envelope(mut bytes: Bytes) -> Result<Envelope, CodecError> {
     Ok(envelope)
 }
 
+/// Why one record of a snapshot was not restored.
+enum RestoreError {
+    UnknownKind,
+    Malformed(prost::DecodeError),
+}
+
+impl From<prost::DecodeError> for RestoreError {
+    fn from(error: prost::DecodeError) -> Self {
+        RestoreError::Malformed(error)
+    }
+}
+
 impl Registry {
     /// Writes a snapshot of all non-derived state, in a fixed order.
     ///
@@ -256,12 +268,16 @@ impl Registry {
 
             reader.read_body(&mut body)?;
             let restored = match kind[0] {
-                kind::TASK => tasks.add(&mut registry, &body).map_err(Some),
+                kind::TASK => tasks.add(&mut registry, &body).map_err(RestoreError::Malformed),
                 other => registry.restore(other, Bytes::copy_from_slice(&body), &mut declared),
             };
             restored.map_err(|error| match error {
-                None => CodecError::UnknownKind { record: records, offset, kind: kind[0] },
-                Some(source) => CodecError::BadRecord { record: records, offset, kind: kind[0], source },
+                RestoreError::UnknownKind => {
+                    CodecError::UnknownKind { record: records, offset, kind: kind[0] }
+                }
+                RestoreError::Malformed(source) => {
+                    CodecError::BadRecord { record: records, offset, kind: kind[0], source }
+                }
             })?;
             records += 1;
         }
@@ -286,12 +302,14 @@ impl Registry {
         if found == declared { Ok(()) } else { Err(CodecError::WrongStateHash { declared, found }) }
     }
 
+    /// Adds one snapshot record to its table. A META record also sets `declared` to the state hash that it carries, if
+    /// this build can verify it.
     fn restore(
         &mut self,
         kind: u8,
         body: Bytes,
         declared: &mut Option<StateDigest>,
-    ) -> Result<(), Option<prost::DecodeError>> {
+    ) -> Result<(), RestoreError> {
         match kind {
             kind::META => {
                 let meta = Meta::decode(body)?;
@@ -368,7 +386,7 @@ impl Registry {
         Ok(())
     }
 
-    fn restore_security(&mut self, kind: u8, body: Bytes) -> Result<(), Option<prost::DecodeError>> {
+    fn restore_security(&mut self, kind: u8, body: Bytes) -> Result<(), RestoreError> {
         let security = &mut self.security;
         match kind {
             kind::TOKEN => {
@@ -387,7 +405,7 @@ impl Registry {
                 let record = SecretRecord::decode(body)?;
                 security.secrets.insert(Arc::from(secret_key(&record.role, &record.name)), Arc::new(record));
             }
-            _ => return Err(None),
+            _ => return Err(RestoreError::UnknownKind),
         }
         Ok(())
     }

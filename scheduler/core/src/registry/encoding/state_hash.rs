@@ -166,12 +166,16 @@ impl RowHasher<'_> {
 
     fn add(&mut self, kind: u8, row: &impl Row) {
         let lanes = self.lanes(kind, row);
-        self.sum.0.iter_mut().zip(lanes).for_each(|(sum, lane)| *sum = sum.wrapping_add(lane));
+        for (sum, lane) in self.sum.0.iter_mut().zip(lanes) {
+            *sum = sum.wrapping_add(lane);
+        }
     }
 
     fn remove(&mut self, kind: u8, row: &impl Row) {
         let lanes = self.lanes(kind, row);
-        self.sum.0.iter_mut().zip(lanes).for_each(|(sum, lane)| *sum = sum.wrapping_sub(lane));
+        for (sum, lane) in self.sum.0.iter_mut().zip(lanes) {
+            *sum = sum.wrapping_sub(lane);
+        }
     }
 
     fn records<K: Ord + Clone, R: Row + PartialEq>(
