@@ -4,12 +4,17 @@ mod language;
 mod manual;
 mod packages;
 mod std_ext;
+mod style;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Maximum length of a source file, tests included.
+/// Maximum lines of code in a source file, tests included.
 const MAX_LINES: usize = 600;
+
+/// Maximum number of Rust files directly in one directory.
+const MAX_DIRECTORY_FILES: usize = 22;
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the tests package is in the workspace")
@@ -46,15 +51,41 @@ fn files(extension: &str) -> Vec<(PathBuf, String)> {
     found
 }
 
+/// Returns whether a line is neither blank nor a comment. A line of a block comment starts with a lone asterisk.
+fn is_code(line: &str) -> bool {
+    let Some(first_word) = line.split_whitespace().next() else { return false };
+    first_word != "*" && !["//", "/*", "*/"].iter().any(|marker| first_word.starts_with(marker))
+}
+
+fn count_code_lines(text: &str) -> usize {
+    text.lines().filter(|line| is_code(line)).count()
+}
+
+#[test]
+fn blank_lines_and_comments_are_not_code() {
+    assert_eq!(count_code_lines("//! Doc.\n\n/**\n * Doc.\n */\n*count += 1;\n    call(); // Why.\n"), 2);
+}
+
+#[test]
+fn no_directory_has_too_many_files() {
+    let mut counts: BTreeMap<PathBuf, usize> = BTreeMap::new();
+    for (path, _) in files("rs") {
+        *counts.entry(path.with_file_name("")).or_default() += 1;
+    }
+
+    counts.retain(|_, count| *count > MAX_DIRECTORY_FILES);
+    assert!(counts.is_empty(), "over {MAX_DIRECTORY_FILES} Rust files; group them by topic: {counts:#?}");
+}
+
 #[test]
 fn no_file_is_too_long() {
     let long: Vec<String> = [files("rs"), files("java"), files("js")]
         .iter()
         .flatten()
-        .filter(|(_, text)| text.lines().count() > MAX_LINES)
-        .map(|(path, text)| format!("{}: {} lines", path.display(), text.lines().count()))
+        .filter(|(_, text)| count_code_lines(text) > MAX_LINES)
+        .map(|(path, text)| format!("{}: {} lines", path.display(), count_code_lines(text)))
         .collect();
-    assert!(long.is_empty(), "files over {MAX_LINES} lines:\n{}", long.join("\n"));
+    assert!(long.is_empty(), "files over {MAX_LINES} lines of code:\n{}", long.join("\n"));
 }
 
 #[test]
