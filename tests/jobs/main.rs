@@ -5,5 +5,6 @@ mod cluster;
 mod driver;
 mod schedules;
 mod services;
+mod streams;
 mod tenants;
 mod traffic;

@@ -269,3 +269,28 @@ async fn config_show_accepts_the_config_flag_in_any_position() {
     let stderr = text(&output.stderr);
     assert!(stderr.starts_with("error: invalid value") && output.status.code() == Some(2), "{stderr}");
 }
+
+/// Like a master of 0.1.0, the scripted one has no route that identifies the user.
+#[tokio::test]
+async fn job_commands_reach_streams_on_masters_that_run_no_jobs() {
+    let file = "name = 'clicks'\nsource.kind = 'generator'\nsink = { kind = 'files', path = '/out' }";
+    let job = tepui_streaming::Job::from_toml_str(file).unwrap();
+    let driver = Driver {
+        spec: Some(tepui_streaming::submit::driver_spec(&job).unwrap()),
+        state: Some(DriverState::DriverFinished as i32),
+        ..Default::default()
+    };
+    let master = ScriptedMaster::start().await.unwrap();
+    master.on_tepui(move |_, _| {
+        Ok(Response {
+            r#type: Some(response::Type::GetDrivers as i32),
+            get_drivers: Some(response::GetDrivers { drivers: vec![driver.clone()] }),
+            ..Default::default()
+        })
+    });
+
+    for (line, expected) in [("job status", "clicks"), ("job stop clicks", "already stopped")] {
+        let output = tepui(master.address(), &line.split(' ').collect::<Vec<_>>()).await;
+        assert!(output.status.success() && text(&output.stdout).contains(expected), "{output:?}");
+    }
+}

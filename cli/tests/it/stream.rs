@@ -155,3 +155,47 @@ fn job_files_are_read_as_editors_save_them() {
     dir.write("job.toml", JOB.replace("name = ", "name =\u{a0}"));
     dir.run("stream run job.toml", 1, "a no-break space");
 }
+
+#[test]
+fn a_file_of_the_other_kind_gets_one_sentence() {
+    let service = "name = 'web'\nkind = 'service'\ncommand = 'true'\n";
+    let mixed = format!("command = 'true'\n{JOB}");
+    let dir = JobDir::new(JOB, "");
+
+    for (text, commands, message) in [
+        (service, "submit,stream submit,stream run,stream plan", "describes a service or a batch job"),
+        (JOB, "job validate,job plan", "describes a stream"),
+        (mixed.as_str(), "job run,submit", "both a job's `command` and a stream's `source`"),
+    ] {
+        let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for content in [text.as_bytes(), windows.as_bytes(), &utf16] {
+            dir.write("job.toml", content);
+            for command in commands.split(',') {
+                let output = dir.command(&format!("{command} job.toml")).output().unwrap();
+                let errors = String::from_utf8_lossy(&output.stderr);
+                assert_eq!(output.status.code(), Some(1), "{command}: {errors}");
+                assert!(errors.contains(message) && errors.lines().count() == 1, "{command}: {errors}");
+            }
+        }
+    }
+}
+
+#[test]
+fn an_invalid_stream_file_gets_its_own_error_from_every_command() {
+    for (text, message) in
+        [(JOB.replace("[source]", "[source"), "line 5"), (JOB.replace("[source]", ""), "source.kind")]
+    {
+        let dir = JobDir::new(&text, "");
+        dir.run("job run job.toml", 1, message);
+        dir.run("stream submit job.toml", 1, message);
+    }
+}
+
+#[test]
+fn a_commands_flag_is_not_silently_ignored_for_a_stream() {
+    let dir = JobDir::new(JOB, "é,n\na,1\n");
+    dir.run("stream submit --check job.toml", 0, "a is a valid job");
+    dir.run("stream submit --check job.toml --role etl", 2, "unexpected argument '--role'");
+    dir.run("submit --check job.toml --role etl", 0, "--role has no effect on a stream");
+}
