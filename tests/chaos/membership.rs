@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use tepui_proto::tepui::operator::response::GetRaft;
+use tepui_testkit::Wait;
 
 use super::run::Campaign;
 use crate::harness::WAIT_TIMEOUT;
@@ -17,7 +18,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 impl Campaign {
     /// Waits for a leader and returns its index and Raft status.
     async fn leader_status(&self) -> anyhow::Result<(usize, GetRaft)> {
-        let since = Instant::now();
+        let wait = Wait::up_to(WAIT_TIMEOUT).every(RETRY_DELAY);
         loop {
             let leader = self.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
             if let Ok(status) = self.operator.get_raft(&self.cluster.masters()[leader]).await
@@ -26,8 +27,7 @@ impl Campaign {
             {
                 return Ok((leader, status));
             }
-            anyhow::ensure!(since.elapsed() < WAIT_TIMEOUT, "no master reports being the leader");
-            tokio::time::sleep(RETRY_DELAY).await;
+            wait.retry(|| "no master reports being the leader".to_owned()).await?;
         }
     }
 
@@ -59,7 +59,7 @@ impl Campaign {
 
     /// Removes a master from the cluster. If it is the leader, transfers leadership first.
     async fn remove(&self, node_id: u64) -> anyhow::Result<()> {
-        let since = Instant::now();
+        let wait = Wait::up_to(WAIT_TIMEOUT).every(RETRY_DELAY);
         loop {
             let (_, status) = self.leader_status().await?;
             if !status.members.iter().any(|member| member.node_id() == node_id) && !status.changing() {
@@ -71,8 +71,7 @@ impl Campaign {
             };
             // The next poll resolves an unknown outcome, and a rejected call may succeed a moment later.
             if let Err(error) = outcome {
-                anyhow::ensure!(since.elapsed() < WAIT_TIMEOUT, "failed to remove node {node_id}: {error}");
-                tokio::time::sleep(RETRY_DELAY).await;
+                wait.retry(|| format!("failed to remove node {node_id}: {error}")).await?;
             }
         }
     }
@@ -81,14 +80,9 @@ impl Campaign {
     /// automatically.
     async fn rejoin(&mut self, master: usize, node_id: u64) -> anyhow::Result<()> {
         self.remove(node_id).await?;
-        let since = Instant::now();
+        let wait = Wait::up_to(WAIT_TIMEOUT).every(RETRY_DELAY);
         while !self.cluster.master_has_exited(master) {
-            anyhow::ensure!(
-                since.elapsed() < WAIT_TIMEOUT,
-                "master {} still runs after its removal",
-                master + 1
-            );
-            tokio::time::sleep(RETRY_DELAY).await;
+            wait.retry(|| format!("master {} still runs after its removal", master + 1)).await?;
         }
         self.cluster.replace_master(master)?;
         self.cluster.start_master(master)

@@ -3,7 +3,7 @@
 //! The cluster is reset after each scenario, so that the next one starts from a clean state.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
@@ -14,6 +14,7 @@ use tepui_proto::v1;
 use tepui_proto::v1::master;
 use tepui_proto::v1::master::call::Type;
 use tepui_proto::v1::scheduler::{Call, Event, event};
+use tepui_testkit::Wait;
 
 use super::scenarios;
 use super::wire::messages::{OptionalId, reactivate, subscribe};
@@ -246,10 +247,9 @@ impl Context {
             }
         }
         // A newly elected master briefly rejects all calls.
-        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let wait = Wait::up_to(WAIT_TIMEOUT);
         while let Err(error) = self.revert_settings().await {
-            anyhow::ensure!(Instant::now() < deadline, "failed to revert operator settings: {error:#}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            wait.retry(|| format!("failed to revert operator settings: {error:#}")).await?;
         }
         self.wait_until_clean().await?;
         crate::harness::wait_for_followers(&self.cluster).await
@@ -303,18 +303,14 @@ impl Context {
     /// Waits until there is a leader, all agents are active, and earlier frameworks are gone. Tears down any that
     /// remain.
     async fn wait_until_clean(&self) -> anyhow::Result<()> {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let wait = Wait::up_to(WAIT_TIMEOUT);
         loop {
             let leftovers = match self.leftovers().await {
                 Ok(leftovers) if leftovers.is_empty() => return Ok(()),
                 Ok(leftovers) => leftovers,
                 Err(error) => format!("{error:#}"),
             };
-            anyhow::ensure!(
-                Instant::now() < deadline,
-                "the cluster did not return to a clean state: {leftovers}"
-            );
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            wait.retry(|| format!("the cluster did not return to a clean state: {leftovers}")).await?;
         }
     }
 
@@ -553,13 +549,12 @@ impl Context {
         what: &str,
         mut condition: impl AsyncFnMut() -> Option<T>,
     ) -> anyhow::Result<T> {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let wait = Wait::up_to(WAIT_TIMEOUT);
         loop {
             if let Some(found) = condition().await {
                 return Ok(found);
             }
-            anyhow::ensure!(Instant::now() < deadline, "timed out after {WAIT_TIMEOUT:?} waiting for {what}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            wait.retry(|| format!("waiting for {what}")).await?;
         }
     }
 

@@ -7,21 +7,19 @@ mod stream;
 mod watchdog;
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use tepui::cluster::{LocalCluster, Options};
+use tepui_testkit::Wait;
 
 pub use framework::{TestFramework, task};
 pub use lock::MachineLock;
 pub use stream::{
     KillImpact, SteadyStream, Victim, disk_usage_mb, receiver_addresses, stream_processes, was_logged,
 };
-pub use tepui_testkit::pss;
+pub use tepui_testkit::{WAIT_TIMEOUT, eventually, eventually_within, pss};
 pub use watchdog::Watchdog;
-
-/// Timeout for any wait, sized for the slowest machine. No test uses it to assert performance.
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A local cluster with its temporary directory and the machine lock.
 #[derive(Debug)]
@@ -113,7 +111,7 @@ impl TestCluster {
     /// If the wait times out.
     pub async fn wait_for_agents(&self, count: usize) -> anyhow::Result<()> {
         let operator = self.operator()?;
-        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let wait = Wait::up_to(WAIT_TIMEOUT).every(Duration::from_millis(50));
         loop {
             let active = match operator.get_agents().await {
                 Ok(response) => response.agents.iter().filter(|agent| agent.active == Some(true)).count(),
@@ -122,46 +120,8 @@ impl TestCluster {
             if active == count {
                 return Ok(());
             }
-            anyhow::ensure!(
-                Instant::now() < deadline,
-                "{active} of {count} agents after {WAIT_TIMEOUT:?}\n{}",
-                self.cluster.log_tails()
-            );
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            wait.retry(|| format!("{active} of {count} agents\n{}", self.cluster.log_tails())).await?;
         }
-    }
-}
-
-/// Polls `condition` until it returns `Some`. `what` names the condition in the timeout error.
-///
-/// # Errors
-/// If it does not within [`WAIT_TIMEOUT`].
-pub async fn eventually<T, F>(what: &str, condition: impl FnMut() -> F) -> anyhow::Result<T>
-where
-    F: Future<Output = Option<T>>,
-{
-    eventually_within(WAIT_TIMEOUT, what, condition).await
-}
-
-/// Like `eventually`, with a custom timeout.
-///
-/// # Errors
-/// If the wait times out.
-pub async fn eventually_within<T, F>(
-    timeout: Duration,
-    what: &str,
-    mut condition: impl FnMut() -> F,
-) -> anyhow::Result<T>
-where
-    F: Future<Output = Option<T>>,
-{
-    let deadline = Instant::now() + timeout;
-    loop {
-        if let Some(value) = condition().await {
-            return Ok(value);
-        }
-        anyhow::ensure!(Instant::now() < deadline, "timed out after {timeout:?} waiting for {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 

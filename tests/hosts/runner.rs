@@ -3,10 +3,11 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use nix::sched::{CloneFlags, setns};
+use tepui_testkit::Wait;
 use tepui_testkit::hosts::Site;
 
 use crate::harness::WAIT_TIMEOUT;
@@ -51,12 +52,11 @@ pub fn run_in_site<T: Send>(
 /// # Errors
 /// Its last error, after [`WAIT_TIMEOUT`].
 pub async fn wait_for<T>(what: &str, mut check: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let wait = Wait::up_to(WAIT_TIMEOUT).every(POLL_INTERVAL);
     loop {
-        let result = Box::pin(check()).await;
-        if result.is_ok() || Instant::now() > deadline {
-            return result.with_context(|| format!("timed out waiting for {what}"));
+        match Box::pin(check()).await {
+            Ok(value) => return Ok(value),
+            Err(error) => wait.retry(|| format!("waiting for {what}: {error:#}")).await?,
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -17,6 +17,7 @@ mod programs;
 mod recount;
 pub mod registry;
 mod skips;
+mod wait;
 
 pub use cpu_weight::balance_cpu_weight;
 pub use kafka::KafkaServer;
@@ -26,3 +27,4 @@ pub use prerequisites::{Prerequisite, require, require_found};
 pub use programs::{find_postgres_dir, find_program};
 pub use recount::{EACH_ONCE, recount, recount_lines};
 pub use skips::take_skip_summary;
+pub use wait::{WAIT_TIMEOUT, Wait, eventually, eventually_within};

@@ -3,12 +3,13 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 use tepui_agent::{Config, Server};
+use tepui_testkit::Wait;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -212,14 +213,8 @@ pub(crate) fn wrap_shim_command(config: &mut Config, line: &str) {
 
 /// Polls until `check` returns a value. Panics on timeout.
 pub(crate) async fn wait_for<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TEST_TIMEOUT;
-    loop {
-        if let Some(found) = check() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let wait = Wait::up_to(TEST_TIMEOUT).every(Duration::from_millis(5));
+    wait.until(what, || std::future::ready(check())).await.unwrap()
 }
 
 /// Waits until a file ends with a complete line and returns its content.

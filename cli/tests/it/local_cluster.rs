@@ -3,11 +3,12 @@
 use std::io::Read;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tepui::cluster::{LocalCluster, Options, find_processes};
+use tepui_testkit::Wait;
 
 const EXECUTABLE: &str = env!("CARGO_BIN_EXE_tepui");
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -58,20 +59,16 @@ fn text(bytes: &[u8]) -> String {
 
 /// Reruns a command until it succeeds and its output satisfies `is_good`.
 async fn run_until(cluster: &LocalCluster, arguments: &[&str], is_good: impl Fn(&str) -> bool) -> String {
-    let deadline = Instant::now() + TIMEOUT;
+    let wait = Wait::up_to(TIMEOUT).every(Duration::from_millis(50));
     loop {
         let output = tepui(cluster, arguments).await;
         let out = text(&output.stdout);
         if output.status.success() && is_good(&out) {
             return out;
         }
-        assert!(
-            Instant::now() < deadline,
-            "{arguments:?}: {out}{}\n{}",
-            text(&output.stderr),
-            cluster.log_tails()
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        wait.retry(|| format!("{arguments:?}: {out}{}\n{}", text(&output.stderr), cluster.log_tails()))
+            .await
+            .expect("the command prints what is expected");
     }
 }
 
@@ -152,10 +149,9 @@ async fn ctrl_c_kills_the_task_with_all_its_processes() {
         let line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         line.contains("sleep")
     };
-    let deadline = Instant::now() + TIMEOUT;
+    let wait = Wait::up_to(TIMEOUT);
     while find_processes(&[("TEPUI_WORK_DIR", &work_dir)]).iter().any(is_task) {
-        assert!(Instant::now() < deadline, "the task is still running");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.retry(|| "the task is still running".to_owned()).await.unwrap();
     }
 }
 

@@ -13,6 +13,7 @@ use tepui_raft_store::{
     Applied, Config, Entry, Join, Lead, Leadership, NodeId, OpenError, Peer, ProposeError, RaftStore,
     StateMachine, Timing,
 };
+use tepui_testkit::Wait;
 
 /// Test timeout, generous enough that only a hang reaches it.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
@@ -278,14 +279,8 @@ fn free_peer(id: NodeId) -> Peer {
 
 /// Polls `poll` until it returns a value. Only a hang reaches the deadline.
 pub(crate) async fn wait_until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        if let Some(value) = poll() {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let wait = Wait::up_to(TIMEOUT).every(Duration::from_millis(10));
+    wait.until(what, || std::future::ready(poll())).await.unwrap()
 }
 
 pub(crate) fn commands(range: std::ops::Range<u32>) -> Vec<String> {

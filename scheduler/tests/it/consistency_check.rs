@@ -2,10 +2,11 @@
 //! not, and the others continue without it.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http_body_util::BodyExt;
 use tepui_scheduler::{Config, Server};
+use tepui_testkit::Wait;
 
 use crate::support::{Client, TIMEOUT, wait_for_leader};
 use crate::three_masters::configs;
@@ -21,10 +22,9 @@ async fn read_metric(server: &Server, name: &str) -> u64 {
 }
 
 async fn wait_for_metric(server: &Server, name: &str, min: u64) {
-    let deadline = Instant::now() + TIMEOUT;
+    let wait = Wait::up_to(TIMEOUT);
     while read_metric(server, name).await < min {
-        assert!(Instant::now() < deadline, "{name} stays below {min}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.retry(|| format!("{name} stays below {min}")).await.unwrap();
     }
 }
 

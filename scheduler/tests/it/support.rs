@@ -1,6 +1,6 @@
 //! Minimal HTTP client for tests. It opens a new connection for every request, because only the server is under test.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
@@ -9,6 +9,7 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tepui_proto::recordio::Decoder;
 use tepui_scheduler::Server;
+use tepui_testkit::Wait;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
@@ -100,12 +101,11 @@ impl Records {
 
 /// Waits until one of the masters is serving, and returns its index.
 pub(crate) async fn wait_for_leader(servers: &[&Server]) -> usize {
-    let deadline = Instant::now() + TIMEOUT;
+    let wait = Wait::up_to(TIMEOUT).every(Duration::from_millis(5));
     loop {
         if let Some(leader) = servers.iter().position(|server| server.is_serving()) {
             return leader;
         }
-        assert!(Instant::now() < deadline, "no leader was elected");
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        wait.retry(|| "no leader was elected".to_owned()).await.unwrap();
     }
 }

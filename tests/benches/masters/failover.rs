@@ -15,7 +15,7 @@ use tepui_proto::tepui::operator;
 use tepui_proto::v1;
 use tepui_proto::wire;
 use tepui_sdk::operator::Client;
-use tepui_testkit::find_program;
+use tepui_testkit::{Wait, find_program};
 use tepui_tls::{Expect, Tls};
 
 use crate::benches::{Figure, Settings};
@@ -116,18 +116,13 @@ impl Bench {
 
     /// Retries a write until one of `masters` returns OK. The write is idempotent, so retrying is safe.
     async fn write(&mut self, masters: &[String]) -> anyhow::Result<()> {
-        let start = Instant::now();
+        let wait = Wait::up_to(WAIT_TIMEOUT).every(Duration::from_millis(2));
         for master in masters.iter().cycle() {
             if self.write_at(master).await {
                 self.version += 1;
                 return Ok(());
             }
-            anyhow::ensure!(
-                start.elapsed() < WAIT_TIMEOUT,
-                "no write succeeded within {WAIT_TIMEOUT:?}\n{}",
-                self.cluster.log_tails()
-            );
-            tokio::time::sleep(Duration::from_millis(2)).await;
+            wait.retry(|| format!("no write succeeded\n{}", self.cluster.log_tails())).await?;
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ use anyhow::Context;
 use tepui::cluster::LocalCluster;
 use tepui_proto::tepui::operator::response::GetRaft;
 use tepui_sdk::operator::Client;
+use tepui_testkit::Wait;
 
 use super::synthetic_registry::{ClusterSize, SyntheticCluster, bootstrap_master};
 use crate::benches::{Figure, Settings};
@@ -25,14 +26,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 async fn join(cluster: &mut LocalCluster, operator: &Client) -> anyhow::Result<GetRaft> {
     let index = cluster.add_master()?;
     cluster.start_master(index)?;
-    let start = Instant::now();
+    let wait = Wait::up_to(JOIN_TIMEOUT).every(POLL_INTERVAL);
     loop {
         let status = operator.get_raft(&cluster.masters()[0]).await?;
         if status.members.iter().filter(|member| member.voter()).count() > index && !status.changing() {
             return Ok(status);
         }
-        anyhow::ensure!(start.elapsed() < JOIN_TIMEOUT, "a master failed to join\n{}", cluster.log_tails());
-        tokio::time::sleep(POLL_INTERVAL).await;
+        wait.retry(|| format!("a master failed to join\n{}", cluster.log_tails())).await?;
     }
 }
 

@@ -13,6 +13,7 @@ use tepui::cluster::{LocalCluster, Options};
 use tepui_proto::v1;
 use tepui_proto::v1::TaskState::{TaskFinished, TaskRunning};
 use tepui_sdk::scheduler::Event;
+use tepui_testkit::Wait;
 
 use crate::benches::{Figure, Settings, plot};
 use crate::harness::{MachineLock, TestFramework, WAIT_TIMEOUT, pss, slow_timers, task};
@@ -199,10 +200,9 @@ impl CommandBench {
     /// Waits until the agent has drained its warm pool of containers.
     async fn wait_for_idle(&self) -> anyhow::Result<()> {
         let agent = self.cluster.agent_pid(0).context("the agent is not running")?;
-        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let wait = Wait::up_to(WAIT_TIMEOUT).every(Duration::from_millis(50));
         while !shim_pids(agent).is_empty() {
-            anyhow::ensure!(Instant::now() < deadline, "idle shims did not exit");
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            wait.retry(|| "idle shims did not exit".to_owned()).await?;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@
 //! written to two disks. The servers, the senders and the cluster share one machine.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::Context;
 use krafka::admin::{CreateTopicsOptions, NewTopic};
@@ -12,7 +12,7 @@ use krafka::{Kafka, Record};
 use tepui_sdk::operator::Client;
 use tepui_streaming::Job;
 use tepui_streaming::register::{REGISTER_KEY, Register};
-use tepui_testkit::KafkaServer;
+use tepui_testkit::{KafkaServer, Wait};
 use tokio::task::JoinSet;
 
 use super::streams;
@@ -118,15 +118,14 @@ async fn send(address: String, sender: u64, requests: u64) -> anyhow::Result<()>
         let lines = (0..RECORDS_PER_REQUEST)
             .map(|line| format!("{{\"sender\":{sender},\"n\":{}}}\n", number * RECORDS_PER_REQUEST + line));
         let body: String = lines.collect();
-        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let wait = Wait::up_to(WAIT_TIMEOUT);
         loop {
             let request = http.post(format!("http://{address}/records")).body(body.clone());
             let request = request.header("tepui-sender", sender.to_string()).header("tepui-number", number);
             if request.send().await.is_ok_and(|response| response.status().is_success()) {
                 break;
             }
-            anyhow::ensure!(Instant::now() < deadline, "{address} did not accept request {number}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            wait.retry(|| format!("{address} did not accept request {number}")).await?;
         }
     }
     Ok(())

@@ -10,6 +10,7 @@ use anyhow::Context;
 use tepui::cluster::{LocalCluster, Options};
 use tepui_streaming::Job;
 use tepui_streaming::register::{REGISTER_KEY, Register};
+use tepui_testkit::Wait;
 
 use crate::benches::{Figure, Settings};
 use crate::harness::{MachineLock, WAIT_TIMEOUT};
@@ -59,15 +60,9 @@ pub(crate) async fn start_cluster(settings: &Settings, dir: &Path) -> anyhow::Re
 pub(crate) async fn run(cluster: &LocalCluster, job: &Job) -> anyhow::Result<(f64, Vec<f64>)> {
     tepui::commands::work::submit::submit_job(&cluster.masters(), job).await?;
     let client = tepui_sdk::operator::Client::new(cluster.masters())?;
-    let deadline = Instant::now() + WAIT_TIMEOUT * 5;
+    let wait = Wait::up_to(WAIT_TIMEOUT * 5).every(Duration::from_millis(100));
     let register: Register = loop {
-        anyhow::ensure!(
-            Instant::now() < deadline,
-            "job {} did not finish\n{}",
-            job.name,
-            cluster.log_tails()
-        );
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        wait.retry(|| format!("job {} did not finish\n{}", job.name, cluster.log_tails())).await?;
         let Ok(entry) = client.state_get(&job.name, REGISTER_KEY).await else { continue };
         let register = serde_json::from_slice::<Register>(&entry.value.unwrap_or_default());
         if let Ok(register) = register

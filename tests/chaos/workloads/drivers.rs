@@ -9,6 +9,7 @@ use nix::unistd::Pid;
 use tepui_proto::tepui::operator::{DriverSpec, Supervise, supervise};
 use tepui_proto::v1;
 use tepui_sdk::operator::Client;
+use tepui_testkit::Wait;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -87,14 +88,10 @@ impl Drivers {
     /// # Errors
     /// When there is none in time.
     pub(crate) async fn wait_for(&mut self, generation: u64) -> anyhow::Result<()> {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let wait = Wait::up_to(WAIT_TIMEOUT).every(Duration::from_millis(5));
         while self.newest() < generation {
             self.detect_launches()?;
-            anyhow::ensure!(
-                Instant::now() < deadline,
-                "driver generation {generation} was not launched within {WAIT_TIMEOUT:?}"
-            );
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            wait.retry(|| format!("driver generation {generation} was not launched")).await?;
         }
         Ok(())
     }

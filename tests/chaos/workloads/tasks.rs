@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tepui_sdk::scheduler::{Driver, Event, Events, Handle, Outcome};
 use tepui_sdk::v1::{self, TaskState};
 use tepui_std_ext::sync::lock;
+use tepui_testkit::Wait;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -117,7 +118,7 @@ impl TaskWorkload {
     /// # Errors
     /// On timeout. The error lists the tasks without an outcome.
     pub(crate) async fn wait_for_outcomes(&self) -> anyhow::Result<()> {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let wait = Wait::up_to(WAIT_TIMEOUT).every(Duration::from_millis(10));
         loop {
             let pending: Vec<String> = lock(&self.outcomes)
                 .iter()
@@ -127,11 +128,7 @@ impl TaskWorkload {
             if pending.is_empty() {
                 return Ok(());
             }
-            anyhow::ensure!(
-                Instant::now() < deadline,
-                "no outcome for tasks {pending:?} after {WAIT_TIMEOUT:?}"
-            );
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            wait.retry(|| format!("no outcome for tasks {pending:?}")).await?;
         }
     }
 

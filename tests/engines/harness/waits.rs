@@ -1,9 +1,10 @@
 //! Waits for conditions. Each also checks the health of the cluster, so that a failure ends it at once.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use tepui_proto::tepui::operator::DriverState;
+use tepui_testkit::Wait;
 use tepui_tests::harness::wait_for_followers;
 
 use super::{Cluster, Task};
@@ -21,15 +22,14 @@ impl Cluster {
     ) -> anyhow::Result<T> {
         let context = || format!("waiting for {what}");
         self.note(&context());
-        let deadline = Instant::now() + STEP_TIMEOUT;
+        let wait = Wait::up_to(STEP_TIMEOUT).every(POLL_INTERVAL);
         loop {
             let outcome = Box::pin(condition()).await;
             Box::pin(self.check_health()).await.with_context(context)?;
             if let Some(value) = outcome.with_context(context)? {
                 return Ok(value);
             }
-            anyhow::ensure!(Instant::now() < deadline, "timed out after {STEP_TIMEOUT:?} {}", context());
-            tokio::time::sleep(POLL_INTERVAL).await;
+            wait.retry(|| format!("waiting for {what}")).await?;
         }
     }
 

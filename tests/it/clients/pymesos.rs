@@ -1,10 +1,11 @@
 //! PY-1 to PY-5: the scheduler, executor and operator drivers of pymesos 0.3.15.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use tepui_sdk::scheduler::Event;
 use tepui_sdk::v1::TaskState::TaskFinished;
+use tepui_testkit::Wait;
 use tepui_tests::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT, task};
 
 use super::client::Client;
@@ -338,15 +339,14 @@ async fn wait_for_resources(
     what: &str,
     condition: impl Fn(&str) -> bool,
 ) -> anyhow::Result<()> {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let wait = Wait::up_to(WAIT_TIMEOUT).every(Duration::from_millis(50));
     loop {
         let agents = call(client, "master", "getAgents", json!([])).await?;
         let resources = agents["get_agents"]["agents"][0]["total_resources"].to_string();
         if condition(&resources) {
             return Ok(());
         }
-        anyhow::ensure!(Instant::now() < deadline, "timed out waiting for {what}: {resources}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        wait.retry(|| format!("waiting for {what}: {resources}")).await?;
     }
 }
 

@@ -14,6 +14,7 @@ use tepui_sdk::operator::Client;
 use tepui_streaming::Job;
 use tepui_streaming::receiver::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
 use tepui_streaming::testing::Minio;
+use tepui_testkit::Wait;
 use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT, eventually};
 use tokio::task::JoinSet;
 
@@ -128,15 +129,9 @@ async fn acknowledged_records_count_once_despite_host_driver_and_leader_crashes(
         total += sent??;
     }
     let mut counts = BTreeMap::<String, u32>::new();
-    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let wait = Wait::up_to(WAIT_TIMEOUT).every(Duration::from_millis(200));
     while counts.len() as u64 != total {
-        anyhow::ensure!(
-            Instant::now() < deadline,
-            "{} of {total}\n{}",
-            counts.len(),
-            test.cluster.log_tails()
-        );
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        wait.retry(|| format!("{} of {total}\n{}", counts.len(), test.cluster.log_tails())).await?;
         counts.clear();
         for file in tepui_streaming::local::published_files(&job.sink.path)? {
             let lines = std::fs::read_to_string(file)?;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tepui_sdk::tepui::operator::response::GetRaft;
 use tepui_sdk::v1::TaskState::{TaskFinished, TaskRunning};
+use tepui_testkit::Wait;
 use tepui_tests::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT, task};
 
 use crate::TEPUI;
@@ -65,14 +66,9 @@ pub(crate) async fn join_master(test: &mut TestCluster, expected: &[u64]) -> any
 
 /// Waits for a master to exit on its own, and returns what it logged since its last start.
 pub(crate) async fn wait_for_master_exit(test: &mut TestCluster, index: usize) -> anyhow::Result<String> {
-    let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
+    let wait = Wait::up_to(WAIT_TIMEOUT).every(Duration::from_millis(50));
     while !test.cluster.master_has_exited(index) {
-        anyhow::ensure!(
-            std::time::Instant::now() < deadline,
-            "the master did not exit\n{}",
-            test.cluster.log_tails()
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        wait.retry(|| format!("the master did not exit\n{}", test.cluster.log_tails())).await?;
     }
     let log = test.cluster.log(&format!("master-{}", index + 1));
     Ok(log.rsplit("--- start of").next().unwrap_or_default().to_owned())

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tepui_agent::{Config, Server};
 use tepui_proto::tepui::agent_link::call as link_call;
 use tepui_proto::v1;
+use tepui_testkit::Wait;
 use v1::TaskState as State;
 use v1::executor::{Call, call, event};
 
@@ -125,10 +126,9 @@ async fn a_token_is_valid_only_for_its_executor_and_survives_a_restart() {
     fs::write(agent.sandbox("e").join("go"), "").unwrap();
     master.call(link_call::Type::ExecutorExited).await;
     master.run(task("t3", "e", "sleep 1000"), 3).await;
-    let deadline = tokio::time::Instant::now() + crate::mock_master::TEST_TIMEOUT;
+    let wait = Wait::up_to(crate::mock_master::TEST_TIMEOUT).every(Duration::from_millis(5));
     while again.post(&again.call(call::Type::Subscribe)).await != 403 {
-        assert!(tokio::time::Instant::now() < deadline, "the agent never learned of the new executor");
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        wait.retry(|| "the agent never learned of the new executor".to_owned()).await.unwrap();
     }
 }
 

@@ -7,22 +7,21 @@ use serde_json::{Value, json};
 use tepui_proto::resources::Resources;
 use tepui_proto::v1::{self, TaskState};
 use tepui_testkit::image::{BUSYBOX, TestImage};
-use tepui_testkit::{Prerequisite, require};
+use tepui_testkit::{Prerequisite, Wait, require};
 
 use crate::containers::isolation::{cgroup_root, has_limits, with_resource};
 use crate::fixture::{TestAgent, wait_for, wait_for_lines};
 use crate::mock_master::{Master, TEST_TIMEOUT, shell};
 
 async fn wait_for_statistics(agent: &TestAgent, task: &str, is_ready: fn(&Value) -> bool) -> Value {
-    let started = std::time::Instant::now();
+    let wait = Wait::up_to(TEST_TIMEOUT);
     loop {
         let all = agent.get_json("/monitor/statistics").await;
         let entry = all.as_array().unwrap().iter().find(|entry| entry["executor_id"] == task);
         if let Some(statistics) = entry.map(|entry| &entry["statistics"]).filter(|found| is_ready(found)) {
             return statistics.clone();
         }
-        assert!(started.elapsed() < TEST_TIMEOUT, "{all}");
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        wait.retry(|| all.to_string()).await.unwrap();
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, User, geteuid};
 use tempfile::TempDir;
-use tepui_testkit::{Prerequisite, find_postgres_dir, find_program, require, require_found};
+use tepui_testkit::{Prerequisite, Wait, find_postgres_dir, find_program, require, require_found};
 use tokio::task::JoinSet;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
@@ -112,11 +112,10 @@ impl Postgres {
     }
 
     async fn wait_until_ready(&self, url: &str, log_name: &str) {
-        let start = std::time::Instant::now();
+        let wait = Wait::up_to(START_TIMEOUT).every(Duration::from_millis(50));
         while let Err(error) = connect(url).await {
             let log = std::fs::read_to_string(self.dir.path().join(log_name)).unwrap();
-            assert!(start.elapsed() < START_TIMEOUT, "{error}: {log}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            wait.retry(|| format!("{error}: {log}")).await.unwrap();
         }
     }
 

@@ -2,9 +2,10 @@
 
 use std::ops::Range;
 use std::sync::{Condvar, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use openraft::EntryPayload;
+use tepui_testkit::Wait;
 use tokio::sync::oneshot;
 
 use crate::log::disk::{Commit, Corruption, LogDisk, LogTail, RecoveredLog};
@@ -177,10 +178,9 @@ async fn the_commit_index_is_written_even_if_nothing_else_is() {
     disk.permit(10);
     with_timeout(append(&mut log, 0).await).await.unwrap().unwrap();
     log.save_committed(Some(log_id(1, 1, 0))).await.unwrap();
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let wait = Wait::up_to(Duration::from_secs(20)).every(Duration::from_millis(10));
     while disk.state.lock().unwrap().commit_indexes.is_empty() {
-        assert!(Instant::now() < deadline, "never written");
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        wait.retry(|| "never written".to_owned()).await.unwrap();
     }
 }
 

@@ -8,11 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tempfile::TempDir;
+use tepui_testkit::Wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::HighestGeneration;
 use super::locate::{DriverLocation, DriverLocator, LocateError};
@@ -179,10 +180,9 @@ async fn executors_outlive_their_drivers() {
 }
 
 async fn wait_for_output(sink: &Path) {
-    let deadline = Instant::now() + TIMEOUT;
+    let wait = Wait::up_to(TIMEOUT).every(Duration::from_millis(5));
     while published_files(sink).map_or(0, |files| files.len()) == 0 {
-        assert!(Instant::now() < deadline, "nothing is published");
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        wait.retry(|| "nothing is published".to_owned()).await.unwrap();
     }
 }
 

@@ -15,6 +15,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
+use tepui_testkit::Wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
@@ -29,6 +30,7 @@ use crate::runtime::environment::DriverOptions;
 use crate::storage::Disk;
 use crate::storage::job_key::JobKey;
 use crate::storage::register::{Register, RegisterStore};
+use crate::storage::wal::MAX_REQUEST_BYTES;
 use crate::storage::wal::client::WalClient;
 use crate::storage::wal::endpoint::{EndpointFiles, WalEndpoint};
 use crate::tools::local::{LocalSlots, MemoryRegister, published_files};
@@ -183,7 +185,7 @@ impl Fixture {
 
     /// Sends one record to this agent's receiver, retrying until it is acknowledged.
     async fn send_record(&self, agent: &str, n: u64) {
-        let deadline = Instant::now() + TIMEOUT;
+        let wait = Wait::up_to(TIMEOUT);
         loop {
             let endpoints = self.endpoints().await;
             if let Some(address) = endpoints
@@ -200,8 +202,7 @@ impl Fixture {
                     return;
                 }
             }
-            assert!(Instant::now() < deadline, "{agent} did not accept the record");
-            sleep(Duration::from_millis(20)).await;
+            wait.retry(|| format!("{agent} did not accept the record")).await.unwrap();
         }
     }
 
@@ -226,10 +227,9 @@ impl Drop for Fixture {
 }
 
 async fn wait_until(what: &str, condition: impl AsyncFn() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
+    let wait = Wait::up_to(TIMEOUT).every(Duration::from_millis(10));
     while !condition().await {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        sleep(Duration::from_millis(10)).await;
+        wait.retry(|| format!("waiting for {what}")).await.unwrap();
     }
 }
 
@@ -240,13 +240,12 @@ fn listen_addresses(job: &Job) -> Vec<String> {
 }
 
 async fn wait_for_address(job: &Job) -> String {
-    let deadline = Instant::now() + TIMEOUT;
+    let wait = Wait::up_to(TIMEOUT).every(Duration::from_millis(10));
     loop {
         if let Some(address) = listen_addresses(job).pop() {
             return address;
         }
-        assert!(Instant::now() < deadline, "no receiver is listening");
-        sleep(Duration::from_millis(10)).await;
+        wait.retry(|| "no receiver is listening".to_owned()).await.unwrap();
     }
 }
 
@@ -399,13 +398,12 @@ async fn unreplicated_invalid_and_unauthenticated_requests_are_rejected() {
         let (status, text) = post("/records", headers, body).await;
         assert!(status == 400 && text.contains(expected), "{status} {text}");
     }
-    assert_eq!(post("/records", &[], &"x".repeat(super::MAX_REQUEST_BYTES + 1)).await.0, 413);
+    assert_eq!(post("/records", &[], &"x".repeat(MAX_REQUEST_BYTES + 1)).await.0, 413);
 
     fixture.start("a2");
-    let deadline = Instant::now() + TIMEOUT;
+    let wait = Wait::up_to(TIMEOUT);
     while post("/records", &[], record).await.0 != 200 {
-        assert!(Instant::now() < deadline, "no agent accepts replicas");
-        sleep(Duration::from_millis(20)).await;
+        wait.retry(|| "no agent accepts replicas".to_owned()).await.unwrap();
     }
     for agent in ["a1", "a2"] {
         let logs = std::fs::read_dir(fixture.wal_dir(agent)).unwrap().filter_map(Result::ok);
