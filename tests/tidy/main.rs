@@ -1,6 +1,7 @@
 //! Repository rules that a linter cannot express. `CONTRIBUTING.md` explains them.
 
 mod language;
+mod layers;
 mod manual;
 mod packages;
 mod std_ext;
