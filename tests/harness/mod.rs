@@ -4,29 +4,30 @@
 mod framework;
 mod lock;
 mod stream;
+mod test_bed;
 mod watchdog;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
 use tepui::cluster::{LocalCluster, Options};
-use tepui_testkit::Wait;
+use tepui_testkit::{Wait, run_command};
 
 pub use framework::{TestFramework, task};
 pub use lock::MachineLock;
 pub use stream::{
     KillImpact, SteadyStream, Victim, disk_usage_mb, receiver_addresses, stream_processes, was_logged,
 };
-pub use tepui_testkit::{WAIT_TIMEOUT, eventually, eventually_within, pss};
+pub use tepui_testkit::{WAIT_TIMEOUT, eventually, eventually_within, pss, wait_for_text};
+pub use test_bed::TestBed;
 pub use watchdog::Watchdog;
 
-/// A local cluster with its temporary directory and the machine lock.
+/// A local cluster on its own test bed.
 #[derive(Debug)]
 pub struct TestCluster {
     pub cluster: LocalCluster,
-    _dir: tempfile::TempDir,
-    _lock: MachineLock,
+    _bed: TestBed,
 }
 
 /// Returns slow Raft timer flags for tests that are not about timing. With the default timers, a debug build on two
@@ -90,10 +91,9 @@ pub async fn wait_for_followers(cluster: &LocalCluster) -> anyhow::Result<()> {
 /// # Errors
 /// If the directories cannot be created or the ports cannot be reserved.
 pub fn prepare(options: Options) -> anyhow::Result<TestCluster> {
-    let lock = MachineLock::shared()?;
-    let dir = tempfile::Builder::new().prefix("tepui-test-").tempdir()?;
-    let cluster = LocalCluster::prepare(Options { dir: dir.path().join("cluster"), ..options })?;
-    Ok(TestCluster { cluster, _dir: dir, _lock: lock })
+    let bed = TestBed::create()?;
+    let cluster = LocalCluster::prepare(Options { dir: bed.cluster_dir(), ..options })?;
+    Ok(TestCluster { cluster, _bed: bed })
 }
 
 impl TestCluster {
@@ -103,6 +103,15 @@ impl TestCluster {
     /// If the HTTP client cannot be built.
     pub fn operator(&self) -> anyhow::Result<tepui_sdk::operator::Client> {
         self.cluster.operator()
+    }
+
+    /// Runs `tepui` in the cluster's directory, as its administrator, and returns the standard output.
+    ///
+    /// # Errors
+    /// If the command fails.
+    pub async fn run(&self, arguments: &[&str]) -> anyhow::Result<String> {
+        let mut command = self.cluster.command();
+        run_command(command.args(arguments).current_dir(self.cluster.dir())).await?.ensure_success()
     }
 
     /// Waits until the leading master reports exactly `count` active agents.
@@ -123,16 +132,4 @@ impl TestCluster {
             wait.retry(|| format!("{active} of {count} agents\n{}", self.cluster.log_tails())).await?;
         }
     }
-}
-
-/// Waits until a file contains `text`, and returns the whole content.
-///
-/// # Errors
-/// If it does not within [`WAIT_TIMEOUT`].
-pub async fn wait_for_text(path: &Path, text: &str) -> anyhow::Result<String> {
-    let read = || std::fs::read_to_string(path).ok();
-    let what = format!("{text:?} in {}", path.display());
-    let content =
-        eventually(&what, || async { read().filter(|text_so_far| text_so_far.contains(text)) }).await;
-    content.with_context(|| format!("the file contains {:?}", read()))
 }

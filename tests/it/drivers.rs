@@ -15,6 +15,7 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::scheduler::Event;
 use tepui_sdk::state_store::{Cas, RegisterClient};
 use tepui_sdk::v1;
+use tepui_testkit::run_command;
 use tepui_tests::harness::{self, TestFramework, task};
 
 use crate::TEPUI;
@@ -104,13 +105,8 @@ fn info(env: &DriverEnv) -> v1::FrameworkInfo {
 
 /// Runs a `run_tepui` command that must succeed, and returns its stdout.
 pub(crate) async fn run_tepui(masters: &[String], arguments: &[&str]) -> anyhow::Result<String> {
-    let command = tokio::process::Command::new(TEPUI)
-        .args(arguments)
-        .env("TEPUI_MASTERS", masters.join(","))
-        .output()
-        .await?;
-    anyhow::ensure!(command.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&command.stderr));
-    Ok(String::from_utf8(command.stdout)?)
+    let mut command = tokio::process::Command::new(TEPUI);
+    run_command(command.args(arguments).env("TEPUI_MASTERS", masters.join(","))).await?.ensure_success()
 }
 
 #[tokio::test(flavor = "multi_thread")]

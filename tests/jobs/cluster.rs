@@ -8,8 +8,8 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use tepui_testkit::reserve_port;
-use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT, eventually, stream_processes};
+use tepui_testkit::{finish_command, reserve_port};
+use tepui_tests::harness::{self, TestCluster, eventually, stream_processes};
 use tokio::process::{Child, Command};
 
 const TEPUI: &str = env!("CARGO_BIN_EXE_tepui-under-test");
@@ -94,8 +94,6 @@ impl JobCluster {
 
 /// Returns standard output for the exit code 0, and standard error for any other.
 pub(crate) async fn expect_exit(child: Child, code: i32) -> Result<String> {
-    let output = tokio::time::timeout(WAIT_TIMEOUT, child.wait_with_output()).await??;
-    let (stdout, stderr) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
-    ensure!(output.status.code() == Some(code), "{}\n{stdout}{stderr}", output.status);
-    Ok(if code == 0 { stdout } else { stderr })
+    let output = finish_command(child).await?.ensure_exit_code(code)?;
+    Ok(if code == 0 { output.stdout } else { output.stderr })
 }

@@ -6,19 +6,19 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use serde_json::Value;
 use tepui::cluster::LocalCluster;
-use tepui_testkit::{Prerequisite, child_process, find_program, require, require_found, reserve_port};
+use tepui_testkit::{
+    Prerequisite, child_process, find_program, require, require_found, reserve_port, run_command,
+};
 use tepui_tests::harness::{self, WAIT_TIMEOUT, eventually};
 use tokio::process::{Child, Command};
 
 const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
 
 async fn run(cluster: &LocalCluster, arguments: &[&str]) -> Result<()> {
-    let output = cluster.command().args(arguments).output().await?;
-    ensure!(output.status.success(), "{arguments:?}: {output:?}");
-    Ok(())
+    run_command(cluster.command().args(arguments)).await?.ensure_success().map(drop)
 }
 
 /// Submits a service whose instances respond with the version and their sandbox.

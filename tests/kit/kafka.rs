@@ -2,24 +2,20 @@
 //!
 //! `.ci/kafka` installs it. Without it a test is reported as skipped.
 
-use std::fs::File;
 use std::net::TcpStream;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 
-use crate::{child_process, require_found, reserve_port};
-
-const START_TIMEOUT: Duration = Duration::from_secs(120);
+use crate::{BackgroundProcess, child_process, require_found, reserve_port};
 
 /// One Apache Kafka node that acts as both broker and controller.
 pub struct KafkaServer {
     dir: TempDir,
     lib_dir: PathBuf,
     port: u16,
-    process: Option<Child>,
+    process: Option<BackgroundProcess>,
 }
 
 impl KafkaServer {
@@ -52,24 +48,17 @@ impl KafkaServer {
 
     /// Starts the process and waits until it accepts connections.
     pub fn restart(&mut self) {
-        let log = File::create(self.dir.path().join("log")).unwrap();
         let mut command = self.java("kafka.Kafka");
-        command.arg("settings").stdout(log.try_clone().unwrap()).stderr(log);
-        self.process = Some(child_process::start(command));
-        let start = Instant::now();
-        while TcpStream::connect(("127.0.0.1", self.port)).is_err() {
-            let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap();
-            assert!(start.elapsed() < START_TIMEOUT, "Kafka failed to start: {log}");
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        command.arg("settings");
+
+        let log = self.dir.path().join("log");
+        let connect = || TcpStream::connect(self.address());
+        self.process = Some(BackgroundProcess::start_server(command, log, connect).unwrap());
     }
 
     /// Kills the process, simulating a crash.
     pub fn stop(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            process.kill().unwrap();
-            process.wait().unwrap();
-        }
+        self.process = None;
     }
 
     /// Returns the `host:port` for clients.

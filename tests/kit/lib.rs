@@ -1,5 +1,5 @@
-//! Test utilities shared by all packages: reserved ports, child processes tied to a test, separate hosts, an Apache
-//! Kafka server and an independent recount of stream output.
+//! Test utilities shared by all packages: prerequisites, waits, processes, reserved ports, separate hosts, third-party
+//! servers and an independent recount of stream output.
 //!
 //! Depends on no Tepui package, so any of them can use it. Panics on failure.
 
@@ -13,6 +13,7 @@ mod kafka;
 mod memory;
 mod ports;
 mod prerequisites;
+mod process;
 mod programs;
 mod recount;
 pub mod registry;
@@ -24,7 +25,8 @@ pub use kafka::KafkaServer;
 pub use memory::{peak_rss, pss};
 pub use ports::reserve_port;
 pub use prerequisites::{Prerequisite, require, require_found};
+pub use process::{BackgroundProcess, CommandOutput, finish_command, run_command};
 pub use programs::{find_postgres_dir, find_program};
 pub use recount::{EACH_ONCE, recount, recount_lines};
 pub use skips::take_skip_summary;
-pub use wait::{WAIT_TIMEOUT, Wait, eventually, eventually_within};
+pub use wait::{WAIT_TIMEOUT, Wait, eventually, eventually_within, wait_for_text};

@@ -1,22 +1,20 @@
 //! A container registry on loopback: Debian's `docker-registry`, to which `curl` pushes test images.
 
-use std::fs::{self, File};
+use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::process::Command;
 
 use serde_json::json;
 use tempfile::TempDir;
 
 use crate::image::{Blob, TestImage};
-use crate::{child_process, reserve_port};
+use crate::{BackgroundProcess, child_process, reserve_port};
 
 pub const PROGRAM: &str = "docker-registry";
 /// The user and password of [`Access::Password`].
 pub const LOGIN: &str = "tester:open-sesame";
 const HTPASSWD: &str = "tester:$2b$04$V4vAfqhDRSEUWi7.52LagOtPzxqlht.0TbHr94WxFEiKJinvOvaiC\n";
-const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy)]
 pub enum Access<'a> {
@@ -31,7 +29,7 @@ pub struct Registry {
     /// `127.0.0.1:PORT`.
     pub address: String,
     certificate: Option<PathBuf>,
-    process: Child,
+    _process: BackgroundProcess,
     dir: TempDir,
 }
 
@@ -54,15 +52,12 @@ impl Registry {
             }
         }
         fs::write(path("config"), config.to_string()).unwrap();
-        let (mut command, log) = (child_process::command(PROGRAM), File::create(path("log")).unwrap());
-        command.arg("serve").arg(path("config")).stdout(log.try_clone().unwrap()).stderr(log);
-        let (mut process, started) = (child_process::start(command), Instant::now());
-        while TcpStream::connect(&address).is_err() {
-            let is_starting = process.try_wait().unwrap().is_none() && started.elapsed() < START_TIMEOUT;
-            assert!(is_starting, "{}", fs::read_to_string(path("log")).unwrap());
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        Self { address, certificate, process, dir }
+
+        let mut command = child_process::command(PROGRAM);
+        command.arg("serve").arg(path("config"));
+        let connect = || TcpStream::connect(&address);
+        let process = BackgroundProcess::start_server(command, path("log"), connect).unwrap();
+        Self { address, certificate, _process: process, dir }
     }
 
     /// Pushes an image and returns its full name.
@@ -110,11 +105,5 @@ impl Registry {
         let text = String::from_utf8(output.stdout).unwrap();
         let mut headers = text.lines().filter_map(|line| line.split_once(": "));
         headers.find(|(name, _)| name.eq_ignore_ascii_case("location")).unwrap().1.to_owned()
-    }
-}
-
-impl Drop for Registry {
-    fn drop(&mut self) {
-        drop((self.process.kill(), self.process.wait()));
     }
 }

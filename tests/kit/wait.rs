@@ -1,6 +1,9 @@
 //! Waiting for a condition. [`Wait`] owns the deadline and the pause between attempts.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
+
+use anyhow::Context;
 
 /// Timeout for any wait, sized for the slowest machine. No test uses it to assert performance.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -92,6 +95,18 @@ where
     F: Future<Output = Option<T>>,
 {
     Wait::up_to(timeout).until(what, condition).await
+}
+
+/// Waits until a file contains `text`, and returns the whole content.
+///
+/// # Errors
+/// If it does not within [`WAIT_TIMEOUT`].
+pub async fn wait_for_text(path: &Path, text: &str) -> anyhow::Result<String> {
+    let read = || std::fs::read_to_string(path).ok();
+    let what = format!("{text:?} in {}", path.display());
+    let content =
+        eventually(&what, || async { read().filter(|text_so_far| text_so_far.contains(text)) }).await;
+    content.with_context(|| format!("the file contains {:?}", read()))
 }
 
 #[cfg(test)]

@@ -63,19 +63,13 @@ async fn read_json(request: RequestBuilder) -> Result<Value> {
     Ok(text.parse()?)
 }
 
-async fn run(test: &TestCluster, arguments: &[&str]) -> Result<()> {
-    let output = test.cluster.command().current_dir(test.cluster.dir()).args(arguments).output().await?;
-    ensure!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(())
-}
-
 async fn run_service(test: &TestCluster, greeting: &str) -> Result<()> {
     let job = format!(
         "name = 'web'\nkind = 'service'\ncount = 1\ncommand = 'mkdir data; echo {greeting}; exec sleep 600'\n\
          resources = {{ cpus = 0.1, mem = 32 }}\nports = ['http']\n[update]\nmin_healthy_time = '0s'\n"
     );
     fs::write(test.cluster.dir().join("web.toml"), job)?;
-    run(test, &["job", "run", "web.toml", "--wait"]).await
+    test.run(&["job", "run", "web.toml", "--wait"]).await.map(drop)
 }
 
 async fn check_service(test: &TestCluster, admin: &Session, reader: &Session) -> Result<()> {
@@ -123,7 +117,7 @@ async fn check_stream(test: &TestCluster, admin: &Session) -> Result<()> {
                [sink]\nkind = 'files'\npath = 'out'\n[checkpoint]\npath = 'state'\n\
                [executors]\ncount = 1\ncpus = 0.1\n[batch]\ninterval_ms = 100\n";
     fs::write(dir.join("numbers.toml"), job)?;
-    run(test, &["submit", "numbers.toml"]).await?;
+    test.run(&["submit", "numbers.toml"]).await?;
     admin.wait_for("stream?id=num", |stream| stream["records"] == 2 && stream["state"] == "running").await?;
     let save = |key| json!({"kind": "stream", "action": "savepoint", "id": "numbers", "path": dir.join("s"), "key": key});
     assert_eq!(admin.act(save("first")).await?, admin.act(save("first")).await?);

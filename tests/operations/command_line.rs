@@ -4,8 +4,8 @@ use std::process::Stdio;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use tepui_testkit::child_process;
-use tepui_tests::harness::{self, WAIT_TIMEOUT, eventually, wait_for_text};
+use tepui_testkit::{child_process, run_command};
+use tepui_tests::harness::{self, eventually, wait_for_text};
 use tokio::process::Command;
 
 const TEPUI: &str = env!("CARGO_BIN_EXE_tepui-under-test");
@@ -33,15 +33,12 @@ impl Shell {
 
     /// Checks a command's exit code and that it prints `text`. Returns its stdout.
     async fn expect(&self, line: &str, code: i32, text: &str) -> Result<String> {
-        let output = tokio::time::timeout(WAIT_TIMEOUT, self.command(line).output()).await??;
-        let (stdout, stderr) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
-        let has_text = stdout.contains(text) || stderr.contains(text);
+        let output = run_command(&mut self.command(line)).await?.ensure_exit_code(code)?;
         ensure!(
-            output.status.code() == Some(code) && has_text,
-            "{line}: {}\n{stdout}{stderr}",
-            output.status
+            output.stdout.contains(text) || output.stderr.contains(text),
+            "expected {text:?} from {output}"
         );
-        Ok(stdout)
+        Ok(output.stdout)
     }
 
     async fn wait_for(&self, line: &str, text: &str) -> Result<String> {

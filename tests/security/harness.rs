@@ -1,10 +1,11 @@
 //! Secure test clusters and their users.
 
 use std::path::PathBuf;
-use std::process::{Output, Stdio};
+use std::process::Stdio;
 
 use anyhow::Context;
 use tepui::cluster::Options;
+use tepui_testkit::run_command;
 use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT};
 use tokio::process::Command;
 
@@ -65,22 +66,11 @@ impl User {
 
     /// Runs a command that must fail, and returns its stdout and stderr.
     pub(crate) async fn fail(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        let (output, text) = capture(self.command(), arguments).await?;
-        anyhow::ensure!(!output.status.success(), "{arguments:?} succeeded: {text}");
-        Ok(text)
+        Ok(run_command(self.command().args(arguments)).await?.ensure_failure()?.text())
     }
 }
 
 /// Runs a command that must succeed, and returns its stdout.
-pub(crate) async fn run(command: Command, arguments: &[&str]) -> anyhow::Result<String> {
-    let (output, text) = capture(command, arguments).await?;
-    anyhow::ensure!(output.status.success(), "{arguments:?} failed: {text}");
-    Ok(String::from_utf8(output.stdout)?)
-}
-
-async fn capture(mut command: Command, arguments: &[&str]) -> anyhow::Result<(Output, String)> {
-    let output = tokio::time::timeout(WAIT_TIMEOUT, command.args(arguments).output()).await;
-    let output = output.with_context(|| format!("{arguments:?} timed out"))??;
-    let text = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
-    Ok((output, text))
+pub(crate) async fn run(mut command: Command, arguments: &[&str]) -> anyhow::Result<String> {
+    run_command(command.args(arguments)).await?.ensure_success()
 }

@@ -7,6 +7,7 @@ use prost::Message;
 use serde_json::{Value, json};
 use tepui_proto::tepui::agent_link::{Call, call};
 use tepui_proto::v1;
+use tepui_testkit::run_command;
 use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT, eventually};
 use tepui_tls::{Alpn, CA_LIFETIME, Ca, Expect, HostKind, Identity, JoinToken, PrivateKey, Tls, unix_now};
 
@@ -23,9 +24,9 @@ async fn start(masters: usize, agents: usize, flags: &[&str]) -> Result<TestClus
 async fn execute(test: &TestCluster, line: &str) -> Result<(bool, String)> {
     let mut command = test.cluster.command();
     command.args(line.split_whitespace()).current_dir(test.cluster.dir()).kill_on_drop(true);
-    let output = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await.context(line.to_owned())??;
+    let output = run_command(&mut command).await?;
     let text = if output.status.success() { output.stdout } else { output.stderr };
-    Ok((output.status.success(), String::from_utf8(text)?))
+    Ok((output.status.success(), text))
 }
 
 async fn run(test: &TestCluster, line: &str) -> Result<String> {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -14,12 +14,6 @@ use tokio::task::JoinSet;
 
 use crate::harness::{TEPUI, https, start_secure};
 
-async fn run(test: &TestCluster, args: &[&str]) -> Result<()> {
-    let output = test.cluster.command().current_dir(test.cluster.dir()).args(args).output().await?;
-    ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(())
-}
-
 async fn submit(test: &TestCluster, kind: &str, copies: usize) -> Result<()> {
     let root = test.cluster.dir().display();
     let job = format!(
@@ -28,7 +22,7 @@ async fn submit(test: &TestCluster, kind: &str, copies: usize) -> Result<()> {
          [checkpoint]\npath = '{root}/state'\n[executors]\ncount = {copies}\n[batch]\ninterval_ms = 100\n"
     );
     fs::write(test.cluster.dir().join("job.toml"), job)?;
-    run(test, &["submit", "job.toml"]).await
+    test.run(&["submit", "job.toml"]).await.map(drop)
 }
 
 fn endpoints(test: &TestCluster) -> Vec<Value> {
@@ -96,8 +90,8 @@ async fn a_driver_that_restarts_in_mixed_mode_replaces_its_plain_receivers() -> 
     send_and_verify(&test, 1).await?;
     let (key, admin) = (test.cluster.master_dir(0).join("security/sealing.key"), test.cluster.client_file());
     let (key, admin) = (key.to_str().unwrap(), admin.to_str().unwrap());
-    run(&test, &["security", "create-key", key]).await?;
-    run(&test, &["security", "enable", "--timeout", "100s", "--key-file", key, "--write-client-file", admin])
+    test.run(&["security", "create-key", key]).await?;
+    test.run(&["security", "enable", "--timeout", "100s", "--key-file", key, "--write-client-file", admin])
         .await?;
     for agent in 0..2 {
         let joined = || test.cluster.log(&format!("agent-{}", agent + 1)).contains("received a certificate");

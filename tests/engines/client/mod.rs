@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::Context;
 use serde_json::Value;
 use tepui::cluster::LocalCluster;
-use tepui_testkit::{Prerequisite, require};
+use tepui_testkit::{Prerequisite, require, run_command};
 use tepui_tests::harness::{WAIT_TIMEOUT, eventually, prepare, stable_options, wait_for_followers};
 use tokio::process::Command;
 
@@ -19,9 +19,9 @@ const WEB_UI: &str = "http://probe.invalid:4040";
 
 /// Returns a command's standard output, or its standard error as an error.
 async fn output(command: &mut Command) -> anyhow::Result<String> {
-    let output = command.kill_on_drop(true).output().await?;
-    anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8(output.stdout)?)
+    let output = run_command(command).await?;
+    anyhow::ensure!(output.status.success(), output.stderr);
+    Ok(output.stdout)
 }
 
 async fn tepui(cluster: &LocalCluster, args: &[&str]) -> anyhow::Result<String> {

@@ -1,14 +1,13 @@
 //! Commands that a scenario runs as a user would, in the foreground or the background.
 
 use std::ffi::OsStr;
-use std::fs::File;
-use std::process::{Output, Stdio};
+use std::process::Stdio;
 
 use anyhow::Context;
 use tepui::cluster::CLUSTER_VARIABLE;
+use tepui_testkit::{BackgroundProcess, run_command};
 use tokio::process::Command;
 
-use super::waits::STEP_TIMEOUT;
 use super::{Cluster, ENVIRONMENT};
 
 impl Cluster {
@@ -30,10 +29,7 @@ impl Cluster {
 
     /// Runs a command that must succeed, and returns its standard output.
     pub(crate) async fn output(&self, command: &mut Command) -> anyhow::Result<String> {
-        let Output { status, stdout, stderr } = run(command).await?;
-        let (stdout, stderr) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
-        anyhow::ensure!(status.success(), "{}: {status}\n{stdout}{stderr}", describe(command));
-        Ok(stdout.into_owned())
+        run_command(command).await?.ensure_success()
     }
 
     /// Runs `tepui`, which must succeed, and returns its standard output.
@@ -43,16 +39,13 @@ impl Cluster {
 
     /// Runs `tepui`, which must fail, and returns its standard error.
     pub(crate) async fn tepui_error(&self, args: &[&str]) -> anyhow::Result<String> {
-        let output = run(self.tepui_command().args(args)).await?;
-        anyhow::ensure!(!output.status.success(), "tepui {args:?} must fail: {output:?}");
-        Ok(String::from_utf8_lossy(&output.stderr).into_owned())
+        Ok(run_command(self.tepui_command().args(args)).await?.ensure_failure()?.stderr)
     }
 
     /// Starts a command in the background. If it fails, so does the next wait.
     pub(crate) fn spawn(&self, name: &str, command: &mut Command) -> anyhow::Result<()> {
-        let log = File::create(self.servers.dir().join(format!("logs/{name}.log")))?;
-        let child = command.stdout(log.try_clone()?).stderr(log).spawn();
-        let child = child.with_context(|| format!("start {}", describe(command)))?;
+        let log = self.servers.dir().join(format!("logs/{name}.log"));
+        let child = BackgroundProcess::spawn(command.as_std_mut(), log)?;
         self.background.borrow_mut().insert(name.to_owned(), child);
         Ok(())
     }
@@ -71,16 +64,4 @@ impl Cluster {
     pub(crate) fn log(&self, name: &str) -> String {
         self.servers.log(name)
     }
-}
-
-async fn run(command: &mut Command) -> anyhow::Result<Output> {
-    let what = describe(command);
-    let output = tokio::time::timeout(STEP_TIMEOUT, command.output()).await;
-    output.with_context(|| format!("{what} is still running after {STEP_TIMEOUT:?}"))?.context(what)
-}
-
-fn describe(command: &Command) -> String {
-    let command = command.as_std();
-    let words = std::iter::once(command.get_program()).chain(command.get_args());
-    words.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ")
 }

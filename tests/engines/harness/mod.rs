@@ -21,10 +21,9 @@ use anyhow::Context;
 use futures::FutureExt;
 use tepui::cluster::{LocalCluster, Options};
 use tepui_sdk::operator::Client;
-use tepui_testkit::{Prerequisite, require};
+use tepui_testkit::{BackgroundProcess, Prerequisite, require};
 use tepui_tests::chaos::AgentPartition;
-use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT, Watchdog, stable_options};
-use tokio::process::Child;
+use tepui_tests::harness::{TestBed, WAIT_TIMEOUT, stable_options};
 use tokio::sync::Mutex;
 
 pub(crate) use kafka::Kafka;
@@ -115,29 +114,28 @@ pub(crate) async fn run_with(
         return Ok(());
     }
     anyhow::ensure!(Path::new(&engine.home()).is_dir(), "{} is missing; run .ci/engines", engine.home());
-    let _locks = (SCENARIO_LOCK.lock().await, MachineLock::shared()?);
-    let dir = tempfile::Builder::new().prefix("tepui-engines-").tempdir()?;
-    let mut options = default_options(dir.path());
+    let _lock = SCENARIO_LOCK.lock().await;
+
+    let mut bed = TestBed::create()?;
+    let mut options = default_options(bed.cluster_dir());
     configure(&mut options);
-    let mut cluster = Box::pin(Cluster::prepare(engine, options, dir.path())).await?;
+    let mut cluster = Box::pin(Cluster::prepare(engine, options, bed.dir())).await?;
+
     let steps = Box::pin(async {
         Box::pin(cluster.start()).await?;
         Box::pin(scenario(&mut cluster)).await
     });
     let outcome = AssertUnwindSafe(steps).catch_unwind().await;
-    let has_failed = !matches!(outcome, Ok(Ok(())));
-    if has_failed {
+
+    if !matches!(outcome, Ok(Ok(()))) {
         Box::pin(cluster.print_diagnostics()).await;
-    }
-    drop(cluster);
-    if has_failed || std::env::var_os("TEPUI_TEST_KEEP").is_some() {
-        eprintln!("the logs and data are kept in {}", dir.keep().display());
+        bed.keep_dir();
     }
     outcome.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-fn default_options(dir: &Path) -> Options {
-    let mut options = Options { dir: dir.join("cluster"), ..stable_options(&executable(), 3, 3) };
+fn default_options(dir: PathBuf) -> Options {
+    let mut options = Options { dir, ..stable_options(&executable(), 3, 3) };
     options.log = "info,openraft=error".to_owned();
     options
         .master_args
@@ -159,19 +157,17 @@ pub(crate) struct Cluster {
     started: Instant,
     partition: AgentPartition,
     observed: RefCell<ObservedState>,
-    background: RefCell<BTreeMap<String, Child>>,
-    _watchdog: Watchdog,
+    background: RefCell<BTreeMap<String, BackgroundProcess>>,
 }
 
 impl Cluster {
     async fn prepare(engine: Engine, options: Options, dir: &Path) -> anyhow::Result<Self> {
         let (servers, partition) = AgentPartition::prepare(options).await?;
         Ok(Self {
-            _watchdog: Watchdog::start(servers.dir())?,
             operator: Client::new(servers.masters())?.retry_timeout(WAIT_TIMEOUT),
             servers,
             engine,
-            dir: dir.canonicalize()?,
+            dir: dir.to_owned(),
             started: Instant::now(),
             partition,
             observed: RefCell::default(),

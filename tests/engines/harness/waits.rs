@@ -9,8 +9,8 @@ use tepui_tests::harness::wait_for_followers;
 
 use super::{Cluster, Task};
 
-/// Timeout of one wait or command. It only detects a hang.
-pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(180);
+/// Timeout of one wait. It only detects a hang.
+const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Cluster {

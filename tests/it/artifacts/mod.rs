@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use anyhow::Context;
 use tepui_sdk::artifacts::{self, ArtifactId, LocalFile};
 use tepui_sdk::v1::command_info::Uri;
+use tepui_testkit::run_command;
 use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT, eventually};
 use tokio::process::Command;
 
@@ -44,9 +45,8 @@ impl Fixture {
         command.args(line.split(' ')).current_dir(&self.home).kill_on_drop(true);
         command.env("TEPUI_MASTERS", self.test.cluster.masters().join(","));
         command.envs([("TEPUI_PRINCIPAL", "ops"), ("TEPUI_SECRET", "password")]);
-        let output =
-            tokio::time::timeout(WAIT_TIMEOUT, command.output()).await.context(line.to_owned())??;
-        let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+        let output = run_command(&mut command).await?;
+        let text = output.text();
         anyhow::ensure!(output.status.success(), "{text}");
         Ok(text)
     }

@@ -6,7 +6,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use tepui_testkit::{Prerequisite, require};
+use tepui_testkit::{Prerequisite, require, run_command};
 use tepui_tests::harness::{self, TestCluster, eventually};
 use tokio::process::Command;
 
@@ -49,9 +49,7 @@ fn find_engines() -> Option<PathBuf> {
 }
 
 async fn run_in_links_dir(command: &mut Command) -> anyhow::Result<()> {
-    let output = command.current_dir(LINKS_DIR).output().await?;
-    anyhow::ensure!(output.status.success(), "{command:?}: {output:?}");
-    Ok(())
+    run_command(command.current_dir(LINKS_DIR)).await?.ensure_success().map(drop)
 }
 
 async fn submit(test: &TestCluster) -> anyhow::Result<()> {

@@ -3,6 +3,7 @@
 use std::fs;
 
 use anyhow::Context;
+use tepui_testkit::run_command;
 use tepui_tests::harness::{self, TestCluster};
 
 use super::archive::{pack, unpack};
@@ -29,14 +30,9 @@ pub(super) fn options(executable: &str) -> tepui::cluster::Options {
 pub(super) async fn run(test: &TestCluster, arguments: &[&str]) -> anyhow::Result<String> {
     let dir = test.cluster.dir().join("cwd/".repeat(SANDBOX_DEPTH));
     fs::create_dir_all(&dir)?;
-    let output = tokio::process::Command::new(test.cluster.executable())
-        .args(arguments)
-        .env("TEPUI_MASTERS", test.cluster.masters().join(","))
-        .current_dir(dir)
-        .output()
-        .await?;
-    anyhow::ensure!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8(output.stdout)?)
+    let mut command = tokio::process::Command::new(test.cluster.executable());
+    command.args(arguments).env("TEPUI_MASTERS", test.cluster.masters().join(",")).current_dir(dir);
+    run_command(&mut command).await?.ensure_success()
 }
 
 /// Returns `HOST:PEER_PORT/API_PORT` of the master.

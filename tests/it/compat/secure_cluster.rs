@@ -10,6 +10,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use anyhow::Context;
 use tepui_sdk::tepui::operator::{Driver, DriverState};
+use tepui_testkit::run_command;
 use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT};
 
 use super::archive::{pack, unpack};
@@ -38,10 +39,9 @@ fn options(executable: &str) -> tepui::cluster::Options {
 }
 
 async fn run(test: &TestCluster, arguments: &[&str]) -> anyhow::Result<String> {
-    let output =
-        tokio::time::timeout(WAIT_TIMEOUT, test.cluster.command().args(arguments).output()).await??;
-    anyhow::ensure!(output.status.success(), "{arguments:?}: {output:?}\n{}", test.cluster.log_tails());
-    Ok(String::from_utf8(output.stdout)?)
+    let output = run_command(test.cluster.command().args(arguments)).await?;
+    anyhow::ensure!(output.status.success(), "{output}\n{}", test.cluster.log_tails());
+    Ok(output.stdout)
 }
 
 async fn wait_for_driver(test: &TestCluster, name: &str, generation: u64) -> anyhow::Result<Driver> {

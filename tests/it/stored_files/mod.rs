@@ -6,11 +6,10 @@ mod membership;
 use std::fs;
 use std::path::PathBuf;
 
-use anyhow::Context;
 use tepui_streaming::local::published_files;
 use tepui_streaming::register::{REGISTER_KEY, Register};
 use tepui_testkit::recount;
-use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT, eventually};
+use tepui_tests::harness::{self, TestCluster, eventually};
 
 use crate::TEPUI;
 use crate::streams::fixture::ensure_exactly_once;
@@ -48,12 +47,7 @@ impl StreamCluster {
 
     /// Returns the standard output of a command, or its standard error as the error.
     async fn run(&self, line: &str) -> anyhow::Result<String> {
-        let mut command = self.test.cluster.command();
-        command.args(line.split(' ')).current_dir(self.test.cluster.dir());
-        let output =
-            tokio::time::timeout(WAIT_TIMEOUT, command.output()).await.context(line.to_owned())??;
-        anyhow::ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
-        Ok(String::from_utf8(output.stdout)?)
+        self.test.run(&line.split(' ').collect::<Vec<_>>()).await
     }
 
     async fn wait_until(

@@ -17,6 +17,7 @@ use tepui_streaming::Job;
 use tepui_streaming::register::{REGISTER_KEY, Register, WAITING_KEY};
 use tepui_streaming::submit::driver_spec;
 use tepui_streaming::testing::EACH_ONCE;
+use tepui_testkit::run_command;
 use tepui_tests::harness::{
     self, TestCluster, WAIT_TIMEOUT, eventually, receiver_addresses, stream_processes,
 };
@@ -150,7 +151,7 @@ impl SubmittedJob {
     pub(crate) async fn status(&self, flags: &[&str]) -> anyhow::Result<String> {
         let mut command = tokio::process::Command::new(TEPUI);
         command.args(["stream", "status", &self.job.name, "--masters", &self.masters.join(",")]).args(flags);
-        Ok(String::from_utf8(command.output().await?.stdout)?)
+        Ok(run_command(&mut command).await?.stdout)
     }
 
     /// Waits until the API, the CLI and the metrics all report a stall with this reason, or no stall for `None`.

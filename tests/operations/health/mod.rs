@@ -11,7 +11,7 @@ use serde_json::Value;
 use tepui_sdk::leader_call::Repeat;
 use tepui_sdk::operator::Client;
 use tepui_sdk::transport::Request;
-use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT, eventually};
+use tepui_tests::harness::{self, TestCluster, eventually};
 
 struct MonitoredCluster {
     test: TestCluster,
@@ -42,11 +42,7 @@ impl MonitoredCluster {
     }
 
     async fn run(&self, line: &str) -> Result<String> {
-        let mut command = self.test.cluster.command();
-        let output = command.args(line.split(' ')).current_dir(self.test.cluster.dir()).output();
-        let output = tokio::time::timeout(WAIT_TIMEOUT, output).await??;
-        anyhow::ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
-        Ok(String::from_utf8(output.stdout)?)
+        self.test.run(&line.split(' ').collect::<Vec<_>>()).await
     }
 
     async fn run_service(&self, name: &str, command: &str, cpus: f64, more: &str) -> Result<String> {

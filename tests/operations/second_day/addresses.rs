@@ -4,7 +4,7 @@ use anyhow::Result;
 use tepui_proto::address::join;
 use tepui_testkit::{Prerequisite, require, reserve_port};
 
-use super::{AGENT, Site};
+use super::{AGENT, Site, hang_up};
 
 #[tokio::test]
 async fn a_secure_cluster_moves_to_ipv6_with_its_writes_and_tasks() -> Result<()> {
@@ -54,7 +54,7 @@ async fn a_secure_cluster_moves_to_ipv6_with_its_writes_and_tasks() -> Result<()
     // The leader brings a master that was not readdressed up to date.
     let _late = start(&site, 1, host)?;
     configure(&site)?;
-    agent.hang_up()?;
+    hang_up(&agent)?;
     site.run_until(&format!("tepui run --masters {} -- echo moved", join(host, ports[0].1)), "moved").await?;
     site.run_until("tepui tasks -o json", "TASK_RUNNING").await?;
     for master in &masters {

@@ -20,7 +20,7 @@ async fn an_agent_with_a_bad_disk_keeps_its_tasks_and_gets_new_ones_only_after_r
     )?;
     let namespace = site.start("unshare -m sh mount")?;
     namespace.wait_for("up\n").await?;
-    let (pid, disk) = (namespace.child.id(), site.path("disk").display().to_string());
+    let (pid, disk) = (namespace.id(), site.path("disk").display().to_string());
     let (enter, ballast) = (format!("nsenter -m -t {pid}"), format!("/proc/{pid}/root{disk}/ballast"));
     let start_master =
         || site.start_master(1, &format!("--node-id 1 --bootstrap --port {api} --peer-port {peer}"));

@@ -4,39 +4,32 @@ mod addresses;
 mod disks;
 mod reload;
 
-use std::fs::{self, File, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tepui_testkit::child_process;
-use tepui_tests::harness::{WAIT_TIMEOUT, eventually, slow_timers, wait_for_text};
+use tepui::cluster::CLUSTER_VARIABLE;
+use tepui_testkit::{BackgroundProcess, child_process, run_command};
+use tepui_tests::harness::{TestBed, eventually, slow_timers};
 
 const TEPUI: &str = env!("CARGO_BIN_EXE_tepui-under-test");
 
 /// The working directory of a test's processes, and the masters that its clients contact.
 struct Site {
-    dir: tempfile::TempDir,
+    bed: TestBed,
     masters: String,
-}
-
-/// A process that is killed when dropped.
-struct Process {
-    child: Child,
-    output: PathBuf,
 }
 
 impl Site {
     fn new(masters: String) -> Result<Self> {
-        let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir()?;
-        Ok(Self { dir, masters })
+        Ok(Self { bed: TestBed::create()?, masters })
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+        self.bed.dir().join(name)
     }
 
     fn write(&self, name: &str, text: &str) -> Result<()> {
@@ -47,34 +40,30 @@ impl Site {
     fn command(&self, line: &str) -> Command {
         let mut words = line.split_whitespace().map(|word| if word == "tepui" { TEPUI } else { word });
         let mut command = child_process::command(words.next().unwrap_or_default());
-        command.args(words).current_dir(&self.dir).stdin(Stdio::null()).env("TEPUI_MASTERS", &self.masters);
+        command.args(words).current_dir(self.bed.dir()).stdin(Stdio::null());
+        command.env("TEPUI_MASTERS", &self.masters).env(CLUSTER_VARIABLE, self.bed.cluster_dir());
         if self.path("m1/admin.toml").exists() && !line.contains("--work-dir") {
             command.env("TEPUI_CLIENT_FILE", self.path("m1/admin.toml"));
         }
         command
     }
 
-    fn start(&self, line: &str) -> Result<Process> {
-        let output = self.path(&tepui_tls::random_id());
-        let file = File::create(&output)?;
-        Ok(Process { child: self.command(line).stdout(file.try_clone()?).stderr(file).spawn()?, output })
+    fn start(&self, line: &str) -> Result<BackgroundProcess> {
+        BackgroundProcess::spawn(&mut self.command(line), self.path(&tepui_tls::random_id()))
     }
 
-    fn start_master(&self, id: usize, flags: &str) -> Result<Process> {
+    fn start_master(&self, id: usize, flags: &str) -> Result<BackgroundProcess> {
         self.start(&format!("tepui master --work-dir m{id} {} {flags}", slow_timers().join(" ")))
     }
 
-    /// Runs a command and returns its stdout, or an error with its stderr.
+    /// Runs a command that must succeed, and returns its stdout.
     async fn run(&self, line: &str) -> Result<String> {
-        let output = tokio::process::Command::from(self.command(line)).kill_on_drop(true).output();
-        let output = tokio::time::timeout(WAIT_TIMEOUT, output).await.with_context(|| line.to_owned())??;
-        anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        Ok(String::from_utf8(output.stdout)?)
+        run_command(&mut self.command(line).into()).await?.ensure_success()
     }
 
     async fn assert_fails(&self, line: &str, expected: &str) {
-        let error = self.run(line).await.expect_err(line).to_string();
-        assert!(error.contains(expected), "{line}: {error}");
+        let output = run_command(&mut self.command(line).into()).await.expect(line);
+        assert!(!output.status.success() && output.stderr.contains(expected), "{output}");
     }
 
     /// Repeats a command until it succeeds and prints `text`.
@@ -83,7 +72,7 @@ impl Site {
     }
 
     /// Starts a task that runs until the file `hold` is gone, and returns its `tepui run`.
-    async fn start_task(&self) -> Result<Process> {
+    async fn start_task(&self) -> Result<BackgroundProcess> {
         self.write("hold", "echo task began; while [ -e $0 ]; do sleep 0.1; done; echo task ended")?;
         let run = self.start(&format!("tepui run --name held -- sh {}", self.path("hold").display()))?;
         run.wait_for("task began").await?;
@@ -91,20 +80,8 @@ impl Site {
     }
 }
 
-impl Process {
-    async fn wait_for(&self, text: &str) -> Result<String> {
-        wait_for_text(&self.output, text).await
-    }
-
-    fn hang_up(&self) -> Result<()> {
-        Ok(kill(Pid::from_raw(self.child.id().try_into()?), Signal::SIGHUP)?)
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        drop((self.child.kill(), self.child.wait()));
-    }
+fn hang_up(process: &BackgroundProcess) -> Result<()> {
+    Ok(kill(Pid::from_raw(process.id().try_into()?), Signal::SIGHUP)?)
 }
 
 const AGENT: &str =

@@ -4,15 +4,15 @@ use std::fs;
 
 use anyhow::Result;
 use serde_json::{Value, json};
-use tepui_testkit::reserve_port;
+use tepui_testkit::{BackgroundProcess, reserve_port};
 use tepui_tests::harness::{WAIT_TIMEOUT, eventually, wait_for_text};
 
-use super::{AGENT, Process, Site};
+use super::{AGENT, Site, hang_up};
 
 /// Rotates a log as logrotate does, and returns the new file after the reload.
-async fn rotate(site: &Site, server: &Process, log: &str) -> Result<String> {
+async fn rotate(site: &Site, server: &BackgroundProcess, log: &str) -> Result<String> {
     fs::rename(site.path(log), site.path("rotated"))?;
-    server.hang_up()?;
+    hang_up(server)?;
     wait_for_text(&site.path(log), "reloaded on SIGHUP").await
 }
 
@@ -81,6 +81,6 @@ async fn sighup_reopens_logs_and_reloads_only_valid_files() -> Result<()> {
     assert!(rotate(&site, &agent, "agent.log").await?.contains("failures=0"));
     fs::rename(site.path("agent.log"), site.path("kept"))?;
     fs::create_dir(site.path("agent.log"))?;
-    agent.hang_up()?;
+    hang_up(&agent)?;
     wait_for_text(&site.path("kept"), "reload --log-file; keeping").await.map(drop)
 }

@@ -5,16 +5,14 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Stdio;
 
 use tempfile::TempDir;
-use tepui_testkit::{child_process, require_found};
+use tepui_testkit::{BackgroundProcess, child_process, require_found};
 
 use crate::language::job::{Job, edit};
 use crate::storage::{Disk, StorageLocation};
 
-const START_TIMEOUT: Duration = Duration::from_secs(120);
 const ANY_JOB: &str = "name = 'a'\nsource.kind = 'generator'\nsink.kind = 'stdout'\ncheckpoint.path = '/'";
 
 /// A running MinIO server.
@@ -23,7 +21,7 @@ pub struct Minio {
     program: PathBuf,
     port: u16,
     tls: bool,
-    process: Option<Child>,
+    process: Option<BackgroundProcess>,
 }
 
 impl Minio {
@@ -110,21 +108,15 @@ impl Minio {
             .envs([("MINIO_BROWSER", "off"), ("MINIO_UPDATE", "off"), ("MINIO_CI_CD", "on")])
             .env("HOME", self.dir.path())
             .current_dir(self.dir.path())
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(File::create(&log).unwrap());
-        self.process = Some(child_process::start(command));
-        let (job, start) = (self.keep(&Job::from_toml_str(ANY_JOB).unwrap()), Instant::now());
-        while let Err(error) = job.checkpoint.location().list() {
-            assert!(start.elapsed() < START_TIMEOUT, "{error}\n{}", fs::read_to_string(&log).unwrap());
-        }
+            .stdin(Stdio::null());
+
+        let list = || self.location("jobs/a").list();
+        self.process = Some(BackgroundProcess::start_server(command, log, list).unwrap());
     }
 
     /// Kills the process.
     pub fn stop(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            drop((process.kill(), process.wait()));
-        }
+        self.process = None;
     }
 }
 
