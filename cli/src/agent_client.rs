@@ -10,6 +10,7 @@ use anyhow::Context;
 use tepui_http::auth::{TICKET_PATH, Ticket, TicketRequest, UserInfo, WHOAMI_PATH};
 use tepui_sdk::environment::{PRINCIPAL, SECRET};
 use tepui_sdk::leader_call::LeaderCaller;
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tepui_tls::{Alpn, Expect, HostKind, Mode};
 use tokio::sync::Mutex;
 
@@ -37,12 +38,6 @@ impl AgentClient {
 
     /// Starts a request to `/api/v1`, on a connection of its own.
     pub(crate) async fn post(&self) -> anyhow::Result<reqwest::RequestBuilder> {
-        let client = reqwest::Client::builder()
-            .no_proxy()
-            .redirect(reqwest::redirect::Policy::none())
-            .http1_only()
-            .tcp_nodelay(true)
-            .connect_timeout(CONNECT_TIMEOUT);
         let tls = self.masters.transport().config().tls();
         let (ticket, host_id) = match tls {
             Some(_) => {
@@ -52,14 +47,19 @@ impl AgentClient {
             }
             None => (None, None),
         };
-        let (client, scheme) = match tls.zip(host_id) {
+
+        let (policy, scheme) = match tls.zip(host_id) {
             Some((tls, host_id)) => {
-                let config = tls.client_config(Expect::Host(HostKind::Agent, host_id), Alpn::Http1);
-                (client.tls_backend_preconfigured(config), "https")
+                (TlsPolicy::Cluster(tls, Expect::Host(HostKind::Agent, host_id), Alpn::Http1), "https")
             }
-            None => (client.tls_certs_only([]), "http"),
+            None => (TlsPolicy::TrustNone, "http"),
         };
-        let client = client.build().context("set up the HTTP client")?;
+        let client = client_builder(ProxyPolicy::Direct, policy, TimeoutPolicy::Connect(CONNECT_TIMEOUT))
+            .redirect(reqwest::redirect::Policy::none())
+            .http1_only()
+            .tcp_nodelay(true)
+            .build()
+            .context("set up the HTTP client")?;
         let request = client.post(format!("{scheme}://{}/api/v1", self.address));
         let principal = std::env::var(PRINCIPAL).ok().filter(|name| !name.is_empty() && tls.is_none());
         Ok(match (ticket, principal) {

@@ -3,7 +3,7 @@
 //! It uses no proxy, no automatic redirects and no retries, and it bounds body sizes and durations. Each failure is
 //! classified as "not sent" or "outcome unknown". Leader discovery is in `master_detector`.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -11,10 +11,11 @@ use reqwest::header::{
     ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, LOCATION,
     RETRY_AFTER,
 };
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use thiserror::Error;
 
 use tepui_proto::{MediaType, basic};
-use tepui_tls::{Alpn, Expect};
+use tepui_tls::{Alpn, Expect, find_tls_error};
 
 use crate::client_config::ClientConfig;
 use crate::environment::{PRINCIPAL, SECRET};
@@ -165,11 +166,7 @@ pub struct Transport {
 /// Installs the process-wide TLS provider, once. Every HTTP client needs it, even without TLS; [`Transport::new`] calls
 /// it.
 pub fn install_crypto() {
-    static PROVIDER: OnceLock<()> = OnceLock::new();
-    PROVIDER.get_or_init(|| {
-        // Fails only if the program has already installed a provider, which works as well.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-    });
+    tepui_tls::install_crypto();
 }
 
 /// The HTTP client could not be created.
@@ -186,21 +183,16 @@ impl Transport {
     /// Creates a client. If `config` has no token, and `TEPUI_PRINCIPAL` and `TEPUI_SECRET` are set, it sends them as
     /// basic authentication with every request.
     pub fn with_config(config: &ClientConfig) -> Result<Self, SetupError> {
-        install_crypto();
-        let client = reqwest::Client::builder();
-        let client = match config.tls() {
-            Some(tls) => client.tls_backend_preconfigured(tls.client_config(Expect::Master, Alpn::Http1)),
-            // Without this, creating the client would fail on a host without CA certificates.
-            None => client.tls_certs_only([]),
+        let tls = match config.tls() {
+            Some(tls) => TlsPolicy::Cluster(tls, Expect::Master, Alpn::Http1),
+            None => TlsPolicy::TrustNone,
         };
-        let client = client
-            .no_proxy()
+        let client = client_builder(ProxyPolicy::Direct, tls, TimeoutPolicy::Connect(CONNECT_TIMEOUT))
             .redirect(reqwest::redirect::Policy::none())
             .retry(reqwest::retry::never())
             .referer(false)
             .http1_only()
             .tcp_nodelay(true)
-            .connect_timeout(CONNECT_TIMEOUT)
             .pool_idle_timeout(Duration::from_secs(30))
             .build()
             .map_err(|error| SetupError(error.into()))?;
@@ -310,14 +302,6 @@ impl Transport {
             address: address.to_owned(),
             reason: format!("{TLS_MISMATCH}{origin}: {problem}"),
         }
-    }
-}
-
-fn find_tls_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
-    // The `source` of an I/O error skips the error that it wraps.
-    match error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref) {
-        Some(inner) => find_tls_error(inner),
-        None => error.downcast_ref().or_else(|| find_tls_error(error.source()?)),
     }
 }
 

@@ -9,6 +9,7 @@ use tepui_proto::tepui::agent_link::{Call, call};
 use tepui_proto::v1;
 use tepui_testkit::run_command;
 use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT, eventually};
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tepui_tls::{Alpn, CA_LIFETIME, Ca, Expect, HostKind, Identity, JoinToken, PrivateKey, Tls, unix_now};
 
 use crate::harness::*;
@@ -66,7 +67,9 @@ async fn register(test: &TestCluster, tls: &Tls, agent_id: Option<&str>) -> Resu
         ..Default::default()
     };
     let url = format!("https://{}/tepui/v1/agent", test.cluster.masters()[0]);
-    let request = tls.client_builder(Expect::Master).timeout(WAIT_TIMEOUT).build()?.post(url);
+    let http =
+        client_builder(ProxyPolicy::Direct, TlsPolicy::masters(tls), TimeoutPolicy::Total(WAIT_TIMEOUT));
+    let request = http.build()?.post(url);
     Ok(request.header("content-type", "application/x-protobuf").body(call.encode_to_vec()).send().await?)
 }
 

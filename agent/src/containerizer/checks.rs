@@ -10,6 +10,7 @@ use nix::unistd::Pid;
 use std::os::unix::process::ExitStatusExt;
 use tepui_agent_core::{CheckKind, CheckResult};
 use tepui_proto::v1;
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::process::Command;
@@ -40,12 +41,10 @@ impl Drop for ProcessGroup {
 
 impl Checker {
     pub(crate) fn new() -> Result<Self, Error> {
-        // Fails only if a provider is already installed.
-        drop(rustls::crypto::ring::default_provider().install_default());
         // As in Mesos, any certificate is accepted from a local service. Connections are not pooled, because an open
         // one would hide that the service has stopped listening.
-        let client =
-            reqwest::Client::builder().danger_accept_invalid_certs(true).no_proxy().pool_max_idle_per_host(0);
+        let client = client_builder(ProxyPolicy::Direct, TlsPolicy::Unverified, TimeoutPolicy::PerRequest)
+            .pool_max_idle_per_host(0);
         Ok(Self { client: client.build()? })
     }
 

@@ -9,6 +9,7 @@ use futures::future::{self, BoxFuture, FutureExt};
 use nix::sys::signal::Signal;
 use tepui_agent_core::{CheckResult, Exit};
 use tepui_proto::{MediaType, v1, wire};
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tokio::time::Instant;
 use v1::agent::{Call, Response, call};
 
@@ -58,13 +59,12 @@ impl ContainerClient {
     /// # Errors
     /// The HTTP client cannot be created.
     pub(super) fn new(agent: &str, id: v1::ContainerId) -> reqwest::Result<Self> {
-        // Fails only if a provider is already installed.
-        drop(rustls::crypto::ring::default_provider().install_default());
-        let client = reqwest::Client::builder()
-            .tls_certs_only([])
-            .no_proxy()
-            .connect_timeout(CONNECT_TIMEOUT)
-            .build()?;
+        let client = client_builder(
+            ProxyPolicy::Direct,
+            TlsPolicy::TrustNone,
+            TimeoutPolicy::Connect(CONNECT_TIMEOUT),
+        )
+        .build()?;
         Ok(Self { client, url: format!("http://{agent}/api/v1"), id })
     }
 

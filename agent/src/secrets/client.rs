@@ -10,7 +10,8 @@ use base64::engine::general_purpose::STANDARD;
 use rand::seq::SliceRandom;
 use reqwest::StatusCode;
 use tepui_http::secrets::{RELEASE_PATH, ReleaseRequest, ReleasedSecrets};
-use tepui_tls::{Expect, Tls};
+use tepui_tls::Tls;
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 
@@ -72,7 +73,9 @@ impl SecretResolver {
 impl Masters {
     async fn request(&self, address: &str, request: &ReleaseRequest) -> Result<Values, SecretError> {
         // A new connection presents the current certificate.
-        let client = self.tls.client_builder(Expect::Master).https_only(true).timeout(REQUEST_TIMEOUT);
+        let timeouts = TimeoutPolicy::Total(REQUEST_TIMEOUT);
+        let client =
+            client_builder(ProxyPolicy::Direct, TlsPolicy::masters(&self.tls), timeouts).https_only(true);
         let post = client.build().map_err(unavailable)?.post(format!("https://{address}{RELEASE_PATH}"));
         let body = serde_json::to_vec(request).map_err(unavailable)?;
         let response = post.header("content-type", "application/json").body(body).send().await;

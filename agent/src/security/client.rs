@@ -5,7 +5,8 @@ use std::time::Duration;
 use reqwest::header::{CONTENT_TYPE, LOCATION};
 use reqwest::{Method, RequestBuilder, StatusCode};
 use tepui_proto::text::{escape_control, truncate};
-use tepui_tls::{Expect, Tls, TlsError};
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
+use tepui_tls::{Tls, TlsError};
 
 use super::Security;
 use crate::Secret;
@@ -61,15 +62,14 @@ pub(crate) struct MasterClient {
 
 impl MasterClient {
     pub(crate) fn new(tls: &Tls, is_tls: bool) -> reqwest::Result<Self> {
-        let http = tls
-            .client_builder(Expect::Master)
+        let timeouts = TimeoutPolicy::Connect(if is_tls { TLS_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT });
+        let http = client_builder(ProxyPolicy::Direct, TlsPolicy::masters(tls), timeouts)
             // A single connection to each master carries everything and is already open when it is needed.
             .http2_prior_knowledge()
             .http2_initial_stream_window_size(WINDOW_BYTES)
             .http2_initial_connection_window_size(2 * WINDOW_BYTES)
             .tcp_nodelay(true)
             .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(if is_tls { TLS_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT })
             .build()?;
         Ok(Self { http, is_tls })
     }

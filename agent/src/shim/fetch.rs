@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tepui_proto::artifact::TOKEN_HEADER;
 use tepui_proto::redact::redact_text;
-use tepui_tls::{Expect, Tls};
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
+use tepui_tls::{Alpn, Tls, TrustRoots};
 
 use super::unpack::{ArchiveFormat, unpack};
 use crate::error::format_error_chain;
@@ -284,25 +285,9 @@ fn download(
     stall_timeout: Duration,
     mut write_chunk: impl FnMut(&[u8]) -> Result<(), ItemError>,
 ) -> Result<(), ItemError> {
-    // Fails only if a provider is already installed.
-    drop(rustls::crypto::ring::default_provider().install_default());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let builder =
-            || reqwest::Client::builder().connect_timeout(stall_timeout).read_timeout(stall_timeout);
-        let client = match artifact {
-            Some(ArtifactSource { ca_certs: Some(pem), .. }) => {
-                let builder = Tls::trusting(pem).map_err(io::Error::other)?.client_builder(Expect::Master);
-                builder.connect_timeout(MASTER_CONNECT_TIMEOUT).read_timeout(stall_timeout).build()
-            }
-            // Like the agent's link, this goes to the masters directly.
-            Some(_) => {
-                builder().no_proxy().tls_certs_only([]).connect_timeout(MASTER_CONNECT_TIMEOUT).build()
-            }
-            // A host without CA certificates trusts no server but can still use plain HTTP.
-            None => builder().build().or_else(|_| builder().tls_certs_only([]).build()),
-        };
-        let mut request = client.map_err(ItemError::Download)?.get(address);
+        let mut request = build_client(artifact, stall_timeout)?.get(address);
         if let Some(token) = artifact.and_then(|artifact| artifact.token.as_ref()) {
             request = request.header(TOKEN_HEADER, token);
         }
@@ -316,4 +301,21 @@ fn download(
         }
         Ok(())
     })
+}
+
+fn build_client(
+    artifact: Option<&ArtifactSource>,
+    stall_timeout: Duration,
+) -> Result<reqwest::Client, ItemError> {
+    let Some(artifact) = artifact else {
+        let tls = TlsPolicy::External(TrustRoots::host(), Alpn::Both);
+        let timeouts = TimeoutPolicy::Stall { connect: stall_timeout, read: stall_timeout };
+        return client_builder(ProxyPolicy::Environment, tls, timeouts).build().map_err(ItemError::Download);
+    };
+
+    // Like the agent's link, this goes to the masters directly.
+    let cluster = artifact.ca_certs.as_deref().map(Tls::trusting).transpose().map_err(io::Error::other)?;
+    let tls = cluster.as_ref().map_or(TlsPolicy::TrustNone, TlsPolicy::masters);
+    let timeouts = TimeoutPolicy::Stall { connect: MASTER_CONNECT_TIMEOUT, read: stall_timeout };
+    client_builder(ProxyPolicy::Direct, tls, timeouts).build().map_err(ItemError::Download)
 }

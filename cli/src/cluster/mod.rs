@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use tepui_tls::{Expect, Tls};
+use tepui_tls::Tls;
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 
 pub use placement::Placement;
 use ports::PortReservations;
@@ -189,11 +190,9 @@ impl LocalCluster {
             node.arguments.extend(options.agent_args.iter().chain(extra).cloned());
             agents.push(node);
         }
-        tepui_sdk::transport::install_crypto();
         let tls = Tls::new();
-        let client = tls
-            .client_builder(Expect::Master)
-            .timeout(Duration::from_secs(2))
+        let timeouts = TimeoutPolicy::Total(Duration::from_secs(2));
+        let client = client_builder(ProxyPolicy::Direct, TlsPolicy::masters(&tls), timeouts)
             .redirect(reqwest::redirect::Policy::none())
             .build()
             .context("create the HTTP client")?;

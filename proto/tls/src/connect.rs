@@ -75,13 +75,6 @@ impl Tls {
         config
     }
 
-    /// Returns the builder of a client for `http` and `https` URLs that uses no proxy.
-    pub fn client_builder(&self, expect: Expect) -> reqwest::ClientBuilder {
-        reqwest::Client::builder()
-            .no_proxy()
-            .tls_backend_preconfigured(self.client_config(expect, Alpn::Both))
-    }
-
     /// Runs the client's handshake within [`HANDSHAKE_TIMEOUT`].
     pub fn connect(&self, stream: TcpStream, expect: Expect, alpn: Alpn) -> Handshake<'static, MaybeTls> {
         let connector = TlsConnector::from(Arc::new(self.client_config(expect, alpn)));
@@ -95,12 +88,16 @@ impl Tls {
 
 /// Returns whether a connection failed because the server's certificate was not accepted.
 pub fn is_certificate_error(error: &(dyn Error + 'static)) -> bool {
+    matches!(find_tls_error(error), Some(rustls::Error::InvalidCertificate(_)))
+}
+
+/// Returns the TLS error that caused `error`, if any.
+pub fn find_tls_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
     // The `source` of an I/O error skips the error that it wraps.
-    if let Some(inner) = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
-        return is_certificate_error(inner);
+    match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+        Some(inner) => find_tls_error(inner),
+        None => error.downcast_ref().or_else(|| find_tls_error(error.source()?)),
     }
-    matches!(error.downcast_ref(), Some(rustls::Error::InvalidCertificate(_)))
-        || error.source().is_some_and(is_certificate_error)
 }
 
 #[derive(Debug)]

@@ -2,13 +2,17 @@
 //!
 //! A certificate names a kind of host, and clients verify that kind instead of an address. So hosts can move, and no
 //! agent can pass for a master. Times are Unix seconds, and certificates are PEM text.
+//!
+//! The crate also has the [HTTP client factory](http), and [`TrustRoots`] for servers outside the cluster.
 
 mod accept;
 mod ca;
 mod certificate;
 mod connect;
 mod error;
+mod external;
 mod files;
+pub mod http;
 mod key;
 mod sealing;
 #[cfg(feature = "server")]
@@ -23,8 +27,9 @@ mod verify;
 pub use accept::{ConnectionInfo, HANDSHAKE_TIMEOUT};
 pub use ca::{CA_LIFETIME, CERTIFICATE_LIFETIME, Ca};
 pub use certificate::{AGENT_NAME, CertificateInfo, HostKind, Identity, MASTER_NAME, unix_now};
-pub use connect::{Alpn, Expect, is_certificate_error};
+pub use connect::{Alpn, Expect, find_tls_error, is_certificate_error};
 pub use error::{Result, TlsError};
+pub use external::{TrustRoots, Verification, install_crypto};
 pub use files::{create_private_dir, read_text, write_private};
 pub use key::{PrivateKey, PublicKey};
 pub use rustls;

@@ -10,6 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 use crate::HostKind::{Agent, Master};
+use crate::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 
 fn new_ca() -> Ca {
     Ca::generate(unix_now(), CA_LIFETIME).unwrap()
@@ -63,7 +64,10 @@ async fn a_pinned_client_sends_nothing_except_to_a_master_of_that_ca() {
         (with_copied_ca, "not from this cluster's CA"),
     ] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let http = client.client_builder(Expect::Master).build().unwrap();
+        let http =
+            client_builder(ProxyPolicy::Direct, TlsPolicy::masters(&client), TimeoutPolicy::PerRequest)
+                .build()
+                .unwrap();
         let request = http.post(format!("https://{}", listener.local_addr().unwrap())).body("secret");
         let accepting = async { server.accept(listener.accept().await.unwrap().0).await.is_ok() };
         let (response, accepted) = tokio::join!(request.send(), accepting);

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use reqwest::{Client, Request, RequestBuilder, Response};
 use tepui_std_ext::sync::lock;
-use tepui_tls::{Expect, Mode, Tls};
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
+use tepui_tls::{Mode, Tls};
 
 const HTTP2_WINDOW_BYTES: u32 = 4 << 20;
 /// Interval between attempts to use TLS with a peer that had no certificate.
@@ -35,8 +36,8 @@ pub(super) struct Dialer {
 
 impl Dialer {
     pub(super) fn new(tls: Tls, connect_timeout: Duration) -> Dialer {
-        // Applications may rely on this. It fails if the process already has a provider.
-        drop(rustls::crypto::ring::default_provider().install_default());
+        // Applications may rely on this.
+        tepui_tls::install_crypto();
         Dialer {
             tls,
             connect_timeout,
@@ -111,13 +112,11 @@ impl Dialer {
         }
         // The timeout covers the handshake, which needs another round trip and the peer's process to run.
         let factor = if self.tls.has_certificate() { 3 } else { 1 };
-        let client = self
-            .tls
-            .client_builder(Expect::Master)
+        let timeouts = TimeoutPolicy::Connect(self.connect_timeout * factor);
+        let client = client_builder(ProxyPolicy::Direct, TlsPolicy::masters(&self.tls), timeouts)
             .redirect(reqwest::redirect::Policy::none())
             .http2_prior_knowledge()
             .tcp_nodelay(true)
-            .connect_timeout(self.connect_timeout * factor)
             .http2_initial_stream_window_size(HTTP2_WINDOW_BYTES)
             .http2_initial_connection_window_size(HTTP2_WINDOW_BYTES)
             .http2_keep_alive_interval(self.keep_alive.then_some(Duration::from_secs(1)))

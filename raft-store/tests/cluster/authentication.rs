@@ -7,7 +7,7 @@ use tepui_raft_store::Leadership;
 use crate::harness::{Cluster, wait_until};
 
 fn client() -> reqwest::Client {
-    drop(rustls::crypto::ring::default_provider().install_default());
+    tepui_tls::install_crypto();
     reqwest::Client::builder().no_proxy().http2_prior_knowledge().tls_certs_only([]).build().unwrap()
 }
 

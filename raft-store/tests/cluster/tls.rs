@@ -2,9 +2,8 @@
 
 use std::time::Instant;
 
-use tepui_tls::{
-    CA_LIFETIME, CERTIFICATE_LIFETIME, Ca, Expect, HostKind, Identity, Mode, PrivateKey, Tls, unix_now,
-};
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
+use tepui_tls::{CA_LIFETIME, CERTIFICATE_LIFETIME, Ca, HostKind, Identity, Mode, PrivateKey, Tls, unix_now};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::harness::{Cluster, TIMEOUT, wait_until};
@@ -61,7 +60,9 @@ async fn the_peer_port_admits_only_current_masters() {
     let client = |issuer: &Ca, kind| {
         let tls = Tls::trusting(ca.certificate()).unwrap();
         certify(&tls, issuer, kind, 2);
-        tls.client_builder(Expect::Master).build().unwrap()
+        client_builder(ProxyPolicy::Direct, TlsPolicy::masters(&tls), TimeoutPolicy::PerRequest)
+            .build()
+            .unwrap()
     };
     let hello = async |client: &reqwest::Client, scheme: &str, secret: &str| {
         let request = client.post(format!("{scheme}://{address}/raft/v1/hello"));

@@ -14,7 +14,8 @@ use tepui_checkpoints::protocol::{
 use tepui_checkpoints::{Checksum, FileId, Refusal};
 use tepui_raft_store::NodeId;
 use tepui_std_ext::sync::lock;
-use tepui_tls::{Expect, Mode};
+use tepui_tls::Mode;
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tokio::time::timeout;
 
 use super::store::{CheckpointStore, run_blocking};
@@ -47,7 +48,9 @@ impl PeerClient {
         addresses.extend(view.learners.clone());
         addresses.remove(&view.node);
 
-        let builder = store.tls.client_builder(Expect::Master).redirect(reqwest::redirect::Policy::none());
+        let builder =
+            client_builder(ProxyPolicy::Direct, TlsPolicy::masters(&store.tls), TimeoutPolicy::PerRequest)
+                .redirect(reqwest::redirect::Policy::none());
         Ok(Self {
             addresses,
             client: builder.build().map_err(unavailable)?,

@@ -12,7 +12,8 @@ use hyper::{HeaderMap, StatusCode};
 use tepui_http::join::{JOIN_PATH, JoinRequest, POLICY_PATH, Policy};
 use tepui_http::request::join_header;
 use tepui_proto::text::escape_control;
-use tepui_tls::{CertificateInfo, Expect, JoinToken, PrivateKey, SealingKey, Tls};
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
+use tepui_tls::{CertificateInfo, JoinToken, PrivateKey, SealingKey, Tls};
 
 use super::messages::{
     ADMIN_PATH, ADMIN_REQUEST_CONTEXT, ADMIN_RESPONSE_CONTEXT, ClientAccess, KEY_ID_HEADER, MasterGrant,
@@ -158,7 +159,8 @@ async fn send(
     body: Option<&[u8]>,
 ) -> anyhow::Result<(StatusCode, HeaderMap, Vec<u8>)> {
     let url = format!("{}://{address}{path}", if tls.is_some() { "https" } else { "http" });
-    let builder = tls.cloned().unwrap_or_default().client_builder(Expect::Master);
+    let tls = tls.cloned().unwrap_or_default();
+    let builder = client_builder(ProxyPolicy::Direct, TlsPolicy::masters(&tls), TimeoutPolicy::PerRequest);
     let client = builder.redirect(reqwest::redirect::Policy::none()).build()?;
     let request = match body {
         Some(body) => client

@@ -16,7 +16,8 @@ use tepui_proto::v1;
 use tepui_proto::wire;
 use tepui_sdk::operator::Client;
 use tepui_testkit::{Wait, find_program};
-use tepui_tls::{Expect, Tls};
+use tepui_tls::Tls;
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 
 use crate::benches::{Figure, Settings};
 use crate::harness::{MachineLock, WAIT_TIMEOUT, eventually, task};
@@ -64,11 +65,12 @@ impl Bench {
             line.map(str::to_owned).with_context(|| format!("the driver's environment lacks {name}"))
         };
         let tls = cluster.ca_certificate().map(|ca| Tls::trusting(&ca)).transpose()?.unwrap_or_default();
-        let http = tls
-            .client_builder(Expect::Master)
+        let timeouts = TimeoutPolicy::ConnectAndTotal {
+            connect: Duration::from_millis(200),
+            total: Duration::from_secs(1),
+        };
+        let http = client_builder(ProxyPolicy::Direct, TlsPolicy::masters(&tls), timeouts)
             .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(Duration::from_millis(200))
-            .timeout(Duration::from_millis(1_000))
             .build()?;
         Ok(Bench {
             token: value("TEPUI_DRIVER_TOKEN")?,

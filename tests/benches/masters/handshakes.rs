@@ -11,6 +11,7 @@ use futures::{StreamExt, TryStreamExt};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use tepui::cluster::{LocalCluster, Options};
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tepui_tls::{Alpn, Expect, MaybeTls, PrivateKey, Tls};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -70,7 +71,8 @@ async fn join(cluster: &LocalCluster) -> anyhow::Result<Tls> {
         "hostname": "bench",
     });
     let url = format!("{}/tepui/v1/security/join", cluster.url(&cluster.masters()[0]));
-    let response = tls.client_builder(Expect::Master).build()?.post(url).json(&request).send().await?;
+    let http = client_builder(ProxyPolicy::Direct, TlsPolicy::masters(&tls), TimeoutPolicy::PerRequest);
+    let response = http.build()?.post(url).json(&request).send().await?;
     let grant: Value = response.error_for_status()?.json().await?;
     tls.set_certificate(&key, grant["chain"].as_str().context("a certificate")?)?;
     Ok(tls)

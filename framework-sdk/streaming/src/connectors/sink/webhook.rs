@@ -8,7 +8,8 @@
 use std::time::Duration;
 
 use reqwest::StatusCode;
-use tepui_sdk::transport::install_crypto;
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
+use tepui_tls::{Alpn, TrustRoots};
 
 use super::PublishError;
 use crate::language::job::{Webhook, load_password, sink_password_key};
@@ -92,17 +93,13 @@ impl WebhookPublisher {
         let client = match self.client.take() {
             Some(client) => client,
             None => {
-                install_crypto();
+                let tls = TlsPolicy::External(TrustRoots::host(), Alpn::Both);
                 // Redirects lead to a URL that the job did not configure, so they are reported as errors.
-                let builder = || {
-                    reqwest::Client::builder()
-                        .redirect(reqwest::redirect::Policy::none())
-                        .retry(reqwest::retry::never())
-                        .connect_timeout(CONNECT_TIMEOUT)
-                };
-                // On a host without CA certificates, fall back to trusting none; plain HTTP still works.
-                let client = builder().build().or_else(|_| builder().tls_certs_only([]).build());
-                client.map_err(|error| PublishError::permanent("sink.url", error_chain(&error)))?
+                client_builder(ProxyPolicy::Environment, tls, TimeoutPolicy::Connect(CONNECT_TIMEOUT))
+                    .redirect(reqwest::redirect::Policy::none())
+                    .retry(reqwest::retry::never())
+                    .build()
+                    .map_err(|error| PublishError::permanent("sink.url", error_chain(&error)))?
             }
         };
         Ok(self.client.insert(client))

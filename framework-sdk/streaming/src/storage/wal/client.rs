@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tepui_tls::{Alpn, Expect, Tls};
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio::time::{sleep, timeout};
@@ -82,12 +83,10 @@ impl WalClient {
 
     pub(crate) fn new(job: &Job, files: Option<EndpointFiles>) -> Self {
         let tls = Tls::new();
-        let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls.client_config(Expect::AnyHost, Alpn::Http1))
+        let policy = TlsPolicy::Cluster(&tls, Expect::AnyHost, Alpn::Http1);
+        let http = client_builder(ProxyPolicy::Direct, policy, TimeoutPolicy::Total(REQUEST_TIMEOUT))
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-            .no_proxy()
             .retry(reqwest::retry::never())
-            .timeout(REQUEST_TIMEOUT)
             .redirect(reqwest::redirect::Policy::none())
             .build()
             .expect("the client's settings are constant and valid");

@@ -1,0 +1,87 @@
+//! HTTP client factory. Every `reqwest` client of the product starts here, and states its proxy, TLS and timeouts.
+//!
+//! The library's defaults would send cluster traffic to the environment's proxy, fail on a host without CA
+//! certificates, and wait forever.
+
+use std::time::Duration;
+
+use reqwest::ClientBuilder;
+
+use crate::{Alpn, Expect, Tls, TrustRoots, Verification, install_crypto};
+
+/// The proxies that a client uses.
+pub enum ProxyPolicy {
+    /// None, as for all traffic within a cluster.
+    Direct,
+    /// Those of `HTTP_PROXY`, `HTTPS_PROXY` and `ALL_PROXY`, except for `NO_PROXY`.
+    Environment,
+    /// The first of these that matches.
+    Only(Vec<reqwest::Proxy>),
+}
+
+/// The servers that a client accepts for `https` URLs. No policy forbids `http` URLs.
+pub enum TlsPolicy<'a> {
+    /// Every handshake fails at the certificate.
+    TrustNone,
+    /// Hosts of the cluster, to which the client presents its own certificate.
+    Cluster(&'a Tls, Expect, Alpn),
+    /// Servers outside the cluster, verified by name.
+    External(TrustRoots, Alpn),
+    /// Any server, as for the health checks of local tasks.
+    Unverified,
+}
+
+impl<'a> TlsPolicy<'a> {
+    /// Accepts the masters, with either HTTP version.
+    pub fn masters(tls: &'a Tls) -> Self {
+        Self::Cluster(tls, Expect::Master, Alpn::Both)
+    }
+}
+
+/// The time limits that a client applies to every request.
+#[derive(Clone, Copy, Debug)]
+pub enum TimeoutPolicy {
+    /// None: the caller limits each request.
+    PerRequest,
+    /// Only for connecting, because responses are streams or have their own limits.
+    Connect(Duration),
+    /// For connecting and for each read, so that a download can take as long as it makes progress.
+    Stall { connect: Duration, read: Duration },
+    /// For the whole request.
+    Total(Duration),
+    /// For connecting and for the whole request.
+    ConnectAndTotal { connect: Duration, total: Duration },
+}
+
+/// Returns the builder of a client with these policies. The caller adds the rest, such as redirects and pooling.
+pub fn client_builder(proxy: ProxyPolicy, tls: TlsPolicy<'_>, timeouts: TimeoutPolicy) -> ClientBuilder {
+    install_crypto();
+    let builder = ClientBuilder::new();
+
+    let builder = match proxy {
+        ProxyPolicy::Direct => builder.no_proxy(),
+        ProxyPolicy::Environment => builder,
+        ProxyPolicy::Only(proxies) => proxies.into_iter().fold(builder.no_proxy(), ClientBuilder::proxy),
+    };
+
+    let builder = match tls {
+        TlsPolicy::TrustNone => builder.tls_certs_only([]),
+        TlsPolicy::Cluster(tls, expect, alpn) => {
+            builder.tls_backend_preconfigured(tls.client_config(expect, alpn))
+        }
+        TlsPolicy::External(roots, alpn) => {
+            let mut config = roots.into_client_config(Verification::Full);
+            config.alpn_protocols = alpn.protocols();
+            builder.tls_backend_preconfigured(config)
+        }
+        TlsPolicy::Unverified => builder.tls_danger_accept_invalid_certs(true),
+    };
+
+    match timeouts {
+        TimeoutPolicy::PerRequest => builder,
+        TimeoutPolicy::Connect(connect) => builder.connect_timeout(connect),
+        TimeoutPolicy::Stall { connect, read } => builder.connect_timeout(connect).read_timeout(read),
+        TimeoutPolicy::Total(total) => builder.timeout(total),
+        TimeoutPolicy::ConnectAndTotal { connect, total } => builder.connect_timeout(connect).timeout(total),
+    }
+}
