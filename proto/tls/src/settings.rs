@@ -47,8 +47,6 @@ impl fmt::Display for Mode {
     }
 }
 
-type RevocationCheck = Arc<dyn Fn(&Host) -> bool + Send + Sync>;
-
 #[derive(Clone, Default)]
 pub(crate) struct Settings {
     mode: Mode,
@@ -56,7 +54,6 @@ pub(crate) struct Settings {
     trusted: TrustStore,
     trusted_pem: Option<String>,
     pin: Option<Digest>,
-    is_revoked: Option<RevocationCheck>,
     pub(crate) own: Option<Arc<CertifiedKey>>,
     pub(crate) operator: Option<Arc<CertifiedKey>>,
 }
@@ -160,17 +157,8 @@ impl Tls {
         self.set_certificate(&key, &ca.issue(&identity, &key.public_key(), &[], 0, Duration::MAX)?)
     }
 
-    /// Sets the function that returns whether a host is revoked.
-    pub fn set_revocation_check(&self, is_revoked: impl Fn(&Host) -> bool + Send + Sync + 'static) {
-        let is_revoked: RevocationCheck = Arc::new(is_revoked);
-        self.update(&|settings| {
-            settings.generation += 1;
-            settings.is_revoked = Some(Arc::clone(&is_revoked));
-        });
-    }
-
-    /// Returns a number that grows when the certificate, the CAs or the revocation check are replaced. A connection
-    /// keeps the outcome of its handshake, so clients should then reconnect.
+    /// Returns a number that grows when the certificate or the CAs are replaced. A connection keeps the outcome
+    /// of its handshake, so clients should then reconnect.
     pub fn generation(&self) -> u64 {
         self.0.load().generation
     }
@@ -180,7 +168,6 @@ impl Tls {
         let settings = self.0.load();
         unix_now() <= host.not_after
             && settings.trusted.pins.iter().any(|pin| *pin == host.ca || *pin == host.issuer)
-            && !settings.is_revoked.as_ref().is_some_and(|is_revoked| is_revoked(host))
     }
 
     pub(crate) fn verify(
@@ -194,11 +181,7 @@ impl Tls {
             Some(pin) => &TrustStore::from_pin(pin, chain).ok_or(CertificateRejection::WrongPin)?,
             None => &settings.trusted,
         };
-        let host = trusted.verify(leaf, chain, usage)?;
-        if settings.is_revoked.as_ref().is_some_and(|is_revoked| is_revoked(&host)) {
-            return Err(CertificateRejection::Revoked(host.identity));
-        }
-        Ok(host)
+        trusted.verify(leaf, chain, usage)
     }
 
     fn update(&self, change: &dyn Fn(&mut Settings)) {

@@ -80,7 +80,7 @@ async fn a_pinned_client_sends_nothing_except_to_a_master_of_that_ca() {
 }
 
 #[tokio::test]
-async fn expired_foreign_and_revoked_hosts_connect_anonymously_until_they_renew() {
+async fn expired_and_foreign_hosts_connect_anonymously_until_they_renew() {
     let ca = new_ca();
     let (server, client) = (host(&ca, Master), host(&ca, Agent));
     let config = client.client_config(Expect::Master, Alpn::Http2);
@@ -97,7 +97,7 @@ async fn expired_foreign_and_revoked_hosts_connect_anonymously_until_they_renew(
     assert!(connect(&server, Expect::Host(Agent, "other".into()), &client).await.is_err());
     let verified = connect(&client, Expect::Master, &server).await.unwrap().host.unwrap();
     assert!(server.is_current(&verified));
-    server.set_revocation_check(|host| host.identity.kind == Agent);
+    server.set_trusted(new_ca().certificate()).unwrap();
     assert!(!server.is_current(&verified));
     assert!(connect(&client, Expect::Master, &server).await.unwrap().host.is_none());
     assert!(connect(&server, Expect::Agent, &client).await.is_err());

@@ -33,8 +33,6 @@ pub(crate) enum CertificateRejection {
     UnknownCa,
     #[error("the certificate has expired or is not valid yet; check the clocks of both hosts")]
     Expired,
-    #[error("the certificate of {0} is revoked")]
-    Revoked(Identity),
     #[error("the server is {0}, which is not the expected host; check the address")]
     WrongHost(Identity),
     #[error("the certificate is not that of a master or an agent")]

@@ -1,6 +1,6 @@
 //! Peer listener: limits connections and bodies, and admits only masters' certificates.
 //!
-//! Every request is checked, so mode `strict` and revocations also apply to connections that are already open.
+//! Every request is checked, so mode `strict` and a change of CAs also apply to connections that are already open.
 
 use std::io;
 use std::sync::Arc;

@@ -77,7 +77,7 @@ async fn the_peer_port_admits_only_current_masters() {
         assert_eq!(hello(&client(&ca, HostKind::Agent), "https", "s3cret").await, 403);
         assert_eq!(hello(&client(&other, HostKind::Master), "https", "s3cret").await, 403);
     }
-    server.set_revocation_check(|host| host.identity.host == "2");
+    server.set_trusted(other.certificate()).unwrap();
     assert_eq!(hello(&master, "https", "s3cret").await, 403);
 }
 
