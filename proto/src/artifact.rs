@@ -4,6 +4,7 @@
 
 use std::fmt;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use sha2::{Digest, Sha256};
 
 use crate::v1;
@@ -44,13 +45,8 @@ impl ArtifactId {
 
     /// Returns the entry of `CommandInfo.uris` that puts this artifact into the sandbox as `name`.
     pub fn to_uri(self, name: &str, executable: bool) -> v1::command_info::Uri {
-        let mut value = format!("{URI_PREFIX}{self}/");
-        for byte in name.bytes() {
-            match byte.is_ascii_alphanumeric() || b"-._/".contains(&byte) {
-                true => value.push(byte.into()),
-                false => value.push_str(&format!("%{byte:02X}")),
-            }
-        }
+        const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'/');
+        let value = format!("{URI_PREFIX}{self}/{}", utf8_percent_encode(name, ENCODED));
         v1::command_info::Uri {
             value: Some(value),
             executable: Some(executable),

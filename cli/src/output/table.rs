@@ -1,10 +1,11 @@
 //! Text table renderer: column widths, alignment, and colors for well-known states.
 //!
-//! Widths count characters, not bytes, so non-ASCII text lines up too.
+//! Widths count terminal columns, so wide and combining characters line up too.
 
 use std::fmt::Write;
 
 use tepui_proto::text::escape_control;
+use unicode_width::UnicodeWidthStr as _;
 
 const GAP: &str = "  ";
 
@@ -48,8 +49,8 @@ impl Table {
         }
         let columns = self.headings.len();
         let width = |column: usize| {
-            let cells = self.rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count());
-            cells.chain([self.headings[column].chars().count()]).max().unwrap_or(0)
+            let cells = self.rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.width());
+            cells.chain([self.headings[column].width()]).max().unwrap_or(0)
         };
         let widths: Vec<usize> = (0..columns).map(width).collect();
         let numeric: Vec<bool> = (0..columns).map(|column| self.is_numeric(column)).collect();
@@ -59,7 +60,7 @@ impl Table {
             let mut line = String::new();
             for column in 0..columns {
                 let cell = row.get(column).map_or("", String::as_str);
-                let blanks = " ".repeat(widths[column].saturating_sub(cell.chars().count()));
+                let blanks = " ".repeat(widths[column].saturating_sub(cell.width()));
                 let cell = if is_colored { colorize(cell, index == 0) } else { cell.to_owned() };
                 let gap = if column == 0 { "" } else { GAP };
                 // Writing to a string cannot fail.
@@ -117,6 +118,14 @@ mod tests {
     #[test]
     fn columns_line_up_by_characters() {
         assert_eq!(table().render_with(false), "NAME    N  STATE\nzwölf  12  TASK_RUNNING\na       -\n");
+    }
+
+    #[test]
+    fn wide_and_combining_characters_line_up() {
+        let mut table = Table::new(["NAME", "STATE"], "no rows");
+        table.row(["東京都".into(), "a".into()]);
+        table.row(["e\u{301}".into(), "b".into()]);
+        assert_eq!(table.render_with(false), "NAME    STATE\n東京都  a\ne\u{301}       b\n");
     }
 
     #[test]

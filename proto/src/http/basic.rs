@@ -9,6 +9,7 @@ use std::hint::black_box;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
+use subtle::ConstantTimeEq as _;
 
 /// The known principals and their secrets.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -138,13 +139,10 @@ fn decode_header(header: &str) -> Option<String> {
 
 /// Constant-time comparison: the running time depends only on the length of `given`.
 fn constant_time_eq(given: &str, expected: &str) -> bool {
-    let expected = expected.as_bytes();
-    let mut different = given.len() ^ expected.len();
-    for (index, byte) in given.bytes().enumerate() {
-        let other = expected.get(index % expected.len().max(1)).copied().unwrap_or_default();
-        different |= usize::from(byte ^ other);
-    }
-    black_box(different) == 0
+    // `ct_eq` returns at once for slices of different lengths, which would reveal the length of a secret.
+    let is_same_length = given.len() == expected.len();
+    let other = if is_same_length { expected } else { given };
+    bool::from(given.as_bytes().ct_eq(other.as_bytes())) & is_same_length
 }
 
 impl fmt::Debug for Credentials {

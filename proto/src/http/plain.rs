@@ -7,6 +7,8 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use percent_encoding::percent_decode_str;
+
 /// Minimum response size for compression. Smaller responses do not benefit.
 pub const COMPRESSED_FROM_BYTES: usize = 1024;
 /// Maximum length of a JSONP callback name.
@@ -110,7 +112,7 @@ impl Form {
 }
 
 fn decode_strictly(text: &str) -> Result<String, FormError> {
-    let bytes = percent_decoded(text).map_err(|()| FormError::Percent(text.to_owned()))?;
+    let bytes = percent_decoded(text).ok_or_else(|| FormError::Percent(text.to_owned()))?;
     String::from_utf8(bytes).map_err(|_| FormError::NotText)
 }
 
@@ -120,36 +122,21 @@ pub fn decoded(text: &str) -> Cow<'_, str> {
         return Cow::Borrowed(text);
     }
     match percent_decoded(text) {
-        Ok(bytes) => Cow::Owned(String::from_utf8_lossy(&bytes).into_owned()),
-        Err(()) => Cow::Borrowed(text),
+        Some(bytes) => Cow::Owned(String::from_utf8_lossy(&bytes).into_owned()),
+        None => Cow::Borrowed(text),
     }
 }
 
-fn percent_decoded(text: &str) -> Result<Vec<u8>, ()> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    loop {
-        rest = match rest {
-            [] => return Ok(out),
-            [b'%', high, low, rest @ ..] => {
-                out.push(hex(*high)? << 4 | hex(*low)?);
-                rest
-            }
-            [b'%', ..] => return Err(()),
-            [b'+', rest @ ..] => {
-                out.push(b' ');
-                rest
-            }
-            [byte, rest @ ..] => {
-                out.push(*byte);
-                rest
-            }
-        };
+/// Returns `None` for a malformed escape, which `percent_decode_str` would keep as text.
+fn percent_decoded(text: &str) -> Option<Vec<u8>> {
+    for escape in text.split('%').skip(1) {
+        let digits = escape.as_bytes().get(..2)?;
+        if !digits.iter().all(u8::is_ascii_hexdigit) {
+            return None;
+        }
     }
-}
 
-fn hex(digit: u8) -> Result<u8, ()> {
-    char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok()).ok_or(())
+    Some(percent_decode_str(&text.replace('+', " ")).collect())
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::Path;
 
 use ring::rand::{SecureRandom, SystemRandom};
+use subtle::ConstantTimeEq as _;
 
 use crate::files::{read_text, trim};
 use crate::{Result, TlsError};
@@ -24,8 +25,7 @@ pub fn digest(bytes: &[u8]) -> Digest {
 
 /// Compares in a time that depends only on the lengths.
 pub fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
-    let difference = a.iter().zip(b).fold(0, |bits, (a, b)| std::hint::black_box(bits | (a ^ b)));
-    a.len() == b.len() && difference == 0
+    a.ct_eq(b).into()
 }
 
 pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {

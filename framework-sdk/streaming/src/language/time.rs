@@ -1,23 +1,26 @@
 //! Parsing and formatting of timestamps, represented as milliseconds since the Unix epoch. Never reads a clock.
 //!
-//! `chrono` provides the calendar. The text is handled here, because its RFC 3339 parser requires seconds and accepts
-//! longer fractions, and its formatter covers fewer years. `jiff` provides time zones and `strftime` patterns.
+//! `jiff` provides the calendar, time zones and `strftime` patterns. RFC 3339 text is handled here, because timestamps
+//! cover more years than its types, and the accepted spellings must not change with the library.
 
 mod format;
 mod spelling;
 mod zone;
 
 use std::fmt::Write as _;
+use std::ops::RangeInclusive;
 
-use chrono::{Datelike, NaiveDate};
+use jiff::SignedDuration;
+use jiff::civil::Date;
 
 pub(crate) use self::format::{TimeParser, format_with_pattern, infer_epoch_format};
 pub(crate) use self::spelling::parse_timestamp;
 pub(crate) use self::zone::Zone;
 
 pub(crate) const DAY_MS: i64 = 86_400_000;
-/// The day number of 1970-01-01, where 0001-01-01 is day 1.
-const EPOCH_DAYS_FROM_CE: i32 = 719_163;
+const EPOCH: Date = Date::constant(1970, 1, 1);
+/// The years that date arithmetic accepts.
+const CALENDAR_YEARS: RangeInclusive<i64> = -262_143..=262_142;
 /// The Gregorian calendar repeats after an era of 400 years.
 const ERA_DAYS: i64 = 146_097;
 
@@ -132,15 +135,20 @@ fn parse_digits(bytes: &[u8], at: usize, digits: usize) -> Option<i64> {
 
 /// Returns the days since 1970 of a date, or `None` if there is no such date.
 pub(crate) fn days_of_civil(year: i64, month: i64, day: i64) -> Option<i64> {
-    let date = NaiveDate::from_ymd_opt(year.try_into().ok()?, month.try_into().ok()?, day.try_into().ok()?)?;
-    Some(i64::from(date.num_days_from_ce() - EPOCH_DAYS_FROM_CE))
+    if !CALENDAR_YEARS.contains(&year) {
+        return None;
+    }
+
+    let year_of_era = year.rem_euclid(400).try_into().ok()?;
+    let date = Date::new(year_of_era, month.try_into().ok()?, day.try_into().ok()?).ok()?;
+    Some(date.duration_since(EPOCH).as_hours() / 24 + year.div_euclid(400) * ERA_DAYS)
 }
 
-/// Returns the year, month and day of a day since 1970. `NaiveDate` covers a thousandth of the range of timestamps, so
+/// Returns the year, month and day of a day since 1970. `Date` covers only a part of the range of timestamps, so
 /// whole eras are counted separately.
 pub(crate) fn civil_of_days(days: i64) -> (i64, i64, i64) {
-    let day_of_era = i32::try_from(days.rem_euclid(ERA_DAYS)).unwrap_or_default();
-    let date = NaiveDate::from_num_days_from_ce_opt(EPOCH_DAYS_FROM_CE + day_of_era).unwrap_or_default();
+    let into_era = SignedDuration::from_hours(days.rem_euclid(ERA_DAYS) * 24);
+    let date = EPOCH.saturating_add(into_era);
     (i64::from(date.year()) + days.div_euclid(ERA_DAYS) * 400, date.month().into(), date.day().into())
 }
 
