@@ -1,5 +1,7 @@
 //! Kafka client helpers shared by source and sink: connecting, and classifying errors as transient or permanent.
 
+mod tunnel;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -9,7 +11,7 @@ use krafka::admin::{
 use krafka::auth::{AuthConfig, TlsConfig};
 use krafka::error::{ErrorCode, KrafkaError};
 use krafka::{Kafka, ProtocolErrorKind};
-use tepui_sdk::transport::install_crypto;
+use tepui_tls::{install_crypto, is_certificate_error};
 
 use crate::language::job::{KafkaCluster, KafkaMechanism, load_password};
 
@@ -38,15 +40,26 @@ impl From<KrafkaError> for KafkaFault {
 /// Connects to the cluster, with the job's name in the client ID.
 pub(crate) async fn connect(cluster: &KafkaCluster, job: &str) -> Result<Kafka, KafkaFault> {
     install_crypto();
-    let builder = Kafka::builder(&cluster.brokers)
-        .client_id(format!("tepui-{job}"))
-        .connect_timeout(CONNECT_TIMEOUT)
-        .request_timeout(REQUEST_TIMEOUT);
-    let builder = match auth_config(cluster).await? {
-        Some(security) => builder.security(security),
-        None => builder,
+    let sasl = load_sasl(cluster).await?;
+    let builder = |security: Option<AuthConfig>| {
+        let builder = Kafka::builder(&cluster.brokers)
+            .client_id(format!("tepui-{job}"))
+            .connect_timeout(CONNECT_TIMEOUT)
+            .request_timeout(REQUEST_TIMEOUT);
+        match security {
+            Some(security) => builder.security(security),
+            None => builder,
+        }
     };
-    builder.connect().await.map_err(|error| {
+
+    // The client's own verifier accepts a subset of what ours does, and saves the hop through the tunnel.
+    let mut connected = builder(add_tls(cluster, sasl.clone())).connect().await;
+    if connected.as_ref().is_err_and(|error| is_certificate_error(error)) {
+        let proxy = Box::pin(tunnel::open(cluster)).await?;
+        connected = builder(sasl).proxy(proxy).connect().await;
+    }
+
+    connected.map_err(|error| {
         // Authentication errors are permanent only here, for a new client. An older one may have a rotated password and
         // is rebuilt.
         let rejected = matches!(error, KrafkaError::Auth { .. }) || error.is_fatal();
@@ -54,12 +67,23 @@ pub(crate) async fn connect(cluster: &KafkaCluster, job: &str) -> Result<Kafka, 
     })
 }
 
-async fn auth_config(cluster: &KafkaCluster) -> Result<Option<AuthConfig>, KafkaFault> {
-    let tls = cluster.tls.then(|| match &cluster.ca_file {
+fn add_tls(cluster: &KafkaCluster, sasl: Option<AuthConfig>) -> Option<AuthConfig> {
+    if !cluster.tls {
+        return sasl;
+    }
+
+    let tls = match &cluster.ca_file {
         Some(path) => TlsConfig::new().with_ca_cert(path.display().to_string()),
         None => TlsConfig::new(),
-    });
-    let Some(login) = &cluster.login else { return Ok(tls.map(AuthConfig::ssl)) };
+    };
+    Some(match sasl {
+        Some(sasl) => sasl.with_tls(tls),
+        None => AuthConfig::ssl(tls),
+    })
+}
+
+async fn load_sasl(cluster: &KafkaCluster) -> Result<Option<AuthConfig>, KafkaFault> {
+    let Some(login) = &cluster.login else { return Ok(None) };
     let password = load_password(&login.password_file)
         .await
         .map_err(|error| KafkaFault { message: error.to_string(), transient: false })?;
@@ -69,10 +93,7 @@ async fn auth_config(cluster: &KafkaCluster) -> Result<Option<AuthConfig>, Kafka
         KafkaMechanism::ScramSha256 => AuthConfig::sasl_scram_sha256(&login.user, password),
         KafkaMechanism::ScramSha512 => AuthConfig::sasl_scram_sha512(&login.user, password),
     };
-    Ok(Some(match tls {
-        Some(tls) => sasl.with_tls(tls),
-        None => sasl,
-    }))
+    Ok(Some(sasl))
 }
 
 /// Broker error codes that need an operator's action, each with that action.

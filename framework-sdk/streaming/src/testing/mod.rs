@@ -7,6 +7,8 @@
 mod kafka;
 mod minio;
 mod postgres;
+#[cfg(test)]
+pub(crate) mod tls_front;
 
 use std::path::Path;
 

@@ -4,6 +4,7 @@
 //! which objects are part of the state.
 
 mod config;
+mod connector;
 mod error;
 mod listing;
 mod object_reader;

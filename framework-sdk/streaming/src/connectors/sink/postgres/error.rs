@@ -3,11 +3,11 @@
 use std::error::Error as _;
 use std::io;
 
+use tepui_tls::find_tls_error;
 use tokio_postgres::Error;
 use tokio_postgres::error::DbError;
 
 use super::sql;
-use super::tls::find_tls_error;
 use crate::connectors::sink::PublishError;
 
 const CONNECTION_REMEDY: &str = "check the user, database, password and `sslmode`";

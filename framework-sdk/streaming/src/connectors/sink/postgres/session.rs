@@ -5,13 +5,14 @@
 
 use std::time::Duration;
 
+use tepui_tls::find_tls_error;
 use tokio::task::JoinSet;
 use tokio_postgres::config::Host;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config, Error, SimpleQueryMessage, SimpleQueryRow};
 
 use super::sql::{self, Statements};
-use super::tls::{TlsConnector, find_tls_error};
+use super::tls::TlsConnector;
 use crate::connectors::sink::PublishError;
 use crate::language::job::{PostgresTable, SslMode, load_password, sink_password_key};
 

@@ -14,7 +14,7 @@ pub struct KafkaCluster {
     /// Comma-separated list of `host:port`.
     pub brokers: String,
     pub tls: bool,
-    /// PEM file with the CA certificates to trust. Defaults to the public web CAs.
+    /// PEM file with the CA certificates to trust. Defaults to the host's and the public web CAs.
     pub ca_file: Option<PathBuf>,
     pub login: Option<KafkaLogin>,
 }

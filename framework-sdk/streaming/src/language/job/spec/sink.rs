@@ -92,7 +92,7 @@ pub struct PostgresTable {
     /// Whether `ssl_mode` requires TLS.
     pub tls: bool,
     pub ssl_mode: SslMode,
-    /// PEM file with the CA certificates to trust. Defaults to the public web CAs.
+    /// PEM file with the CA certificates to trust. Defaults to the host's and the public web CAs.
     pub ca_file: Option<PathBuf>,
     /// The table name, optionally preceded by the schema.
     pub table: Vec<String>,

@@ -9,20 +9,18 @@ mod tests;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
-use object_store::client::{HttpClient, HttpConnector, ReqwestConnector};
-use object_store::{Certificate, ClientOptions, RetryConfig};
+use object_store::client::{HttpClient, HttpConnector};
+use object_store::{ClientOptions, RetryConfig};
 use regex::Regex;
 use reqwest::Url;
-use tepui_sdk::transport::install_crypto;
+use tepui_tls::TrustRoots;
 
+use super::connector::S3Connector;
 use super::root_cause;
 use crate::language::job::{BucketConfig, BucketUse};
 
-/// Timeout of one request, including the transfer of its object.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// The host names of Amazon S3. Other names under `amazonaws.com` can belong to any customer.
 const AMAZON_S3_HOSTS: &str = concat!(
     r"^(s3(-fips)?(\.dualstack)?|bucket\.vpce-[a-z0-9-]+\.s3)",
@@ -81,17 +79,21 @@ pub(super) enum ConfigError {
 
 impl BucketConfig {
     pub(super) fn build_client(&self, environment: &Environment) -> Result<S3Client, ConfigError> {
-        install_crypto();
         let builder = self.resolve(environment)?;
         #[cfg(test)]
         tests::assert_loopback_only(&builder);
 
         let region = builder.get_config_value(&Key::Region).unwrap_or_default();
         let endpoint = builder.get_config_value(&Key::Endpoint).unwrap_or_else(|| amazon_endpoint(&region));
-        let options = self.resolve_options(environment, endpoint.starts_with("http:"))?;
+        let is_plain = endpoint.starts_with("http:");
+
+        let options = ClientOptions::new().with_allow_http(is_plain);
+        let connector = S3Connector(self.load_roots(environment, is_plain)?);
+        let http = connector.connect(&options).map_err(ConfigError::Client)?;
+        let builder = builder.with_client_options(options).with_http_connector(connector);
         Ok(S3Client {
             store: builder.build().map_err(ConfigError::Client)?,
-            http: ReqwestConnector::default().connect(&options).map_err(ConfigError::Client)?,
+            http,
             bucket_url: format!("{}/{}", endpoint.trim_end_matches('/'), self.bucket),
             region,
         })
@@ -116,11 +118,9 @@ impl BucketConfig {
         let region =
             self.region.as_ref().or(environment.get("AWS_REGION")).or(environment.get("AWS_DEFAULT_REGION"));
         let region = region.map_or("us-east-1", String::as_str);
-        let is_plain = endpoint.as_ref().is_some_and(|url| url.scheme() == "http");
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(&self.bucket)
             .with_region(region)
-            .with_client_options(self.resolve_options(environment, is_plain)?)
             .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() });
         if let Some(url) = &endpoint {
             builder = builder.with_endpoint(url.as_str());
@@ -139,24 +139,18 @@ impl BucketConfig {
         configure_role(builder, environment, self.used_as)
     }
 
-    fn resolve_options(
-        &self,
-        environment: &Environment,
-        is_plain: bool,
-    ) -> Result<ClientOptions, ConfigError> {
-        let options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT).with_allow_http(is_plain);
+    fn load_roots(&self, environment: &Environment, is_plain: bool) -> Result<TrustRoots, ConfigError> {
         let (origin, path) = match (&self.ca_file, environment.get("AWS_CA_BUNDLE")) {
             (Some(path), _) => (self.used_as.ca_key(), path.as_path()),
             (None, Some(path)) => ("AWS_CA_BUNDLE", Path::new(path)),
-            // Plain HTTP must work on a host without CA certificates.
-            (None, None) => return Ok(options.with_no_system_certificates(is_plain)),
+            (None, None) if is_plain => return Ok(TrustRoots::none()),
+            (None, None) => return Ok(TrustRoots::host()),
         };
-        let failed = |error| ConfigError::Read { origin, path: path.to_owned(), error };
-        let trusted = Certificate::from_pem_bundle(&std::fs::read(path).map_err(failed)?)
-            .map_err(|error| failed(io::Error::other(root_cause(&error))))?;
-        Ok(trusted
-            .into_iter()
-            .fold(options.with_no_system_certificates(true), ClientOptions::with_root_certificate))
+        TrustRoots::read_file(path).map_err(|error| ConfigError::Read {
+            origin,
+            path: path.to_owned(),
+            error,
+        })
     }
 
     fn find_keys(&self, environment: &Environment) -> Result<Option<AccessKeys>, ConfigError> {

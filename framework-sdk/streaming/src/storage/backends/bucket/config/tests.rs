@@ -1,4 +1,4 @@
-//! Tests of S3 settings. Only one test builds a client, for a mock on loopback; the others compare strings.
+//! Tests of S3 settings. Clients are built only for mocks on loopback; the other tests compare strings.
 
 use std::sync::{Arc, Mutex};
 
@@ -6,6 +6,7 @@ use axum::extract::Request;
 use object_store::ObjectStoreExt as _;
 
 use super::*;
+use crate::testing::tls_front::{CASES, TlsFront, certificate_path};
 
 /// Runs before any unit test of this crate gets a client, and panics if that client could leave the host.
 pub(super) fn assert_loopback_only(builder: &AmazonS3Builder) {
@@ -107,4 +108,25 @@ async fn the_instance_role_reaches_another_endpoint_only_on_request() {
     }
     build(Some(true), "").unwrap().store.put(&"k".into(), "v".into()).await.unwrap();
     assert_eq!(*tokens.lock().unwrap(), ["t"]);
+}
+
+#[tokio::test]
+async fn an_endpoint_must_be_trusted_and_named_by_its_certificate() {
+    let mock = axum::Router::new().fallback(|_body: String| std::future::ready([("etag", "1")]));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let mut server = tokio::task::JoinSet::new();
+    server.spawn(axum::serve(listener, mock).into_future());
+
+    for (presented, trusted, is_accepted) in CASES {
+        let front = TlsFront::start(presented, address).await;
+        let variables = format!("ENDPOINT_URL=https://{} ACCESS_KEY_ID=i SECRET_ACCESS_KEY=s", front.address);
+        let ca_file = trusted.map(certificate_path);
+        let config = BucketConfig { bucket: "b".to_owned(), ca_file, ..BucketConfig::default() };
+        let client = config.build_client(&parse_environment(&variables)).unwrap();
+
+        let error = client.store.put(&"k".into(), "v".into()).await.err();
+        assert_eq!(error.is_none(), is_accepted, "{presented}, {trusted:?}: {error:?}");
+        assert!(error.is_none_or(|error| tepui_tls::is_certificate_error(&error)));
+    }
 }

@@ -1,0 +1,254 @@
+//! TLS tunnel to Kafka brokers whose certificates only the shared verifier accepts.
+//!
+//! `krafka` takes no verifier and no connector, but it does take a proxy:
+//!
+//! ```text
+//! client ──SOCKS5 on loopback──► tunnel, in the same process ──TLS──► broker
+//! ```
+//!
+//! A random password keeps other processes out. A tunnel runs until the process exits: if it released its port while a
+//! client exists, another process could bind the port and receive the client's credentials.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use krafka::ProxyConfig;
+use tepui_std_ext::sync::lock;
+use tepui_tls::{MaybeTls, TrustRoots, constant_time_eq, is_certificate_error, random_token};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::{CONNECT_TIMEOUT, KafkaFault};
+use crate::language::job::KafkaCluster;
+
+const MAX_CONNECTIONS: usize = 4096;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+// Messages and address types of RFC 1928 and RFC 1929.
+const USE_PASSWORD: [u8; 2] = [5, 2];
+const PASSWORD_ACCEPTED: [u8; 2] = [1, 0];
+const CONNECTED: [u8; 10] = [5, 0, 0, IPV4, 0, 0, 0, 0, 0, 0];
+const UNREACHABLE: [u8; 10] = [5, 4, 0, IPV4, 0, 0, 0, 0, 0, 0];
+const IPV4: u8 = 1;
+const DOMAIN_NAME: u8 = 3;
+const IPV6: u8 = 4;
+
+/// The tunnels of this process, by `ca_file`.
+static TUNNELS: Mutex<BTreeMap<Option<PathBuf>, ProxyConfig>> = Mutex::new(BTreeMap::new());
+
+/// Returns the proxy through which a client without TLS reaches the cluster over TLS.
+pub(super) async fn open(cluster: &KafkaCluster) -> Result<ProxyConfig, KafkaFault> {
+    verify_any_broker(cluster).await?;
+
+    let mut tunnels = lock(&TUNNELS);
+    if let Some(proxy) = tunnels.get(&cluster.ca_file) {
+        return Ok(proxy.clone());
+    }
+
+    let tunnel = Tunnel { ca_file: cluster.ca_file.clone(), password: random_token() };
+    let proxy = tunnel.start().map_err(|error| KafkaFault {
+        message: format!("failed to start the TLS tunnel: {error}"),
+        transient: true,
+    })?;
+    tunnels.insert(cluster.ca_file.clone(), proxy.clone());
+    Ok(proxy)
+}
+
+/// Reports a rejected certificate as a permanent fault. Through the tunnel, it would look like a network error.
+async fn verify_any_broker(cluster: &KafkaCluster) -> Result<(), KafkaFault> {
+    const REMEDY: &str = "set `ca_file` to the brokers' CA or certificates, and use hosts that they name";
+    let mut outcome = Ok(());
+    for address in cluster.brokers.split(',').map(str::trim) {
+        // The client reports malformed addresses and network errors itself.
+        let Some((host, port)) = address.rsplit_once(':') else { continue };
+        let Ok(port) = port.parse() else { continue };
+
+        match connect_to_broker(cluster.ca_file.clone(), host.trim_matches(['[', ']']), port).await {
+            Ok(_) => return Ok(()),
+            Err(error) if is_certificate_error(&error) => {
+                let message = format!("TLS handshake failed with {address}: {error}; {REMEDY}");
+                outcome = Err(KafkaFault { message, transient: false });
+            }
+            Err(_) => {}
+        }
+    }
+    outcome
+}
+
+async fn connect_to_broker(ca_file: Option<PathBuf>, host: &str, port: u16) -> io::Result<MaybeTls> {
+    // Read for each connection, because the tunnel outlives a renewal of the certificates.
+    let load = move || match ca_file {
+        Some(path) => TrustRoots::read_file(&path),
+        None => Ok(TrustRoots::host_and_bundled()),
+    };
+    let roots = tokio::task::spawn_blocking(load).await??;
+
+    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await??;
+    stream.set_nodelay(true)?;
+    roots.connect(stream, host).await
+}
+
+struct Tunnel {
+    ca_file: Option<PathBuf>,
+    password: String,
+}
+
+impl Tunnel {
+    /// Serves on a thread of its own, because the caller's runtime may end before other clients do.
+    fn start(self) -> io::Result<ProxyConfig> {
+        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        listener.set_nonblocking(true)?;
+        let proxy =
+            ProxyConfig::with_credentials(listener.local_addr()?.to_string(), "tepui", &self.password);
+
+        let (started, wait_for_start) = std::sync::mpsc::channel();
+        let thread = std::thread::Builder::new().name("kafka-tunnel".to_owned()).spawn(move || {
+            tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+                let listener = TcpListener::from_std(listener)?;
+                let _caller_gone = started.send(());
+                Arc::new(self).serve(listener).await;
+                io::Result::Ok(())
+            })
+        })?;
+
+        if wait_for_start.recv().is_err() {
+            let error = thread.join().ok().and_then(Result::err);
+            return Err(error.unwrap_or_else(|| io::Error::other("its thread panicked")));
+        }
+        Ok(proxy)
+    }
+
+    async fn serve(self: Arc<Self>, listener: TcpListener) {
+        let mut connections = JoinSet::new();
+        loop {
+            let Ok((client, _)) = listener.accept().await else {
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            };
+
+            while connections.try_join_next().is_some() {}
+            if connections.len() < MAX_CONNECTIONS {
+                connections.spawn(Arc::clone(&self).relay(client));
+            }
+        }
+    }
+
+    async fn relay(self: Arc<Self>, mut client: TcpStream) -> io::Result<()> {
+        client.set_nodelay(true)?;
+        let (host, port) = timeout(CONNECT_TIMEOUT, self.read_destination(&mut client)).await??;
+
+        let broker = match connect_to_broker(self.ca_file.clone(), &host, port).await {
+            Ok(broker) => broker,
+            Err(error) => {
+                tracing::warn!(?host, port, %error, "failed to connect to a Kafka broker");
+                return client.write_all(&UNREACHABLE).await;
+            }
+        };
+        client.write_all(&CONNECTED).await?;
+
+        // Either side ends the connection. Waiting for both would keep it forever if the broker has lost power.
+        let (mut from_client, mut to_client) = client.split();
+        let (mut from_broker, mut to_broker) = tokio::io::split(broker);
+        tokio::select! {
+            sent = tokio::io::copy(&mut from_client, &mut to_broker) => sent.map(drop),
+            received = tokio::io::copy(&mut from_broker, &mut to_client) => received.map(drop),
+        }
+    }
+
+    /// Authenticates a client, and returns the host and port that it asks for.
+    async fn read_destination(&self, client: &mut TcpStream) -> io::Result<(String, u16)> {
+        let _version = client.read_u8().await?;
+        let _methods = read_field(client).await?;
+        client.write_all(&USE_PASSWORD).await?;
+
+        let _version = client.read_u8().await?;
+        let _user = read_field(client).await?;
+        if !constant_time_eq(&read_field(client).await?, self.password.as_bytes()) {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        client.write_all(&PASSWORD_ACCEPTED).await?;
+
+        let [_version, _command, _reserved, address_type] = client.read_u32().await?.to_be_bytes();
+        let host = match address_type {
+            IPV4 => Ipv4Addr::from(client.read_u32().await?).to_string(),
+            IPV6 => Ipv6Addr::from(client.read_u128().await?).to_string(),
+            DOMAIN_NAME => String::from_utf8(read_field(client).await?).map_err(io::Error::other)?,
+            _ => return Err(io::ErrorKind::InvalidData.into()),
+        };
+        Ok((host, client.read_u16().await?))
+    }
+}
+
+/// Reads a length byte, and then that many bytes.
+async fn read_field(client: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let mut field = vec![0; client.read_u8().await?.into()];
+    client.read_exact(&mut field).await?;
+    Ok(field)
+}
+
+#[cfg(test)]
+mod tests {
+    use krafka::testing::FakeBroker;
+
+    use super::*;
+    use crate::connectors::kafka::{connect, describe_topic};
+    use crate::language::job::{KafkaLogin, KafkaMechanism};
+    use crate::testing::tls_front::{CASES, TlsFront, certificate_path};
+
+    #[tokio::test]
+    async fn a_broker_must_be_trusted_and_named_by_its_certificate() {
+        let password = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&password, "secret").unwrap();
+        let login = KafkaLogin {
+            mechanism: KafkaMechanism::Plain,
+            user: "user".to_owned(),
+            password_file: password.path().into(),
+        };
+
+        for (presented, trusted, is_accepted) in CASES {
+            let broker = FakeBroker::start_cluster(1).await.unwrap();
+            broker.create_topic("events", 2);
+            broker.require_sasl_plain("user", "secret");
+            let front = TlsFront::start(presented, broker.bootstrap_servers().parse().unwrap()).await;
+            broker.with_state(|state| state.brokers[0].port = front.address.port().into());
+
+            let cluster = KafkaCluster {
+                brokers: front.address.to_string(),
+                tls: true,
+                ca_file: trusted.map(certificate_path),
+                login: Some(login.clone()),
+            };
+            match connect(&cluster, "test").await {
+                Ok(kafka) => {
+                    assert!(is_accepted, "{presented}, {trusted:?}");
+                    assert_eq!(describe_topic(&kafka.admin(), "events").await.unwrap().partitions.len(), 2);
+                }
+                Err(fault) => {
+                    assert!(!is_accepted, "{presented}, {trusted:?}: {fault}");
+                    assert!(!fault.transient && fault.message.contains("`ca_file`"), "{fault}");
+                }
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_client_with_the_password_can_name_a_destination() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for (password, expected) in [("p", Some(("broker".to_owned(), 9092))), ("other", None)] {
+            let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            let messages: [&[u8]; 3] =
+                [b"\x05\x01\x02", b"\x01\x01u\x01p", b"\x05\x01\x00\x03\x06broker\x23\x84"];
+            client.write_all(&messages.concat()).await.unwrap();
+
+            let (mut accepted, _) = listener.accept().await.unwrap();
+            let tunnel = Tunnel { ca_file: None, password: password.to_owned() };
+            assert_eq!(tunnel.read_destination(&mut accepted).await.ok(), expected);
+        }
+    }
+}
