@@ -12,12 +12,14 @@ pub(crate) fn advertised_ip(config: &Config) -> IpAddr {
     if !config.ip.is_unspecified() {
         return config.ip;
     }
+
     let route = |from: IpAddr| {
         let socket = UdpSocket::bind((from, 0))?;
         // Sends nothing; it only selects a route.
         socket.connect(config.masters.first().map_or("", String::as_str))?;
         socket.local_addr()
     };
+
     let found = match route(Ipv4Addr::UNSPECIFIED.into()) {
         Err(_) if config.ip.is_ipv6() => route(config.ip),
         found => found,
@@ -32,6 +34,7 @@ pub(crate) fn check_masters(masters: &[String], stored: &[String]) -> Result<(),
     if stored.is_empty() && !masters.is_empty() && mistakes.len() == masters.len() {
         return Err(Error::Config(mistakes.swap_remove(0)));
     }
+
     for mistake in mistakes {
         tracing::warn!("{mistake}");
     }

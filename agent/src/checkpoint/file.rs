@@ -58,12 +58,15 @@ impl JournalFile {
         };
         let (state, valid_bytes) =
             if bytes.is_empty() { (State::default(), 0) } else { replay(path, &bytes)? };
-        let written =
-            write_compacted(path, &state).or_else(|error| match is_disk_full(&error) && valid_bytes > 0 {
-                true => open_uncompacted(path, valid_bytes as u64),
-                false => Err(error),
-            });
+
+        let written = match write_compacted(path, &state) {
+            Err(error) if is_disk_full(&error) && valid_bytes > 0 => {
+                open_uncompacted(path, valid_bytes as u64)
+            }
+            written => written,
+        };
         let (file, size) = written.map_err(Error::file("write", path))?;
+
         let mut journal = Self {
             path: path.to_owned(),
             file,
@@ -93,21 +96,26 @@ impl JournalFile {
         if self.needs_rewrite {
             self.rewrite()?;
         }
+
         let frame = encode_frame(records);
         if let Err(error) = self.file.write_all(&frame).and_then(|()| self.file.sync_data()) {
+            // A partial batch must go before the next one is appended, or replay would take it for corruption.
             self.needs_rewrite = !is_disk_full(&error) || truncate(&mut self.file, self.bytes).is_err();
             return Err(error);
         }
+
         for record in records {
             self.state.apply(record);
         }
         self.bytes += frame.len() as u64;
+
         let is_due = self.bytes > COMPACTION_THRESHOLD_BYTES && self.bytes > 4 * self.compacted_bytes;
         if is_due && let Err(error) = self.rewrite() {
             // On a full disk, retry once the journal has grown by a third.
             self.compacted_bytes = self.bytes / 3;
             self.needs_rewrite = !is_disk_full(&error);
         }
+
         self.reserve();
         Ok(())
     }
@@ -125,6 +133,7 @@ impl JournalFile {
         if self.bytes + RESERVE_BYTES / 2 <= self.reserved {
             return;
         }
+
         let length = self.bytes + RESERVE_BYTES;
         // If the disk is full or the file system lacks `fallocate`, a later append reports the error.
         if fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, length).is_ok() {
@@ -176,6 +185,7 @@ fn encode_frame(records: &[Record]) -> Vec<u8> {
         payload.extend_from_slice(&length.to_le_bytes());
         payload.extend_from_slice(&bytes);
     }
+
     let length = u32::try_from(payload.len()).expect("a batch is smaller than 4 GiB");
     let mut frame = Vec::with_capacity(payload.len() + FRAME_HEADER_BYTES);
     frame.extend_from_slice(&length.to_le_bytes());
@@ -191,6 +201,7 @@ fn replay(path: &Path, bytes: &[u8]) -> Result<(State, usize), Error> {
         offset: offset as u64,
         reason,
     };
+
     if bytes.len() < HEADER_BYTES || !bytes.starts_with(MAGIC) {
         return Err(corrupt(0, "not an agent journal".to_owned()));
     }
@@ -198,6 +209,7 @@ fn replay(path: &Path, bytes: &[u8]) -> Result<(State, usize), Error> {
     if format != FORMAT_VERSION {
         return Err(Error::UnknownFormat { path: path.to_owned(), found: format, supported: FORMAT_VERSION });
     }
+
     let mut state = State::default();
     let mut at = HEADER_BYTES;
     while at < bytes.len() {
@@ -209,6 +221,7 @@ fn replay(path: &Path, bytes: &[u8]) -> Result<(State, usize), Error> {
             tracing::warn!(path = %path.display(), offset = at, lost, "truncated a torn tail of the journal");
             return Ok((state, at));
         };
+
         let mut position = 0;
         while position < payload.len() {
             let record = read_u32(payload, position)
@@ -224,6 +237,7 @@ fn replay(path: &Path, bytes: &[u8]) -> Result<(State, usize), Error> {
         }
         at += FRAME_HEADER_BYTES + payload.len();
     }
+
     Ok((state, at))
 }
 
@@ -235,9 +249,11 @@ fn is_torn(bytes: &[u8], at: usize) -> bool {
     {
         return false;
     }
+
     // The checksum does not cover the batch's length, so follow the lengths of its records instead. The header is
     // corrupt if they lead to a complete batch or to the next one.
-    let (mut position, mut checksum) = (start, 0);
+    let mut position = start;
+    let mut checksum = 0;
     while let Some(record) =
         read_u32(bytes, position).and_then(|length| bytes.get(position..position + 4 + length as usize))
     {

@@ -63,12 +63,14 @@ fn write(
             last = id;
             batch.extend(more);
         }
+
         fail_point::hit("checkpoint-due");
         while let Err(error) = file.append(&batch) {
             if records.is_closed() {
                 // The agent is stopping. Unconfirmed records have had no effect and can be dropped.
                 return;
             }
+
             if health.journal_fault.swap(Some(Arc::new(describe_error(file.path(), &error)))).is_none() {
                 let path = file.path().display();
                 tracing::error!(%path, %error, "the agent is stalled until the journal can be written");
@@ -78,6 +80,7 @@ fn write(
         if health.journal_fault.load().is_some() {
             health.journal_fault.store(None);
         }
+
         fail_point::hit("checkpoint-written");
         durable.send_replace(last);
     }

@@ -68,6 +68,7 @@ impl Checker {
                 _ => self.connect(kind).await,
             }
         };
+
         let Some(timeout_ms) = timeout_ms else { return check.await };
         let result = tokio::time::timeout(Duration::from_millis(timeout_ms), check).await;
         result
@@ -91,8 +92,11 @@ impl Checker {
     /// Runs an HTTP or TCP probe in a container's network namespace. It gets its own runtime, because a socket belongs
     /// to the namespace of the thread that opens it. Dropping the future stops the probe.
     async fn connect_inside(&self, kind: &CheckKind, dir: &Path) -> io::Result<CheckResult> {
-        let (checker, kind, cancel) = (self.clone(), kind.clone(), CancellationToken::new());
+        let checker = self.clone();
+        let kind = kind.clone();
+        let cancel = CancellationToken::new();
         let _guard = cancel.clone().drop_guard();
+
         let probe = move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let result = runtime.block_on(cancel.run_until_cancelled(checker.connect(&kind)));
@@ -136,12 +140,14 @@ pub(super) async fn run_command(
     let environment =
         variables.map(|variable| (variable.name().to_owned(), variable.value().to_owned())).collect();
     let request = serde_json::to_vec(&EnterRequest { program, name, arguments, environment })?;
+
     enter.arg("enter").arg(dir).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut child = enter.process_group(0).kill_on_drop(true).spawn()?;
     let mut group = ProcessGroup(child.id().map(|pid| Pid::from_raw(pid.cast_signed())));
     if let Some(mut input) = child.stdin.take() {
         input.write_all(&request).await?;
     }
+
     // Kill its background processes too. Do so before reaping it: until then its PID, and so its process group ID,
     // cannot be reused.
     if let Some(pid) = group.0
@@ -150,6 +156,7 @@ pub(super) async fn run_command(
         pidfd.exited().await;
         let _gone = killpg(pid, Signal::SIGKILL);
     }
+
     let status = child.wait().await?;
     group.0 = None;
     Ok(status)

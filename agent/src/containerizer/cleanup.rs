@@ -44,6 +44,7 @@ pub(super) fn abort_launch(dir: &Path, container_id: &str, reason: &str) -> Exit
             Ok(None) | Err(_) => break None,
         }
     };
+
     // A shim that gets the lock later finds the exit record and starts nothing.
     let exit = finalize(dir, container_id, reason);
     drop(lock);
@@ -62,6 +63,7 @@ pub(super) fn finalize_nested(dir: &Path) {
                 Ok(None) | Err(_) => break None,
             }
         };
+
         let Ok(spec) = records::read_spec(&child) else { continue };
         finalize(&child, &spec.container_id, "the parent container has terminated");
         drop(lock);
@@ -72,9 +74,11 @@ fn ensure_exit_record(dir: &Path, container_id: &str, reason: &str) -> io::Resul
     if let Some(record) = records::read_exit(dir)? {
         return Ok(record);
     }
+
     let started = records::read_started(dir)?;
     kill_leftovers(dir, container_id, started);
     touch_sandbox(dir);
+
     let record = ExitRecord::Unobserved { message: reason.to_owned() };
     records::write_exit(dir, &record)?;
     Ok(record)
@@ -95,6 +99,7 @@ pub(super) fn kill_leftovers(dir: &Path, container_id: &str, started: Option<Sta
     if let Ok(spec) = records::read_spec(dir) {
         kill_cgroup(&spec);
     }
+
     loop {
         let remaining = processes::leftovers(container_id, started);
         if remaining.is_empty() {
@@ -105,6 +110,7 @@ pub(super) fn kill_leftovers(dir: &Path, container_id: &str, started: Option<Sta
             tracing::warn!(container_id, ?remaining, "failed to kill all processes of a container");
             return;
         }
+
         for pid in remaining {
             processes::signal(pid, Signal::SIGKILL);
         }

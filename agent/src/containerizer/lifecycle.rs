@@ -107,6 +107,7 @@ impl Containerizer {
     ) -> Result<Self, Error> {
         let (zygote, work) = Zygote::new(&settings, stop.clone());
         tracker.spawn(work);
+
         let shared = Shared {
             zygote,
             isolators: isolators::create_all(isolation, cgroups, &settings.security)?,
@@ -124,6 +125,7 @@ impl Containerizer {
             networks,
             checker: checks::Checker::new()?,
         };
+
         let shared = Arc::new(shared);
         shared.tracker.spawn(shared.clone().expire_pooled());
         shared.start_monitors(isolation);
@@ -132,7 +134,8 @@ impl Containerizer {
 
     /// Launches a command or an executor and reports the outcome to the event loop.
     pub(crate) fn launch(&self, request: impl Into<LaunchRequest>) {
-        let (shared, request) = (self.shared.clone(), request.into());
+        let shared = self.shared.clone();
+        let request = request.into();
         // Register the token now, because the launch may be cancelled before the spawned task runs.
         let cancel = CancellationToken::new();
         shared.launching().insert(request.container_id.clone(), cancel.clone());
@@ -159,12 +162,13 @@ impl Containerizer {
     /// Changes the resource limits of an executor's container.
     pub(crate) fn resize(&self, executor: &ExecutorKey, limits: &ResourceLimits) {
         let owner = ContainerOwner::Executor(executor.clone());
-        let Some(running) = self.shared.running().get_mut(&owner).map(|running| {
+        let running = {
+            let mut containers = self.shared.running();
+            let Some(running) = containers.get_mut(&owner) else { return };
             running.disk_bytes = limits.disk_bytes;
             running.clone()
-        }) else {
-            return;
         };
+
         let Some(container_id) = running.dir.file_name().and_then(|name| name.to_str()) else { return };
         for isolator in &self.shared.isolators {
             if let Err(error) = isolator.resize(container_id, limits) {
@@ -177,6 +181,7 @@ impl Containerizer {
     pub(crate) fn run_check(&self, check: Probe) {
         let running = self.shared.running().get(&ContainerOwner::Task(check.task.clone())).cloned();
         let Some(running) = running.filter(RunningContainer::claim_for_access) else { return };
+
         let shared = self.shared.clone();
         self.shared.tracker.spawn(async move {
             let enter = || launcher::helper_command(&shared.settings, &check.container_id);
@@ -188,6 +193,7 @@ impl Containerizer {
             if let CheckResult::Failed { message } = &result {
                 tracing::debug!(task = %check.task, message, "task check produced no result");
             }
+
             let Probe { task, container_id, kind: key, .. } = check;
             shared.handle.send_input(Input::Probed { task, container_id, kind: key, result }).await;
         });
@@ -210,11 +216,13 @@ impl Containerizer {
                 tracing::warn!(role = name.role, id = name.id, %error, "failed to destroy a volume");
             }
         }
+
         for name in create {
             if let Err(error) = volumes::create(layout, name) {
                 tracing::warn!(role = name.role, id = name.id, %error, "failed to create a volume");
             }
         }
+
         if !destroy.is_empty() {
             let layout = layout.clone();
             self.shared.tracker.spawn_blocking(move || volumes::empty_trash(&layout));
@@ -229,6 +237,7 @@ impl Containerizer {
             let layout = shared.settings.layout.clone();
             let runs = layout.runs(&agent_id, &executor.framework_id, &executor.executor_id);
             let sandbox = runs.join(&container_id);
+
             let work = move || volumes::expose(&layout, &requested, &in_use, &sandbox);
             let Some(exposed) = shared.run_blocking(work).await else { return };
             let failure = exposed.err().map(|error| format!("failed to link the task's volumes: {error}"));
@@ -255,6 +264,7 @@ impl Shared {
                     return;
                 }
             }
+
             let _permit = shared.removal_permits.acquire().await;
             let this = shared.clone();
             shared
@@ -279,9 +289,12 @@ impl Shared {
         while keep_running {
             keep_running =
                 self.stop.run_until_cancelled(tokio::time::sleep(warm_pool::POOL_TTL / 2)).await.is_some();
+
             let deadline = Instant::now() + if keep_running { Duration::ZERO } else { warm_pool::POOL_TTL };
             let expired = self.warm_pool().expire(deadline);
-            expired.into_iter().for_each(|container_id| self.remove(container_id));
+            for container_id in expired {
+                self.remove(container_id);
+            }
         }
     }
 
@@ -300,14 +313,17 @@ impl Shared {
 
     fn track(&self, owner: &ContainerOwner, container_id: &str, started: StartRecord) {
         let dir = self.settings.layout.container(container_id);
-        let (exited, tracker) = (self.stop.child_token(), self.tracker.clone());
+        let exited = self.stop.child_token();
+        let tracker = self.tracker.clone();
         self.running().insert(owner.clone(), RunningContainer::new(dir, started, exited, tracker));
     }
 
     async fn run(self: Arc<Self>, request: LaunchRequest, cancel: CancellationToken) {
-        let (owner, container_id) = (request.owner.clone(), request.container_id.clone());
+        let owner = request.owner.clone();
+        let container_id = request.container_id.clone();
         let user = request.user().to_owned();
         let key = PoolKey { framework_id: request.framework_id.clone(), user, limits: request.limits };
+
         let started = self.start_container(request, &key, cancel).await;
         self.launching().remove(&container_id);
         let shim = match started {
@@ -321,9 +337,11 @@ impl Shared {
                 return;
             }
         };
+
         let started = shim.started;
         self.track(&owner, &container_id, started);
         self.handle.send_input(owner.clone().launched(started.pid.cast_unsigned())).await;
+
         let exited = tokio::select! {
             biased;
             () = self.stop.cancelled() => return,
@@ -349,6 +367,7 @@ impl Shared {
 
     async fn watch_adopted(self: Arc<Self>, adopted: AdoptedContainer) {
         let dir = self.settings.layout.container(&adopted.container_id);
+
         // Many long-running containers may be adopted after an upgrade, so wait on a pidfd before polling the lock.
         if let Ok(pidfd) = PidFd::open(adopted.started.pid)
             && processes::is_alive(adopted.started)
@@ -358,6 +377,7 @@ impl Shared {
                 () = self.stop.cancelled() => return,
             }
         }
+
         loop {
             tokio::select! {
                 () = tokio::time::sleep(cleanup::POLL_INTERVAL) => {}
@@ -374,6 +394,7 @@ impl Shared {
                 }
             }
         }
+
         self.finalize(adopted.owner, adopted.container_id, NO_EXIT_RECORD.to_owned()).await;
     }
 
@@ -383,10 +404,12 @@ impl Shared {
         let Some(exit) = self.run_blocking(move || cleanup::finalize(&dir, &id, &reason)).await else {
             return;
         };
+
         // Checks would fail during the release.
         if let Some(running) = self.running().get(&owner) {
             running.exited.cancel();
         }
+
         // Release first, because the terminal update lets the master offer the host ports again.
         self.networks.release(&container_id).await;
         self.report_exit(owner, exit).await;

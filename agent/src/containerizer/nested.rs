@@ -113,8 +113,16 @@ impl NestedContainers {
             frameworks_home: None,
             enforces_disk_quota: false,
         };
-        let (launching, sessions) = (Mutex::default(), Mutex::default());
-        Arc::new(Self { settings, cgroups, fetcher, images, tracker, stop, launching, sessions })
+        Arc::new(Self {
+            settings,
+            cgroups,
+            fetcher,
+            images,
+            tracker,
+            stop,
+            launching: Mutex::default(),
+            sessions: Mutex::default(),
+        })
     }
 
     /// Launches a nested container. Returns `false` if one with this ID already exists.
@@ -128,7 +136,9 @@ impl NestedContainers {
             let streams = StdioMode::for_task(request.container.as_ref());
             let Some((claim, spec)) = this.prepare(&request, streams).await? else { return Ok(false) };
             let mut child = this.start(&request, &spec, &claim).await?;
-            let (monitor, id) = (this.clone(), request.id.clone());
+
+            let monitor = this.clone();
+            let id = request.id.clone();
             this.tracker.spawn(async move {
                 tokio::select! { _exited = child.wait() => {}, () = monitor.stop.cancelled() => return }
                 // Deletes its changes to its image, even if no client ever waits for it.
@@ -136,6 +146,7 @@ impl NestedContainers {
             });
             Ok(true)
         });
+
         started.await.unwrap_or(Err(NestedError::AgentStopping))
     }
 
@@ -156,6 +167,7 @@ impl NestedContainers {
             let streams =
                 terminal.as_ref().map_or(StdioMode::Pipes, |(_, path)| StdioMode::Terminal(path.clone()));
             let Some((claim, spec)) = this.prepare(&request, Some(streams)).await? else { return Ok(None) };
+
             let dir = request.id.runtime_dir(&this.settings.layout);
             let connected = match terminal {
                 Some((terminal, _)) => Ok(terminal),
@@ -168,10 +180,12 @@ impl NestedContainers {
                     return Err(NestedError::Session(error));
                 }
             };
+
             let child = this.start(&request, &spec, &claim).await?;
             let (session, output) = Session::new(connected);
             let (primary, chunks) = mpsc::channel(1);
             lock(&this.sessions).insert(dir.clone(), session.clone());
+
             let monitor = this.clone();
             this.tracker.spawn(async move {
                 tokio::select! {
@@ -186,6 +200,7 @@ impl NestedContainers {
             });
             Ok(Some(chunks))
         });
+
         started.await.unwrap_or(Err(NestedError::AgentStopping))
     }
 
@@ -207,8 +222,9 @@ impl NestedContainers {
 
     /// Returns the sandboxes of the top-level container and of this one.
     pub(crate) async fn sandboxes(&self, id: &ContainerIdPath) -> Option<(PathBuf, PathBuf)> {
-        let (root, nested_dir) =
-            (self.settings.layout.container(id.top_level()), id.runtime_dir(&self.settings.layout));
+        let root = self.settings.layout.container(id.top_level());
+        let nested_dir = id.runtime_dir(&self.settings.layout);
+
         let sandbox = |dir: &Path| Some(PathBuf::from(records::read_spec(dir).ok()?.sandbox));
         self.run_blocking(move || sandbox(&root).zip(sandbox(&nested_dir))).await?
     }
@@ -230,6 +246,7 @@ impl NestedContainers {
             NestedState::Exited(_) => return true,
             NestedState::Running => {}
         }
+
         let dir = id.runtime_dir(&self.settings.layout);
         if let Some(cancel) = lock(&self.launching).get(&dir) {
             cancel.cancel();
@@ -247,9 +264,11 @@ impl NestedContainers {
             NestedState::Running => return Err(NestedError::StillRunning(id.clone())),
             NestedState::Exited(_) => {}
         }
+
         // Delete as the parent container's user, because the path may contain symlinks. If the parent has terminated,
         // its whole sandbox is garbage-collected later.
-        let (parent, name) = (id.parent().runtime_dir(&self.settings.layout), id.leaf().to_owned());
+        let parent = id.parent().runtime_dir(&self.settings.layout);
+        let name = id.leaf().to_owned();
         let path = move || {
             records::read_spec(&parent)
                 .map(|parent_spec| container_path(&parent_spec, &nested_sandbox(&parent_spec, &name)))
@@ -259,6 +278,7 @@ impl NestedContainers {
         {
             tracing::debug!(container = %id, %error, "failed to remove the sandbox of a nested container");
         }
+
         let dir = id.runtime_dir(&self.settings.layout);
         self.run_blocking(move || fs::remove_dir_all(dir)).await;
         Ok(true)
@@ -267,7 +287,8 @@ impl NestedContainers {
     /// Returns the running descendants of a top-level container, each with the PID of its shim. Blocking.
     pub(crate) fn running(&self, top_level: &str) -> Vec<(ContainerIdPath, i32)> {
         let id = v1::ContainerId { value: Some(top_level.to_owned()), parent: None };
-        let (mut running, mut pending) = (Vec::new(), Vec::from_iter(ContainerIdPath::new(&id)));
+        let mut running = Vec::new();
+        let mut pending = Vec::from_iter(ContainerIdPath::new(&id));
         while let Some(parent) = pending.pop() {
             for dir in child_dirs(&parent.runtime_dir(&self.settings.layout)) {
                 let Some(name) = dir.file_name().and_then(|name| name.to_str()) else { continue };
@@ -317,6 +338,7 @@ impl NestedContainers {
         if !self.run_blocking(namespaces::can_unshare).await.ok_or(NestedError::AgentStopping)? {
             return Err(NestedError::CannotMount);
         }
+
         let owner = self.read_owner(&request.id).await?;
         tokio::select! {
             image = self.images.get(wanted, &self.settings.secrets, owner, None) => Ok(Some(image?)),
@@ -343,6 +365,7 @@ impl NestedContainers {
         if !secrets::normalize(&mut request.command, request.container.as_mut()) {
             return Ok(ResolvedSecrets::default());
         }
+
         let owner = self.read_owner(&request.id).await?;
         tokio::select! {
             resolved = Box::pin(self.settings.secrets.resolve(owner, &mut request.command)) => Ok(resolved?),
@@ -364,41 +387,52 @@ impl NestedContainers {
         if exists.map_err(NestedError::Prepare)? {
             return Ok(None);
         }
+
         let in_sandbox = !streams.as_ref().is_some_and(StdioMode::is_session);
-        let (settings, cgroups, mut launch) = (self.settings.clone(), self.cgroups.clone(), request.clone());
+        let settings = self.settings.clone();
+        let cgroups = self.cgroups.clone();
+        let mut launch = request.clone();
         let image = self.get_image(&mut launch, &claim).await?;
         let secrets = self.resolve_secrets(&mut launch, &claim).await?;
         let work = move || create_runtime_dir(&settings, cgroups.as_ref(), &launch, image.as_ref(), streams);
         let prepared = self.run_blocking(work).await;
         let prepared = prepared.ok_or(NestedError::AgentStopping)?.map_err(NestedError::Prepare)?;
-        let Some(NestedLayout { spec, needs_chown, dirs, links }) = prepared else { return Ok(None) };
-        if let Err(error) = secrets.store(&claim.dir, &spec) {
+        let Some(nested) = prepared else { return Ok(None) };
+
+        if let Err(error) = secrets.store(&claim.dir, &nested.spec) {
             self.discard(&request.id, "failed to store its secrets").await;
             return Err(NestedError::Prepare(error));
         }
-        if in_sandbox {
-            let argv: Vec<&str> =
-                ["mkdir", "-p", "--"].into_iter().chain(dirs.iter().map(String::as_str)).collect();
-            let mut created = self.run_inside(&request.id.parent(), &argv).await;
-            for (from, at) in &links {
-                if created.is_ok() {
-                    created = self.run_inside(&request.id.parent(), &["ln", "-sfnT", "--", from, at]).await;
-                }
-            }
-            let created = created.and_then(|()| match needs_chown {
-                true => spec.confinement.chown_sandbox(&spec.sandbox).map_err(SandboxError::Chown),
-                false => Ok(()),
-            });
-            let created = created.and_then(|()| match needs_chown || spec.confinement.user.is_none() {
-                true => sandboxes::restrict_nested(Path::new(&spec.sandbox)).map_err(SandboxError::Chown),
-                false => Ok(()),
-            });
-            if let Err(error) = created {
-                self.discard(&request.id, "failed to create its sandbox").await;
-                return Err(NestedError::Sandbox(error));
-            }
+
+        if in_sandbox && let Err(error) = self.create_sandbox(&request.id.parent(), &nested).await {
+            self.discard(&request.id, "failed to create its sandbox").await;
+            return Err(NestedError::Sandbox(error));
         }
-        Ok(Some((claim, spec)))
+        Ok(Some((claim, nested.spec)))
+    }
+
+    /// Creates the directories and symlinks of a nested container from inside its parent, and sets their access.
+    async fn create_sandbox(
+        &self,
+        parent: &ContainerIdPath,
+        nested: &NestedLayout,
+    ) -> Result<(), SandboxError> {
+        let NestedLayout { spec, needs_chown, dirs, links } = nested;
+
+        let mut mkdir = vec!["mkdir", "-p", "--"];
+        mkdir.extend(dirs.iter().map(String::as_str));
+        self.run_inside(parent, &mkdir).await?;
+        for (from, at) in links {
+            self.run_inside(parent, &["ln", "-sfnT", "--", from, at]).await?;
+        }
+
+        if *needs_chown {
+            spec.confinement.chown_sandbox(&spec.sandbox).map_err(SandboxError::Chown)?;
+        }
+        if *needs_chown || spec.confinement.user.is_none() {
+            sandboxes::restrict_nested(Path::new(&spec.sandbox)).map_err(SandboxError::Chown)?;
+        }
+        Ok(())
     }
 
     /// Runs a program in a running container, as its user and in its sandbox.
@@ -409,11 +443,13 @@ impl NestedContainers {
             arguments: argv.iter().map(|argument| (*argument).to_owned()).collect(),
             ..Default::default()
         };
+
         let dir = id.runtime_dir(&self.settings.layout);
         let enter = launcher::helper_command(&self.settings, &id.to_string());
         // The program may never run in a container that is frozen or out of memory.
         let timeout = self.settings.timers.launch_timeout;
         let result = tokio::time::timeout(timeout, checks::run_command(&command, &dir, enter)).await;
+
         let command = argv.join(" ");
         match result {
             Ok(Ok(status)) if status.success() => Ok(()),
@@ -439,6 +475,7 @@ impl NestedContainers {
             () = claim.cancel.cancelled() => Err(NestedError::KilledBeforeStart),
             fetched = self.fetcher.fetch(&request.command.uris, spec, helper) => fetched.map_err(NestedError::Fetch),
         };
+
         let started = match fetched {
             Err(error) => Err((error, None)),
             Ok(()) => {
@@ -454,6 +491,7 @@ impl NestedContainers {
                 }
             }
         };
+
         match started {
             Ok(child) => Ok(child),
             Err((error, child)) => {
@@ -472,7 +510,9 @@ impl NestedContainers {
 
     /// Removes a container that failed to start, so that the launch can be retried.
     async fn discard(&self, id: &ContainerIdPath, reason: &str) {
-        let (dir, name, reason) = (id.runtime_dir(&self.settings.layout), id.to_string(), reason.to_owned());
+        let dir = id.runtime_dir(&self.settings.layout);
+        let name = id.to_string();
+        let reason = reason.to_owned();
         self.run_blocking(move || {
             cleanup::finalize(&dir, &name, &reason);
             remove_task_cgroups(&dir);
@@ -505,6 +545,7 @@ fn read_state(dir: &Path, name: &str) -> NestedState {
     if matches!((records::read_started(dir), records::read_exit(dir)), (Ok(None), Ok(None))) {
         return NestedState::Unknown;
     }
+
     // Holding the lock prevents a shim from starting now, and the exit record prevents it later.
     let locked = match records::try_lock(dir) {
         // If there is an exit record, it has terminated and the lock holder is just another reader.
@@ -512,6 +553,7 @@ fn read_state(dir: &Path, name: &str) -> NestedState {
         Ok(locked) => locked,
         Err(error) => return NestedState::Exited(Exit::Unknown { message: error.to_string() }),
     };
+
     let exit = cleanup::finalize(dir, name, "the shim exited without writing an exit record");
     let _none = fs::remove_dir_all(dir.join(ROOTFS_DIR));
     remove_task_cgroups(dir);

@@ -35,6 +35,7 @@ impl Hierarchies {
             .filter_map(|line| line.split_once(':')?.1.split_once(':'))
             .flat_map(|(names, path)| names.split(',').map(move |name| (name, path)))
             .collect();
+
         let mut hierarchies = Self::default();
         for mount in mounts.lines().filter_map(Mount::parse) {
             match mount.kind {
@@ -51,6 +52,7 @@ impl Hierarchies {
                     let Some(dir) = own_cgroups.get("").and_then(|path| mount.path_of(path)) else {
                         continue;
                     };
+
                     // Except for the root, a cgroup with processes cannot have limited children, so use the parent of
                     // the agent's cgroup.
                     let dir = match dir.parent() {
@@ -66,6 +68,7 @@ impl Hierarchies {
                 _ => {}
             }
         }
+
         hierarchies
     }
 }
@@ -83,9 +86,13 @@ impl<'a> Mount<'a> {
     fn parse(line: &'a str) -> Option<Self> {
         let (mount_fields, fs_fields) = line.split_once(" - ")?;
         let mut mount_fields = mount_fields.split(' ').skip(3);
-        let (root, point) = (mount_fields.next()?, mount_fields.next()?);
+        let root = mount_fields.next()?;
+        let point = mount_fields.next()?;
+
         let mut fs_fields = fs_fields.split(' ');
-        let (kind, _, options) = (fs_fields.next()?, fs_fields.next()?, fs_fields.next()?);
+        let kind = fs_fields.next()?;
+        let _source = fs_fields.next()?;
+        let options = fs_fields.next()?;
         Some(Self { root, point, kind, options })
     }
 

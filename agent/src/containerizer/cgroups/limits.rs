@@ -45,6 +45,7 @@ pub(super) fn set_cpu(
     let quota = limit
         .filter(|limit| *limit != UNLIMITED)
         .map(|milli| (milli.saturating_mul(PERIOD_US) / 1000).max(MIN_QUOTA_US));
+
     match version {
         CgroupVersion::V1 => {
             write(cgroup, "cpu.shares", &shares.to_string())?;
@@ -75,14 +76,17 @@ pub(super) fn set_memory(
     limits: &ResourceLimits,
     is_running: bool,
 ) -> io::Result<()> {
-    let (soft, hard) = (limits.mem_bytes.max(MIN_MEMORY_BYTES), limits.mem_limit_bytes.max(MIN_MEMORY_BYTES));
+    let soft = limits.mem_bytes.max(MIN_MEMORY_BYTES);
+    let hard = limits.mem_limit_bytes.max(MIN_MEMORY_BYTES);
     let (hard_file, unlimited) = match version {
         CgroupVersion::V1 => ("memory.limit_in_bytes", "-1"),
         CgroupVersion::V2 => ("memory.max", "max"),
     };
+
     if !is_running || hard > read_number(cgroup, hard_file).unwrap_or(UNLIMITED) {
         write(cgroup, hard_file, &if hard == UNLIMITED { unlimited.to_owned() } else { hard.to_string() })?;
     }
+
     if version == CgroupVersion::V1 {
         write(cgroup, "memory.soft_limit_in_bytes", &soft.to_string())?;
     } else if !is_running {

@@ -89,7 +89,11 @@ impl Cgroups {
                 }
             }
         };
-        let (cpu, memory, pids) = (take("cpu"), take("memory"), take("pids"));
+
+        let cpu = take("cpu");
+        let memory = take("memory");
+        let pids = take("pids");
+
         let unified = hierarchies.unified.map(|dir| dir.join(ROOT).join(&key));
         let unified = unified.filter(|dir| create_agent_cgroup(dir).is_ok());
         (Self { cpu, memory, pids, unified, options, protection: Arc::default() }, missing)
@@ -134,6 +138,7 @@ impl Cgroups {
                 io::Error::new(error.kind(), format!("failed to create {}: {error}", dir.display()))
             })?;
         }
+
         self.set_limits(container_id, limits, false)?;
         Ok(self.paths(container_id))
     }
@@ -183,6 +188,7 @@ impl Cgroups {
                 is_low_charge()
             }
         };
+
         let transferred = self.pids.is_some()
             && hierarchies().all(|hierarchy| hierarchy.version == CgroupVersion::V1)
             && self.memory.as_ref().is_none_or(is_low_charge)
@@ -190,6 +196,7 @@ impl Cgroups {
                 .active_parents()
                 .iter()
                 .all(|parent| fs::rename(parent.join(from), parent.join(to)).is_ok());
+
         if !transferred {
             // Cgroups that were already renamed are as good as new ones.
             self.remove(from);
@@ -224,6 +231,7 @@ impl Cgroups {
                 }
             }
         }
+
         self.recount_protection();
     }
 
@@ -235,7 +243,7 @@ impl Cgroups {
             limits::set_memory(*version, &dir.join(container_id), limits, is_running)?;
             self.protect(container_id, limits.mem_bytes.max(limits::MIN_MEMORY_BYTES))?;
         }
-        if let Some(Hierarchy { dir, .. }) = self.pids.as_ref().filter(|_| !is_running) {
+        if !is_running && let Some(Hierarchy { dir, .. }) = &self.pids {
             limits::set_pids(&dir.join(container_id), self.options)?;
         }
         Ok(())
@@ -253,7 +261,11 @@ impl Cgroups {
     fn active_parents(&self) -> BTreeSet<&PathBuf> {
         let hierarchies =
             [&self.cpu, &self.memory, &self.pids].into_iter().flatten().map(|hierarchy| &hierarchy.dir);
-        hierarchies.chain(self.unified.iter().filter(|_| self.pids.is_none())).collect()
+        let mut parents: BTreeSet<_> = hierarchies.collect();
+        if self.pids.is_none() {
+            parents.extend(&self.unified);
+        }
+        parents
     }
 
     fn remove_cgroup(&self, parent: &Path, name: &str) {
@@ -264,6 +276,7 @@ impl Cgroups {
             }
             reclaim_memory(hierarchy.version, &dir);
         }
+
         for attempt in 0..REMOVAL_ATTEMPTS {
             match fs::remove_dir(&dir) {
                 Ok(()) => return,
@@ -312,6 +325,7 @@ fn create_parents(hierarchy: &Hierarchy, controller: &str, key: &str) -> io::Res
         )
     };
     create_agent_cgroup(&agent_dir).map_err(with_context)?;
+
     if hierarchy.version == CgroupVersion::V2 {
         for dir in [&hierarchy.dir, &root, &agent_dir] {
             let enabled = fs::read_to_string(dir.join("cgroup.subtree_control")).unwrap_or_default();

@@ -35,25 +35,30 @@ impl Cgroups {
         cgroups: &mut CgroupPaths,
     ) -> io::Result<()> {
         let hierarchies = [("cpu", &self.cpu), ("memory", &self.memory), ("pids", &self.pids)];
-        let hierarchies = hierarchies
-            .into_iter()
-            .filter_map(|(controller, hierarchy)| Some((controller, hierarchy.as_ref()?)));
-        for (controller, hierarchy) in
-            hierarchies.filter(|(_, hierarchy)| hierarchy.version == CgroupVersion::V2)
-        {
+        for (controller, hierarchy) in hierarchies {
+            let Some(hierarchy) = hierarchy else { continue };
+            if hierarchy.version != CgroupVersion::V2 {
+                continue;
+            }
+
             let parent = hierarchy.dir.join(container_id);
             limits::write(&parent, "cgroup.subtree_control", &format!("+{controller}"))?;
+
             let leaf = parent.join(EXECUTOR_CGROUP);
             fs::create_dir_all(&leaf)?;
             if controller == "memory" {
                 // The parent's protection bounds this.
                 limits::write(&leaf, "memory.low", "max")?;
             }
-            let (parent, leaf) = (parent.display().to_string(), leaf.display().to_string());
+
+            let parent = parent.display().to_string();
+            let leaf = leaf.display().to_string();
             // OOM kills in the task cgroups are also counted in the parent, so only the leaf is watched.
             let memory = cgroups.memory.as_mut().map(|memory| &mut memory.dir);
             let used = cgroups.enter.iter_mut().chain(memory).chain(&mut cgroups.pids);
-            used.filter(|dir| **dir == parent).for_each(|dir| dir.clone_from(&leaf));
+            for dir in used.filter(|dir| **dir == parent) {
+                dir.clone_from(&leaf);
+            }
         }
         Ok(())
     }
@@ -74,11 +79,13 @@ impl Cgroups {
                 let reason = "the parent container was started only for tasks that share its limits";
                 return Err(io::Error::other(reason));
             }
+
             // Older kernels charge a child's memory to the parent only if this is enabled before any child exists.
             if read_number(&parent_dir, "memory.use_hierarchy") == Some(0) {
                 limits::write(&parent_dir, "memory.use_hierarchy", "1")?;
             }
         }
+
         let name = format!("{executor}/{TASK_PREFIX}{task}");
         self.create(&name, limits).inspect_err(|_| {
             // Clean up now: the executor may run for a long time and request more cgroups.
@@ -95,10 +102,12 @@ pub(crate) fn remove_nested(cgroups: &CgroupPaths) {
     if cgroups.memory.is_none() && cgroups.pids.is_none() && cgroups.unified.is_none() {
         return;
     }
+
     if let Some(memory) = &cgroups.memory {
         let version = if memory.unified { CgroupVersion::V2 } else { CgroupVersion::V1 };
         reclaim_memory(version, Path::new(&memory.dir));
     }
+
     for dir in &cgroups.enter {
         for _ in 0..REMOVAL_ATTEMPTS {
             match fs::remove_dir(dir) {

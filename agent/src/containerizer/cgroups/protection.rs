@@ -27,6 +27,7 @@ impl Cgroups {
                 static CHECK: Once = Once::new();
                 CHECK.call_once(|| log_if_ineffective(agent));
             }
+
             // The request of an executor includes those of its tasks.
             let is_nested = cgroup.parent() != Some(agent);
             Ok(if is_nested { read_low(agent) } else { others.saturating_add(read_low(&cgroup)) })
@@ -47,6 +48,7 @@ impl Cgroups {
         };
         let _guard = lock(&self.protection);
         limits::write(agent, LOW, &total(agent)?.to_string())?;
+
         // Other agents write here too, so repeat if the sum has changed meanwhile.
         for _ in 0..MAX_ATTEMPTS {
             let sum = sum_children(root);

@@ -26,13 +26,14 @@ pub(crate) fn read_statistics(paths: &CgroupPaths) -> ResourceStatistics {
 
 fn container_cgroup(dir: &str) -> &Path {
     let dir = Path::new(dir);
-    dir.parent().filter(|_| dir.ends_with(EXECUTOR_CGROUP)).unwrap_or(dir)
+    if dir.ends_with(EXECUTOR_CGROUP) { dir.parent().unwrap_or(dir) } else { dir }
 }
 
 fn read_memory(dir: &Path, is_v2: bool, out: &mut ResourceStatistics) {
     let text = fs::read_to_string(dir.join("memory.stat")).unwrap_or_default();
     let stat = |v1, v2| find(&text, if is_v2 { v2 } else { v1 });
     let file = |v1, v2| read_number(dir, if is_v2 { v2 } else { v1 });
+
     out.mem_total_bytes = file("memory.usage_in_bytes", "memory.current");
     out.mem_limit_bytes =
         file("memory.limit_in_bytes", "memory.max").filter(|bytes| *bytes < MAX_LIMIT_BYTES);
@@ -41,6 +42,7 @@ fn read_memory(dir: &Path, is_v2: bool, out: &mut ResourceStatistics) {
     out.mem_cache_bytes = out.mem_file_bytes;
     out.mem_mapped_file_bytes = stat("total_mapped_file", "file_mapped");
     out.mem_unevictable_bytes = stat("total_unevictable", "unevictable");
+
     let either = |key, file| find(&text, key).or_else(|| read_number(dir, file));
     out.mem_swap_bytes = either("total_swap", "memory.swap.current");
     out.mem_kmem_usage_bytes = either("kernel", "memory.kmem.usage_in_bytes");
@@ -55,9 +57,12 @@ fn read_cpu(dir: &Path, out: &mut ResourceStatistics) {
     let text = read("cpu.stat");
     let count = |key| find(&text, key).map(|count| u32::try_from(count).unwrap_or(u32::MAX));
     let Some(periods) = count("nr_periods") else { return };
-    (out.cpus_nr_periods, out.cpus_nr_throttled) = (Some(periods), count("nr_throttled"));
+    out.cpus_nr_periods = Some(periods);
+    out.cpus_nr_throttled = count("nr_throttled");
+
     let seconds = |key, per_second: f64| find(&text, key).map(|time| time as f64 / per_second);
     out.cpus_throttled_time_secs = seconds("throttled_usec", 1e6).or(seconds("throttled_time", 1e9));
+
     let bandwidth = ["cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us"].map(read).concat();
     let mut numbers = bandwidth.split_whitespace().map_while(|number| number.parse::<u64>().ok());
     out.cpus_limit = numbers.next().zip(numbers.next()).map(|(quota, period)| quota as f64 / period as f64);

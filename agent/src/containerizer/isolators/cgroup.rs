@@ -19,6 +19,7 @@ impl Isolator for CgroupsIsolator {
             true => self.0.paths(&request.container_id),
             false => self.0.create(&request.container_id, &request.limits)?,
         };
+
         if let Some(max_pids) = request.options()?.pids_limit {
             self.0.lower_pids_limit(&request.container_id, max_pids)?;
         }

@@ -20,6 +20,7 @@ pub(super) fn list(options: &ContainerOptions, has_gpus: bool) -> io::Result<Vec
         collect(Path::new("/dev"), Path::new("/dev"), &mut devices);
         devices.retain(|(path, _)| path.starts_with("/dev/nvidia"));
     }
+
     for device in &options.devices {
         let count = devices.len();
         if let Some(path) = fs::canonicalize(&device.host_path).ok().filter(|path| path.starts_with("/dev")) {
@@ -36,6 +37,7 @@ fn collect(path: &Path, at: &Path, devices: &mut Vec<(String, String)>) {
     if EXCLUDED.iter().any(|excluded| path.starts_with(excluded)) {
         return;
     }
+
     let Ok(kind) = fs::symlink_metadata(path).map(|metadata| metadata.file_type()) else { return };
     if kind.is_char_device() || kind.is_block_device() {
         devices.push((path.display().to_string(), at.display().to_string()));

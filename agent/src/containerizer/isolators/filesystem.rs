@@ -52,20 +52,24 @@ impl FilesystemIsolator {
     ) -> io::Result<NamespaceSpec> {
         let is_confined = is_confined(options, self.confine_tasks);
         let network = request.network.as_ref();
+
         let mut sysctls = Vec::new();
         if options.is_docker && network.is_some_and(|network| network.namespace.is_some()) {
             // As in Docker, any user can listen on any port of the container's own network.
             sysctls.push(("net.ipv4.ip_unprivileged_port_start".to_owned(), "0".to_owned()));
         }
         sysctls.extend_from_slice(&options.sysctls);
+
         let tmpfs = options.tmpfs.iter().cloned();
         let tmpfs =
             tmpfs.map(|tmpfs| TmpfsMount { at: tmpfs.path, data: tmpfs.data, executable: tmpfs.executable });
+
         let mut mounts = Vec::new();
         if options.is_docker && options.private_ipc == Some(false) {
             let path = "/dev/shm".to_owned();
             mounts.push(Mount { from: path.clone(), subpath: None, at: path, read_only: false });
         }
+
         Ok(NamespaceSpec {
             pid_namespace: (self.pid_namespace || is_confined || request.image.is_some())
                 && !options.shares_pid_namespace,
@@ -102,10 +106,12 @@ impl FilesystemIsolator {
         let host_path = Path::new(volume.host_path());
         let may_create =
             is_docker && (matches!(request.user(), "" | "root") || !self.security.restricts_users());
+
         let path = if let Some(local) = source.and_then(|source| source.docker_volume.as_ref()) {
             let role = self.security.is_protected().then(|| allocation_role(&request.resources));
             let role = role.map(|role| role.ok_or_else(|| io::Error::other("the container has no role")));
-            let (at, user) = (volume.container_path(), spec.confinement.user.as_ref());
+            let at = volume.container_path();
+            let user = spec.confinement.user.as_ref();
             local_volumes::open(layout, request, role.transpose()?, local.name(), at, user)?
         } else if may_create && host_path.is_absolute() && !host_path.exists() {
             // A directory in place of a socket would keep the socket's server from starting.
@@ -118,6 +124,7 @@ impl FilesystemIsolator {
         } else {
             return Ok(volume.clone());
         };
+
         Ok(v1::Volume { host_path: Some(path.display().to_string()), source: None, ..volume.clone() })
     }
 }
@@ -131,20 +138,24 @@ impl Isolator for FilesystemIsolator {
             let staging_dir = layout.container(&request.container_id).join(ROOTFS_DIR);
             namespaces.staging_dir = Some(staging_dir.display().to_string());
         }
+
         for volume in &options.volumes {
             let created = self.create_source(volume, &dirs, options.is_docker);
             let volume =
                 created.or_else(|error| reject_volume(volume, &format!("failed to create it: {error}")))?;
             namespaces.mounts.push(prepare_mount(&volume, &dirs, request.image.is_some())?);
         }
+
         if let Some(image) = &request.image {
             let (root, dir) = rootfs_for(image, &options, &layout.container(&request.container_id))?;
-            (namespaces.root, namespaces.working_dir) = (Some(root), dir);
+            namespaces.root = Some(root);
+            namespaces.working_dir = dir;
         } else if self.private_tmp {
             let (from, subpath, tmp) = dirs.create("tmp")?;
             tmp.set_permissions(Permissions::from_mode(0o1777))?;
             namespaces.mounts.push(Mount { from, subpath, at: "/tmp".to_owned(), read_only: false });
         }
+
         // The sandbox has symlinks to the persistent volumes. Read-only mode is not enforced for executors, because a
         // later task of the executor may be allowed to write.
         for (volume, read_only) in persistent_volumes(&request.resources) {
@@ -154,6 +165,7 @@ impl Isolator for FilesystemIsolator {
                 namespaces.mounts.push(Mount { from: path.clone(), subpath: None, at: path, read_only });
             }
         }
+
         let needs_namespaces = namespaces.root.is_some()
             || !namespaces.mounts.is_empty()
             || namespaces.hostname.is_some()
@@ -189,6 +201,7 @@ pub(in crate::containerizer) fn rootfs_for(
             format!("images require a work directory without ':' and ',', but the path is {overlay_dir}");
         return Err(io::Error::other(reason));
     }
+
     let working_dir = match options.working_dir.as_ref().or(image.runtime.working_dir.as_ref()) {
         Some(dir) if !dir.is_empty() => format!("/{}", dir.trim_start_matches('/')),
         _ if options.is_docker => "/".to_owned(),
@@ -220,6 +233,7 @@ pub(in crate::containerizer) fn volume_source(volume: &v1::Volume) -> io::Result
     if at.is_empty() || Path::new(at).components().any(|part| part == Component::ParentDir) {
         return reject_volume(volume, "container_path must be a path without '..'");
     }
+
     let source = volume.source.as_ref();
     let parsed = match (&volume.host_path, source.map(v1::volume::Source::r#type)) {
         (Some(path), None) if path.starts_with('/') => VolumeSource::Host(path.clone()),
@@ -241,6 +255,7 @@ pub(in crate::containerizer) fn volume_source(volume: &v1::Volume) -> io::Result
             return reject_volume(volume, "needs a host_path, or a source of type HOST_PATH or SANDBOX_PATH");
         }
     };
+
     let is_inside = |path: &str| {
         !path.is_empty() && Path::new(path).components().all(|part| matches!(part, Component::Normal(_)))
     };
@@ -272,6 +287,7 @@ fn prepare_mount(volume: &v1::Volume, dirs: &SandboxDirs<'_>, has_root: bool) ->
             return reject_volume(volume, "only a nested container has a parent sandbox");
         }
     };
+
     if !at.starts_with('/') {
         dirs.create_for_user(at)?;
     } else if !has_root && !Path::new(at).exists() {
@@ -280,6 +296,7 @@ fn prepare_mount(volume: &v1::Volume, dirs: &SandboxDirs<'_>, has_root: bool) ->
             "the mount point does not exist on this host and cannot be created without an image",
         );
     }
+
     let read_only = volume.mode() == v1::volume::Mode::Ro;
     Ok(Mount { from, subpath, at: at.to_owned(), read_only })
 }
@@ -301,12 +318,14 @@ impl SandboxDirs<'_> {
             fs::create_dir_all(&from)?;
             return File::open(&from).map(|dir| (from, None, dir));
         }
+
         let mut mounts =
             self.request.resources.iter().filter_map(|item| volumes::mount_of(item).ok().flatten());
         let in_volume = mounts.find_map(|mount| {
             Some((self.layout.volume(&mount.name), Path::new(path).strip_prefix(&mount.path).ok()?))
         });
         let (base, rest) = in_volume.unwrap_or_else(|| (self.spec.sandbox.clone().into(), Path::new(path)));
+
         let mut dir = File::open(&base)?;
         for name in rest {
             let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
@@ -317,14 +336,18 @@ impl SandboxDirs<'_> {
             let describe = |error| format!("failed to create '{path}' without following symlinks: {error}");
             dir = opened.map_err(|error| io::Error::other(describe(error)))?.into();
         }
+
         Ok((base.display().to_string(), Some(format!("./{}", rest.display())), dir))
     }
 
     fn create_for_user(&self, path: &str) -> io::Result<(String, Option<String>)> {
         let (from, subpath, dir) = self.create(path)?;
         let full_path = Path::new(&self.spec.sandbox).join(path);
+
         // A persistent volume itself keeps its owner, since it may be shared.
-        if let Some(user) = self.spec.confinement.user.as_ref().filter(|_| !full_path.is_symlink()) {
+        if let Some(user) = &self.spec.confinement.user
+            && !full_path.is_symlink()
+        {
             fchown(dir, Some(user.uid), Some(user.gid))?;
         }
         Ok((from, subpath))

@@ -37,8 +37,11 @@ impl ImageAccounts {
         let uid = parse_id(entry.map_or(name, |entry| entry[2])).ok_or_else(|| missing("user", name))?;
         let gid =
             self.resolve_group(if group.is_empty() { entry.map_or("0", |entry| entry[3]) } else { group })?;
+
         let mut groups = vec![gid];
-        if let Some([name, ..]) = entry.filter(|_| group.is_empty()) {
+        if group.is_empty()
+            && let Some([name, ..]) = entry
+        {
             let joined =
                 entries(&self.group).filter(|entry| entry[3].split(',').any(|member| member == name));
             groups.extend(joined.filter_map(|entry| parse_id(entry[2])).filter(|other| *other != gid));
@@ -85,7 +88,8 @@ fn missing(kind: &str, name: &str) -> io::Error {
 
 /// Opens a path of an image, or returns `None` if it does not exist.
 pub(super) fn open_in_image(root: &Path, path: &str, flags: OFlags) -> io::Result<Option<File>> {
-    let (root, resolve) = (File::open(root)?, ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS);
+    let root = File::open(root)?;
+    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     for _ in 0..MAX_OPEN_ATTEMPTS {
         match openat2(&root, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve) {
             Err(Errno::AGAIN) => {}
@@ -102,6 +106,7 @@ fn read_file(root: &Path, path: &str) -> io::Result<String> {
     if !metadata.is_file() || metadata.len() > MAX_FILE_BYTES {
         return Err(io::Error::other(format!("expected a regular file of at most {MAX_FILE_BYTES} bytes")));
     }
+
     let mut bytes = Vec::new();
     // An unpacked image never changes, so this is the same file.
     open_in_image(root, path, OFlags::RDONLY)?.ok_or(Errno::NOENT)?.read_to_end(&mut bytes)?;

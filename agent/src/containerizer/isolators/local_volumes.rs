@@ -36,14 +36,19 @@ pub(super) fn open(
     if dir.exists() {
         return Ok(dir);
     }
+
     // Filled in the runtime directory, so that a failure or crash leaves no partial volume.
     let staging = layout.container(&request.container_id).join(ROOTFS_DIR).join("volumes");
     for private in [&parent, &staging] {
         DirBuilder::new().recursive(true).mode(0o700).create(private)?;
     }
+
     let new = staging.join(name);
-    let image = request.image.as_ref().filter(|_| at.starts_with('/'));
-    match image.map(|image| open_in_image(&image.root, at, OFlags::DIRECTORY)).transpose()?.flatten() {
+    let source = match &request.image {
+        Some(image) if at.starts_with('/') => open_in_image(&image.root, at, OFlags::DIRECTORY)?,
+        _ => None,
+    };
+    match source {
         Some(source) => {
             copy_tree(format!("/proc/self/fd/{}/", source.as_raw_fd()).into(), new.clone())?;
             syncfs(File::open(&new)?)?;
@@ -53,6 +58,7 @@ pub(super) fn open(
     if let Some(user) = user {
         lchown(&new, Some(user.uid), Some(user.gid))?;
     }
+
     match renameat_with(CWD, &new, CWD, &dir, RenameFlags::NOREPLACE) {
         // A concurrent launch has created it.
         Err(Errno::EXIST) => fs::remove_dir_all(new)?,
@@ -64,7 +70,8 @@ pub(super) fn open(
 /// Copies part of an image without following symlinks. Omits special files and the set-ID bits of programs, which
 /// would be effective outside the image's mount.
 fn copy_tree(from: PathBuf, to: PathBuf) -> io::Result<()> {
-    let (mut pending, mut copies) = (vec![(from, to)], BTreeMap::new());
+    let mut pending = vec![(from, to)];
+    let mut copies = BTreeMap::new();
     while let Some((from, to)) = pending.pop() {
         let metadata = fs::symlink_metadata(&from)?;
         if metadata.is_dir() {
@@ -88,6 +95,7 @@ fn copy_tree(from: PathBuf, to: PathBuf) -> io::Result<()> {
                 copies.insert(metadata.ino(), to.clone());
             }
         }
+
         lchown(&to, Some(metadata.uid()), Some(metadata.gid()))?;
         if !metadata.is_symlink() {
             let mask = if metadata.is_dir() { 0o3777 } else { 0o777 };

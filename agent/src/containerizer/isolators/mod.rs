@@ -64,26 +64,28 @@ pub(crate) fn create_all(
     cgroups: Option<Cgroups>,
     security: &Arc<Security>,
 ) -> Result<Vec<Box<dyn Isolator>>, Error> {
-    let (can_mount, confine_tasks) = (namespaces::can_unshare(), isolation.confine_tasks);
+    let can_mount = namespaces::can_unshare();
+    let confine_tasks = isolation.confine_tasks;
     if confine_tasks && !can_mount {
         return Err(Error::Config(
             "--confine-tasks needs an agent that runs as root and can mount".to_owned(),
         ));
     }
+
     let privileges = privileges::PrivilegesIsolator {
         security: security.clone(),
         switch_user: isolation.switch_user,
         confine_tasks,
         forbidden_capabilities: isolation.forbidden_capabilities()?,
     };
-    let (private_tmp, pid_namespace) = (isolation.private_tmp, isolation.pid_namespace);
     let namespaces = filesystem::FilesystemIsolator {
-        private_tmp,
-        pid_namespace,
+        private_tmp: isolation.private_tmp,
+        pid_namespace: isolation.pid_namespace,
         can_mount,
         confine_tasks,
         security: security.clone(),
     };
+
     let mut isolators: Vec<Box<dyn Isolator>> = vec![
         Box::new(posix::PosixIsolator),
         Box::new(volumes::VolumesIsolator),

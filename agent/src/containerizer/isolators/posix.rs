@@ -17,12 +17,15 @@ impl Isolator for PosixIsolator {
     fn prepare(&self, layout: &Layout, request: &LaunchRequest, spec: &mut ContainerSpec) -> io::Result<()> {
         let runs = layout.runs(&request.agent_id, &request.framework_id, &request.executor_id);
         let sandbox = runs.join(&request.container_id);
+
         // Keep the garbage collector from removing a still empty parent directory or the new symlink.
         let _guards = (layout.lock_parents_shared(), layout.lock_runs(&runs));
         // Create top-down: most commands need all three, and bottom-up would try each `mkdir` twice.
-        let mut dirs = [runs.parent().unwrap_or(&runs), &runs, &sandbox].into_iter();
-        dirs.try_for_each(fs::create_dir_all)?;
+        for dir in [runs.parent().unwrap_or(&runs), &runs, &sandbox] {
+            fs::create_dir_all(dir)?;
+        }
         update_latest_link(&runs, &request.container_id)?;
+
         spec.sandbox = sandbox.display().to_string();
         Ok(())
     }
@@ -35,6 +38,7 @@ fn update_latest_link(runs: &Path, container_id: &str) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
         created => return created,
     }
+
     let temp = runs.join(format!(".latest-{container_id}"));
     symlink(container_id, &temp)?;
     fs::rename(temp, runs.join("latest"))

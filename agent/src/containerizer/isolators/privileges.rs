@@ -38,6 +38,7 @@ impl PrivilegesIsolator {
             self.security.check_unswitched_user(request.user())?;
         }
         let Some(image) = &request.image else { return on_host };
+
         let may_choose = is_root || !self.security.restricts_users();
         if !may_choose && let Err(error) = &on_host {
             return Err(io::Error::other(format!(
@@ -45,14 +46,18 @@ impl PrivilegesIsolator {
                  with --image-user or the Docker parameter 'user'"
             )));
         }
+
         let implied = match request.command.user() {
-            "" => image_user(image).or((options.is_docker && !is_root).then_some("0")),
+            _ if !may_choose => None,
+            "" if options.is_docker && !is_root => image_user(image).or(Some("0")),
+            "" => image_user(image),
             name => on_host.is_err().then_some(name),
         };
-        let name = options.user.as_deref().or(implied.filter(|_| may_choose));
+        let name = options.user.as_deref().or(implied);
         if name.is_none() && options.extra_groups.is_empty() {
             return on_host;
         }
+
         let on_host = if may_choose && name.is_some() { None } else { on_host? };
         let accounts = ImageAccounts::read(&image.root)?;
         let mut user = match (name, &on_host) {
@@ -62,6 +67,7 @@ impl PrivilegesIsolator {
         for group in &options.extra_groups {
             user.groups.push(accounts.resolve_group(group)?);
         }
+
         let covers =
             |own: User| own.uid == user.uid && user.groups.iter().all(|gid| own.groups.contains(gid));
         if !may_choose && !on_host.is_some_and(covers) {
@@ -70,6 +76,7 @@ impl PrivilegesIsolator {
                 request.user()
             )));
         }
+
         let is_plain_root = (user.uid, user.gid) == (0, 0) && options.extra_groups.is_empty();
         Ok((!is_plain_root).then_some(user))
     }
@@ -85,6 +92,7 @@ impl PrivilegesIsolator {
             return Err(io::Error::other(reason));
         }
         confinement.seccomp = is_confined && !options.seccomp_unconfined;
+
         // An image's `/etc` would control the setuid programs in a host volume.
         let has_untrusted_root =
             options.image.is_some() && !options.privileged && self.security.is_protected();
@@ -93,6 +101,7 @@ impl PrivilegesIsolator {
         confinement.no_new_privileges =
             is_confined || is_narrowed || has_untrusted_root || options.no_new_privileges;
         confinement.clean_environment = options.is_docker;
+
         confinement.dropped_capabilities = self.forbidden_capabilities;
         let default = match (is_confined, confinement.seccomp) {
             (true, true) => CapabilityOptions::docker_defaults(),
@@ -129,11 +138,13 @@ pub(crate) fn limit_capabilities(
     if !own.contains(CapabilitySet::SETPCAP) {
         return Err(io::Error::other("capabilities need an agent that runs as root"));
     }
+
     let missing = requested.required() & (confinement.dropped_capabilities | !own.bits());
     if missing != 0 {
         let names = capability_names(missing);
         return Err(io::Error::other(format!("{holder} does not allow the capabilities {names}")));
     }
+
     confinement.dropped_capabilities |= known_capabilities() & !requested.bounding_set(default);
     confinement.ambient_capabilities = Some(requested.ambient);
     Ok(())
@@ -141,19 +152,23 @@ pub(crate) fn limit_capabilities(
 
 impl Isolator for PrivilegesIsolator {
     fn prepare(&self, layout: &Layout, request: &LaunchRequest, spec: &mut ContainerSpec) -> io::Result<()> {
-        let (confinement, options) = (&mut spec.confinement, request.options()?);
+        let confinement = &mut spec.confinement;
+        let options = request.options()?;
         self.confine(&options, confinement)?;
         confinement.rlimits = rlimits(request.container.as_ref());
         confinement.rlimits.extend(options.ulimits.iter().map(convert_rlimit));
         confinement.user = self.select_user(request, &options)?;
         confinement.hidden_variables = self.security.hidden_variables().to_vec();
+
         let assign = |dir: &Path| {
             if self.security.mode() != Mode::Off {
                 sandboxes::make_private(dir)?;
             }
             confinement.chown(dir)
         };
-        if let Some(role) = allocation_role(&request.resources).filter(|_| self.security.is_protected()) {
+        if self.security.is_protected()
+            && let Some(role) = allocation_role(&request.resources)
+        {
             sandboxes::record_role(Path::new(&spec.sandbox), role);
         }
         assign(Path::new(&spec.sandbox))?;
@@ -196,6 +211,7 @@ pub(crate) fn look_up_user(name: &str) -> io::Result<Option<User>> {
     if name.is_empty() || !Uid::effective().is_root() || CURRENT_USER_NAME.as_deref() == Some(name) {
         return Ok(None);
     }
+
     let with_context =
         |error: &dyn std::fmt::Display| io::Error::other(format!("failed to look up user '{name}': {error}"));
     let entry = nix::unistd::User::from_name(name).map_err(|error| with_context(&error))?;
@@ -204,6 +220,7 @@ pub(crate) fn look_up_user(name: &str) -> io::Result<Option<User>> {
     if entry.uid == Uid::effective() {
         return Ok(None);
     }
+
     let c_name = CString::new(name).map_err(|error| with_context(&error))?;
     let groups = getgrouplist(&c_name, entry.gid).map_err(|error| with_context(&error))?;
     let groups = groups.into_iter().map(nix::unistd::Gid::as_raw).collect();

@@ -23,6 +23,7 @@ pub(super) fn command_line(
     if command.shell() {
         return Ok(super::launcher::command_line(command));
     }
+
     let non_empty = |text: &Option<String>| Vec::from_iter(text.clone().filter(|text| !text.is_empty()));
     let (entrypoint, cmd) = match options.entrypoint {
         Some(_) => (Some(non_empty(&options.entrypoint)), None),
@@ -30,6 +31,7 @@ pub(super) fn command_line(
     };
     let requested = [non_empty(&command.value), command.arguments.clone()].concat();
     let rest = if requested.is_empty() { cmd.unwrap_or_default() } else { requested };
+
     let mut argv = entrypoint.into_iter().flatten().chain(rest);
     let program =
         argv.next().ok_or_else(|| io::Error::other("neither the task nor its image has a command"))?;
@@ -41,6 +43,7 @@ pub(super) fn default_variables(image: &Image, spec: &ContainerSpec) -> Vec<(Str
     let uid = spec.confinement.user.as_ref().map_or(0, |user| user.uid);
     let home = ImageAccounts::read(&image.root).ok().and_then(|accounts| accounts.home(uid));
     let hostname = spec.namespaces.as_ref().and_then(|namespaces| namespaces.hostname.clone());
+
     let variables = [
         ("PATH", Some(DEFAULT_PATH.to_owned())),
         ("HOME", home.or_else(|| Some("/".to_owned()))),
@@ -54,10 +57,12 @@ pub(super) fn default_variables(image: &Image, spec: &ContainerSpec) -> Vec<(Str
 /// Returns the stop signal of a Docker container or its image. An image with an unsupported one gets SIGTERM.
 pub(super) fn stop_signal(image: Option<&Image>, options: &ContainerOptions) -> io::Result<Option<i32>> {
     let Some(name) = &options.stop_signal else {
-        return Ok(image
-            .filter(|_| options.is_docker)
-            .and_then(|image| parse_signal(image.runtime.stop_signal.as_deref()?)));
+        if !options.is_docker {
+            return Ok(None);
+        }
+        return Ok(image.and_then(|image| parse_signal(image.runtime.stop_signal.as_deref()?)));
     };
+
     let reason = "docker parameter 'stop-signal': expected a signal such as SIGQUIT, and not a real-time one";
     parse_signal(name).map(Some).ok_or_else(|| io::Error::other(reason))
 }

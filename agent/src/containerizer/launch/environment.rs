@@ -51,6 +51,7 @@ pub(crate) fn variables(
     .map(|(name, value)| (name.to_owned(), value.to_owned()))
     .to_vec();
     let mut add = |name: &str, value: String| variables.push((name.to_owned(), value));
+
     // A command gets the variables that Mesos' command executor would pass on to it.
     add("MESOS_SLAVE_PID", format!("slave(1)@{}", settings.endpoint));
     let grace = match &request.owner {
@@ -59,14 +60,17 @@ pub(crate) fn variables(
     };
     add("MESOS_EXECUTOR_SHUTDOWN_GRACE_PERIOD", duration::format(grace));
     add("MESOS_HTTP_COMMAND_EXECUTOR", "0".to_owned());
+
     // Old executors open their own port: let them bind any free one on the agent's address.
     let ip = settings.endpoint.rsplit_once(':').map_or("", |(ip, _)| ip);
     add("LIBPROCESS_IP", ip.trim_matches(['[', ']']).to_owned());
     add("LIBPROCESS_PORT", "0".to_owned());
+
     if checkpoint {
         add("MESOS_RECOVERY_TIMEOUT", duration::format(settings.timers.recovery_timeout));
         add("MESOS_SUBSCRIPTION_BACKOFF_MAX", duration::format(MAX_SUBSCRIPTION_BACKOFF));
     }
+
     match &request.owner {
         ContainerOwner::Task(task) => add("MESOS_TASK_ID", task.task_id.clone()),
         ContainerOwner::Executor(executor) => {
@@ -77,13 +81,18 @@ pub(crate) fn variables(
             }
         }
     }
+
     // In Mesos, only the built-in executors get this variable.
-    if let Some(role) = allocation_role(&request.resources).filter(|_| request.is_built_in) {
+    if request.is_built_in
+        && let Some(role) = allocation_role(&request.resources)
+    {
         add("MESOS_ALLOCATION_ROLE", role.to_owned());
     }
+
     variables.extend(ca_variable(settings));
     let requested = request.command.environment.iter().flat_map(|environment| &environment.variables);
     variables.extend(requested.map(|variable| (variable.name().to_owned(), variable.value().to_owned())));
+
     // These come last so that they cannot be overridden: they identify the container's processes.
     variables.extend(marker_variables(settings, &request.container_id));
     variables

@@ -19,9 +19,14 @@ pub(super) fn read_only_path(program: &Path) -> Option<PathBuf> {
         let mut magic = [0; 4];
         File::open(program).ok()?.read_exact(&mut magic).ok()?;
         // The interpreter of a script could not open the path.
-        let dir = program.parent().filter(|_| &magic == b"\x7fELF")?;
+        if &magic != b"\x7fELF" {
+            return None;
+        }
+
+        let dir = program.parent()?;
         clone_read_only(&File::open(dir).ok()?.into()).ok()
     });
+
     let path =
         Path::new(&format!("/proc/self/fd/{}", mount.as_ref()?.as_raw_fd())).join(program.file_name()?);
     let identify = |path: &Path| fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()));

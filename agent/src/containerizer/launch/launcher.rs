@@ -62,6 +62,7 @@ pub(crate) fn prepare(
             None => command_line(&request.command),
         },
     };
+
     let mut spec = ContainerSpec {
         container_id: request.container_id.clone(),
         sandbox: String::new(),
@@ -79,16 +80,20 @@ pub(crate) fn prepare(
         reuse_shim: false,
         stop_signal: docker::stop_signal(request.image.as_ref(), &options)?,
     };
+
     for isolator in isolators {
         isolator.prepare(&settings.layout, request, &mut spec)?;
     }
     spec.confinement.cgroup_namespace = spec.has_image() && !spec.confinement.cgroups.enter.is_empty();
     spec.reuse_shim = request.should_pool && spec.is_plain();
+
     let visible_sandbox = spec.namespaces.as_ref().map(|namespaces| namespaces.container_path(&spec.sandbox));
     let container_variables =
         variables(settings, request, visible_sandbox.as_deref().unwrap_or(&spec.sandbox));
     let image_variables = request.image.iter().flat_map(|image| image.runtime.variables());
-    if let Some(image) = request.image.as_ref().filter(|_| options.is_docker) {
+    if options.is_docker
+        && let Some(image) = &request.image
+    {
         spec.environment = docker::default_variables(image, &spec);
     }
     spec.environment.extend(image_variables.chain(container_variables));
@@ -96,6 +101,7 @@ pub(crate) fn prepare(
         spec.environment.extend(options.environment);
         spec.environment.extend(marker_variables(settings, &request.container_id));
     }
+
     let dir = settings.layout.container(&request.container_id);
     fs::create_dir_all(&dir)?;
     records::write_spec(&dir, &spec)?;
@@ -110,8 +116,10 @@ pub(crate) fn reuse(
     from: &str,
     request: &mut LaunchRequest,
 ) -> bool {
-    let (layout, to) = (&settings.layout, request.container_id.as_str());
+    let layout = &settings.layout;
+    let to = request.container_id.as_str();
     let dir = layout.container(to);
+
     // Check after the rename: under the old name, a nested container may be starting concurrently.
     if records::transfer(&layout.container(from), &dir).is_err() || has_nested(&dir) {
         remove(layout, isolators, from);
@@ -119,8 +127,12 @@ pub(crate) fn reuse(
         return false;
     }
     fail_point::hit("spare-half-taken");
-    let failures = isolators.iter().rev().filter(|isolator| !isolator.transfer(layout, from, to)).count();
-    request.reuses_isolation = failures == 0;
+
+    let mut is_all_transferred = true;
+    for isolator in isolators.iter().rev() {
+        is_all_transferred &= isolator.transfer(layout, from, to);
+    }
+    request.reuses_isolation = is_all_transferred;
     true
 }
 
@@ -159,16 +171,18 @@ pub(crate) fn image_command_line(
     if command.shell() || !command.value().is_empty() {
         return Ok(command_line(command));
     }
+
     let or_empty = |argv: &Option<Vec<String>>| argv.clone().unwrap_or_default();
     let mut argv = or_empty(&image.runtime.entrypoint);
-    if argv.is_empty() && !command.arguments.is_empty() {
-        argv.extend(or_empty(&image.runtime.cmd).into_iter().next());
-    }
-    argv.extend(if command.arguments.is_empty() {
-        or_empty(&image.runtime.cmd)
+    if command.arguments.is_empty() {
+        argv.extend(or_empty(&image.runtime.cmd));
     } else {
-        command.arguments.clone()
-    });
+        if argv.is_empty() {
+            argv.extend(or_empty(&image.runtime.cmd).into_iter().next());
+        }
+        argv.extend_from_slice(&command.arguments);
+    }
+
     let mut argv = argv.into_iter();
     let program =
         argv.next().ok_or_else(|| io::Error::other("neither the task nor its image has a command"))?;
@@ -196,6 +210,7 @@ pub(crate) async fn spawn_shim(
     let Some(stdout) = child.stdout.take() else {
         return Err((ShimError::NoStdout, Some(child)));
     };
+
     let mut line = String::new();
     let mut reader = BufReader::new(stdout.take(MAX_LINE_BYTES));
     match tokio::time::timeout(timeout, reader.read_line(&mut line)).await {
@@ -214,7 +229,8 @@ pub(crate) fn helper_command(settings: &ContainerizerSettings, container_id: &st
     let empty = OsString::new();
     let (program, arguments) = settings.shim_command.split_first().unwrap_or((&empty, &[]));
     // With more arguments than the subcommand, the program is a wrapper.
-    let read_only = (arguments.len() == 1).then(|| executable::read_only_path(program.as_ref())).flatten();
+    let read_only = if arguments.len() == 1 { executable::read_only_path(program.as_ref()) } else { None };
+
     let mut command = Command::new(read_only.unwrap_or_else(|| program.into()));
     command
         .arg0(program)

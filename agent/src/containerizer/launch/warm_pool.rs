@@ -57,11 +57,13 @@ impl WarmPool {
     /// afterwards.
     pub(crate) fn on_launch(&mut self, key: &PoolKey, now: Instant) -> (Option<PooledContainer>, bool) {
         let oldest =
-            (self.launches.len() == MIN_RECENT_LAUNCHES).then(|| self.launches.pop_front()).flatten();
+            if self.launches.len() == MIN_RECENT_LAUNCHES { self.launches.pop_front() } else { None };
         self.launches.push_back(now);
+
         // Take the newest, so that surplus containers expire.
         let index = self.free.iter().rposition(|entry| entry.key == *key && is_recent(entry.exited_at, now));
         let entry = index.map(|index| self.free.remove(index));
+
         let has_capacity = self.exited.len() + self.free.len() < MAX_POOL_SIZE;
         (entry, has_capacity && oldest.is_some_and(|oldest| is_recent(oldest, now)))
     }

@@ -113,6 +113,7 @@ impl Zygote {
                 result => return result,
             }
         }
+
         Err(SpawnError { cause: ShimError::Lost, pid: None })
     }
 
@@ -126,11 +127,13 @@ impl Zygote {
         let (started, response) = oneshot::channel();
         let (exited, outcome) = oneshot::channel();
         let request = SpawnRequest { dir: dir.to_owned(), idle, forked, started, exited };
+
         let round_trip = async {
             self.requests.send(request).await.map_err(|_| ())?;
             response.await.map_err(|_| ())
         };
         let response = tokio::time::timeout(timeout, round_trip).await;
+
         let cause = match response {
             Ok(Ok(Ok(start_time))) => {
                 // The zygote and the shim both report, in either order.
@@ -163,6 +166,7 @@ async fn read_outcome(dir: &Path, deadline: Instant) -> Option<Result<RunningShi
         if let Ok(Some(started)) = records::read_started(dir) {
             return Some(Ok(RunningShim { started, exited: oneshot::channel().1 }));
         }
+
         if !is_locked || Instant::now() > deadline {
             return None;
         }
@@ -180,6 +184,7 @@ async fn serve(
     let mut inputs = Vec::new();
     let mut pending = PendingSpawns::default();
     let ping_interval = (settings.timers.launch_timeout / PINGS_PER_TIMEOUT).max(RESTART_DELAY);
+
     loop {
         match spawn(&settings) {
             Ok(mut process) => {
@@ -188,6 +193,7 @@ async fn serve(
                     // The zygote exits on EOF on its stdin.
                     () = stop.cancelled() => return,
                 };
+
                 let before = pending.entries.len();
                 if let Err(error) = result {
                     tracing::warn!(%error, "lost the zygote; starting a new one");
@@ -206,6 +212,7 @@ async fn serve(
             }
             Err(error) => tracing::error!(%error, "failed to start the zygote"),
         }
+
         tokio::select! {
             () = tokio::time::sleep(RESTART_DELAY) => {}
             () = stop.cancelled() => return,
@@ -251,11 +258,13 @@ async fn exchange(
     let output =
         child.stdout.take().ok_or_else(|| io::Error::other("failed to capture the zygote's stdout"))?;
     let mut lines = BufReader::new(output).lines();
+
     // Ping even when no launch is pending, because the zygote also reports exits.
     let mut pings = tokio::time::interval(ping_interval);
     pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
     pings.reset();
     let mut missed = 0;
+
     loop {
         tokio::select! {
             // Its children share its stdout, so EOF cannot be relied on to detect its exit.
@@ -294,7 +303,9 @@ struct PendingSpawns {
 
 impl PendingSpawns {
     fn add(&mut self, SpawnRequest { dir, idle, forked, started, exited }: SpawnRequest) -> io::Result<()> {
-        let (started, exited) = (Some(started), Some(exited));
+        let started = Some(started);
+        let exited = Some(exited);
+
         // An idle shim that is not in `entries` has exited or can no longer report to the agent.
         if let Some(IdleShim { id }) = idle
             && let Some(entry) = self.entries.get_mut(&id)
@@ -303,9 +314,11 @@ impl PendingSpawns {
         {
             fail_point::hit("spare-told");
             let _gone = forked.send(pid);
-            (entry.started, entry.exited) = (started, exited);
+            entry.started = started;
+            entry.exited = exited;
             return Ok(());
         }
+
         self.last_id += 1;
         self.unsent.extend(serde_json::to_vec(&ForkRequest { id: self.last_id, dir })?);
         self.unsent.push(b'\n');
@@ -323,6 +336,7 @@ impl PendingSpawns {
     fn keep_unread(&mut self, mut unread: Vec<u8>) {
         unread.append(&mut self.unsent);
         let mut entries = std::mem::take(&mut self.entries);
+
         for line in unread.split_inclusive(|byte| *byte == b'\n') {
             if let Ok(ForkRequest { id, .. }) = serde_json::from_slice(line)
                 && let Some(entry) = entries
@@ -350,13 +364,16 @@ struct PendingSpawn {
 fn handle_line(entries: &mut BTreeMap<u64, PendingSpawn>, line: &str) {
     let mut fields = line.splitn(3, ' ');
     let Some(id) = fields.next().and_then(|id| id.parse::<u64>().ok()) else { return };
-    let (keyword, rest) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
+    let keyword = fields.next().unwrap_or_default();
+    let rest = fields.next().unwrap_or_default();
+
     if keyword == "ended" {
         if let Some(exited) = entries.remove(&id).and_then(|entry| entry.exited) {
             let _gone = exited.send(ShimOutcome::Exited);
         }
         return;
     }
+
     let Some(entry) = entries.get_mut(&id) else { return };
     match keyword {
         "forked" => {

@@ -27,9 +27,11 @@ impl Shared {
             };
             self.tracker.spawn(self.clone().monitor_all(timers.disk_watch_interval, begin_round));
         }
+
         if isolation.enforce_ports {
             self.tracker.spawn(self.clone().monitor_ports());
         }
+
         if let Some(max_bytes) = isolation.max_output_bytes {
             let begin_round = move || {
                 let deleted = DeletedFiles::scan();
@@ -56,7 +58,9 @@ impl Shared {
                 () = tokio::time::sleep(interval) => {}
                 () = self.stop.cancelled() => return,
             }
-            let (containers, begin_round) = (self.running().clone(), begin_round.clone());
+
+            let containers = self.running().clone();
+            let begin_round = begin_round.clone();
             let inspect_all = move || {
                 let inspect = begin_round();
                 for (owner, running) in containers {
@@ -78,9 +82,10 @@ impl Shared {
                 () = tokio::time::sleep(self.settings.timers.ports_watch_interval) => {}
                 () = self.stop.cancelled() => return None,
             }
+
             // Tasks start and stop during the scan, so a port must be forbidden both before and after it.
-            let (before, containers) =
-                (self.handle.query(PortAllocations::of).await?, self.running().clone());
+            let before = self.handle.query(PortAllocations::of).await?;
+            let containers = self.running().clone();
             let scan = move || {
                 let listeners = ListeningSockets::scan();
                 containers
@@ -90,6 +95,7 @@ impl Shared {
             };
             let listening = self.run_blocking(scan).await?;
             let after = self.handle.query(PortAllocations::of).await?;
+
             for (ports, owner, running) in listening {
                 let id = running.dir.file_name().unwrap_or_default().to_string_lossy();
                 let port = ports

@@ -34,15 +34,19 @@ impl Shared {
         if request.container.is_some() {
             Box::pin(self.attach_network(&mut request, &cancel)).await?;
         }
+
         let container_id = request.container_id.clone();
         let uris = request.command.uris.clone();
         let mut permit = self.acquire_permit().await?;
-        let (shared, timeout) = (self.clone(), self.settings.timers.launch_timeout);
+        let shared = self.clone();
+        let timeout = self.settings.timers.launch_timeout;
+
         let mut pooled = None;
         // A container with a network already has its runtime directory.
         if matches!(request.owner, ContainerOwner::Task(_)) && request.network.is_none() {
             (pooled, request.should_pool) = self.warm_pool().on_launch(key, Instant::now());
         }
+
         let preparing = self.run_blocking(move || {
             let Shared { settings, isolators, .. } = &*shared;
             let pooled = pooled
@@ -61,6 +65,7 @@ impl Shared {
             // Preparation may hang on an unresponsive file system. Other launches continue meanwhile.
             Err(_) => return Err(LaunchError::PrepareTimeout(timeout)),
         };
+
         if !uris.is_empty() {
             // Fetching can be slow and does not count towards the limit on concurrent launches.
             drop(permit);
@@ -76,6 +81,7 @@ impl Shared {
             }
             permit = self.acquire_permit().await?;
         }
+
         let dir = self.settings.layout.container(&container_id);
         let started = tokio::select! {
             // The zygote client stops with the agent; that must not be reported as a launch failure.
@@ -84,6 +90,7 @@ impl Shared {
             started = self.zygote.spawn_shim(&dir, idle, timeout) => started,
         };
         drop(permit);
+
         let SpawnError { cause, pid } = match started {
             Ok(shim) => {
                 fail_point::hit("command-started");
@@ -91,6 +98,7 @@ impl Shared {
             }
             Err(failed) => failed,
         };
+
         if let Some(pid) = pid {
             // The shim may hang mid-launch. Nothing may be left running when the task is reported as failed.
             processes::signal(pid, Signal::SIGKILL);
@@ -108,6 +116,7 @@ impl Shared {
         let Some(wanted) = ImageRequest::take(&mut request.command, request.container.as_ref()) else {
             return Ok(());
         };
+
         let progress = match &request.owner {
             ContainerOwner::Task(task) => Some((&self.handle, task)),
             ContainerOwner::Executor(_) => None,
@@ -141,6 +150,7 @@ impl Shared {
         if !secrets::normalize(&mut request.command, request.container.as_mut()) {
             return Ok(ResolvedSecrets::default());
         }
+
         let owner = owner_ids(request);
         tokio::select! {
             resolved = Box::pin(self.settings.secrets.resolve(owner, &mut request.command)) => Ok(resolved?),

@@ -44,6 +44,7 @@ impl DeletedFiles {
             processes.flat_map(|pid| [1, 2].map(|number| PathBuf::from(format!("/proc/{pid}/fd/{number}"))));
         // The shim writes the output of a terminal or a Docker container.
         let relayed = fs::read_dir(format!("/proc/{shim_pid}/fd")).into_iter().flatten().flatten();
+
         direct.chain(relayed.map(|entry| entry.path())).filter_map(|descriptor| {
             deleted_file(&descriptor, spec)?;
             // The process may have reused the file descriptor since, so check the opened file again.
@@ -61,6 +62,7 @@ fn deleted_file(descriptor: &Path, spec: &ContainerSpec) -> Option<(PathBuf, Met
     let old_path = fs::read_link(descriptor)
         .ok()
         .filter(|old_path| old_path.to_string_lossy().ends_with(" (deleted)"))?;
+
     let has_tmp = spec.namespaces.as_ref().is_some_and(|namespaces| {
         namespaces.root.is_some()
             || namespaces
@@ -71,6 +73,10 @@ fn deleted_file(descriptor: &Path, spec: &ContainerSpec) -> Option<(PathBuf, Met
     let is_in_container = old_path.starts_with(&spec.sandbox)
         || old_path.starts_with(SANDBOX_MOUNT_POINT)
         || (has_tmp && old_path.starts_with("/tmp"));
-    let metadata = is_in_container.then(|| fs::metadata(descriptor).ok())??;
+    if !is_in_container {
+        return None;
+    }
+
+    let metadata = fs::metadata(descriptor).ok()?;
     (metadata.is_file() && metadata.nlink() == 0).then_some((old_path, metadata))
 }

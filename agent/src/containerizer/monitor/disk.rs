@@ -22,17 +22,22 @@ pub(crate) fn used_bytes(dir: &Path) -> u64 {
 fn walk(dir: OwnedFd, depth: usize, seen: &mut BTreeSet<(u64, u64)>) -> u64 {
     let Some(depth) = depth.checked_sub(1) else { return u64::MAX };
     let Ok(mut entries) = Dir::new(dir) else { return 0 };
+
     let mut bytes = 0_u64;
     while let (Some(Ok(entry)), Ok(dir)) = (entries.read(), entries.fd()) {
         let name = entry.file_name();
+        if matches!(name.to_bytes(), b"." | b"..") {
+            continue;
+        }
+
         // Measure a symlink itself, not its target.
-        let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).ok();
-        let Some(stat) = stat.filter(|_| !matches!(name.to_bytes(), b"." | b"..")) else { continue };
+        let Ok(stat) = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) else { continue };
         let is_dir = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
         // Count a file with several hard links once.
         if stat.st_nlink > 1 && !is_dir && !seen.insert((stat.st_dev, stat.st_ino)) {
             continue;
         }
+
         bytes = bytes.saturating_add(u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(BLOCK_BYTES));
         if is_dir && let Ok(child) = openat(dir, name, DIR_FLAGS, Mode::empty()) {
             bytes = bytes.saturating_add(walk(child, depth, seen));

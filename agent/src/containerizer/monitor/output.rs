@@ -64,6 +64,7 @@ fn trim_tree(sandbox: &OwnedFd, path: &Path, max_bytes: u64, depth: usize, budge
             }
         }
     }
+
     if depth == 0 {
         return;
     }
@@ -75,6 +76,7 @@ fn trim_tree(sandbox: &OwnedFd, path: &Path, max_bytes: u64, depth: usize, budge
             if *budget == 0 {
                 return;
             }
+
             if let Ok(nested) = openat(&parent, entry.file_name(), dir_flags(), Mode::empty()) {
                 let path = path.join(kind).join(&*entry.file_name().to_string_lossy());
                 trim_tree(&nested, &path, max_bytes, depth - 1, budget);
@@ -90,6 +92,7 @@ fn punch_hole(file: &File, max_bytes: u64) -> io::Result<u64> {
     if !metadata.is_file() || metadata.nlink() > 1 || used_bytes <= max_bytes {
         return Ok(0);
     }
+
     let end = metadata.len().saturating_sub(max_bytes / 2) / PAGE_BYTES * PAGE_BYTES;
     if end > 0 {
         fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, end)?;

@@ -31,11 +31,13 @@ impl PortAllocations {
         let tasks = agent.tasks().filter(|task| !task.state.is_terminal());
         let tasks = tasks.map(|task| (task.container_id, &task.info.resources));
         let executors = agent.executors().map(|executor| (executor.container_id, &executor.info.resources));
+
         let mut by_container: BTreeMap<String, Ranges> = BTreeMap::new();
         for (container, resources) in tasks.chain(executors) {
             let allocated = by_container.entry(container.to_owned()).or_default();
             *allocated = allocated.union(&ports(resources));
         }
+
         Self { offered: ports(&agent.config().agent_info.resources), by_container }
     }
 

@@ -37,7 +37,9 @@ impl NetworkTraffic {
         let mut tables = BTreeMap::new();
         for pid in pids {
             let network = || fs::read_link(format!("/proc/{pid}/ns/net")).ok();
-            if let Some(namespace) = network().filter(|namespace| *namespace != agent_namespace && !tables.contains_key(namespace))
+            if let Some(namespace) = network()
+                && namespace != agent_namespace
+                && !tables.contains_key(&namespace)
                 && let Ok(table) = fs::read(format!("/proc/{pid}/net/dev"))
                 // The process may have changed namespaces meanwhile, or its PID may have been reused.
                 && network().as_ref() == Some(&namespace)
@@ -45,6 +47,7 @@ impl NetworkTraffic {
                 tables.insert(namespace, String::from_utf8_lossy(&table).into_owned());
             }
         }
+
         (!tables.is_empty()).then(|| Self::sum(tables.values().flat_map(|table| table.lines())))
     }
 

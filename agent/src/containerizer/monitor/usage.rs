@@ -72,7 +72,8 @@ impl UsageSampler {
                 sample.clone()
             }
             _ => {
-                let (taken_at, start_ms) = (SystemTime::now(), processes::since_boot_ms());
+                let taken_at = SystemTime::now();
+                let start_ms = processes::since_boot_ms();
                 let by_root = index_by_root(processes::all());
                 let sample = Arc::new(ProcessSample { taken_at, by_root, requested: shims });
                 *last = Some((start_ms, Instant::now(), sample.clone()));
@@ -99,8 +100,9 @@ impl ProcessSample {
         let time = |ticks: u64| Duration::from_millis(ticks.saturating_mul(1000) / ticks_per_second);
         let sum = |field: fn(&ProcessStat) -> u64| members.iter().map(field).fold(0, u64::saturating_add);
         let saturate = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
+
         Some(ContainerUsage {
-            processes: saturate(sum(|stat| u64::from(!stat.zombie))),
+            processes: saturate(members.iter().filter(|stat| !stat.zombie).count() as u64),
             threads: saturate(sum(|stat| if stat.zombie { 0 } else { stat.threads.into() })),
             rss_bytes: sum(|stat| stat.rss_pages).saturating_mul(page_bytes),
             user: time(sum(|stat| stat.user_ticks)),
@@ -137,6 +139,7 @@ impl ProcessSample {
                 }
             }
         }
+
         members.get(&shim)?;
         Some(members.into_values().collect())
     }

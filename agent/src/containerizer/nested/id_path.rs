@@ -54,13 +54,16 @@ impl ContainerIdPath {
             }) {
                 return Err(InvalidContainerId::ForbiddenCharacter { depth: names.len() });
             }
+
             names.push(name.to_owned());
             next = id.parent.as_deref();
         }
+
         let length = names.iter().map(|name| name.len() + 1).sum::<usize>() - 1;
         if length > MAX_ID_BYTES {
             return Err(InvalidContainerId::TooLong { bytes: length });
         }
+
         let top_level = names.pop().unwrap_or_default();
         Ok(Self { top_level, nested: names.into_iter().rev().collect() })
     }

@@ -56,11 +56,13 @@ pub(crate) fn container_exists(dir: &Path) -> io::Result<bool> {
     if !dir.exists() {
         return Ok(false);
     }
+
     // Holding the lock prevents a shim from starting.
     let lock = records::try_lock(dir)?;
     if lock.is_none() || records::read_started(dir)?.is_some() || records::read_exit(dir)?.is_some() {
         return Ok(true);
     }
+
     records::remove(dir)?;
     Ok(false)
 }
@@ -89,14 +91,17 @@ pub(crate) fn create_runtime_dir(
         let reason = "only a direct child of an executor's container can have its own limits";
         return Err(io::Error::other(reason));
     }
+
     let parent_dir = parent.runtime_dir(&settings.layout);
     let is_running = records::read_started(&parent_dir)?.is_some_and(processes::is_alive);
     // A live shim is not enough: it may be waiting for another command after this one has exited.
     if !is_running || records::read_exit(&parent_dir)?.is_some() {
         return Err(io::Error::other(format!("container '{parent}' is not running")));
     }
+
     let parent_spec = records::read_spec(&parent_dir)?;
     prune_sessions(&parent_dir)?;
+
     let dir = request.id.runtime_dir(&settings.layout);
     let mut builder = fs::DirBuilder::new();
     builder.mode(0o700).recursive(true).create(parent_dir.join(NESTED_DIR))?;
@@ -104,6 +109,7 @@ pub(crate) fn create_runtime_dir(
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(None),
         created => created?,
     }
+
     let prepared =
         build_spec(settings, request, image, parent_spec, parent_dir.display().to_string(), streams);
     let written = prepared.and_then(|mut prepared| {
@@ -118,6 +124,7 @@ pub(crate) fn create_runtime_dir(
             .inspect_err(|_| cgroups::remove_nested(&prepared.spec.confinement.cgroups))?;
         Ok(Some(prepared))
     });
+
     if written.is_err() {
         fs::remove_dir_all(&dir)?;
     }
@@ -144,6 +151,7 @@ fn build_spec(
             "a container nested in a confined image cannot have 'command.uris'; list them for its parent";
         return Err(io::Error::other(reason));
     }
+
     let in_session = streams.as_ref().is_some_and(StdioMode::is_session);
     let sandbox = match in_session {
         true => parent_spec.sandbox.clone(),
@@ -151,8 +159,10 @@ fn build_spec(
     };
     // Use the absolute path as the parent container sees it, since its working directory may be elsewhere.
     let sandbox_path = container_path(&parent_spec, &sandbox);
+
     let mut dirs = vec![sandbox_path.clone()];
-    let (mut links, mut read_only) = (Vec::new(), Vec::new());
+    let mut links = Vec::new();
+    let mut read_only = Vec::new();
     let namespaces = match image {
         Some(image) => {
             let (namespaces, extra_dirs) =
@@ -168,6 +178,7 @@ fn build_spec(
                 dirs.extend(at.rsplit_once('/').map(|(parent_path, _)| parent_path.to_owned()));
                 links.push((from.clone(), at.clone()));
             }
+
             // A directory is made read-only as a whole, so skip it if part of it is also a writable volume.
             let is_writable = |dir: &String| {
                 shared.iter().any(|(from, _, is_read_only)| Path::new(from).starts_with(dir) && !is_read_only)
@@ -178,6 +189,7 @@ fn build_spec(
             if !read_only.is_empty() && !namespaces::can_unshare() {
                 read_only.clear();
             }
+
             parent_spec.namespaces.map(|namespaces| NamespaceSpec {
                 working_dir: sandbox_path,
                 top_sandbox: None,
@@ -185,35 +197,18 @@ fn build_spec(
             })
         }
     };
+
     let mut confinement = Confinement { read_only, ..parent_spec.confinement };
     // Operations on a whole cgroup are reserved for the container that it was created for.
     confinement.cgroups = CgroupPaths { enter: confinement.cgroups.enter, ..CgroupPaths::default() };
     confinement.rlimits.extend(rlimits(request.container.as_ref()));
     confinement.cgroup_namespace |= image.is_some() && !confinement.cgroups.enter.is_empty();
     narrow_confinement(&mut confinement, &options)?;
-    let may_choose = request.command.user().is_empty() && confinement.user.is_none();
-    let user = match image.filter(|_| may_choose).and_then(|image| Some((image, image_user(image)?))) {
-        Some((image, name)) => {
-            Some(ImageAccounts::read(&image.root)?.resolve_user(name)?).filter(|user| user.uid != 0)
-        }
-        None => look_up_user(request.command.user())?,
-    };
-    let mut needs_chown = false;
-    if let Some(user) = user.filter(|user| Some(user) != confinement.user.as_ref()) {
-        if confinement.user.is_some() {
-            let reason = "'command.user' must be the user of the parent container";
-            return Err(io::Error::other(reason));
-        }
-        (confinement.user, needs_chown) = (Some(user), true);
-        // Another user keeps only the capabilities that it requests.
-        confinement.ambient_capabilities =
-            confinement.ambient_capabilities.map(|_| options.capabilities.ambient);
-    }
-    if confinement.user.is_none() {
-        settings.security.check_unswitched_user(request.command.user())?;
-    }
+
+    let needs_chown = switch_user(settings, request, image, &options, &mut confinement)?;
     // No master has authorized these mount points, and files mounted at `/etc` would control a setuid program.
     confinement.no_new_privileges |= image.is_some() && settings.security.is_protected();
+
     let path = confinement.clean_environment.then(|| ("PATH".to_owned(), DEFAULT_PATH.to_owned()));
     let inherited =
         parent_spec.environment.into_iter().filter(|(name, _)| in_session && name != TOKEN_VARIABLE);
@@ -225,6 +220,7 @@ fn build_spec(
     let variables = request.command.environment.iter().flat_map(|environment| &environment.variables);
     let variables = variables.map(|variable| (variable.name().to_owned(), variable.value().to_owned()));
     let markers = marker_variables(settings, &request.id.to_string());
+
     let (program, name, arguments) = match image {
         Some(image) => image_command_line(image, &request.command)?,
         None => command_line(&request.command),
@@ -257,6 +253,43 @@ fn build_spec(
     Ok(NestedLayout { spec, needs_chown, dirs, links })
 }
 
+/// Replaces the parent's user in `confinement` by that of the command or its image. Returns whether it differs.
+fn switch_user(
+    settings: &ContainerizerSettings,
+    request: &NestedLaunch,
+    image: Option<&Image>,
+    options: &ContainerOptions,
+    confinement: &mut Confinement,
+) -> io::Result<bool> {
+    let image_may_choose = request.command.user().is_empty() && confinement.user.is_none();
+    let user = if image_may_choose
+        && let Some(image) = image
+        && let Some(name) = image_user(image)
+    {
+        Some(ImageAccounts::read(&image.root)?.resolve_user(name)?).filter(|user| user.uid != 0)
+    } else {
+        look_up_user(request.command.user())?
+    };
+
+    let is_other_user = user.is_some() && user != confinement.user;
+    if is_other_user {
+        if confinement.user.is_some() {
+            return Err(io::Error::other("'command.user' must be the user of the parent container"));
+        }
+
+        confinement.user = user;
+        // Another user keeps only the capabilities that it requests.
+        if let Some(ambient) = &mut confinement.ambient_capabilities {
+            *ambient = options.capabilities.ambient;
+        }
+    }
+
+    if confinement.user.is_none() {
+        settings.security.check_unswitched_user(request.command.user())?;
+    }
+    Ok(is_other_user)
+}
+
 /// Applies a container's options to its parent's confinement. No master has authorized them, so they can only remove
 /// rights.
 fn narrow_confinement(confinement: &mut Confinement, options: &ContainerOptions) -> io::Result<()> {
@@ -266,11 +299,13 @@ fn narrow_confinement(confinement: &mut Confinement, options: &ContainerOptions)
     if !options.changes_confinement() {
         return Ok(());
     }
+
     let missing = options.capabilities.ambient & !confinement.ambient_capabilities.unwrap_or(0);
     if missing != 0 && confinement.user.as_ref().is_some_and(|user| user.uid != 0) {
         let names = capability_names(missing);
         return Err(io::Error::other(format!("the parent container does not have the capabilities {names}")));
     }
+
     // A setuid program that lacks a capability can fail in unsafe ways.
     confinement.no_new_privileges = true;
     limit_capabilities(confinement, &options.capabilities, u64::MAX, "the parent container")
@@ -303,6 +338,7 @@ fn prune_sessions(parent: &Path) -> io::Result<()> {
     if dirs.len() < PRUNE_THRESHOLD {
         return Ok(());
     }
+
     let mut remaining = dirs.len();
     for dir in dirs {
         let has_exited = matches!(records::read_exit(&dir), Ok(Some(_)));
@@ -312,6 +348,7 @@ fn prune_sessions(parent: &Path) -> io::Result<()> {
             remaining -= 1;
         }
     }
+
     if remaining < MAX_NESTED_CONTAINERS {
         return Ok(());
     }

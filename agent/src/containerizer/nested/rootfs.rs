@@ -36,8 +36,10 @@ pub(crate) fn plan_mounts(
 ) -> io::Result<(NamespaceSpec, Vec<String>)> {
     let top_sandbox = records::read_spec(&layout.container(request.id.top_level()))?.sandbox;
     let (root, dir) = rootfs_for(image, options, &request.id.runtime_dir(layout))?;
+
     let container = request.container.as_ref();
-    let (mut mounts, mut dirs) = (Vec::new(), Vec::new());
+    let mut mounts = Vec::new();
+    let mut dirs = Vec::new();
     for volume in container.iter().flat_map(|container| &container.volumes) {
         let (from, subpath) = match volume_source(volume)? {
             VolumeSource::Host(path) => (path, None),
@@ -46,6 +48,7 @@ pub(crate) fn plan_mounts(
                 let namespaces = parent.namespaces.as_ref();
                 let (from, subpath) =
                     split_trusted_base(layout, &top_sandbox, &parent.sandbox, namespaces, Path::new(&path))?;
+
                 // The shim resolves the rest as root, past the permissions of the base.
                 if let Some(user) = &parent.confinement.user
                     && sandboxes::is_private(&from)
@@ -59,6 +62,7 @@ pub(crate) fn plan_mounts(
                 return reject_volume(volume, "a nested container cannot mount paths from its own sandbox");
             }
         };
+
         let at = volume.container_path().to_owned();
         if !at.starts_with('/') {
             dirs.push(container_path(parent, &format!("{sandbox}/{at}")));
@@ -66,12 +70,14 @@ pub(crate) fn plan_mounts(
         let read_only = volume.mode() == v1::volume::Mode::Ro;
         mounts.push(Mount { from, subpath, at, read_only });
     }
+
     let outer = parent.namespaces.clone().unwrap_or_default();
+    let outer_hostname = if outer.network.is_some() { outer.hostname } else { None };
     let namespaces = NamespaceSpec {
         root: Some(root),
         mounts,
         pid_namespace: true,
-        hostname: options.hostname.clone().or(outer.hostname.filter(|_| outer.network.is_some())),
+        hostname: options.hostname.clone().or(outer_hostname),
         sandbox: sandbox.to_owned(),
         working_dir: dir,
         top_sandbox: Some(top_sandbox),
@@ -100,6 +106,7 @@ fn split_trusted_base(
             return Ok((volume, Path::new(".").join(path.strip_prefix(ancestor).unwrap_or(path))));
         }
     }
+
     let parent = fs::canonicalize(parent)?;
     let relative = parent.strip_prefix(top_sandbox);
     let relative = relative

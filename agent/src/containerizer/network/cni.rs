@@ -46,11 +46,14 @@ impl PluginRunner<'_> {
         // This changes nothing outside the namespace, so it needs no record.
         self.run("ADD", "lo", &json!({"cniVersion": "0.3.1", "name": "loopback", "type": "loopback"}))
             .await?;
+
         for index in 0..record.attachments.len() {
             for started in 1..=record.attachments[index].plugins.len() {
                 if cancel.is_cancelled() {
                     return Err(NetworkError::Killed);
                 }
+
+                // Record the plugin before it runs, so that it gets its DEL even if the agent dies meanwhile.
                 record.attachments[index].started = started;
                 record.write(&self.dir).await?;
                 match self.run_last_started("ADD", &record.attachments[index]).await {
@@ -64,6 +67,7 @@ impl PluginRunner<'_> {
             }
         }
         record.write(&self.dir).await?;
+
         for attachment in &record.attachments {
             let mut requested =
                 attachment.info.ip_addresses.iter().filter_map(|ip| ip.ip_address().parse().ok());
@@ -87,7 +91,9 @@ impl PluginRunner<'_> {
                     }
                     deleted => drop(deleted?),
                 }
-                (attachment.started, attachment.has_failed) = (attachment.started - 1, false);
+
+                attachment.started -= 1;
+                attachment.has_failed = false;
                 // A repeated DEL could remove the rules of the address' next owner. But a full disk must not leak it.
                 let _best_effort = record.write(&self.dir).await;
             }
@@ -120,6 +126,7 @@ impl PluginRunner<'_> {
             network: network.to_owned(),
             reason: reason.trim().chars().take(MAX_REASON_CHARS).collect(),
         };
+
         let _lock = self.lock(plugin).await?;
         let pin = namespace::is_pinned(&self.dir).then(|| namespace::pin_path(&self.dir));
         let path =
@@ -145,12 +152,14 @@ impl PluginRunner<'_> {
             .process_group(0)
             .spawn();
         let mut child = spawned.map_err(|error| failed(&error.to_string()))?;
+
         let timeout = self.options.plugin_timeout;
         let Ok(exited) = tokio::time::timeout(timeout, communicate(&mut child, input)).await else {
             let _gone = child.start_kill();
             self.stop_plugins(Duration::ZERO).await;
             return Err(failed(&format!("timed out after {timeout:?} (--network-cni-timeout)")));
         };
+
         let (status, output) = exited?;
         if !status.success() {
             let [message, details] = ["msg", "details"].map(|key| output[key].as_str().unwrap_or_default());
@@ -168,9 +177,11 @@ impl PluginRunner<'_> {
         if !SERIALIZED_PLUGINS.contains(&plugin) {
             return Ok(None);
         }
+
         fs::create_dir_all(&self.options.state_dir)?;
         let path = self.options.state_dir.join(format!("tepui-{plugin}.lock"));
         let file = File::options().create(true).append(true).mode(0o600).open(path)?;
+
         let since = Instant::now();
         while matches!(file.try_lock(), Err(TryLockError::WouldBlock))
             && since.elapsed() < self.options.plugin_timeout
@@ -188,7 +199,10 @@ impl PluginRunner<'_> {
             let scan = tokio::task::spawn_blocking(move || processes::leftovers(&marker, None));
             let running = scan.await.unwrap_or_default();
             if running.is_empty() || since.elapsed() >= grace {
-                return running.into_iter().for_each(|pid| processes::signal(pid, Signal::SIGKILL));
+                for pid in running {
+                    processes::signal(pid, Signal::SIGKILL);
+                }
+                return;
             }
             tokio::time::sleep(cleanup::POLL_INTERVAL).await;
         }
@@ -206,6 +220,7 @@ async fn communicate(child: &mut Child, input: &Value) -> io::Result<(ExitStatus
         // If the plugin exits without reading, its output says why.
         let _exited = stdin.write_all(input.to_string().as_bytes()).await;
     }
+
     let mut output = Vec::new();
     if let Some(stdout) = child.stdout.take() {
         stdout.take(MAX_OUTPUT_BYTES).read_to_end(&mut output).await?;

@@ -82,7 +82,9 @@ impl NetworkOptions {
             NetworkMode::Named(infos) => (&infos[..], &container.network.ports),
         };
         validate_request(requested, ports)?;
-        let (mut configured, mut attachments) = (self.read_networks()?, Vec::new());
+
+        let mut configured = self.read_networks()?;
+        let mut attachments = Vec::new();
         for (index, info) in requested.iter().enumerate() {
             let network = match (configured.remove(info.name()), info.name()) {
                 (Some(network), _) => network,
@@ -92,6 +94,7 @@ impl NetworkOptions {
                 (None, name) if BRIDGE_NAMES.contains(&name) => self.bridge_network()?,
                 (None, name) => return Err(NetworkError::UnknownNetwork(name.to_owned())),
             };
+
             let index_of = |port: &PortMapping| requested.iter().position(|info| info.name == port.network);
             let own_ports = ports.iter().filter(|port| index_of(port).unwrap_or(0) == index);
             let port_mappings = own_ports.map(|port| v1::network_info::PortMapping {
@@ -100,10 +103,12 @@ impl NetworkOptions {
                 protocol: Some(port.protocol.clone()),
             });
             let info = v1::NetworkInfo { port_mappings: port_mappings.collect(), ..info.clone() };
+
             let plugins = build_inputs(&network, &info, &container.network.aliases);
             for plugin in &plugins {
                 self.find_plugin(plugin["type"].as_str().unwrap_or_default())?;
             }
+
             let interface = format!("eth{index}");
             attachments.push(Attachment {
                 info,
@@ -124,10 +129,12 @@ impl NetworkOptions {
     }
 
     fn bridge_network(&self) -> Result<Value, NetworkError> {
-        let (subnet, routes) = (self.parse_subnet()?, fs::read_to_string("/proc/thread-self/net/route")?);
+        let subnet = self.parse_subnet()?;
+        let routes = fs::read_to_string("/proc/thread-self/net/route")?;
         if let Some(interface) = routes.lines().find_map(|route| find_overlap(route, subnet)) {
             return Err(NetworkError::SubnetInUse(interface.to_owned()));
         }
+
         let leases = self.state_dir.join("networks").display().to_string();
         let bridge = json!({
             "type": "bridge",
@@ -146,12 +153,14 @@ impl NetworkOptions {
         let invalid = |path: &Path, reason: String| NetworkError::Config { path: path.to_owned(), reason };
         let mut networks = BTreeMap::new();
         let Some(dir) = &self.config_dir else { return Ok(networks) };
+
         for entry in fs::read_dir(dir).map_err(|error| invalid(dir, error.to_string()))? {
             let path = entry?.path();
             let extension = path.extension().unwrap_or_default().to_string_lossy();
             if !path.is_file() || !["conf", "conflist", "json", "cni"].contains(&&*extension) {
                 continue;
             }
+
             let network = read_network(&path).map_err(|error| invalid(&path, error.to_string()))?;
             let name = network["name"].as_str().unwrap_or_default().to_owned();
             if networks.insert(name.clone(), network).is_some() {
@@ -163,8 +172,10 @@ impl NetworkOptions {
 }
 
 fn validate_request(networks: &[v1::NetworkInfo], ports: &[PortMapping]) -> Result<(), NetworkError> {
-    let (mut names, mut host_ports) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut host_ports = BTreeSet::new();
     let mut addresses = networks.iter().flat_map(requested_addresses);
+
     let reason = if networks.len() > MAX_NETWORKS || ports.len() > MAX_PORT_MAPPINGS {
         format!("a container can have at most {MAX_NETWORKS} networks and {MAX_PORT_MAPPINGS} port mappings")
     } else if let Some(info) = networks.iter().find(|info| !names.insert(info.name())) {
@@ -201,11 +212,13 @@ fn read_network(path: &Path) -> io::Result<Value> {
     if text.len() as u64 > MAX_CONFIG_BYTES {
         return Err(io::Error::other(format!("the file exceeds {MAX_CONFIG_BYTES} bytes")));
     }
+
     let mut network: Value = serde_json::from_str(text.trim_start_matches('\u{feff}'))?;
     let is_name = |value: &Value| value.as_str().is_some_and(|name| !name.is_empty() && !name.contains('/'));
     if !is_name(&network["name"]) {
         return Err(io::Error::other("expected an object with a 'name'"));
     }
+
     if network["plugins"].is_null() {
         network["plugins"] = json!([network]);
     }
@@ -224,8 +237,10 @@ fn read_network(path: &Path) -> io::Result<Value> {
 /// Returns the input of each plugin of a network. Appends `portmap` if no plugin would map the ports.
 fn build_inputs(network: &Value, info: &v1::NetworkInfo, aliases: &[String]) -> Vec<Value> {
     let mut plugins = network["plugins"].as_array().cloned().unwrap_or_default();
+
     let to_json = |port: &v1::network_info::PortMapping| {
-        let (host, container) = (port.host_port, port.container_port);
+        let host = port.host_port;
+        let container = port.container_port;
         json!({"hostPort": host, "containerPort": container, "protocol": port.protocol})
     };
     let ports: Vec<Value> = info.port_mappings.iter().map(to_json).collect();
@@ -235,6 +250,7 @@ fn build_inputs(network: &Value, info: &v1::NetworkInfo, aliases: &[String]) -> 
     if !ports.is_empty() && !plugins.iter().any(maps_ports) {
         plugins.push(json!({"type": "portmap", "capabilities": {"portMappings": true}}));
     }
+
     let addresses = requested_addresses(info);
     for plugin in &mut plugins {
         for key in ["name", "cniVersion"] {
@@ -244,6 +260,7 @@ fn build_inputs(network: &Value, info: &v1::NetworkInfo, aliases: &[String]) -> 
         if !addresses.is_empty() {
             plugin["args"]["cni"]["ips"] = json!(addresses);
         }
+
         for (capability, value) in
             [("portMappings", json!(ports)), ("aliases", json!({info.name(): aliases}))]
         {

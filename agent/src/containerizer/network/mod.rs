@@ -76,11 +76,13 @@ impl Networks {
         stop: CancellationToken,
     ) -> Result<Arc<Self>, Error> {
         options.validate().map_err(|error| Error::Config(error.to_string()))?;
+
         let containers = settings.layout.containers();
         let entries = fs::read_dir(&containers).map_err(Error::file("read", &containers))?.flatten();
         let leases = entries
             .filter(|entry| record::network_dir(&entry.path()).exists())
             .map(|entry| (entry.file_name().to_string_lossy().into_owned(), Arc::default()));
+
         Ok(Arc::new(Self {
             options,
             settings,
@@ -102,6 +104,7 @@ impl Networks {
                 tracing::warn!(owner = %container.owner, %error, "failed to recover a container's network");
             }
         }
+
         futures::future::join_all(stale.keys().map(|container_id| self.release(container_id))).await;
         self.recovered.cancel();
         stale.into_keys().collect()
@@ -114,6 +117,7 @@ impl Networks {
     ) -> Result<(), NetworkError> {
         let dir = self.settings.layout.container(&container.container_id);
         let Some(record) = NetworkRecord::read(&dir)? else { return Ok(()) };
+
         namespace::pin_again(&dir, container.started.pid)?;
         if let Some(port) = record.relay_port {
             lease.relay = Some(self.start_relay(&dir, port).await?);
@@ -132,7 +136,8 @@ impl Networks {
         request: &mut LaunchRequest,
         cancel: &CancellationToken,
     ) -> Result<Option<Vec<v1::NetworkInfo>>, NetworkError> {
-        let (container, dir) = (request.options()?, self.settings.layout.container(&request.container_id));
+        let container = request.options()?;
+        let dir = self.settings.layout.container(&request.container_id);
         let Some(attachments) = self.options.plan(&container)? else {
             if !container.network.ports.is_empty() {
                 tracing::info!(owner = %request.owner, "port mappings have no effect on the host's network");
@@ -142,23 +147,31 @@ impl Networks {
             return Ok(None);
         };
         sockets::check_allocated(&attachments, &request.resources)?;
+
         let turn = async {
             self.recovered.cancelled().await;
             self.permits.acquire().await
         };
         let _permit = cancel.run_until_cancelled(turn).await.ok_or(NetworkError::Killed)?;
+
         let lease = self.leases().entry(request.container_id.clone()).or_default().clone();
         let mut lease = lease.lock().await;
         lease.has_no_orphans = true;
         lease.host_ports = sockets::reserve_host_ports(&attachments)?;
+
         let agent_port = self.settings.endpoint.rsplit(':').next().and_then(|port| port.parse().ok());
-        let relay_port = agent_port.filter(|_| matches!(request.owner, ContainerOwner::Executor(_)));
+        let relay_port = match request.owner {
+            ContainerOwner::Executor(_) => agent_port,
+            ContainerOwner::Task(_) => None,
+        };
         let mut record = NetworkRecord { attachments, relay_port };
+
         namespace::create(&dir).await.map_err(NetworkError::Namespace)?;
         self.runner(&request.container_id).add_all(&mut record, cancel).await?;
         if let Some(port) = relay_port {
             lease.relay = Some(self.start_relay(&dir, port).await?);
         }
+
         add_to_request(request, &container, &dir, &record)?;
         Ok(Some(record.to_network_infos()))
     }
@@ -170,6 +183,7 @@ impl Networks {
         let release = async {
             let mut lease = lease.lock().await;
             lease.relay = None;
+
             let _permit = self.permits.acquire().await;
             let runner = self.runner(container_id);
             if !lease.has_no_orphans {
@@ -177,10 +191,12 @@ impl Networks {
             }
             runner.delete_all().await?;
             namespace::remove(&runner.dir).await?;
+
             lease.host_ports.clear();
             self.leases().remove(container_id);
             Ok::<_, NetworkError>(())
         };
+
         let released = self.stop.run_until_cancelled(Box::pin(release)).await;
         if let Some(Err(error)) = &released {
             DESTROY_ERRORS.increment();
@@ -190,7 +206,8 @@ impl Networks {
     }
 
     async fn start_relay(&self, dir: &Path, port: u16) -> Result<DropGuard, NetworkError> {
-        let (listener, stop) = (sockets::listen_inside(dir, port).await?, self.stop.child_token());
+        let listener = sockets::listen_inside(dir, port).await?;
+        let stop = self.stop.child_token();
         let relay = sockets::relay(listener, self.settings.endpoint.clone());
         self.tracker.spawn(stop.clone().run_until_cancelled_owned(relay));
         Ok(stop.drop_guard())
@@ -223,6 +240,7 @@ fn add_to_request(
         files: resolver::write_for_namespace(dir, container, &hostname, &record.attachments)?,
         hostname: Some(hostname),
     });
+
     // As in Mesos. The agent's address cannot be bound in the namespace.
     let mut variables = vec![("LIBPROCESS_IP", "0.0.0.0".to_owned())];
     let address = record.attachments.iter().flat_map(Attachment::addresses).next();
@@ -231,6 +249,7 @@ fn add_to_request(
         variables.push(("MESOS_AGENT_ENDPOINT", format!("127.0.0.1:{port}")));
         variables.push(("MESOS_SLAVE_PID", format!("slave(1)@127.0.0.1:{port}")));
     }
+
     let variables = variables.into_iter().map(|(name, value)| v1::environment::Variable {
         name: Some(name.to_owned()),
         value: Some(value),

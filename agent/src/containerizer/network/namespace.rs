@@ -45,12 +45,14 @@ pub(super) fn pin_again(dir: &Path, shim_pid: i32) -> io::Result<()> {
     if is_pinned(dir) {
         return Ok(());
     }
+
     let children = fs::read_to_string(format!("/proc/{shim_pid}/task/{shim_pid}/children"))?;
     let namespace = format!("/proc/{}/ns/net", children.split_whitespace().next().unwrap_or_default());
     // A DEL in the host's namespace would delete the host's `eth0`.
     if fs::read_link(&namespace)? == fs::read_link(format!("/proc/{shim_pid}/ns/net"))? {
         return Err(io::Error::other("the command is not in its network namespace"));
     }
+
     pin(&namespace, dir)
 }
 

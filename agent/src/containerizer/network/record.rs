@@ -64,7 +64,8 @@ impl NetworkRecord {
 
     /// Writes the record durably, since address leases survive a power loss.
     pub(super) async fn write(&self, dir: &Path) -> io::Result<()> {
-        let (path, bytes) = (network_dir(dir).join(RECORD_FILE), serde_json::to_vec(self)?);
+        let path = network_dir(dir).join(RECORD_FILE);
+        let bytes = serde_json::to_vec(self)?;
         tokio::task::spawn_blocking(move || AtomicWrite::new(&path).write(&bytes)).await?
     }
 
@@ -73,6 +74,7 @@ impl NetworkRecord {
         if self.attachments.is_empty() {
             return vec![v1::NetworkInfo::default()];
         }
+
         let to_proto = |address: IpAddr| IpAddress {
             protocol: Some(if address.is_ipv4() { Protocol::IPv4 } else { Protocol::IPv6 }.into()),
             ip_address: Some(address.to_string()),
