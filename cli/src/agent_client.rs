@@ -32,7 +32,8 @@ pub(crate) struct AgentClient {
 
 impl AgentClient {
     pub(crate) fn new(masters: &LeaderCaller, agent_id: &str, address: &str) -> Self {
-        let (agent_id, address) = (agent_id.to_owned(), address.to_owned());
+        let agent_id = agent_id.to_owned();
+        let address = address.to_owned();
         Self { masters: masters.clone(), agent_id, address, ticket: Arc::default() }
     }
 
@@ -75,6 +76,7 @@ impl AgentClient {
         if let Some((ticket, _)) = cached.as_ref().filter(|(_, renew_at)| now < *renew_at) {
             return Ok(ticket.clone());
         }
+
         let body = serde_json::to_vec(&TicketRequest { agent_id: self.agent_id.clone() })?;
         let ticket: Ticket =
             api::decode(&api::send(&self.masters, TICKET_PATH, Some(body), TICKET_TIMEOUT).await?)?;
@@ -86,6 +88,7 @@ impl AgentClient {
                 "the agent has no valid certificate; restart it with --token-file"
             );
         }
+
         *cached = Some((ticket.clone(), now + Duration::from_millis(ticket.expires_in_ms / 2)));
         Ok(ticket)
     }

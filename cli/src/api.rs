@@ -70,18 +70,23 @@ pub(crate) fn read<'a>(client: &'a Client, path: &'a str) -> BoxFuture<'a, anyho
 
 /// Reads from the leader or, if there is none, from the first master that responds.
 pub(crate) async fn read_from_any(args: &ClientArgs, client: &Client, path: &str) -> anyhow::Result<Value> {
-    let (deadline, request, masters) = (client.deadline(), Request::get(path), args.masters());
+    let deadline = client.deadline();
+    let request = Request::get(path);
+    let masters = args.masters();
+
     loop {
         let error = match send(client.caller(), path, None, LEADER_TIMEOUT.min(args.timeout / 2)).await {
             Err(error) if rejection_status(&error).is_none() && !masters.is_empty() => error,
             response => return decode(&response?),
         };
+
         let calls = masters.iter().map(|master| Box::pin(client.caller().call_at(master, &request)));
         if let Ok(Ok((response, _))) =
             tokio::time::timeout_at(deadline, futures::future::select_ok(calls)).await
         {
             return decode(&response);
         }
+
         if Instant::now() + LEADER_TIMEOUT >= deadline {
             return Err(error);
         }

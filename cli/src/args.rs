@@ -181,12 +181,16 @@ impl ClientArgs {
         if let Some(resolved) = self.resolved.get().filter(|resolved| resolved.0 == self.masters) {
             return Ok(resolved.1.clone());
         }
+
         let mut selector = ContextSelector::default();
         // The selector reads the variable itself, and ranks it below --context.
         let inherited = std::env::var(MASTERS).ok().filter(|masters| !masters.is_empty());
-        selector.masters = self.masters.as_deref().filter(|_| self.masters != inherited);
+        if self.masters != inherited {
+            selector.masters = self.masters.as_deref();
+        }
         selector.context = self.context.as_deref();
         selector.client_file = self.client_file.as_deref();
+
         let config = selector.resolve()?;
         self.resolved.get_or_init(|| Box::new((self.masters.clone(), config.clone())));
         Ok(config)
@@ -253,6 +257,7 @@ pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     if let Command::Supervise(args) = cli.command {
         return Ok(commands::servers::shim::run(args));
     }
+
     tepui_sdk::transport::install_crypto();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if matches!(cli.command, Command::Executor(_) | Command::JobDriver(_)) {
@@ -264,6 +269,7 @@ pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
         // on a busy agent, and every burst would grow the pool permanently.
         runtime.thread_keep_alive(Duration::from_millis(50));
     }
+
     let runtime = runtime.enable_all().build().context("start the async runtime")?;
     let result = runtime.block_on(run_command(cli.command, cli.config));
     // Blocking calls, such as a read of standard input, may never return.

@@ -14,13 +14,17 @@ impl LocalCluster {
     /// # Errors
     /// Fails if no ports can be reserved.
     pub fn add_master(&mut self) -> anyhow::Result<usize> {
-        let (api, peer) = (self.ports.reserve_any()?, self.ports.reserve_any()?);
-        let (index, secret) = (self.masters.len(), self.secret_file());
+        let api = self.ports.reserve_any()?;
+        let peer = self.ports.reserve_any()?;
+        let index = self.masters.len();
+        let secret = self.secret_file();
+
         let mut node = Node::new(&self.options, "master", index + 1, api, &secret, Placement::default());
         node.peer_port = Some(peer);
         let join_args =
             ["--peer-port".to_owned(), peer.to_string(), "--join".to_owned(), self.join_addresses(index)];
         node.arguments.extend(join_args.into_iter().chain(self.options.master_args.iter().cloned()));
+
         self.masters.push(node);
         Ok(index)
     }
@@ -36,6 +40,7 @@ impl LocalCluster {
         if !node.work_dir.exists() {
             return Ok(());
         }
+
         for entry in fs::read_dir(&node.work_dir)? {
             let path = entry?.path();
             let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
@@ -52,6 +57,7 @@ impl LocalCluster {
     pub fn replace_master(&mut self, index: usize) -> anyhow::Result<()> {
         self.wipe_master(index)?;
         let contacts = self.join_addresses(index);
+
         let node = &mut self.masters[index];
         node.arguments.retain(|argument| argument != "--bootstrap");
         for flag in ["--node-id", "--masters", "--join", "--hostname"] {
@@ -59,6 +65,7 @@ impl LocalCluster {
                 node.arguments.drain(position..(position + 2).min(node.arguments.len()));
             }
         }
+
         let hostname = node.placement.advertised.to_string();
         node.arguments.extend(["--join".to_owned(), contacts, "--hostname".to_owned(), hostname]);
         Ok(())
@@ -70,7 +77,8 @@ impl LocalCluster {
     /// # Errors
     /// Fails if no ports can be reserved.
     pub fn move_master(&mut self, index: usize) -> anyhow::Result<String> {
-        let (api, peer) = (self.ports.reserve_any()?, self.ports.reserve_any()?);
+        let api = self.ports.reserve_any()?;
+        let peer = self.ports.reserve_any()?;
         let node = &mut self.masters[index];
         let host = node.placement.advertised;
         let new_address = format!("{host}:{peer}/{api}");
@@ -78,6 +86,7 @@ impl LocalCluster {
             let port = node.address.rsplit(':').next().unwrap_or_default();
             format!("{host}:{peer}/{port}")
         });
+
         for (flag, value) in [("--port", api), ("--peer-port", peer)] {
             if let Some(position) = node.arguments.iter().position(|argument| argument == flag)
                 && let Some(argument) = node.arguments.get_mut(position + 1)
@@ -91,6 +100,7 @@ impl LocalCluster {
         {
             *list = list.replace(&old_address, &new_address);
         }
+
         node.address = format!("{host}:{api}");
         node.peer_port = Some(peer);
         Ok(new_address)

@@ -132,17 +132,20 @@ impl LocalCluster {
         options.dir = fs::canonicalize(&options.dir)?;
         options.executable = fs::canonicalize(&options.executable)
             .with_context(|| format!("find {}", options.executable.display()))?;
+
         let secret = options.dir.join("secret");
         let is_other_kind =
             if options.secure { secret.exists() } else { options.dir.join(secure::CLIENT_FILE).exists() };
         if is_other_kind {
-            let (dir, word) = (options.dir.display(), if options.secure { "without" } else { "with" });
+            let dir = options.dir.display();
+            let word = if options.secure { "without" } else { "with" };
             anyhow::bail!("the cluster in {dir} was created {word} --secure; start it the same way");
         }
         if !options.secure && !secret.exists() {
             let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&secret)?;
             writeln!(file, "{}", uuid::Uuid::new_v4()).context("write the secret")?;
         }
+
         let mut ports = PortReservations::default();
         let addresses = ports.reserve_for_masters(&options.dir, options.masters)?;
         let placement = |index: usize| options.placements.get(index).cloned().unwrap_or_default();
@@ -155,6 +158,7 @@ impl LocalCluster {
                 format!("{}={}:{peer}/{api}", index + 1, placement(index).advertised)
             })
             .collect();
+
         let masters: Vec<Node> = addresses
             .iter()
             .zip(1..)
@@ -162,7 +166,8 @@ impl LocalCluster {
                 let mut node = Node::new(&options, "master", id, *api, &secret, placement(id - 1));
                 node.peer_port = Some(*peer);
                 node.arguments.extend(["--peer-port".to_owned(), peer.to_string()]);
-                let (host, first) = (placement(id - 1).advertised.to_string(), placement(0).advertised);
+                let host = placement(id - 1).advertised.to_string();
+                let first = placement(0).advertised;
                 let membership: &[&str] = match (options.secure, id) {
                     (false, _) => &["--node-id", &id.to_string(), "--masters", &members.join(",")],
                     (true, 1) => &["--hostname", &host, "--secure"],
@@ -176,6 +181,7 @@ impl LocalCluster {
                 node
             })
             .collect();
+
         let list = masters.iter().map(|node| node.address.clone()).collect::<Vec<_>>().join(",");
         let mut agents = Vec::new();
         for id in 1..=options.agents {
@@ -371,6 +377,7 @@ impl LocalCluster {
                 *votes.entry(index).or_default() += 1;
             }
         }
+
         let (index, _) = votes.into_iter().max_by_key(|(_, votes)| *votes)?;
         self.masters[index].process.is_some().then_some(index)
     }
@@ -430,6 +437,7 @@ impl LocalCluster {
             node.kill();
         }
         kill_all(&[(CLUSTER_VARIABLE, &self.options.dir)]);
+
         // Tasks may have their own environment, but it always contains their agent's work directory.
         let work_dirs: Vec<PathBuf> = self.agents.iter().map(|node| node.work_dir.clone()).collect();
         for work_dir in &work_dirs {
@@ -463,6 +471,7 @@ impl Node {
         let arguments = arguments.map(str::to_owned).to_vec();
         let address = format!("{}:{port}", placement.advertised);
         let mut node = Node { name, address, work_dir, placement, peer_port: None, arguments, process: None };
+
         if !options.secure {
             node.arguments.extend(["--secret-file".to_owned(), secret.display().to_string()]);
         } else if (kind, id) != ("master", 1) {
@@ -480,6 +489,7 @@ impl Node {
         let path = options.dir.join("logs").join(format!("{}.log", self.name));
         let mut log = fs::OpenOptions::new().create(true).append(true).open(&path)?;
         writeln!(log, "--- start of {}", self.name)?;
+
         let environment = [
             (CLUSTER_VARIABLE, options.dir.display().to_string()),
             (NODE_VARIABLE, self.work_dir.display().to_string()),
@@ -489,6 +499,7 @@ impl Node {
         let (executable, arguments) = self.placement.command(&options.executable, &self.arguments);
         let extra = self.placement.environment.iter().map(|(name, value)| (name.as_str(), value.clone()));
         let environment: Vec<(&str, String)> = environment.into_iter().chain(extra).collect();
+
         let process = Process::start(&executable, &arguments, &environment, log)
             .with_context(|| format!("start {}", self.name))?;
         self.process = Some(process);

@@ -19,7 +19,8 @@ pub struct Placement {
 
 impl Default for Placement {
     fn default() -> Self {
-        let (listen, advertised) = (Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST);
+        let listen = Ipv4Addr::LOCALHOST;
+        let advertised = Ipv4Addr::LOCALHOST;
         Placement { listen, advertised, wrapper: Vec::new(), environment: Vec::new() }
     }
 }

@@ -39,6 +39,7 @@ impl PortReservations {
                 "the cluster in {dir} needs --masters {}",
                 stored.len() / 2
             );
+
             for port in &stored {
                 self.reserve(*port).with_context(|| {
                     format!("the cluster in {dir} needs port {port}; is it already running?")
@@ -51,6 +52,7 @@ impl PortReservations {
             fs::write(&path, text).with_context(|| format!("write {}", path.display()))?;
             fresh
         };
+
         Ok(ports.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect())
     }
 

@@ -66,6 +66,7 @@ impl Process {
     /// Fails, and kills the process, if it is still running after `timeout`.
     pub async fn stop(&mut self, timeout: Duration) -> anyhow::Result<()> {
         kill(Pid::from_raw(self.pid()), Signal::SIGTERM).context("send SIGTERM")?;
+
         let deadline = Instant::now() + timeout;
         while self.child.try_wait()?.is_none() {
             if Instant::now() > deadline {
@@ -96,6 +97,7 @@ pub fn find(markers: &[(&str, &Path)]) -> Vec<i32> {
     let wanted: Vec<Vec<u8>> =
         markers.iter().map(|(name, path)| format!("{name}={}", path.display()).into_bytes()).collect();
     let own_pid = std::process::id().cast_signed();
+
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     entries
         .filter_map(Result::ok)
@@ -118,6 +120,7 @@ pub(super) fn kill_all(markers: &[(&str, &Path)]) {
         if pids.is_empty() || Instant::now() > deadline {
             return;
         }
+
         for pid in pids {
             let _gone = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }

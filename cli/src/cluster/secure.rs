@@ -25,6 +25,7 @@ impl LocalCluster {
         if !self.options.secure {
             return self.spawn_all();
         }
+
         // When a cluster resumes, the masters that have joined are needed for a quorum.
         let (members, newcomers): (Vec<usize>, Vec<usize>) = (0..self.masters.len())
             .partition(|index| *index == 0 || self.masters[*index].token_file().exists());
@@ -32,16 +33,19 @@ impl LocalCluster {
             self.start_master(index)?;
         }
         self.wait_for_leader(timeout).await?;
+
         for index in newcomers {
             let token = self.create_token(&["--master"]).await?;
             tepui_tls::write_private(&self.masters[index].token_file(), token.as_bytes())?;
             self.start_master(index)?;
         }
+
         let token = self.create_token(&["--agent", "--ttl", "1h"]).await?;
         for index in 0..self.agents.len() {
             tepui_tls::write_private(&self.agents[index].token_file(), token.as_bytes())?;
             self.start_agent(index)?;
         }
+
         let deadline = Instant::now() + timeout;
         while self.count_voters().await != Some(self.masters.len()) {
             anyhow::ensure!(

@@ -44,9 +44,11 @@ pub(crate) async fn print_versions(args: VersionArgs) -> anyhow::Result<ExitCode
         "git_sha": crate::ORIGIN.git_sha,
         "build_date": env!("TEPUI_BUILD_DATE"),
     });
+
     let mut masters = Vec::new();
     if !args.client_only {
-        let (client, request) = (args.client.client()?, Request::get("/version"));
+        let client = args.client.client()?;
+        let request = Request::get("/version");
         let fetch = async |address: String| {
             let response =
                 tokio::time::timeout_at(client.deadline(), client.caller().call_at(&address, &request)).await;
@@ -62,6 +64,7 @@ pub(crate) async fn print_versions(args: VersionArgs) -> anyhow::Result<ExitCode
         };
         masters = futures::future::join_all(args.client.masters().into_iter().map(fetch)).await;
     }
+
     let mut table = Table::new(["COMPONENT", "VERSION", "COMMIT", "BUILT"], "");
     for build in std::iter::once(&own).chain(&masters) {
         let name =
@@ -78,6 +81,7 @@ pub(crate) async fn print_versions(args: VersionArgs) -> anyhow::Result<ExitCode
             to_text(&build["build_date"]),
         ]);
     }
+
     output::print(args.client.output, &json!({"client": own, "masters": masters}), || table.render())?;
     Ok(ExitCode::SUCCESS)
 }
@@ -89,6 +93,7 @@ pub(crate) fn print_completions(args: &CompletionsArgs) -> anyhow::Result<ExitCo
         .version(env!("CARGO_PKG_VERSION"))
         .args(all.get_arguments())
         .subcommands(all.get_subcommands().filter(|command| !command.is_hide_set()));
+
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut visible, "tepui", &mut script);
     output::print_text(&String::from_utf8_lossy(&script))?;

@@ -93,6 +93,7 @@ async fn check_permission(args: &CanIArgs) -> anyhow::Result<ExitCode> {
         "as": args.subject,
     });
     let decision: Value = post(&args.client, CAN_I_PATH, &request).await?;
+
     let (verdict, code) = match (decision["allowed"] == true, decision["would_deny"] == true) {
         (true, false) => ("yes: allowed", ExitCode::SUCCESS),
         (true, true) => ("yes, but in mode strict denied", ExitCode::SUCCESS),

@@ -103,6 +103,7 @@ pub async fn run(args: ContextArgs) -> anyhow::Result<ExitCode> {
     let mut selector = ContextSelector::default();
     selector.client_file = args.client_file.as_deref();
     let path = selector.path()?;
+
     match args.command {
         ContextCommand::List { output } => list(&read(&path)?, output)?,
         ContextCommand::Use { name } => {
@@ -132,6 +133,7 @@ pub async fn run(args: ContextArgs) -> anyhow::Result<ExitCode> {
             let name = name.or(file.current).unwrap_or_default();
             let masters = masters.as_deref().map_or_else(|| old.masters.clone(), parse_masters);
             let new = fetch_context(masters, &old.config()?).await?;
+
             update(&path, &|file| {
                 let replaced = file.contexts.insert(name.clone(), new.clone());
                 anyhow::ensure!(
@@ -163,6 +165,7 @@ fn list(file: &ClientFile, format: Format) -> anyhow::Result<()> {
         let mark = if is_current { "yes" } else { "" };
         table.row([name.clone(), mark.to_owned(), context.masters.join(","), id.unwrap_or("invalid".into())]);
     }
+
     output::print(format, &rows, || table.render())
 }
 
@@ -175,6 +178,7 @@ async fn add(path: &Path, args: AddArgs) -> anyhow::Result<()> {
             && name != ContextSelector::NO_CONTEXT,
         "a context's name has 1 to 64 letters, digits or any of ._-@, and cannot be `none`"
     );
+
     let context = match &args.from {
         Some(source) => ClientFile::read(source)?.context(None)?.clone(),
         None => {
@@ -183,6 +187,7 @@ async fn add(path: &Path, args: AddArgs) -> anyhow::Result<()> {
         }
     };
     context.config()?;
+
     let file = update(path, &|file| {
         if file.contexts.is_empty() {
             file.current = Some(name.clone());
@@ -194,6 +199,7 @@ async fn add(path: &Path, args: AddArgs) -> anyhow::Result<()> {
         );
         Ok(())
     })?;
+
     output::print_status(&format!("added context {name} to {}", path.display()));
     if file.current.as_ref() == Some(name) {
         warn_of_overrides();
@@ -206,10 +212,13 @@ async fn add(path: &Path, args: AddArgs) -> anyhow::Result<()> {
 fn read_token(path: Option<&Path>) -> anyhow::Result<String> {
     use std::io::{BufRead, Read};
     const MAX_INPUT_BYTES: u64 = 4096;
+
     if let Some(path) = path.filter(|path| *path != Path::new("-")) {
         return Ok(JoinToken::read(path)?.encode());
     }
-    let (mut input, mut text) = (std::io::stdin().lock().take(MAX_INPUT_BYTES), String::new());
+
+    let mut input = std::io::stdin().lock().take(MAX_INPUT_BYTES);
+    let mut text = String::new();
     let result = if std::io::stdin().is_terminal() {
         output::print_status("Paste the token and press Enter:");
         input.read_line(&mut text)
@@ -226,11 +235,14 @@ async fn fetch_context(contacts: Vec<String>, config: &ClientConfig) -> anyhow::
         Client::with_config(contacts.iter().map(|contact| contact.trim_start_matches("https://")), config)?;
     let contacts = client.caller().detector().masters();
     let send = |path, body| api::send(client.caller(), path, body, LEADER_TIMEOUT);
+
     let user: UserInfo = api::decode(&send(WHOAMI_PATH, None).await.context("check the user's token")?)?;
     anyhow::ensure!(user.principal.is_some(), "the token is not a user's; see `tepui token create --user`");
+
     let mut masters = send("/api/v1", Some(br#"{"type":"GET_MASTER"}"#.to_vec())).await?.masters;
     let policy: Policy = api::decode(&send(POLICY_PATH, None).await?)?;
     anyhow::ensure!(!policy.ca_certs.is_empty(), "the master returned no CA");
+
     // An alias of a master, such as a DNS name, is kept as long as it works.
     for contact in contacts {
         if !masters.contains(&contact)
@@ -264,6 +276,7 @@ fn update(path: &Path, change: &dyn Fn(&mut ClientFile) -> anyhow::Result<()>) -
     if let Err(error) = lock.lock() {
         tracing::debug!(%error, "failed to lock the client file's directory");
     }
+
     let mut file = read(&path)?;
     change(&mut file)?;
     file.write(&path)?;

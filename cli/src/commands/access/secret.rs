@@ -120,6 +120,7 @@ async fn change(
         Some(role) => role,
         None => find_defaults(&client.client()?).await?.role.unwrap_or_else(|| "*".to_owned()),
     };
+
     let changed = serde_json::json!({ "role": role, "name": name });
     let message: String =
         post(&client, SECRETS_PATH, &SecretChange { role, name, delete: value.is_none(), value }).await?;
@@ -145,6 +146,7 @@ fn read_value(file: Option<&Path>) -> anyhow::Result<Vec<u8>> {
     } else {
         io::stdin().take(MAX_INPUT_BYTES).read_to_end(&mut value).context("read standard input")?;
         ensure_fits(value.len() < MAX_INPUT_BYTES as usize)?;
+
         let text = str::from_utf8(&value).ok().filter(|text| !text.contains('\0'));
         let text =
             text.context("standard input is not UTF-8 text; convert it, or use --from-file for binary data")?;
@@ -154,6 +156,7 @@ fn read_value(file: Option<&Path>) -> anyhow::Result<Vec<u8>> {
             output::print_status("warning: the value ends with whitespace, which is kept");
         }
     }
+
     anyhow::ensure!(!value.is_empty(), "the value is empty; pass it on standard input or with --from-file");
     ensure_fits(value.len() <= MAX_VALUE_BYTES)?;
     Ok(value)
@@ -171,9 +174,13 @@ fn prompt() -> anyhow::Result<Vec<u8>> {
     const BACKSPACE: u8 = 8;
     const CTRL_U: u8 = 21;
     const DELETE: u8 = 127;
+
     output::print_status("type the value, which is not shown, and press Enter");
     let _raw = RawMode::start().context("switch off the terminal's echo")?;
-    let (mut value, mut chunk, mut is_complete) = (Vec::new(), [0; 8192], false);
+
+    let mut value = Vec::new();
+    let mut chunk = [0; 8192];
+    let mut is_complete = false;
     while !is_complete && value.len() <= MAX_VALUE_BYTES {
         let length = io::stdin().read(&mut chunk).context("read from the terminal")?;
         anyhow::ensure!(length > 0, "the terminal was closed");

@@ -86,8 +86,10 @@ pub(super) struct TransitionArgs {
 impl TransitionArgs {
     /// Repeats a request until nothing blocks it, and reports each new blocker.
     pub(super) async fn complete(&self, path: &str, request: Transition) -> anyhow::Result<()> {
-        let (request, start) = (Transition { force: self.force, ..request }, Instant::now());
+        let request = Transition { force: self.force, ..request };
+        let start = Instant::now();
         let mut reported = Vec::new();
+
         loop {
             let blockers: Vec<String> = post(&self.client, path, &request).await?;
             if blockers.is_empty() {
@@ -98,6 +100,7 @@ impl TransitionArgs {
                 "timed out; repeat the command when this is resolved: {}",
                 escape_control(&blockers.join("; "))
             );
+
             for blocker in blockers.iter().filter(|blocker| !reported.contains(*blocker)) {
                 output::print_status(&format!("waiting: {}", escape_control(blocker)));
             }
@@ -159,6 +162,7 @@ fn render(status: &SecurityStatus) -> String {
     if status.ca_certs.len() > 1 {
         text.push_str("A CA rotation is in progress; `tepui ca rotate` completes it.\n");
     }
+
     let mut table = Table::new(["HOST", "HOSTNAME", "AGENT", "JOINED WITH"], "no agent has joined");
     for host in &status.hosts {
         let credential = if host.token_id.is_empty() { "cluster secret" } else { &host.token_id };

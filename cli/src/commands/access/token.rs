@@ -110,7 +110,10 @@ pub async fn run(args: Args) -> anyhow::Result<ExitCode> {
 }
 
 async fn create(args: CreateArgs) -> anyhow::Result<()> {
-    args.write_client_file.as_deref().map(check_new_file).transpose()?;
+    if let Some(path) = &args.write_client_file {
+        check_new_file(path)?;
+    }
+
     let kind = match (args.agent, args.master) {
         (true, _) => "agent",
         (_, true) => "master",
@@ -125,6 +128,7 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
         ttl_ms: args.ttl.map(to_millis),
         uses: args.uses,
     };
+
     let access: ClientAccess = post(&args.client, TOKENS_PATH, &request).await?;
     if let Some(path) = &args.write_client_file {
         write_client_file(&access, path)?;

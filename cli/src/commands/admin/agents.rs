@@ -54,9 +54,11 @@ async fn render(args: &AgentsArgs, client: &Client) -> anyhow::Result<String> {
     for task in &tasks {
         *counts.entry(task.agent_id.as_ref().map_or("", |id| id.value())).or_default() += 1;
     }
+
     // Older masters report neither state.
     let disk_faults = api::list_agents_in_state(client, "disk_fault").await.unwrap_or_default();
     let unreachable = api::list_agents_in_state(client, "unreachable").await.unwrap_or_default();
+
     output::render(args.client.output, &agents, || {
         let headings = ["ID", "ADDRESS", "STATE", "CPUS", "MEM", "DISK", "GPUS", "TASKS"];
         let mut table = Table::new(headings, "no agents");
@@ -74,6 +76,7 @@ async fn render(args: &AgentsArgs, client: &Client) -> anyhow::Result<String> {
                 (true, _) => "registered",
                 (false, _) => "disconnected",
             };
+
             let count = counts.get(id.as_str()).copied().unwrap_or_default();
             table.row([
                 id,
@@ -86,12 +89,14 @@ async fn render(args: &AgentsArgs, client: &Client) -> anyhow::Result<String> {
                 count.to_string(),
             ]);
         }
+
         for info in &agents.recovered_agents {
             let id = info.id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
             let address = tepui_proto::address::join(info.hostname(), info.port.unwrap_or(5051));
             let blank = String::new;
             table.row([id, address, "recovered".to_owned(), blank(), blank(), blank(), blank(), blank()]);
         }
+
         for row in unreachable {
             table.row([
                 row.agent_id,

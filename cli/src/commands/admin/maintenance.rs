@@ -112,6 +112,7 @@ pub async fn run(args: MaintenanceArgs) -> anyhow::Result<ExitCode> {
             output::print(client.output, &status, || {
                 let mut table =
                     Table::new(["MACHINE", "STATE", "ACCEPTED", "DECLINED"], "no machines scheduled");
+
                 for machine in &status.draining_machines {
                     let count = |wanted: &str| {
                         let matching = machine
@@ -123,6 +124,7 @@ pub async fn run(args: MaintenanceArgs) -> anyhow::Result<ExitCode> {
                     let id = machine.id.clone().unwrap_or_default();
                     table.row([machine_name(&id), "draining".to_owned(), count("ACCEPT"), count("DECLINE")]);
                 }
+
                 for id in &status.down_machines {
                     table.row([machine_name(id), "down".to_owned(), String::new(), String::new()]);
                 }

@@ -62,28 +62,34 @@ struct ChangeArgs {
 
 pub(crate) async fn run(args: ReservationsArgs) -> anyhow::Result<ExitCode> {
     let Some(action) = &args.action else {
-        let (client, format) = (args.client.client()?, args.client.output);
+        let client = args.client.client()?;
+        let format = args.client.output;
         return args.watch.print(format, &|| Box::pin(render(&client, format))).await;
     };
+
     let (Action::Add(change) | Action::Remove { change, .. }) = action;
     let ChangeArgs { role, resources: wanted, .. } = change;
     anyhow::ensure!(
         !wanted.is_empty() && wanted.unreserved() == *wanted,
         "expected resources without roles, such as cpus:2"
     );
+
     let client = change.client.client()?;
     let agent = resolve::find_agent(&client, &change.agent, false).await?;
     let (verb, resources) = match action {
         Action::Add(_) => {
             let principal = find_principal(&change.client).await?.map(Into::into);
-            let (kind, role) = (ReservationKind::Dynamic, role.as_str().into());
+            let kind = ReservationKind::Dynamic;
+            let role = role.as_str().into();
             ("reserve", wanted.reserve(&Reservation { kind, role, principal, labels: Vec::new() }))
         }
         Action::Remove { labeled, .. } => {
             ("unreserve", select_reserved(&client, &agent, change, *labeled).await?)
         }
     };
-    let (name, resources) = (format!("{verb}_resources"), resources.to_proto());
+
+    let name = format!("{verb}_resources");
+    let resources = resources.to_proto();
     let call =
         json!({"type": name.to_uppercase(), name: {"agent_id": {"value": agent}, "resources": resources}});
     let what = format!("{} for role {role} on agent {agent}", format_resources(wanted));
@@ -93,6 +99,7 @@ pub(crate) async fn run(args: ReservationsArgs) -> anyhow::Result<ExitCode> {
         }
         result => result.with_context(|| format!("{verb} {what}"))?,
     };
+
     let result = json!({"action": verb, "agent_id": agent, "role": role, "resources": resources});
     output::confirm(change.client.output, &result, &format!("{verb}d {what}"))?;
     Ok(ExitCode::SUCCESS)
@@ -119,6 +126,7 @@ async fn select_reserved(
         .iter()
         .find(|agent| agent.agent_info.iter().flat_map(|info| &info.id).any(|id| id.value() == agent_id));
     let agent = agent.with_context(|| format!("agent {agent_id} is not registered; see `tepui agents`"))?;
+
     let used = Resources::from_proto(&agent.allocated_resources)?.unallocated();
     let unused = Resources::from_proto(&agent.total_resources)?.saturating_sub(&used).filter(|identity| {
         let is_selected =
@@ -127,7 +135,9 @@ async fn select_reserved(
             && identity.persistence_id().is_none()
             && identity.reservations().last().is_some_and(is_selected)
     });
-    let (mut missing, mut selected) = (change.resources.clone(), Resources::new());
+
+    let mut missing = change.resources.clone();
+    let mut selected = Resources::new();
     for (identity, _) in unused.iter() {
         let rest =
             missing.saturating_sub(&fit::strip_reservations(&unused.filter(|other| other == identity)));
@@ -136,6 +146,7 @@ async fn select_reserved(
         }
         missing = rest;
     }
+
     anyhow::ensure!(
         missing.is_empty(),
         "the unused dynamic reservations of role {} on agent {agent_id} lack {}; see `tepui reservations`, and add \
@@ -152,7 +163,8 @@ async fn render(client: &Client, format: Format) -> anyhow::Result<String> {
     let mut objects = Vec::new();
     for agent in client.get_agents().await.context("get the agents")?.agents {
         let info = agent.agent_info.unwrap_or_default();
-        let (id, host) = (info.id.as_ref().map_or("", |id| id.value()), info.hostname());
+        let id = info.id.as_ref().map_or("", |id| id.value());
+        let host = info.hostname();
         let total = Resources::from_proto(&agent.total_resources)?;
         let mut groups: BTreeMap<&Reservation, Resources> = BTreeMap::new();
         for (identity, amount) in total.iter() {
@@ -160,12 +172,13 @@ async fn render(client: &Client, format: Format) -> anyhow::Result<String> {
                 groups.entry(reservation).or_default().insert(identity.clone(), amount.clone());
             }
         }
+
         for (Reservation { kind, role, principal, labels }, resources) in groups {
             let kind = if *kind == ReservationKind::Dynamic { "dynamic" } else { "static" };
             let labels =
                 labels.iter().map(|(key, value)| format!("{key}={}", value.as_deref().unwrap_or_default()));
-            let (labels, principal) =
-                (labels.collect::<Vec<_>>().join(","), principal.as_deref().unwrap_or("-"));
+            let labels = labels.collect::<Vec<_>>().join(",");
+            let principal = principal.as_deref().unwrap_or("-");
             table.row(
                 [id, host, role, kind, &format_resources(&resources), principal, &labels].map(str::to_owned),
             );
@@ -174,5 +187,6 @@ async fn render(client: &Client, format: Format) -> anyhow::Result<String> {
             }));
         }
     }
+
     output::render(format, &objects, || table.render())
 }

@@ -103,7 +103,8 @@ pub(crate) enum Listing {
 }
 
 pub(crate) async fn list(args: &ListArgs, listing: Listing) -> anyhow::Result<ExitCode> {
-    let (client, format) = (args.client.client()?, args.client.output);
+    let client = args.client.client()?;
+    let format = args.client.output;
     args.watch.print(format, &|| Box::pin(render(&client, listing, format))).await
 }
 
@@ -117,9 +118,11 @@ async fn render(client: &Client, listing: Listing, format: Format) -> anyhow::Re
         Listing::Quota => Table::new(["ROLE", "GUARANTEE", "LIMIT", "CONSUMED"], "no role has a quota"),
         Listing::Weights => Table::new(["ROLE", "WEIGHT"], "no roles"),
     };
+
     let mut objects = Vec::new();
     for role in items(&roles["roles"]) {
-        let (name, quota) = (to_text(&role["name"]), &role["quota"]);
+        let name = to_text(&role["name"]);
+        let quota = &role["quota"];
         let weight = quantity(role["weight"].as_f64().unwrap_or(1.0));
         let [guarantee, limit] = ["guarantee", "limit"].map(|key| format_amounts(&quota[key], true));
         match listing {
@@ -141,6 +144,7 @@ async fn render(client: &Client, listing: Listing, format: Format) -> anyhow::Re
             }
         }
     }
+
     output::render(format, &objects, || table.render())
 }
 
@@ -158,6 +162,7 @@ fn parse_changes(text: &str) -> anyhow::Result<QuotaChanges> {
         let expected =
             || format!("'{item}' is not of the form cpus:2, mem:4GiB or gpus:none; separate them with ';'");
         let (name, amount) = item.split_once(':').with_context(expected)?;
+
         let amount = match (name.trim(), amount.trim()) {
             (_, "none") => None,
             ("cpu" | "memory" | "gpu", _) => {
@@ -180,8 +185,10 @@ fn parse_changes(text: &str) -> anyhow::Result<QuotaChanges> {
 pub(crate) async fn run_quota(args: QuotaArgs) -> anyhow::Result<ExitCode> {
     let Some(action) = &args.action else { return list(&args.list, Listing::Quota).await };
     let (QuotaAction::Set { role, client, .. } | QuotaAction::Remove { role, client }) = action;
+
     let roles = api::read(&client.client()?, "/roles").await.context("get the current quota")?;
     let current = items(&roles["roles"]).iter().find(|known| known["name"] == *role);
+
     let mut config = json!({"role": role});
     let mut result = json!({"role": role, "guarantee": {}, "limit": {}});
     if let QuotaAction::Set { guarantee, limit, .. } = action {
@@ -202,6 +209,7 @@ pub(crate) async fn run_quota(args: QuotaArgs) -> anyhow::Result<ExitCode> {
             "role {role} not found; `tepui quota` lists the roles with a quota"
         );
     }
+
     let force = matches!(action, QuotaAction::Set { force: true, .. });
     let call = json!({"type": "UPDATE_QUOTA", "update_quota": {"force": force, "quota_configs": [config]}});
     api::post::<Value>(client, "/api/v1", &call)
@@ -214,6 +222,7 @@ pub(crate) async fn run_quota(args: QuotaArgs) -> anyhow::Result<ExitCode> {
             _ => error,
         })
         .with_context(|| format!("update the quota of {role}"))?;
+
     let [guarantee, limit] = ["guarantee", "limit"].map(|key| format_amounts(&result[key], true));
     output::confirm(client.output, &result, &format!("role {role}: guarantee {guarantee}, limit {limit}"))?;
     Ok(ExitCode::SUCCESS)
@@ -224,11 +233,13 @@ pub(crate) async fn run_weights(args: WeightsArgs) -> anyhow::Result<ExitCode> {
         return list(&args.list, Listing::Weights).await;
     };
     anyhow::ensure!(weight.is_finite() && *weight > 0.0, "the weight must be a positive number");
+
     let info = json!({"role": role, "weight": weight});
     let call = json!({"type": "UPDATE_WEIGHTS", "update_weights": {"weight_infos": [info]}});
     api::post::<Value>(client, "/api/v1", &call)
         .await
         .with_context(|| format!("set the weight of {role}"))?;
+
     output::confirm(client.output, &info, &format!("role {role}: weight {weight}"))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -43,6 +43,7 @@ pub async fn run(args: AttachArgs) -> anyhow::Result<ExitCode> {
 async fn attach(args: AttachArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let container = ContainerClient::find(&client, &args.task, args.framework.as_deref()).await?;
+
     let attach = call::AttachContainerOutput { container_id: Some(container.id.clone()) };
     let r#type = Some(call::Type::AttachContainerOutput.into());
     let call = Call { r#type, attach_container_output: Some(attach), ..Default::default() };
@@ -51,12 +52,14 @@ async fn attach(args: AttachArgs) -> anyhow::Result<ExitCode> {
         output.print().await?;
         return Ok(ExitCode::SUCCESS);
     }
+
     let is_terminal = terminal::is_interactive();
     let (detach, detached) = oneshot::channel();
     let mut raw = is_terminal.then(RawMode::start).transpose().context("put the terminal in raw mode")?;
     // EOF on local standard input must not terminate the task.
     let options = InputOptions { is_terminal, sends_eof: false };
     let input = terminal::input(options, is_terminal.then_some(detach))?;
+
     let detached = async {
         if detached.await.is_err() {
             pending().await
@@ -66,6 +69,7 @@ async fn attach(args: AttachArgs) -> anyhow::Result<ExitCode> {
     let mut print = pin!(output.print());
     let mut forward = pin!(container.send_input(&container.id, input));
     let mut input_done = false;
+
     let printed = loop {
         tokio::select! {
             printed = &mut print => break Some(printed),
@@ -79,6 +83,7 @@ async fn attach(args: AttachArgs) -> anyhow::Result<ExitCode> {
             }
         }
     };
+
     drop(raw);
     match printed {
         Some(printed) => printed?,

@@ -65,25 +65,24 @@ async fn print_events(args: &EventsArgs) -> anyhow::Result<()> {
         "/tepui/v1/view/events",
         &[("kind", kind), ("id", &id), ("severity", severity), ("q", search)],
     );
-    let (mut cursor, mut is_stale) = (None::<String>, false);
+
+    let mut cursor = None::<String>;
+    let mut is_stale = false;
     loop {
         let limit = if cursor.is_some() { MAX_EVENTS } else { args.limit }.to_string();
         let path =
             api::with_query(&path, &[("limit", &limit), ("after", cursor.as_deref().unwrap_or_default())]);
         let page = api::read_from_any(&args.client, &client, &path).await;
+
         let is_empty = page.as_ref().is_ok_and(|page| items(&page["items"]).is_empty());
         // A task has been found by now, and another filter may be what hides the events.
-        if is_empty
-            && cursor.is_none()
-            && !name.is_empty()
-            && kind != "task"
-            && severity.is_empty()
-            && search.is_empty()
-        {
+        let is_only_filter = !name.is_empty() && severity.is_empty() && search.is_empty();
+        if is_empty && cursor.is_none() && is_only_filter && kind != "task" {
             print_status(&format!(
                 "warning: no {kind} {name:?} is known to the timeline, which keeps only recent events; check the name"
             ));
         }
+
         match page {
             Ok(page) if !args.watch => {
                 let events: Vec<_> = items(&page["items"]).iter().rev().cloned().collect();
@@ -100,11 +99,13 @@ async fn print_events(args: &EventsArgs) -> anyhow::Result<()> {
                     let is_json = args.client.output == Format::Json;
                     output::print_text(&if is_json { event.to_string() } else { format_event(event) })?;
                 }
-                (cursor, is_stale) = (Some(to_text(&page["cursor"])), false);
+                cursor = Some(to_text(&page["cursor"]));
+                is_stale = false;
             }
             Err(error) if cursor.is_none() => return Err(api::explain_if_too_old(&client, error).await),
             Err(error) => watch::report_outage(error, &mut is_stale)?,
         }
+
         tokio::time::sleep(watch::REFRESH_INTERVAL).await;
     }
 }

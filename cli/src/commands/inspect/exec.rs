@@ -47,6 +47,7 @@ async fn exec(args: ExecArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let container = ContainerClient::find(&client, &args.task, args.framework.as_deref()).await?;
     let is_terminal = !args.no_tty && terminal::is_interactive();
+
     let value = format!("exec-{}", uuid::Uuid::new_v4());
     let id = v1::ContainerId { value: Some(value), parent: Some(Box::new(container.id.clone())) };
     let session = call::LaunchNestedContainerSession {
@@ -61,6 +62,7 @@ async fn exec(args: ExecArgs) -> anyhow::Result<ExitCode> {
     let r#type = Some(call::Type::LaunchNestedContainerSession.into());
     let call = Call { r#type, launch_nested_container_session: Some(session), ..Default::default() };
     let output = container.open_output(&call).await?;
+
     let raw = is_terminal.then(RawMode::start).transpose().context("put the terminal in raw mode")?;
     let input = terminal::input(InputOptions { is_terminal, sends_eof: true }, None)?;
     let forward = async {
@@ -71,15 +73,18 @@ async fn exec(args: ExecArgs) -> anyhow::Result<ExitCode> {
     let printed = tokio::select! { printed = output.print() => printed, never = forward => never };
     drop(raw);
     printed?;
+
     let wait = call::WaitContainer { container_id: Some(id.clone()) };
     let r#type = Some(call::Type::WaitContainer.into());
     let waited = container.call(&Call { r#type, wait_container: Some(wait), ..Default::default() }).await?;
     let waited = waited.wait_container.context("unexpected response to WAIT_CONTAINER")?;
+
     let remove = call::RemoveContainer { container_id: Some(id) };
     let r#type = Some(call::Type::RemoveContainer.into());
     // A failure is harmless: the nested container is removed with the task.
     let _removed =
         container.call(&Call { r#type, remove_container: Some(remove), ..Default::default() }).await;
+
     match waited.exit_status {
         Some(status) => Ok(exit_code(status)),
         None => anyhow::bail!("the command's exit status is unknown: {}", waited.message()),
@@ -96,12 +101,13 @@ fn exit_code(wait_status: i32) -> ExitCode {
 }
 
 fn build_command(command_line: &[String], is_terminal: bool) -> v1::CommandInfo {
-    let term = std::env::var("TERM").ok().filter(|_| is_terminal);
+    let term = if is_terminal { std::env::var("TERM").ok() } else { None };
     let variables = term.map(|value| v1::environment::Variable {
         name: Some("TERM".to_owned()),
         value: Some(value),
         ..Default::default()
     });
+
     let (program, arguments) = match command_line.split_first() {
         Some((program, _)) => (program.clone(), command_line.to_vec()),
         None => ("/bin/sh".to_owned(), vec!["sh".to_owned()]),

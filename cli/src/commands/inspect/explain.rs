@@ -52,6 +52,7 @@ async fn explain(client: &Client, name: &str) -> anyhow::Result<ExplainOffers> {
         Err(error) if is_unknown(&error) => {}
         result => return Ok(result?),
     }
+
     let Some(driver) = client.get_drivers(Some(name)).await?.pop() else {
         return Ok(client.explain_offers(&crate::resolve::find_framework(client, name).await?).await?);
     };
@@ -74,6 +75,7 @@ fn render(explained: &ExplainOffers) -> String {
     if explained.awaits_agents() {
         line("all offers are paused until most agents have re-registered with the new leader".to_owned());
     }
+
     for role in &explained.roles {
         line(String::new());
         line(format!("role {}", role.role()));
@@ -101,6 +103,7 @@ fn render_role(role: &RoleOffers, line: &mut impl FnMut(String)) {
         let until = role.filters_end_in_ms.map(format_duration_ms).unwrap_or_default();
         line(format!("  active decline filters: {}, the last expires in {until}", role.filters()));
     }
+
     let share = role.dominant_share() * 100.0;
     line(format!("  share: {}% of the cluster, weight {}", quantity(share), quantity(role.weight())));
     if let Some(quota_role) = &role.quota_role {
@@ -111,6 +114,7 @@ fn render_role(role: &RoleOffers, line: &mut impl FnMut(String)) {
             format_amounts(&role.consumed)
         ));
     }
+
     line(format!(
         "  most free on one agent: {}; minimum offer: {}",
         format_amounts(&role.largest_free),

@@ -40,11 +40,13 @@ async fn render(args: &FrameworksArgs, client: &Client) -> anyhow::Result<String
     if !args.all {
         frameworks.completed_frameworks.clear();
     }
+
     let tasks = client.get_tasks().await.context("get the tasks")?.tasks;
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for task in &tasks {
         *counts.entry(task.framework_id.as_ref().map_or("", |id| id.value())).or_default() += 1;
     }
+
     output::render(args.client.output, &frameworks, || {
         let headings = ["ID", "NAME", "USER", "ROLES", "STATE", "TASKS", "CPUS", "MEM"];
         let mut table = Table::new(headings, "no frameworks");

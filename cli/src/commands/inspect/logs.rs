@@ -67,17 +67,21 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
         merged::run(&client, &framework, name, args.follow).await?;
         return Ok(ExitCode::SUCCESS);
     };
+
     let task_id = resolve_task_id(&client, wanted, args.generation).await?;
     if args.generation.is_none() && task_id != *wanted {
         report_earlier_failure(&client, wanted).await;
     }
+
     let task = find_task(&client, &task_id, args.framework.as_deref()).await?;
     let sandbox = SandboxId::of(&task);
     let mut file = SandboxFile::new(client.caller(), &sandbox, name);
     if let Some(bytes) = args.tail {
         file.skip_to_last(bytes).await.context("read the sandbox")?;
     }
-    let (mut polls, mut is_unreachable) = (0, false);
+
+    let mut polls = 0;
+    let mut is_unreachable = false;
     let mut termination = termination_message(&task);
     loop {
         // The file is read once more after the task is known to have terminated, so no output is missed.
@@ -91,6 +95,7 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
             }
             Err(error) => return Err(error.context("read the sandbox")),
         }
+
         if !args.follow || termination.is_some() {
             file.report_if_missing(&sandbox.task_id);
         }
@@ -101,6 +106,7 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
             print_status(termination);
             return Ok(ExitCode::SUCCESS);
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
         polls += 1;
         if polls % POLLS_PER_STATE_CHECK == 0 {
@@ -160,12 +166,14 @@ pub(crate) async fn resolve_task_id(
     // An Apache Mesos master has no driver API.
     let drivers = client.get_drivers(Some(name)).await.unwrap_or_default();
     let Some(driver) = drivers.first() else { return Ok(name.to_owned()) };
+
     if let Some(generation) = generation {
         let mut attempts = driver.attempts.iter();
         let attempt = attempts.find(|attempt| attempt.generation() == generation);
         let known = attempt.and_then(|attempt| attempt.task_id.as_ref()).map(|id| id.value().to_owned());
         return Ok(known.unwrap_or_else(|| format!("{name}.g{generation}")));
     }
+
     let current = driver.task_id.as_ref().map(|id| id.value().to_owned());
     let last =
         driver.attempts.last().and_then(|attempt| attempt.task_id.as_ref()).map(|id| id.value().to_owned());

@@ -42,7 +42,8 @@ pub async fn run(args: StateArgs) -> anyhow::Result<ExitCode> {
 async fn render_summary(client: &Client, state: &GetState) -> String {
     let agents = state.get_agents.as_ref().map(|agents| agents.agents.as_slice()).unwrap_or_default();
     let frameworks = state.get_frameworks.as_ref().map(|all| all.frameworks.as_slice()).unwrap_or_default();
-    let (mut total, mut used) = (ScalarTotals::default(), ScalarTotals::default());
+    let mut total = ScalarTotals::default();
+    let mut used = ScalarTotals::default();
     for agent in agents {
         total.add(&non_revocable(&agent.total_resources));
         used.add(&non_revocable(&agent.allocated_resources));
@@ -50,6 +51,7 @@ async fn render_summary(client: &Client, state: &GetState) -> String {
     let active = agents.iter().filter(|agent| agent.active()).count();
     let connected = frameworks.iter().filter(|framework| framework.connected()).count();
     let leader = client.caller().detector().leader().unwrap_or_else(|| "unknown".to_owned());
+
     let mut text = String::new();
     // Writing to a string cannot fail.
     let _ = writeln!(text, "leader      {leader}");
@@ -61,10 +63,13 @@ async fn render_summary(client: &Client, state: &GetState) -> String {
     }
     let _ = writeln!(text, "frameworks  {} ({connected} connected)", frameworks.len());
     let _ = writeln!(text, "tasks       {}", task_counts(state));
+
     // Older masters and Apache Mesos masters have no driver API.
     if let Ok(all) = client.get_drivers(None).await {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-        all.iter().for_each(|driver| *counts.entry(drivers::state_name(driver)).or_default() += 1);
+        for driver in &all {
+            *counts.entry(drivers::state_name(driver)).or_default() += 1;
+        }
         let _ = writeln!(text, "drivers     {}", format_counts(&counts));
     }
     text

@@ -44,6 +44,7 @@ async fn render(args: &StatusArgs, client: &Client) -> anyhow::Result<String> {
     if args.name.is_some() {
         return drivers::render(client, args.name.as_deref(), format).await;
     }
+
     let (drivers, report) = tokio::join!(
         Box::pin(drivers::fetch(client, None, format)),
         Box::pin(fetch_report(&args.client, client))
@@ -56,6 +57,7 @@ async fn render(args: &StatusArgs, client: &Client) -> anyhow::Result<String> {
             (format!("Problems are unknown: {reason}\n"), json!({"problems": null, "problems_error": reason}))
         }
     };
+
     if let Ok(list) = &drivers {
         if let (Value::Object(report), Value::Object(list)) = (&mut report, json!(list)) {
             report.extend(list);
@@ -65,6 +67,7 @@ async fn render(args: &StatusArgs, client: &Client) -> anyhow::Result<String> {
         }
     }
     let text = output::render(format, &report, || text)?;
+
     let error = match drivers {
         Err(error) if !args.watch.watch => error,
         _ if args.check && report["problems"] != json!([]) => anyhow::anyhow!("the cluster needs attention"),
@@ -79,6 +82,7 @@ async fn fetch_report(args: &ClientArgs, client: &Client) -> anyhow::Result<Valu
     let read = |path| api::read_from_any(args, client, path);
     let (mut report, mut overview) =
         tokio::try_join!(read(api::CLUSTER_PATH), read("/tepui/v1/view/overview"))?;
+
     // Only the dashboard needs these keys.
     for part in [&mut report, &mut overview] {
         let part = part.as_object_mut().context("the master's response is not a JSON object")?;
@@ -105,6 +109,7 @@ fn format_report(report: &Value) -> String {
     if let Some(omitted @ 1..) = report["problems_omitted"].as_u64() {
         text += &format!("{omitted} more problems of these kinds are not shown.\n\n");
     }
+
     let masters = items(&report["masters"]).iter();
     let masters: Vec<_> =
         masters.map(|master| format!("{} {}", master["node_id"], to_text(&master["state"]))).collect();
@@ -117,6 +122,7 @@ fn format_report(report: &Value) -> String {
             .map(|(used, total)| format!("{} of {} allocated", format(used), format(total)))
             .unwrap_or_default()
     };
+
     text + &format_fields(&[
         ("masters", masters.join(", ")),
         ("agents", format!("{} of {} active", overview["active_agents"], overview["agents"])),

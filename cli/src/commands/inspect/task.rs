@@ -37,16 +37,19 @@ impl TaskArgs {
 
 pub(crate) async fn kill(args: TaskArgs) -> anyhow::Result<ExitCode> {
     let (client, task) = args.find().await?;
-    let (id, framework) = (task_id(&task), framework_id(&task));
+    let id = task_id(&task);
+    let framework = framework_id(&task);
     anyhow::ensure!(
         !task.state().is_terminal(),
         "task {id} has already ended as {}",
         task.state().as_str_name()
     );
+
     let action = json!({"action": "kill", "kind": "task", "id": id, "parent": framework});
     if let Err(error) = api::post_once(&client, "/tepui/v1/actions", action.to_string().into()).await {
         return Err(api::explain_if_too_old(&client, error).await.context(format!("kill task {id}")));
     }
+
     let result = json!({"action": "kill", "task_id": id, "framework_id": framework});
     output::confirm(
         args.client.output,
@@ -91,6 +94,7 @@ fn format_task(task: &v1::Task, detail: &Value) -> String {
         ("executor", field("executor_id")),
         ("labels", labels.collect::<Vec<_>>().join(", ")),
     ]);
+
     let mut events = Table::new(["TIME", "STATE", "REASON", "MESSAGE"], "no status updates yet");
     for status in items(&detail["statuses"]) {
         let [state, reason, message] = ["state", "reason", "message"].map(|key| to_text(&status[key]));

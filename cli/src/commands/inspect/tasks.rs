@@ -52,6 +52,7 @@ impl TaskFilter {
                 tasks.retain(|task| ids.iter().any(|id| id == id_of(task)));
             }
         };
+
         if let Some(wanted) = &self.framework {
             retain(resolve::find_frameworks(client, wanted).await?, framework_id);
         }
@@ -98,6 +99,7 @@ async fn render(args: &TasksArgs, client: &Client, is_first: bool) -> anyhow::Re
     if !args.all {
         tasks.completed_tasks.clear();
     }
+
     let (hosts, frameworks) = match args.client.output {
         Format::Table => tokio::join!(HostNames::fetch(client), fetch_framework_names(client)),
         Format::Json => Default::default(),

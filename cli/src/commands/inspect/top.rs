@@ -54,6 +54,7 @@ pub(crate) async fn run(args: TopArgs) -> anyhow::Result<ExitCode> {
     if let Some(wanted) = &args.framework {
         path = api::with_query(&path, &[("framework_id", &resolve::find_framework(&client, wanted).await?)]);
     }
+
     args.watch.print(args.client.output, &|| Box::pin(render(&args, &client, &path, sort))).await
 }
 
@@ -62,6 +63,7 @@ async fn render(args: &TopArgs, client: &Client, path: &str, sort: &str) -> anyh
         Ok(top) => top,
         Err(error) => return Err(api::explain_if_too_old(client, error).await),
     };
+
     let cpus = |value: &Value| value.as_f64().map_or("-".to_owned(), quantity);
     let mem =
         |value: &Value, per_mib: f64| value.as_f64().map_or("-".to_owned(), |mem| megabytes(mem / per_mib));
@@ -101,6 +103,7 @@ async fn render(args: &TopArgs, client: &Client, path: &str, sort: &str) -> anyh
         }
         (table, top["total"].as_u64().unwrap_or_default() as usize)
     };
+
     let mut notes: Vec<_> = items(&top["errors"]).iter().map(|error| ("warning:", to_text(error))).collect();
     if let Some(omitted @ 1..) = top["agents_omitted"].as_u64() {
         notes.push(("warning:", format!("{omitted} agents were not sampled; use --agent or --framework")));

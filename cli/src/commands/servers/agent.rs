@@ -232,7 +232,9 @@ async fn serve(args: &AgentArgs, verbosity: SetVerbosity) -> anyhow::Result<Exit
     let secret = read_secret(args.secret_file.as_deref())?;
     config.log_level = Some(LogLevelSetter::new(move |level| verbosity(level)));
     let server = Server::start(config).await.context("start the agent")?;
-    let (add_masters, mut masters) = (server.master_adder(), args.masters.clone());
+
+    let add_masters = server.master_adder();
+    let mut masters = args.masters.clone();
     let reload_until_terminated = async {
         while let Some(mut reload) = signals.next_reload(&args.log).await {
             let settings = reread_settings().and_then(|command| {
@@ -249,6 +251,7 @@ async fn serve(args: &AgentArgs, verbosity: SetVerbosity) -> anyhow::Result<Exit
             reload.finish();
         }
     };
+
     server.run_until(reload_until_terminated).await.context("run the agent")?;
     Ok(ExitCode::SUCCESS)
 }
@@ -265,11 +268,13 @@ fn build_config(args: &AgentArgs) -> anyhow::Result<Config> {
     config.attributes = args.attributes.clone();
     config.domain.clone_from(&args.domain);
     config.reconfiguration = args.reconfiguration_policy;
+
     config.secret = read_secret(args.secret_file.as_deref())?.as_deref().map(Secret::new);
     config.token_file.clone_from(&args.token_file);
     config.shared_variables.clone_from(&args.share_env);
     config.jwt_secret_key.clone_from(&args.jwt_secret_key);
     config.authenticate_http_executors = args.authenticate_http_executors;
+
     config.isolation = build_isolation(&args.isolation)?;
     config.fetcher_cache_bytes = args.isolation.fetcher_cache_size.unwrap_or(config.fetcher_cache_bytes);
     config.frameworks_home.clone_from(&args.isolation.frameworks_home);
@@ -278,6 +283,7 @@ fn build_config(args: &AgentArgs) -> anyhow::Result<Config> {
     config.network = args.network.to_options();
     config.log_file.clone_from(&args.log.log_file);
     config.origin = crate::ORIGIN;
+
     let set = |to: &mut Duration, from: Option<Duration>| *to = from.unwrap_or(*to);
     set(&mut config.timers.reconnect_max, args.timers.registration_backoff_max);
     set(&mut config.timers.update_retry_min, args.timers.update_retry_min);
@@ -291,6 +297,7 @@ fn build_config(args: &AgentArgs) -> anyhow::Result<Config> {
     set(&mut config.timers.executor_reregistration_timeout, args.timers.executor_reregistration_timeout);
     set(&mut config.timers.executor_shutdown_grace, args.timers.executor_shutdown_grace_period);
     set(&mut config.timers.recovery_timeout, args.timers.recovery_timeout);
+
     anyhow::ensure!(
         config.timers.executor_reregistration_timeout <= MAX_REREGISTRATION_TIMEOUT,
         "--executor-reregistration-timeout must not be longer than 15secs"

@@ -47,6 +47,7 @@ pub fn run(args: ConfigArgs, config: Option<PathBuf>) -> anyhow::Result<ExitCode
     let ConfigCommand::Show(args) = args.command;
     let file = args.file.or(config);
     let settings = settings::explain(&args.server, file.as_ref(), &args.further)?;
+
     output::print(args.output, &settings, || {
         let mut table = Table::new(["SETTING", "VALUE", "SOURCE"], "no settings");
         for setting in &settings {

@@ -31,6 +31,7 @@ pub fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     let mut findings = check_host(&args.work_dir);
     findings.extend(check_exposure(&args.work_dir));
     findings.extend(check_exposure(&args.master_work_dir));
+
     output::print(args.output, &findings, || {
         let mut table = Table::new(["CHECK", "STATUS", "DETAILS", "ADVICE"], "no checks");
         for finding in &findings {
@@ -48,6 +49,7 @@ pub fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
         }
         table.render()
     })?;
+
     let is_bad = findings.iter().any(|finding| finding.status == FindingStatus::Failed);
     Ok(if is_bad { ExitCode::from(exit::FAILED) } else { ExitCode::SUCCESS })
 }

@@ -68,6 +68,7 @@ struct Executor {
 pub async fn run() -> anyhow::Result<ExitCode> {
     let environment = ExecutorEnvironment::from_env().context("this command must be started by an agent")?;
     let program = std::env::current_exe().context("locate the current executable")?;
+
     let (driver, handle, events) = Driver::new(environment.clone())?;
     let (updates, task_updates) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
     let executor = Executor {
@@ -81,6 +82,7 @@ pub async fn run() -> anyhow::Result<ExitCode> {
         updates,
         supports_task_killing: false,
     };
+
     let (result, _worked) = tokio::join!(driver.run(), executor.run(events, task_updates));
     result?;
     Ok(ExitCode::SUCCESS)
@@ -118,6 +120,7 @@ impl Executor {
             Event::Shutdown => {
                 let grace = self.environment.shutdown_grace.saturating_sub(SHUTDOWN_MARGIN);
                 self.kill_all(|_| true, Some(grace)).await?;
+
                 if self.live.is_empty() {
                     self.handle.stop().await?;
                 }
@@ -151,6 +154,7 @@ impl Executor {
                 grace: DEFAULT_KILL_GRACE,
                 info,
             };
+
             let (kills, kill_requests) = mpsc::channel(KILL_QUEUE_CAPACITY);
             let task_id = task.info.task_id.clone();
             let live = LiveTask { task_id, container_id, group: self.groups, kills, killed: false };
@@ -169,6 +173,7 @@ impl Executor {
         if !state.is_terminal() {
             return Ok(());
         }
+
         let Some(terminated) = self.live.remove(&id) else { return Ok(()) };
         if state != TaskState::TaskFinished {
             self.kill_all(|live| live.group == terminated.group, None).await?;
@@ -197,6 +202,7 @@ impl Executor {
         let first = !std::mem::replace(&mut live.killed, true);
         // A full queue already holds enough kill requests.
         let _sent = live.kills.try_send(grace);
+
         if first && self.supports_task_killing {
             let killing = v1::TaskStatus {
                 task_id: live.task_id.clone(),

@@ -66,6 +66,7 @@ pub async fn run(args: LocalArgs) -> anyhow::Result<ExitCode> {
         ),
     };
     let dir = args.dir.clone().or_else(|| temporary.as_ref().map(|dir| dir.path().to_path_buf()));
+
     let mut options = Options::new(
         std::env::current_exe().context("locate the current executable")?,
         dir.context("choose a directory")?,
@@ -75,6 +76,7 @@ pub async fn run(args: LocalArgs) -> anyhow::Result<ExitCode> {
     options.resources = args.resources.clone();
     options.log = args.log.clone();
     options.secure = args.secure;
+
     let marker = options.dir.join(DISTINCT_PORTS_FILE);
     let is_new = !options.dir.join("ports").exists();
     let has_distinct_ports = args.resources == DEFAULT_RESOURCES && (is_new || marker.exists());
@@ -85,6 +87,7 @@ pub async fn run(args: LocalArgs) -> anyhow::Result<ExitCode> {
     if has_distinct_ports {
         std::fs::write(&marker, "").with_context(|| format!("write {}", marker.display()))?;
     }
+
     let start = async {
         cluster.start_all(START_TIMEOUT).await?;
         print_addresses(&cluster, cluster.wait_for_leader(START_TIMEOUT).await?, args.output)
@@ -96,6 +99,7 @@ pub async fn run(args: LocalArgs) -> anyhow::Result<ExitCode> {
     if let Ok(true) = outcome {
         stop.next().await;
     }
+
     cluster.stop_all();
     outcome?;
     Ok(ExitCode::SUCCESS)
@@ -109,7 +113,8 @@ fn assign_ports(agent_index: usize) -> String {
 }
 
 fn print_addresses(cluster: &LocalCluster, leader: usize, format: Format) -> anyhow::Result<bool> {
-    let (masters, agents) = (cluster.masters(), cluster.agents());
+    let masters = cluster.masters();
+    let agents = cluster.agents();
     let dashboard = format!("{}/", cluster.url(&masters[leader]));
     let client_file = Some(cluster.client_file()).filter(|path| path.exists());
     let addresses = serde_json::json!({
@@ -121,6 +126,7 @@ fn print_addresses(cluster: &LocalCluster, leader: usize, format: Format) -> any
         "secret_file": Some(cluster.secret_file()).filter(|path| path.exists()),
         "client_file": client_file,
     });
+
     output::print(format, &addresses, || {
         let list = masters.join(",");
         let credentials = client_file.as_ref().map_or(String::new(), |path| {

@@ -224,11 +224,13 @@ async fn serve(args: &MasterArgs, verbosity: SetVerbosity) -> anyhow::Result<Exi
     let mut config = build_config(args)?;
     let secret = read_secret(args.secret_file.as_deref())?;
     config.log = LogConfig { file: args.log.log_file.clone(), set_verbosity: Some(verbosity) };
+
     let admin_file = (config.bootstrap && config.security.secure).then(|| config.admin_file());
     let server = Server::start(config).await.context("start the master")?;
     if let Some(admin_file) = admin_file.filter(|path| path.exists() && !args.log.is_json()) {
         security_flags::print_next_steps(&admin_file, &server.addresses().advertised);
     }
+
     let reloader = server.reloader();
     let reload_until_terminated = async {
         while let Some(mut reload) = signals.next_reload(&args.log).await {
@@ -244,6 +246,7 @@ async fn serve(args: &MasterArgs, verbosity: SetVerbosity) -> anyhow::Result<Exi
             reload.finish();
         }
     };
+
     server.run_until(reload_until_terminated).await.context("run the master")?;
     Ok(ExitCode::SUCCESS)
 }
@@ -259,6 +262,7 @@ fn build_config(args: &MasterArgs) -> anyhow::Result<Config> {
             anyhow::bail!("missing --node-id; set it, or use --join to join an existing cluster")
         }
     };
+
     let mut config = Config::new(node_id, &args.work_dir);
     config.ip = args.ip;
     config.port = args.port;
@@ -273,6 +277,7 @@ fn build_config(args: &MasterArgs) -> anyhow::Result<Config> {
     config.origin = crate::ORIGIN;
     config.feature_level = args.feature_level.unwrap_or(config.feature_level);
     config.secret = read_secret(args.secret_file.as_deref())?.as_deref().map(Secret::new);
+
     args.security.apply(&mut config)?;
     args.http.apply(&mut config)?;
     args.offers.apply(&mut config);
@@ -305,8 +310,10 @@ impl TimerArgs {
         if let Some(timeout) = self.offer_timeout {
             timers.offer_timeout = Some(timeout).filter(|timeout| !timeout.is_zero());
         }
+
         config.limits.body_bytes = self.max_body_bytes.unwrap_or(config.limits.body_bytes);
         config.root_submissions = self.root_submissions.unwrap_or(config.root_submissions);
+
         config.raft_snapshot_entries = self.raft_snapshot_entries;
         config.raft_keep_entries = self.raft_keep_entries;
         let defaults = self.raft_profile.map_or(config.raft_timing, RaftProfile::timing);

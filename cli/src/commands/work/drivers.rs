@@ -68,10 +68,11 @@ pub(crate) async fn render(client: &Client, name: Option<&str>, format: Format) 
         }
         None => String::new(),
     };
+
     output::render(format, &list, || {
         let mut text = render_overview(&list);
         if name.is_some() {
-            list.drivers.iter().for_each(|driver| text.push_str(&render_detail(driver)));
+            text.extend(list.drivers.iter().map(render_detail));
         }
         text + &problems
     })
@@ -82,11 +83,13 @@ pub(crate) async fn fetch(client: &Client, name: Option<&str>, format: Format) -
     if let Some(name) = name {
         anyhow::ensure!(!drivers.is_empty(), "driver {name:?} not found");
     }
+
     let mut web_ui_urls = BTreeMap::new();
     if drivers.iter().any(|driver| driver.state() == DriverState::DriverRunning) {
         web_ui_urls = web_ui::web_ui_urls_or_warn(client).await;
         web_ui_urls.retain(|id, _| drivers.iter().any(|driver| framework_id(driver) == id));
     }
+
     let shows_hosts = format == Format::Table && drivers.iter().any(|driver| driver.agent_id.is_some());
     let hosts = if shows_hosts { HostNames::fetch(client).await } else { HostNames::default() };
     Ok(DriverList { drivers, web_ui_urls, hosts })
@@ -125,10 +128,14 @@ pub(crate) fn describe(driver: &Driver) -> Option<String> {
 
 /// Describes the resources that a queued driver is waiting for, unless its launch is denied.
 fn queued_reason(driver: &Driver) -> Option<String> {
-    let spec = driver.spec.as_ref().filter(|_| driver.state() == DriverState::DriverQueued)?;
+    let spec = driver.spec.as_ref()?;
+    if driver.state() != DriverState::DriverQueued {
+        return None;
+    }
     if driver.message().contains(" is not authorized to ") {
         return None;
     }
+
     let resources = Resources::from_proto(&spec.resources).ok()?;
     Some(format!("waiting for an agent with {resources} free for role {}", spec.role()))
 }
@@ -165,6 +172,7 @@ fn render_detail(driver: &Driver) -> String {
             attempt.message().to_owned(),
         ]);
     }
+
     let mut registers = Table::new(["REGISTER", "VERSION", "GENERATION", "BYTES"], "no registers");
     for register in &driver.registers {
         registers.row([

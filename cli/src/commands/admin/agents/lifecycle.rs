@@ -56,10 +56,12 @@ pub async fn run(action: Action) -> anyhow::Result<ExitCode> {
         Action::Reactivate(args) => ("reactivate", &args.agent, &args.client),
         Action::Gone(args) => ("mark gone", &args.agent, &args.client),
     };
+
     let client = args.client()?;
     let is_irreversible = matches!(action, Action::Gone(_) | Action::Drain { mark_gone: true, .. });
     let agent = resolve::find_agent(&client, agent, is_irreversible).await?;
     let id = AgentId { value: Some(agent.clone()) };
+
     let mut message = format!("{verb}: agent {agent}: done");
     let result = match action {
         Action::Drain { max_grace, mark_gone, .. } => {
@@ -77,6 +79,7 @@ pub async fn run(action: Action) -> anyhow::Result<ExitCode> {
         Action::Gone(_) => client.mark_agent_gone(id).await,
     };
     result.with_context(|| format!("{verb} agent {agent}"))?;
+
     output::confirm(args.output, &json!({"action": verb.replace(' ', "_"), "agent_id": agent}), &message)?;
     Ok(ExitCode::SUCCESS)
 }

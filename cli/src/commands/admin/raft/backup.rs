@@ -72,17 +72,20 @@ pub(crate) async fn run(args: BackupArgs) -> anyhow::Result<ExitCode> {
             "{} already exists; use --force to overwrite it",
             args.file.display()
         );
+
         let client = args.client.client()?;
         let from = match args.from {
             Some(from) => from,
             None => choose_source(&client, args.client.masters()).await?,
         };
+
         let response =
             if args.no_files { client.backup(&from).await } else { client.backup_with_files(&from).await };
         let response = response.with_context(|| format!("get a backup from {from}"))?;
         let report = take_backup(response, &from, &args.file, args.force).await?;
         BackupResult { file: args.file, from: Some(from), report }
     };
+
     output::print(args.client.output, &result, || render(&result))?;
     print_warnings(&result.report.files);
     Ok(ExitCode::SUCCESS)
@@ -102,6 +105,7 @@ async fn choose_source(client: &Client, masters: Vec<String>) -> anyhow::Result<
         let status: &GetRaft = report.status.as_ref()?;
         Some((status.role() == "follower", status.applied_index()))
     };
+
     let best = reports.into_iter().filter(|report| report.status.is_some()).max_by_key(rank);
     let best = best.ok_or_else(|| NoLeader(reason.unwrap_or_else(|| "--masters is empty".to_owned())))?;
     Ok(best.address)
@@ -116,11 +120,13 @@ async fn take_backup(
     let mut name = file.file_name().context("the backup path has no file name")?.to_owned();
     name.push(".partial");
     let partial = file.with_file_name(name);
+
     let downloaded = download(response, from, &partial).await;
     let result = match downloaded {
         Ok(report) => finalize(&partial, file, force).map(|()| report),
         Err(error) => Err(error),
     };
+
     if result.is_err() {
         // A partial backup is useless. If it cannot be removed, the next attempt overwrites it.
         drop(fs::remove_file(&partial));
@@ -136,6 +142,7 @@ async fn download(mut response: Response, from: &str, partial: &Path) -> anyhow:
     while let Some(chunk) = response.chunk().await.with_context(|| format!("read the backup from {from}"))? {
         out.write_all(&chunk).with_context(|| format!("write {}", partial.display()))?;
     }
+
     let file = out.into_inner().with_context(|| format!("write {}", partial.display()))?;
     file.sync_all().with_context(|| format!("sync {}", partial.display()))?;
     verify_file(partial).await.context("the downloaded backup failed verification")
@@ -155,6 +162,7 @@ fn finalize(partial: &Path, file: &Path, force: bool) -> anyhow::Result<()> {
         fs::hard_link(partial, file).and_then(|()| fs::remove_file(partial))
     };
     renamed.with_context(|| format!("rename the backup to {}", file.display()))?;
+
     let dir = parent_dir(file);
     sync_dir(dir).with_context(|| format!("sync {}", dir.display()))
 }
@@ -180,6 +188,7 @@ fn render(result: &BackupResult) -> String {
         ("bytes", report.bytes.to_string()),
         ("sha256", report.sha256.clone()),
     ];
+
     for (name, value) in rows {
         table.row([name.to_owned(), value]);
     }

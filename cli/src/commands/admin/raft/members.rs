@@ -125,6 +125,7 @@ impl ChangeResult {
 pub(crate) async fn add(args: AddArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let deadline = Instant::now() + args.client.timeout;
+
     let status = wait_for_leader(&client, &args.client).await?;
     match status.members.iter().find(|member| member.node_id() == args.node) {
         Some(member) if member.voter() => anyhow::bail!("master {} is already a voter", args.node),
@@ -140,6 +141,7 @@ pub(crate) async fn add(args: AddArgs) -> anyhow::Result<ExitCode> {
             );
         }
     }
+
     let mut last_reason = String::new();
     loop {
         let outcome = if args.skip_copies {
@@ -156,6 +158,7 @@ pub(crate) async fn add(args: AddArgs) -> anyhow::Result<ExitCode> {
             Err(error) => return Err(error).with_context(|| format!("promote master {}", args.node)),
         }
     }
+
     output::print(args.client.output, &ChangeResult::new(args.node), || {
         format!("master {} is now a voter\n", args.node)
     })?;
@@ -169,6 +172,7 @@ pub(crate) async fn add(args: AddArgs) -> anyhow::Result<ExitCode> {
 pub(crate) async fn remove(args: RemoveArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let deadline = Instant::now() + args.client.timeout;
+
     let mut last_reason = String::new();
     let mut tried = false;
     loop {
@@ -178,6 +182,7 @@ pub(crate) async fn remove(args: RemoveArgs) -> anyhow::Result<ExitCode> {
             // An earlier attempt with an unknown outcome succeeded.
             break;
         }
+
         let outcome = if status.leader == Some(args.node) && status.members.len() > 1 {
             client.raft_transfer(None).await.map(|_| false)
         } else {
@@ -189,6 +194,7 @@ pub(crate) async fn remove(args: RemoveArgs) -> anyhow::Result<ExitCode> {
             };
             removed.map(|()| true)
         };
+
         match outcome {
             Ok(true) => break,
             Ok(false) => {}
@@ -205,6 +211,7 @@ pub(crate) async fn remove(args: RemoveArgs) -> anyhow::Result<ExitCode> {
             }
         }
     }
+
     output::print(args.client.output, &ChangeResult::new(args.node), || {
         format!("master {} removed; its node ID will not be reused\n", args.node)
     })?;
@@ -224,9 +231,11 @@ pub(crate) async fn relocate(args: MoveArgs) -> anyhow::Result<ExitCode> {
     let parts = args.to.rsplit_once('/').and_then(|(peer, api)| Some((peer, peer.rsplit_once(':')?.0, api)));
     let (peer, host, api) =
         parts.with_context(|| format!("{:?} is not of the form HOST:PEER_PORT/API_PORT", args.to))?;
+
     let client = args.client.client()?;
     let moved = client.raft_move(args.node, peer, &format!("{host}:{api}")).await;
     moved.with_context(|| format!("move master {}", args.node))?;
+
     output::print(args.client.output, &ChangeResult::new(args.node), || {
         format!("address of master {} changed to {}\n", args.node, args.to)
     })?;
@@ -245,6 +254,7 @@ pub(crate) async fn transfer(args: TransferArgs) -> anyhow::Result<ExitCode> {
         Some(node) if status.leader == Some(node) => node,
         node => client.raft_transfer(node).await.context("transfer leadership")?,
     };
+
     let result = ChangeResult { leader: Some(to), ..ChangeResult::new(to) };
     output::print(args.client.output, &result, || format!("master {to} is the leader\n"))?;
     Ok(ExitCode::SUCCESS)
@@ -260,8 +270,10 @@ pub(crate) async fn snapshot(args: SnapshotArgs) -> anyhow::Result<ExitCode> {
     let node = args.node.or(status.leader).context("no leading master")?;
     let member = status.members.iter().find(|member| member.node_id() == node);
     let member = member.with_context(|| format!("master {node} not found"))?;
+
     let snapshot = client.raft_snapshot(member.api_addr()).await;
     let snapshot = snapshot.with_context(|| format!("take a snapshot on master {node}"))?;
+
     let result = ChangeResult { index: snapshot.index, bytes: snapshot.bytes, ..ChangeResult::new(node) };
     output::print(args.client.output, &result, || {
         format!("snapshot of master {node} through entry {}: {} bytes\n", snapshot.index(), snapshot.bytes())
@@ -280,6 +292,7 @@ async fn wait_for_leader(client: &Client, args: &ClientArgs) -> anyhow::Result<G
         {
             return Ok(leader_status.clone());
         }
+
         if Instant::now() >= deadline {
             let reason = reports.iter().find_map(|report| report.error.clone());
             return Err(NoLeader(reason.unwrap_or_else(|| "no master is the leader".to_owned())).into());

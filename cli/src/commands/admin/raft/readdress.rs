@@ -39,9 +39,11 @@ pub(crate) async fn run(args: ReaddressArgs) -> anyhow::Result<ExitCode> {
         );
         ensure!(addresses.insert(node_id, master.peer()).is_none(), "node ID {node_id} is listed twice");
     }
+
     let moves = RaftStore::readdress(&args.work_dir.join("raft"), &addresses).await;
     let moves =
         moves.with_context(|| format!("readdress the stopped master in {}", args.work_dir.display()))?;
+
     let members: Vec<_> =
         moves.iter().map(|(id, (from, to))| json!({ "node_id": id, "from": from, "to": to })).collect();
     output::print(args.output, &json!({ "members": members }), || {

@@ -59,6 +59,7 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
         let read = offline::inspect_replica(dir).await;
         survivors.push(read.with_context(|| format!("read the survivor {}", dir.display()))?);
     }
+
     survivors.sort_by_key(|survivor| std::cmp::Reverse(survivor.freshness()));
     let best = survivors.first().context("no survivor directory given")?;
     if let Some(other) = survivors.iter().find(|survivor| survivor.cluster_id != best.cluster_id) {
@@ -70,6 +71,7 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
             other.cluster_id
         );
     }
+
     let Some(into) = args.into else {
         output::print(args.output, &survivors, || render(&survivors))?;
         return Ok(ExitCode::SUCCESS);
@@ -82,6 +84,7 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
             master.node_id
         );
     }
+
     output::print_status(&render(&survivors));
     output::print_status(&format!(
         "The new cluster will start from the state of master {} at entry {} of term {}.\n\
@@ -91,6 +94,7 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
     if !args.yes {
         confirm()?;
     }
+
     let cluster =
         offline::recover(&best.dir, args.survivors, &into, args.master.map(|master| master.peer())).await?;
     restore::print_summary(args.output, &cluster)?;
@@ -100,9 +104,11 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
 fn confirm() -> anyhow::Result<()> {
     let stdin = std::io::stdin();
     anyhow::ensure!(stdin.is_terminal(), "cannot confirm without a terminal; pass --yes to proceed");
+
     let mut out = std::io::stderr();
     write!(out, "Type {CONFIRMATION:?} to continue: ")?;
     out.flush()?;
+
     let mut line = String::new();
     stdin.lock().read_line(&mut line)?;
     anyhow::ensure!(line.trim() == CONFIRMATION, "not confirmed: nothing was changed");

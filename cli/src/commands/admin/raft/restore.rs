@@ -54,6 +54,7 @@ pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<ExitCode> {
     };
     let cluster =
         offline::restore(&args.file, &args.work_dir, args.master.node_id, peer, &args.after, key).await?;
+
     print_summary(args.output, &cluster)?;
     if args.new_ca {
         output::print_status(
@@ -85,8 +86,10 @@ pub(super) fn print_summary(format: Format, cluster: &BootstrapReport) -> anyhow
         }
         table.render()
     })?;
+
     super::backup::print_warnings(&cluster.files);
-    let (id, dir) = (cluster.node_id, cluster.dir.display());
+    let id = cluster.node_id;
+    let dir = cluster.dir.display();
     output::print_status(&format!(
         "Start it with: tepui master --node-id {id} --work-dir {dir} …\nNever start a master of the former cluster again, and take a new backup soon."
     ));

@@ -40,6 +40,7 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
         let reason = reports.iter().find_map(|report| report.error.clone());
         return Err(NoLeader(reason.unwrap_or_else(|| "--masters is empty".to_owned())).into());
     }
+
     let view = StatusView::from_reports(reports);
     output::print(args.client.output, &view, || view.render())?;
     Ok(ExitCode::SUCCESS)
@@ -51,9 +52,12 @@ pub(super) async fn query_all(
     masters: Vec<String>,
 ) -> Result<Vec<MasterReport>, OperatorError> {
     let (mut reports, refusal) = query(client, &masters).await;
-    if let Some(refusal) = refusal.filter(|_| reports.iter().all(|report| report.status.is_none())) {
+    if let Some(refusal) = refusal
+        && reports.iter().all(|report| report.status.is_none())
+    {
         return Err(refusal);
     }
+
     // One reachable master is enough: its member list names the others.
     let members =
         reports.iter().filter_map(|report| report.status.as_ref()).flat_map(|status| &status.members);
@@ -61,6 +65,7 @@ pub(super) async fn query_all(
     others.sort();
     others.dedup();
     others.retain(|address| !masters.contains(address) && !is_listed(&reports, address));
+
     reports.extend(query(client, &others).await.0);
     Ok(reports)
 }

@@ -59,6 +59,7 @@ impl StatusView {
         // Without a leader, use the membership of the master with the longest log.
         let best = leader.clone().or_else(|| all().max_by_key(|status| status.last_log_index()).cloned());
         let best = best.unwrap_or_default();
+
         let member_of = |report: &MasterReport| {
             let node_id = report.status.as_ref().map(|status| status.node_id());
             let is_same = |member: &&RaftMember| match node_id {
@@ -82,10 +83,12 @@ impl StatusView {
                 }
             })
             .collect();
+
         let listed: BTreeSet<u64> = masters.iter().filter_map(|row| row.node_id).collect();
         let others = best.members.iter().filter(|member| !listed.contains(&member.node_id()));
         masters.extend(others.map(|member| member_row(member, leader.as_ref())));
         masters.sort_by_key(|row| row.node_id.unwrap_or(u64::MAX));
+
         let changing = best.changing();
         let voters = || masters.iter().filter(|row| row.vote == Some("voter"));
         let majority = leader.is_some() && 2 * voters().filter(|row| row.silent).count() < voters().count();
@@ -111,6 +114,7 @@ impl StatusView {
             "NOTE",
         ];
         let mut table = Table::new(headings, "no masters");
+
         let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
         for row in &self.masters {
             let cell = |pick: fn(&GetRaft) -> Option<u64>| match &row.status {
@@ -139,6 +143,7 @@ impl StatusView {
                 row.note(),
             ]);
         }
+
         let state = match (self.leader, self.changing) {
             (Some(_), _) if !self.majority => {
                 "NO MAJORITY: the leader has lost contact with too many voters and cannot commit"
@@ -164,12 +169,17 @@ impl StatusView {
 impl Row {
     fn note(&self) -> String {
         let unresponsive = self.status.is_none();
-        let missed = (self.silent && !unresponsive).then(|| "no contact with the leader".to_owned());
-        let log =
-            self.matched_index.filter(|_| unresponsive).map(|at| format!("log replicated at least to {at}"));
-        let non_member = self.vote.is_none().then(|| "not a member".to_owned());
-        let notes: Vec<String> =
-            [non_member, missed, log, self.error.clone()].into_iter().flatten().collect();
+        let mut notes = Vec::new();
+        if self.vote.is_none() {
+            notes.push("not a member".to_owned());
+        }
+        if self.silent && !unresponsive {
+            notes.push("no contact with the leader".to_owned());
+        }
+        if unresponsive && let Some(index) = self.matched_index {
+            notes.push(format!("log replicated at least to {index}"));
+        }
+        notes.extend(self.error.clone());
         notes.join("; ")
     }
 }

@@ -38,6 +38,7 @@ pub(crate) async fn run(client: &Client, framework: &str, name: &str, follow: bo
         let tasks = client.get_tasks().await.context("get the tasks")?;
         let tasks = tasks.tasks.iter().chain(&tasks.unreachable_tasks).chain(&tasks.completed_tasks);
         let tasks = tasks.map(|task| (SandboxId::of(task), task));
+
         let mut terminations = BTreeMap::new();
         for (sandbox, task) in tasks.filter(|(sandbox, _)| sandbox.framework_id == framework) {
             let log = || TaskLog::new(SandboxFile::new(client.caller(), &sandbox, name));
@@ -45,6 +46,7 @@ pub(crate) async fn run(client: &Client, framework: &str, name: &str, follow: bo
             // If a task ID was reused, the running task is listed first and takes precedence.
             terminations.entry(sandbox.task_id).or_insert_with(|| termination_message(task));
         }
+
         let reads = logs.iter_mut().map(|(task_id, log)| log.copy(task_id));
         let results: Vec<anyhow::Result<_>> = futures::stream::iter(reads)
             .buffer_unordered(if follow { MAX_CONCURRENT_READS } else { 1 })
@@ -52,8 +54,11 @@ pub(crate) async fn run(client: &Client, framework: &str, name: &str, follow: bo
             .await;
         // An agent that does not respond is retried in the next round.
         results.into_iter().try_for_each(|result| result.map(drop))?;
-        for (task_id, log) in logs.iter_mut().filter(|_| follow) {
-            log.report_termination(task_id, terminations.remove(task_id).flatten())?;
+
+        if follow {
+            for (task_id, log) in &mut logs {
+                log.report_termination(task_id, terminations.remove(task_id).flatten())?;
+            }
         }
         if !follow || !is_active {
             // The last line may lack a newline.
@@ -72,6 +77,7 @@ async fn is_live(client: &Client, id: &str) -> anyhow::Result<bool> {
             .and_then(|info| info.id.as_ref())
             .is_some_and(|found| found.value() == id)
     };
+
     let is_active = frameworks.frameworks.iter().any(has_id);
     anyhow::ensure!(
         is_active || frameworks.completed_frameworks.iter().any(has_id),
@@ -99,7 +105,9 @@ impl TaskLog {
 
     /// Reports the task's final state once, after its remaining output.
     fn report_termination(&mut self, task_id: &str, termination: Option<String>) -> anyhow::Result<()> {
-        if let Some(termination) = termination.as_ref().filter(|_| !self.terminated) {
+        if !self.terminated
+            && let Some(termination) = &termination
+        {
             self.print_lines(task_id, true)?;
             print_status(termination);
         }
@@ -112,11 +120,13 @@ impl TaskLog {
         if all && !self.terminated {
             self.file.report_if_missing(task_id);
         }
+
         let length = match self.line.iter().rposition(|byte| *byte == b'\n') {
             _ if all || self.line.len() > MAX_LINE_BYTES => self.line.len(),
             Some(end) => end + 1,
             None => return Ok(()),
         };
+
         let lines: Vec<u8> = self.line.drain(..length).collect();
         let text: String =
             String::from_utf8_lossy(&lines).lines().map(|line| format!("{task_id} | {line}\n")).collect();

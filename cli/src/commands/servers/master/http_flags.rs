@@ -56,6 +56,7 @@ impl HttpArgs {
             frameworks: self.authenticate_http_frameworks,
             credentials,
         };
+
         if let Some(value) = &self.rate_limits {
             config.rate_limits = load_rate_limits(value)?;
         }

@@ -57,6 +57,7 @@ impl OfferArgs {
             fair_sharing_excluded_resource_names: self.fair_sharing_excluded_resource_names.clone(),
             filter_gpu_resources: self.filter_gpu_resources.unwrap_or(defaults.filter_gpu_resources),
         };
+
         config.whitelist.clone_from(&self.agent_whitelist);
         config.domain.clone_from(&self.domain);
         config.require_agent_domain = self.require_agent_domain;

@@ -60,13 +60,16 @@ pub(crate) struct RemovalArgs {
 
 impl RemovalArgs {
     pub(crate) fn apply(&self, config: &mut Config) {
-        let (timers, limits) = (&mut config.timers, &mut config.limits);
+        let timers = &mut config.timers;
+        let limits = &mut config.limits;
+
         if let Some(limit) = self.agent_removal_rate_limit {
             timers.agent_removal_interval = limit.duration / limit.count;
         }
         let set = |to: &mut Duration, from: Option<Duration>| *to = from.unwrap_or(*to);
         set(&mut timers.registry_gc_interval, self.registry_gc_interval);
         set(&mut timers.registry_max_agent_age, self.registry_max_agent_age);
+
         if let Some(count) = self.registry_max_agent_count {
             limits.registry_max_agent_count = count;
         }

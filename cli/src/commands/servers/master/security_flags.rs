@@ -63,6 +63,7 @@ impl SecurityArgs {
             certificate_lifetime >= MIN_CERTIFICATE_LIFETIME,
             "--certificate-lifetime must be at least {MIN_CERTIFICATE_LIFETIME:?}"
         );
+
         config.security = SecurityConfig {
             secure: self.secure || self.token_file.is_some(),
             token_file: self.token_file.clone(),

@@ -34,6 +34,7 @@ pub async fn run(args: RestartDriverArgs) -> anyhow::Result<ExitCode> {
         .restart_driver(&args.name, grace_ms)
         .await
         .with_context(|| format!("restart the driver {}", args.name))?;
+
     let result = serde_json::json!({"action": "restart", "name": args.name});
     output::confirm(args.client.output, &result, &format!("driver {} is being restarted", args.name))?;
     Ok(ExitCode::SUCCESS)

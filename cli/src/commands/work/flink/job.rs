@@ -129,6 +129,7 @@ impl FlinkJob {
         let driver = driver.with_context(|| format!("there is no driver {name}; see `tepui drivers`"))?;
         let spec = driver.spec.as_ref().filter(|spec| engine_of(spec) == Some(super::FLINK.name));
         let labels = &spec.with_context(|| format!("driver {name} is not a Flink job"))?.labels;
+
         let record = JobRecord::read(client, name).await?.filter(|record| {
             labels.iter().any(|label| label.key() == SUBMISSION_LABEL && label.value() == record.submission)
         });
@@ -166,6 +167,7 @@ impl FlinkJob {
         });
         let control =
             control.with_context(|| format!("the JobManager is {} and not ready", self.state_name()))?;
+
         request["token"] = control.token.as_str().into();
         let exchange = async {
             let mut stream = TcpStream::connect((control.host.as_str(), control.port)).await?;
@@ -175,6 +177,7 @@ impl FlinkJob {
             stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response).await?;
             anyhow::Ok(serde_json::from_slice(&response)?)
         };
+
         let context = || {
             format!(
                 "no response from the JobManager at {}",

@@ -111,15 +111,18 @@ pub(super) async fn show_status(args: StatusArgs) -> anyhow::Result<ExitCode> {
         web_ui_url: web_ui_url(&client, &job.driver).await?,
         ..JobStatus::default()
     };
+
     let is_active = !job.has_ended();
     let task_managers = if is_active { job.list_task_managers(&client).await? } else { Vec::new() };
     status.running_task_managers =
         task_managers.iter().filter(|state| **state == TaskState::TaskRunning).count();
+
     if let Some(record) = job.record {
         status.checkpoint = record.find_checkpoint(&client, &args.name).await?;
         status.task_managers = is_active.then_some(record.task_managers);
-        let shortage = record.describe_shortage(task_managers.len()).filter(|_| is_active);
-        (status.warning, status.cause) = (record.warning.or(shortage), record.cause);
+        let shortage = if is_active { record.describe_shortage(task_managers.len()) } else { None };
+        status.warning = record.warning.or(shortage);
+        status.cause = record.cause;
     } else if !is_active && let Some(earlier) = JobRecord::read(&client, &args.name).await? {
         // This submission never started, so the next one resumes the one before.
         status.checkpoint = earlier.find_checkpoint(&client, &args.name).await?;
@@ -127,15 +130,19 @@ pub(super) async fn show_status(args: StatusArgs) -> anyhow::Result<ExitCode> {
     if status.state == "FAILED" && status.cause.is_none() {
         status.cause = Some(format!("{}; see `tepui logs {} --stderr`", job.driver.message(), args.name));
     }
+
     output::print(args.client.output, &status, || status.render())?;
     Ok(ExitCode::SUCCESS)
 }
 
 pub(super) async fn scale(args: ScaleArgs) -> anyhow::Result<ExitCode> {
-    let (client, name, count) = (args.client.client()?, args.name.as_str(), args.task_managers);
+    let client = args.client.client()?;
+    let name = args.name.as_str();
+    let count = args.task_managers;
     let job = deliver(&client, name, json!({ "task_managers": count }), args.wait).await;
     let job = job.with_context(|| format!("scale {name}"))?;
     anyhow::ensure!(!job.has_ended(), "{name} is {}; submit it again with --task-managers", job.state_name());
+
     output::print_status(&format!(
         "scaling {name} to {count} TaskManager{}",
         if count == 1 { "" } else { "s" }
@@ -144,7 +151,10 @@ pub(super) async fn scale(args: ScaleArgs) -> anyhow::Result<ExitCode> {
 }
 
 pub(super) async fn stop(args: StopArgs) -> anyhow::Result<ExitCode> {
-    let (client, name, start) = (args.client.client()?, args.name.as_str(), Instant::now());
+    let client = args.client.client()?;
+    let name = args.name.as_str();
+    let start = Instant::now();
+
     let mut request = json!({ "stop": { "drain": args.drain } });
     if let Some(directory) = args.savepoint_dir {
         request["stop"]["directory"] = directory.into();
@@ -155,6 +165,7 @@ pub(super) async fn stop(args: StopArgs) -> anyhow::Result<ExitCode> {
             "waiting for the savepoint, which needs the job to be running; `tepui kill-driver {name}` stops without one"
         ));
     }
+
     let job = loop {
         let job = FlinkJob::find(&client, name).await?;
         if job.has_ended() {
@@ -171,6 +182,7 @@ pub(super) async fn stop(args: StopArgs) -> anyhow::Result<ExitCode> {
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     };
+
     let state = job.state_name();
     let stopped = job.record.filter(|record| record.state == RunState::Stopped);
     let savepoint = stopped.and_then(|record| record.restore).with_context(|| {
@@ -182,12 +194,14 @@ pub(super) async fn stop(args: StopArgs) -> anyhow::Result<ExitCode> {
 
 /// Repeats a request until a JobManager accepts it or the driver has ended. Returns the job as it was just before.
 async fn deliver(client: &Client, name: &str, request: Value, timeout: Duration) -> anyhow::Result<FlinkJob> {
-    let (start, mut is_reported) = (Instant::now(), false);
+    let start = Instant::now();
+    let mut is_reported = false;
     loop {
         let job = FlinkJob::find(client, name).await?;
         if job.has_ended() {
             return Ok(job);
         }
+
         match job.send(request.clone()).await.map(|response| response.error) {
             Ok(None) => return Ok(job),
             Ok(Some(rejection)) => anyhow::bail!(rejection),

@@ -49,6 +49,7 @@ pub(super) fn parse_location(text: &str) -> anyhow::Result<String> {
         );
         return Ok(text.to_owned());
     }
+
     let path = std::path::absolute(text)?;
     Ok(format!("file://{}", path.to_str().context("the working directory is not UTF-8")?))
 }

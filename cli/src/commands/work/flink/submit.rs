@@ -117,6 +117,7 @@ pub(super) async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
         })?;
         return Ok(ExitCode::SUCCESS);
     }
+
     let jar = statements.is_none().then_some(JOB_JAR);
     let mut files = args.list_jars(jar)?;
     let installation = super::locate(args.flink_home.as_deref())?;
@@ -139,13 +140,16 @@ pub(super) async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
         arguments: &args.arguments,
         statements,
     };
+
     let scratch = tempfile::tempdir().context("create a temporary directory")?;
     let process = write_plan(&installation, &request, &scratch.path().join(PLAN_FILE)).await?.jobmanager;
     std::fs::write(scratch.path().join(START_SCRIPT), include_str!("start.sh"))
         .context("write the start script")?;
     files.extend([PLAN_FILE, START_SCRIPT].map(|file| (scratch.path().join(file), file.to_owned())));
     let key_store = scratch.path().join(KEY_STORE);
-    files.extend(key_store.exists().then(|| (key_store, KEY_STORE.to_owned())));
+    if key_store.exists() {
+        files.push((key_store, KEY_STORE.to_owned()));
+    }
 
     args.check_predecessor(&name).await?;
     let submission = Submission {
@@ -159,6 +163,7 @@ pub(super) async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
         final_exits: vec![FAILED_EXIT_CODE],
         ..Submission::default()
     };
+
     let spec = args.driver.prepare(&installation, submission).await?;
     anyhow::ensure!(
         spec.supervise.is_none_or(|supervise| supervise.policy() != Policy::Always),
@@ -170,10 +175,12 @@ pub(super) async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
 impl SubmitArgs {
     /// Returns the statements of a SQL job, or nothing for a jar.
     fn read_script(&self) -> anyhow::Result<Option<Vec<Statement>>> {
-        let (extension, file) = (self.job.extension().unwrap_or_default(), self.job.display());
+        let extension = self.job.extension().unwrap_or_default();
+        let file = self.job.display();
         if extension.eq_ignore_ascii_case("jar") {
             return Ok(None);
         }
+
         anyhow::ensure!(extension.eq_ignore_ascii_case("sql"), "{file} is neither a .jar nor a .sql file");
         anyhow::ensure!(
             self.class.is_none() && self.arguments.is_empty(),
@@ -188,6 +195,7 @@ impl SubmitArgs {
             (path.clone(), format!("jars/{}.jar", path.file_stem().unwrap_or_default().to_string_lossy()))
         });
         let jars: Vec<_> = extra.chain(job_jar.map(|name| (self.job.clone(), name.to_owned()))).collect();
+
         for (path, _) in &jars {
             let file = File::open(path).with_context(|| format!("open {}", path.display()))?;
             zip::ZipArchive::new(std::io::BufReader::new(file))
@@ -205,6 +213,7 @@ impl SubmitArgs {
             self.driver.replace || known.iter().all(drivers::is_terminal),
             "driver {name} is already active; add --replace, or use another --name"
         );
+
         if known.is_empty() || self.fresh || self.from_savepoint.is_some() {
             return Ok(());
         }
@@ -230,6 +239,7 @@ fn find_conf_dir(installation: &Installation) -> anyhow::Result<Option<PathBuf>>
     if dir.join("config.yaml").exists() {
         return Ok(Some(dir));
     }
+
     anyhow::ensure!(
         explicit.is_none() && !dir.join("flink-conf.yaml").exists(),
         "{} has no config.yaml, the only configuration file that Flink 2 reads",
@@ -244,6 +254,7 @@ async fn write_plan(
     file: &Path,
 ) -> anyhow::Result<LaunchPlan> {
     std::fs::write(file, serde_json::to_vec(request)?).context("write the launch plan")?;
+
     let plugin = installation.build_plugin().await?;
     let class_path = std::env::join_paths(installation.jars.iter().chain([&plugin]))?;
     let output = tokio::process::Command::new(Jdk::find(super::FLINK.java_release).await?.tool("java"))
@@ -255,6 +266,7 @@ async fn write_plan(
         .output()
         .await
         .context("run java")?;
+
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     anyhow::ensure!(
         output.status.code() != Some(FAILED_EXIT_CODE.into()),

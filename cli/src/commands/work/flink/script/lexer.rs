@@ -12,7 +12,10 @@ pub(super) struct Token<'a> {
 
 /// Returns the tokens without comments, hints and white space.
 pub(super) fn tokenize(script: &str) -> anyhow::Result<Vec<Token<'_>>> {
-    let (mut tokens, mut offset, mut line) = (Vec::new(), 0, 1);
+    let mut tokens = Vec::new();
+    let mut offset = 0;
+    let mut line = 1;
+
     while let Some(first) = script[offset..].chars().next() {
         let rest = &script[offset..];
         // Calcite's `//` comments are valid too, but `://` is part of a URI in an unquoted SET.
@@ -31,6 +34,7 @@ pub(super) fn tokenize(script: &str) -> anyhow::Result<Vec<Token<'_>>> {
             // Concatenated files have a byte order mark between statements.
             (length, !first.is_whitespace() && first != '\u{feff}')
         };
+
         let text = &rest[..length];
         if is_token {
             tokens.push(Token { text, offset, line });

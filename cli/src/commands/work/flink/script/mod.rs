@@ -60,6 +60,7 @@ fn split(script: &str) -> anyhow::Result<Vec<Statement>> {
         };
         splitter.push(body, end).with_context(|| format!("line {}", terminated[0].line))?;
     }
+
     if let Some(line) = splitter.open_set {
         bail!("line {line}: this statement set has no END, or the INSERT before it lacks a semicolon");
     }
@@ -83,6 +84,7 @@ impl Splitter<'_> {
     fn push(&mut self, tokens: &[Token<'_>], end: usize) -> anyhow::Result<()> {
         let Some(first) = tokens.first() else { return Ok(()) };
         let after = |keywords| strip_keywords(tokens, keywords);
+
         if let Some(rest) = after("BEGIN STATEMENT SET").or_else(|| after("EXECUTE STATEMENT SET BEGIN")) {
             ensure!(self.open_set.replace(first.line).is_none(), "statement sets cannot be nested");
             return self.push(rest, end);
@@ -99,6 +101,7 @@ impl Splitter<'_> {
             }
             return Ok(());
         }
+
         let keyword = first.text.to_ascii_uppercase();
         let continues_set = self.open_set.is_some();
         let has_query = tokens.iter().any(|token| token.text.eq_ignore_ascii_case("SELECT"));
@@ -109,6 +112,7 @@ impl Splitter<'_> {
                 || (creates_table && has_query);
         ensure!(writes || !continues_set, "a statement set can contain only INSERTs; close it with END");
         self.starts_job |= writes || keyword == "CALL";
+
         let action = match keyword.as_str() {
             "SELECT" | "WITH" | "VALUES" => bail!("a query's result has nowhere to go; use INSERT INTO"),
             "RESET" => self.parse_setting(&tokens[1..], None).context("expected RESET 'key'")?,
@@ -127,6 +131,7 @@ impl Splitter<'_> {
                 "{key} applies to the whole script; set it before the first INSERT"
             );
         }
+
         self.statements.push(Statement { line: first.line, action });
         Ok(())
     }
@@ -141,12 +146,14 @@ impl Splitter<'_> {
 
     /// Parses a string literal, or the text without quotes or spaces that older scripts use.
     fn parse_text(&self, tokens: &[Token<'_>]) -> Option<String> {
-        let (first, last) = (tokens.first()?, tokens.last()?);
+        let first = tokens.first()?;
+        let last = tokens.last()?;
         let end = last.offset + last.text.len();
         let text = &self.script[first.offset..end];
         if tokens.len() == 1 && text.starts_with('\'') {
             return Some(text[1..text.len() - 1].replace("''", "'"));
         }
+
         // In `a--b`, a comment would cut the value short.
         let is_plain = !text
             .contains(|character: char| character.is_whitespace() || "'\"`".contains(character))
