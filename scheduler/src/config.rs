@@ -384,12 +384,14 @@ impl Config {
         if !self.masters.is_empty() && !seen.contains_key(&self.node_id) {
             return Err(ConfigError::NotAMaster(self.node_id));
         }
+
         let mut ports = BTreeSet::new();
         for port in [self.port, self.peer_port].into_iter().chain(self.zk_port) {
             if port != 0 && !ports.insert(port) {
                 return Err(ConfigError::SharedPort(port));
             }
         }
+
         self.validate_join()?;
         if self.feature_level > FEATURE_LEVEL {
             return Err(ConfigError::FeatureLevel(self.feature_level));
@@ -399,21 +401,29 @@ impl Config {
         {
             return Err(ConfigError::Hostname(hostname.clone()));
         }
+
         let Authentication { readonly, readwrite, frameworks, credentials } = &self.authentication;
         if (*readonly || *readwrite || *frameworks) && credentials.is_empty() && !self.security.secure {
             return Err(ConfigError::NoCredentials);
         }
+
         for role in self.offers.roles.iter().flatten() {
             tepui_proto::role::validate(role)
                 .map_err(|error| ConfigError::Roles(format!("{role:?}: {error}")))?;
         }
         Minimums::parse(&self.offers.min_allocatable_resources).map_err(ConfigError::MinAllocatable)?;
+
         if self.domain.as_ref().is_some_and(|domain| !is_complete(domain)) {
             return Err(ConfigError::Domain);
         }
         if self.require_agent_domain && self.domain.is_none() {
             return Err(ConfigError::RequiredDomain);
         }
+
+        self.validate_bounds()
+    }
+
+    fn validate_bounds(&self) -> Result<(), ConfigError> {
         let timers = &self.timers;
         let intervals = [
             ("heartbeat_interval", timers.heartbeat_interval),
@@ -428,6 +438,7 @@ impl Config {
                 return Err(ConfigError::Zero(name));
             }
         }
+
         if timers
             .suspicion_timeout
             .is_some_and(|timeout| !timeout.is_zero() && timeout < MIN_SUSPICION_TIMEOUT)
@@ -437,6 +448,7 @@ impl Config {
         if self.checkpoints.job_bytes_per_second == 0 {
             return Err(ConfigError::Zero("checkpoint_write_rate"));
         }
+
         let limits = &self.limits;
         let bounds = [
             ("body_bytes", limits.body_bytes),
@@ -466,6 +478,7 @@ impl Config {
         if self.peer_port == 0 {
             return invalid("peer_port cannot be 0, because the other masters must know it in advance");
         }
+
         let local = address::is_loopback;
         for contact in &self.join {
             match address::split(contact) {

@@ -61,8 +61,11 @@ impl ArtifactDisk {
         if dir.try_exists()? {
             for entry in fs::read_dir(&dir)? {
                 let entry = entry?;
-                let (name, metadata) = (entry.file_name().to_string_lossy().into_owned(), entry.metadata()?);
-                if let Some(id) = ArtifactId::parse(&name).filter(|_| metadata.is_file()) {
+                let name = entry.file_name().to_string_lossy().into_owned();
+                let metadata = entry.metadata()?;
+                if let Some(id) = ArtifactId::parse(&name)
+                    && metadata.is_file()
+                {
                     index.stored.insert(id, StoredCopy::new(metadata.len(), Instant::now()));
                 } else if name.ends_with(PARTIAL_SUFFIX) {
                     fs::remove_file(entry.path())?;
@@ -70,9 +73,11 @@ impl ArtifactDisk {
                     tracing::warn!(path = %entry.path().display(), "ignoring an entry that is not an artifact");
                 }
             }
+
             // The previous process may have been killed between a rename and its sync.
             sync_dir(&dir)?;
         }
+
         Ok(Arc::new(Self {
             limits: config.artifacts,
             snapshot_bytes: AtomicU64::new(0),
@@ -120,6 +125,7 @@ impl ArtifactDisk {
         if bytes > self.limits.file_bytes {
             return Err(ArtifactError::TooLarge { bytes, limit: self.limits.file_bytes });
         }
+
         let mut index = lock(&self.index);
         let count = index.stored.len() + index.partial_count;
         let used = index.stored.values().map(|copy| copy.bytes).sum::<u64>() + index.partial_bytes;
@@ -129,10 +135,13 @@ impl ArtifactDisk {
         if used.checked_add(bytes).is_none_or(|total| total > self.limits.total_bytes) {
             return Err(ArtifactError::Full { count, bytes: used, flag: "--artifact-store-size" });
         }
+
         index.partial_count += 1;
         index.partial_bytes += bytes;
         index.unwritten_bytes += bytes;
         drop(index);
+
+        // The reservation exists before the check, so that a failed check releases it.
         let reservation = Reservation { disk: self, bytes, unwritten_bytes: bytes };
         self.check_space(0)?;
         Ok(reservation)
@@ -144,6 +153,7 @@ impl ArtifactDisk {
         let dir = if self.dir.exists() { &self.dir } else { &self.work_dir };
         let stats = rustix::fs::statvfs(dir).map_err(io::Error::from)?;
         let free = stats.f_bavail.saturating_mul(stats.f_frsize);
+
         let floor = self.log_reserve_bytes.saturating_add(self.snapshot_bytes.load(Ordering::Relaxed));
         if free < floor.saturating_add(needed) {
             return Err(ArtifactError::NoSpace { free, floor, needed });
@@ -161,18 +171,22 @@ impl ArtifactDisk {
         let mut reservation = self.reserve(bytes)?;
         DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
         sync_dir(&self.work_dir)?;
+
         let partial = self.dir.join(format!("{}{PARTIAL_SUFFIX}", uuid::Uuid::new_v4()));
         let file = File::create_new(&partial)?;
         let stored = reservation.fill(&file, id, chunks).and_then(|()| {
             let _names = lock(&self.names);
             fs::rename(&partial, self.path(id))?;
             sync_dir(&self.dir)?;
+
+            // The index lists the copy only once its name is durable.
             let now = Instant::now();
             lock(&self.index)
                 .stored
                 .insert(id, StoredCopy { verified_at: Some(now), ..StoredCopy::new(bytes, now) });
             Ok(())
         });
+
         if stored.is_err()
             && let Err(error) = fs::remove_file(&partial).and_then(|()| self.free_blocks(&file))
         {
@@ -193,6 +207,7 @@ impl ArtifactDisk {
         let Some(copy) = index.stored.get(&id).copied().filter(condition) else { return Ok(false) };
         index.stored.remove(&id);
         drop(index);
+
         let file = File::options().write(true).open(self.path(id));
         if let Err(error) = fs::remove_file(self.path(id))
             && error.kind() != io::ErrorKind::NotFound
@@ -202,6 +217,7 @@ impl ArtifactDisk {
             return Err(error);
         }
         drop(names);
+
         file.map_or(Ok(()), |file| self.free_blocks(&file))?;
         Ok(true)
     }
@@ -215,6 +231,7 @@ impl ArtifactDisk {
             }
             file => file.map_err(|error| self.mark_unreadable(id, copy, error))?,
         };
+
         let hasher = ArtifactHasher::default();
         Ok(ArtifactReader { disk: self.clone(), id, copy, file, hasher, remaining_bytes: copy.bytes })
     }
@@ -275,7 +292,8 @@ impl Reservation<'_> {
         id: ArtifactId,
         chunks: impl Iterator<Item = Bytes>,
     ) -> Result<(), ArtifactError> {
-        let (mut hasher, mut buffer) = (ArtifactHasher::default(), Vec::new());
+        let mut hasher = ArtifactHasher::default();
+        let mut buffer = Vec::new();
         for mut chunk in chunks {
             hasher.update(&chunk);
             while !chunk.is_empty() {
@@ -287,11 +305,15 @@ impl Reservation<'_> {
             }
         }
         self.write_step(file, &buffer)?;
-        match hasher.finish() {
-            _ if self.unwritten_bytes > 0 => Err(ArtifactError::Length),
-            actual if actual != id => Err(ArtifactError::Checksum(actual)),
-            _ => Ok(()),
+
+        if self.unwritten_bytes > 0 {
+            return Err(ArtifactError::Length);
         }
+        let actual = hasher.finish();
+        if actual != id {
+            return Err(ArtifactError::Checksum(actual));
+        }
+        Ok(())
     }
 
     fn write_step(&mut self, file: &File, data: &[u8]) -> Result<(), ArtifactError> {
@@ -300,6 +322,7 @@ impl Reservation<'_> {
         // The log and other programs may have taken space since the reservation.
         self.disk.check_space(0)?;
         self.disk.pace(file, |mut file| file.write_all(data))?;
+
         self.unwritten_bytes = remaining_bytes;
         lock(&self.disk.index).unwritten_bytes -= bytes;
         Ok(())

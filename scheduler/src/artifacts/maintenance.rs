@@ -27,7 +27,8 @@ const SCRUB_PAUSE: Duration = Duration::from_millis(10);
 impl ArtifactStore {
     /// Starts the loops, which run until the master stops.
     pub(crate) fn start_maintenance(self: &Arc<Self>, state: Arc<AppliedState>) {
-        let (store, (missing, to_repair)) = (self.clone(), watch::channel(Vec::new()));
+        let store = self.clone();
+        let (missing, to_repair) = watch::channel(Vec::new());
         self.spawn(async move {
             loop {
                 if let Err(error) = store.sweep(&state, &missing).await {
@@ -36,6 +37,7 @@ impl ArtifactStore {
                 sleep(SWEEP_INTERVAL).await;
             }
         });
+
         self.spawn(self.clone().repair(to_repair));
         self.spawn(self.clone().scrub());
     }
@@ -47,11 +49,16 @@ impl ArtifactStore {
         missing: &watch::Sender<Vec<ArtifactId>>,
     ) -> Result<(), ArtifactError> {
         self.disk.snapshot_bytes.store(self.replica.storage().snapshot_bytes.unwrap_or(0), Ordering::Relaxed);
-        let (start, (count, _)) = (Instant::now(), self.disk.measure());
+
+        // The time is read before the barrier, so the registry has every reference that was committed by then.
+        let start = Instant::now();
+        let (count, _) = self.disk.measure();
         // An empty store needs no read barrier. After a fatal error, the registry no longer follows the log.
         let is_current =
             count > 0 && self.replica.wait_caught_up().await.is_ok() && state.fatal().borrow().is_none();
-        let (disk, latest) = (self.disk.clone(), state.latest());
+
+        let disk = self.disk.clone();
+        let latest = state.latest();
         let (absent, ids) = run_blocking(move || {
             let ids = find_references(&latest.registry);
             Ok((disk.renew_all(&ids), ids))
@@ -59,15 +66,18 @@ impl ArtifactStore {
         .await?;
         self.missing.store(absent.len(), Ordering::Relaxed);
         missing.send_replace(absent);
-        let (disk, references) =
-            (self.disk.clone(), References { ids, current_at: is_current.then_some(start) });
+
+        let disk = self.disk.clone();
+        let references = References { ids, current_at: is_current.then_some(start) };
         let garbage = run_blocking(move || {
             let is_disk_low = disk.check_space(disk.limits.file_bytes).is_err();
             Ok(select_garbage(&disk.list(), &references, &disk.limits, is_disk_low))
         });
+
         let mut result = Ok(());
         for (id, used_at) in garbage.await? {
             let disk = self.disk.clone();
+            // A copy that was used since its selection stays.
             match run_blocking(move || Ok(disk.remove_if(id, |copy| copy.used_at == used_at)?)).await {
                 Ok(true) => tracing::info!(%id, "deleted an unused artifact"),
                 Ok(false) => {}
@@ -82,6 +92,7 @@ impl ArtifactStore {
         while missing.changed().await.is_ok() {
             let ids = missing.borrow_and_update().clone();
             reported.retain(|id| ids.binary_search(id).is_ok());
+
             let chosen: Vec<_> = ids.choose_multiple(&mut rand::rng(), MAX_REPAIRS).copied().collect();
             for id in chosen {
                 if let Err(error) = self.ensure_copy(id, None).await

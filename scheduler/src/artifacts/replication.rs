@@ -47,20 +47,25 @@ impl ArtifactStore {
     pub(crate) async fn replicate(self: &Arc<Self>, id: ArtifactId) -> Result<Durability, ArtifactError> {
         self.disk.renew(id).ok_or(ArtifactError::Missing)?;
         let permit = Arc::new(acquire(&self.quorum_checks)?);
+
         // A majority of an outdated membership would mean nothing.
         self.replica.wait_caught_up().await.map_err(|error| {
             ArtifactError::Unavailable(format!("failed to reach a majority of the masters: {error}"))
         })?;
         let members = self.replica.members().borrow().list.clone();
         let majority = members.values().filter(|member| member.voter).count() / 2 + 1;
+
         let (sender, mut responses) = mpsc::channel(members.len().max(1));
         for (node, member) in members.clone() {
-            let (store, sender, permit) = (self.clone(), sender.clone(), permit.clone());
+            let store = self.clone();
+            let sender = sender.clone();
+            let permit = permit.clone();
             // In the background, so that the slowest members are asked too.
             self.spawn(async move {
-                let response = match node == store.node_id {
-                    true => store.hold(id, None).await,
-                    false => store.ask_to_hold(id, node, &member.peer.api_addr).await,
+                let response = if node == store.node_id {
+                    store.hold(id, None).await
+                } else {
+                    store.ask_to_hold(id, node, &member.peer.api_addr).await
                 };
                 if member.voter {
                     let _already_decided = sender.try_send((member.peer.api_addr, response));
@@ -69,7 +74,10 @@ impl ArtifactStore {
             });
         }
         drop(sender);
-        let (mut stored, mut pending, mut failures) = (0, 0, Vec::new());
+
+        let mut stored = 0;
+        let mut pending = 0;
+        let mut failures = Vec::new();
         while stored < majority
             && let Some((address, response)) = responses.recv().await
         {
@@ -79,12 +87,14 @@ impl ArtifactStore {
                 Err(error) => failures.push(format!("{address}: {error}")),
             }
         }
+
         if stored >= majority && self.replica.members().borrow().list == members {
             return Ok(Durability::Stored);
         }
         if stored + pending >= majority {
             return Ok(Durability::Pending);
         }
+
         // If this master's copy is corrupt or unreadable, the client must send the content again.
         self.disk.renew(id).filter(|copy| !copy.is_unreadable).ok_or(ArtifactError::Missing)?;
         let failures = failures.join("; ");
@@ -116,6 +126,7 @@ impl ArtifactStore {
         if copy.and_then(|copy| copy.verified_at).is_some_and(|at| at.elapsed() < MAX_VERIFICATION_AGE) {
             return Ok(());
         }
+
         let mut outcome = self.start_copy(id, source)?;
         let result = outcome.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
         result.unwrap_or_else(|| Err(ArtifactError::Unavailable("the master is stopping".to_owned())))
@@ -134,7 +145,9 @@ impl ArtifactStore {
         if copies.len() >= MAX_COPIES {
             return Err(ArtifactError::Busy);
         }
-        let (store, (sender, outcome)) = (self.clone(), watch::channel(None));
+
+        let store = self.clone();
+        let (sender, outcome) = watch::channel(None);
         copies.insert(id, outcome.clone());
         self.spawn(async move {
             let result = match store.verify(id, None).await {
@@ -153,6 +166,7 @@ impl ArtifactStore {
         let mut peers: Vec<_> = members.into_iter().filter(|(node, _)| *node != self.node_id).collect();
         peers.shuffle(&mut rand::rng());
         peers.sort_by_key(|(node, _)| Some(*node) != source);
+
         let mut failure = ArtifactError::Missing;
         for (_, member) in peers {
             match self.pull_from(id, &member.peer.api_addr).await {
@@ -205,15 +219,18 @@ impl ArtifactStore {
                 Mode::Off => MaybeTls::Plain(stream),
                 Mode::Mixed | Mode::Strict => self.tls.connect(stream, Expect::Master, Alpn::Http1).await?,
             };
+
             let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
             // It ends when the response is consumed or dropped, and the response reports its errors.
             self.spawn(async move { drop(connection.await) });
+
             let mut request = hyper::Request::builder().method(method).uri(id.to_path() + query);
             if let Some(secret) = &self.secret {
                 request = request.header(TOKEN_HEADER, id.sign(secret.expose()));
             }
             let request = request.header(HOST, address).body(Body::empty())?;
             let response = sender.send_request(request).await?.map(Body::new);
+
             match response.status() {
                 StatusCode::OK | StatusCode::ACCEPTED => anyhow::Ok(Ok(response)),
                 StatusCode::GONE => Ok(Err(ArtifactError::Missing)),
@@ -225,6 +242,7 @@ impl ArtifactStore {
                 }
             }
         };
+
         match timeout(PEER_TIMEOUT, exchange).await {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => Err(ArtifactError::Unavailable(error.to_string())),

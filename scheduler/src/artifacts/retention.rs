@@ -45,12 +45,19 @@ pub(crate) fn find_references(registry: &Registry) -> BTreeSet<ArtifactId> {
     let mut add = |command: &v1::CommandInfo| {
         ids.extend(command.uris.iter().filter_map(|uri| ArtifactId::from_uri(uri.value())));
     };
+
     let drivers = registry.drivers.values().filter(|driver| !driver.has_ended());
-    drivers.filter_map(|driver| driver.spec.as_ref()?.command.as_ref()).for_each(&mut add);
+    for command in drivers.filter_map(|driver| driver.spec.as_ref()?.command.as_ref()) {
+        add(command);
+    }
     let executors = registry.executors.values();
-    executors.filter_map(|executor| executor.info.as_ref()?.command.as_ref()).for_each(&mut add);
-    let launches = registry.undelivered.iter().filter_map(|(_, _, key)| registry.task(key)?.info?.command);
-    launches.for_each(|command| add(&command));
+    for command in executors.filter_map(|executor| executor.info.as_ref()?.command.as_ref()) {
+        add(command);
+    }
+    for command in registry.undelivered.iter().filter_map(|(_, _, key)| registry.task(key)?.info?.command) {
+        add(&command);
+    }
+
     let labels =
         registry.frameworks.values().filter_map(|framework| framework.info.as_ref()?.labels.as_ref());
     let labels = labels.flat_map(|labels| &labels.labels).filter(|label| label.key() == FRAMEWORK_LABEL);
@@ -71,6 +78,7 @@ pub(super) fn select_garbage(
     let Some(current_at) = references.current_at else { return Vec::new() };
     let mut unused: Vec<_> = stored.iter().filter(|(id, _)| !references.ids.contains(id)).collect();
     unused.sort_by_key(|(_, copy)| copy.used_at);
+
     let mut bytes: u64 = stored.values().map(|copy| copy.bytes).sum();
     let mut garbage = Vec::new();
     for (id, copy) in unused {
@@ -80,6 +88,7 @@ pub(super) fn select_garbage(
         if current_at.saturating_duration_since(copy.used_at) <= grace {
             break;
         }
+
         bytes -= copy.bytes;
         garbage.push((*id, copy.used_at));
     }

@@ -27,7 +27,8 @@ fn next_deadline(start: Instant, bytes: u64) -> Instant {
 impl ArtifactStore {
     /// Checks that an upload of this size would be admitted now.
     pub(crate) async fn check_upload(&self, bytes: u64) -> Result<(), ArtifactError> {
-        let (_permit, disk) = (acquire(&self.uploads)?, self.disk.clone());
+        let _permit = acquire(&self.uploads)?;
+        let disk = self.disk.clone();
         run_blocking(move || disk.reserve(bytes).map(drop)).await
     }
 
@@ -44,11 +45,13 @@ impl ArtifactStore {
         body: Body,
         permit: impl Send + 'static,
     ) -> Result<(), ArtifactError> {
-        let (disk, (sender, mut chunks)) = (self.disk.clone(), mpsc::channel(QUEUED_CHUNKS));
+        let disk = self.disk.clone();
+        let (sender, mut chunks) = mpsc::channel(QUEUED_CHUNKS);
         let write = run_blocking(move || {
             let _permit = permit;
             disk.insert(id, bytes, std::iter::from_fn(|| chunks.blocking_recv()))
         });
+
         let (read, written) = tokio::join!(forward_body(body, sender), write);
         read.and(written)?;
         tracing::info!(%id, bytes, "stored an artifact");
@@ -59,13 +62,16 @@ impl ArtifactStore {
     pub(crate) async fn download(&self, id: ArtifactId) -> Result<(u64, Body), ArtifactError> {
         self.disk.renew(id).ok_or(ArtifactError::Missing)?;
         let permit = acquire(&self.downloads)?;
+
         let reader = self.open(id).await?;
         let bytes = reader.remaining_bytes;
         let mut next = Ok(read_chunk(reader).await?);
+
         let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS);
         // The body is not polled while the client does not read, so the timeout needs its own task.
         self.spawn(async move {
-            let (_permit, start) = (permit, Instant::now());
+            let _permit = permit;
+            let start = Instant::now();
             while let Ok((reader, chunk)) = next {
                 let deadline = next_deadline(start, bytes - reader.remaining_bytes);
                 let sent = timeout_at(deadline, sender.send(Ok::<_, ArtifactError>(chunk))).await;
@@ -104,7 +110,8 @@ async fn read_chunk(mut reader: ArtifactReader) -> Result<(ArtifactReader, Bytes
 
 /// Passes a body to its writer, until either of them ends.
 async fn forward_body(mut body: Body, writer: mpsc::Sender<Bytes>) -> Result<(), ArtifactError> {
-    let (start, mut bytes) = (Instant::now(), 0);
+    let start = Instant::now();
+    let mut bytes = 0;
     loop {
         let next = tokio::select! {
             next = timeout_at(next_deadline(start, bytes), next_chunk(&mut body)) => next,
@@ -112,6 +119,7 @@ async fn forward_body(mut body: Body, writer: mpsc::Sender<Bytes>) -> Result<(),
         };
         let next = next.map_err(|_| ArtifactError::Stalled)?.map_err(|_| ArtifactError::Length)?;
         let Some(chunk) = next else { return Ok(()) };
+
         bytes += chunk.len() as u64;
         if writer.send(chunk).await.is_err() {
             return Ok(());

@@ -89,8 +89,10 @@ impl PeerClient {
         path: &str,
         body: &str,
     ) -> Result<reqwest::Response, Refusal> {
-        let address = self.addresses.get(&node).filter(|_| !lock(&self.silent).contains(&node));
-        let address = address.ok_or_else(|| unavailable(format!("master {node} does not respond")))?;
+        let address = match self.addresses.get(&node) {
+            Some(address) if !lock(&self.silent).contains(&node) => address,
+            _ => return Err(unavailable(format!("master {node} does not respond"))),
+        };
 
         let request = self.client.request(method, format!("{}://{address}{path}", self.scheme));
         let request = request.header(PEER_HEADER, &self.token).body(body.to_owned());

@@ -86,7 +86,9 @@ impl Config {
                 self.peer_port, self.port
             ));
         }
-        let (ip, host) = (self.ip, self.advertised_host());
+
+        let ip = self.ip;
+        let host = self.advertised_host();
         let mut hosts = self.masters.iter().map(|master| &master.host).chain([&host]);
         if let Some(remote) = hosts.find(|host| !address::is_loopback(host)) {
             if ip.is_loopback() {
@@ -105,6 +107,7 @@ impl Config {
                  --hostname"
             ));
         }
+
         if ip.is_ipv4() && host.contains(':') {
             findings.push(format!("this master advertises the IPv6 address {host}, but --ip {ip} is IPv4"));
         }
@@ -126,6 +129,7 @@ impl Config {
                 );
             }
         }
+
         let ids = store.status().members.into_keys();
         let members: Vec<_> =
             ids.filter_map(|id| Some(format!("{id} at {}", store.member_address(id)?))).collect();
@@ -139,6 +143,7 @@ impl Config {
             let is_same = self.masters.len() == members.len() && self.masters.iter().all(is_member);
             (!is_same).then(|| "--masters is ignored".to_owned())
         };
+
         if let Some(finding) = finding {
             tracing::warn!(
                 "{finding}: the members are those in the Raft log, {}. Correct the flags, or record new addresses \

@@ -50,6 +50,7 @@ async fn analyze_periodically(app: &Arc<App>, path: PathBuf) -> Result<(), JoinE
             app.stop.run_until_cancelled(tokio::time::sleep(analyzer.pause)).await.is_none();
         let status = app.replica.status();
         let disk_problems = masters::check_disks(app, &status).await;
+
         let analysis = spawn_blocking(move || {
             if !analyzer.is_stopping {
                 analyzer.analyze(status, disk_problems);
@@ -96,9 +97,13 @@ impl Analyzer {
     }
 
     fn analyze(&mut self, status: Status, mut found: Vec<Problem>) {
-        let (app, started, now_ms) = (&*self.app, Instant::now(), unix_time_ms());
-        let (monitor, view) = (&app.stats.monitor, app.read_view());
-        let (registry, jobs) = (&view.registry, lock(&monitor.jobs).clone());
+        let app = &*self.app;
+        let started = Instant::now();
+        let now_ms = unix_time_ms();
+        let monitor = &app.stats.monitor;
+        let view = app.read_view();
+        let registry = &view.registry;
+        let jobs = lock(&monitor.jobs).clone();
 
         let mut events = self.tasks.update(registry, now_ms);
         events::compare_registries(&self.view.registry, registry, &mut events);
@@ -114,49 +119,63 @@ impl Analyzer {
         ));
         found.extend(detect::find_problems(inputs));
         found.extend(self.tasks.find_problems(inputs));
+
         let has_stepped_down = self.view.local.is_some() && view.local.is_none();
         let problem_events = self.tracker.update(found, now_ms, has_stepped_down);
         monitor.problems.store(Arc::new(self.tracker.list_open()));
 
         let mut history = lock(&monitor.history);
         if !registry.cluster_id.is_empty() && *history.cluster_id != *registry.cluster_id {
-            (history.cluster_id, history.applied_index, history.epoch) =
-                (registry.cluster_id.to_string(), 0, 0);
+            history.cluster_id = registry.cluster_id.to_string();
+            history.applied_index = 0;
+            history.epoch = 0;
         }
+        // A restarted master replays entries whose events the history already has.
         if self.view.applied_index < history.applied_index {
             events.clear();
         }
         history.applied_index = history.applied_index.max(view.applied_index);
+
         for election in take(&mut lock(&monitor.contact).elections) {
             if election.epoch > history.epoch {
                 history.epoch = election.epoch;
                 events.push(events::describe_election(&election));
             }
         }
+
         events.extend(problem_events);
         history.record(events, now_ms);
         if view.age_ms().is_some_and(|age_ms| age_ms < MAX_STALENESS_MS) {
             history.sample_capacity(registry, now_ms);
         }
         drop(history);
-        (self.view, self.status, self.jobs) = (view, status, jobs);
+
+        self.view = view;
+        self.status = status;
+        self.jobs = jobs;
         self.pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
     }
 
     fn save(&mut self) {
         let mut history = lock(&self.app.stats.monitor.history);
-        if (!self.is_stopping && Instant::now() < self.next_save)
-            || !(take(&mut history.is_dirty) || self.has_save_failed)
-        {
+        let is_due = self.is_stopping || Instant::now() >= self.next_save;
+        let has_unsaved_changes = history.is_dirty || self.has_save_failed;
+        if !is_due || !has_unsaved_changes {
             return;
         }
+
+        history.is_dirty = false;
         let bytes = serde_json::to_vec(&*history).unwrap_or_default();
         drop(history);
+
         let error = history::replace_file(&self.path, &bytes).err();
-        if let Some(error) = error.as_ref().filter(|_| !self.has_save_failed) {
+        if !self.has_save_failed
+            && let Some(error) = &error
+        {
             tracing::warn!(path = %self.path.display(), %error, "failed to save the timeline; will retry");
         }
-        (self.has_save_failed, self.next_save) = (error.is_some(), Instant::now() + SAVE_INTERVAL);
+        self.has_save_failed = error.is_some();
+        self.next_save = Instant::now() + SAVE_INTERVAL;
     }
 }
 
@@ -176,18 +195,21 @@ struct TrackedProblem {
 impl ProblemTracker {
     /// A master that `has_stepped_down` loses sight of problems, which does not resolve them.
     pub(super) fn update(&mut self, found: Vec<Problem>, now_ms: u64, has_stepped_down: bool) -> Vec<Event> {
-        let (mut before, mut events) = (take(&mut self.tracked), Vec::new());
+        let mut before = take(&mut self.tracked);
+        let mut events = Vec::new();
         for mut problem in found {
             let kind = problem.kind;
             let key = (KINDS.iter().position(|other| other.name == kind.name), problem.key.clone());
             if self.tracked.contains_key(&key) {
                 continue;
             }
+
             let known = before.remove(&key);
             let first_seen_ms = known.as_ref().map_or(now_ms, |known| known.first_seen_ms.min(now_ms));
             let was_open = known.as_ref().is_some_and(|known| known.is_open);
             problem.since_ms =
                 known.and_then(|known| known.problem.since_ms).or(problem.since_ms).or(Some(now_ms));
+
             let is_open = was_open || now_ms - first_seen_ms >= kind.delay_ms;
             if is_open && !was_open {
                 let message = format!("{}. {}", problem.what, problem.cause.without_quota().why);
@@ -195,6 +217,7 @@ impl ProblemTracker {
             }
             self.tracked.insert(key, TrackedProblem { problem, first_seen_ms, is_open });
         }
+
         let ended = before.into_values().filter(|known| known.is_open && !has_stepped_down);
         for TrackedProblem { problem, .. } in ended {
             // It may have turned into another one, as when a disconnected agent becomes unreachable.

@@ -25,6 +25,7 @@ pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<P
         let group_size = if agents.len() > MAX_SEPARATE_AGENTS { agents.len() } else { 1 };
         problems.extend(agents.chunks(group_size).map(|group| describe_lost(registry, group)));
     }
+
     for (id, fault) in local.into_iter().flat_map(|local| &local.disk_faults) {
         let Some(agent) = registry.agents.get(id) else { continue };
         let free_space = "Free space on that host. The agent recovers by itself.";
@@ -37,6 +38,7 @@ pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<P
                 "findmnt -T",
             ),
         };
+
         let why = format!("{} ({}). The agent gets no new tasks", fault.cause(), fault.path());
         let cause = Cause::new(&why, remedy, &format!("{program} {}", quote(fault.path())));
         problems.push(
@@ -44,6 +46,7 @@ pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<P
                 .since(fault.since_wall_ms()),
         );
     }
+
     let draining = registry.agent_index.draining.iter().filter_map(|id| registry.agents.get(id));
     problems.extend(draining.map(|agent| describe_drain(registry, agent)));
     problems
@@ -64,15 +67,18 @@ fn describe_lost(registry: &Registry, group: &[&AgentRecord]) -> Problem {
         ),
         None => (problem::AGENT_DISCONNECTED, "disconnected", "the connection to the leader has closed"),
     };
+
     let why = format!("{why}. This affects {}", count(tasks.sum(), "task"));
     let remedy = "Check the host, the agent's service and the network. If it will not return, use `tepui agents gone`.";
     let cause = Cause::new(&why, remedy, "tepui agents");
+
     if group.len() == 1 {
-        let since_ms = first.unreachable_ms.map_or(0, |_| first.unreachable_wall_ms);
+        let since_ms = if first.unreachable_ms.is_some() { first.unreachable_wall_ms } else { 0 };
         // A wiped host returns under the same name, so only the ID tells which agent to mark gone.
         let predicate = format!("is {state} (ID {})", first.id().as_str());
         return Problem::new(kind, Subject::agent(first), &predicate, cause).since(since_ms);
     }
+
     let mut problem = Problem::new(kind, Subject::cluster(), "", cause);
     problem.subject.related.extend(group.iter().map(|agent| ObjectRef::agent(agent)));
     Problem { what: format!("{} agents are {state}", group.len()), ..problem }
@@ -83,6 +89,7 @@ fn describe_drain(registry: &Registry, agent: &AgentRecord) -> Problem {
     let id = agent.id();
     let live = || registry.rows_on(&id).filter(|row| !row.state().is_terminal());
     let mut tasks = live().take(MAX_INSPECTED_TASKS).filter_map(|row| row.decode().task);
+
     let (why, remedy) = if !registry.is_agent_connected(agent) {
         ("it is not connected, so it cannot stop them", "Start the agent, or mark it gone.")
     } else if live().next().is_none() {
@@ -95,6 +102,7 @@ fn describe_drain(registry: &Registry, agent: &AgentRecord) -> Problem {
     } else {
         ("their kill grace period has not ended", "Wait, or kill the tasks with a shorter grace period.")
     };
+
     let why = format!("it still has {}: {why}", count(registry.rows_on(&id).count(), "task"));
     let cause = Cause::new(&why, remedy, &format!("tepui tasks --agent {}", quote(id.as_str())));
     Problem::new(problem::DRAIN_BLOCKED, Subject::agent(agent), "has not finished draining", cause)

@@ -79,9 +79,12 @@ impl<'a> Need<'a> {
                 );
             }
         }
+
         let mut all: Vec<_> =
             self.amounts.iter().map(|(name, needed)| format_amount(name, *needed)).collect();
-        all.extend((!self.items.is_empty()).then(|| shorten(&self.items.to_string())));
+        if !self.items.is_empty() {
+            all.push(shorten(&self.items.to_string()));
+        }
         match self.tasks {
             1 => format!("it needs {} on one agent", all.join(" and ")),
             tasks => format!("it needs {} for each of {tasks} tasks at once", all.join(" and ")),
@@ -106,6 +109,7 @@ impl AgentSupply<'_> {
         if info.domain.is_none() {
             return constraint.matches(info.hostname(), &info.attributes);
         }
+
         let offer = v1::Offer {
             attributes: info.attributes.clone(),
             domain: info.domain.clone(),
@@ -133,17 +137,22 @@ impl<'a> PlacementExplainer<'a> {
         let constraints = need.constraints.len();
         let cost = self.agents().len() * (need.amounts.len() + constraints) + constraints * CONSTRAINT_COST;
         if self.comparisons.get() + cost > MAX_COMPARISONS {
-            return self.check_quota(need).filter(|_| !need.per_agent);
+            return if need.per_agent { None } else { self.check_quota(need) };
         }
         self.comparisons.set(self.comparisons.get() + cost);
+
         let mut agents: Vec<_> = self.agents().iter().filter(|agent| (need.is_candidate)(agent.id)).collect();
         if self.agents().is_empty() {
             return Some(Cause::new("the cluster has no agents", "Start an agent.", "tepui agents"));
         }
+
         let all = agents.len();
         for text in need.constraints {
-            let constraint =
-                Constraint::parse(Some(text).filter(|text| text.len() <= MAX_CONSTRAINT_BYTES)?).ok()?;
+            if text.len() > MAX_CONSTRAINT_BYTES {
+                return None;
+            }
+            let constraint = Constraint::parse(text).ok()?;
+
             let others = if agents.len() < all { " together with those before it" } else { "" };
             agents.retain(|agent| agent.meets(&constraint));
             if agents.is_empty() && all == self.agents().len() {
@@ -155,7 +164,10 @@ impl<'a> PlacementExplainer<'a> {
                 ));
             }
         }
-        agents.first()?;
+
+        if agents.is_empty() {
+            return None;
+        }
         if need.per_agent { self.explain_per_agent(need, agents) } else { self.explain_on(need, agents) }
     }
 
@@ -168,6 +180,7 @@ impl<'a> PlacementExplainer<'a> {
             count(agents.len(), "agent"),
             shorten(agent.hostname())
         );
+
         let cause = self.check_quota(need).or_else(|| {
             let free = |name: &str| usable(&self.resources(agent)[1], need.role, name);
             let (name, needed) = need.amounts.iter().find(|(name, needed)| free(name) < *needed)?;
@@ -181,11 +194,15 @@ impl<'a> PlacementExplainer<'a> {
 
     fn explain_on(&self, need: &Need<'_>, mut agents: Vec<&AgentSupply<'a>>) -> Option<Cause> {
         let find_shortage = |agents: &[&AgentSupply<'a>], is_free: bool| {
-            let resources: Vec<_> =
-                agents.iter().map(|agent| &self.resources(agent)[usize::from(is_free)]).collect();
+            let mut resources = Vec::new();
+            for agent in agents {
+                let [total, free] = self.resources(agent);
+                resources.push(if is_free { free } else { total });
+            }
             let fitting: i64 = resources.iter().map(|resources| need.count_fitting(resources)).sum();
             (fitting < need.tasks.into()).then(|| need.describe_shortage(&resources))
         };
+
         let eligible = if agents.len() < self.agents().len() { "eligible " } else { "" };
         if let Some(shortage) = find_shortage(&agents, false) {
             let is_reserved = |agent: &&AgentSupply<'a>| {
@@ -196,9 +213,11 @@ impl<'a> PlacementExplainer<'a> {
             let why = format!("no {eligible}agent is large enough: {shortage}{note}");
             return Some(Cause::new(&why, "Request less, or add a larger agent.", "tepui agents"));
         }
+
         if let Some(cause) = self.check_quota(need) {
             return Some(cause);
         }
+
         let mut with_room = agents.iter().filter(|agent| need.count_fitting(&self.resources(agent)[1]) > 0);
         let unavailable =
             with_room.find_map(|agent| Some((shorten(agent.hostname()), self.find_unavailability(agent)?)));
@@ -219,14 +238,17 @@ impl<'a> PlacementExplainer<'a> {
     pub(super) fn check_quota(&self, need: &Need<'_>) -> Option<Cause> {
         let role = need.role.split('/').next()?;
         let quota = self.inputs.registry.quotas.get(role)?;
-        let (mut clauses, mut limits) = (Vec::new(), Vec::new());
+
+        let mut clauses = Vec::new();
+        let mut limits = Vec::new();
         for (name, needed) in &need.amounts {
             let Some(limit) = quota.limits.get(name).map(|limit| Millis(limit.cast_signed())) else {
                 continue;
             };
             let wanted = Millis(needed.0.saturating_mul(need.wanted.max(need.tasks).into()));
-            let (used, needed) =
-                (self.consumed(role, name), Millis(needed.0.saturating_mul(need.tasks.into())));
+            let used = self.consumed(role, name);
+            let needed = Millis(needed.0.saturating_mul(need.tasks.into()));
+
             // Unused reservations count as consumed, and a task on them consumes nothing more.
             let unused =
                 used - sum(&mut self.usage(role).into_iter().flat_map(|usage| &usage.allocated), name);
@@ -238,7 +260,10 @@ impl<'a> PlacementExplainer<'a> {
                 limits.push(format!("{name}:{}", used + wanted));
             }
         }
-        clauses.first()?;
+
+        if clauses.is_empty() {
+            return None;
+        }
         let why = format!("the quota of role {role} is too small: it uses {}", clauses.join("; "));
         let command = format!("tepui quota set {} --limit {}", quote(role), quote(&limits.join(";")));
         let cause =
@@ -247,18 +272,25 @@ impl<'a> PlacementExplainer<'a> {
     }
 
     fn check_guarantees(&self, need: &Need<'_>) -> Option<Cause> {
-        let own = need.role.split('/').next().filter(|_| need.needs_offer)?;
+        if !need.needs_offer {
+            return None;
+        }
+
+        let own = need.role.split('/').next()?;
         let (name, _) = need.amounts.iter().find(|(name, needed)| {
-            let (mut own_unmet, mut held) = (Millis(0), Millis(0));
+            let mut own_unmet = Millis(0);
+            let mut held = Millis(0);
             for (role, quota) in &self.inputs.registry.quotas {
                 let Some(guarantee) = quota.guarantees.get(name) else { continue };
                 let unmet = (Millis(guarantee.cast_signed()) - self.consumed(role, name)).max(Millis(0));
                 if **role == *own { own_unmet = unmet } else { held += unmet }
             }
+
             let available = self.agents().iter().filter(|agent| self.find_unavailability(agent).is_none());
             let free = available.map(|agent| usable(&self.resources(agent)[1], need.role, name));
             !held.is_zero() && own_unmet < *needed && free.sum::<Millis>() < held + *needed
         })?;
+
         let why = format!("what is free of {name} is held back for the guarantees of other roles");
         Some(Cause::new(&why, "Lower those guarantees, or add agents.", "tepui quota"))
     }

@@ -61,6 +61,7 @@ impl TaskWatcher {
     pub(in crate::monitor) fn update(&mut self, registry: &Registry, now_ms: u64) -> Vec<Event> {
         let is_first = self.previous.is_none();
         let before = self.previous.replace(registry.clone()).unwrap_or_default();
+
         for key in changed_tasks(&before, registry) {
             // A task that its check kills counts until it is in the history, so that the problem has no gap.
             let row = registry
@@ -73,23 +74,21 @@ impl TaskWatcher {
                 self.unhealthy.insert(key.clone());
             }
         }
+
         let mut events = Vec::new();
         for (id, history) in registry.history.iter().filter(|(id, _)| id.as_str() != DRIVERS_FRAMEWORK) {
             let known = before.history.get(id).and_then(|history| history.back());
             let ended: Vec<_> = history.iter().rev().take_while(|row| Some(*row) != known).collect();
             let limit = events.len() + MAX_DECODED_FAILURES;
             for row in ended.into_iter().rev() {
-                match row.state() {
-                    TaskState::TaskFinished if !self.streaks.is_empty() => {
-                        drop(self.streaks.remove(&group_key(row)))
-                    }
-                    _ if events.len() < limit && has_failed(row) => {
-                        events.extend(self.add_failure(registry, row, now_ms))
-                    }
-                    _ => {}
+                if row.state() == TaskState::TaskFinished && !self.streaks.is_empty() {
+                    self.streaks.remove(&group_key(row));
+                } else if events.len() < limit && has_failed(row) {
+                    events.extend(self.add_failure(registry, row, now_ms));
                 }
             }
         }
+
         self.streaks.retain(|_, streak| {
             now_ms.saturating_sub(streak.last_ms) < MAX_QUIET_MS && !registry.is_orphan(&streak.last.key)
         });
@@ -100,7 +99,9 @@ impl TaskWatcher {
         let statuses = row.decode().task?.statuses;
         let time_ms =
             |status: &TaskStatus| status.timestamp.map_or(now_ms, |seconds| (seconds * 1000.0) as u64);
-        let (started_ms, last_ms) = (time_ms(statuses.first()?), time_ms(statuses.last()?).min(now_ms));
+        let started_ms = time_ms(statuses.first()?);
+        let last_ms = time_ms(statuses.last()?).min(now_ms);
+
         let mut message = abridge(statuses.last()?.message.as_deref().unwrap_or("no reason was given"));
         let check = statuses
             .iter()
@@ -126,8 +127,9 @@ impl TaskWatcher {
             // It ran beside the last one, so it was not its restart.
             Some(known) if started_ms < known.last_ms => return Some(event.at(last_ms)),
             Some(known) => {
-                (streak.failures, streak.first_ms, streak.previous_ms) =
-                    (known.failures + 1, known.first_ms, known.last_ms)
+                streak.failures = known.failures + 1;
+                streak.first_ms = known.first_ms;
+                streak.previous_ms = known.last_ms;
             }
             None if self.streaks.len() >= MAX_GROUPS => {
                 let weakest =
@@ -136,6 +138,7 @@ impl TaskWatcher {
             }
             None => {}
         }
+
         self.streaks.insert(key, streak);
         Some(event.at(last_ms))
     }
@@ -151,12 +154,14 @@ impl TaskWatcher {
         {
             groups.entry(group_key(row)).or_default().push(row);
         }
+
         let mut problems = Vec::new();
         for (key, streak) in &self.streaks {
             let Some(mut problem) = check_streak(inputs, streak) else { continue };
             problem.subject.related.extend(groups.remove(key).into_iter().flatten().map(task_ref));
             problems.push(Problem { key: key.clone(), ..problem });
         }
+
         for (key, rows) in groups.into_iter().take(MAX_GROUPS) {
             let mut subject = group_subject(registry, rows[0]);
             subject.related.extend(rows[1..].iter().map(|row| task_ref(row)));
@@ -164,6 +169,7 @@ impl TaskWatcher {
                 1 => "fails its health check".to_owned(),
                 tasks => format!("fails its health check in {tasks} instances"),
             };
+
             let why = rows[0].last_status().and_then(|status| status.message);
             let why = why.as_deref().unwrap_or("its executor reports it as unhealthy");
             let cause = Cause::new(
@@ -190,7 +196,7 @@ fn check_streak(inputs: Inputs<'_>, streak: &FailureStreak) -> Option<Problem> {
     let subject = group_subject(inputs.registry, &streak.last);
     let is_loop = streak.failures >= CRASH_LOOP_FAILURES
         && is_recurring(streak.previous_ms, streak.last_ms, inputs.now_ms);
-    let driver = subject.object.parent.as_ref().filter(|_| subject.object.kind == "job");
+    let driver = if subject.object.kind == "job" { subject.object.parent.as_ref() } else { None };
     let is_current =
         match driver.and_then(|driver| inputs.jobs.get(driver)).filter(|list| list.error.is_none()) {
             Some(list) => is_job_affected(list.find(&subject.object.id)?, streak, is_loop),
@@ -200,6 +206,10 @@ fn check_streak(inputs: Inputs<'_>, streak: &FailureStreak) -> Option<Problem> {
             }
             None => is_loop,
         };
+    if !is_current {
+        return None;
+    }
+
     let why = format!("it has failed {}: {}", count(streak.failures, "time"), streak.message);
     let cause =
         Cause::new(&why, "Read the task's log, then fix it or roll it back.", &logs_command(&streak.last));
@@ -207,8 +217,7 @@ fn check_streak(inputs: Inputs<'_>, streak: &FailureStreak) -> Option<Problem> {
         Some(false) => "fails its health check and is restarted",
         _ => "keeps failing",
     };
-    is_current
-        .then(|| Problem::new(problem::TASK_CRASH_LOOP, subject, predicate, cause).since(streak.first_ms))
+    Some(Problem::new(problem::TASK_CRASH_LOOP, subject, predicate, cause).since(streak.first_ms))
 }
 
 fn is_job_affected(job: &JobSummary, streak: &FailureStreak, is_loop: bool) -> bool {

@@ -28,13 +28,15 @@ struct Detector<'a> {
 }
 
 pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
-    let (registry, detector) =
-        (inputs.registry, Detector { inputs, explainer: PlacementExplainer::new(inputs) });
+    let registry = inputs.registry;
+    let detector = Detector { inputs, explainer: PlacementExplainer::new(inputs) };
+
     let mut problems = Vec::new();
     for driver in registry.drivers.values() {
         problems.extend(detector.check_failures(driver).or_else(|| detector.check_stream(driver)));
         problems.extend(detector.check_queued(driver));
     }
+
     for (driver, list) in with_drivers(registry, inputs.jobs) {
         match list.error {
             None => problems.extend(
@@ -53,8 +55,10 @@ pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
             Some(_) => {}
         }
     }
+
     problems
         .extend(registry.frameworks.iter().filter_map(|(id, record)| detector.check_framework(id, record)));
+
     for problem in &mut problems {
         problem
             .subject
@@ -73,13 +77,17 @@ impl Detector<'_> {
         let Inputs { registry, now_ms, .. } = self.inputs;
         let ended = driver.attempts.iter().rev().skip_while(|attempt| attempt.ended_at_ms.is_none());
         let last_ms = ended.clone().next().map_or(driver.submitted_wall_ms, |attempt| attempt.ended_at_ms());
+
         let (kind, predicate, mut why, since_ms) = if driver.state() == DriverState::DriverFailed {
-            let (kind, ttl_ms) = match streams::is_stream(registry, driver.name()) {
-                true => (problem::STREAM_FAILED, FAILED_STREAM_TTL_MS),
-                false => (problem::DRIVER_FAILED, FAILED_DRIVER_TTL_MS),
+            let (kind, ttl_ms) = if streams::is_stream(registry, driver.name()) {
+                (problem::STREAM_FAILED, FAILED_STREAM_TTL_MS)
+            } else {
+                (problem::DRIVER_FAILED, FAILED_DRIVER_TTL_MS)
             };
-            (now_ms.saturating_sub(last_ms) < ttl_ms)
-                .then(|| (kind, "has failed", driver.message.clone(), last_ms))?
+            if now_ms.saturating_sub(last_ms) >= ttl_ms {
+                return None;
+            }
+            (kind, "has failed", driver.message.clone(), last_ms)
         } else {
             // An update or a new submission clears `failed_at_ms`.
             let failures: Vec<_> = ended
@@ -89,18 +97,23 @@ impl Detector<'_> {
                     attempt.ended_at_ms().saturating_sub(attempt.started_at_ms()) < MAX_QUIET_MS
                 })
                 .collect();
-            failures.get(CRASH_LOOP_FAILURES - 1).filter(|_| !driver.has_ended())?;
+            if failures.len() < CRASH_LOOP_FAILURES || driver.has_ended() {
+                return None;
+            }
             if driver.state() != DriverState::DriverBackoff
                 && !is_recurring(failures[1].ended_at_ms(), last_ms, now_ms)
             {
                 return None;
             }
+
             let why = format!("its last {} runs failed: {}", failures.len(), failures[0].message());
             (problem::DRIVER_CRASH_LOOP, "keeps failing", why, failures.last()?.ended_at_ms())
         };
+
         let mut subject = Subject::driver(registry, driver);
         if let Some(error) = streams::read_alarms(registry, driver.name()).trouble {
-            (why, subject) = (format!("{error} ({why})"), Subject::status(registry, driver));
+            why = format!("{error} ({why})");
+            subject = Subject::status(registry, driver);
         }
         let cause =
             Cause::new(&why, "Read its log, fix the cause, and submit it again.", &logs_command(driver));
@@ -108,23 +121,27 @@ impl Detector<'_> {
     }
 
     fn check_stream(&self, driver: &DriverRecord) -> Option<Problem> {
-        let (registry, name) = (self.inputs.registry, driver.name());
+        let registry = self.inputs.registry;
+        let name = driver.name();
         if driver.state() != DriverState::DriverRunning || !streams::is_stream(registry, name) {
             return None;
         }
-        let (subject, command) =
-            (Subject::status(registry, driver), format!("tepui stream status {}", quote(name)));
+
+        let subject = Subject::status(registry, driver);
+        let command = format!("tepui stream status {}", quote(name));
         let Some((mut reason, since_ms)) = streams::find_stall(registry, driver) else {
             let warning = streams::read_alarms(registry, name).warning?;
             let cause = Cause::new(&warning, "Fix the cause. The stream keeps running meanwhile.", &command);
             return Some(Problem::new(problem::STREAM_WARNING, subject, "is impaired", cause));
         };
+
         if reason.starts_with("its sink")
             && let Some((_, sink)) =
                 streams::read_details(registry, name).pipeline.iter().find(|(kind, _)| kind == "sink")
         {
             reason = format!("{reason}. Sink: {sink}");
         }
+
         let remedy = "Restore what it waits for. It retries, and continues from its last commit.";
         let cause = reason.starts_with("its executors").then(|| self.explain_executors(driver)).flatten();
         let cause =
@@ -133,9 +150,13 @@ impl Detector<'_> {
     }
 
     fn explain_executors(&self, driver: &DriverRecord) -> Option<Cause> {
-        let (registry, id) = (self.inputs.registry, FrameworkId::from(driver.framework_id.as_str()));
-        let framework =
-            registry.frameworks.get(&id).filter(|_| tasks::of_framework(registry, &id).next().is_none())?;
+        let registry = self.inputs.registry;
+        let id = FrameworkId::from(driver.framework_id.as_str());
+        let framework = registry.frameworks.get(&id)?;
+        if tasks::of_framework(registry, &id).next().is_some() {
+            return None;
+        }
+
         let resources =
             Resources::parse(&streams::read_details(registry, driver.name()).executor_resources).ok()?;
         let cause = self.explainer.explain(&Need::new(framework.roles().first()?, &resources))?;
@@ -147,6 +168,7 @@ impl Detector<'_> {
         if !matches!(driver.state(), DriverState::DriverQueued | DriverState::DriverUnreachable) {
             return None;
         }
+
         let command = format!("tepui drivers {}", quote(driver.name()));
         let resources = Resources::from_proto(&driver.spec.as_ref()?.resources).ok()?;
         let need = Need { needs_offer: false, ..Need::new(role_of(driver), &resources) };
@@ -162,6 +184,7 @@ impl Detector<'_> {
             };
             Cause::new(why, remedy, &command)
         });
+
         let since_ms =
             driver.attempts.last().map_or(0, |attempt| attempt.ended_at_ms()).max(driver.submitted_wall_ms);
         Some(
@@ -171,8 +194,10 @@ impl Detector<'_> {
     }
 
     fn check_job(&self, driver: &DriverRecord, job: &JobSummary) -> Option<Problem> {
-        let (registry, demand) = (self.inputs.registry, job.demand.as_ref()?);
-        let (framework, prefix) = (FrameworkId::from(driver.framework_id.as_str()), format!("{}.", job.name));
+        let registry = self.inputs.registry;
+        let demand = job.demand.as_ref()?;
+        let framework = FrameworkId::from(driver.framework_id.as_str());
+        let prefix = format!("{}.", job.name);
         let is_candidate = |id: &AgentId| match &demand.agent_id {
             _ if demand.per_agent => {
                 !registry.tasks_between(&framework, id).any(|row| row.key.task.as_str().starts_with(&prefix))
@@ -180,6 +205,7 @@ impl Detector<'_> {
             Some(pinned) => pinned == id.as_str(),
             None => true,
         };
+
         let amounts = demand.resources.iter().take(MAX_RESOURCE_KINDS);
         let amounts = amounts.filter_map(|(name, amount)| Some((name.as_str(), Millis::from_f64(*amount)?)));
         let cause = self.explainer.explain(&Need {
@@ -190,6 +216,7 @@ impl Detector<'_> {
             per_agent: demand.per_agent,
             ..Need::new(role_of(driver), &Resources::from_scalars(amounts))
         });
+
         let cause = cause.or_else(|| {
             // A service on each agent wants offers even while it only backs off, which is another problem.
             let reason = job.waiting_reason.as_ref().filter(|reason| !reason.starts_with("backing off"))?;
@@ -204,13 +231,16 @@ impl Detector<'_> {
                 )
             })
         })?;
+
         // A batch run that fills the cluster is working through its tasks as intended.
         if job.kind == "batch" && job.counts.active > 0 && cause.quota_role.is_none() {
             return None;
         }
-        let predicate = match demand.per_agent {
-            true => "does not run on every agent".to_owned(),
-            false => format!("cannot start {}", count(job.counts.waiting as usize, "task")),
+
+        let predicate = if demand.per_agent {
+            "does not run on every agent".to_owned()
+        } else {
+            format!("cannot start {}", count(job.counts.waiting as usize, "task"))
         };
         Some(Problem::new(problem::JOB_WAITING, Subject::job(registry, driver, &job.name), &predicate, cause))
     }
@@ -219,7 +249,11 @@ impl Detector<'_> {
         let registry = self.inputs.registry;
         let driver = find_driver(registry, id);
         if !registry.is_framework_connected(record) {
-            tasks::of_framework(registry, id).next().filter(|_| !record.internal && driver.is_none())?;
+            let has_tasks = tasks::of_framework(registry, id).next().is_some();
+            if !has_tasks || record.internal || driver.is_some() {
+                return None;
+            }
+
             let timeout = record
                 .deadline_ms
                 .zip(record.disconnected_ms)
@@ -238,17 +272,19 @@ impl Detector<'_> {
                 cause,
             ));
         }
+
         // Jobs and streams say what they need. Of other frameworks, it is known only that they want offers.
         let states_demand =
             |name: &str| tepui_proto::job_driver::is_reserved(name) || streams::is_stream(registry, name);
         if registry.quotas.is_empty() || driver.is_some_and(|driver| states_demand(driver.name())) {
             return None;
         }
+
         let smallest_task = Resources::from_scalars([("cpus", Millis(10)), ("mem", Millis(32_000))]);
         let mut roles = record.roles().into_iter().filter(|role| !record.suppressed_roles.contains(role));
         let cause = roles.find_map(|role| self.explainer.check_quota(&Need::new(&role, &smallest_task)))?;
-        let (subject, cause) =
-            (Subject::framework(registry, record), Cause { command: "tepui quota".to_owned(), ..cause });
+        let subject = Subject::framework(registry, record);
+        let cause = Cause { command: "tepui quota".to_owned(), ..cause };
         Some(Problem::new(problem::FRAMEWORK_AT_QUOTA, subject, "cannot start more tasks", cause))
     }
 }
