@@ -31,6 +31,7 @@ pub(crate) fn generate(schema: &Schema) -> Result<String, Error> {
         )?;
         writeln!(out, "}}")?;
     }
+
     let with_enums = messages_with_enums(schema);
     for message in &schema.messages {
         let path = &message.path;
@@ -45,6 +46,7 @@ pub(crate) fn generate(schema: &Schema) -> Result<String, Error> {
         if ENVELOPES.iter().any(|suffix| message.name.ends_with(suffix)) {
             writeln!(out, "    crate::wire::compile_here!();")?;
         }
+
         generate_field_names(&mut out, message)?;
         generate_read(&mut out, message)?;
         generate_write(&mut out, message)?;
@@ -53,9 +55,11 @@ pub(crate) fn generate(schema: &Schema) -> Result<String, Error> {
         if with_enums.contains(path.as_str()) {
             generate_forget_unknown(&mut out, message, &with_enums)?;
         }
+
         writeln!(out, "}}")?;
         writeln!(out, "crate::json::message!({path});")?;
     }
+
     Ok(out)
 }
 
@@ -77,6 +81,7 @@ fn generate_field_names(out: &mut String, message: &Message) -> Result<(), Error
     if message.fields.is_empty() {
         return Ok(());
     }
+
     writeln!(out, "    fn place(name: &str) -> Option<usize> {{\n        match name {{")?;
     for (index, field) in message.fields.iter().enumerate() {
         let alias = field.name == "agent_id" && message.name.starts_with("mesos.");
@@ -90,20 +95,23 @@ fn generate_read(out: &mut String, message: &Message) -> Result<(), Error> {
     if message.fields.is_empty() {
         return Ok(());
     }
+
     writeln!(
         out,
         "    fn read<'de, A: serde::de::MapAccess<'de>>(&mut self, place: usize, input: &mut A) -> Result<(), A::Error> {{"
     )?;
     writeln!(out, "        match place {{")?;
     for (index, field) in message.fields.iter().enumerate() {
-        let (codec, ident) = (codec(&field.kind), &field.ident);
+        let codec = codec(&field.kind);
+        let ident = &field.ident;
         let call = match field.shape {
             Shape::One => format!("crate::json::read::one::<{codec}, _, _>(input, &mut self.{ident})"),
             Shape::Many => format!("crate::json::read::many::<{codec}, _>(input, &mut self.{ident})"),
             Shape::Map => format!("crate::json::read::entries::<{codec}, _>(input, &mut self.{ident})"),
             Shape::Member(oneof) => {
                 let oneof = &message.oneofs[oneof];
-                let (slot, path) = (&oneof.ident, &oneof.path);
+                let slot = &oneof.ident;
+                let path = &oneof.path;
                 format!(
                     "crate::json::read::member::<{codec}, _, _, _>(input, &mut self.{slot}, {path}::{ident})"
                 )
@@ -111,6 +119,7 @@ fn generate_read(out: &mut String, message: &Message) -> Result<(), Error> {
         };
         writeln!(out, "            {index} => {call},")?;
     }
+
     writeln!(out, "            _ => Ok(()),\n        }}\n    }}")
 }
 
@@ -118,12 +127,15 @@ fn generate_write(out: &mut String, message: &Message) -> Result<(), Error> {
     if message.fields.is_empty() {
         return Ok(());
     }
+
     writeln!(
         out,
         "    fn write<S: serde::ser::SerializeMap>(&self, output: &mut S) -> Result<(), S::Error> {{"
     )?;
     for field in &message.fields {
-        let (codec, name, ident) = (codec(&field.kind), &field.name, &field.ident);
+        let codec = codec(&field.kind);
+        let name = &field.name;
+        let ident = &field.ident;
         let call = match (&field.default, field.shape) {
             (Some(default), Shape::One) => {
                 format!("one_or::<{codec}, _>(output, {name:?}, &self.{ident}, || {default})")
@@ -144,6 +156,7 @@ fn generate_write(out: &mut String, message: &Message) -> Result<(), Error> {
         };
         writeln!(out, "        crate::json::write::{call}?;")?;
     }
+
     writeln!(out, "        Ok(())\n    }}")
 }
 
@@ -152,6 +165,7 @@ fn generate_packed(out: &mut String, message: &Message) -> Result<(), Error> {
     if message.fields.is_empty() {
         return Ok(());
     }
+
     writeln!(out, "    fn packed() -> &'static [crate::json::packed::Field] {{")?;
     writeln!(out, "        use crate::json::packed::{{Field, Form, Shape}};")?;
     writeln!(out, "        const ALL: &[Field] = &[")?;
@@ -161,7 +175,9 @@ fn generate_packed(out: &mut String, message: &Message) -> Result<(), Error> {
             Shape::Many => ("Many", "["),
             Shape::Map => ("Map", "{"),
         };
-        let (number, key) = (field.number, format!("{:?}:{open}", field.name));
+        let number = field.number;
+        let key = format!("{:?}:{open}", field.name);
+
         let form = match &field.kind {
             Kind::Plain(name) => (*name).to_owned(),
             Kind::Enum(path) => format!("Name(<{path} as crate::json::Enumeration>::name)"),
@@ -173,6 +189,7 @@ fn generate_packed(out: &mut String, message: &Message) -> Result<(), Error> {
                 format!("Message(<{path} as crate::json::Message>::packed, {size})")
             }
         };
+
         let unset = match (&field.default, field.shape) {
             (Some(default), Shape::One) => {
                 let codec = codec(&field.kind);
@@ -180,11 +197,13 @@ fn generate_packed(out: &mut String, message: &Message) -> Result<(), Error> {
             }
             _ => "None".to_owned(),
         };
+
         writeln!(
             out,
             "            Field {{ number: {number}, key: {key:?}, shape: Shape::{shape}, form: Form::{form}, unset: {unset} }},"
         )?;
     }
+
     writeln!(out, "        ];\n        ALL\n    }}")
 }
 
@@ -197,6 +216,7 @@ fn generate_missing(out: &mut String, message: &Message) -> Result<(), Error> {
         let check = "        if crate::json::check::too_deep(self) { return Some(crate::json::check::TOO_DEEP.to_owned()); }\n";
         body.insert_str(0, check);
     }
+
     if body.is_empty() {
         return Ok(());
     }
@@ -207,7 +227,8 @@ fn generate_missing(out: &mut String, message: &Message) -> Result<(), Error> {
 }
 
 fn generate_missing_field(body: &mut String, message: &Message, field: &Field) -> Result<(), Error> {
-    let (name, ident) = (&field.name, &field.ident);
+    let name = &field.name;
+    let ident = &field.ident;
     if field.required {
         match &field.kind {
             Kind::Enum(path) => {
@@ -219,10 +240,13 @@ fn generate_missing_field(body: &mut String, message: &Message, field: &Field) -
             _ => writeln!(body, "        if self.{ident}.is_none() {{ return Some({name:?}.to_owned()); }}")?,
         }
     }
+
     if !matches!(field.kind, Kind::Message(_)) {
         return Ok(());
     }
-    let (found, under) = ("v.missing_field()", "return Some(crate::json::check::under");
+
+    let found = "v.missing_field()";
+    let under = "return Some(crate::json::check::under";
     match field.shape {
         Shape::One => writeln!(
             body,
@@ -259,6 +283,7 @@ fn messages_with_enums(schema: &Schema) -> BTreeSet<&str> {
                 found.insert(&message.path);
             }
         }
+
         if found.len() == before {
             return found;
         }
@@ -305,7 +330,8 @@ fn generate_forget_unknown(
             }
             (Kind::Enum(path), Shape::Member(oneof)) => {
                 let oneof = &message.oneofs[oneof];
-                let (slot, pattern) = (&oneof.ident, format!("Some({}::{ident}(v))", oneof.path));
+                let slot = &oneof.ident;
+                let pattern = format!("Some({}::{ident}(v))", oneof.path);
                 writeln!(
                     out,
                     "        if matches!(&self.{slot}, {pattern} if !crate::json::check::is_known::<{path}>(Some(*v))) {{"
@@ -314,5 +340,6 @@ fn generate_forget_unknown(
             }
         }
     }
+
     writeln!(out, "    }}")
 }

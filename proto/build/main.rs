@@ -33,6 +33,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     let schema = schema::Schema::new(&descriptors);
     fs::write(out.join("impls.rs"), codegen::generate(&schema)?)?;
+
     relabel(&mut descriptors);
     let mut config = prost_build::Config::new();
     config.bytes(["."]).btree_map(["."]);
@@ -67,18 +68,28 @@ fn relabel(descriptors: &mut FileDescriptorSet) {
                 options.deprecated = None;
             }
         }
-        descriptor.enum_type.iter_mut().for_each(enumeration);
-        descriptor.nested_type.iter_mut().for_each(message);
+        for nested in &mut descriptor.enum_type {
+            enumeration(nested);
+        }
+        for nested in &mut descriptor.nested_type {
+            message(nested);
+        }
     }
+
     fn enumeration(descriptor: &mut EnumDescriptorProto) {
         for options in descriptor.value.iter_mut().filter_map(|value| value.options.as_mut()) {
             options.deprecated = None;
         }
     }
+
     for file in &mut descriptors.file {
         // `google.protobuf.Duration` is proto3, whose fields have no presence, so treat every file as proto2.
         file.syntax = Some("proto2".to_owned());
-        file.message_type.iter_mut().for_each(message);
-        file.enum_type.iter_mut().for_each(enumeration);
+        for descriptor in &mut file.message_type {
+            message(descriptor);
+        }
+        for descriptor in &mut file.enum_type {
+            enumeration(descriptor);
+        }
     }
 }

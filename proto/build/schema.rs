@@ -67,6 +67,7 @@ impl Schema {
                 collect_map_entries(&format!(".{}", file.package()), message, &mut entries);
             }
         }
+
         let mut schema = Self::default();
         for file in &descriptors.file {
             let module =
@@ -102,13 +103,15 @@ impl Schema {
         for item in &message.enum_type {
             self.enumeration(&inner, item);
         }
+
         let mut fields: Vec<Field> =
             message.field.iter().map(|field| Field::new(&name, field, entries)).collect();
-        fields.iter_mut().zip(&message.field).for_each(|(generated, field)| {
+        for (generated, field) in fields.iter_mut().zip(&message.field) {
             if let Shape::Member(_) = generated.shape {
                 generated.ident = field.name().to_upper_camel_case();
             }
-        });
+        }
+
         let oneofs = message.oneof_decl.iter().map(|oneof| Oneof {
             ident: snake(oneof.name()),
             path: format!("{inner}::{}", oneof.name().to_upper_camel_case()),
@@ -130,6 +133,7 @@ impl Field {
             }
             (None, ..) => Shape::One,
         };
+
         let kind = match entry {
             None => kind_of(field),
             Some(entry) => {
@@ -138,23 +142,26 @@ impl Field {
                 kind_of(value)
             }
         };
+
         let deprecated = field.options.as_ref().is_some_and(|options| options.deprecated());
-        let default =
-            field.default_value.as_ref().filter(|_| !deprecated).map(|text| match (&kind, field.r#type()) {
-                (Kind::Enum(path), _) => {
-                    format!("{path}::from_str_name({text:?}).map_or(0, |value| value as i32)")
-                }
-                (_, Type::String) => format!("{text:?}.to_owned()"),
-                (_, Type::Double | Type::Float) if !text.contains(['.', 'e', 'i', 'n']) => {
-                    format!("{text}.0")
-                }
-                (_, Type::Bytes) => {
-                    panic!("{scope}.{}: defaults for bytes fields are not supported", field.name())
-                }
-                _ => text.clone(),
-            });
+        let declared = if deprecated { None } else { field.default_value.as_ref() };
+        let default = declared.map(|text| match (&kind, field.r#type()) {
+            (Kind::Enum(path), _) => {
+                format!("{path}::from_str_name({text:?}).map_or(0, |value| value as i32)")
+            }
+            (_, Type::String) => format!("{text:?}.to_owned()"),
+            (_, Type::Double | Type::Float) if !text.contains(['.', 'e', 'i', 'n']) => {
+                format!("{text}.0")
+            }
+            (_, Type::Bytes) => {
+                panic!("{scope}.{}: defaults for bytes fields are not supported", field.name())
+            }
+            _ => text.clone(),
+        });
+
         let required = field.label() == Label::Required;
-        let (name, number) = (field.name().to_owned(), field.number());
+        let name = field.name().to_owned();
+        let number = field.number();
         Self { name, number, ident: snake(field.name()), shape, kind, required, default }
     }
 }

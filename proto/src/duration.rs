@@ -50,10 +50,12 @@ pub fn parse_nanos(text: &str) -> Result<i64, DurationError> {
     let (number, unit) = trimmed.split_at(split);
     let (_, scale) =
         UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(|| DurationError::Unit(text.to_owned()))?;
+
     let number = number.trim();
     if let Ok(whole) = number.parse::<i64>() {
         return whole.checked_mul(*scale).ok_or_else(|| DurationError::Range(text.to_owned()));
     }
+
     let real: f64 = number.parse().map_err(|_| DurationError::Number(text.to_owned()))?;
     #[expect(clippy::cast_precision_loss, reason = "units are far below 2^53")]
     let nanos = (real * *scale as f64).round();
@@ -66,7 +68,8 @@ pub fn parse_nanos(text: &str) -> Result<i64, DurationError> {
 /// # Errors
 /// See [`DurationError`].
 pub fn parse_human(text: &str) -> Result<Duration, DurationError> {
-    let (mut rest, mut total) = (text.trim(), Duration::ZERO);
+    let mut rest = text.trim();
+    let mut total = Duration::ZERO;
     loop {
         let (number, after) = rest.split_at(rest.find(char::is_alphabetic).unwrap_or(rest.len()));
         let (unit, after) =
@@ -74,11 +77,13 @@ pub fn parse_human(text: &str) -> Result<Duration, DurationError> {
         if number.trim().parse::<f64>().is_err() {
             return Err(DurationError::Number(text.to_owned()));
         }
+
         let unit = to_mesos_unit(unit.trim()).ok_or_else(|| DurationError::Unit(text.to_owned()))?;
         let sum = parse(&format!("{number}{unit}")).ok().map(|term| total + term);
         total = sum
             .filter(|sum| i64::try_from(sum.as_nanos()).is_ok())
             .ok_or_else(|| DurationError::Range(text.to_owned()))?;
+
         if after.is_empty() {
             return Ok(total);
         }
@@ -108,6 +113,7 @@ pub fn format(duration: Duration) -> String {
     if nanos == 0 {
         return "0ns".to_owned();
     }
+
     let fitting =
         UNITS.iter().rev().find(|(_, scale)| nanos.is_multiple_of(u128::from(scale.unsigned_abs())));
     let (name, scale) = fitting.unwrap_or(&UNITS[0]);

@@ -46,6 +46,7 @@ pub fn validate_id(id: &str) -> Result<(), IdError> {
     if id.len() > MAX_ID_BYTES {
         return Err(IdError::TooLong(id.len()));
     }
+
     // Fast path: almost every ID is printable ASCII, and each is validated several times.
     if id.bytes().all(|byte| matches!(byte, b' '..=b'~') && !matches!(byte, b'/' | b'\\')) {
         return Ok(());
@@ -85,6 +86,7 @@ impl AgentIdKey {
     fn parse(text: &str) -> Option<Self> {
         let (master, rest) = text.as_bytes().split_first_chunk::<36>()?;
         let number = rest.strip_prefix(b"-S").filter(|number| !number.contains(&0))?;
+
         let mut uuid = 0_u128;
         for (index, byte) in master.iter().enumerate() {
             match (matches!(index, 8 | 13 | 18 | 23), byte) {
@@ -94,6 +96,7 @@ impl AgentIdKey {
                 _ => return None,
             }
         }
+
         // Pad on the right, so that the order is lexicographic rather than numeric.
         let mut digits = [0; 8];
         digits.get_mut(..number.len())?.copy_from_slice(number);
@@ -108,7 +111,8 @@ impl SortKey for AgentIdKey {
 
     #[inline]
     fn order(&self, other: &Self) -> Option<Ordering> {
-        let ([a, b, c], [x, y, z]) = (self.0, other.0);
+        let [a, b, c] = self.0;
+        let [x, y, z] = other.0;
         (c != 0 && z != 0).then(|| (a, b, c).cmp(&(x, y, z)))
     }
 }

@@ -43,11 +43,13 @@ pub fn is_sensitive_name(name: &str) -> bool {
         "ttl",
         "type",
     ];
+
     let name = name.to_ascii_lowercase();
     let words = || name.split(['_', '.', '-']);
     if words().next_back().is_some_and(|last| REFERENCES.contains(&last)) {
         return false;
     }
+
     let is_key = |(at, _)| {
         let kind: &str = &name[..at];
         KEY_KINDS.iter().any(|known| kind.trim_end_matches(['_', '.', '-']).ends_with(known))
@@ -69,11 +71,14 @@ fn ends_word(ch: char) -> bool {
 /// `"NAME": "VALUE"` and `--NAME VALUE` if the name is [sensitive](is_sensitive_name). Takes linear time.
 #[must_use]
 pub fn redact_text(text: &str) -> Cow<'_, str> {
-    let (mut redacted, mut copied, mut position) = (String::new(), 0, 0);
+    let mut redacted = String::new();
+    let mut copied = 0;
+    let mut position = 0;
     while let Some(offset) = text[position..].find(is_name_char) {
         let (before, rest) = text.split_at(position + offset);
         let (name, after) = rest.split_at(rest.find(|ch| !is_name_char(ch)).unwrap_or(rest.len()));
         position = before.len() + name.len();
+
         let found = if name.starts_with("tepui1.") && name.len() > 64 {
             Some(before.len()..position)
         } else if let Some(url) = after.strip_prefix("://") {
@@ -83,9 +88,11 @@ pub fn redact_text(text: &str) -> Cow<'_, str> {
         };
         if let Some(found) = found.filter(|found| !found.is_empty()) {
             redacted.extend([&text[copied..found.start], REDACTED]);
-            (copied, position) = (found.end, found.end);
+            copied = found.end;
+            position = found.end;
         }
     }
+
     if copied == 0 { Cow::Borrowed(text) } else { Cow::Owned(redacted + &text[copied..]) }
 }
 
@@ -95,9 +102,11 @@ fn find_url_password(scheme: &str, rest: &str) -> Option<Range<usize>> {
     let authority = url.split(['/', '?', '#']).next()?;
     let end = authority.rfind('@').or_else(|| {
         // A password with an unescaped delimiter, as S3 keys have, looks like an invalid port.
-        let (_, port) = authority.rsplit_once(':').filter(|_| !authority.starts_with('['))?;
-        url.find('@').filter(|_| port.parse::<u16>().is_err())
+        let (_, port) = authority.rsplit_once(':')?;
+        let is_address = authority.starts_with('[') || port.parse::<u16>().is_ok();
+        if is_address { None } else { url.find('@') }
     })?;
+
     match url[..end].find(':') {
         Some(colon) => Some(colon + 1..end),
         None => (scheme.starts_with("http") && end >= MIN_TOKEN_BYTES).then_some(0..end),
@@ -110,6 +119,7 @@ fn find_value(before: &str, name: &str, after: &str) -> Option<Range<usize>> {
         let length = after.strip_prefix(' ')?.split(ends_word).next()?.len();
         return (length >= MIN_TOKEN_BYTES || before.ends_with("uthorization: ")).then_some(1..1 + length);
     }
+
     let unquoted = after.trim_start_matches(['\\', '"', '\'']);
     let separator = unquoted.trim_start_matches(' ');
     let is_spaced = separator.len() < unquoted.len();
@@ -123,17 +133,21 @@ fn find_value(before: &str, name: &str, after: &str) -> Option<Range<usize>> {
         first if is_spaced && name.starts_with("--") && *first != b'-' => separator,
         _ => return None,
     };
+
     let in_query = before.ends_with(['?', '&']);
     let is_signature = in_query && (matches!(name, "sig" | "key" | "ticket") || name.ends_with("ignature"));
     if !is_signature && !is_sensitive_name(name) {
         return None;
     }
+
     let start = after.len() - value.len();
     if let Some(quote) = ["\"", "'", "\\\""].into_iter().find(|quote| value.starts_with(quote)) {
-        let (inner, start) = (&value[quote.len()..], start + quote.len());
+        let inner = &value[quote.len()..];
+        let start = start + quote.len();
         let closing = inner.match_indices(quote).map(|(at, _)| at).find(|at| !inner[..*at].ends_with('\\'));
         return Some(start..start + closing.unwrap_or(inner.len()));
     }
+
     let end = match before.chars().next_back() {
         // The whole assignment is quoted, so its value may contain spaces.
         Some(quote) if QUOTES.contains(&quote) && unquoted.len() == after.len() => value.find(quote),
@@ -285,6 +299,7 @@ impl Redact for v1::CommandInfo {
         self.uris.redact();
         self.environment.redact();
         self.value.redact();
+
         let is_sensitive = |name: &str| name.chars().all(is_name_char) && is_sensitive_name(name);
         let mut follows_flag = false;
         for argument in &mut self.arguments {

@@ -37,7 +37,8 @@ pub enum RoleError {
 /// Returns whether the roles and their ancestors, each counted once, are at most `max_roles` names with at most
 /// `max_bytes` in total. Every ancestor has its own allocator state and metrics, so a deep role multiplies its length.
 pub fn tree_fits<'a>(roles: impl IntoIterator<Item = &'a str>, max_roles: usize, max_bytes: usize) -> bool {
-    let (mut seen, mut bytes) = (std::collections::BTreeSet::new(), 0);
+    let mut seen = std::collections::BTreeSet::new();
+    let mut bytes = 0;
     roles.into_iter().all(|role| {
         let lineage = std::iter::successors(Some(role), |role| Some(role.rsplit_once('/')?.0));
         bytes += lineage.take_while(|role| seen.insert(*role)).map(str::len).sum::<usize>();
@@ -59,6 +60,7 @@ pub fn validate(role: &str) -> Result<(), RoleError> {
     if let Some(character) = role.chars().find(|c| c.is_whitespace() || c.is_control()) {
         return Err(RoleError::Character { role: role.to_owned(), character });
     }
+
     for component in role.split('/') {
         match component {
             "" => return Err(RoleError::EmptyComponent(role.to_owned())),

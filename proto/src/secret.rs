@@ -68,6 +68,7 @@ pub fn parse_binding(text: &str) -> Result<Variable, SecretSyntaxError> {
         None => (text, Some(("env", default.as_str()))),
     };
     validate_name(name)?;
+
     let is_variable = |name: &str| {
         name.starts_with(|first: char| !first.is_ascii_digit())
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
@@ -81,6 +82,7 @@ pub fn parse_binding(text: &str) -> Result<Variable, SecretSyntaxError> {
         Some(("file", _)) => return Err(SecretSyntaxError::Path),
         _ => return Err(SecretSyntaxError::Binding),
     };
+
     let secret = v1::Secret {
         r#type: Some(v1::secret::Type::Reference.into()),
         reference: Some(v1::secret::Reference { name: Some(name.to_owned()), key: None }),
@@ -103,11 +105,13 @@ pub fn is_secret_volume(volume: &v1::Volume) -> bool {
 pub fn referenced_names(task: &v1::TaskInfo) -> impl Iterator<Item = &str> {
     let commands = task.command.iter().chain(task.executor.iter().flat_map(|executor| &executor.command));
     let variables = commands.flat_map(|command| &command.environment).flat_map(|all| &all.variables);
+
     let containers =
         task.container.iter().chain(task.executor.iter().flat_map(|executor| &executor.container));
     let images = containers.clone().filter_map(|container| container.mesos.as_ref()?.image.as_ref());
     let logins = images.filter_map(|image| image.docker.as_ref()?.config.as_ref());
     let sources = containers.flat_map(|container| &container.volumes).flat_map(|volume| &volume.source);
+
     let secrets =
         variables.flat_map(|variable| &variable.secret).chain(sources.flat_map(|source| &source.secret));
     secrets.chain(logins).filter_map(|secret| Some(secret.reference.as_ref()?.name()))

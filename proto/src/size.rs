@@ -38,6 +38,7 @@ fn parse_bytes(text: &str) -> Option<u64> {
         "t" | "tb" | "ti" | "tib" => 40,
         _ => return None,
     };
+
     let bytes = (number.parse::<f64>().ok()? * (1u64 << shift) as f64).ceil();
     (bytes.is_sign_positive() && bytes < u64::MAX as f64).then_some(bytes as u64)
 }

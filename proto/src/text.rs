@@ -13,6 +13,7 @@ pub fn escape_control(text: &str) -> Cow<'_, str> {
     if !text.contains(is_control) {
         return Cow::Borrowed(text);
     }
+
     let mut escaped = String::with_capacity(text.len());
     for ch in text.chars() {
         if is_control(ch) { escaped.extend(ch.escape_default()) } else { escaped.push(ch) }

@@ -121,6 +121,7 @@ impl RequestAccount {
         if total <= UNCHARGED_BYTES {
             return Ok(());
         }
+
         let (charge, _) = state.body.get_or_insert_with(|| {
             let eviction = CancellationToken::new();
             (pool.register(eviction.clone()), eviction)
@@ -130,7 +131,8 @@ impl RequestAccount {
 
     pub(crate) fn release_body(&self) {
         let mut state = lock(&self.state);
-        (state.body_bytes, state.body) = (0, None);
+        state.body_bytes = 0;
+        state.body = None;
     }
 
     async fn wait_for_eviction(&self) {
@@ -160,18 +162,21 @@ impl RequestAccount {
     pub(crate) async fn charge_call(&self, bytes: usize) -> Result<(), HttpError> {
         let class = self.class();
         if bytes > class.max_call_bytes {
-            let (needed, limit) = (bytes.div_ceil(1 << 20), class.max_call_bytes >> 20);
+            let needed = bytes.div_ceil(1 << 20);
+            let limit = class.max_call_bytes >> 20;
             let reason = format!(
                 "decoding the body needs up to {needed} MiB of memory, more than {limit} MiB; split it into smaller calls"
             );
             return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
         }
+
         lock(&self.state).call = None;
         if bytes > UNCHARGED_BYTES {
             let budget = if bytes <= SMALL_CALL_BYTES { &class.small_calls } else { &class.large_calls };
             let permit = self.acquire(budget, bytes).await?;
             lock(&self.state).call = Some(permit);
         }
+
         self.release_body();
         Ok(())
     }

@@ -42,13 +42,17 @@ impl DecodeThread {
             let Err(unsent) = sender.send(job) else { return };
             job = unsent.0;
         }
+
         let (sender, receiver) = mpsc::channel();
         *jobs = Some(sender);
         let spawned = std::thread::Builder::new().name("decode".to_owned()).spawn(move || {
             if let Err(error) = rustix::process::nice(THREAD_NICE) {
                 tracing::debug!(%error, "failed to lower the thread's priority");
             }
-            std::iter::once(job).chain(receiver).for_each(|job| job());
+            job();
+            for job in receiver {
+                job();
+            }
         });
         if let Err(error) = spawned {
             tracing::warn!(%error, "failed to spawn the decoding thread");
@@ -62,6 +66,7 @@ async fn run(account: &RequestAccount, inline: bool, job: Job) -> Result<(), Htt
         job();
         return Ok(());
     }
+
     let thread = &account.class().thread;
     let turn = account.acquire(&thread.turn, 1).await?;
     thread.submit(Box::new(move || {
@@ -81,11 +86,13 @@ async fn start(
     let account = RequestAccount::current();
     let length: usize = records.iter().map(Bytes::len).sum();
     let inline = length <= MAX_INLINE_BYTES;
+
     let (job, bytes) = into_job(move || {
         records.iter().map(|record| estimate(media, record)).fold(length, usize::saturating_add)
     });
     run(&account, inline, job).await?;
     let bytes = bytes.await.map_err(|_| overloaded())?;
+
     account.charge_call(bytes).await?;
     run(&account, inline && bytes <= SMALL_CALL_BYTES, decode).await
 }

@@ -48,11 +48,13 @@ impl FileRange {
 pub fn download(file: File, name: &str, length: Option<u64>) -> Response {
     let reader = tokio::fs::File::from_std(file).take(length.unwrap_or(u64::MAX));
     let mut response = Response::new(Body::from_stream(ReaderStream::new(reader)));
+
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     if let Some(length) = length {
         headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
     }
+
     let name: String = name.chars().filter(|ch| ch.is_ascii_graphic() && !"\"\\".contains(*ch)).collect();
     if let Ok(value) = HeaderValue::from_str(&format!("attachment; filename=\"{name}\"")) {
         headers.insert(CONTENT_DISPOSITION, value);

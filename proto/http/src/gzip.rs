@@ -28,6 +28,7 @@ pub async fn compress(response: Response, permits: Option<&Arc<Semaphore>>) -> R
     if length < COMPRESSED_FROM_BYTES as u64 || response.headers().contains_key(CONTENT_ENCODING) {
         return Ok(response);
     }
+
     let (mut parts, body) = response.into_parts();
     let bytes = to_bytes(body, usize::MAX).await?;
     let compressed = if length <= MAX_INLINE_BYTES {
@@ -46,6 +47,7 @@ pub async fn compress(response: Response, permits: Option<&Arc<Semaphore>>) -> R
         compressing.await.ok().flatten()
     };
     let Some(compressed) = compressed else { return Ok(Response::from_parts(parts, Body::from(bytes))) };
+
     parts.headers.remove(CONTENT_LENGTH);
     parts.headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     parts.headers.append(VARY, HeaderValue::from_static("accept-encoding"));

@@ -71,7 +71,9 @@ pub async fn serve(
         stop: stop.clone(),
     });
     let permits = Arc::new(Semaphore::new(limits.connections));
-    let (start, mut log_limiter) = (Instant::now(), Lines::new(MAX_LOG_LINES_PER_SECOND));
+    let start = Instant::now();
+    let mut log_limiter = Lines::new(MAX_LOG_LINES_PER_SECOND);
+
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => return,
@@ -85,6 +87,7 @@ pub async fn serve(
                 continue;
             }
         };
+
         let Ok(permit) = permits.clone().try_acquire_owned() else {
             let now_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
             let more = log_limiter.left_out(now_ms).unwrap_or(0);
@@ -93,7 +96,10 @@ pub async fn serve(
             }
             continue;
         };
-        let (server, tls, count_open) = (server.clone(), tls.clone(), count_open.clone());
+
+        let server = server.clone();
+        let tls = tls.clone();
+        let count_open = count_open.clone();
         count_open(1);
         tracker.spawn(async move {
             serve_connection(stream, server, tls, limits).await;
@@ -108,6 +114,7 @@ async fn serve_connection(stream: TcpStream, server: Arc<ServerContext>, tls: Tl
     if stream.set_nodelay(true).is_err() {
         return;
     }
+
     let accept = Box::pin(tokio::time::timeout(limits.head, async {
         // A client may connect ahead of its first request, so the handshake timeout starts with the first byte.
         stream.readable().await?;
@@ -118,6 +125,7 @@ async fn serve_connection(stream: TcpStream, server: Arc<ServerContext>, tls: Tl
         Some(Ok(Err(error))) => return tracing::debug!(%error, "TLS handshake failed"),
         Some(Err(_)) | None => return,
     };
+
     let mut builder = Builder::new(TokioExecutor::new());
     // `Watch` distinguishes a stalled request head from an idle connection; hyper's timeout does not.
     builder.http1().timer(TokioTimer::new()).header_read_timeout(None);
@@ -131,10 +139,12 @@ async fn serve_connection(stream: TcpStream, server: Arc<ServerContext>, tls: Tl
         .initial_connection_window_size(WINDOW_BYTES)
         .initial_stream_window_size(WINDOW_BYTES / 2)
         .max_send_buf_size(BUFFER_BYTES);
+
     let eviction = CancellationToken::new();
     let watch = Watch::new(limits);
     let service = watch.service(ConnectionService::new(server.clone(), info, eviction.clone()));
     let mut connection = pin!(builder.serve_connection(watch.stream(TokioIo::new(stream)), service));
+
     let result = tokio::select! {
         result = watch.over(connection.as_mut(), TokioTimer::new()) => result,
         () = eviction.cancelled() => return tracing::debug!("closed a connection with an unread response"),
@@ -143,6 +153,7 @@ async fn serve_connection(stream: TcpStream, server: Arc<ServerContext>, tls: Tl
             Some(connection.await)
         }
     };
+
     match result {
         Some(Ok(())) => {}
         Some(Err(error)) => tracing::trace!(%error, "connection closed with an error"),

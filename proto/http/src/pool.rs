@@ -64,6 +64,7 @@ impl PoolState {
         let mut ranked: Vec<_> =
             self.holders.iter().map(|(id, holder)| (Reverse(score(holder)), *id)).collect();
         ranked.sort_unstable();
+
         for (_, id) in ranked {
             if self.used - self.evicted > target
                 && id != spared
@@ -82,10 +83,12 @@ impl PoolCharge {
         let eighth = self.pool.capacity / 8;
         let mut state = lock(&self.pool.state);
         let has_room = state.used < eighth * if bytes <= SMALL_HOLDER_BYTES { 8 } else { 7 };
+
         let Some(holder) = state.holders.get_mut(&self.id) else { return false };
         holder.bytes = bytes;
         state.used = state.used - self.bytes + bytes;
         self.bytes = bytes;
+
         if state.used - state.evicted > 6 * eighth {
             // Evicting more than necessary amortizes the sort.
             state.evict(5 * eighth, self.id);

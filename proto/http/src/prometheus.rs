@@ -20,6 +20,7 @@ pub fn write_header(text: &mut String, name: &str, kind: MetricType, help: Optio
     if let Some(help) = help {
         text.extend(["# HELP ", name, " ", help, "\n"]);
     }
+
     let kind = match kind {
         MetricType::Counter => "counter",
         MetricType::Gauge => "gauge",
@@ -37,6 +38,7 @@ pub fn write_sample(text: &mut String, name: &str, labels: &[(&str, String)], va
     if !labels.is_empty() {
         text.push('}');
     }
+
     // Writing to a `String` cannot fail.
     let _ = writeln!(text, " {value}");
 }

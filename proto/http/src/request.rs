@@ -27,12 +27,14 @@ pub(crate) fn collapse_repeated_headers(headers: &mut HeaderMap) -> Result<(), H
     if headers.len() == headers.keys_len() {
         return Ok(());
     }
+
     for name in headers.keys().cloned().collect::<Vec<_>>() {
         let must_agree = match name.as_str() {
             "cookie" | "if-none-match" => continue,
             "authorization" | "host" | "origin" => true,
             other => other.starts_with("tepui-") || other.starts_with("sec-"),
         };
+
         let values = headers.get_all(&name);
         let Some(last) = values.iter().next_back().cloned() else { continue };
         if must_agree && values.iter().any(|value| value != last) {
@@ -89,7 +91,8 @@ pub async fn read_body(mut body: Body, limit: usize, timeout: Duration) -> Resul
         && matches!(error.status(), StatusCode::PAYLOAD_TOO_LARGE | StatusCode::SERVICE_UNAVAILABLE)
     {
         RequestAccount::current().release_body();
-        let (deadline, mut drained) = (Instant::now() + DRAIN_TIMEOUT, 0);
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        let mut drained = 0;
         while drained <= limit.saturating_mul(MAX_DRAIN_FACTOR)
             && let Ok(Ok(Some(chunk))) = timeout_at(deadline, next_chunk(&mut body)).await
         {
@@ -101,12 +104,14 @@ pub async fn read_body(mut body: Body, limit: usize, timeout: Duration) -> Resul
 
 async fn buffer_body(body: &mut Body, limit: usize, timeout: Duration) -> Result<Bytes, HttpError> {
     check_length(usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX), limit)?;
-    let (start, mut bytes) = (Instant::now(), Vec::new());
+    let start = Instant::now();
+    let mut bytes = Vec::new();
     loop {
         let earned = Duration::from_secs((bytes.len() / BYTES_PER_SECOND) as u64);
         let deadline = Instant::now().min(start + earned) + timeout;
         let chunk = timeout_at(deadline, receive_chunk(body)).await.map_err(|_| timeout_error(timeout))??;
         let Some(chunk) = chunk else { return Ok(bytes.into()) };
+
         check_length(bytes.len() + chunk.len(), limit)?;
         if bytes.capacity() - bytes.len() < chunk.len() {
             // Doubling would allocate up to twice of what has been charged.

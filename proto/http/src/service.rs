@@ -72,12 +72,14 @@ impl Service<Request<Incoming>> for ConnectionService {
                 return Box::pin(async { Ok(HttpError::unavailable("").into_response()) });
             }
         }
+
         request.extensions_mut().insert(self.info.clone());
         let account = RequestAccount::new(self.server.budgets.clone());
         let future: ResponseFuture = match collapse_repeated_headers(request.headers_mut()) {
             Ok(()) => Box::pin(ACCOUNT.scope(account.clone(), self.server.router.call(request))),
             Err(error) => Box::pin(async { Ok(error.into_response()) }),
         };
+
         let handler = RunningHandler { future: Some(future), account, server: self.server.clone() };
         Box::pin(handler.respond(stream, self.eviction.clone()))
     }
@@ -99,10 +101,12 @@ impl RunningHandler {
     ) -> Result<Response, Infallible> {
         let response = self.future.as_mut().expect("the handler has not run yet").await?;
         self.future = None;
+
         let length = response.body().size_hint().exact();
         if length.is_some_and(|length| length <= UNCHARGED_BYTES as u64) {
             return Ok(response);
         }
+
         let (parts, body) = response.into_parts();
         let pool = self.server.budgets.responses.clone();
         // Only a buffered body has an exact size.
@@ -122,6 +126,7 @@ impl RunningHandler {
                     if is_reserved || bytes.len() <= UNCHARGED_BYTES {
                         return bytes;
                     }
+
                     // A chunk cannot be rejected, but it evicts older ones.
                     let mut charge = pool.register(eviction.clone());
                     charge.grow_to(bytes.len().min(MAX_CHUNK_CHARGE_BYTES));
@@ -129,6 +134,7 @@ impl RunningHandler {
                 })
             }))
         };
+
         Ok(Response::from_parts(parts, body))
     }
 }

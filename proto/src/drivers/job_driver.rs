@@ -10,10 +10,12 @@ pub fn derive_name(principal: Option<&str>, role: &str) -> String {
     if principal.is_none() && role == crate::role::ANY {
         return NAME_PREFIX.to_owned();
     }
+
     let principal = principal.unwrap_or_default();
     let shorten = |text: &str| text.chars().filter(char::is_ascii_alphanumeric).take(24).collect::<String>();
     let digest = Sha256::digest(format!("{}:{principal}{role}", principal.len()));
     let suffix = format!("{digest:x}").chars().take(16).collect();
+
     let mut parts = vec![NAME_PREFIX.to_owned(), shorten(principal), shorten(role), suffix];
     parts.retain(|part| !part.is_empty());
     parts.join("-")

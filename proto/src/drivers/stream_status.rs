@@ -70,7 +70,8 @@ impl StreamStatus {
     /// Returns the backlog of a Kafka source, or `None` for other sources and if the position is spilled to a file.
     #[must_use]
     pub fn backlog_records(&self) -> Option<u64> {
-        let position = self.committed.position.as_ref().filter(|_| self.source_id.is_some())?;
+        let position =
+            if self.source_id.is_some() { self.committed.position.as_ref()? } else { return None };
         position.values().try_fold(0_u64, |sum, partition| {
             Some(sum.saturating_add(partition.size?.saturating_sub(partition.offset?)))
         })
@@ -189,7 +190,7 @@ impl StallNote {
     #[must_use]
     pub fn current_reason(&self, state: DriverState, generation: u64) -> Option<&str> {
         let is_current = state == DriverState::DriverRunning && self.generation == Some(generation);
-        self.reason.as_deref().filter(|_| is_current)
+        if is_current { self.reason.as_deref() } else { None }
     }
 }
 

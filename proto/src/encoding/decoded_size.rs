@@ -74,6 +74,7 @@ impl Field {
             Form::Text | Form::Binary => (size_of::<bytes::Bytes>(), 2 * ALLOCATION_BYTES),
             _ => (size_of::<u64>(), 0),
         };
+
         match (self.shape, &self.form) {
             (Shape::One, Form::Message(_, 1..)) => (0, size + ALLOCATION_BYTES),
             (Shape::One, _) => (0, contents),
@@ -93,7 +94,9 @@ fn scan_protobuf(scope: Scope, input: &mut &[u8], end: usize, depth: usize, tota
     let mut previous = 0;
     while input.len() > end {
         let (number, wire_type) = decode_key(input).ok()?;
-        let (mut nested, mut packed_cost) = (None, 0);
+
+        let mut nested = None;
+        let mut packed_cost = 0;
         match scope {
             Scope::Map(field) if number == 2 && matches!(field.form, Form::Message(..)) => {
                 nested = Some(field.value_scope());
@@ -114,8 +117,12 @@ fn scan_protobuf(scope: Scope, input: &mut &[u8], end: usize, depth: usize, tota
             }
         }
         previous = number;
+
         if let Some(nested) = nested {
-            let length = usize::try_from(decode_varint(input).ok()?).ok().filter(|_| depth < MAX_DEPTH)?;
+            let length = usize::try_from(decode_varint(input).ok()?).ok()?;
+            if depth >= MAX_DEPTH {
+                return None;
+            }
             let end = input.len().checked_sub(length)?;
             scan_protobuf(nested, input, end, depth + 1, total)?;
         } else {
@@ -183,6 +190,7 @@ impl<'de> Visitor<'de> for JsonScanner<'_> {
                 input.next_value::<IgnoredAny>()?;
                 continue;
             };
+
             let (once, value_bytes) = field.costs();
             let scope = match self.scope {
                 Scope::Map(_) => field.value_scope(),

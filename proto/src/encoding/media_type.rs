@@ -66,6 +66,7 @@ fn is_acceptable(accept: &str, wanted: &str) -> bool {
         } else {
             continue;
         };
+
         let allowed = !parts.any(is_zero_quality);
         best = match best {
             Some((best_specificity, _)) if best_specificity > specificity => best,
@@ -75,6 +76,7 @@ fn is_acceptable(accept: &str, wanted: &str) -> bool {
             _ => Some((specificity, allowed)),
         };
     }
+
     best.is_some_and(|(_, allowed)| allowed)
 }
 

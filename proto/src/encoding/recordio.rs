@@ -73,6 +73,7 @@ impl Decoder {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
         }
+
         match self.advance() {
             Ok(record) => Ok(record),
             Err(failure) => {
@@ -103,10 +104,12 @@ impl Decoder {
                 None => return Ok(None),
             },
         };
+
         if self.buffer.len() < expected {
             self.expected = Some(expected);
             return Ok(None);
         }
+
         self.expected = None;
         Ok(Some(self.buffer.split_to(expected).freeze()))
     }
@@ -120,9 +123,11 @@ impl Decoder {
             Some(b'\n') if digits > 0 => {}
             Some(_) => return Err(RecordError::Length),
         }
+
         let text = std::str::from_utf8(&window[..digits]).map_err(|_| RecordError::Length)?;
         let length: u64 = text.parse().map_err(|_| RecordError::Length)?;
         self.buffer.advance(digits + 1);
+
         match usize::try_from(length) {
             Ok(0) => Err(RecordError::Empty),
             Ok(size) if size <= self.limit => Ok(Some(size)),

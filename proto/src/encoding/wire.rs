@@ -82,6 +82,7 @@ pub(crate) fn decode_generic<M: WireMessage>(media: MediaType, body: &[u8]) -> R
             message
         }
     };
+
     match message.missing_field() {
         Some(field) if field.ends_with(TOO_DEEP) => Err(DecodeError::Depth { message: name, field }),
         Some(field) => Err(DecodeError::Missing { message: name, field }),
@@ -97,9 +98,11 @@ pub fn unknown_type(media: MediaType, body: &[u8]) -> Option<String> {
         r#type: Option<String>,
     }
     const MAX_QUOTED_CHARS: usize = 64;
+
     if media != MediaType::Json {
         return None;
     }
+
     let name = serde_json::from_slice::<Typed>(body).ok()?.r#type?;
     let excerpt: String = name.chars().take(MAX_QUOTED_CHARS).collect();
     Some(format!("expecting 'type' to be a call type, but {excerpt:?} is not known"))

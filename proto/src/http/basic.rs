@@ -68,6 +68,7 @@ impl Credentials {
         } else {
             parse_lines(text)?
         };
+
         let mut seen = std::collections::BTreeSet::new();
         for Credential { principal, .. } in &entries {
             // A colon ends the user name in the header, so such a principal could never authenticate.
@@ -96,6 +97,7 @@ impl Credentials {
     pub fn principal(&self, authorization: Option<&str>) -> Option<&str> {
         let given = decode_header(authorization?)?;
         let (principal, secret) = given.split_once(':')?;
+
         let mut found = None;
         for credential in &self.entries {
             let is_match = constant_time_eq(principal, &credential.principal)

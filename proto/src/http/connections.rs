@@ -75,17 +75,21 @@ impl Watch {
         let mut wake = timer.now() + self.bounds.head;
         let mut sleep = timer.sleep_until(wake);
         let mut expired = false;
+
         poll_fn(|cx| {
             if let Poll::Ready(output) = connection.as_mut().poll(cx) {
                 return Poll::Ready(Some(output));
             }
+
             loop {
                 let Some(at) = self.next_deadline(timer.now()) else { return Poll::Ready(None) };
                 // An early wake-up is cheaper than resetting the timer on every request.
                 if at < wake || expired {
-                    (wake, expired) = (at, false);
+                    wake = at;
+                    expired = false;
                     timer.reset(&mut sleep, at);
                 }
+
                 ready!(sleep.as_mut().poll(cx));
                 expired = true;
             }
@@ -139,7 +143,8 @@ impl Watch {
 
 impl State {
     fn enter(&mut self, phase: Phase) {
-        (self.phase, self.since) = (phase, None);
+        self.phase = phase;
+        self.since = None;
     }
 }
 

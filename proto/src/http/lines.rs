@@ -24,8 +24,10 @@ impl Lines {
     /// is logged before the line.
     pub fn pass(&mut self, now_ms: u64) -> bool {
         if self.is_window_over(now_ms) {
-            (self.window_start_ms, self.passed) = (now_ms, 0);
+            self.window_start_ms = now_ms;
+            self.passed = 0;
         }
+
         if self.passed < self.per_second {
             self.passed += 1;
             return true;

@@ -55,6 +55,7 @@ pub fn accepts_gzip(accept_encoding: Option<&str>) -> bool {
         let name = parts.next().unwrap_or_default();
         let quality = parts.find_map(|part| part.strip_prefix("q=").or_else(|| part.strip_prefix("Q=")));
         let allowed = quality.is_none_or(|number| number.trim().parse::<f64>().is_ok_and(|it| it > 0.0));
+
         if name.eq_ignore_ascii_case("gzip") || name.eq_ignore_ascii_case("x-gzip") {
             return allowed;
         }

@@ -24,10 +24,12 @@ pub fn help(pages: &[Page], process: &str, path: &str) -> Result<String, String>
     let path = path.replace("%28", "(").replace("%29", ")");
     let path = path.trim_matches('/');
     let path = path.strip_prefix(process).map_or(path, |rest| rest.trim_start_matches('/'));
+
     // Ignore `.json` on both sides of the comparison, since it is part of the name of `stats.json`.
     let bare = |path: &str| path.trim_matches('/').trim_end_matches(".json").to_owned();
     let wanted = bare(path.strip_prefix("help").unwrap_or_default());
     let is_selected = |page: &&Page| wanted.is_empty() || wanted == page.0 || wanted == bare(&url(page));
+
     let lines: Vec<String> =
         pages.iter().filter(is_selected).map(|page| format!("{}\n    {}\n", url(page), page.2)).collect();
     if lines.is_empty() { Err(wanted) } else { Ok(lines.concat()) }
@@ -44,6 +46,7 @@ pub fn toggle(level: Option<&str>, duration: Option<&str>) -> Result<Option<(u32
         (Some(_), None) => return Err("expecting 'duration=value' in the query".to_owned()),
         (Some(level), Some(duration)) => (level, duration),
     };
+
     let level =
         level.parse().map_err(|_| format!("'level' must be a non-negative integer, not '{level}'"))?;
     let duration =

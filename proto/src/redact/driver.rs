@@ -19,10 +19,13 @@ fn decode_job(encoded: &str) -> Option<String> {
 /// Finds the string literals of the `url` and `endpoint` keys, also in comments. No other key holds a credential, and
 /// expressions such as `token = 'a'` must stay intact.
 fn find_urls(job: &str) -> Vec<Range<usize>> {
-    let (mut found, mut start) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut start = 0;
     while let Some((before, after)) = job[start..].split_once('=') {
-        let (key, value) = (before.trim_end().trim_end_matches(QUOTES), after.trim_start());
+        let key = before.trim_end().trim_end_matches(QUOTES);
+        let value = after.trim_start();
         start = job.len() - value.len();
+
         if let Some(before) = key.strip_suffix("url").or_else(|| key.strip_suffix("endpoint"))
             && before.trim_end_matches([' ', '\t', '"', '\'']).ends_with(['\n', '{', ',', '.', '#'])
             && let Some(quote) =
@@ -35,6 +38,7 @@ fn find_urls(job: &str) -> Vec<Range<usize>> {
             let Some(length) = inner.match_indices(quote).map(|(at, _)| at).find(is_unescaped) else {
                 continue;
             };
+
             let end = start + length + 2 * quote.len();
             found.push(start..end);
             start = end;
@@ -46,7 +50,8 @@ fn find_urls(job: &str) -> Vec<Range<usize>> {
 /// Replaces each URL literal of an encoded job.
 fn map_urls(encoded: &mut String, mut replace: impl FnMut(&str) -> String) {
     let Some(job) = decode_job(encoded) else { return };
-    let (mut changed, mut copied) = (String::new(), 0);
+    let mut changed = String::new();
+    let mut copied = 0;
     for url in find_urls(&job) {
         changed.extend([&job[copied..url.start], &replace(&job[url.clone()])]);
         copied = url.end;
@@ -82,6 +87,7 @@ pub fn restore_driver(spec: &mut DriverSpec, stored: &DriverSpec) -> bool {
     if count_placeholders(spec) == 0 {
         return true;
     }
+
     restore_all(&mut spec.labels, &stored.labels);
     if let (Some(command), Some(stored)) = (&mut spec.command, &stored.command) {
         restore_all(command.value.as_mut_slice(), stored.value.as_slice());
@@ -92,6 +98,7 @@ pub fn restore_driver(spec: &mut DriverSpec, stored: &DriverSpec) -> bool {
         if command.arguments == stored.to_redacted().arguments {
             command.arguments.clone_from(&stored.arguments);
         }
+
         let stored = stored.environment.iter().flat_map(|environment| &environment.variables);
         let mut stored: BTreeMap<_, _> = stored.map(|variable| (variable.name(), variable)).collect();
         // If a name is repeated, the last value wins.
@@ -107,6 +114,7 @@ pub fn restore_driver(spec: &mut DriverSpec, stored: &DriverSpec) -> bool {
             }
         }
     }
+
     count_placeholders(spec) <= count_placeholders(stored)
 }
 
@@ -118,6 +126,7 @@ fn restore_job(encoded: &mut String, stored: &str) {
     let literals = find_urls(&stored).into_iter().rev().map(|url| &stored[url]);
     let originals: BTreeMap<_, _> =
         literals.map(|literal| (normalize(&redact_literal(literal)), literal)).collect();
+
     map_urls(encoded, |literal| {
         originals.get(&normalize(literal)).map_or(literal, |original| original).to_owned()
     });
@@ -129,6 +138,7 @@ fn count_placeholders(spec: &DriverSpec) -> usize {
     let jobs = variables
         .filter(|variable| variable.name() == JOB_VARIABLE)
         .filter_map(|job| decode_job(job.value()));
+
     let count = |text: &str| text.matches(REDACTED).count();
     count(&String::from_utf8_lossy(&prost::Message::encode_to_vec(spec)))
         + jobs.map(|job| count(&job)).sum::<usize>()

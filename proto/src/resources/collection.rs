@@ -44,6 +44,7 @@ impl Resources {
     pub(super) fn from_parts(mut parts: Vec<(Identity, Amount)>) -> Self {
         parts.retain(|(_, amount)| !amount.is_empty());
         parts.sort_by(|(first, _), (second, _)| first.cmp(second));
+
         // Adding ranges one part at a time would take quadratic time, so the first part takes them all.
         for group in parts.chunk_by_mut(|(first, _), (second, _)| first == second) {
             if let [(_, Amount::Ranges(first)), rest @ ..] = group
@@ -58,6 +59,7 @@ impl Resources {
                 *first = Ranges::new(all);
             }
         }
+
         parts.dedup_by(|(identity, more), (own, sum)| {
             let same = identity == own;
             if same && !more.is_empty() {
@@ -98,6 +100,7 @@ impl Resources {
         if amount.is_empty() {
             return;
         }
+
         let index = self.position(&identity);
         let list = Arc::make_mut(&mut self.0);
         match index {
@@ -138,6 +141,7 @@ impl Resources {
         if other.is_empty() || left.is_empty() {
             return left;
         }
+
         let list = Arc::make_mut(&mut left.0);
         for (identity, part) in other.iter() {
             let index = list.binary_search_by(|(own, _)| own.cmp(identity));
@@ -281,7 +285,9 @@ impl Resources {
 
     fn map(&self, change: impl Fn(&mut Identity)) -> Self {
         let mut changed = Vec::clone(&self.0);
-        changed.iter_mut().for_each(|(identity, _)| change(identity));
+        for (identity, _) in changed.iter_mut() {
+            change(identity);
+        }
         Self::from_parts(changed)
     }
 }

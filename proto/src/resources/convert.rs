@@ -56,6 +56,7 @@ impl Resources {
                 scalar: Some(value::Scalar { value: Some(millis.to_f64()) }),
                 ..template()
             };
+
             match amount {
                 Amount::Scalar(millis) => list.push(scalar(*millis)),
                 Amount::Ranges(ranges) => {
@@ -93,6 +94,7 @@ fn read(proto: &Resource) -> Result<(Identity, Amount), Problem> {
         Some(Ok(Type::Set)) => ValueKind::Set,
         _ => return Err(Problem::NoType),
     };
+
     let disk = proto.disk.as_deref().cloned();
     if disk.is_some() && name != "disk" {
         return Err(Problem::NotADisk);
@@ -100,6 +102,7 @@ fn read(proto: &Resource) -> Result<(Identity, Amount), Problem> {
     if let Some(source) = disk.as_ref().and_then(|disk| disk.source.as_ref()) {
         read_source(source)?;
     }
+
     let mut identity = Identity::plain(name, kind);
     let reservations = read_reservations(proto)?;
     if !reservations.is_empty() {
@@ -112,6 +115,7 @@ fn read(proto: &Resource) -> Result<(Identity, Amount), Problem> {
         }
         None => None,
     };
+
     identity.disk = disk.map(Disk::new);
     identity.revocable = proto.revocable.is_some();
     identity.shared = proto.shared.is_some();
@@ -119,6 +123,7 @@ fn read(proto: &Resource) -> Result<(Identity, Amount), Problem> {
     if identity.shared && identity.persistence_id().is_none() {
         return Err(Problem::NotShareable);
     }
+
     let amount = read_amount(proto, &identity)?;
     Ok((identity, amount))
 }
@@ -150,7 +155,10 @@ fn read_amount(proto: &Resource, identity: &Identity) -> Result<Amount, Problem>
 }
 
 fn read_scalar(name: &str, units: f64) -> Result<Millis, Problem> {
-    let millis = Millis::from_f64(units).filter(|_| units >= 0.0).ok_or(Problem::BadScalar)?;
+    let millis = Millis::from_f64(units).ok_or(Problem::BadScalar)?;
+    if units < 0.0 {
+        return Err(Problem::BadScalar);
+    }
     if units > 0.0 && millis.is_zero() {
         return Err(Problem::TooSmall);
     }
@@ -168,6 +176,7 @@ fn read_ranges(proto: &value::Ranges) -> Result<Ranges, Problem> {
             _ => return Err(Problem::BadRange),
         }
     }
+
     ends.sort_unstable();
     if ends.windows(2).any(|pair| pair[0].1 >= pair[1].0) {
         return Err(Problem::OverlappingRanges);
@@ -182,6 +191,7 @@ fn read_reservations(proto: &Resource) -> Result<Vec<Reservation>, Problem> {
     if proto.role.is_some() || proto.reservation.is_some() {
         return Err(Problem::TwoReservationForms);
     }
+
     let mut stack: Vec<Reservation> = Vec::with_capacity(proto.reservations.len());
     for info in &proto.reservations {
         let kind = match info.r#type.map(reservation_info::Type::try_from) {
@@ -191,6 +201,7 @@ fn read_reservations(proto: &Resource) -> Result<Vec<Reservation>, Problem> {
         };
         let reservation =
             read_reservation(kind, info.role.as_deref().ok_or(Problem::IncompleteReservation)?, Some(info))?;
+
         if let Some(below) = stack.last() {
             if kind == ReservationKind::Static {
                 return Err(Problem::StaticRefinement);
@@ -226,6 +237,7 @@ fn read_reservation(
         return Err(Problem::ReservedForNobody);
     }
     role::validate(role)?;
+
     let labels =
         info.and_then(|info| info.labels.as_ref()).map(|labels| labels.labels.as_slice()).unwrap_or_default();
     let mut labels: Vec<(String, Option<String>)> =
@@ -242,6 +254,7 @@ fn resource_without_value(identity: &Identity, format: ReservationFormat) -> Res
         ValueKind::Ranges => Type::Ranges,
         ValueKind::Set => Type::Set,
     };
+
     let mut proto = Resource {
         name: Some(identity.name.to_string()),
         r#type: Some(kind.into()),
@@ -258,6 +271,7 @@ fn resource_without_value(identity: &Identity, format: ReservationFormat) -> Res
             .map(|id| ResourceProviderId { value: Some(id.to_string()) }),
         ..Default::default()
     };
+
     match (format, &*identity.reservations) {
         (ReservationFormat::Single, []) => proto.role = Some(role::ANY.to_owned()),
         (ReservationFormat::Single, [only]) => {

@@ -13,7 +13,8 @@ pub fn both_forms(resource: &Resource) -> Resource {
     if let [only] = resource.reservations.as_slice() {
         converted.role.clone_from(&only.role);
         if only.r#type == Some(reservation_info::Type::Dynamic as i32) {
-            let (principal, labels) = (only.principal.clone(), only.labels.clone());
+            let principal = only.principal.clone();
+            let labels = only.labels.clone();
             converted.reservation = Some(ReservationInfo { principal, labels, ..Default::default() });
         }
     } else if resource.reservations.is_empty() && resource.role.is_none() {
@@ -30,7 +31,8 @@ pub fn one_form(resource: &mut Resource) {
     let old = ReservationInfo { role: None, r#type: None, ..only.clone() };
     let same_role = resource.role.is_some() && resource.role == only.role;
     if same_role && resource.reservation == dynamic.then_some(old) {
-        (resource.role, resource.reservation) = (None, None);
+        resource.role = None;
+        resource.reservation = None;
     }
 }
 

@@ -72,7 +72,8 @@ impl Sum for Millis {
 /// Formats the amount in units, without trailing zeros: `4`, `0.1`, `1.025`.
 impl fmt::Display for Millis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (whole, rest) = (self.0.unsigned_abs() / 1000, self.0.unsigned_abs() % 1000);
+        let whole = self.0.unsigned_abs() / 1000;
+        let rest = self.0.unsigned_abs() % 1000;
         let sign = if self.0 < 0 { "-" } else { "" };
         if rest == 0 {
             return f.pad(&format!("{sign}{whole}"));

@@ -13,6 +13,7 @@ impl Ranges {
     pub fn new(ranges: impl IntoIterator<Item = (u64, u64)>) -> Self {
         let mut sorted: Vec<(u64, u64)> = ranges.into_iter().filter(|(begin, end)| begin <= end).collect();
         sorted.sort_unstable();
+
         let mut merged: Vec<(u64, u64)> = Vec::with_capacity(sorted.len());
         for (begin, end) in sorted {
             match merged.last_mut() {
@@ -77,6 +78,7 @@ impl Ranges {
                 if first > end {
                     break;
                 }
+
                 if first > from {
                     left.push((from, first - 1));
                 }
@@ -87,6 +89,7 @@ impl Ranges {
                 from = last + 1;
                 taken.next();
             }
+
             if open {
                 left.push((from, end));
             }

@@ -23,6 +23,7 @@ impl Resources {
                 serde_json::from_str(text).map_err(|error| TextError::Json(error.to_string()))?;
             return Ok(Self::from_proto(&list)?);
         }
+
         let mut list = Vec::new();
         for (name, value) in items(text)? {
             let (name, role) = match name.split_once('(') {
@@ -36,6 +37,7 @@ impl Resources {
             };
             let value = ParsedValue::read_resource(name, value)
                 .map_err(|problem| bad_value(&name_value(name, value), problem))?;
+
             let mut resource = Resource { name: Some(name.to_owned()), role, ..Default::default() };
             match value {
                 ParsedValue::Scalar(scalar) => {
@@ -56,6 +58,7 @@ impl Resources {
             }
             list.push(resource);
         }
+
         Ok(Self::from_proto(&list)?)
     }
 }
@@ -87,6 +90,7 @@ pub fn parse_attributes(text: &str) -> Result<Vec<Attribute>, TextError> {
                     Type::Text
                 }
             };
+
         attribute.r#type = Some(kind.into());
         attributes.push(attribute);
     }
@@ -158,6 +162,7 @@ impl ParsedValue {
             let inner = inner.strip_suffix('}').ok_or(ValueError::MissingDelimiter('}'))?;
             return Ok(Self::Set(value::Set { item: parts(inner).map(str::to_owned).collect() }));
         }
+
         let numeric = text.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '-' | '+' | '.'));
         match text.parse::<f64>() {
             Ok(number) if numeric => Ok(Self::Scalar(value::Scalar { value: Some(number) })),
@@ -203,6 +208,7 @@ fn write_head(f: &mut fmt::Formatter<'_>, identity: &Identity) -> fmt::Result {
     if let Some(id) = identity.persistence_id() {
         write!(f, "[{id}]")?;
     }
+
     f.write_str(if identity.revocable { "{REV}" } else { "" })?;
     f.write_str(if identity.shared { "{SHARED}" } else { "" })?;
     match &identity.allocation_role {

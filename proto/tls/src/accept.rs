@@ -68,13 +68,18 @@ impl Tls {
         if first != [HANDSHAKE_RECORD] {
             return Ok((MaybeTls::Plain(stream), info));
         }
+
         let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let config = self.server_config(&start.client_hello()).ok_or(io::ErrorKind::Unsupported)?;
         let stream = start.into_stream(Arc::new(config)).await?;
         info.tls = true;
+
         if let Some([leaf, chain @ ..]) = stream.get_ref().1.peer_certificates() {
             match self.verify(leaf, chain, KeyUsage::client_auth()) {
-                Ok(host) => (info.proven_key, info.host) = (Some(host.key.clone()), Some(Arc::new(host))),
+                Ok(host) => {
+                    info.proven_key = Some(host.key.clone());
+                    info.host = Some(Arc::new(host));
+                }
                 Err(reason) => {
                     tracing::debug!(peer = %info.peer, %reason, "ignoring a client certificate");
                     info.proven_key = CertificateInfo::from_der(leaf).ok().map(|leaf| leaf.key);
@@ -90,6 +95,7 @@ impl Tls {
             (Some(operator), Some(name)) if has_name(operator, name) => operator,
             _ => settings.own.as_ref()?,
         };
+
         let requested = hello.alpn().is_some_and(|mut offered| offered.any(|p| p == CLIENT_CERTIFICATE_ALPN));
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
             .with_safe_default_protocol_versions()
@@ -104,7 +110,8 @@ impl Tls {
 }
 
 fn has_name(certified: &CertifiedKey, name: &str) -> bool {
-    let (Some(leaf), Ok(name)) = (certified.cert.first(), ServerName::try_from(name)) else { return false };
+    let Some(leaf) = certified.cert.first() else { return false };
+    let Ok(name) = ServerName::try_from(name) else { return false };
     EndEntityCert::try_from(leaf).is_ok_and(|leaf| leaf.verify_is_valid_for_subject_name(&name).is_ok())
 }
 

@@ -115,6 +115,7 @@ impl Ca {
                 "names have 1 to 253 letters, digits or any of `._:-`",
             ));
         }
+
         let (name, addresses) = match identity.kind {
             HostKind::Master => (MASTER_NAME, addresses),
             HostKind::Agent => (AGENT_NAME, &[][..]),
@@ -124,6 +125,7 @@ impl Ca {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+
         let names = std::iter::once(name).chain(addresses.iter().map(String::as_str));
         params.subject_alt_names = names.filter_map(to_alt_name).collect();
         params.subject_alt_names.push(SanType::URI(uri.try_into().map_err(to_error)?));

@@ -61,6 +61,7 @@ impl Identity {
     pub(crate) fn parse(uri: &str) -> Option<Self> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._:-".contains(&byte);
         let is_valid = |part: &str| (1..=253).contains(&part.len()) && part.bytes().all(is_allowed);
+
         let (cluster, rest) = uri.strip_prefix("tepui://")?.split_once('/')?;
         let (kind, host) = rest.split_once('/')?;
         let kind = [HostKind::Master, HostKind::Agent].into_iter().find(|known| known.as_str() == kind)?;

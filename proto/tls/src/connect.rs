@@ -67,6 +67,7 @@ impl Tls {
             .dangerous()
             .with_custom_certificate_verifier(client.clone())
             .with_client_cert_resolver(client);
+
         // A server name could select the operator's certificate, and a resumed session would skip verification.
         config.enable_sni = false;
         config.resumption = Resumption::disabled();

@@ -43,6 +43,7 @@ pub fn read_text(path: &Path) -> Result<String> {
     File::open(path)
         .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
         .map_err(|error| TlsError::io("read", path, error))?;
+
     let reason = match std::str::from_utf8(&bytes) {
         _ if bytes.len() as u64 > MAX_FILE_BYTES => "it is larger than 1 MiB",
         Ok(text) if !text.contains('\0') => return Ok(trim(text).to_owned()),

@@ -54,7 +54,8 @@ impl SealingKey {
 
     /// Encrypts `plain`. Opening it requires the same `context`.
     pub fn seal(&self, context: &str, plain: &[u8]) -> Vec<u8> {
-        let (nonce, mut data) = (random_bytes::<NONCE_LEN>(), plain.to_vec());
+        let nonce = random_bytes::<NONCE_LEN>();
+        let mut data = plain.to_vec();
         self.cipher()
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(context), &mut data)
             .expect("a value is smaller than 64 GiB");

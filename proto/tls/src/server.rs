@@ -91,6 +91,7 @@ pub async fn serve(listener: TcpListener, router: Router, tls: Tls, limits: Serv
                 sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
+
         // Lets an evicted connection close, and the new one read its request before it can be evicted.
         tokio::task::yield_now().await;
     }
@@ -111,6 +112,7 @@ impl Server {
         if self.open.len() >= self.limits.connections {
             self.evict();
         }
+
         let activity = Mutex::new(Activity { in_flight: 0, has_succeeded: false, last_at: Instant::now() });
         let state = Arc::new(ConnectionState { activity, close: Notify::new() });
         let serving =
@@ -125,6 +127,7 @@ impl Server {
             let activity = self.open[*index].1.activity();
             (spare_proven && activity.has_succeeded, activity.in_flight > 0, activity.last_at)
         });
+
         if let Some(index) = victim {
             tracing::debug!(limit = self.limits.connections, "closing a connection: too many are open");
             self.open.remove(index).0.abort();
@@ -142,11 +145,15 @@ async fn serve_connection(
     // If this fails, small messages are delayed but still arrive.
     drop(stream.set_nodelay(true));
     let Ok((stream, info)) = tls.accept(stream).await else { return };
-    let (router, shared) = (TowerToHyperService::new(router), Arc::clone(&state));
+
+    let router = TowerToHyperService::new(router);
+    let shared = Arc::clone(&state);
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(info.clone());
         shared.activity().in_flight += 1;
-        let (in_flight, is_tls, pending) = (InFlight(Arc::clone(&shared)), info.tls, router.call(request));
+        let in_flight = InFlight(Arc::clone(&shared));
+        let is_tls = info.tls;
+        let pending = router.call(request);
         async move {
             pending.await.inspect(|response| {
                 in_flight.0.activity().has_succeeded |= response.status().is_success();
@@ -158,6 +165,7 @@ async fn serve_connection(
             })
         }
     });
+
     let mut builder = Builder::new(TokioExecutor::new());
     builder.http1().max_buf_size(MAX_BUFFER_BYTES);
     builder
@@ -165,6 +173,7 @@ async fn serve_connection(
         .max_concurrent_streams(limits.streams)
         .initial_stream_window_size(limits.window_bytes)
         .initial_connection_window_size(limits.window_bytes);
+
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
     while !state.time_left(limits.idle_timeout).is_zero() {
         tokio::select! {

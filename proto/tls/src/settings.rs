@@ -99,7 +99,9 @@ impl Tls {
     pub fn set_trusted(&self, ca_pem: &str) -> Result<()> {
         let trusted = TrustStore::new(&parse_certificates(ca_pem)?)?;
         self.update(&|settings| {
-            settings.generation += u64::from(settings.trusted.pins != trusted.pins);
+            if settings.trusted.pins != trusted.pins {
+                settings.generation += 1;
+            }
             settings.trusted = trusted.clone();
             settings.trusted_pem = Some(ca_pem.to_owned());
             settings.pin = None;
@@ -116,7 +118,9 @@ impl Tls {
     pub fn set_certificate(&self, key: &PrivateKey, chain_pem: &str) -> Result<()> {
         let own = load_certified_key(chain_pem, &key.to_pem())?;
         self.update(&|settings| {
-            settings.generation += u64::from(settings.own.as_ref().is_none_or(|old| old.cert != own.cert));
+            if settings.own.as_ref().is_none_or(|old| old.cert != own.cert) {
+                settings.generation += 1;
+            }
             settings.own = Some(Arc::clone(&own));
         });
         Ok(())
@@ -150,7 +154,8 @@ impl Tls {
     /// Sets up mutual TLS among the processes that know `secret`, which must be random and not a password. Each
     /// derives the same CA and issues its own certificate.
     pub fn set_shared_secret(&self, secret: &[u8]) -> Result<()> {
-        let (ca, key) = (Ca::derive(secret)?, PrivateKey::generate()?);
+        let ca = Ca::derive(secret)?;
+        let key = PrivateKey::generate()?;
         let identity =
             Identity { cluster: "shared-secret".into(), kind: HostKind::Agent, host: "any".into() };
         self.set_trusted(ca.certificate())?;

@@ -74,6 +74,7 @@ impl JoinToken {
         let [TOKEN_FORMAT, pin_hex, id, secret] = parts[..] else {
             return Err(invalid("expected one line of the form tepui1.PIN.ID.SECRET"));
         };
+
         let is_hex = |text: &str, bytes| hex::decode(text).is_ok_and(|decoded| decoded.len() == bytes);
         let mut pin = Digest::default();
         if hex::decode_to_slice(pin_hex, &mut pin).is_err()

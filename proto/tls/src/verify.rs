@@ -84,11 +84,13 @@ impl TrustStore {
         if !(info.not_before..=info.not_after).contains(&now.as_secs()) {
             return Err(CertificateRejection::Expired);
         }
+
         let algorithms = [webpki::ring::ECDSA_P256_SHA256, webpki::ring::ED25519];
         let chain = &chain[..chain.len().min(MAX_CHAIN_LENGTH)];
         let path = leaf
             .verify_for_usage(&algorithms, &self.anchors, chain, now, usage, None, None)
             .map_err(|_| CertificateRejection::UnknownCa)?;
+
         let position = self.anchors.iter().position(|anchor| anchor == path.anchor());
         Ok(Host {
             identity: info.identity.ok_or(CertificateRejection::Malformed)?,

@@ -61,7 +61,9 @@ impl<D: Disk> LocalStore<D> {
             }
 
             // File by file, so that the writes of other stores continue in between.
-            while let Some(file) = self.find_any_file(store).filter(|_| !self.is_paused(now)) {
+            while let Some(file) = self.find_any_file(store)
+                && !self.is_paused(now)
+            {
                 self.delete(&file, now)?;
             }
 

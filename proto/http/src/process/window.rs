@@ -35,6 +35,7 @@ impl SampleWindow {
         let recent = values.iter().filter(|(at, _)| at.elapsed() <= WINDOW_DURATION).map(|(_, value)| *value);
         let mut sorted: Vec<f64> = recent.collect();
         drop(values);
+
         let Some(newest) = sorted.last().copied() else { return Vec::new() };
         sorted.sort_by(f64::total_cmp);
         let at = |quantile: f64| {
@@ -42,6 +43,7 @@ impl SampleWindow {
             let position = ((sorted.len() - 1) as f64 * quantile).round() as usize;
             sorted.get(position).copied().unwrap_or_default()
         };
+
         let summary = [
             ("count", sorted.len() as f64),
             ("min", at(0.0)),

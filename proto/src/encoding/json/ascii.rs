@@ -13,10 +13,12 @@ impl Formatter for AsciiFormatter {
         if fragment.is_ascii() {
             return writer.write_all(fragment.as_bytes());
         }
+
         let mut rest = fragment;
         while let Some(start) = rest.bytes().position(|byte| !byte.is_ascii()) {
             let (plain, tail) = rest.split_at(start);
             writer.write_all(plain.as_bytes())?;
+
             let end = tail.bytes().position(|byte| byte.is_ascii()).unwrap_or(tail.len());
             let (non_ascii, tail) = tail.split_at(end);
             for unit in non_ascii.encode_utf16() {

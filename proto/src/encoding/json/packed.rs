@@ -75,13 +75,17 @@ pub fn fields(message: &[u8]) -> impl Iterator<Item = (u32, Value<'_>)> {
     iter::from_fn(move || {
         let mut rest = remaining;
         let key = u32::try_from(varint(&mut rest)?).ok().filter(|key| key >> 3 > 0)?;
-        let (field_number, kind) = (key >> 3, WireType::try_from(u64::from(key & 7)).ok()?);
-        let (mut number, mut bytes): (u64, &[u8]) = (0, &[]);
+        let field_number = key >> 3;
+        let kind = WireType::try_from(u64::from(key & 7)).ok()?;
+
+        let mut number = 0;
+        let mut bytes: &[u8] = &[];
         match kind {
             WireType::Varint => number = varint(&mut rest)?,
             WireType::SixtyFourBit => {
                 let (bits, tail) = rest.split_first_chunk::<8>()?;
-                (number, rest) = (u64::from_le_bytes(*bits), tail);
+                number = u64::from_le_bytes(*bits);
+                rest = tail;
             }
             WireType::LengthDelimited => {
                 let length = usize::try_from(varint(&mut rest)?).ok()?;
@@ -90,6 +94,7 @@ pub fn fields(message: &[u8]) -> impl Iterator<Item = (u32, Value<'_>)> {
             // No message uses floats, groups or fixed-width integers.
             WireType::ThirtyTwoBit | WireType::StartGroup | WireType::EndGroup => return None,
         }
+
         let (field, tail) = remaining.split_at(remaining.len() - rest.len());
         remaining = tail;
         Some((field_number, Value { number, bytes, field }))
@@ -142,7 +147,8 @@ pub fn write<M: Message>(bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
 
 fn message(declared: &[Field], bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
     out.push(b'{');
-    let (mut encoded, mut previous) = (fields(bytes), 0);
+    let mut encoded = fields(bytes);
+    let mut previous = 0;
     let mut next = encoded.next();
     for field in declared {
         if field.number < previous {
@@ -151,6 +157,7 @@ fn message(declared: &[Field], bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Er
             next = encoded.next();
         }
         previous = field.number;
+
         let mut found = false;
         while let Some((number, value)) = next
             && number <= field.number
@@ -161,6 +168,7 @@ fn message(declared: &[Field], bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Er
             }
             next = encoded.next();
         }
+
         match (found, field.shape, field.unset) {
             (true, Shape::Many, _) => out.push(b']'),
             (true, Shape::Map, _) => out.push(b'}'),
@@ -171,6 +179,7 @@ fn message(declared: &[Field], bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Er
             _ => {}
         }
     }
+
     out.push(b'}');
     Ok(())
 }
@@ -197,11 +206,14 @@ impl Field {
         if !is_known {
             return Ok(());
         }
+
         write_separator(out);
         if self.shape != Shape::Map {
             return self.form.write(value, out);
         }
-        let (mut key, mut content) = (Value::default(), Value::default());
+
+        let mut key = Value::default();
+        let mut content = Value::default();
         for (number, part) in fields(value.bytes) {
             if number == 1 {
                 key = part;
@@ -209,6 +221,7 @@ impl Field {
                 content = part;
             }
         }
+
         quoted(key.bytes, out)?;
         out.push(b':');
         self.form.write(content, out)
@@ -242,6 +255,7 @@ pub fn quoted(text: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
     if !text.iter().fold(true, |all, byte| all & plain(*byte)) {
         return super::to_writer(out, &String::from_utf8_lossy(text));
     }
+
     out.push(b'"');
     out.extend_from_slice(text);
     out.push(b'"');
