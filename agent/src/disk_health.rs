@@ -77,12 +77,15 @@ impl DiskMonitor {
         let is_suspect = self.probes == 0 || self.health.fault().is_some();
         let writes = is_suspect || self.probes.is_multiple_of(PROBES_PER_WRITE);
         self.probes += 1;
-        let (dirs, min_free_bytes) = (self.dirs.clone(), self.min_free_bytes);
+
+        let dirs = self.dirs.clone();
+        let min_free_bytes = self.min_free_bytes;
         let (sender, mut result) = oneshot::channel();
         // A hung disk would keep a blocking task, and with it the process, from ever ending.
         let _skipped_on_error = std::thread::Builder::new().name("disk-probe".to_owned()).spawn(move || {
             drop(sender.send(probe_dirs(&dirs, min_free_bytes, is_suspect, writes)));
         });
+
         match tokio::time::timeout(PROBE_TIMEOUT, &mut result).await {
             Ok(Ok(found)) => self.record(found.or(self.health.journal_fault.load_full().as_deref().cloned())),
             Ok(Err(_no_thread)) => {}
@@ -103,6 +106,7 @@ impl DiskMonitor {
             _ => {}
         }
         self.health.fault.store(found.clone().map(Arc::new));
+
         if found.as_ref().map(DiskFault::kind) == before.map(|before| before.kind()) {
             return;
         }
@@ -127,14 +131,17 @@ fn probe_dirs(
 ) -> Option<DiskFault> {
     let mut devices = Vec::new();
     let mut probe = |dir: &Path| -> io::Result<Option<DiskFault>> {
-        let (stat, device) = (rustix::fs::statvfs(dir)?, rustix::fs::stat(dir)?.st_dev);
+        let stat = rustix::fs::statvfs(dir)?;
+        let device = rustix::fs::stat(dir)?.st_dev;
         if stat.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY) {
             return Err(ErrorKind::ReadOnlyFilesystem.into());
         }
+
         if devices.contains(&device) {
             return Ok(None);
         }
         devices.push(device);
+
         let bytes = [stat.f_bavail, stat.f_blocks].map(|blocks| blocks.saturating_mul(stat.f_frsize));
         let shortage = find_shortage(bytes, [stat.f_favail, stat.f_files], min_free_bytes, needs_margin);
         if shortage.is_none() && writes {
@@ -146,6 +153,7 @@ fn probe_dirs(
         }
         Ok(shortage.map(|(kind, cause)| build_fault(kind, dir, cause)))
     };
+
     dirs.iter().find_map(|dir| match probe(dir) {
         Ok(found) => found,
         // An operator may delete all sandboxes to free space. The next launch creates their directory again.
@@ -163,15 +171,18 @@ fn find_shortage(
 ) -> Option<(Kind, String)> {
     let with_margin = |minimum: u64| minimum.saturating_add(minimum / 4);
     let is_short = |free, minimum| free < if needs_margin { with_margin(minimum) } else { minimum };
+
     let minimum = min_free_bytes.unwrap_or(MIN_FREE_BYTES.min(total_bytes / 20));
     if total_bytes > 0 && is_short(free_bytes, minimum) {
-        let (free, total, needed) =
-            (free_bytes >> 20, total_bytes >> 20, with_margin(minimum).div_ceil(1 << 20));
+        let free = free_bytes >> 20;
+        let total = total_bytes >> 20;
+        let needed = with_margin(minimum).div_ceil(1 << 20);
         return Some((
             Kind::Full,
             format!("the disk is full: {free} of {total} MiB free, {needed} MiB needed"),
         ));
     }
+
     let minimum = MIN_FREE_INODES.min(total_inodes / 20);
     is_short(free_inodes, minimum).then(|| {
         let counts = format!("{free_inodes} of {total_inodes} free, {} needed", with_margin(minimum));

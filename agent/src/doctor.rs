@@ -89,21 +89,25 @@ pub fn check_exposure(work_dir: &Path) -> Option<Finding> {
             "run this check as the server's user",
         )
     };
+
     let endpoint = match read("endpoint.json") {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             return Some(unknown("security", error));
         }
         endpoint => endpoint.ok()?,
     };
+
     let name = if endpoint.get("peer").is_some() { "master security" } else { "agent security" };
     let address = endpoint.get("listen").or(endpoint.get("api"))?.as_str()?;
     if address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback()) {
         return Some(Finding::passed(name, format!("{address} is reachable only from this host")));
     }
+
     let state = match read(STATE_FILE) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Some(unknown(name, error)),
         state => state.unwrap_or_default(),
     };
+
     let mode = state["mode"].as_str().unwrap_or("off");
     let detail = format!("mode {mode} on {address}");
     let step = match mode {
@@ -154,6 +158,7 @@ fn check_work_dir(work_dir: &Path) -> Finding {
         file.try_lock()?;
         file.sync_all()
     });
+
     let path = work_dir.display().to_string();
     match result {
         Ok(()) => Finding::passed(WORK_DIR_CHECK, path),
@@ -218,6 +223,7 @@ fn check_cgroups(work_dir: &Path) -> Vec<Finding> {
     // Use a unique name: an agent may already be running here, and its cgroups must not be removed.
     let unique_dir = work_dir.join(format!("doctor-{}", std::process::id()));
     let (cgroups, missing) = Cgroups::open(&unique_dir, options);
+
     let kinds = [
         ("cpu", "cpu limits", "cgroups/cpu", "a busy task can starve others of CPU time"),
         ("memory", "memory limits", "cgroups/mem", "a task can exhaust the host's memory"),
@@ -232,6 +238,7 @@ fn check_cgroups(work_dir: &Path) -> Vec<Finding> {
             }
         }
     });
+
     cgroups.remove_parents();
     findings.into()
 }

@@ -76,6 +76,7 @@ impl TokenSigner {
         if key.is_empty() {
             return Err(Error::Config(format!("jwt_secret_key: {} is empty", key_path.display())));
         }
+
         if key.len() < RECOMMENDED_KEY_BYTES {
             tracing::warn!(path = %key_path.display(), bytes = key.len(), "the executor token key is short; use at least {RECOMMENDED_KEY_BYTES} bytes");
         }
@@ -83,6 +84,7 @@ impl TokenSigner {
         if mode & 0o077 != 0 {
             tracing::warn!(path = %key_path.display(), "the executor token key is accessible to other users; set its mode to 0600");
         }
+
         Ok(Self::new(&key))
     }
 
@@ -109,8 +111,10 @@ impl TokenSigner {
         let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).map_err(|_| "a part is not base64url");
         let (signed, signature) = token.rsplit_once('.').ok_or("expecting three parts")?;
         let (header, payload) = signed.split_once('.').ok_or("expecting three parts")?;
+
         // Verify the signature first, so that no untrusted JSON is parsed.
         hmac::verify(&self.key, signed.as_bytes(), &decode(signature)?).map_err(|_| "wrong signature")?;
+
         let header: Header = serde_json::from_slice(&decode(header)?).map_err(|_| "malformed header")?;
         if header.alg != ALGORITHM
             || header.typ.is_some_and(|kind| kind != TOKEN_TYPE)
@@ -118,6 +122,7 @@ impl TokenSigner {
         {
             return Err("expecting a JWT with HS256 and no extensions");
         }
+
         let payload: Payload = serde_json::from_slice(&decode(payload)?).map_err(|_| "malformed claims")?;
         if payload.exp.is_some_and(|end| end <= now_s) {
             return Err("it has expired");

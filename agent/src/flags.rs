@@ -43,6 +43,7 @@ pub(crate) fn flags(config: &Config, address: SocketAddr) -> Vec<(String, String
         ("update_retry_max", DurationStyle::Flag.format(timers.update_retry_max)),
         ("work_dir", config.work_dir.display().to_string()),
     ];
+
     let optional = [
         ("attributes", config.attributes.clone()),
         ("bounding_capabilities", config.isolation.bounding_capabilities.clone()),
@@ -60,6 +61,7 @@ pub(crate) fn flags(config: &Config, address: SocketAddr) -> Vec<(String, String
         ("token_file", config.token_file.as_ref().map(|path| path.display().to_string())),
         ("resources", config.resources.clone()),
     ];
+
     let always = always.into_iter().map(|(name, value)| (name.to_owned(), value));
     let optional = optional.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
     let mut all: Vec<(String, String)> = always.chain(optional).collect();

@@ -45,6 +45,7 @@ impl GarbageCollector {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep_until(start + self.interval) => start = Instant::now(),
             }
+
             let known = handle.query(|agent| {
                 let tasks = agent.tasks().map(|task| task.container_id);
                 let executors = agent.executors().map(|executor| executor.container_id);
@@ -53,7 +54,10 @@ impl GarbageCollector {
             // Allow for coarse file timestamps: a sandbox that was just created is missing from `known`.
             let listed_at = SystemTime::now() - Duration::from_secs(1);
             let Some(known) = known.await else { return };
-            let (layout, delay, headroom) = (self.layout.clone(), self.delay, self.headroom);
+
+            let layout = self.layout.clone();
+            let delay = self.delay;
+            let headroom = self.headroom;
             let images = self.images.clone();
             let swept = tokio::task::spawn_blocking(move || {
                 let delay = allowed_age(delay, disk_used_fraction(layout.work_dir()), headroom);
@@ -61,6 +65,7 @@ impl GarbageCollector {
                 sweep(&layout, &known, listed_at, delay)
             });
             let Ok(SweepResult { removed, failed }) = swept.await else { continue };
+
             stats.add(Counter::SandboxesRemoved, removed);
             stats.add(Counter::SandboxRemovalsFailed, failed);
             if removed > 0 {
@@ -107,29 +112,39 @@ pub(crate) fn sweep(
         if known.contains(name) || !fs::symlink_metadata(run).is_ok_and(|metadata| metadata.is_dir()) {
             return false;
         }
+
         let is_due = last_modified(run).is_some_and(is_old);
-        pending.fetch_add(u64::from(!is_due), Ordering::Relaxed);
+        if !is_due {
+            pending.fetch_add(1, Ordering::Relaxed);
+        }
         is_due
     };
+
     let frameworks = || entries(&layout.sandboxes()).flat_map(|agent| entries(&agent.join("frameworks")));
     // Iterate lazily: each command has an executor directory, and many thousands may be waiting for collection.
     let executors = Mutex::new(frameworks().flat_map(|framework| entries(&framework.join("executors"))));
     let next = || lock(&executors).next();
-    let (removed, failed) = (AtomicU64::new(0), AtomicU64::new(0));
+
+    let removed = AtomicU64::new(0);
+    let failed = AtomicU64::new(0);
     let work = || {
         while let Some(executor) = next() {
             let runs = executor.join("runs");
             for run in entries(&runs).filter(|run| is_removable(run)) {
-                let result = remove(&run).inspect_err(|error| {
+                if let Err(error) = remove(&run) {
                     tracing::warn!(path = %run.display(), %error, "failed to remove a sandbox");
-                });
-                if result.is_ok() { &removed } else { &failed }.fetch_add(1, Ordering::Relaxed);
+                    failed.fetch_add(1, Ordering::Relaxed);
+                } else {
+                    removed.fetch_add(1, Ordering::Relaxed);
+                }
             }
+
             // Prune for every executor, so that the leftovers of an interrupted sweep are removed too.
             let _guard = layout.lock_runs(&runs);
             prune(&runs);
         }
     };
+
     thread::scope(|scope| {
         for _ in 1..SWEEP_THREADS {
             // If a thread cannot be spawned, the sweep uses fewer.
@@ -137,10 +152,12 @@ pub(crate) fn sweep(
         }
         work();
     });
+
     for framework in frameworks() {
         let _guard = layout.lock_parents_exclusive();
         remove_empty([&framework.join("executors"), &framework]);
     }
+
     container_metrics::SANDBOXES_PENDING.set(pending.into_inner());
     SweepResult { removed: removed.into_inner(), failed: failed.into_inner() }
 }

@@ -48,13 +48,17 @@ pub(crate) struct RecoveredContainers {
 /// The runtime directories cannot be read or written.
 pub(crate) fn recover(layout: &Layout, state: &State) -> Result<RecoveredContainers, Error> {
     let rebooted = has_rebooted(layout);
-    let (mut processes, mut executors, mut adopted) = (Vec::new(), Vec::new(), Vec::new());
+    let mut processes = Vec::new();
+    let mut executors = Vec::new();
+    let mut adopted = Vec::new();
     let mut networks = Vec::new();
+
     let mut recover_one = |owner: ContainerOwner, container_id: &str| -> Result<RecoveredProcess, Error> {
         let dir = layout.container(container_id);
         let (recovered, running) =
             recover_container(&dir, container_id, rebooted).map_err(Error::file("examine", &dir))?;
         tracing::info!(%owner, container_id, ?recovered, "recovered a container");
+
         let container_id = container_id.to_owned();
         // The recovery of the network reports an unreadable record.
         if recovered != RecoveredProcess::NeverStarted
@@ -68,6 +72,7 @@ pub(crate) fn recover(layout: &Layout, state: &State) -> Result<RecoveredContain
         adopted.extend(running.map(|started| AdoptedContainer { owner, container_id, started }));
         Ok(recovered)
     };
+
     for (executor, record) in surviving_executors(state) {
         let recovered = recover_one(ContainerOwner::Executor(executor.clone()), &record.container_id)?;
         executors.push((executor.clone(), recovered));
@@ -83,6 +88,7 @@ pub(crate) fn recover(layout: &Layout, state: &State) -> Result<RecoveredContain
         let recovered = recover_one(ContainerOwner::Task(task.clone()), &record.container_id)?;
         processes.push((task.clone(), recovered));
     }
+
     kill_orphans(layout, state, rebooted).map_err(Error::file("clean up", &layout.containers()))?;
     // Do this last, so that the next attempt still detects the reboot if this one is interrupted.
     record_boot_id(layout, rebooted).map_err(Error::file("write", &layout.boot_id()))?;
@@ -105,11 +111,13 @@ fn record_boot_id(layout: &Layout, rebooted: bool) -> io::Result<()> {
     if !rebooted && layout.boot_id().exists() {
         return Ok(());
     }
+
     let boot_id = fs::read_to_string(BOOT_ID_PATH).unwrap_or_default();
     AtomicWrite::new(&layout.boot_id()).write(boot_id.as_bytes()).or_else(|error| {
         if !is_disk_full(&error) {
             return Err(error);
         }
+
         // All boot IDs have the same length, so overwriting in place needs no free space.
         let mut file = fs::File::options().write(true).open(layout.boot_id())?;
         file.write_all(boot_id.as_bytes())?;
@@ -135,10 +143,12 @@ fn recover_container(
         Err(error) if is_disk_full(&error) => return Ok((RecoveredProcess::NeverStarted, None)),
         created => created?,
     }
+
     let lock = records::try_lock(dir)?;
     if lock.is_some() && !rebooted {
         cleanup::finalize_nested(dir);
     }
+
     // The shim writes the exit record last, so the command is gone even if the shim has not exited yet. The record may
     // be torn after a power loss.
     match records::read_exit(dir).or_else(|error| if rebooted { Ok(None) } else { Err(error) })? {
@@ -149,12 +159,15 @@ fn recover_container(
         Some(record) => return Ok((RecoveredProcess::Exited(exit_of(record)), None)),
         None => {}
     }
+
     // Holding the lock prevents a shim from starting now, and an exit record prevents it later.
     let Some(_lock) = lock else {
         let started = await_started(dir)?;
-        let (pid, ran_ms) = (started.pid.cast_unsigned(), processes::age_ms(started));
+        let pid = started.pid.cast_unsigned();
+        let ran_ms = processes::age_ms(started);
         return Ok((RecoveredProcess::Running { pid, ran_ms }, Some(started)));
     };
+
     // The record is not fsynced and may be torn after a power loss, but then the process is gone anyway.
     let started = if rebooted { None } else { records::read_started(dir)? };
     if started.is_none() && !rebooted {
@@ -162,6 +175,7 @@ fn recover_container(
         write_exit_record(dir, &ExitRecord::NotStarted { message, abandoned: true })?;
         return Ok((RecoveredProcess::NeverStarted, None));
     }
+
     let message = if rebooted { "the host was restarted" } else { "its shim is gone" };
     if !rebooted {
         cleanup::kill_leftovers(dir, container_id, started);
@@ -192,10 +206,12 @@ fn kill_orphans(layout: &Layout, state: &State, rebooted: bool) -> io::Result<()
     let tasks = tasks.map(|(_, task)| task.container_id.as_str());
     let executors = surviving_executors(state).map(|(_, executor)| executor.container_id.as_str());
     let known: BTreeSet<&str> = tasks.chain(executors).collect();
+
     for entry in fs::read_dir(layout.containers())? {
         let entry = entry?;
         let name = entry.file_name();
         let Some(container_id) = name.to_str().filter(|id| !known.contains(id)) else { continue };
+
         let dir = entry.path();
         let lock = records::try_lock(&dir)?;
         if lock.is_none() {
@@ -210,6 +226,7 @@ fn kill_orphans(layout: &Layout, state: &State, rebooted: bool) -> io::Result<()
             cleanup::kill_leftovers(&dir, container_id, started);
             cleanup::touch_sandbox(&dir);
         }
+
         if !rebooted {
             cleanup::finalize_nested(&dir);
         }

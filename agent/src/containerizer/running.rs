@@ -61,15 +61,20 @@ impl RunningContainer {
         if !self.claim_for_access() {
             return;
         }
+
+        // The record comes before the signal, because the shim reads the grace period when the signal arrives.
         if let Err(error) = records::write_kill(&self.dir, kill) {
             tracing::warn!(%owner, %error, "failed to write the kill record");
         }
         fail_point::hit("grace-told");
+
         if processes::is_alive(self.started) {
             processes::signal(self.started.pid, Signal::SIGTERM);
         }
         fail_point::hit("kill-told");
-        let (container, owner) = (self.clone(), owner.clone());
+
+        let container = self.clone();
+        let owner = owner.clone();
         let overdue = async move {
             tokio::time::sleep(
                 Duration::from_millis(kill.grace_ms).saturating_add(STOPPED_SHIM_EXIT_TIMEOUT),
@@ -79,6 +84,7 @@ impl RunningContainer {
                 tokio::time::sleep(SHIM_EXIT_TIMEOUT.saturating_sub(STOPPED_SHIM_EXIT_TIMEOUT)).await;
             }
         };
+
         self.tracker.spawn(async move {
             tokio::select! {
                 () = overdue => {}
@@ -109,6 +115,7 @@ impl RunningContainer {
         deleted: &DeletedFiles,
     ) {
         let Some(allowed_bytes) = self.disk_bytes.or(spec.disk_bytes) else { return };
+
         // Changes to its image count too, as do those of its nested containers.
         let rootfs_bytes =
             with_descendants(self.dir.clone()).into_iter().map(|dir| disk::used_bytes(&dir.join(ROOTFS_DIR)));
@@ -116,6 +123,7 @@ impl RunningContainer {
             [disk::used_bytes(Path::new(&spec.sandbox)), deleted.used_bytes(self.started.pid, spec)];
         let used_bytes = rootfs_bytes.chain(sandbox_bytes).fold(0, u64::saturating_add);
         let _only_statistics = records::write_disk_usage(&self.dir, used_bytes);
+
         if used_bytes > allowed_bytes {
             tracing::info!(%owner, used_bytes, allowed_bytes, "killing a container over its disk quota");
             let exceeded = Some(ExceededLimitRecord { port: None, disk: true, used_bytes, allowed_bytes });

@@ -76,8 +76,8 @@ impl SessionStreams {
         // A FIFO without a reader can only be opened for writing in read-write mode.
         let input = pipe::OpenOptions::new().read_write(true).open_sender(input)?;
         let read = |path| pipe::OpenOptions::new().open_receiver(path).map(read_chunks);
-        let (output, errors) =
-            (read(output)?.map(OutputChunk::Stdout), read(errors)?.map(OutputChunk::Stderr));
+        let output = read(output)?.map(OutputChunk::Stdout);
+        let errors = read(errors)?.map(OutputChunk::Stderr);
         Ok(Self { input: InputSink::Pipe(input), output: stream::select(output, errors).boxed() })
     }
 
@@ -85,6 +85,7 @@ impl SessionStreams {
     pub(super) fn open_terminal(info: &v1::TtyInfo) -> io::Result<(Self, String)> {
         let (terminal, path) = terminal::open(TerminalSize::of(info))?;
         ioctl_fionbio(&terminal, true)?;
+
         // Tokio can treat the pty master like a pipe. Reads fail once the other end is closed everywhere.
         let output = read_chunks(pipe::Receiver::from_owned_fd_unchecked(terminal.try_clone()?)?);
         let input = pipe::Sender::from_owned_fd_unchecked(terminal)?;
@@ -169,11 +170,13 @@ impl InputWriter {
         if pipe.metadata()?.uid() != dir.metadata()?.uid() {
             return Err(ErrorKind::NotFound.into());
         }
+
         match pipe.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Ok(None),
             Err(TryLockError::Error(error)) => return Err(error),
         }
+
         let input = Arc::new(tokio::sync::Mutex::new(InputSink::Task(pipe::Sender::from_file(pipe)?)));
         Ok(input.try_lock_owned().ok().map(|input| Self { input }))
     }

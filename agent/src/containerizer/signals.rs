@@ -12,6 +12,7 @@ use crate::shim::processes;
 pub(crate) fn signal_container(dir: &Path, signal: Signal) -> usize {
     let live_shim = || records::read_started(dir).ok().flatten().filter(|shim| processes::is_alive(*shim));
     let mut signaled = Vec::new();
+
     // A process may fork while the list is being built, so a second pass signals the new ones.
     for _ in 0..2 {
         let Some(started) = live_shim() else { break };
@@ -20,6 +21,7 @@ pub(crate) fn signal_container(dir: &Path, signal: Signal) -> usize {
         if live_shim().is_none() {
             break;
         }
+
         for pid in pids {
             if !signaled.contains(&pid) {
                 processes::signal(pid, signal);
@@ -27,6 +29,7 @@ pub(crate) fn signal_container(dir: &Path, signal: Signal) -> usize {
             }
         }
     }
+
     signaled.len()
 }
 

@@ -47,15 +47,18 @@ impl ArtifactResolver {
         if !self.security.client().is_tls {
             return Ok(());
         }
-        let (request, started) = (serde_json::to_vec(sha256)?, Instant::now());
+
+        let request = serde_json::to_vec(sha256)?;
+        let started = Instant::now();
         let response = loop {
             match self.security.post(ARTIFACT_TOKEN_PATH, &request).await {
                 Err(_) if started.elapsed() < timeout => tokio::time::sleep(RETRY_DELAY).await,
                 response => break response?,
             }
         };
-        (source.token, source.ca_certs) =
-            (serde_json::from_slice(&response)?, self.security.tls().trusted_pem());
+
+        source.token = serde_json::from_slice(&response)?;
+        source.ca_certs = self.security.tls().trusted_pem();
         Ok(())
     }
 }

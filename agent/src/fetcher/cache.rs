@@ -98,6 +98,7 @@ impl FetcherCache {
                 let mut entries = self.entries();
                 entries.clock += 1;
                 let clock = entries.clock;
+
                 match entries.by_key.get_mut(&key) {
                     Some(entry) => match &entry.state {
                         EntryState::Ready { .. } => {
@@ -125,6 +126,7 @@ impl FetcherCache {
                     }
                 }
             };
+
             let _closed = fetching.changed().await;
         }
     }
@@ -154,6 +156,7 @@ impl FetcherCache {
             EntryState::Ready { bytes } => bytes,
             EntryState::Fetching(_) => 0,
         };
+
         while entries.by_key.values().map(bytes).sum::<u64>() > self.max_bytes {
             let unused = entries.by_key.iter().filter(|(_, entry)| entry.users == 0 && bytes(entry) > 0);
             let Some(key) = unused.min_by_key(|(_, entry)| entry.last_use).map(|(key, _)| key.clone()) else {
@@ -163,6 +166,7 @@ impl FetcherCache {
                 discard(&entry.path);
             }
         }
+
         FETCHER_CACHE_USED_BYTES.set(entries.by_key.values().map(bytes).sum());
     }
 }
@@ -172,6 +176,7 @@ impl VacantSlot {
     pub(crate) fn commit(mut self) -> CachedFile {
         self.committed = true;
         let bytes = fs::metadata(&self.path).map_or(0, |metadata| metadata.len());
+
         let mut entries = self.cache.entries();
         if let Some(entry) = entries.by_key.get_mut(&self.key) {
             entry.users = 1;
@@ -179,6 +184,7 @@ impl VacantSlot {
         }
         self.cache.evict(&mut entries);
         drop(entries);
+
         CachedFile { cache: self.cache.clone(), key: self.key.clone(), path: self.path.clone() }
     }
 }

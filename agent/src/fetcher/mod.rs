@@ -120,7 +120,8 @@ impl Fetcher {
         helper: impl Fn() -> Command,
     ) -> Result<(), FetchError> {
         let uid = spec.confinement.user.as_ref().map_or_else(|| Uid::effective().as_raw(), |user| user.uid);
-        let disk_bytes = spec.disk_bytes.filter(|_| self.enforces_disk_quota);
+        let disk_bytes = if self.enforces_disk_quota { spec.disk_bytes } else { None };
+
         let mut items = Vec::new();
         let mut pinned: Vec<CachedFile> = Vec::new();
         for uri in uris {
@@ -133,13 +134,17 @@ impl Fetcher {
                 Box::pin(crate::master_link::prefer_reachable(&mut source.masters)).await;
                 Box::pin(resolver.authorize(source, sha256, self.stall_timeout)).await?;
             }
-            if let Some(cache) = self.cache.as_ref().filter(|_| uri.cache()) {
+
+            if uri.cache()
+                && let Some(cache) = &self.cache
+            {
                 // One entry serves an artifact under all its names.
                 let id = ArtifactId::from_uri(uri.value());
                 let key = id.and_then(|id| id.to_uri("", false).value);
                 let lookup = cache.look_up(uid, key.as_deref().unwrap_or(&item.uri)).await;
                 let lookup =
                     lookup.map_err(|cause| FetchError::Cache { uri: uri.value().to_owned(), cause })?;
+
                 let file = match lookup {
                     CacheLookup::Hit(file) => file,
                     CacheLookup::Miss(vacant) => {
@@ -158,12 +163,14 @@ impl Fetcher {
                         }
                     }
                 };
+
                 item.source = file.path.display().to_string();
                 item.cached = true;
                 pinned.push(file);
             }
             items.push(item);
         }
+
         self.run_helper(items, spec, disk_bytes, &helper).await
     }
 
@@ -179,12 +186,14 @@ impl Fetcher {
         {
             return Err(InvalidUri::Digest);
         }
+
         let (source, sha256, artifact) = match (ArtifactId::from_uri(address), &self.artifacts) {
             (Some(id), Some(resolver)) if sha256.as_ref().is_none_or(|given| *given == id.to_string()) => {
                 (address.to_owned(), Some(id.to_string()), Some(resolver.resolve(id)))
             }
             _ => (self.resolve_source(address)?, sha256, None),
         };
+
         let path = address.split(['?', '#']).next().unwrap_or_default();
         let last = path.rsplit('/').next().unwrap_or_default();
         let name = uri.output_file.as_deref().filter(|name| !name.is_empty()).unwrap_or(last);
@@ -192,6 +201,7 @@ impl Fetcher {
         if name.is_empty() || !is_inside {
             return Err(InvalidUri::FileName(name.to_owned()));
         }
+
         Ok(FetchItem {
             uri: requested.to_owned(),
             source,
@@ -231,12 +241,14 @@ impl Fetcher {
         if items.is_empty() {
             return Ok(());
         }
+
         let stall_ms = u64::try_from(self.stall_timeout.as_millis()).unwrap_or(u64::MAX);
         // The helper sees the host's file system, where the read-only directories may have other paths.
         let confinement = Confinement { read_only: Vec::new(), ..spec.confinement.clone() };
         let sandbox = spec.sandbox.clone();
         let job = FetchJob { confinement, sandbox, items, stall_ms, bytes_max: max_bytes };
         let job = serde_json::to_vec(&job).map_err(FetchError::Encode)?;
+
         let mut child = helper()
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -244,6 +256,7 @@ impl Fetcher {
             .kill_on_drop(true)
             .spawn()
             .map_err(FetchError::Helper)?;
+
         // Keep its stdin open while this agent lives: the helper exits when the pipe closes.
         let mut input = child.stdin.take();
         if let Some(input) = &mut input {
@@ -255,6 +268,7 @@ impl Fetcher {
             };
             send.await.map_err(FetchError::Helper)?;
         }
+
         let mut message = String::new();
         if let Some(output) = child.stdout.take() {
             output.take(MAX_REASON_BYTES).read_to_string(&mut message).await.map_err(FetchError::Helper)?;

@@ -143,6 +143,7 @@ impl ContainerClient {
                 Ok(Err(error)) => CheckResult::Failed { message: error.to_string() },
                 Err(_) => CheckResult::Failed { message: format!("no result within {timeout:?}") },
             };
+
             // A check dies with its container and is reported first. That is not a check result, so never return it.
             let has_result = matches!(&result, CheckResult::Exited(status) if status & 0x7f == 0);
             if !has_result && tokio::time::timeout(EXIT_REPORT_TIMEOUT, self.wait()).await.is_ok() {
@@ -163,8 +164,10 @@ impl ContainerClient {
         };
         let r#type = Some(call::Type::LaunchNestedContainerSession.into());
         let call = Call { r#type, launch_nested_container_session: Some(session), ..Default::default() };
+
         let mut output = self.send(&call).await?;
         while output.chunk().await.map_err(|_| CallError::Unavailable)?.is_some() {}
+
         // The session also ends when the agent stops; this call then fails with `Unavailable`.
         let nested = Self { id: nested, ..self.clone() };
         let response = nested.call_once(&nested.wait_call()).await?;
@@ -198,6 +201,7 @@ impl ContainerClient {
         }
         let request =
             request.header("content-type", MEDIA_TYPE.as_str()).header("accept", MEDIA_TYPE.as_str());
+
         let response = request.send().await.map_err(|_| CallError::Unavailable)?;
         let status = response.status();
         if status.is_success() {
@@ -206,6 +210,7 @@ impl ContainerClient {
         if RETRYABLE_STATUSES.contains(&status.as_u16()) {
             return Err(CallError::Unavailable);
         }
+
         let reason = response.text().await.map_err(|_| CallError::Unavailable)?;
         Err(CallError::Rejected(if reason.is_empty() { status.to_string() } else { reason }))
     }
@@ -218,6 +223,7 @@ fn parse_termination(response: &[u8]) -> Result<Termination, CallError> {
         Some(status) => Exit::Status { status, kill_requested: false },
         None => Exit::Unknown { message: waited.message.clone().unwrap_or_default() },
     };
+
     let limit_status = waited.limitation.map(|limitation| {
         Box::new(v1::TaskStatus {
             state: waited.state,
@@ -244,7 +250,8 @@ impl LaunchedContainer {
     pub(super) fn new(container: ContainerClient) -> Self {
         let client = container.clone();
         let termination = async move { client.wait().await };
-        let (sigterm, sigkill) = (future::pending().boxed(), future::pending().boxed());
+        let sigterm = future::pending().boxed();
+        let sigkill = future::pending().boxed();
         Self { container, termination: termination.boxed(), limit_status: None, sigterm, sigkill }
     }
 
@@ -274,6 +281,7 @@ impl LaunchedContainer {
             let client = client.clone();
             self.sigterm = async move { client.signal(Signal::SIGTERM).await }.boxed();
         }
+
         let force = async move {
             match sigkill_at {
                 Some(at) => tokio::time::sleep_until(at).await,

@@ -122,7 +122,9 @@ impl GroupTask {
             let _gone = updates.send(status).await;
         };
         let status_in = |state: State| v1::TaskStatus { state: Some(state.into()), ..Default::default() };
+
         send_update(&checks, status_in(State::TaskStarting)).await;
+
         let failed = |error: TaskLaunchError| {
             let reason = Some(Reason::ContainerLaunchFailed.into());
             v1::TaskStatus { reason, message: Some(error.to_string()), ..status_in(State::TaskFailed) }
@@ -131,6 +133,7 @@ impl GroupTask {
             Ok(container) => container,
             Err(error) => return send_update(&checks, failed(error)).await,
         };
+
         let started = {
             let mut start = pin!(self.start(container.as_ref()));
             tokio::select! {
@@ -147,6 +150,7 @@ impl GroupTask {
                         };
                         tokio::select! { () = gone => {} () = container.kill() => {} }
                     }
+
                     let reason = Some(Reason::TaskKilledDuringLaunch.into());
                     let message = Some("killed before it was started".to_owned());
                     send_update(&checks, v1::TaskStatus { reason, message, ..status_in(State::TaskKilled) }).await;
@@ -158,6 +162,7 @@ impl GroupTask {
             Ok(runner) => RunningTask { runner, kill: None, sigkill_at: None },
             Err(error) => return send_update(&checks, failed(error)).await,
         };
+
         let started_at = Instant::now();
         let now_ms = || u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         let checker = Checker::new().ok();
@@ -172,6 +177,7 @@ impl GroupTask {
             ));
         }
         send_update(&checks, status_in(State::TaskRunning)).await;
+
         let max_runtime = self.info.max_completion_time.as_ref().and_then(|time| time.nanoseconds);
         let max_runtime =
             max_runtime.map_or(FOREVER, |ns| Duration::from_nanos(u64::try_from(ns).unwrap_or(0)));
@@ -197,6 +203,7 @@ impl GroupTask {
                 }
             }
         };
+
         drop(pending);
         let last = running.runner.take_limit_status().unwrap_or_else(|| terminal_status(&exit, running.kill));
         running.runner.remove().await;
@@ -212,7 +219,8 @@ impl GroupTask {
         kind: ProbeKind,
         delay_ms: u64,
     ) -> Option<BoxFuture<'a, (ProbeKind, CheckResult)>> {
-        let ((method, timeout_ms), checker) = (checks.probe_method(kind)?, checker?);
+        let (method, timeout_ms) = checks.probe_method(kind)?;
+        let checker = checker?;
         let check = async move {
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
             let result = match (&method, container) {
@@ -263,6 +271,7 @@ impl GroupTask {
             || options.network.mode != NetworkMode::Host
             || has_own_limits(container)
             || self.volumes().iter().any(is_read_only);
+
         let client = by_agent.then(|| ContainerClient::new(&self.agent, self.container_id.clone()));
         client.transpose().map_err(TaskLaunchError::Client)
     }
@@ -273,6 +282,7 @@ impl GroupTask {
             container.launch(command, info, &self.info).await?;
             return Ok(TaskRunner::Agent(LaunchedContainer::new(container.clone())));
         }
+
         let spec = self.prepare().map_err(TaskLaunchError::Prepare)?;
         let uris = self.info.command.as_ref().map(|command| command.uris.as_slice()).unwrap_or_default();
         // Only the agent enforces disk quotas.
@@ -289,6 +299,7 @@ impl GroupTask {
             command
         };
         fetcher.fetch(uris, &spec, helper).await?;
+
         let mut command = self.helper_command();
         command.arg(&self.runtime_dir);
         match spawn_shim(command, true, LAUNCH_TIMEOUT).await {
@@ -309,6 +320,7 @@ impl GroupTask {
             rlimits: rlimits(self.info.container.as_ref()),
             ..Confinement::default()
         };
+
         fs::create_dir_all(&self.sandbox)?;
         confinement.chown(&self.sandbox)?;
         sandboxes::restrict_nested(&self.sandbox)?;
@@ -324,12 +336,14 @@ impl GroupTask {
     /// Returns all volumes in the form sent to the agent, with persistent ones as paths in the executor's sandbox.
     fn volumes(&self) -> Vec<v1::Volume> {
         let persistent = self.persistent_volumes().map(|volume| {
-            let (kind, path) = (Some(PathType::Parent.into()), volume.container_path.clone());
+            let kind = Some(PathType::Parent.into());
+            let path = volume.container_path.clone();
             let sandbox_path = Some(SandboxPath { r#type: kind, path });
             let r#type = Some(SourceType::SandboxPath.into());
             let source = Some(v1::volume::Source { r#type, sandbox_path, ..Default::default() });
             v1::Volume { host_path: None, source, ..volume.clone() }
         });
+
         self.info
             .container
             .iter()
@@ -347,14 +361,17 @@ impl GroupTask {
             ..Default::default()
         };
         let mut container = self.info.container.clone().unwrap_or_else(default_info);
+
         let confinement = self.create_sandbox(&command)?;
-        let (has_image, volumes) = (self.has_image(), self.volumes());
+        let has_image = self.has_image();
+        let volumes = self.volumes();
         let is_protected = |path: &str| {
             volumes.iter().any(|volume| {
                 is_read_only(volume)
                     && parent_sandbox_path(volume).is_some_and(|prefix| Path::new(path).starts_with(prefix))
             })
         };
+
         let declared = std::mem::replace(&mut container.volumes, volumes.clone());
         if has_image {
             // Symlinks cannot leave an image's root, so the agent mounts the directories of the executor's sandbox.
@@ -370,12 +387,14 @@ impl GroupTask {
                 command.user = None;
             }
         }
+
         // The agent finds the sandbox by container ID, and users find it by task ID.
         let nested_dir = self.parent_sandbox.join(NESTED_SANDBOXES_DIR);
         fs::create_dir_all(&nested_dir)?;
         let target =
             Path::new("..").join(Self::SANDBOXES_DIR).join(self.sandbox.file_name().unwrap_or_default());
         symlink(target, nested_dir.join(self.container_id.value()))?;
+
         // Pass the variables that the task would have inherited from this process.
         let text =
             |name: OsString, value: OsString| Some((name.into_string().ok()?, value.into_string().ok()?));
@@ -399,6 +418,7 @@ impl GroupTask {
         let confinement = self.create_sandbox(&command)?;
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.runtime_dir)?;
         self.link_volumes(&confinement)?;
+
         let (program, name, arguments) = command_line(&command);
         let sandbox = self.sandbox.display().to_string();
         let variables = self.variables().into_iter();
@@ -421,6 +441,7 @@ impl GroupTask {
             reuse_shim: false,
             stop_signal: None,
         };
+
         records::write_spec(&self.runtime_dir, &spec)?;
         Ok(spec)
     }
@@ -441,6 +462,7 @@ impl GroupTask {
             })?;
             self.link(&self.shared_dir(path, confinement)?, volume.container_path())?;
         }
+
         for volume in self.persistent_volumes() {
             let path = volume.container_path();
             self.link(&join_inside(&self.parent_sandbox, path)?, path)?;
@@ -526,9 +548,11 @@ impl RunningTask {
         {
             return;
         }
+
         let term_sent = self.kill.is_some();
         self.kill.get_or_insert(reason);
         self.sigkill_at = sigkill_at;
+
         match &mut self.runner {
             TaskRunner::Executor(process) => process.kill(grace),
             TaskRunner::Agent(container) => container.kill(term_sent, sigkill_at),

@@ -42,6 +42,7 @@ impl ShimProcess {
                 result = self.child.wait() => break result,
                 () = tokio::time::sleep_until(overdue_at.unwrap_or_else(Instant::now)), if overdue_at.is_some() => {}
             }
+
             let pid = self.child.id().and_then(|pid| i32::try_from(pid).ok());
             let stopped = pid.and_then(processes::stat).is_some_and(|stat| stat.stopped);
             if stopped || self.exit_timeout >= SHIM_EXIT_TIMEOUT {
@@ -49,6 +50,7 @@ impl ShimProcess {
             }
             self.exit_timeout = SHIM_EXIT_TIMEOUT;
         };
+
         let reason = result.map_or_else(|error| error.to_string(), |status| status.to_string());
         let reason = format!("the shim exited without writing an exit record ({reason})");
         let runtime_dir = self.runtime_dir.clone();
@@ -64,6 +66,7 @@ impl ShimProcess {
         if let Err(error) = records::write_kill(&self.runtime_dir, kill) {
             tracing::warn!(%error, "failed to write the kill record");
         }
+
         if let Some(pid) = self.child.id() {
             processes::signal(pid.cast_signed(), Signal::SIGTERM);
         }

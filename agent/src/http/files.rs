@@ -31,10 +31,11 @@ pub(super) async fn read(app: &Arc<AppState>, caller: &Caller, query: &Query) ->
     let path = query.required("path")?;
     let offset: i64 = query.number("offset")?.unwrap_or(-1);
     let length: i64 = query.number("length")?.unwrap_or(-1);
-    let (-1.., -1..) = (offset, length) else {
+    if offset < -1 || length < -1 {
         let name = if offset < -1 { "offset" } else { "length" };
         return Err(HttpError::bad_request(format!("'{name}' is negative")));
-    };
+    }
+
     // An offset of -1 requests only the size.
     let start = u64::try_from(offset).ok();
     let length = u64::try_from(length).unwrap_or(MAX_READ_BYTES).min(MAX_READ_BYTES);
@@ -64,6 +65,7 @@ pub(super) async fn browse(
             })
         })
         .collect();
+
     let mut response = json(&list.into(), query);
     if !is_complete {
         let value = HeaderValue::from_static("the directory has more entries than are listed");
@@ -90,6 +92,7 @@ pub(super) async fn debug(
     query: &Query,
 ) -> Result<Response, HttpError> {
     let snapshot = views::take(app, caller, ViewKind::State).await?;
+
     let mut paths = Map::new();
     if let Some(path) = &app.settings.log_file {
         paths.insert(LOG_PATH.to_owned(), json!(path.display().to_string()));
@@ -102,6 +105,7 @@ pub(super) async fn debug(
             paths.insert(path.to_owned(), directory.clone());
         }
     }
+
     Ok(json(&paths.into(), query))
 }
 

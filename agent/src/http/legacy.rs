@@ -76,6 +76,7 @@ fn render(app: &AppState, snapshot: &AgentSnapshot) -> Value {
     if let (Some(object), Value::Object(fields)) = (object.as_object_mut(), fields) {
         object.extend(fields);
     }
+
     for (name, value) in split_by_reservation(&snapshot.resources) {
         add_field(&mut object, name, Some(value));
     }
@@ -87,11 +88,13 @@ fn render(app: &AppState, snapshot: &AgentSnapshot) -> Value {
     let [reserved, _, unreserved, _] = split_by_reservation(&allocated);
     add_field(&mut object, "reserved_resources_allocated", Some(reserved.1));
     add_field(&mut object, "unreserved_resources_allocated", Some(unreserved.1));
+
     let master = app.stats.master();
     let host = master.as_deref().and_then(|address| tepui_proto::address::split(address));
     add_field(&mut object, "master_hostname", host.map(|(host, _)| json!(host)));
     let log_dir = app.settings.log_file.as_deref().and_then(|path| path.parent());
     add_field(&mut object, "log_dir", log_dir.map(|path| json!(path.display().to_string())));
+
     let drain = snapshot.drain.as_ref().and_then(|drain| drain.config.as_ref());
     add_field(&mut object, "drain_config", drain.map(|config| json!(config)));
     add_field(
@@ -99,6 +102,7 @@ fn render(app: &AppState, snapshot: &AgentSnapshot) -> Value {
         "estimated_drain_start_time_seconds",
         snapshot.drain_start_seconds().map(|at| json!(at)),
     );
+
     let domain = info.domain.as_ref().map(|domain| json!(domain));
     add_field(&mut object, "domain", domain);
     object
@@ -117,6 +121,7 @@ fn framework(framework: &FrameworkSnapshot) -> Value {
         "completed_executors": framework.completed_executors.iter().map(executor).collect::<Vec<_>>(),
     });
     add_field(&mut object, "principal", info.principal.as_ref().map(|principal| json!(principal)));
+
     let is_multi_role = info
         .capabilities
         .iter()
@@ -141,6 +146,7 @@ fn executor(executor: &ExecutorSnapshot) -> Value {
         .cloned()
         .collect();
     let allocated = if executor.is_live() { executor.resources() } else { Vec::new() };
+
     let mut object = json!({
         "id": executor.id(),
         "name": executor.info.name(),
@@ -153,6 +159,7 @@ fn executor(executor: &ExecutorSnapshot) -> Value {
         // As in Mesos, this includes tasks whose terminal update is unacknowledged.
         "completed_tasks": tasks_in(&[TaskStage::Completed, TaskStage::Terminated]),
     });
+
     add_field(&mut object, "role", allocation_role(&all).map(|role| json!(role)));
     add_field(&mut object, "labels", executor.info.labels.as_ref().map(|labels| json!(labels.labels)));
     let kind = executor.info.r#type.and_then(|kind| v1::executor_info::Type::try_from(kind).ok());

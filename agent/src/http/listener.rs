@@ -10,7 +10,8 @@ use super::{App, router};
 /// Serves requests until `stop` is cancelled. Requests in progress may then finish.
 pub(crate) async fn serve(listener: TcpListener, app: App, limits: Bounds, stop: CancellationToken) {
     let limits = Bounds { connections: cap_connections(limits.connections), ..limits };
-    let (tracker, tls) = (app.inner.tracker.clone(), app.inner.settings.security.tls().clone());
+    let tracker = app.inner.tracker.clone();
+    let tls = app.inner.settings.security.tls().clone();
     tepui_http::listener::serve(listener, router(app), limits, tls, |_| {}, tracker, stop).await;
 }
 

@@ -66,12 +66,15 @@ pub(super) fn set(app: &Arc<AppState>, call: Option<SetLoggingLevel>) -> Result<
         let reason = "SET_LOGGING_LEVEL is not supported: the agent does not control this process' logger";
         return Err(HttpError::new(StatusCode::NOT_IMPLEMENTED, reason));
     };
+
     let mut state = app.logging.state();
     state.level = call.level();
     state.change += 1;
     setter.set(state.level);
     tracing::info!(level = state.level, ?duration, "an operator changed the log level");
-    let (this, change) = (app.clone(), state.change);
+
+    let this = app.clone();
+    let change = state.change;
     let revert_task = app.tracker.spawn(async move {
         tokio::select! {
             () = tokio::time::sleep(duration) => this.logging.revert(change),

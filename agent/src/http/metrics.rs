@@ -35,6 +35,7 @@ fn read_core_metrics(agent: &Agent) -> CoreMetrics {
     for task in agent.tasks() {
         *tasks.entry(task.state.as_str_name()).or_default() += 1;
     }
+
     CoreMetrics {
         registered: agent.is_registered(),
         epoch: agent.epoch(),
@@ -50,6 +51,7 @@ pub(super) async fn prometheus(app: &Arc<AppState>) -> Result<Response, HttpErro
         write_header(&mut text, name, kind, Some(help));
         write_sample(&mut text, name, &[], value);
     };
+
     let help = "1 while this agent is registered with a master";
     write("tepui_agent_registered", MetricType::Gauge, help, f64::from(metrics.registered));
     let help = "1 while a full or failing disk keeps new tasks off this agent";
@@ -64,6 +66,7 @@ pub(super) async fn prometheus(app: &Arc<AppState>) -> Result<Response, HttpErro
         help,
         u64_to_f64(metrics.accepted_launch_seq),
     );
+
     let help = "tasks by their latest state, including those awaiting an acknowledgement";
     write_header(&mut text, "tepui_agent_tasks", MetricType::Gauge, Some(help));
     for (state, count) in metrics.tasks {
@@ -78,6 +81,7 @@ pub(super) async fn snapshot(app: &Arc<AppState>, query: &Query) -> Result<Respo
         tepui_proto::duration::parse(text)
             .map_err(|error| HttpError::bad_request(format!("'timeout' is not a duration: {error}")))?;
     }
+
     let object: Map<String, Value> =
         mesos_metrics(app).await?.into_iter().map(|(name, number)| (name, json!(number))).collect();
     Ok(json(&object.into(), query))
@@ -88,6 +92,7 @@ pub(super) async fn mesos_metrics(app: &Arc<AppState>) -> Result<BTreeMap<String
     let agent = snapshot::take(app).await?;
     let mut metrics = BTreeMap::new();
     let mut put = |name: &str, number: f64| metrics.insert(format!("slave/{name}"), number);
+
     put("registered", f64::from(agent.registered));
     put("uptime_secs", app.stats.uptime().as_secs_f64());
     put("recovery_time_secs", app.stats.recovery_time().as_secs_f64());
@@ -95,11 +100,13 @@ pub(super) async fn mesos_metrics(app: &Arc<AppState>) -> Result<BTreeMap<String
     put("recovery_errors", 0.0);
     put("frameworks_active", usize_to_f64(agent.frameworks.len()));
     put("executor_directory_max_allowed_age_secs", app.settings.gc_delay.as_secs_f64());
+
     add_task_metrics(&agent, &mut put);
     for (name, count) in COUNTERS {
         put(name, u64_to_f64(app.stats.count(count)));
     }
     add_resource_metrics(&agent, &mut put);
+
     metrics.insert("gc/path_removals_succeeded".to_owned(), count_of(app, Counter::SandboxesRemoved));
     metrics.insert("gc/path_removals_failed".to_owned(), count_of(app, Counter::SandboxRemovalsFailed));
     let name = "containerizer/mesos/filesystem/containers_new_rootfs";
@@ -118,6 +125,7 @@ fn count_image_containers(agent: &AgentSnapshot) -> usize {
         let of_tasks = executor.tasks.iter().flat_map(|item| &item.task.container);
         executor.info.container.iter().chain(of_tasks).any(has_image)
     };
+
     agent.executors().filter(|(_, executor)| executor.is_live() && uses_image(executor)).count()
 }
 
@@ -154,6 +162,7 @@ fn add_task_metrics(agent: &AgentSnapshot, put: &mut impl FnMut(&str, f64) -> Op
     ] {
         put(name, in_state(state));
     }
+
     let in_phase = |expected: ExecutorPhase| {
         usize_to_f64(agent.executors().filter(|(_, executor)| executor.phase == expected).count())
     };
@@ -173,7 +182,9 @@ fn add_resource_metrics(agent: &AgentSnapshot, put: &mut impl FnMut(&str, f64) -
                     list.iter().filter(|item| item.revocable.is_some() == revocable).cloned().collect();
                 scalar_sum(&list, name)
             };
-            let (total, used) = (sum(&agent.resources), sum(&allocated));
+            let total = sum(&agent.resources);
+            let used = sum(&allocated);
+
             let name = if revocable { format!("{name}_revocable") } else { name.to_owned() };
             put(&format!("{name}_total"), total);
             put(&format!("{name}_used"), used);

@@ -164,16 +164,19 @@ async fn handle(app: &Arc<AppState>, request: Request) -> Result<Response, HttpE
     let path = query::decoded_path(request.uri().path());
     let query = query::Query::new(request.uri().query());
     let route = route::find(&path).ok_or_else(|| HttpError::not_found("no such endpoint"))?;
+
     // As in Mesos, authenticate first.
     let (head, body) = request.into_parts();
     let caller = Box::pin(access::admit(app, route, &head)).await?;
     let request = Request::from_parts(head, body);
+
     match route {
         Route::Health => return Ok(response::empty(StatusCode::OK)),
         Route::Version => return Ok(legacy::version(app, &query)),
         _ if !app.stats.is_recovered() => return Err(error::recovering()),
         _ => {}
     }
+
     match route {
         Route::Health | Route::Version => Err(error::stopping()),
         Route::Operator => Box::pin(api::operator::handle(app, &caller, request)).await,

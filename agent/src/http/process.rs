@@ -47,6 +47,7 @@ pub(super) async fn toggle(
     if query.get("level").is_some() {
         caller.require(app, vec![actions::check("set_log_level")]).await?;
     }
+
     process::toggle_logging(
         query.get("level"),
         query.get("duration"),

@@ -56,6 +56,7 @@ impl DnsConfig {
             let values = dns[key].as_array().into_iter().flatten();
             values.filter_map(|value| value.as_str().map(str::to_owned)).collect::<Vec<_>>()
         });
+
         if search.is_empty() {
             search.extend(dns["domain"].as_str().map(str::to_owned));
         }
@@ -71,6 +72,7 @@ impl DnsConfig {
             (&task.dns_options, &self.options),
         ]
         .map(|(requested, own)| if requested.is_empty() { own } else { requested });
+
         let lists =
             [("search", search), ("options", options)].into_iter().filter(|(_, list)| !list.is_empty());
         let servers = servers.iter().map(|server| format!("nameserver {server}\n"));
@@ -89,10 +91,12 @@ pub(super) fn write_for_namespace(
     if addresses.is_empty() {
         addresses.push(Ipv4Addr::LOCALHOST.into());
     }
+
     let of_host =
         [RESOLV_CONF, UPSTREAM_RESOLV_CONF].map(|path| DnsConfig::parse(&read(path)).without_loopback());
     let dns =
         attachments.iter().map(DnsConfig::from_result).chain(of_host).find(|dns| !dns.servers.is_empty());
+
     let files = vec![
         ("hosts", render_hosts(LOCAL_HOSTS, &container.network, hostname, &addresses)),
         ("hostname", format!("{hostname}\n")),
@@ -103,19 +107,23 @@ pub(super) fn write_for_namespace(
 
 /// Writes those files of a container on the host's network that differ from the host's.
 pub(super) fn write_for_host_network(dir: &Path, container: &ContainerOptions) -> io::Result<ResolverFiles> {
-    let (network, mut files) = (&container.network, Vec::new());
-    let hostname = container.hostname.as_deref().filter(|_| container.is_docker);
-    files.extend(hostname.map(|hostname| ("hostname", format!("{hostname}\n"))));
-    if hostname.is_some() || !network.extra_hosts.is_empty() {
-        let address = hostname.map(|_| IpAddr::from(Ipv4Addr::LOCALHOST));
-        files.push((
-            "hosts",
-            render_hosts(&read("/etc/hosts"), network, hostname.unwrap_or_default(), address.as_slice()),
-        ));
+    let network = &container.network;
+    let mut files = Vec::new();
+
+    if container.is_docker
+        && let Some(hostname) = &container.hostname
+    {
+        let addresses = [IpAddr::from(Ipv4Addr::LOCALHOST)];
+        files.push(("hostname", format!("{hostname}\n")));
+        files.push(("hosts", render_hosts(&read("/etc/hosts"), network, hostname, &addresses)));
+    } else if !network.extra_hosts.is_empty() {
+        files.push(("hosts", render_hosts(&read("/etc/hosts"), network, "", &[])));
     }
+
     if !(network.dns_servers.is_empty() && network.dns_search.is_empty() && network.dns_options.is_empty()) {
         files.push(("resolv.conf", DnsConfig::parse(&read(RESOLV_CONF)).render(network)));
     }
+
     write(dir, container, files)
 }
 
@@ -132,9 +140,11 @@ fn read(path: &str) -> String {
 }
 
 fn write(dir: &Path, container: &ContainerOptions, files: Vec<(&str, String)>) -> io::Result<ResolverFiles> {
-    let (dir, mut written) = (dir.join(ROOTFS_DIR), Vec::new());
+    let dir = dir.join(ROOTFS_DIR);
+    let mut written = Vec::new();
     for (name, text) in files {
-        let (path, at) = (dir.join(name), format!("/etc/{name}"));
+        let path = dir.join(name);
+        let at = format!("/etc/{name}");
         // A mount point can be created only in an image.
         if container.image.is_some() || Path::new(&at).exists() {
             fs::create_dir_all(&dir)?;

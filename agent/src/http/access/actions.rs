@@ -139,12 +139,14 @@ pub(crate) async fn authorize_call(
     if !caller.is_reviewed() {
         return Ok(());
     }
+
     let mut checks = call_checks(call.r#type());
     if let Some((id, command)) = find_target(call) {
         let id = ContainerIdPath::new(id).map_err(|error| HttpError::bad_request(error.to_string()))?;
         if caller.executor.as_ref().is_some_and(|claims| claims.cid.as_deref() == Some(id.top_level())) {
             return Ok(());
         }
+
         let object = objects::find_container(app, id.top_level()).await?.unwrap_or_default();
         checks =
             checks.into_iter().map(|check| AccessCheck { action: check.action, ..object.clone() }).collect();
@@ -153,6 +155,7 @@ pub(crate) async fn authorize_call(
             as_user.user = Some(user.to_owned());
         }
     }
+
     caller.require(app, checks).await.map(drop)
 }
 

@@ -51,18 +51,22 @@ pub(crate) struct Caller {
 /// # Errors
 /// 401 or 403, or 503 if no master can be asked.
 pub(super) async fn admit(app: &Arc<AppState>, route: Route, head: &Parts) -> Result<Caller, HttpError> {
-    let (security, access) = (&app.settings.security, actions::route_access(route));
+    let security = &app.settings.security;
+    let access = actions::route_access(route);
     if access == RouteAccess::Open {
         return Ok(Caller::default());
     }
+
     let connection = head.extensions.get::<ConnectionInfo>();
-    let (peer, is_plain) = (connection.map(|info| info.peer), !connection.is_some_and(|info| info.tls));
+    let peer = connection.map(|info| info.peer);
+    let is_plain = !connection.is_some_and(|info| info.tls);
     let local_peer = peer.filter(|peer| peer::is_same_host(peer.ip(), app.settings.address.ip()));
     let mode = security.mode();
     let lacks_tls = is_plain && mode == Mode::Strict;
     if lacks_tls && local_peer.is_none() {
         return Err(tls_required());
     }
+
     if access == RouteAccess::Executor {
         let executor = match app.settings.requires_executor_tokens {
             true => executor_auth::authenticate(security.signer(), &head.headers)?,
@@ -71,12 +75,15 @@ pub(super) async fn admit(app: &Arc<AppState>, route: Route, head: &Parts) -> Re
         };
         return Ok(Caller { executor, ..Caller::default() });
     }
-    let (policy, readwrite) = (security.policy(), matches!(route, Route::Operator | Route::Toggle));
-    let is_enforced =
-        mode == Mode::Strict || policy.acls || if readwrite { policy.readwrite } else { policy.readonly };
+
+    let policy = security.policy();
+    let readwrite = matches!(route, Route::Operator | Route::Toggle);
+    let requires_credentials = if readwrite { policy.readwrite } else { policy.readonly };
+    let is_enforced = mode == Mode::Strict || policy.acls || requires_credentials;
     if !is_enforced && mode == Mode::Off && !security.is_joining() {
         return Ok(Caller::default());
     }
+
     let executor = match route {
         Route::Operator => match identify_executor(app, head, local_peer).await {
             Err(error) if error.status() == StatusCode::UNAUTHORIZED => None,
@@ -84,23 +91,32 @@ pub(super) async fn admit(app: &Arc<AppState>, route: Route, head: &Parts) -> Re
         },
         _ => None,
     };
-    let authorization = join_header(&head.headers, AUTHORIZATION.as_str()).filter(|_| executor.is_none());
+
+    let authorization =
+        if executor.is_none() { join_header(&head.headers, AUTHORIZATION.as_str()) } else { None };
     if authorization.as_ref().is_some_and(|text| text.len() > MAX_CREDENTIAL_BYTES) {
         return Err(unauthorized(readwrite));
     }
+
     let is_anonymous = authorization.is_none();
     let client = peer.map(|peer| peer.ip().to_canonical().to_string()).unwrap_or_default();
     let review =
         AccessReview { authorization, readwrite, client, plain: is_plain, ..AccessReview::default() };
     let mut caller =
         Caller { executor, review: Some(review), is_advisory: !is_enforced, is_unrestricted: false };
-    match () {
-        // Executors must keep working without a master.
-        () if caller.executor.is_some() => {}
-        () if lacks_tls => return Err(tls_required()),
-        () if is_anonymous && mode == Mode::Strict => return Err(unauthorized(readwrite)),
-        () => caller.is_unrestricted = caller.require(app, access.to_checks()).await?,
+
+    // Executors must keep working without a master.
+    if caller.executor.is_some() {
+        return Ok(caller);
     }
+    if lacks_tls {
+        return Err(tls_required());
+    }
+    if is_anonymous && mode == Mode::Strict {
+        return Err(unauthorized(readwrite));
+    }
+
+    caller.is_unrestricted = caller.require(app, access.to_checks()).await?;
     Ok(caller)
 }
 
@@ -110,7 +126,8 @@ async fn identify_executor(
     head: &Parts,
     local_peer: Option<SocketAddr>,
 ) -> Result<Option<Claims>, HttpError> {
-    if let Some(peer) = local_peer.filter(|_| !head.headers.contains_key(AUTHORIZATION))
+    if !head.headers.contains_key(AUTHORIZATION)
+        && let Some(peer) = local_peer
         && let Some(claims) = peer::find_executor(app, peer).await?
     {
         return Ok(Some(claims));
@@ -144,6 +161,7 @@ impl Caller {
         if self.is_unrestricted {
             return Ok(vec![true; checks.len()]);
         }
+
         let mut allowed = Vec::new();
         // Half of the limit keeps the body small enough even with the longest IDs.
         for batch in checks.chunks(MAX_CHECKS / 2) {
@@ -168,6 +186,7 @@ impl Caller {
         if !app.stats.is_recovered() {
             return Err(error::recovering());
         }
+
         let timeout = if self.is_advisory { ADVISORY_REVIEW_TIMEOUT } else { REVIEW_TIMEOUT };
         let asked = Box::pin(ask_masters(app, AccessReview { checks, ..review.clone() }));
         match tokio::time::timeout(timeout, asked).await.ok().flatten() {

@@ -28,9 +28,11 @@ fn describe_container(agent: &Agent, id: &str) -> Option<AccessCheck> {
     let completed =
         agent.completed_executors().map(|item| (item.container_id.as_str(), &item.key, &item.info));
     let executor = live.chain(completed).find(|item| item.0 == id);
+
     let live = agent.tasks().map(|item| (item.container_id, item.key, item.info));
     let completed = agent.completed_tasks().map(|item| (item.container_id.as_str(), &item.key, &item.info));
     let task = live.chain(completed).find(|item| item.0 == id);
+
     let (framework_id, workload, command) = match (executor, task) {
         (Some((_, ExecutorKey { framework_id, executor_id }, info)), _) => {
             (framework_id, executor_id, &info.command)
@@ -40,6 +42,7 @@ fn describe_container(agent: &Agent, id: &str) -> Option<AccessCheck> {
         }
         _ => return None,
     };
+
     let role = executor.and_then(|(_, _, info)| allocation_role(&info.resources));
     let role = role.or_else(|| allocation_role(&task?.2.resources));
     let user = command.as_ref().and_then(|command| command.user.as_deref()).or_else(|| {
@@ -73,11 +76,13 @@ pub(crate) async fn authorize_sandbox(
     if !caller.is_reviewed() {
         return Ok(sandbox);
     }
+
     let found = run_blocking(move || {
         describe_sandbox(&sandbox)
             .ok_or_else(|| HttpError::not_found(format!("no such file: {}", sandbox.display())))
     });
     let (dir, stored) = found.await?;
+
     let id = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let object = find_container(app, &id).await?.unwrap_or(stored);
     caller.require(app, vec![AccessCheck { action: "access_sandboxes".to_owned(), ..object }]).await?;

@@ -31,8 +31,10 @@ pub(super) async fn find_executor(
     if !app.stats.is_recovered() {
         return Err(error::recovering());
     }
+
     let turn = app.peer_lookup.clone().lock_owned().await;
-    let (layout, own) = (app.settings.layout.clone(), app.settings.address);
+    let layout = app.settings.layout.clone();
+    let own = app.settings.address;
     let executors = app.handle.query(move |agent| {
         let executors = agent.executors().map(|item| {
             let claims = Claims::new(&item.key.framework_id, &item.key.executor_id, item.container_id);
@@ -41,6 +43,7 @@ pub(super) async fn find_executor(
         executors.collect::<Vec<_>>()
     });
     let executors = executors.await.ok_or_else(error::stopping)?;
+
     run_blocking(move || {
         let _turn = turn;
         Ok(if executors.is_empty() { None } else { find_holder(executors, peer, own) })
@@ -51,9 +54,11 @@ pub(super) async fn find_executor(
 fn find_holder(executors: Vec<(PathBuf, Claims)>, peer: SocketAddr, own: SocketAddr) -> Option<Claims> {
     let (uid, socket) = find_socket(peer, own)?;
     let tree = ProcessTree::scan();
+
     executors.into_iter().find_map(|(dir, claims)| {
         let shim = records::read_started(&dir).ok()?.filter(|started| processes::is_alive(*started))?;
         let user = records::read_spec(&dir).ok()?.confinement.user;
+
         let pids = tree.descendants(shim.pid).into_iter();
         let mut files =
             pids.flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten());
@@ -79,6 +84,7 @@ fn find_socket(peer: SocketAddr, own: SocketAddr) -> Option<(u32, PathBuf)> {
             (parse_address(local)? == peer && parse_address(remote)?.port() == own.port())
                 .then_some((uid, inode))
         });
+
         let (uid, inode) = sockets.next()?;
         // Connections to two addresses of this host can share a source port.
         sockets
@@ -92,8 +98,11 @@ fn parse_address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let mut bytes = hex::decode(ip).ok()?;
     if cfg!(target_endian = "little") {
-        bytes.chunks_mut(4).for_each(<[u8]>::reverse);
+        for word in bytes.chunks_mut(4) {
+            word.reverse();
+        }
     }
+
     let ip = match <[u8; 4]>::try_from(&bytes[..]) {
         Ok(octets) => IpAddr::from(octets),
         Err(_) => IpAddr::from(<[u8; 16]>::try_from(&bytes[..]).ok()?).to_canonical(),

@@ -35,11 +35,14 @@ pub(crate) async fn take(
 ) -> Result<AgentSnapshot, HttpError> {
     let mut snapshot = snapshot::take(app).await?;
     apply_filter(app, caller, &mut |is_visible| retain_visible(&mut snapshot, kind, is_visible)).await?;
+
     for framework in snapshot.frameworks.iter_mut().chain(&mut snapshot.completed_frameworks) {
         framework.info.redact();
         for executor in framework.executors.iter_mut().chain(&mut framework.completed_executors) {
             executor.info.redact();
-            executor.tasks.iter_mut().for_each(|entry| entry.task.redact());
+            for entry in &mut executor.tasks {
+                entry.task.redact();
+            }
         }
     }
     Ok(snapshot)
@@ -68,11 +71,13 @@ async fn apply_filter(
     if !caller.is_reviewed() || caller.is_unrestricted {
         return Ok(());
     }
+
     let mut checks = Vec::new();
     retain(&mut |check| {
         checks.push(check);
         true
     });
+
     let results = caller.filter(app, &checks).await?;
     let allowed: HashSet<_> =
         checks.into_iter().zip(results).filter_map(|(check, passes)| passes.then_some(check)).collect();
@@ -87,13 +92,16 @@ fn retain_visible(snapshot: &mut AgentSnapshot, kind: ViewKind, is_visible: Pred
             role => is_visible(AccessCheck { role: Some(role.to_owned()), ..check("view_roles") }),
         });
     }
+
     for frameworks in [&mut snapshot.frameworks, &mut snapshot.completed_frameworks] {
         frameworks.retain_mut(|FrameworkSnapshot { id, info, executors, completed_executors }| {
             for list in [&mut *executors, &mut *completed_executors] {
                 list.retain_mut(|executor| retain_executor(id, info.user(), executor, kind, is_visible));
             }
+
             // All drivers share one framework, which is visible with any of them.
-            let (framework_id, user) = (Some(id.clone()), info.user.clone());
+            let framework_id = Some(id.clone());
+            let user = info.user.clone();
             is_visible(AccessCheck { framework_id, user, ..check("view_frameworks") })
                 || !executors.is_empty()
                 || !completed_executors.is_empty()
@@ -116,6 +124,7 @@ fn retain_executor(
     let mut allows = |action: &str, user: &str| {
         is_visible(AccessCheck { action: action.to_owned(), user: Some(user.to_owned()), ..object.clone() })
     };
+
     if kind == ViewKind::Containers {
         return allows("view_containers", user);
     }

@@ -73,12 +73,14 @@ async fn validate_launch(
         let reason = "containers without 'container_id.parent' are not implemented by this agent";
         return Err(HttpError::new(StatusCode::NOT_IMPLEMENTED, reason));
     }
+
     let command = command.ok_or_else(|| HttpError::bad_request("expecting 'command' to be present"))?;
     let image = image(container.as_ref());
     // An image can supply the command.
     if command.value().is_empty() && (command.shell() || image.is_none()) {
         return Err(HttpError::bad_request("expecting 'command.value' to be present"));
     }
+
     let options = ContainerOptions::parse(container.as_ref())
         .map_err(|error| HttpError::bad_request(error.to_string()))?;
     if options.is_docker {
@@ -88,8 +90,10 @@ async fn validate_launch(
         let reason = "'container.linux_info.share_cgroups' can be false for LAUNCH_CONTAINER only";
         return Err(HttpError::bad_request(reason));
     }
+
     if let Some(info) = container.clone() {
-        let (id, is_protected) = (id.clone(), app.settings.security.is_protected());
+        let id = id.clone();
+        let is_protected = app.settings.security.is_protected();
         let violation = app
             .handle
             .query(move |agent| declared::find_violation(agent, &id, &info, &options, is_protected));
@@ -97,6 +101,7 @@ async fn validate_launch(
             return Err(HttpError::bad_request(reason));
         }
     }
+
     let parent_id = container_id.and_then(|id| id.parent.as_deref());
     if id.to_id().parent.as_deref() != parent_id {
         let parent_id = resolve_id(app, parent_id)?;
@@ -104,6 +109,7 @@ async fn validate_launch(
             return Err(HttpError::bad_request(format!("container '{parent_id}' is not running")));
         }
     }
+
     Ok(NestedLaunch { id, command, container, limits })
 }
 
@@ -118,16 +124,19 @@ fn requested_limits(launch: &mut call::LaunchContainer) -> Result<Option<Resourc
     {
         info.share_cgroups = None;
     }
+
     if !has_own_limits(launch.container.as_ref()) {
         let reason = "'limits' require 'container.linux_info.share_cgroups' to be false";
         return if launch.limits.is_empty() { Ok(None) } else { Err(HttpError::bad_request(reason)) };
     }
+
     let requested = Resources::from_proto(&launch.resources)
         .map_err(|error| HttpError::bad_request(format!("'resources': {error}")))?;
     if requested.is_empty() {
         let reason = "'resources' must not be empty when 'share_cgroups' is false";
         return Err(HttpError::bad_request(reason));
     }
+
     for (name, limit) in &launch.limits {
         let value = limit.value.unwrap_or_default();
         // A value too large to represent exceeds any request, and infinity means no limit.
@@ -139,6 +148,7 @@ fn requested_limits(launch: &mut call::LaunchContainer) -> Result<Option<Resourc
             return Err(HttpError::bad_request(reason));
         }
     }
+
     Ok(Some(ResourceLimits::from_resources(&launch.resources, &launch.limits)))
 }
 
@@ -151,12 +161,14 @@ pub(crate) async fn launch(
     limits: Option<ResourceLimits>,
 ) -> Result<Response, HttpError> {
     let request = validate_launch(app, container_id, command, container, limits).await?;
-    let (id, containers) = (request.id.clone(), app.nested()?);
+    let id = request.id.clone();
+    let containers = app.nested()?;
     let is_new = containers.launch(request).await.map_err(|reason| match app.stop.is_cancelled() {
         // The restarted agent handles the retry.
         true => error::stopping(),
         false => HttpError::bad_request(reason.to_string()),
     })?;
+
     tracing::info!(container = %id, is_new, "an operator launched a nested container");
     Ok(empty(if is_new { StatusCode::OK } else { StatusCode::ACCEPTED }))
 }
@@ -172,6 +184,7 @@ pub(crate) async fn launch_session(
         let reason = "a session shares its parent's file system: 'container.mesos.image' is not supported";
         return Err(HttpError::bad_request(reason));
     }
+
     let request =
         validate_launch(app, call.container_id.as_ref(), call.command, call.container, None).await?;
     let id = request.id.clone();
@@ -194,12 +207,14 @@ pub(crate) async fn wait(
     if !id.is_nested() {
         return containers::wait(app, &id).await;
     }
+
     let nested = app.nested()?;
     let exit = tokio::select! {
         exit = nested.wait(&id) => exit,
         () = app.stop.cancelled() => return Err(error::stopping()),
     };
     let Some(exit) = exit else { return containers::wait(app, &id).await };
+
     let exit_status = match &exit {
         Exit::Status { status, .. } | Exit::Limited { status, .. } => Some(*status),
         Exit::Unknown { .. } => None,
@@ -224,6 +239,7 @@ pub(crate) async fn kill(
     let number = signal.unwrap_or(Signal::SIGKILL as i32);
     let signal = Signal::try_from(number)
         .map_err(|_| HttpError::bad_request(format!("'signal' {number} is not a valid signal number")))?;
+
     if !id.is_nested() {
         return containers::kill(app, &id, signal).await;
     }
@@ -246,6 +262,7 @@ pub(crate) async fn remove(
             false => Ok(empty(StatusCode::OK)),
         };
     }
+
     match app.nested()?.remove(&id).await.map_err(|error| running(error.to_string()))? {
         true => Ok(empty(StatusCode::OK)),
         false => Err(not_found(&id)),
@@ -275,6 +292,7 @@ pub(crate) async fn attach_input(
     if call.r#type() != InputType::ContainerId {
         return Err(HttpError::bad_request("expecting the first record to be of type CONTAINER_ID"));
     }
+
     let id = resolve_id(app, call.container_id.as_ref())?;
     let session = app.nested()?.session(&id);
     let writer = match &session {
@@ -287,20 +305,24 @@ pub(crate) async fn attach_input(
             format!("another client is attached to the input of container '{id}'"),
         )
     })?;
+
     let forward = async {
         let mut idle_limit = Duration::MAX;
         let timed_out = |_: Elapsed| {
             let reason = format!("timed out waiting for input or a heartbeat for container '{id}'");
             HttpError::new(StatusCode::REQUEST_TIMEOUT, reason)
         };
+
         while let Some(record) =
             tokio::time::timeout(idle_limit, records.next()).await.map_err(timed_out)??
         {
             let call = operator::decode_call(media, &record).await?;
             let input = call.attach_container_input.unwrap_or_default();
-            let is_io = input.r#type() == InputType::ProcessIo;
-            let io = input.process_io.filter(|_| is_io);
-            let io = io.ok_or_else(|| HttpError::bad_request("expecting records of type PROCESS_IO"))?;
+            let io = match (input.r#type(), input.process_io) {
+                (InputType::ProcessIo, Some(io)) => io,
+                _ => return Err(HttpError::bad_request("expecting records of type PROCESS_IO")),
+            };
+
             // Only a task's terminal needs the timeout: it persists and another client may want it, whereas a session
             // ends with its output reader.
             if session.is_none() {
@@ -312,12 +334,14 @@ pub(crate) async fn attach_input(
         }
         Ok(empty(StatusCode::OK))
     };
+
     let ended = async {
         match &session {
             Some(session) => Session::ended(session).await,
             None => drop(wait(app, call.container_id.as_ref()).await),
         }
     };
+
     tokio::select! {
         response = forward => response,
         () = ended => Ok(empty(StatusCode::OK)),
@@ -343,6 +367,7 @@ async fn lock_terminal(app: &Arc<AppState>, id: &ContainerIdPath) -> Result<Opti
         let (sandbox, _) = follow::sandboxes(app, id).await?;
         (sandbox, Path::new(GroupTask::RUNTIME_DIR).join(id.leaf()).join(INPUT_FIFO))
     };
+
     InputWriter::for_task(&dir, &pipe).map_err(|error| {
         tracing::debug!(container = %id, %error, "failed to open a container's terminal");
         let reason = if running { "it has no terminal" } else { "it has terminated" };
@@ -361,7 +386,9 @@ async fn forward_input(writer: &mut InputWriter, io: &ProcessIo) -> Result<bool,
         }
         (process_io::Type::Control, _, Some(control)) => {
             let size = control.tty_info.as_ref().and_then(|info| info.window_size.as_ref());
-            if let Some(size) = size.filter(|_| control.r#type() == control::Type::TtyInfo) {
+            if control.r#type() == control::Type::TtyInfo
+                && let Some(size) = size
+            {
                 match writer.resize(size).await {
                     // The task has terminated.
                     Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(false),
@@ -405,6 +432,7 @@ fn stream_output(framing: BodyFraming, chunks: mpsc::Receiver<OutputChunk>) -> R
         };
         Some((Ok::<_, Infallible>(wire::encode_record(media, &io)), chunks))
     });
+
     let mut response = Response::new(Body::from_stream(records));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
@@ -449,6 +477,7 @@ pub(crate) async fn handle(
     use call::Type;
     let kind = call.r#type();
     let missing = || missing_payload(kind);
+
     match kind {
         Type::LaunchContainer => {
             let mut launch = call.launch_container.ok_or_else(missing)?;

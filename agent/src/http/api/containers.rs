@@ -41,8 +41,10 @@ pub(crate) async fn get(
     let live = snapshot.executors().filter(|(_, executor)| executor.is_live());
     let mut containers: Vec<_> =
         live.map(|(framework, executor)| container(framework, executor, &usage)).collect();
+
     if show_nested {
-        let (nested, top_level) = (app.nested()?.clone(), containers.clone());
+        let nested = app.nested()?.clone();
+        let top_level = containers.clone();
         let children = run_blocking(move || {
             Ok(top_level.iter().flat_map(|parent| nested_containers(&nested, parent)).collect())
         });
@@ -91,7 +93,9 @@ async fn sample_usage(app: &Arc<AppState>, snapshot: &AgentSnapshot) -> Result<U
     let live =
         live.filter_map(|(_, executor)| Some((executor.container_id.clone(), executor.pid?.cast_signed())));
     let live: Vec<(String, i32)> = live.collect();
-    let (app, nested) = (app.clone(), app.nested()?.clone());
+
+    let nested = app.nested()?.clone();
+    let app = app.clone();
     let collect = move || {
         let with_nested = |(container_id, top_level_pid): (String, i32)| {
             let children = nested.running(&container_id).into_iter().map(|(_, shim_pid)| shim_pid);
@@ -99,14 +103,17 @@ async fn sample_usage(app: &Arc<AppState>, snapshot: &AgentSnapshot) -> Result<U
             (container_id, all)
         };
         let shims: BTreeMap<String, Vec<i32>> = live.into_iter().map(with_nested).collect();
+
         let prior = |id: &String| {
             Some((id.clone(), records::read_started(&app.settings.layout.container(id)).ok()??.earlier?))
         };
         let prior: BTreeMap<String, PriorUsage> = shims.keys().filter_map(prior).collect();
+
         let after_ms = prior.values().map(|prior| prior.until_ms).max().unwrap_or(0);
         let processes = app.sampler.sample(shims.values().flatten().copied().collect(), after_ms);
         let traffic =
             shims.iter().filter_map(|(id, all)| Some((id.clone(), processes.traffic(all)?))).collect();
+
         let mut accounting = BTreeMap::new();
         for id in shims.keys() {
             let dir = app.settings.layout.container(id);
@@ -115,6 +122,7 @@ async fn sample_usage(app: &Arc<AppState>, snapshot: &AgentSnapshot) -> Result<U
             statistics.disk_used_bytes = records::read_disk_usage(&dir).unwrap_or_default();
             accounting.insert(id.clone(), statistics);
         }
+
         Ok(UsageSnapshot { processes, shims, prior_usage: prior, traffic, accounting })
     };
     run_blocking(collect).await
@@ -147,11 +155,13 @@ fn statistics(executor: &ExecutorSnapshot, sampled: &UsageSnapshot) -> Option<v1
     let usage = sampled.prior_usage.get(&executor.container_id).map_or(usage, |prior| usage.excluding(prior));
     let traffic = sampled.traffic.get(&executor.container_id);
     let accounting = (**sampled.accounting.get(&executor.container_id)?).clone();
+
     let requested = ResourceLimits::from_resources(&executor.resources(), &BTreeMap::new());
     let is_command = executor.tasks.iter().any(|entry| entry.task.executor_id.is_none());
     let granted = if is_command { requested.with_command_overhead() } else { requested };
     let cpus = granted.cpus_milli as f64 / 1000.0;
     let mem_mb = executor.limit("mem").max(granted.mem_bytes as f64 / MEGABYTE);
+
     Some(v1::ResourceStatistics {
         timestamp: Some(since_unix_epoch(sampled.processes.taken_at).as_secs_f64()),
         cpus_limit: accounting
@@ -208,6 +218,7 @@ async fn legacy_entries(
 ) -> Result<Vec<(Value, get_containers::Container)>, HttpError> {
     let snapshot = views::take(app, caller, ViewKind::Containers).await?;
     let usage = sample_usage(app, &snapshot).await?;
+
     let live = snapshot.executors().filter(|(_, executor)| executor.is_live());
     let entry = live.map(|(framework, executor)| {
         let container = container(framework, executor, &usage);
@@ -260,6 +271,7 @@ fn find(agent: &Agent, id: &ContainerIdPath) -> Option<ContainerState> {
             false => ContainerState::Running { shim_pid: None },
         });
     }
+
     let container_id = id.top_level();
     if let Some(executor) = agent.executors().find(|candidate| candidate.container_id == container_id) {
         return Some(ContainerState::Running { shim_pid: executor.pid.filter(|pid| *pid > 1) });
@@ -268,6 +280,7 @@ fn find(agent: &Agent, id: &ContainerIdPath) -> Option<ContainerState> {
     {
         return Some(ContainerState::Terminated { status: ended.status, latest: Box::default() });
     }
+
     let ended = |status: Option<i32>, latest: Option<&v1::TaskStatus>| ContainerState::Terminated {
         status,
         latest: Box::new(latest.cloned().unwrap_or_default()),
@@ -310,6 +323,7 @@ pub(crate) async fn wait(app: &Arc<AppState>, id: &ContainerIdPath) -> Result<Wa
             () = app.stop.cancelled() => return Err(error::stopping()),
         }
     };
+
     let dir = id.runtime_dir(&app.settings.layout);
     // Only the exit record has the status of a container that terminated before this agent started. The record is
     // removed once the terminal update is acknowledged.
@@ -319,6 +333,7 @@ pub(crate) async fn wait(app: &Arc<AppState>, id: &ContainerIdPath) -> Result<Wa
             Ok(_) | Err(_) => None,
         })
     });
+
     Ok(WaitContainer {
         exit_status: status.or(recorded.await?),
         state: latest.state,

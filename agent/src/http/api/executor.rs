@@ -33,6 +33,7 @@ pub(crate) async fn handle(
     if request.method() != Method::POST {
         return Err(error::method_not_allowed("POST"));
     }
+
     let (parts, body) = request.into_parts();
     let content_type = header(&parts.headers, &CONTENT_TYPE)
         .ok_or_else(|| HttpError::bad_request("expecting 'Content-Type' to be present"))?;
@@ -40,14 +41,17 @@ pub(crate) async fn handle(
         let reason = format!("expecting 'Content-Type' of {} or {}", MediaType::Json, MediaType::Protobuf);
         HttpError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason)
     })?;
+
     budget::use_reserved();
     // The body holds its memory budget until the call is handed over.
     let body = app.body_reader.read(body, MAX_BODY_BYTES).await?;
     let call =
         decode::message_with::<Call, _>(media, &body.bytes, move |body| parse_call(media, body)).await?;
+
     let kind = call.r#type();
     let checked = validate_call(&call).map_err(|error| HttpError::bad_request(error.to_string()));
     checked.inspect_err(|_| count_rejected(app, kind))?;
+
     let mut accept = MediaType::Json;
     if kind == Type::Subscribe {
         accept = MediaType::negotiate(header(&parts.headers, &ACCEPT)).ok_or_else(|| {
@@ -59,9 +63,11 @@ pub(crate) async fn handle(
     if kind == Type::Heartbeat {
         return Ok(StatusCode::ACCEPTED.into_response());
     }
+
     let key = ExecutorKey::from_ids(call.framework_id.as_ref(), call.executor_id.as_ref())
         .ok_or_else(|| HttpError::bad_request("expecting 'framework_id' and 'executor_id'"))?;
     admit(app, &key, &call, claims).await.inspect_err(|_| count_rejected(app, kind))?;
+
     let response = dispatch(app, key, call, accept).await;
     if budget::check_may_wait().is_err() {
         // The call is still queued for the event loop. Release its memory budget only once it has been processed.
@@ -90,7 +96,8 @@ async fn admit(
     call: &Call,
     claims: Option<Claims>,
 ) -> Result<(), HttpError> {
-    let (executor, kind) = (key.clone(), call.r#type());
+    let executor = key.clone();
+    let kind = call.r#type();
     let status = call.update.as_ref().and_then(|update| update.status.clone());
     let checked = app.handle.query(move |agent| {
         let has_capacity = status.is_none_or(|status| agent.has_room_for(&executor, &status));
@@ -102,6 +109,7 @@ async fn admit(
         (agent.subscription_state(&executor), agent.awaits_executors(), authorized, has_capacity)
     });
     let (state, recovering, authorized, has_capacity) = checked.await.ok_or_else(error::stopping)?;
+
     check_access(key, state, recovering, authorized, kind)?;
     if has_capacity {
         Ok(())
@@ -152,6 +160,7 @@ async fn dispatch(
             let (connection, stream) = app.handle.executors().open(key.clone(), accept);
             let subscribe = Box::new(call.subscribe.unwrap_or_default());
             app.handle.send_input(Input::ExecutorSubscribed { executor: key, connection, subscribe }).await;
+
             let mut response = Response::new(Body::from_stream(stream));
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(accept.as_str()));
             return Ok(response);

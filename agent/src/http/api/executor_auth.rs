@@ -22,10 +22,12 @@ pub(crate) fn authenticate(
 ) -> Result<Option<Claims>, HttpError> {
     let Some(tokens) = tokens else { return Ok(None) };
     let mut values = headers.get_all(AUTHORIZATION).iter();
-    let (first, more) = (values.next(), values.next());
+    let first = values.next();
+    let more = values.next();
     let Some(first) = first else {
         return Err(unauthorized("authentication is required", &format!("{SCHEME} realm=\"{REALM}\"")));
     };
+
     let invalid = |reason: &str| {
         let challenge =
             format!("{SCHEME} realm=\"{REALM}\", error=\"invalid_token\", error_description=\"{reason}\"");
@@ -34,10 +36,12 @@ pub(crate) fn authenticate(
     if more.is_some() {
         return Err(invalid("more than one Authorization header"));
     }
+
     let token = first.to_str().ok().and_then(|text| text.split_once(' '));
     let token =
         token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case(SCHEME)).map(|(_, token)| token.trim());
     let Some(token) = token else { return Err(invalid("expecting a Bearer token")) };
+
     let now = unix_time();
     tokens.verify(token, now.as_secs_f64()).map(Some).map_err(invalid)
 }

@@ -18,6 +18,8 @@ use crate::http::body_reader::BodyReader;
 use crate::http::error;
 
 const RECORDIO: &str = "application/recordio";
+const JSON: MediaType = MediaType::Json;
+const PROTOBUF: MediaType = MediaType::Protobuf;
 const MESSAGE_CONTENT_TYPE: &str = "message-content-type";
 const MESSAGE_ACCEPT: &str = "message-accept";
 
@@ -57,19 +59,19 @@ fn request_framing(headers: &HeaderMap) -> Result<BodyFraming, HttpError> {
     let value = join_header(headers, CONTENT_TYPE.as_str());
     let value = value.ok_or_else(|| HttpError::bad_request("expecting 'Content-Type' to be present"))?;
     let inner = join_header(headers, MESSAGE_CONTENT_TYPE);
+
     if is_recordio(&value) {
         let inner = inner.ok_or_else(|| {
             HttpError::bad_request(format!("expecting 'Message-Content-Type' to be present with {RECORDIO}"))
         })?;
         let media = MediaType::from_content_type(&inner);
-        return media.map(BodyFraming::RecordReader).ok_or_else(|| {
-            let (json, protobuf) = (MediaType::Json, MediaType::Protobuf);
-            unsupported(format!("expecting 'Message-Content-Type' of {json} or {protobuf}"))
-        });
+        return media
+            .map(BodyFraming::RecordReader)
+            .ok_or_else(|| unsupported(format!("expecting 'Message-Content-Type' of {JSON} or {PROTOBUF}")));
     }
+
     let media = MediaType::from_content_type(&value).ok_or_else(|| {
-        let (json, protobuf) = (MediaType::Json, MediaType::Protobuf);
-        unsupported(format!("expecting 'Content-Type' of {json}, {protobuf} or {RECORDIO}"))
+        unsupported(format!("expecting 'Content-Type' of {JSON}, {PROTOBUF} or {RECORDIO}"))
     })?;
     match inner {
         None => Ok(BodyFraming::Single(media)),
@@ -83,6 +85,7 @@ fn response_framing(headers: &HeaderMap) -> Result<BodyFraming, HttpError> {
     let not_acceptable = |reason: String| HttpError::new(StatusCode::NOT_ACCEPTABLE, reason);
     let accept = join_header(headers, ACCEPT.as_str());
     let inner = join_header(headers, MESSAGE_ACCEPT);
+
     match MediaType::negotiate(accept.as_deref()) {
         Some(media) => match inner {
             None => Ok(BodyFraming::Single(media)),
@@ -92,14 +95,10 @@ fn response_framing(headers: &HeaderMap) -> Result<BodyFraming, HttpError> {
         },
         None if MediaType::accepts(accept.as_deref(), RECORDIO) => {
             MediaType::negotiate(inner.as_deref()).map(BodyFraming::RecordReader).ok_or_else(|| {
-                let (json, protobuf) = (MediaType::Json, MediaType::Protobuf);
-                not_acceptable(format!("expecting 'Message-Accept' to allow {json} or {protobuf}"))
+                not_acceptable(format!("expecting 'Message-Accept' to allow {JSON} or {PROTOBUF}"))
             })
         }
-        None => {
-            let (json, protobuf) = (MediaType::Json, MediaType::Protobuf);
-            Err(not_acceptable(format!("expecting 'Accept' to allow {json}, {protobuf} or {RECORDIO}")))
-        }
+        None => Err(not_acceptable(format!("expecting 'Accept' to allow {JSON}, {PROTOBUF} or {RECORDIO}"))),
     }
 }
 

@@ -46,12 +46,15 @@ pub(crate) async fn handle(
             (decode_call(media, &records.first(&app.body_reader).await?).await?, Some((media, records)))
         }
     };
+
     validate_framing(&call, content, framing)?;
     Box::pin(actions::authorize_call(app, caller, &call)).await?;
+
     if let Some((media, records)) = rest {
         let input = call.attach_container_input.unwrap_or_default();
         return container_calls::attach_input(app, input, media, records).await;
     }
+
     let media = match framing {
         BodyFraming::Single(media) | BodyFraming::RecordReader(media) => media,
     };
@@ -87,6 +90,7 @@ fn validate_framing(call: &Call, content: BodyFraming, accept: BodyFraming) -> R
     let has_output =
         [Type::AttachContainerInput, Type::AttachContainerOutput, Type::LaunchNestedContainerSession]
             .contains(&kind);
+
     let name = kind.as_str_name();
     match (content, accept) {
         _ if kind == Type::Unknown => Err(HttpError::bad_request("expecting 'type' to be present")),
@@ -140,6 +144,7 @@ async fn dispatch(
             if call.get_metrics.is_none() {
                 return Err(HttpError::bad_request("expecting 'get_metrics' to be present"));
             }
+
             let metric = |(name, value)| v1::Metric { name: Some(name), value: Some(value) };
             let metrics = metrics::mesos_metrics(app).await?.into_iter().map(metric).collect();
             message(response::Type::GetMetrics, |reply| {
@@ -173,6 +178,7 @@ async fn dispatch(
             let wait = call.wait_container;
             let wait =
                 wait.ok_or_else(|| HttpError::bad_request("expecting 'wait_container' to be present"))?;
+
             budget::check_may_wait()?;
             let waited = container_calls::wait(app, wait.container_id.as_ref()).await?;
             message(response::Type::WaitContainer, |reply| reply.wait_container = Some(waited))
@@ -181,6 +187,7 @@ async fn dispatch(
             let wait = call
                 .wait_nested_container
                 .ok_or_else(|| HttpError::bad_request("expecting 'wait_nested_container' to be present"))?;
+
             budget::check_may_wait()?;
             let waited = container_calls::wait(app, wait.container_id.as_ref()).await?;
             message(response::Type::WaitNestedContainer, |reply| {

@@ -42,6 +42,7 @@ pub(crate) async fn follow(
     // Check whether it is running before reading its files, so that its last output is not missed.
     let running = is_running(app, &id).await?;
     let (root, sandbox) = sandboxes(app, &id).await?;
+
     let mut files = Vec::new();
     for (name, to_chunk) in [("stdout", OutputChunk::Stdout as fn(_) -> _), ("stderr", OutputChunk::Stderr)] {
         let path = ConfinedPath {
@@ -52,6 +53,7 @@ pub(crate) async fn follow(
         let offset = read(&path, 0, 0).await.map_or(0, |range| range.size);
         files.push(FollowedFile { path, offset, to_chunk });
     }
+
     let (sender, chunks) = mpsc::channel(1);
     if running {
         let app = app.clone();
@@ -71,7 +73,9 @@ pub(crate) async fn sandboxes(
     if let Some(found) = app.nested()?.sandboxes(id).await {
         return Ok(found);
     }
-    let (layout, target) = (app.settings.layout.clone(), id.clone());
+
+    let layout = app.settings.layout.clone();
+    let target = id.clone();
     let lookup = app.handle.query(move |agent| {
         let task = containers::find_group_task(agent, &target)?;
         let executor = task.executor?;
@@ -106,6 +110,7 @@ async fn forward_output(
         if !running {
             return;
         }
+
         let interval =
             if last_output_at.elapsed() < ACTIVE_WINDOW { ACTIVE_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
         tokio::select! {

@@ -47,13 +47,16 @@ pub(crate) async fn read(app: &Arc<AppState>, caller: &Caller, query: &Query) ->
     if path.is_absolute() {
         return Err(HttpError::bad_request("'path' must be relative to the sandbox"));
     }
+
     let executor_id = query.get("executor_id").filter(|id| !id.is_empty()).unwrap_or(&key.task_id).to_owned();
     let ids = [&key.framework_id, &key.task_id, &executor_id];
     if ids.iter().any(|id| id.contains(['/', '\0']) || [".", ".."].contains(&id.as_str())) {
         return Err(HttpError::bad_request("an ID must be a single path component"));
     }
+
     let offset: u64 = query.number("offset")?.unwrap_or(0);
     let length: u64 = query.number("length")?.unwrap_or(DEFAULT_READ_BYTES).min(MAX_READ_BYTES);
+
     let task_key = key.clone();
     let location =
         app.handle.query(move |agent| locate_task(agent, &task_key)).await.ok_or_else(error::stopping)?;
@@ -61,8 +64,10 @@ pub(crate) async fn read(app: &Arc<AppState>, caller: &Caller, query: &Query) ->
     let executor_id = if is_forgotten { executor_id } else { location.executor_id };
     let runs = app.settings.layout.runs(&location.agent_id, &key.framework_id, &executor_id);
     let sandbox = runs.join(location.container_id.as_deref().unwrap_or("latest"));
+
     let sandbox = objects::authorize_sandbox(app, caller, sandbox).await?;
     let volumes = virtual_path::linked_volumes(app, sandbox.clone()).await?;
+
     let (offset, range) = run_blocking(move || {
         let group_task_dir = sandbox.join(GroupTask::SANDBOXES_DIR).join(&key.task_id);
         let task_dir = if is_forgotten && group_task_dir.is_dir() {
@@ -75,6 +80,7 @@ pub(crate) async fn read(app: &Arc<AppState>, caller: &Caller, query: &Query) ->
         Ok((offset, sandbox_fs::read(&target, offset, length)?))
     })
     .await?;
+
     let mut response = response::body("application/octet-stream", range.data);
     let headers = response.headers_mut();
     headers.insert(FILE_SIZE_HEADER, HeaderValue::from(range.size));
@@ -99,6 +105,7 @@ fn locate_task(agent: &Agent, key: &TaskKey) -> TaskLocation {
     let executor_id = |executor: Option<&ExecutorKey>| {
         executor.map_or_else(|| key.task_id.clone(), |executor| executor.executor_id.clone())
     };
+
     if let Some(task) = agent.tasks().find(|task| task.key == key) {
         return TaskLocation {
             agent_id,
@@ -108,6 +115,7 @@ fn locate_task(agent: &Agent, key: &TaskKey) -> TaskLocation {
             ended: task.state.is_terminal(),
         };
     }
+
     // Use the latest task with this ID.
     let completed = agent.completed_tasks().filter(|task| task.key == *key).last();
     TaskLocation {

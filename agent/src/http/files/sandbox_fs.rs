@@ -94,6 +94,7 @@ pub(crate) fn open(target: &ConfinedPath, kind: FileKind) -> Result<OpenedFile, 
     if !real.starts_with(&root) {
         return Err(not_found(target));
     }
+
     let wrong_kind = || {
         let what = if kind == FileKind::File { "a file" } else { "a directory" };
         HttpError::bad_request(format!("not {what}: {display_path}"))
@@ -106,11 +107,14 @@ pub(crate) fn open(target: &ConfinedPath, kind: FileKind) -> Result<OpenedFile, 
     if !has_kind(&fs::metadata(&real).map_err(|error| to_http_error(target, &error))?) {
         return Err(wrong_kind());
     }
+
     // If a task swaps in a FIFO right now, opening must not wait for a writer.
     let flags = nix::fcntl::OFlag::O_NONBLOCK.bits();
     let file = OpenOptions::new().read(true).custom_flags(flags).open(&real);
     let file = file.map_err(|error| to_http_error(target, &error))?;
     let metadata = file.metadata().map_err(|error| to_http_error(target, &error))?;
+
+    // A task may have replaced a part of the path since the checks above, so repeat them on the open file.
     let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
     let path = path.map_err(|error| to_http_error(target, &error))?;
     match () {
@@ -147,6 +151,7 @@ pub(crate) fn list(target: &ConfinedPath, name: &str) -> Result<DirListing, Http
     let opened = open(target, FileKind::Directory)?;
     // List through the file descriptor, since the path may point elsewhere by now.
     let dir = format!("/proc/self/fd/{}", opened.file.as_raw_fd());
+
     let mut entries = Vec::new();
     let mut is_complete = true;
     for entry in fs::read_dir(dir).map_err(|error| to_http_error(target, &error))? {
@@ -155,11 +160,13 @@ pub(crate) fn list(target: &ConfinedPath, name: &str) -> Result<DirListing, Http
             is_complete = false;
             break;
         }
+
         // The entry may have been deleted meanwhile.
         let Ok(metadata) = entry.metadata() else { continue };
         let path = format!("{}/{}", name.trim_end_matches('/'), entry.file_name().to_string_lossy());
         entries.push(DirEntry { path, metadata });
     }
+
     entries.sort_by(|left, right| left.path.cmp(&right.path));
     Ok(DirListing { entries, is_complete })
 }
@@ -244,7 +251,8 @@ mod unit {
     fn a_read_stops_at_the_end_of_the_file() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("f"), "0123456789").unwrap();
-        let (root, requested) = (dir.path().to_owned(), dir.path().join("f"));
+        let root = dir.path().to_owned();
+        let requested = dir.path().join("f");
         let target = ConfinedPath { root, requested, volumes: Vec::new() };
         for (offset, length, expected) in
             [(0, 4, "0123"), (8, 100, "89"), (10, 1, ""), (u64::MAX, u64::MAX, ""), (3, 0, "")]
@@ -258,8 +266,9 @@ mod unit {
     fn only_the_agents_symlinks_are_followed_and_only_into_their_volumes() {
         let dir = tempfile::tempdir().unwrap();
         let base = fs::canonicalize(dir.path()).unwrap();
-        let (root, mine, other) =
-            (base.join("slaves/run"), base.join("volumes/mine"), base.join("volumes/other"));
+        let root = base.join("slaves/run");
+        let mine = base.join("volumes/mine");
+        let other = base.join("volumes/other");
         for dir in [&root.join("deep"), &mine.join("sub"), &other] {
             fs::create_dir_all(dir).unwrap();
         }

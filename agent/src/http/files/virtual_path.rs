@@ -33,12 +33,14 @@ pub(crate) async fn resolve(
     if path.is_empty() {
         return Err(HttpError::bad_request("expecting 'path' not to be empty"));
     }
+
     if path.trim_end_matches('/') == LOG_PATH {
         caller.require(app, vec![actions::check("access_mesos_logs")]).await?;
         let log = app.settings.log_file.as_ref();
         let log = log.ok_or_else(|| HttpError::not_found("this agent does not log to a file"))?;
         return Ok(ConfinedPath { root: log.clone(), requested: log.clone(), volumes: Vec::new() });
     }
+
     let agent_id = app.handle.query(|agent| agent.agent_id().to_owned()).await.ok_or_else(error::stopping)?;
     let root = app.settings.layout.sandboxes();
     let path_on_host = match path.strip_prefix("/frameworks/") {
@@ -49,10 +51,12 @@ pub(crate) async fn resolve(
         // Reject relative paths, which would depend on the agent's working directory.
         None => return Err(HttpError::not_found(format!("no such file: {path}"))),
     };
+
     let volumes = match sandbox_of(&root, &path_on_host) {
         Some(sandbox) => linked_volumes(app, sandbox).await?,
         None => Vec::new(),
     };
+
     // The extra component makes a sandbox count as inside itself.
     let root = match sandbox_of(&root, &path_on_host.join(LATEST)) {
         Some(sandbox) if caller.is_reviewed() && path_on_host.starts_with(&sandbox) => {
@@ -87,6 +91,7 @@ pub(crate) async fn linked_volumes(
         Ok(newest.and_then(|path| Some(path.file_name()?.to_str()?.to_owned())))
     });
     let Some(container_id) = container_id.await? else { return Ok(Vec::new()) };
+
     let layout = app.settings.layout.clone();
     let linked = app.handle.query(move |agent| volumes_of(&layout, agent, &container_id, &sandbox)).await;
     linked.ok_or_else(error::stopping)
@@ -103,15 +108,19 @@ fn volumes_of(layout: &Layout, agent: &Agent, container_id: &str, sandbox: &Path
                 dir: layout.volume(&mount.name),
             }));
         };
-    agent
-        .executors()
-        .filter(|item| item.container_id == container_id)
-        .for_each(|item| add(&item.info.resources));
-    let completed = agent.completed_executors().filter(|item| item.container_id == container_id);
-    completed.for_each(|item| add(&item.info.resources));
-    agent.tasks().filter(|item| item.container_id == container_id).for_each(|item| add(&item.info.resources));
-    let completed_tasks = agent.completed_tasks().filter(|item| item.container_id == container_id);
-    completed_tasks.for_each(|item| add(&item.info.resources));
+
+    for executor in agent.executors().filter(|item| item.container_id == container_id) {
+        add(&executor.info.resources);
+    }
+    for executor in agent.completed_executors().filter(|item| item.container_id == container_id) {
+        add(&executor.info.resources);
+    }
+    for task in agent.tasks().filter(|item| item.container_id == container_id) {
+        add(&task.info.resources);
+    }
+    for task in agent.completed_tasks().filter(|item| item.container_id == container_id) {
+        add(&task.info.resources);
+    }
     linked
 }
 

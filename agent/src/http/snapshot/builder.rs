@@ -21,10 +21,19 @@ pub(crate) fn build(layout: &Layout, agent: &Agent) -> AgentSnapshot {
         by_container: BTreeMap::new(),
         live: BTreeMap::new(),
     };
-    agent.completed_executors().for_each(|completed| builder.add_completed_executor(completed));
-    agent.executors().for_each(|view| builder.add_live_executor(&view));
-    agent.tasks().for_each(|view| builder.add_task(&view));
-    agent.completed_tasks().for_each(|completed| builder.add_completed_task(completed));
+
+    for completed in agent.completed_executors() {
+        builder.add_completed_executor(completed);
+    }
+    for view in agent.executors() {
+        builder.add_live_executor(&view);
+    }
+    for view in agent.tasks() {
+        builder.add_task(&view);
+    }
+    for completed in agent.completed_tasks() {
+        builder.add_completed_task(completed);
+    }
     builder.finish()
 }
 
@@ -54,6 +63,7 @@ impl<'a> SnapshotBuilder<'a> {
             () => ExecutorPhase::Running,
         };
         executor.pid = view.pid.filter(|pid| *pid > 1);
+
         let index = self.add(&view.key.framework_id, executor);
         self.live.insert(view.key, index);
     }
@@ -70,6 +80,7 @@ impl<'a> SnapshotBuilder<'a> {
             () => TaskStage::Launched,
         };
         let task = self.render_task(view.key, view.info, view.state, view.latest);
+
         let Some(key) = view.executor else {
             let phase = match () {
                 () if view.state.is_terminal() && !view.live => ExecutorPhase::Terminated,
@@ -77,6 +88,7 @@ impl<'a> SnapshotBuilder<'a> {
                 () if view.pid.is_none() => ExecutorPhase::Registering,
                 () => ExecutorPhase::Running,
             };
+
             let mut executor = self.command_executor(view.key, view.info, view.container_id);
             executor.pid = view.pid.filter(|pid| *pid > 1 && phase != ExecutorPhase::Terminated);
             executor.phase = phase;
@@ -84,6 +96,7 @@ impl<'a> SnapshotBuilder<'a> {
             self.add(&view.key.framework_id, executor);
             return;
         };
+
         // A rejected task never had a container, but it may have been meant for a running executor.
         let known = self.by_container.get(view.container_id).or_else(|| self.live.get(key)).copied();
         let index = known.unwrap_or_else(|| self.add_implied_executor(key, view.info, view.container_id));
@@ -182,6 +195,7 @@ impl<'a> SnapshotBuilder<'a> {
         let executor = info.executor.as_ref();
         let task_command = info.command.as_ref();
         let command = task_command.or_else(|| executor.and_then(|executor| executor.command.as_ref()));
+
         v1::Task {
             name: Some(info.name().to_owned()),
             task_id: Some(v1::TaskId { value: Some(key.task_id.clone()) }),
@@ -204,13 +218,15 @@ impl<'a> SnapshotBuilder<'a> {
 
     fn finish(self) -> AgentSnapshot {
         let agent = self.agent;
-        let (mut current, mut completed): (Executors<'_>, Executors<'_>) = Default::default();
+        let mut current = Executors::default();
+        let mut completed = Executors::default();
         for (framework_id, executor) in self.executors {
             let is_active = |task: &TaskSnapshot| task.stage != TaskStage::Completed;
             let is_current = executor.is_live() || executor.tasks.iter().any(is_active);
             let list = if is_current { &mut current } else { &mut completed };
             list.entry(framework_id).or_default().push(executor);
         }
+
         let mut framework = |info: &v1::FrameworkInfo| {
             let id = info.id.as_ref().and_then(|id| id.value.clone()).unwrap_or_default();
             FrameworkSnapshot {
@@ -222,6 +238,7 @@ impl<'a> SnapshotBuilder<'a> {
         };
         let frameworks = agent.frameworks().map(&mut framework).collect();
         let completed_frameworks = agent.completed_frameworks().map(&mut framework).collect();
+
         let mut info = agent.config().agent_info.clone();
         let id = Some(agent.agent_id()).filter(|id| !id.is_empty());
         info.id = id.map(|id| v1::AgentId { value: Some(id.to_owned()) });

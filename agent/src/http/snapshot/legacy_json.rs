@@ -12,6 +12,7 @@ pub(crate) fn resources(list: &[v1::Resource]) -> Value {
         list.iter().cloned().partition(|resource| resource.revocable.is_some());
     let mut fields: Map<String, Value> =
         ["cpus", "mem", "disk", "gpus"].map(|name| (name.to_owned(), json!(0.0))).into_iter().collect();
+
     // Invalid resources were rejected earlier.
     let all = Resources::from_proto(&list).unwrap_or_default();
     for (name, amount) in all.scalars() {
@@ -20,6 +21,7 @@ pub(crate) fn resources(list: &[v1::Resource]) -> Value {
     for (name, amount) in Resources::from_proto(&revocable).unwrap_or_default().scalars() {
         fields.insert(format!("{name}_revocable"), json!(amount.to_f64()));
     }
+
     let mut sets: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for resource in &list {
         if let Some(set) = &resource.set {
@@ -29,6 +31,7 @@ pub(crate) fn resources(list: &[v1::Resource]) -> Value {
     for (name, items) in sets {
         fields.insert(name.to_owned(), json!(format!("{{{}}}", items.join(", "))));
     }
+
     for name in all.names() {
         let ranges = all.ranges(name);
         if !ranges.is_empty() {
@@ -50,6 +53,7 @@ pub(crate) fn split_by_reservation(list: &[v1::Resource]) -> [(&'static str, Val
             role => reserved.entry(role).or_default().push(resource.clone()),
         }
     }
+
     let amounts: Map<String, Value> =
         reserved.iter().map(|(role, list)| ((*role).to_owned(), resources(list))).collect();
     let full_form = |list: &Vec<v1::Resource>| json!(list.iter().map(both_forms).collect::<Vec<_>>());
@@ -106,6 +110,7 @@ pub(crate) fn task(task: &v1::Task) -> Value {
         "role": allocation_role(&task.resources).unwrap_or("*"),
         "statuses": task.statuses.iter().map(status).collect::<Vec<_>>(),
     });
+
     add_field(&mut fields, "user", task.user.as_ref().map(|user| json!(user)));
     add_field(&mut fields, "labels", task.labels.as_ref().map(|labels| json!(labels.labels)));
     add_field(&mut fields, "discovery", task.discovery.as_ref().map(|discovery| json!(discovery)));

@@ -23,8 +23,9 @@ pub(super) fn find_violation(
         let at = volume.container_path();
         return Some(format!("volume at '{at}': no task of container '{id}' declares this host path"));
     }
+
     // Otherwise any process of an executor could read every image that the agent's own credentials can pull.
-    if let Some(wanted) = options.image.as_ref().filter(|_| is_protected) {
+    if is_protected && let Some(wanted) = &options.image {
         let executor = agent.executors().find(|executor| executor.container_id == id.top_level());
         let containers =
             declared.iter().copied().chain(executor.and_then(|executor| executor.info.container.as_ref()));
@@ -34,6 +35,7 @@ pub(super) fn find_violation(
             return Some(format!("no task of container '{id}' declares the image {:?}", wanted.name));
         }
     }
+
     let NetworkMode::Named(requested) = &options.network.mode else { return None };
     let joined = agent.network_infos(id.top_level());
     let is_shared = |network: &v1::NetworkInfo| {
