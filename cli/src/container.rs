@@ -51,6 +51,7 @@ impl ContainerClient {
             anyhow::ensure!(Instant::now() < deadline, "task {task_id} has not started yet");
             tokio::time::sleep(POLL_INTERVAL).await;
         };
+
         let agent_id = task.agent_id.as_ref().map(|id| id.value()).unwrap_or_default();
         let agent =
             AgentClient::new(client.caller(), agent_id, &logs::agent_address(client, agent_id).await?);
@@ -103,6 +104,7 @@ impl ContainerClient {
     ) -> anyhow::Result<()> {
         use call::attach_container_input::Type;
         use futures::StreamExt;
+
         let record = |input: call::AttachContainerInput| {
             let attach_container_input = Some(input);
             let r#type = Some(call::Type::AttachContainerInput.into());
@@ -120,6 +122,7 @@ impl ContainerClient {
             ..Default::default()
         });
         let records = futures::stream::once(std::future::ready(first)).chain(rest).map(record);
+
         let request = self.post(RECORDIO_MEDIA_TYPE).await?.header("message-content-type", MEDIA.as_str());
         self.send(request.body(reqwest::Body::wrap_stream(records))).await.map(drop)
     }
@@ -137,6 +140,7 @@ impl ContainerClient {
         if status.is_success() {
             return Ok(response);
         }
+
         let reason = response.text().await.unwrap_or_default();
         if status == reqwest::StatusCode::UNAUTHORIZED {
             let refused = CallError::Refused { status: 401, reason: reason.trim().to_owned() };
@@ -176,6 +180,7 @@ impl OutputStream {
     pub(crate) async fn print(mut self) -> anyhow::Result<()> {
         use std::io::Write;
         use tepui_proto::v1::agent::process_io::data::Type;
+
         while let Some(io) = self.next().await? {
             let Some(data) = io.data else { continue };
             let mut out: Box<dyn Write> = match data.r#type() {

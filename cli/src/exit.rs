@@ -36,6 +36,7 @@ pub(crate) fn handle_error(error: &anyhow::Error) -> ExitCode {
         let _ = usage.print();
         return ExitCode::from(u8::try_from(usage.exit_code()).unwrap_or(USAGE));
     }
+
     report(error);
     ExitCode::from(code(error))
 }
@@ -56,6 +57,7 @@ fn format_error(error: &anyhow::Error) -> String {
             text.push_str(&cause);
         }
     }
+
     if is_unauthenticated(error) {
         text = format!(
             "{} (select a valid token with --context or TEPUI_CLIENT_FILE, or set TEPUI_PRINCIPAL and TEPUI_SECRET)",

@@ -62,10 +62,12 @@ fn find_obstacle(
     if agents.is_empty() {
         return Some("`tepui agents` lists no active agent".to_owned());
     }
+
     agents.retain(|(info, _)| constraints.iter().all(|rule| rule.matches(info.hostname(), &info.attributes)));
     if agents.is_empty() {
         return Some("no active agent matches the constraints".to_owned());
     }
+
     let mut totals = Vec::new();
     for (_, total) in agents {
         let total = Resources::from_proto(total).ok()?.allocatable_to(role);
@@ -76,12 +78,14 @@ fn find_obstacle(
     if fits(&wanted) {
         return None;
     }
+
     let subject = if constraints.is_empty() { "no agent" } else { "no agent that matches the constraints" };
     for name in wanted.names() {
         let select = |resources: &Resources| resources.filter(|identity| identity.name() == name);
         if !fits(&select(&wanted)) {
             let largest = totals.iter().max_by_key(|total| total.scalar(name))?;
-            let (wanted, largest) = (format_resources(&select(&wanted)), select(largest));
+            let wanted = format_resources(&select(&wanted));
+            let largest = select(largest);
             let hint = if largest.is_empty() {
                 String::new()
             } else {

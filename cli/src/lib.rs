@@ -53,6 +53,7 @@ pub fn main() -> ExitCode {
     if arguments.next().is_some_and(|command| command == commands::servers::shim::NAME) {
         return commands::servers::shim::run_raw(arguments);
     }
+
     tepui_http::process::set_build_time(env!("TEPUI_BUILD_DATE"), env!("TEPUI_BUILD_TIME"));
     let cli = match settings::parse(std::env::args_os()) {
         Ok(cli) => cli,
@@ -66,6 +67,7 @@ pub fn main() -> ExitCode {
             return ExitCode::from(exit::USAGE);
         }
     };
+
     match args::dispatch(cli) {
         Ok(code) => code,
         Err(error) => exit::handle_error(&error),

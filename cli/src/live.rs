@@ -96,6 +96,7 @@ impl EventReader {
             Opened::Stream(response) => response,
             Opened::Answer(response) => anyhow::bail!("{} {}", response.status, response.reason()),
         };
+
         let mut body = response.bytes_stream();
         let mut buffer: Vec<u8> = Vec::new();
         let mut event = String::new();
@@ -103,6 +104,7 @@ impl EventReader {
             let chunk = tokio::time::timeout(READ_TIMEOUT, body.next()).await.context("no heartbeat")?;
             buffer.extend_from_slice(&chunk.context("end of stream")??);
             anyhow::ensure!(buffer.len() < MAX_LINE_BYTES, "a line is too long");
+
             while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = buffer.drain(..=end).collect();
                 let line = String::from_utf8_lossy(&line);
@@ -127,7 +129,7 @@ impl EventReader {
             "object" => {
                 let mut message: Value = serde_json::from_str(data).context("parse an event")?;
                 let text = |value: &Value| value.as_str().map(str::to_owned);
-                let (Some(kind), Some(id)) = (text(&message["kind"]), text(&message["id"])) else {
+                let Some((kind, id)) = text(&message["kind"]).zip(text(&message["id"])) else {
                     anyhow::bail!("an event without kind and id");
                 };
                 let object = message["object"].take();
@@ -138,6 +140,7 @@ impl EventReader {
             }
             _heartbeat_or_newer => return Ok(()),
         }
+
         self.changed.send_modify(|count| *count += 1);
         Ok(())
     }

@@ -85,6 +85,7 @@ impl LogArgs {
         let text = self.log.as_deref().unwrap_or(default);
         let filter = EnvFilter::try_new(text).with_context(|| format!("parse the log filter {text:?}"))?;
         self.open_file()?;
+
         let is_colored =
             self.log_file.is_none() && std::io::stderr().is_terminal() && !crate::output::no_color();
         let builder = tracing_subscriber::fmt()
@@ -94,7 +95,9 @@ impl LogArgs {
             .with_writer(|| destination::LogWriter)
             .with_env_filter(filter)
             .with_filter_reloading();
-        let (handle, text) = (builder.reload_handle(), text.to_owned());
+
+        let handle = builder.reload_handle();
+        let text = text.to_owned();
         // Fails if a subscriber is already installed, as in a test that runs several commands in one process.
         let _ = builder.try_init();
         Ok(Arc::new(move |level| drop(handle.reload(filter_for_level(&text, level)))))

@@ -24,13 +24,17 @@ struct Candidate {
 
 /// Returns the positions of the best matches, ended ones included.
 fn find_matches(wanted: &str, candidates: &[Candidate]) -> Vec<usize> {
+    if wanted.is_empty() {
+        return Vec::new();
+    }
+
     let rank = |candidate: &Candidate| {
         let has_name = candidate.names.iter().any(|name| name == wanted);
         [candidate.id == wanted, has_name, is_prefix(wanted, &candidate.id)]
             .iter()
             .position(|matches| *matches)
     };
-    let best = candidates.iter().filter_map(rank).min().filter(|_| !wanted.is_empty());
+    let best = candidates.iter().filter_map(rank).min();
     (0..candidates.len()).filter(|index| best.is_some() && rank(&candidates[*index]) == best).collect()
 }
 
@@ -90,6 +94,7 @@ pub(crate) async fn find_task(
         let ids = if is_id { vec![framework.to_owned()] } else { find_frameworks(client, framework).await? };
         tasks.retain(|task| ids.iter().any(|id| id == framework_id(task)));
     }
+
     let to_candidate = |task: &v1::Task| Candidate {
         id: task_id(task).to_owned(),
         names: vec![task.name().to_owned()],
@@ -97,12 +102,16 @@ pub(crate) async fn find_task(
     };
     let candidates: Vec<_> = tasks.iter().map(to_candidate).collect();
     let found: Vec<_> = find_best(wanted, &candidates).into_iter().map(|index| &tasks[index]).collect();
+
     let updated_at = |task: &v1::Task| task.statuses.last().map_or(0.0, v1::TaskStatus::timestamp);
     let latest = found.iter().copied().max_by(|a, b| updated_at(a).total_cmp(&updated_at(b)));
     let latest =
         latest.with_context(|| format!("task or driver {wanted} not found; see `tepui tasks --all`"))?;
+
     let is_one_framework = found.iter().all(|task| framework_id(task) == framework_id(latest));
-    if !(is_one_framework && found.iter().all(|task| task.state().is_terminal() && task.name() == wanted)) {
+    let is_crash_loop =
+        is_one_framework && found.iter().all(|task| task.state().is_terminal() && task.name() == wanted);
+    if !is_crash_loop {
         let id = select_one("task", wanted, &candidates).map_err(|error| {
             if found.iter().any(|task| is_task_of_job(task_id(task), wanted)) {
                 anyhow::anyhow!(
@@ -183,6 +192,7 @@ async fn list_agents(client: &Client) -> anyhow::Result<(Vec<Candidate>, bool)> 
         let names = vec![address::join(host, port), host.to_owned(), suffix.to_owned()];
         Candidate { id: id.to_owned(), names, is_active: true }
     };
+
     let all = match client.get_agents().await.context("get the agents") {
         // The right to change an agent does not depend on the right to list it.
         Err(error) if api::rejection_status(&error) == Some(403) => return Ok((Vec::new(), false)),
@@ -192,6 +202,7 @@ async fn list_agents(client: &Client) -> anyhow::Result<(Vec<Candidate>, bool)> 
     let mut candidates: Vec<_> = infos
         .filter_map(|info| Some(to_candidate(info.id.as_ref()?.value(), info.hostname(), info.port())))
         .collect();
+
     let unreachable = api::list_agents_in_state(client, "unreachable").await;
     candidates
         .extend(unreachable.iter().flatten().map(|row| to_candidate(&row.agent_id, &row.hostname, row.port)));

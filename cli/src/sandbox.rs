@@ -62,6 +62,7 @@ impl SandboxFile {
         // The host is a placeholder: only the path and query are used.
         let url = reqwest::Url::parse_with_params("http://master/tepui/v1/sandbox", parameters);
         let address = url.map(|url| format!("{}?{}", url.path(), url.query().unwrap_or_default()));
+
         SandboxFile {
             masters: masters.clone(),
             address: address.unwrap_or_default(),
@@ -76,6 +77,7 @@ impl SandboxFile {
         if self.was_found != Some(false) {
             return;
         }
+
         let cause = match self.name.as_str() {
             "stdout" | "stderr" => "the task has not started",
             _ => "the name is wrong, the task has not written it",
@@ -94,6 +96,7 @@ impl SandboxFile {
         let response = self.fetch(self.offset, CHUNK_BYTES).await?;
         self.was_found = Some(response.is_some() || self.was_found == Some(true));
         let Some(response) = response else { return Ok(Bytes::new()) };
+
         // The agent may have discarded the start of a long file, so the data can begin at a later offset.
         let offset = numeric_header(&response, "tepui-file-offset").unwrap_or(self.offset);
         let data = response.bytes().await.context("read the sandbox")?;

@@ -41,6 +41,7 @@ pub(crate) fn matches(arguments: &[OsString]) -> Result<ArgMatches, ParseError> 
     // This first pass only finds `--config`. The second pass applies the file and reports errors.
     let first = command.clone().ignore_errors(true).try_get_matches_from(arguments);
     let path = first.ok().and_then(|matches| matches.get_one::<PathBuf>("config").cloned());
+
     let command = match path {
         None => command,
         Some(path) => {
@@ -77,6 +78,7 @@ fn add_aliases_and_env(command: clap::Command, name: Option<&str>) -> clap::Comm
         };
         if underscored == long { arg } else { arg.alias(leak_str(underscored)) }
     });
+
     let names: Vec<String> = command.get_subcommands().map(|sub| sub.get_name().to_owned()).collect();
     names.into_iter().fold(command, |command, name| {
         command.mut_subcommand(name.clone(), |sub| add_aliases_and_env(sub, Some(&name)))
@@ -95,6 +97,7 @@ fn with_file(mut command: clap::Command, file: &toml::Table) -> anyhow::Result<c
             .get_arguments()
             .filter_map(|arg| Some((arg.get_long()?.replace('-', "_"), arg.get_id().to_string())))
             .collect();
+
         for (key, value) in values {
             let wanted = key.replace('-', "_");
             let (_, id) = known
@@ -108,7 +111,9 @@ fn with_file(mut command: clap::Command, file: &toml::Table) -> anyhow::Result<c
                 }
                 _ => anyhow::bail!("{section}.{key} must be a string, a number or a boolean"),
             };
-            let (id, text) = (id.clone(), leak_str(text));
+
+            let id = id.clone();
+            let text = leak_str(text);
             command = command.mut_subcommand(section.clone(), |sub| {
                 sub.mut_arg(id, |arg| arg.default_value(text).required(false))
             });
@@ -137,6 +142,7 @@ pub(crate) fn explain(
         arguments.extend(["--config".into(), config.into()]);
     }
     arguments.extend(extra_args.iter().map(OsString::from));
+
     let plain = add_aliases_and_env(Cli::command(), None);
     let file = config.map(read).transpose()?.unwrap_or_default();
     let mut command = with_file(plain, &file)?;
@@ -145,6 +151,7 @@ pub(crate) fn explain(
     let matches = command.clone().try_get_matches_from(arguments)?;
     let (_, matches) = matches.subcommand().context("no server given")?;
     let sub = command.find_subcommand(server).with_context(|| format!("{server} is not a server"))?;
+
     let in_file = |long: &str| {
         let table = file.get(server).and_then(toml::Value::as_table);
         table.is_some_and(|table| table.keys().any(|key| key.replace('-', "_") == long.replace('-', "_")))
@@ -172,6 +179,7 @@ pub(crate) fn explain(
         };
         settings.push(Setting { name: long.to_owned(), value, source });
     }
+
     settings.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(settings)
 }

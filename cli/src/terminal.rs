@@ -106,11 +106,13 @@ pub(crate) fn input(
             Err(_) => Some((heartbeat(), receiver)),
         }
     });
+
     let resized = options.is_terminal.then(|| signal(SignalKind::window_change())).transpose();
     let resized = stream::unfold(resized.context("watch the terminal size")?, async |resized| {
         let mut resized = resized?;
         resized.recv().await.map(|()| (size(), Some(resized)))
     });
+
     // The first heartbeat gives the agent the interval. When heartbeats stop, the agent lets another client attach.
     let first = std::iter::once(heartbeat()).chain(options.is_terminal.then(size));
     Ok(stream::iter(first).chain(stream::select(typed, resized)))
@@ -121,17 +123,19 @@ fn read_stdin(
     mut detach: Option<oneshot::Sender<()>>,
     sender: &mpsc::Sender<ProcessIo>,
 ) {
-    let (mut chunk, mut keys) = (vec![0; CHUNK_BYTES], DetachDetector::default());
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut keys = DetachDetector::default();
     loop {
         let length = io::stdin().lock().read(&mut chunk).unwrap_or(0);
         let mut data = chunk.get(..length).unwrap_or_default().to_vec();
         let detaches = detach.is_some() && keys.strip_sequence(&mut data);
+
         // An empty chunk signals EOF.
         let should_send = !data.is_empty() || (length == 0 && options.sends_eof);
         if (should_send && sender.blocking_send(stdin(data)).is_err()) || length == 0 {
             return;
         }
-        if let Some(detach) = detach.take_if(|_| detaches) {
+        if detaches && let Some(detach) = detach.take() {
             let _gone = detach.send(());
             return;
         }
@@ -149,7 +153,8 @@ impl DetachDetector {
     /// Removes the detach sequence from `typed` and returns whether it occurred. A trailing Ctrl-P is held back until
     /// the next key.
     fn strip_sequence(&mut self, typed: &mut Vec<u8>) -> bool {
-        let (mut kept, mut detaches) = (Vec::with_capacity(typed.len() + 1), false);
+        let mut kept = Vec::with_capacity(typed.len() + 1);
+        let mut detaches = false;
         for key in typed.drain(..) {
             if std::mem::take(&mut self.first) {
                 if key == DETACH_KEYS[1] {
@@ -164,6 +169,7 @@ impl DetachDetector {
                 kept.push(key);
             }
         }
+
         *typed = kept;
         detaches
     }

@@ -39,7 +39,9 @@ impl WatchFlag {
 
 async fn repeat(format: Format, render: &Render<'_>) -> anyhow::Result<()> {
     let is_redrawn = format == Format::Table && io::stdout().is_terminal();
-    let (mut shown, mut is_stale) = (None, false);
+    let mut shown = None;
+    let mut is_stale = false;
+
     loop {
         let started_at = Instant::now();
         match render().await {
@@ -52,6 +54,7 @@ async fn repeat(format: Format, render: &Render<'_>) -> anyhow::Result<()> {
             Err(error) if shown.is_none() => return Err(error),
             Err(error) => report_outage(error, &mut is_stale)?,
         }
+
         // A listing that is slow to produce is requested less often.
         tokio::time::sleep(started_at.elapsed().clamp(REFRESH_INTERVAL, MAX_REFRESH_INTERVAL)).await;
     }
@@ -76,7 +79,9 @@ fn fit_to_screen(text: &str) -> String {
     let size =
         rustix::termios::tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_row > 2 && size.ws_col > 0);
     let (rows, columns) = size.map_or((u16::MAX, u16::MAX), |size| (size.ws_row - 2, size.ws_col));
-    let (mut screen, mut used_rows) = (CLEAR_SCREEN.to_owned(), 0);
+
+    let mut screen = CLEAR_SCREEN.to_owned();
+    let mut used_rows = 0;
     for (index, line) in text.lines().enumerate() {
         used_rows += output::sanitize::visible_width(line).div_ceil(columns.into()).max(1);
         if used_rows > rows.into() {

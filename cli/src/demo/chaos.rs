@@ -83,6 +83,7 @@ pub(super) async fn kill_victim(
         stream.records,
         victim.describe()
     );
+
     let mut record = Kill {
         victim,
         description: String::new(),
@@ -117,6 +118,7 @@ pub(super) async fn kill_victim(
             cluster.kill_agent_host(agent);
         }
     }
+
     // Taken after the victim is dead, so that a commit it still completed does not count as recovery.
     record.at_ms = unix_time_ms();
     Ok(record)

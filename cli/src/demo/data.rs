@@ -34,6 +34,7 @@ pub fn write_files(dir: &Path) -> anyhow::Result<DemoFiles> {
         DemoFiles { input: dir.join("input"), output: dir.join("output"), job: dir.join("flights.toml") };
     fs::create_dir_all(&files.input).with_context(|| format!("create {}", files.input.display()))?;
     fs::create_dir_all(&files.output).with_context(|| format!("create {}", files.output.display()))?;
+
     for (day, text) in split_by_day(&decompress()?)? {
         let path = files.input.join(format!("{day}.csv"));
         fs::write(&path, text).with_context(|| format!("write {}", path.display()))?;
@@ -54,13 +55,15 @@ fn decompress() -> anyhow::Result<String> {
 fn split_by_day(month: &str) -> anyhow::Result<BTreeMap<String, String>> {
     let mut lines = month.lines();
     let header = lines.next().context("the embedded departures are empty")?;
+
     let mut days: BTreeMap<String, String> = BTreeMap::new();
     for line in lines {
         let mut cells = line.split(',');
-        let mut cell = || cells.next().and_then(|cell| cell.parse::<u32>().ok());
-        let (Some(year), Some(month), Some(day)) = (cell(), cell(), cell()) else {
+        let date = [(); 3].map(|()| cells.next().and_then(|cell| cell.parse::<u32>().ok()));
+        let [Some(year), Some(month), Some(day)] = date else {
             anyhow::bail!("the embedded departures have a line without a date: {line}");
         };
+
         let text =
             days.entry(format!("{year:04}-{month:02}-{day:02}")).or_insert_with(|| format!("{header}\n"));
         text.push_str(line);

@@ -66,6 +66,7 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
         engine.prepare().await?;
     }
     let mut stop = ShutdownSignals::listen().context("listen for Ctrl-C")?;
+
     let temporary = match &args.dir {
         Some(_) => None,
         None => Some(
@@ -82,6 +83,7 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     };
     let fresh = !dir.join("input").exists();
     anyhow::ensure!(fresh, "{} holds an earlier run: choose another --dir", dir.display());
+
     let executable = std::env::current_exe().context("locate the current executable")?;
     let mut options = Options::new(executable, &dir);
     options.log = std::env::var("TEPUI_LOG").unwrap_or(options.log);
@@ -107,6 +109,7 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
             false
         }
     };
+
     if args.keep {
         println!(
             "left running: masters {}, data in {}",
@@ -132,11 +135,13 @@ async fn run_scenario(cluster: &mut LocalCluster, args: &DemoArgs) -> anyhow::Re
     cluster.start_all(Duration::from_secs(60)).await?;
     tepui_sdk::ClientConfig::set_process_default(cluster.client_config()?);
     let leader = cluster.wait_for_leader(Duration::from_secs(60)).await?;
+
     println!("three masters, three agents in {}", cluster.dir().display());
     println!("dashboard: {}/", cluster.url(&cluster.masters()[leader]));
     if args.secure {
         println!("administrator's client file: {}", cluster.client_file().display());
     }
+
     let mut live = LiveView::follow(cluster.masters());
     wait_until(&mut live, start, "three agents", |live| live_view::registered_agents(live) == 3).await?;
 
@@ -149,6 +154,7 @@ async fn run_scenario(cluster: &mut LocalCluster, args: &DemoArgs) -> anyhow::Re
         println!("submitted {} over {} departures of January 2013", job.name, data::RECORDS);
         follow(cluster, &mut live, &job.name, start, !args.no_chaos).await?
     };
+
     println!();
     let result = recount(&files.input, &files.output)?;
     println!("{}", report::table(&result));
@@ -157,6 +163,7 @@ async fn run_scenario(cluster: &mut LocalCluster, args: &DemoArgs) -> anyhow::Re
         println!("difference: {difference}");
     }
     println!("{}", report::verdict(&result));
+
     let every_kill_survived = kills.iter().all(|kill| kill.gap_ms.is_some());
     Ok(result.is_correct() && result.records_in == data::RECORDS && every_kill_survived)
 }
@@ -194,11 +201,13 @@ async fn follow(
     let mut plan: &[_] = if chaos { &chaos::PLAN } else { &[] };
     let mut kills: Vec<Kill> = Vec::new();
     let mut last_report = (Instant::now(), 0);
+
     loop {
         anyhow::ensure!(start.elapsed() < DEMO_TIMEOUT, "the stream has not finished after {DEMO_TIMEOUT:?}");
         live.changed(Duration::from_millis(200)).await;
         let stream = live_view::stream(live, job);
         let driver = live_view::driver(live, job);
+
         if let Some(kill) = kills.last_mut().filter(|kill| kill.gap_ms.is_none()) {
             kill.observe(&stream);
             if let (Some(gap), Some(master)) = (kill.gap_ms, kill.master) {
@@ -209,6 +218,7 @@ async fn follow(
                 cluster.start_master(master)?;
             }
         }
+
         let recovered = kills.last().is_none_or(|kill| kill.gap_ms.is_some());
         if let Some(((victim, at), rest)) = plan.split_first()
             && recovered
@@ -221,6 +231,7 @@ async fn follow(
             kills.push(kill);
             plan = rest;
         }
+
         if last_report.0.elapsed() >= Duration::from_secs(1) {
             let rate =
                 (stream.records.saturating_sub(last_report.1)) as f64 / last_report.0.elapsed().as_secs_f64();
@@ -240,12 +251,14 @@ async fn follow(
             );
             last_report = (Instant::now(), stream.records);
         }
+
         match driver.state.as_str() {
             "FINISHED" => break,
             "FAILED" | "KILLED" => anyhow::bail!("the driver ended as {}: {}", driver.state, driver.message),
             _active => {}
         }
     }
+
     // The live view may have changed since the kills were last checked.
     let stream = live_view::stream(live, job);
     for kill in &mut kills {

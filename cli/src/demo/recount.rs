@@ -65,6 +65,7 @@ pub fn recount(input: &Path, output: &Path) -> anyhow::Result<Recount> {
     let mut result = Recount::default();
     let expected = count_input(input, &mut result)?;
     let found = read_output(output, &mut result)?;
+
     for (key, want) in &expected {
         let have = found.get(key).copied().unwrap_or_default();
         result.lost += want.flights.saturating_sub(have.flights);
@@ -73,6 +74,7 @@ pub fn recount(input: &Path, output: &Path) -> anyhow::Result<Recount> {
             result.differences.push(format!("{} {}: {have:?} instead of {want:?}", key.0, key.1));
         }
     }
+
     for (key, have) in &found {
         if !expected.contains_key(key) {
             result.duplicated += have.flights;
@@ -90,6 +92,7 @@ fn count_input(input: &Path, result: &mut Recount) -> anyhow::Result<BTreeMap<Ke
     for path in files_below(input)? {
         let mut reader = csv::Reader::from_path(&path).with_context(|| format!("read {}", path.display()))?;
         let columns = Columns::find(&path, reader.headers()?, ["time_hour", "carrier", "dep_delay"])?;
+
         for row in reader.records() {
             let row = row.with_context(|| format!("read {}", path.display()))?;
             result.records_in += 1;
@@ -113,15 +116,16 @@ fn read_output(output: &Path, result: &mut Recount) -> anyhow::Result<BTreeMap<K
         let mut reader = csv::Reader::from_path(&path).with_context(|| format!("read {}", path.display()))?;
         let names = ["window_start", "carrier", "flights", "departed", "delay_minutes"];
         let columns = Columns::find(&path, reader.headers()?, names)?;
+
         for row in reader.records() {
             let row = row.with_context(|| format!("read {}", path.display()))?;
             let [window, carrier, flights, departed, minutes] = columns.cells(&row);
-            let (Some(day), Ok(flights), Ok(departed)) =
-                (window.get(..10), flights.parse(), departed.parse())
-            else {
+            let numbers = flights.parse().ok().zip(departed.parse().ok());
+            let Some((day, (flights, departed))) = window.get(..10).zip(numbers) else {
                 result.differences.push(format!("{}: unreadable row {row:?}", path.display()));
                 continue;
             };
+
             // An empty sum counts as 0.
             let counts = Counts { flights, departed, delay_minutes: minutes.parse().unwrap_or(0) };
             let key = (day.to_owned(), carrier.to_owned());
@@ -150,6 +154,7 @@ fn files_below(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
             found.push(path);
         }
     }
+
     found.sort();
     Ok(found)
 }

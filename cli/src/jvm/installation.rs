@@ -63,6 +63,7 @@ impl Engine {
                 (home, format!("the Python package {python_package}"))
             }
         };
+
         self.inspect(&home)
             .with_context(|| format!("{} (from {origin}) is not a {title} home", home.display()))
     }
@@ -81,11 +82,13 @@ impl Engine {
         let mut jars = entries.map(|entry| Ok(entry?.path())).collect::<anyhow::Result<Vec<_>>>()?;
         jars.retain(|path| path.extension().is_some_and(|extension| extension == "jar"));
         jars.sort();
+
         let suffixes =
             jars.iter().filter_map(|jar| jar.file_stem()?.to_str()?.strip_prefix(self.version_jar));
         let versions: Vec<_> = suffixes.filter_map(parse_version).collect();
         let [(version, major, minor)] = versions[..] else {
-            let (prefix, count) = (self.version_jar, versions.len());
+            let prefix = self.version_jar;
+            let count = versions.len();
             anyhow::bail!("expected one {prefix}*.jar with a version in {}, found {count}", dir.display());
         };
         Ok(Installation { engine: *self, version: version.to_owned(), home, major, minor, jars })
@@ -96,7 +99,8 @@ impl Engine {
 fn parse_version(suffix: &str) -> Option<(&str, u32, u32)> {
     let (_scala, version) = suffix.split_once('-')?;
     let mut parts = version.split(['.', '-']);
-    let (major, minor) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+    let major = parts.next()?.parse().ok()?;
+    let minor = parts.next()?.parse().ok()?;
     let is_auxiliary = matches!(parts.next_back(), Some("tests" | "sources" | "javadoc"));
     (!is_auxiliary).then_some((version, major, minor))
 }

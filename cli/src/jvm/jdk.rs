@@ -21,6 +21,7 @@ impl Jdk {
             Some(home) => Jdk::search(&[home.join("bin")], &format!("JAVA_HOME ({})", home.display())),
             None => Jdk::search(&std::env::split_paths(&path).collect::<Vec<_>>(), "PATH"),
         };
+
         let checked = async {
             let jdk = found?;
             let release = jdk.query_release().await?;

@@ -30,11 +30,13 @@ impl Installation {
         if std::env::var_os("TEPUI_JVM_STRICT").is_some_and(|value| value == "1") {
             options.extend(STRICT_OPTIONS);
         }
+
         let dir = cache_dir()?.join("jvm").join(self.cache_key(&sources, &options));
         let jar = dir.join(format!("tepui-{}.jar", self.engine.name));
         if is_intact(&jar) {
             return Ok(jar);
         }
+
         let plugin = format!("the plugin for {} {}", self.engine.title, self.version);
         let compiled = async {
             let jdk = Jdk::find(self.engine.java_release).await?;
@@ -43,6 +45,7 @@ impl Installation {
         };
         let mut entries = compiled.await.with_context(|| format!("compile {plugin}"))?;
         entries.extend(sources.resources);
+
         store(&dir, &jar, &pack(&entries)?).with_context(|| {
             format!("write {} (set TEPUI_CACHE_DIR to use another directory)", jar.display())
         })?;
@@ -53,9 +56,13 @@ impl Installation {
         let mut hash = Sha256::new();
         let mut add = |bytes: &[u8]| hash.update(Sha256::digest(bytes));
         add(MANIFEST.as_bytes());
-        options.iter().for_each(|option| add(option.as_bytes()));
+        for option in options {
+            add(option.as_bytes());
+        }
         // Builds of one engine version differ in their Scala version and other libraries.
-        self.jars.iter().filter_map(|jar| jar.file_name()).for_each(|name| add(name.as_encoded_bytes()));
+        for name in self.jars.iter().filter_map(|jar| jar.file_name()) {
+            add(name.as_encoded_bytes());
+        }
         for (path, content) in sources.java.iter().chain(&sources.resources) {
             add(path.as_os_str().as_encoded_bytes());
             add(content);
@@ -74,6 +81,7 @@ impl Installation {
         }
         // The link keeps special characters in the home's path out of the class path.
         std::os::unix::fs::symlink(self.home.join(self.engine.jars_dir), dir.join("engine"))?;
+
         let mut javac = Command::new(jdk.tool("javac"));
         javac.current_dir(dir).kill_on_drop(true).args(["-J-XX:TieredStopAtLevel=1", "-Xmaxerrs", "20"]);
         javac
@@ -81,10 +89,12 @@ impl Installation {
             .args(["-cp", "engine/*", "-sourcepath", ".", "-d", "classes"])
             .args(sources.keys());
         let output = javac.output().await.context("run javac")?;
+
         if !output.status.success() {
             let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
             print_status(text.trim_end());
-            let (title, name) = (self.engine.title, self.engine.name);
+            let title = self.engine.title;
+            let name = self.engine.name;
             anyhow::ensure!(
                 !text.contains("class file has wrong version"),
                 "{} is too old for this version of {title}; set JAVA_HOME to a newer JDK",

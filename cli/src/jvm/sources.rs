@@ -55,7 +55,8 @@ pub(super) fn read_tree(dir: &Path) -> anyhow::Result<FileTree> {
     let mut tree = FileTree::new();
     for entry in std::fs::read_dir(dir).with_context(|| format!("read {}", dir.display()))? {
         let entry = entry?;
-        let (path, name) = (entry.path(), PathBuf::from(entry.file_name()));
+        let path = entry.path();
+        let name = PathBuf::from(entry.file_name());
         if entry.file_type()?.is_dir() {
             tree.extend(read_tree(&path)?.into_iter().map(|(below, content)| (name.join(below), content)));
         } else {

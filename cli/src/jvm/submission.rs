@@ -152,6 +152,7 @@ impl DriverArgs {
         if self.replace {
             ensure_same_engine(&client, &spec).await?;
         }
+
         let engine = self.engine_uri.clone().map(|uri| Uri {
             value: Some(uri),
             extract: Some(true),
@@ -176,6 +177,7 @@ impl DriverArgs {
         let name = self.driver_name(&submission.default_name);
         ids::validate_id(&name)
             .with_context(|| format!("{name:?} is not a valid driver name; set --name"))?;
+
         let lease = self.lease.unwrap_or(submission.default_lease);
         anyhow::ensure!(
             !(submission.exclusive && lease.is_zero()),
@@ -194,6 +196,7 @@ impl DriverArgs {
             arguments: submission.argv.clone(),
             ..run::command(&submission.argv, &variables)?
         };
+
         let mut for_tasks = v1::CommandInfo::default();
         self.secrets.apply(&mut for_tasks);
         self.secrets.apply(&mut command);
@@ -204,6 +207,7 @@ impl DriverArgs {
                 escape_non_ascii(&serde_json::to_string(&references.variables)?),
             );
         }
+
         let derived = format!("cpus:{};mem:{}", submission.cpus, submission.mem_mib);
         let resources = crate::fit::parse_request(self.resources.as_ref().unwrap_or(&derived));
 
@@ -215,6 +219,7 @@ impl DriverArgs {
         if !submission.final_exits.is_empty() {
             labels.push(final_exit::label(&submission.final_exits));
         }
+
         let milliseconds = |duration: Duration| Some(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
         Ok(DriverSpec {
             name: Some(name),

@@ -30,6 +30,7 @@ pub(crate) fn decode(bytes: &[u8]) -> anyhow::Result<String> {
             .flat_map(|chunk| [chunk.valid(), if chunk.invalid().is_empty() { "" } else { "\0" }])
             .collect(),
     };
+
     let text =
         text.trim_end_matches('\u{1a}').replace("\r\r\n", "\n").replace("\r\n", "\n").replace('\r', "\n");
     if let Some(index) = text.lines().position(|line| line.contains('\0')) {

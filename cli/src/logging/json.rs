@@ -16,8 +16,10 @@ pub(super) fn write_event(mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Res
     let mut fields = JsonFields(Map::new());
     event.record(&mut fields);
     let message = fields.0.remove("message").unwrap_or_else(|| "".into());
-    let (level, target, fields) =
-        (event.metadata().level(), Value::from(event.metadata().target()), Value::from(fields.0));
+    let level = event.metadata().level();
+    let target = Value::from(event.metadata().target());
+    let fields = Value::from(fields.0);
+
     writer.write_str(r#"{"timestamp":""#)?;
     SystemTime.format_time(&mut writer)?;
     writeln!(writer, r#"","level":"{level}","target":{target},"message":{message},"fields":{fields}}}"#)

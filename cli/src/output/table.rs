@@ -47,6 +47,7 @@ impl Table {
         if self.rows.is_empty() {
             return format!("{}\n", self.empty);
         }
+
         let columns = self.headings.len();
         let width = |column: usize| {
             let cells = self.rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.width());
@@ -54,6 +55,7 @@ impl Table {
         };
         let widths: Vec<usize> = (0..columns).map(width).collect();
         let numeric: Vec<bool> = (0..columns).map(|column| self.is_numeric(column)).collect();
+
         let mut text = String::new();
         let headings: Vec<String> = self.headings.iter().map(|heading| (*heading).to_owned()).collect();
         for (index, row) in std::iter::once(&headings).chain(&self.rows).enumerate() {

@@ -34,6 +34,7 @@ impl ServerSignals {
             _ = terminate.recv() => return None,
             _ = self.hangup.recv() => {}
         }
+
         let mut reload = Reload { failures: 0 };
         reload.check("--log-file", log.open_file());
         Some(reload)

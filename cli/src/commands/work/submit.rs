@@ -175,9 +175,11 @@ pub(crate) async fn send(
     replace: bool,
     format: output::Format,
 ) -> anyhow::Result<ExitCode> {
-    let (resources, role) = (Resources::from_proto(&spec.resources)?, spec.role.clone());
+    let resources = Resources::from_proto(&spec.resources)?;
+    let role = spec.role.clone();
     let check_fit =
         || fit::warn_if_unplaceable(client, "the driver", &resources, role.as_deref().unwrap_or("*"), &[]);
+
     if replace && is_active(client, spec.name()).await? {
         let name = spec.name().to_owned();
         client.update_driver(spec, None).await.context("update the driver")?;
@@ -186,6 +188,7 @@ pub(crate) async fn send(
         check_fit().await;
         return Ok(ExitCode::SUCCESS);
     }
+
     let response = match client.submit_driver(spec).await {
         Err(error @ OperatorError::Call(CallError::Refused { status: 409, .. }))
             if error.to_string().contains("another spec") =>
@@ -194,6 +197,7 @@ pub(crate) async fn send(
         }
         response => response.context("submit the driver")?,
     };
+
     output::print(format, &response, || {
         let verb = if response.created() { "submitted" } else { "was already submitted" };
         format!("driver {} {verb}\n", response.name())

@@ -59,6 +59,7 @@ pub(super) fn read_batches(input: &Path) -> anyhow::Result<Vec<InputBatch>> {
         }
         batches.push(batch);
     }
+
     let last = batches.last_mut().with_context(|| format!("{} is empty", input.display()))?;
     last.lines.push_str(END_MARKER);
     last.last_window = LAST_WINDOW.to_owned();
@@ -133,6 +134,7 @@ fn list_visible(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     if !dir.exists() {
         return Ok(Vec::new());
     }
+
     let entries: Vec<fs::DirEntry> =
         fs::read_dir(dir).and_then(Iterator::collect).with_context(|| format!("list {}", dir.display()))?;
     let visible = entries.iter().filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'));

@@ -54,6 +54,7 @@ impl DemoEngine {
         let settings = |flag: &str, all: &[&str]| -> Vec<String> {
             all.iter().flat_map(|setting| [flag, setting]).map(str::to_owned).collect()
         };
+
         let arguments = match self {
             Self::Spark => {
                 std::fs::write(dir.join("flights.py"), include_str!("flights.py"))?;
@@ -110,13 +111,15 @@ pub(super) async fn run(
     run_tepui(cluster, &engine.write_job(cluster.dir()).context("write the job")?).await?;
     println!("submitted {JOB} to {engine:?}, over {RECORDS} departures of January 2013");
 
-    let mut plan = chaos::PLAN.iter().filter(|_| with_kills).peekable();
+    let plan: &[_] = if with_kills { &chaos::PLAN } else { &[] };
+    let mut plan = plan.iter().peekable();
     let mut progress = StreamProgress::default();
     let mut kills = Vec::new();
     let mut kill: Option<Kill> = None;
     for batch in files::read_batches(&demo_files.input)? {
         let batch_start = Instant::now();
         files.add_input(&batch.last_window, &batch.lines)?;
+
         let mut is_after_kill = true;
         if let Some((victim, _)) =
             plan.next_if(|(_, at)| kill.is_none() && progress.records as f64 >= RECORDS as f64 * at)
@@ -129,17 +132,21 @@ pub(super) async fn run(
             // A restarted Spark query closes windows only when it sees a new file.
             files.add_input(&format!("{}-empty", batch.last_window), "")?;
         }
+
         if let Err(error) = wait_for_window(live, &files, &batch.last_window, kills.len() + 1).await {
             let mut logs = vec!["logs".to_owned(), JOB.to_owned()];
             // Flink logs to standard output.
-            logs.extend((engine == DemoEngine::Spark).then(|| "--stderr".to_owned()));
+            if engine == DemoEngine::Spark {
+                logs.push("--stderr".to_owned());
+            }
             let log = run_tepui(cluster, &logs).await.unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
             anyhow::bail!("{error:#}\n--- driver\n{}", lines[lines.len().saturating_sub(40)..].join("\n"));
         }
+
         progress.batch += 1;
         progress.records += batch.records;
-        if let Some(mut survived) = kill.take_if(|_| is_after_kill) {
+        if is_after_kill && let Some(mut survived) = kill.take() {
             survived.gap_ms = Some(unix_time_ms().saturating_sub(survived.at_ms));
             if let Some(master) = survived.master {
                 // The job needs no master to continue, so there may be no new leader yet.
@@ -148,6 +155,7 @@ pub(super) async fn run(
             }
             kills.push(survived);
         }
+
         let rate = batch.records as f64 / batch_start.elapsed().as_secs_f64();
         let leader = cluster.leader().await.map_or("-".to_owned(), |index| (index + 1).to_string());
         let driver = live_view::driver(live, JOB);
@@ -163,6 +171,7 @@ pub(super) async fn run(
         );
         println!("{line}");
     }
+
     anyhow::ensure!(plan.next().is_none(), "the stream finished before all kills were performed");
     run_tepui(cluster, &["kill-driver", JOB].map(str::to_owned)).await?;
     files.copy_published(&demo_files.output)?;

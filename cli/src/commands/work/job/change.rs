@@ -61,11 +61,13 @@ impl ChangeArgs {
     }
 
     async fn apply(&self, job: &JobHandle, command: &Command) -> anyhow::Result<()> {
-        let (name, format) = (&job.name, self.driver.client.output);
+        let name = &job.name;
+        let format = self.driver.client.output;
         let Response::Applied(applied) = job.send(command).await?.with_context(|| describe_missing(name))?
         else {
             bail!(UNEXPECTED_RESPONSE)
         };
+
         let text = format!("job {name}: {}", describe_change(command, applied));
         let mut result =
             json!({"name": name, "version": applied.version, "run": applied.run, "changed": applied.changed});
@@ -76,6 +78,7 @@ impl ChangeArgs {
             }
             return output::print(format, &result, || text);
         }
+
         print_status(&text);
         let goal = match (command, applied.run) {
             (Command::Stop { purge, .. }, _) => WaitGoal::Stopped { purge: *purge },
@@ -87,6 +90,7 @@ impl ChangeArgs {
         let outcome = outcome.map_err(|_| {
             anyhow!("--wait-timeout expired; job {name} continues, see `tepui job status {name}`")
         })??;
+
         result["succeeded"] = outcome.succeeded.into();
         result["status"] = json!(outcome.status);
         let text = format!("job {name}: {}", outcome.message);

@@ -25,10 +25,12 @@ pub(super) fn validate(path: &Path, format: Format) -> anyhow::Result<()> {
 
 pub(super) async fn plan(path: &Path, args: &DriverArgs) -> anyhow::Result<()> {
     let file = WorkloadFile::read(path)?.parse_job()?;
-    let (job, schedule) = (args.select_for_file(&file).await?, describe_schedule(&file.spec));
+    let job = args.select_for_file(&file).await?;
+    let schedule = describe_schedule(&file.spec);
     let Some(Response::Plan(plan)) = job.send(&Command::Plan { spec: Box::new(file.spec) }).await? else {
         bail!(UNEXPECTED_RESPONSE)
     };
+
     output::print(args.client.output, &plan, || {
         let change = match plan.current_version {
             None => "is new".to_owned(),
@@ -45,10 +47,12 @@ pub(super) async fn plan(path: &Path, args: &DriverArgs) -> anyhow::Result<()> {
 pub(super) fn import(path: &Path, format: Format) -> anyhow::Result<()> {
     let text = read_job_text(path).with_context(|| format!("read {}", path.display()))?;
     let app = marathon::import(&text).with_context(|| format!("import {}", path.display()))?;
+
     output::print(format, &app, || app.job_file.clone())?;
     for warning in &app.warnings {
         print_status(&format!("warning: {warning}"));
     }
+
     JobFile::parse(&app.job_file)
         .map(drop)
         .map_err(|error| anyhow!("edit the job file before you run it:\n{error}"))

@@ -96,10 +96,12 @@ impl JobLogsArgs {
             },
             is_active: !matches!(task.state.as_str(), "succeeded" | "failed" | "lost" | "stopped"),
         });
+
         let all = Box::pin(client.get_tasks()).await.context("get the tasks")?;
         let from_masters = all.completed_tasks.iter().chain(&all.tasks);
         let from_masters = from_masters
             .map(|task| ListedTask { sandbox: SandboxId::of(task), is_active: !task.state().is_terminal() });
+
         let tasks = from_masters.chain(from_driver).filter(|task| task.sandbox.framework_id == framework_id);
         Ok(tasks.filter_map(|task| Some((self.select(&task.sandbox.task_id)?, task))).collect())
     }

@@ -88,10 +88,12 @@ async fn list(args: &DriverArgs) -> anyhow::Result<String> {
             let Response::Jobs(page) = response else { bail!(UNEXPECTED_RESPONSE) };
             let Some(last) = page.last() else { break };
             after = Some(last.name.clone());
+
             for job in page {
                 let mut object = json!(job);
                 object["role"] = driver.role().into();
                 jobs.push(object);
+
                 let tasks = format_tasks(&job);
                 let details = job
                     .waiting_reason
@@ -128,6 +130,7 @@ async fn list(args: &DriverArgs) -> anyhow::Result<String> {
 async fn show(name: &str, index: Option<u32>, args: &DriverArgs) -> anyhow::Result<String> {
     let job = args.find_job(name).await?;
     let mut status = job.get_status(index).await?;
+
     let object = [("kind", "job"), ("id", name), ("parent", job.driver.driver_name())];
     let problems = describe_problems(&args.client.client()?, args.client.output, &object).await;
     if status.summary.waiting_reason.is_some()
@@ -155,13 +158,17 @@ async fn fetch_waiting_reasons(
 /// The masters serve endpoints, so this works without the driver and without the right to send it commands.
 pub(super) async fn list_endpoints(name: &str, port: Option<&str>, args: &DriverArgs) -> anyhow::Result<()> {
     let drivers = args.list_drivers().await?;
-    let (mut endpoints, mut roles) = (Vec::new(), Vec::new());
+    let mut endpoints = Vec::new();
+    let mut roles = Vec::new();
     for driver in &drivers {
         let found = Box::pin(driver.endpoints(name, None)).await?;
-        roles.extend((!found.is_empty()).then(|| driver.role()));
+        if !found.is_empty() {
+            roles.push(driver.role());
+        }
         endpoints.extend(found);
     }
     ensure_one_role(name, &roles)?;
+
     if endpoints.is_empty() {
         let is_missing = tokio::time::timeout(EXISTENCE_TIMEOUT, is_missing(name, drivers)).await;
         if is_missing == Ok(true) {
@@ -175,6 +182,7 @@ pub(super) async fn list_endpoints(name: &str, port: Option<&str>, args: &Driver
             "job {name} has no port named {port}; omit --port to list all"
         );
     }
+
     output::print(args.client.output, &endpoints, || {
         let mut table = Table::new(["HOST", "PORT", "NAME", "TASK"], "no healthy endpoints");
         for endpoint in &endpoints {
@@ -229,6 +237,7 @@ fn format_status(status: &JobStatus, role: &str) -> String {
         ("failed", status.failed_version.map(|version| format!("version {version}"))),
         ("next run", job.next_run_at_ms.map(format_utc)),
     ];
+
     let mut runs = Table::new(["RUN", "STATE", "STARTED", "DURATION", "SUCCEEDED", "FAILED INDEXES"], "");
     for run in &status.runs {
         let duration = run.finished_at_ms.map(|ms| format_duration_ms(ms.saturating_sub(run.started_at_ms)));
@@ -242,6 +251,7 @@ fn format_status(status: &JobStatus, role: &str) -> String {
             run.failed_indexes.clone(),
         ]);
     }
+
     let mut tasks = Table::new(["TASK", "INDEX", "VERSION", "HOST", "STATE", "MESSAGE"], "");
     for task in &status.tasks {
         tasks.row([
@@ -253,10 +263,12 @@ fn format_status(status: &JobStatus, role: &str) -> String {
             task.message.clone(),
         ]);
     }
+
     let mut events = Table::new(["TIME", "EVENT"], "");
     for event in &status.events {
         events.row([format_utc(event.at_ms), event.message.clone()]);
     }
+
     let fields = fields.into_iter().filter_map(|(name, value)| Some(format!("{name:<10}{}\n", value?)));
     let tables = [runs, tasks, events].into_iter().filter(|table| !table.is_empty());
     fields.chain(tables.map(|table| format!("\n{}", table.render()))).collect()

@@ -40,7 +40,9 @@ impl DriverArgs {
     pub(super) async fn list_drivers(&self) -> anyhow::Result<Vec<JobClient>> {
         let mut drivers =
             Box::pin(JobClient::connect_all(self.client.client()?, self.owner.as_deref())).await?;
-        if let Some(owner) = self.owner.as_deref().filter(|_| drivers.is_empty()) {
+        if drivers.is_empty()
+            && let Some(owner) = self.owner.as_deref()
+        {
             let user: UserInfo = api::get(&self.client, WHOAMI_PATH).await?;
             if owner != user.principal.unwrap_or_default() {
                 let hint = self.describe_owners().await?;
@@ -82,6 +84,7 @@ impl DriverArgs {
     pub(super) async fn select_for_file(&self, file: &JobFile) -> anyhow::Result<JobHandle> {
         let role = self.role.as_deref().or(file.role.as_deref());
         let driver = Box::pin(JobClient::connect(self.client.client()?, role, self.owner.as_deref())).await?;
+
         let task = &file.spec.task;
         let amounts =
             task.resources.iter().filter_map(|(name, amount)| Some((&**name, Millis::from_f64(*amount)?)));
@@ -100,13 +103,15 @@ impl DriverArgs {
     /// Finds the driver of an existing job. The drivers are asked only if there are several.
     pub(super) async fn find_job(&self, name: &str) -> anyhow::Result<JobHandle> {
         let drivers = self.list_drivers().await?;
-        let (is_only, mut found) = (drivers.len() == 1, Vec::new());
+        let is_only = drivers.len() == 1;
+        let mut found = Vec::new();
         for driver in drivers {
             let job = JobHandle { driver, name: name.to_owned() };
             if is_only || job.find_status(None).await?.is_some() {
                 found.push(job);
             }
         }
+
         ensure_one_role(name, &found.iter().map(|job| job.driver.role()).collect::<Vec<_>>())?;
         found.pop().with_context(|| describe_missing(name))
     }

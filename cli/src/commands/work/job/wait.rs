@@ -39,13 +39,16 @@ pub(super) struct WaitOutcome {
 pub(super) async fn wait(job: &JobHandle, goal: WaitGoal) -> anyhow::Result<WaitOutcome> {
     let started = Instant::now();
     let mut progress = ProgressLine { logged: String::new(), logged_at: started };
-    let (mut reported, mut earlier) = (BTreeSet::new(), None);
+    let mut reported = BTreeSet::new();
+    let mut earlier = None;
+
     loop {
         let Some(status) = job.find_status(None).await? else {
             let succeeded = matches!(goal, WaitGoal::Stopped { .. });
             return Ok(WaitOutcome { succeeded, message: "deleted".to_owned(), status: None });
         };
         let result = find_result(&status, goal);
+
         // Failures at the first poll may precede this command, so they are shown only if it fails.
         let earlier: &BTreeSet<String> = earlier.get_or_insert_with(|| {
             status.tasks.iter().filter(|task| is_failure(task)).map(|task| task.task_id.clone()).collect()
@@ -68,6 +71,7 @@ pub(super) async fn wait(job: &JobHandle, goal: WaitGoal) -> anyhow::Result<Wait
                 print_status(&format!("{} {}: {}", task.task_id, task.state, task.message));
             }
         }
+
         if let Some((succeeded, message)) = result {
             return Ok(WaitOutcome { succeeded, message, status: Some(status) });
         }
@@ -82,8 +86,10 @@ fn is_failure(task: &TaskSummary) -> bool {
 
 /// Returns whether the goal was reached and a message, once that is decided.
 fn find_result(status: &JobStatus, goal: WaitGoal) -> Option<(bool, String)> {
-    let (summary, name) = (&status.summary, &status.summary.name);
+    let summary = &status.summary;
+    let name = &status.summary.name;
     let last_event = status.events.last().map_or("", |event| &event.message);
+
     let failure = match (goal, summary.state) {
         (WaitGoal::Stopped { purge: false }, JobState::Stopped) => return Some((true, "stopped".to_owned())),
         (WaitGoal::Stopped { .. }, JobState::Stopping | JobState::Stopped) => return None,
@@ -93,6 +99,7 @@ fn find_result(status: &JobStatus, goal: WaitGoal) -> Option<(bool, String)> {
                 return Some((false, format!("the result of run {number} is no longer stored")));
             };
             run.finished_at_ms?;
+
             let done = format!("{}/{} succeeded", run.counts.succeeded, run.counts.desired);
             match run.state {
                 JobState::Succeeded => return Some((true, done)),
@@ -135,6 +142,7 @@ fn format_progress(status: &JobStatus, goal: WaitGoal) -> String {
         WaitGoal::Version(_) => (updated, "healthy".to_owned()),
         WaitGoal::Stopped { .. } => return format!("{active} still running"),
     };
+
     let bar = "#".repeat(BAR_COLUMNS * done.min(desired) as usize / desired.max(1) as usize);
     let reason =
         status.summary.waiting_reason.as_ref().map(|reason| format!("; {reason}")).unwrap_or_default();
@@ -152,7 +160,8 @@ impl ProgressLine {
         draw(&line);
         if !io::stderr().is_terminal() && line != self.logged && self.logged_at.elapsed() >= LOG_INTERVAL {
             print_status(&line);
-            (self.logged, self.logged_at) = (line, Instant::now());
+            self.logged = line;
+            self.logged_at = Instant::now();
         }
     }
 }

@@ -60,6 +60,7 @@ impl ContainerFlags {
         has_files: bool,
     ) -> anyhow::Result<Option<v1::ContainerInfo>> {
         let Some(image) = &self.image else { return Ok(None) };
+
         // A single word goes to the entrypoint, as in Docker; the image may have no shell.
         let is_script = command.value().contains(char::is_whitespace) && self.entrypoint.is_none();
         command.shell = Some(command.shell() && is_script);
@@ -70,6 +71,7 @@ impl ContainerFlags {
             let variable = secret::parse_binding(&format!("{name},env={REGISTRY_AUTH_VARIABLE}"))?;
             command.environment.get_or_insert_default().variables.push(variable);
         }
+
         let network = match self.network.as_deref() {
             None if self.publish.is_empty() => Network::Host,
             None | Some("bridge") => Network::Bridge,
@@ -80,6 +82,7 @@ impl ContainerFlags {
             Some("none") => Network::None,
             Some(_) => Network::User,
         };
+
         let workdir = self.workdir.clone().or_else(|| has_files.then(|| "/mnt/mesos/sandbox".to_owned()));
         let mut parameters = Vec::new();
         for (key, values) in [
@@ -94,6 +97,7 @@ impl ContainerFlags {
                 parameters.push(v1::Parameter { key: Some(key.to_owned()), value: Some(value.clone()) });
             }
         }
+
         let named = (network == Network::User)
             .then(|| v1::NetworkInfo { name: self.network.clone(), ..Default::default() });
         Ok(Some(v1::ContainerInfo {
@@ -118,6 +122,7 @@ fn parse_port(text: &str) -> Result<PortMapping, &'static str> {
     const EXPECTED: &str =
         "expected PORT or HOST_PORT:PORT, from 1 to 65535, and optionally /tcp, /udp or /sctp";
     let parse = |port: &str| port.parse().ok().filter(|port| (1..=65_535).contains(port)).ok_or(EXPECTED);
+
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     if !["tcp", "udp", "sctp"].contains(&protocol) {
         return Err(EXPECTED);

@@ -31,11 +31,16 @@ impl InputForwarder {
     /// Fails if the local terminal cannot be set up.
     pub(super) fn start(&mut self, agent: AgentClient, running: &v1::TaskStatus) -> anyhow::Result<()> {
         let id = running.container_status.as_ref().and_then(|status| status.container_id.clone());
-        let Some(id) = id.filter(|_| !self.started) else { return Ok(()) };
+        let Some(id) = id else { return Ok(()) };
+        if self.started {
+            return Ok(());
+        }
+
         let container = ContainerClient::new(agent, id, true);
         let is_terminal = terminal::is_interactive();
         self.raw = is_terminal.then(RawMode::start).transpose().context("put the terminal in raw mode")?;
         let input = terminal::input(InputOptions { is_terminal, sends_eof: true }, None)?;
+
         let forward = async move {
             let result = container.send_input(&container.id, input).await;
             if result.is_err() {

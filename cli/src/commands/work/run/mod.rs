@@ -111,12 +111,14 @@ pub struct RunArgs {
 pub async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let mut request = TaskSpec::new(&args)?;
     args.secrets.apply(&mut request.command);
+
     let client = args.client.client()?;
     let defaults = find_defaults(&client).await?;
     request.user = args.user.clone().or(defaults.user).unwrap_or(request.user);
     if !args.file.is_empty() {
         request.command.uris = artifacts::upload(&client, &files::parse_all(&args.file)?).await?;
     }
+
     // The labels keep the files on the masters, however long the task waits for an offer.
     let labels: Vec<_> = request.command.uris.iter().map(artifacts::label).collect();
     let framework = v1::FrameworkInfo {
@@ -132,10 +134,12 @@ pub async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
         ],
         ..Default::default()
     };
+
     let transport = client.caller().transport().clone();
     let builder = Driver::builder(framework).masters(args.client.masters()).transport(transport.clone());
     let masters = LeaderCaller::new(transport, MasterDetector::new(args.client.masters()));
     let (driver, handle, events) = builder.build()?;
+
     let mut drive = std::pin::pin!(driver.run());
     let mut runner = Runner::new(request, handle.clone(), masters, args.client.timeout, args.quiet);
     let outcome = tokio::select! {
@@ -145,6 +149,7 @@ pub async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
             Err(error) => Err(error).context("the subscription failed"),
         },
     };
+
     // The teardown request fails if the driver has already stopped; then there is nothing to wait for.
     if handle.teardown().await.is_ok() {
         drop(handle);

@@ -47,11 +47,13 @@ impl OutputRelay {
                 }
                 (out, err) => {
                     // Write what the successful read returned: its offset has advanced, so the data is not read again.
-                    let (out, err) = (data_or_empty(out), data_or_empty(err));
+                    let out = data_or_empty(out);
+                    let err = data_or_empty(err);
                     write(&out, &err)?;
                     return Ok(CopyResult::Unresponsive);
                 }
             };
+
             if out.is_empty() && err.is_empty() {
                 return Ok(CopyResult::UpToDate);
             }

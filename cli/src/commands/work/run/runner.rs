@@ -92,6 +92,7 @@ impl Runner {
         let mut signal = Box::pin(interrupted());
         let mut hint = Box::pin(tokio::time::sleep(HINT_DELAY));
         let mut is_hinted = false;
+
         loop {
             tokio::select! {
                 event = events.next() => {
@@ -133,6 +134,7 @@ impl Runner {
         if self.spec.has_fixed_port() {
             self.print_status("agents offer ports 31000-32000 by default; `-p PORT` picks one");
         }
+
         if !self.is_quiet {
             // The task uses a reservation only if its resources name it.
             let role = self.spec.resources.iter().find_map(|(identity, _)| identity.reservation_role());
@@ -172,10 +174,12 @@ impl Runner {
             let Some(offer_id) = offer.id.clone() else { continue };
             let task_id = format!("run-{}", uuid::Uuid::new_v4().simple());
             let is_wanted = self.task.is_none() && self.interrupts == 0;
-            let Some(task) = self.spec.task(&task_id, &offer).filter(|_| is_wanted) else {
+            let task = if is_wanted { self.spec.task(&task_id, &offer) } else { None };
+            let Some(task) = task else {
                 declined.push(offer_id);
                 continue;
             };
+
             self.launches += 1;
             self.task = Some(LaunchedTask {
                 task_id: v1::TaskId { value: Some(task_id) },
@@ -186,6 +190,7 @@ impl Runner {
             self.handle.launch(vec![offer_id], vec![task]).await?;
             self.handle.suppress(Vec::new()).await?;
         }
+
         if !declined.is_empty() {
             self.handle.decline(declined, None).await?;
         }
@@ -197,6 +202,7 @@ impl Runner {
         else {
             return Ok(None);
         };
+
         let state = status.state();
         if state == v1::TaskState::TaskStarting && self.spec.has_image() {
             if !status.message().is_empty() {
@@ -204,6 +210,7 @@ impl Runner {
             }
             return Ok(None);
         }
+
         if self.output.is_none() && matches!(state, v1::TaskState::TaskStarting | v1::TaskState::TaskRunning)
         {
             let id = task.task_id.value();
@@ -211,13 +218,15 @@ impl Runner {
             self.print_status(&format!("task {id} is running on {}", task.agent));
             let host = task.agent.rsplit_once(':').map_or("", |(host, _)| host);
             for mapping in port_mappings(task.container.as_ref()) {
-                let (port, protocol) = (mapping.container_port(), mapping.protocol());
+                let port = mapping.container_port();
+                let protocol = mapping.protocol();
                 self.print_status(&format!(
                     "port {port}/{protocol} is published at {host}:{}",
                     mapping.host_port()
                 ));
             }
         }
+
         if state == v1::TaskState::TaskRunning && self.spec.has_terminal() {
             let agent_id = task.sandbox(&self.framework_id).agent_id;
             self.input.start(AgentClient::new(&self.masters, &agent_id, &task.agent), &status)?;
@@ -227,6 +236,7 @@ impl Runner {
             self.input = InputForwarder::default();
             self.print_status("the task's agent is unreachable; waiting for it");
         }
+
         if never_started(&status) && self.interrupts == 0 && self.launches < MAX_LAUNCHES {
             self.print_status(&format!("the launch was dropped ({}); retrying", status.message()));
             self.relaunch().await?;
@@ -241,8 +251,9 @@ impl Runner {
     async fn finish(&mut self, status: &v1::TaskStatus) -> anyhow::Result<u8> {
         let sandbox = self.task.as_ref().map(|task| task.sandbox(&self.framework_id));
         // A short task may terminate before any update reported it as running.
-        if let (None, Some(sandbox), true) =
-            (&self.output, sandbox, status.state() != v1::TaskState::TaskError)
+        if self.output.is_none()
+            && status.state() != v1::TaskState::TaskError
+            && let Some(sandbox) = sandbox
         {
             self.output = Some(OutputRelay::new(&self.masters, &sandbox));
         }
@@ -250,6 +261,7 @@ impl Runner {
             Some(output) => output.drain().await.context("copy the task's output")?,
             None => CopyResult::UpToDate,
         };
+
         // Leave raw mode before printing messages.
         self.input = InputForwarder::default();
         if copied == CopyResult::Unresponsive {
@@ -258,6 +270,7 @@ impl Runner {
         if self.interrupts > 0 {
             return Ok(INTERRUPTED);
         }
+
         // A command that never started has no output that would explain its exit code.
         let is_launch_failure = status.reason() == v1::task_status::Reason::ContainerLaunchFailed;
         if status.state() != v1::TaskState::TaskFinished && (is_launch_failure || !self.is_quiet) {

@@ -31,6 +31,7 @@ impl TaskSpec {
             ]),
         };
         anyhow::ensure!(!resources.is_empty(), "a task needs some resources");
+
         let user = match &args.user {
             Some(user) => user.clone(),
             None => current_user(),
@@ -38,10 +39,13 @@ impl TaskSpec {
         let base =
             args.container.short_name().or_else(|| args.command.first().map(|program| base_name(program)));
         let base = base.context("no command given")?;
+
         // `TERM` comes first, so that `--env TERM=...` overrides it.
-        let term = std::env::var("TERM").ok().filter(|_| args.tty).map(|term| format!("TERM={term}"));
+        let term = if args.tty { std::env::var("TERM").ok() } else { None };
+        let term = term.map(|term| format!("TERM={term}"));
         let variables: Vec<String> = term.into_iter().chain(args.env.iter().cloned()).collect();
         let mut command = command(&args.command, &variables)?;
+
         let mut container = args.container.build(&mut command, !args.file.is_empty())?;
         if container.is_some() {
             // The command's user overrides the image's; the framework's does not.
@@ -55,6 +59,7 @@ impl TaskSpec {
         for port in port_mappings(container.as_ref()).iter().filter_map(|mapping| mapping.host_port) {
             resources += &port_resource(port)?;
         }
+
         let name = args.name.clone().unwrap_or_else(|| base.to_owned());
         Ok(TaskSpec { name, user, resources, command, container })
     }
@@ -71,7 +76,9 @@ impl TaskSpec {
     /// Returns the task for an offer, if its unreserved resources cover the task's.
     pub(super) fn task(&self, task_id: &str, offer: &v1::Offer) -> Option<v1::TaskInfo> {
         let offered = Resources::from_proto(&offer.resources).ok()?.unallocated();
-        let (mut resources, mut container) = (self.resources.clone(), self.container.clone());
+        let mut resources = self.resources.clone();
+        let mut container = self.container.clone();
+
         let ranges = offer
             .resources
             .iter()
@@ -81,6 +88,7 @@ impl TaskSpec {
             .flat_map(|ranges| &ranges.range)
             .flat_map(|range| range.begin().max(1)..=range.end().min(65_535));
         let mut ports = ports.filter_map(|port| Some((port as u32, port_resource(port as u32).ok()?)));
+
         let mappings = container
             .iter_mut()
             .flat_map(|container| &mut container.docker)
@@ -91,6 +99,7 @@ impl TaskSpec {
             mapping.host_port = Some(number);
             resources += &port;
         }
+
         offered.contains(&resources).then(|| v1::TaskInfo {
             name: Some(self.name.clone()),
             task_id: Some(v1::TaskId { value: Some(task_id.to_owned()) }),
@@ -127,7 +136,7 @@ fn port_resource(port: u32) -> anyhow::Result<Resources> {
 }
 
 fn parse_amount(flag: &str, value: f64) -> anyhow::Result<Millis> {
-    let millis = Millis::from_f64(value).filter(|_| value >= 0.0);
+    let millis = if value >= 0.0 { Millis::from_f64(value) } else { None };
     millis.with_context(|| format!("{flag} {value} is not a valid non-negative amount"))
 }
 
@@ -158,6 +167,7 @@ pub(crate) fn command(arguments: &[String], variables: &[String]) -> anyhow::Res
         })
     };
     let variables = variables.iter().map(variable).collect::<anyhow::Result<Vec<_>>>()?;
+
     let is_shell = arguments.len() == 1;
     Ok(v1::CommandInfo {
         shell: Some(is_shell),

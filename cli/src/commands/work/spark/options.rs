@@ -94,11 +94,13 @@ impl SparkOptions {
             let context = || format!("read {}", file.display());
             settings.load(&text_file::read(file).with_context(context)?).with_context(context)?;
         }
+
         for setting in &self.conf {
             let (key, value) =
                 setting.split_once('=').with_context(|| format!("--conf {setting} is not KEY=VALUE"))?;
             settings.set(key, value);
         }
+
         for (key, value) in [
             ("spark.jars", &self.jars),
             ("spark.submit.pyFiles", &self.py_files),

@@ -54,6 +54,7 @@ impl Properties {
             "t" | "tb" => Some(40),
             _ => None,
         };
+
         let bytes = shift.and_then(|shift| digits.parse::<u64>().ok()?.checked_mul(1 << shift));
         let bytes =
             bytes.with_context(|| format!("{key} is '{text}'; expected a size such as 512m or 2g"))?;
@@ -67,11 +68,13 @@ impl Properties {
             if first.is_empty() || first.starts_with(['#', '!']) {
                 continue;
             }
+
             let mut line = first.to_owned();
             while ends_in_escape(&line) {
                 line.pop();
                 line.push_str(lines.next().map_or("", |(next, _)| next));
             }
+
             let mut separators = line.match_indices([' ', '\t', '\x0c', '=', ':']).map(|(at, _)| at);
             let end = separators.find(|at| !ends_in_escape(&line[..*at])).unwrap_or(line.len());
             let rest = line[end..].trim_start_matches(WHITESPACE);

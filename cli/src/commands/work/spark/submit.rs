@@ -48,6 +48,7 @@ pub(super) struct SubmitArgs {
 pub(super) async fn run(mut args: SubmitArgs) -> anyhow::Result<ExitCode> {
     let spark = super::locate(args.home.spark_home.as_deref())?;
     let conf_dir = std::env::var_os("SPARK_CONF_DIR").map_or_else(|| spark.home.join("conf"), PathBuf::from);
+
     let staging = tempfile::tempdir().context("create a temporary directory")?;
     let mut submission = args.build_submission(&conf_dir, staging.path())?;
     submission.env.extend([
@@ -67,6 +68,7 @@ impl SubmitArgs {
         if self.driver.is_secure()? {
             apply_secure_defaults(&mut settings);
         }
+
         let mut env = build_environment(&settings);
         env.extend(replace_secret(&mut settings));
         let mem_mib = configure_jvm(&mut settings)?;
@@ -76,9 +78,12 @@ impl SubmitArgs {
         let mut argv =
             ["bash", SCRIPT_FILE, "driver", "--properties-file", SETTINGS_FILE].map(str::to_owned).to_vec();
         argv.extend(self.options.class.iter().map(|class| format!("--class={class}")));
-        argv.extend(self.options.verbose.then(|| "--verbose".to_owned()));
+        if self.options.verbose {
+            argv.push("--verbose".to_owned());
+        }
         argv.push(uploads.add_application(application)?);
         argv.extend_from_slice(arguments);
+
         uploads.add_dependencies(&mut settings)?;
         for (name, text) in [(SCRIPT_FILE, START_SCRIPT), (SETTINGS_FILE, &settings.render())] {
             let path = staging.join(name);
@@ -113,6 +118,7 @@ impl SubmitArgs {
         if let Some(name) = &driver.name {
             settings.set("spark.app.name", name);
         }
+
         let role = settings.get_list("spark.mesos.role").into_iter().next().map(str::to_owned);
         driver.role = driver.role.take().or(role);
         // Executors inherit this URI from the driver.
@@ -132,6 +138,7 @@ fn check_settings(settings: &Properties) -> anyhow::Result<()> {
                 "warning: Spark ignores {key:?}, which does not start with `spark.`"
             ));
         }
+
         if !["spark.mesos.", "spark.tepui.", "spark.executor.resource."]
             .iter()
             .any(|prefix| key.starts_with(prefix))
@@ -157,6 +164,7 @@ fn check_settings(settings: &Properties) -> anyhow::Result<()> {
             output::print_status(&format!("warning: {key} has no effect on Tepui"));
         }
     }
+
     for key in ["spark.executor.cores", "spark.cores.max"] {
         settings.get_positive(key)?;
     }
@@ -188,6 +196,7 @@ fn apply_secure_defaults(settings: &mut Properties) {
             settings.set(key, value);
         }
     };
+
     set_default(settings, "spark.ui.killEnabled", "false");
     // An external shuffle service has its own configuration, which the others would have to match.
     if settings.is_true("spark.shuffle.service.enabled") {
@@ -206,6 +215,7 @@ fn replace_secret(settings: &mut Properties) -> Option<(String, String)> {
     if !settings.is_true("spark.authenticate") || settings.is_true("spark.shuffle.service.enabled") {
         return None;
     }
+
     if settings.get(KEY).is_some() {
         output::print_status(&format!(
             "warning: {KEY} is not used: the driver generates a secret at each launch"
@@ -222,8 +232,10 @@ fn configure_jvm(settings: &mut Properties) -> anyhow::Result<u64> {
     const OPTIONS: &str = "spark.driver.extraJavaOptions";
     let options = format!("-javaagent:{PLUGIN_FILE} {}", settings.get(OPTIONS).unwrap_or_default());
     settings.set(OPTIONS, options.trim_end());
+
     let heap = settings.get_mib("spark.driver.memory")?.unwrap_or(1024);
     settings.set("spark.driver.memory", &format!("{heap}m"));
+
     let factor = settings.get_positive("spark.driver.memoryOverheadFactor")?.unwrap_or(0.1);
     let minimum = settings.get_mib("spark.driver.minMemoryOverhead")?.unwrap_or(384);
     let overhead = settings

@@ -60,6 +60,7 @@ impl Uploads {
         );
         let name = alias.or_else(|| path.file_name()?.to_str()).unwrap_or_default();
         check_name(name)?;
+
         let path = path.canonicalize().with_context(|| format!("resolve {}", path.display()))?;
         let known = self.files.entry(name.to_owned()).or_insert_with(|| path.clone());
         ensure!(
@@ -76,12 +77,12 @@ impl Uploads {
             item.split_once('#').map_or((item, None), |(left, right)| (left, Some(right)));
         let Some(pattern) = parse_local_path(location)? else { return Ok(vec![item.to_owned()]) };
         let (alias, dir) = if is_archive { (None, fragment) } else { (fragment, None) };
+
         let mut uris = Vec::new();
         for path in expand(&pattern)? {
             let name = self.add(&path, alias)?;
-            if let Some(dir) =
-                dir.filter(|_| [".tar", ".tar.gz", ".tgz"].iter().any(|end| name.ends_with(end)))
-            {
+            let is_tar = [".tar", ".tar.gz", ".tgz"].iter().any(|end| name.ends_with(end));
+            if is_tar && let Some(dir) = dir {
                 check_name(dir)?;
                 self.archives.push(format!("{name}#{dir}"));
             }
@@ -116,6 +117,7 @@ fn expand(pattern: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let Some((prefix, suffix)) = pattern.file_name().and_then(|name| name.to_str()?.split_once('*')) else {
         return Ok(vec![pattern.to_owned()]);
     };
+
     let mut paths = Vec::new();
     for entry in pattern.with_file_name(".").read_dir()? {
         let name = entry?.file_name();
@@ -123,6 +125,7 @@ fn expand(pattern: &Path) -> anyhow::Result<Vec<PathBuf>> {
             paths.push(pattern.with_file_name(name));
         }
     }
+
     ensure!(!paths.is_empty(), "no file matches; a pattern can have one * in its file name");
     paths.sort();
     Ok(paths)

@@ -27,10 +27,12 @@ pub(super) struct InitArgs {
 pub(super) fn run(args: &InitArgs) -> anyhow::Result<ExitCode> {
     let file_name = args.job.display().to_string();
     anyhow::ensure!(!args.job.exists(), "{file_name} already exists; choose another name with --job");
+
     let inferred = infer_job(&args.path, &args.job)?;
     File::create_new(&args.job)
         .and_then(|mut file| file.write_all(inferred.text.as_bytes()))
         .with_context(|| format!("create {file_name}"))?;
+
     let mut table = Table::new(["COLUMN", "TYPE"], "no columns");
     for column in &inferred.columns {
         table.row([escape_controls(&column.name), column.kind.to_string()]);
@@ -39,6 +41,7 @@ pub(super) fn run(args: &InitArgs) -> anyhow::Result<ExitCode> {
     for warning in &inferred.warnings {
         print_status(&format!("warning: {warning}"));
     }
+
     let is_plain =
         file_name.chars().all(|character| character.is_alphanumeric() || "./_-".contains(character));
     let argument =

@@ -35,6 +35,7 @@ pub(super) fn run(args: &PlanArgs) -> anyhow::Result<ExitCode> {
         Guarantee::AtLeastOnce { because } => ("at-least-once", Some(because)),
     };
     let plan = Plan { name: job.name.clone(), guarantee, because, steps: job.steps() };
+
     output::print(args.output, &plan, || {
         let mut table = Table::new(["STEP", "DESCRIPTION"], "no steps");
         for step in &plan.steps {

@@ -75,9 +75,11 @@ pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     if args.clean {
         return Ok(ExitCode::SUCCESS);
     }
+
     let prints_rows = matches!(job.sink.target, SinkTarget::Stdout);
     let mut signals = ShutdownSignals::listen().context("install the signal handlers")?;
     let run = LocalRun::open(&job, if prints_rows { 0 } else { args.preview.into() })?;
+
     let before = run.progress().status;
     let resumed = before.committed.batch > 0;
     if resumed && !before.finished {
@@ -86,6 +88,7 @@ pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     if !job.source.finite && !before.finished {
         print_status(&format!("{name} keeps reading new input; press Ctrl-C to stop it"));
     }
+
     let started = Instant::now();
     let mut line = ProgressLine::new(prints_rows);
     let mut running = pin!(run.run_until(signals.next()));
@@ -99,6 +102,7 @@ pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
         }
     };
     drop(line);
+
     let status = run.progress().status;
     let finished = result.map_err(|error| explain_failure(error, &job, &status))?;
     let columns: Vec<Column> = job.output_columns();
@@ -115,6 +119,7 @@ pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let printed = output::print(args.output, &report, || {
         render_preview(&columns, &report.preview, status.totals.output_rows)
     });
+
     let elapsed = format_duration_ms(u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX));
     if before.finished {
         print_summary(&job, "had already finished", &status);
@@ -164,6 +169,7 @@ fn print_summary(job: &Job, outcome: &str, status: &StreamStatus) {
         totals.bad_records,
         format_count(totals.output_rows, "row"),
     ));
+
     for note in status.notes.iter().chain(&status.warning) {
         print_status(&format!("note: {}", escape_controls(note)));
     }

@@ -61,7 +61,8 @@ fn render_progress(progress: &RunProgress, elapsed: Duration) -> String {
         format!("[{filled:-<BAR_CHARS$}] {:3.0}%  ", (fraction * 100.0).floor())
     });
     let totals = &progress.status.totals;
-    let (records, rows) = (format_count(totals.records, "record"), format_count(totals.output_rows, "row"));
+    let records = format_count(totals.records, "record");
+    let rows = format_count(totals.output_rows, "row");
     format!("{}{records} in, {rows} out, {} s", bar.unwrap_or_default(), elapsed.as_secs())
 }
 
@@ -74,6 +75,7 @@ pub(super) fn render_preview(columns: &[Column], rows: &[Vec<Option<String>>], t
     if rows.is_empty() {
         return String::new();
     }
+
     let mut lines = vec![String::new(); rows.len() + 1];
     for (index, column) in columns.iter().enumerate() {
         let fields = rows.iter().map(|row| row.get(index).and_then(Option::as_deref).unwrap_or_default());
@@ -85,6 +87,7 @@ pub(super) fn render_preview(columns: &[Column], rows: &[Vec<Option<String>>], t
             line.push_str(&if is_number { format!("{cell:>width$}  ") } else { format!("{cell:width$}  ") });
         }
     }
+
     if total_rows > rows.len() as u64 {
         lines.push(format!("({} of {total_rows} rows)", rows.len()));
     }

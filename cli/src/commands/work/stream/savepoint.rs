@@ -53,7 +53,9 @@ pub(crate) async fn take(client: &Client, name: &str, dir: &Path) -> anyhow::Res
     let taken = Box::pin(savepoint::take_from_masters(client, &job, &dir, timeout))
         .await
         .with_context(|| format!("take a savepoint of {name}"))?;
-    let (batch, records) = (taken.committed.batch, taken.totals.records);
+
+    let batch = taken.committed.batch;
+    let records = taken.totals.records;
     output::print_status(&format!("{name} after batch {batch}, {records} records: {}", dir.display()));
     Ok(())
 }

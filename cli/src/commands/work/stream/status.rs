@@ -196,6 +196,7 @@ fn render_overview(streams: &[JobReport]) -> String {
             summary.bad.to_string(),
         ]);
     }
+
     let mut text = table.render();
     for stream in streams {
         if !stream.receivers.is_empty() {
@@ -257,6 +258,7 @@ fn render_batches(stream: &JobReport, count: usize) -> String {
             batch.generation.to_string(),
         ]);
     }
+
     let guarantee = stream.summary.guarantee.as_deref().unwrap_or("delivery guarantee not reported yet");
     let state = stream.summary.state_bytes.unwrap_or_default().div_ceil(1024);
     let causes: Vec<String> =

@@ -39,7 +39,8 @@ pub(super) struct StopArgs {
 }
 
 pub(super) async fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
-    let (client, name) = (args.client.client()?, args.name.as_str());
+    let client = args.client.client()?;
+    let name = args.name.as_str();
     let (driver, job) = savepoint::find_job(&client, name).await?;
     if let Some(dir) = &args.savepoint {
         savepoint::ensure_credentials(&job).context("the job was not stopped")?;

@@ -97,6 +97,7 @@ impl StreamSummary {
         let lags: BTreeMap<u64, &Value> =
             list(lags, "batches").iter().map(|row| (number(row, 0), row)).collect();
         let lag = |row: &Value, index: usize| lags.get(&number(row, 0))?[index].as_u64();
+
         let older = list(history, "batches").iter().map(|row| BatchSummary {
             batch: number(row, 0),
             records: number(row, 1),
@@ -115,7 +116,9 @@ impl StreamSummary {
     /// Computes the statistics. `now_ms` is the current time in milliseconds since the Unix epoch.
     pub(super) fn new(status: &StreamStatus, now_ms: u64) -> Self {
         let batches: Vec<BatchSummary> = status.batches.iter().map(BatchSummary::from).collect();
-        let (first, last) = (batches.first(), batches.last());
+        let first = batches.first();
+        let last = batches.last();
+
         let rate = first.zip(last).and_then(|(first, last)| {
             let span_ms = last.at.checked_sub(first.at).filter(|ms| *ms > 0)?;
             // Without input there are no batches, so the last ones do not reflect the current rate.
@@ -126,13 +129,16 @@ impl StreamSummary {
             let records: u64 = batches.iter().skip(1).map(|batch| batch.records).sum();
             Some(records as f64 * 1000.0 / span_ms as f64)
         });
+
         let median = |field: fn(&BatchSummary) -> u64| {
             // Zero means not yet known.
             let mut all: Vec<u64> = batches.iter().map(field).filter(|ms| *ms > 0).collect();
             all.sort_unstable();
             all.get(all.len() / 2).copied()
         };
-        let watermark_ms = status.committed.watermark_ms.and_then(|at| u64::try_from(at).ok());
+        let watermark_ms = if status.finished { None } else { status.committed.watermark_ms };
+        let watermark_ms = watermark_ms.and_then(|at| u64::try_from(at).ok());
+
         Self {
             batch: status.committed.batch,
             records: status.totals.records,
@@ -151,7 +157,7 @@ impl StreamSummary {
             commit_ms: median(|batch| batch.commit_ms),
             idle_ms: last.map(|last| now_ms.saturating_sub(last.at)),
             backlog: Backlog { records: status.backlog_records(), bytes: status.backlog_bytes },
-            watermark_lag_ms: watermark_ms.filter(|_| !status.finished).map(|at| now_ms.saturating_sub(at)),
+            watermark_lag_ms: watermark_ms.map(|at| now_ms.saturating_sub(at)),
             batches,
         }
     }
