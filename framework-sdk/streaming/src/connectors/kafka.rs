@@ -84,6 +84,7 @@ fn add_tls(cluster: &KafkaCluster, sasl: Option<AuthConfig>) -> Option<AuthConfi
 
 async fn load_sasl(cluster: &KafkaCluster) -> Result<Option<AuthConfig>, KafkaFault> {
     let Some(login) = &cluster.login else { return Ok(None) };
+
     let password = load_password(&login.password_file)
         .await
         .map_err(|error| KafkaFault { message: error.to_string(), transient: false })?;

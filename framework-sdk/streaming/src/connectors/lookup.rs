@@ -97,10 +97,12 @@ impl Lookup {
             LookupError { transient: error.transient || may_return, ..error }
         })?;
         self.missing_since = None;
+
         let version = (metadata.modified().ok(), metadata.len(), metadata.ino());
         if self.version != Some(version) {
             // Free the old rows before loading the new ones.
-            (self.rows, self.version) = (Arc::default(), None);
+            self.rows = Arc::default();
+            self.version = None;
             self.check_size(metadata.len())?;
             self.rows = self.share_or_load(version)?;
         }
@@ -117,6 +119,7 @@ impl Lookup {
         {
             return Ok(rows);
         }
+
         let rows = Arc::new(self.load()?);
         loaded.push((identity, Arc::downgrade(&rows)));
         Ok(rows)
@@ -132,15 +135,18 @@ impl Lookup {
         let dir = Directory { path, dialect: table.dialect, ..Directory::default() };
         let mut source = Source::for_table(dir, columns, table.notation.clone());
         source.null_values.clone_from(&table.null_values);
+
         let mut file = OpenFile::open(&source, &name, true).map_err(|error| self.explain(error))?;
         if !file.has_layout() {
             return Err(self.invalid("the file is empty"));
         }
+
         let invalid_at = |offset, detail: &dyn Display| {
             let line = find_line(&source, &name, offset).unwrap_or_else(|| format!("byte {offset}"));
             self.invalid(format!("{line}: {detail}"))
         };
-        let (mut rows, mut absent) = (HashMap::new(), None);
+        let mut rows = HashMap::new();
+        let mut absent = None;
         while let Some(range) = file.read_next(READ_LIMITS).map_err(|error| self.explain(error))? {
             self.check_size(range.start + range.data.len() as u64)?;
             let mut decoder = RecordDecoder::new(&source, &name, &range).with_total_check(false);
@@ -153,6 +159,7 @@ impl Lookup {
                         return Err(invalid_at(record.offset, &error));
                     }
                 };
+
                 let key = values.remove(0);
                 // A null key matches no row.
                 if !key.is_null() && rows.insert(key, values).is_some() {
@@ -161,6 +168,7 @@ impl Lookup {
             }
             decoder.merge_absent(&mut absent);
         }
+
         match absent.into_iter().flatten().next() {
             Some(column) => Err(self.invalid(format!("no record has a member `{column}`"))),
             None => Ok(rows),
@@ -168,10 +176,12 @@ impl Lookup {
     }
 
     fn check_size(&self, size: u64) -> Result<(), LookupError> {
-        let (path, limit) = (self.table.path.display(), self.max_bytes);
+        let path = self.table.path.display();
+        let limit = self.max_bytes;
         if size <= limit {
             return Ok(());
         }
+
         let message = format!(
             "{path}: the table has at least {size} bytes, but the limit is {limit}; raise `executors.mem`"
         );
@@ -179,7 +189,8 @@ impl Lookup {
     }
 
     fn invalid(&self, detail: impl Display) -> LookupError {
-        let (path, name) = (self.table.path.display(), &self.table.name);
+        let path = self.table.path.display();
+        let name = &self.table.name;
         LookupError {
             message: format!("{path}: {detail} (correct the file or [tables.{name}])"),
             transient: false,
@@ -188,7 +199,8 @@ impl Lookup {
 
     fn explain(&self, error: SourceError) -> LookupError {
         let SourceError::Io { source, .. } = error else { return self.invalid(error) };
-        let (path, name) = (self.table.path.display(), &self.table.name);
+        let path = self.table.path.display();
+        let name = &self.table.name;
         match source.kind() {
             ErrorKind::InvalidData | ErrorKind::InvalidInput | ErrorKind::UnexpectedEof => {
                 self.invalid(source)

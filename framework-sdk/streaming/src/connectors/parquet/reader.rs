@@ -34,6 +34,7 @@ pub(crate) fn open_rows(mut file: InputFile, columns: &[Column]) -> io::Result<i
     let metadata = read_footer(&mut file)?;
     let schema = metadata.file_metadata().schema_descr();
     let names: Vec<String> = (0..schema.num_columns()).map(|leaf| column_name(schema, leaf)).collect();
+
     let mut members = Vec::new();
     for column in columns {
         let (leaf, annotation) = find_column(schema, &names, &column.name)?;
@@ -42,6 +43,7 @@ pub(crate) fn open_rows(mut file: InputFile, columns: &[Column]) -> io::Result<i
         prefix.push(b':');
         members.push(Member { prefix, leaf, annotation });
     }
+
     Ok(RowReader {
         file: PageSource::new(file),
         metadata,
@@ -74,6 +76,7 @@ fn read_footer(file: &mut InputFile) -> io::Result<ParquetMetaData> {
         let mut word = [0; 4];
         file.read_exact_at(&mut word, offset).map(|()| word)
     };
+
     if size >= 4 {
         match &read_word(0)? {
             MAGIC => {}
@@ -85,15 +88,18 @@ fn read_footer(file: &mut InputFile) -> io::Result<ParquetMetaData> {
         let message = "the Parquet file has no footer: it is truncated or still being written";
         return Err(io::Error::new(io::ErrorKind::UnexpectedEof, message));
     }
+
     let length = u32::from_le_bytes(read_word(size - 8)?);
     let start = (size - 8).checked_sub(length.into()).ok_or_else(|| corrupt("invalid footer length"))?;
     if length > MAX_FOOTER_BYTES {
         let limit = MAX_FOOTER_BYTES >> 20;
         return Err(invalid_data(format!("its Parquet footer exceeds {limit} MiB; split the file")));
     }
+
     let mut footer = vec![0; length as usize];
     file.read_exact_at(&mut footer, start)?;
     let metadata = catch_panic(|| ParquetMetaDataReader::decode_metadata(&footer).map_err(convert_error))?;
+
     let rows: i128 = metadata.row_groups().iter().map(|group| i128::from(group.num_rows())).sum();
     if rows != i128::from(metadata.file_metadata().num_rows()) {
         return Err(corrupt("the row counts in its footer disagree"));
@@ -154,6 +160,7 @@ impl RowReader {
                 }
                 continue;
             }
+
             self.rows_left -= 1;
             self.rendered.push(b'{');
             for (member, cursor) in self.members.iter().zip(&mut self.cursors) {
@@ -171,6 +178,7 @@ impl Read for RowReader {
         if let Some((kind, message)) = &self.failure {
             return Err(io::Error::new(*kind, message.clone()));
         }
+
         if self.consumed == self.rendered.len() {
             self.rendered.clear();
             self.consumed = 0;
@@ -178,6 +186,7 @@ impl Read for RowReader {
                 .map_err(|error| self.file.failure().unwrap_or(error))
                 .inspect_err(|error| self.failure = Some((error.kind(), error.to_string())))?;
         }
+
         let count = (&self.rendered[self.consumed..]).read(buffer)?;
         self.consumed += count;
         Ok(count)
@@ -239,6 +248,7 @@ impl<T: DataType<T: PhysicalValue>> ColumnCursor for TypedCursor<T> {
             self.levels.reverse();
             self.values.reverse();
         }
+
         let value = match self.levels.pop() {
             Some(level) if level < self.max_level => return io::Write::write_all(out, b"null"),
             Some(level) if level == self.max_level => self.values.pop(),

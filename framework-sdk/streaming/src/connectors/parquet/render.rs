@@ -158,8 +158,11 @@ fn write_date(days: i64, out: &mut Vec<u8>) -> io::Result<()> {
 }
 
 fn write_time_of_day(ticks: i128, digits: u32, out: &mut Vec<u8>) -> io::Result<()> {
-    let (ticks, second_ticks) = (u64::try_from(ticks).map_err(corrupt)?, 10_u64.pow(digits));
-    let (seconds, fraction) = (ticks / second_ticks, ticks % second_ticks);
+    let ticks = u64::try_from(ticks).map_err(corrupt)?;
+    let second_ticks = 10_u64.pow(digits);
+    let seconds = ticks / second_ticks;
+    let fraction = ticks % second_ticks;
+
     write!(out, "{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)?;
     if fraction > 0 {
         write!(out, ".{fraction:0width$}", width = digits as usize)?;

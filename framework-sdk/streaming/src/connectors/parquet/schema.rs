@@ -36,6 +36,7 @@ impl Annotation {
         if column.max_rep_level() > 0 {
             return None;
         }
+
         // The library derives the converted type from the logical type where there is an equivalent.
         Some(match (column.logical_type_ref(), column.converted_type()) {
             (Some(LogicalType::Timestamp(time)), _) => {
@@ -82,7 +83,8 @@ pub(super) fn natural_type(column: &ColumnDescriptor) -> Option<Type> {
 /// Returns the dotted name of a leaf column. The leaves of a list or map have the name of that list or map.
 pub(super) fn column_name(schema: &SchemaDescriptor, leaf: usize) -> String {
     let column = schema.column(leaf);
-    let (mut node, mut parts) = (schema.root_schema(), Vec::new());
+    let mut node = schema.root_schema();
+    let mut parts = Vec::new();
     for part in column.path().parts() {
         parts.push(part.as_str());
         let is_struct = |field: &parquet::schema::types::Type| {
@@ -93,6 +95,7 @@ pub(super) fn column_name(schema: &SchemaDescriptor, leaf: usize) -> String {
             None => break,
         }
     }
+
     if column.max_rep_level() > 0 { parts.join(".") } else { column.path().string() }
 }
 
@@ -110,6 +113,7 @@ pub(super) fn find_column(
         let folded = name.trim().to_lowercase();
         leaves.extend((0..names.len()).filter(|leaf| names[*leaf].trim().to_lowercase() == folded));
     }
+
     let Some(&leaf) = leaves.first() else {
         let mut listed: Vec<_> = names.iter().map(|name| format!("`{}`", name.escape_debug())).collect();
         listed.dedup();
@@ -122,6 +126,7 @@ pub(super) fn find_column(
             "it has no column `{name}`, only {listed}; correct `source.columns`"
         )));
     };
+
     let column = schema.column(leaf);
     let Some(annotation) = Annotation::of(&column) else {
         let kind = match column.logical_type_ref() {
@@ -133,6 +138,7 @@ pub(super) fn find_column(
             "column `{name}` has an unsupported Parquet type ({kind}); remove it from `source.columns`"
         )));
     };
+
     if leaves.len() > 1 {
         return Err(invalid_data(format!("it has several columns named `{name}`; give them distinct names")));
     }

@@ -53,6 +53,7 @@ pub(crate) fn write_file(
     });
     let mut file =
         SerializedFileWriter::new(Vec::new(), Arc::new(schema.build()?), Arc::new(properties.build()))?;
+
     let mut group = file.next_row_group()?;
     for (column, buffer) in columns.iter().zip(&rows.0) {
         let Some(writer) = group.next_column()? else { break };
@@ -77,6 +78,7 @@ pub(crate) fn write_file(
             Type::Float => write_column::<DoubleType>(writer, column, buffer, |value| value.to_f64()),
         }?;
     }
+
     group.close()?;
     Ok(file.into_inner()?)
 }
@@ -108,14 +110,18 @@ fn write_column<T: DataType>(
     mut buffer: &[u8],
     convert: fn(Value) -> Option<T::T>,
 ) -> io::Result<()> {
-    let (mut levels, mut values) = (Vec::new(), Vec::new());
+    let mut levels = Vec::new();
+    let mut values = Vec::new();
     while !buffer.is_empty() {
-        let value: Value;
-        (value, buffer) = postcard::take_from_bytes(buffer).map_err(io::Error::other)?;
-        levels.push(i16::from(!value.is_null()));
-        if !value.is_null() {
+        let (value, rest) = postcard::take_from_bytes::<Value>(buffer).map_err(io::Error::other)?;
+        buffer = rest;
+        if value.is_null() {
+            levels.push(0);
+        } else {
+            levels.push(1);
             values.push(convert(value).ok_or_else(|| out_of_range(column))?);
         }
+
         if levels.len() == ENCODE_ROWS || buffer.is_empty() {
             writer.typed::<T>().write_batch(&values, Some(&levels), None)?;
             levels.clear();

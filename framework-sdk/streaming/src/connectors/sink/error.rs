@@ -78,12 +78,14 @@ impl PublishRetry {
             PublishError::Permanent(permanent) => return Err(permanent),
             PublishError::Transient(reason) => reason,
         };
+
         self.stalls.set(StallReason::Sink, Some(&reason));
         if self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
             let seconds = self.since.elapsed().as_secs();
             warn!(reason, seconds, "failed to publish to the sink; the stream stalls until it recovers");
             self.warned_at = Some(Instant::now());
         }
+
         tokio::time::sleep(self.backoff.next(rand::random())).await;
         Ok(())
     }

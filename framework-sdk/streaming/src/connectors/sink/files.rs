@@ -92,10 +92,12 @@ impl FileSink {
         if rows.rows == 0 {
             return Ok(None);
         }
+
         let name = names::unique(batch, generation, &format!("part{part:05}"));
         let content =
             self.build_file(rows).map_err(FileFault::io("encode", &self.staging.path.join(&name)))?;
         let FileRef { name, bytes, sha256 } = self.disk.write_new(&self.staging, &name, &content)?;
+
         let format = self.encoder.format;
         // Parquet compresses its pages, not the file.
         let suffix = if format == SinkFormat::Parquet { "" } else { self.compression.suffix() };
@@ -164,13 +166,15 @@ impl FileSink {
     pub(crate) fn publish(&self, file: &OutputFile) -> Result<(), FileFault> {
         let staged = self.staging.path.join(&file.staged);
         let target = self.root.path.join(&file.published);
-        let plain = file.published.split('/').all(is_plain_name) && is_plain_name(&file.staged);
-        let Some(dir) = target.parent().filter(|_| plain) else {
-            return Err(FileFault::corrupt(
-                &target,
-                "the register references a file outside the sink directory",
-            ));
+        let is_plain = file.published.split('/').all(is_plain_name) && is_plain_name(&file.staged);
+        let dir = match target.parent() {
+            Some(dir) if is_plain => dir,
+            _ => {
+                let detail = "the register references a file outside the sink directory";
+                return Err(FileFault::corrupt(&target, detail));
+            }
         };
+
         if let Storage::Bucket(bucket) = &self.root.storage {
             return self.publish_object(bucket, file);
         }
@@ -181,6 +185,7 @@ impl FileSink {
                 .or_else(|_| target.metadata().map(drop))
                 .map_err(FileFault::io("publish", &target));
         }
+
         match self.disk.link_new(&staged, &target) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => self.verify(file)?,
@@ -190,6 +195,8 @@ impl FileSink {
             }
             Err(error) => return Err(FileFault::io("publish", &target)(error)),
         }
+
+        // The published name must be durable before the staged one is removed, or a crash could lose both.
         self.disk.sync_dir(dir)?;
         crate::storage::remove_if_present(&staged)
     }

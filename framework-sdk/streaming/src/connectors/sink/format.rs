@@ -52,7 +52,9 @@ impl RowEncoder {
             }
             SinkFormat::Lines => {
                 // Validation allows only one column.
-                row.iter().for_each(|value| value.write_text(&mut file.text));
+                for value in row {
+                    value.write_text(&mut file.text);
+                }
                 file.text.push('\n');
             }
             SinkFormat::Parquet => file.columns.push(row),
@@ -91,6 +93,7 @@ fn write_csv_line(row: &[Value], delimiter: u8, escapes_formulas: bool, file: &m
         if index > 0 {
             text.push(char::from(delimiter));
         }
+
         let is_escaped = escapes_formulas && matches!(value, Value::Text(field) if is_formula(field));
         let needs_quotes = |byte| byte == delimiter || matches!(byte, b'"' | b'\r' | b'\n');
         match value {
@@ -112,6 +115,7 @@ fn write_csv_line(row: &[Value], delimiter: u8, escapes_formulas: bool, file: &m
             _ => value.write_text(text),
         }
     }
+
     // Readers would skip an empty line.
     if text.len() == start {
         text.push_str("\"\"");

@@ -104,6 +104,7 @@ impl KafkaPublisher {
         if outputs.is_empty() {
             return Ok(false);
         }
+
         let producer = match self.producer.take() {
             Some(producer) => producer,
             None => self.open(register).await?,
@@ -112,6 +113,7 @@ impl KafkaPublisher {
             self.producer = Some(producer);
             return Ok(false);
         }
+
         producer.begin().map_err(KafkaFault::from)?;
         for file in outputs {
             let sent = self.send_part(&producer, file).await;
@@ -124,11 +126,13 @@ impl KafkaPublisher {
             }
             sent?;
         }
+
         let marker = CommitMarker { run: register.run().to_owned(), batch: register.committed.batch };
         let marker =
             serde_json::to_vec(&marker).map_err(|error| PublishError::Transient(error.to_string()))?;
         let marker = Record::new(&self.marker_topic, marker).key(self.job.clone()).partition(0);
         let _written = producer.send(marker).await.map_err(KafkaFault::from)?;
+
         // Keep the producer only on success. After a failure a new one is built, which aborts the transaction.
         self.producer = Some(producer);
         Ok(true)
@@ -176,11 +180,13 @@ impl KafkaPublisher {
             if let Some(key) = key {
                 record = record.key(key);
             }
+
             in_flight.push_back(producer.enqueue(record).await.map_err(KafkaFault::from)?);
             if in_flight.len() > MAX_IN_FLIGHT {
                 in_flight.next().await.transpose().map_err(KafkaFault::from)?;
             }
         }
+
         while let Some(written) = in_flight.next().await {
             let _ = written.map_err(KafkaFault::from)?;
         }
@@ -193,6 +199,7 @@ impl KafkaPublisher {
         let kafka = connect(&self.target.cluster, &self.job).await?;
         let config = TopicConfig::read(&kafka, &self.target.topic).await?;
         create_marker_topic(&kafka, &self.marker_topic, &self.target.topic, &config).await?;
+
         let producer = kafka
             .producer()
             .batch_size(config.to_limits(&self.target)?.batch_bytes())
@@ -202,6 +209,8 @@ impl KafkaPublisher {
             .build_transactional(format!("tepui-{}", self.job))
             .await
             .map_err(KafkaFault::from)?;
+
+        // The marker is read only now, when no earlier driver can still commit a later one.
         let marker = if self.uses_marker { read_marker(&kafka, &self.marker_topic).await? } else { None };
         self.published_batch = match marker {
             Some(marker) if marker.run != register.run() => {
@@ -241,6 +250,7 @@ async fn read_marker(kafka: &Kafka, marker_topic: &str) -> Result<Option<CommitM
         .max_poll_records(10_000)
         .max_buffered_records(20_000)
         .metrics_push(false);
+
     let read = async {
         // Read up to the high watermark: the newest marker may follow an open transaction.
         let ends = list_offsets(&kafka.admin(), marker_topic, &[0], OffsetSpec::Latest, false).await?;
@@ -265,12 +275,14 @@ async fn read_marker(kafka: &Kafka, marker_topic: &str) -> Result<Option<CommitM
         }
         Ok::<_, KafkaFault>(newest)
     };
+
     let timed_out = |_| {
         PublishError::Transient(format!(
             "timed out reading marker topic {marker_topic}; check this user's read access"
         ))
     };
     let newest = timeout(MARKER_READ_TIMEOUT, read).await.map_err(timed_out)??;
+
     let invalid = |error: serde_json::Error| {
         PublishError::permanent("sink.brokers", format!("{marker_topic}: {error}"))
     };

@@ -34,9 +34,9 @@ impl<'a> StagedReader<'a> {
     /// If the file cannot be read or differs from what was committed. The caller must then discard all of it.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, FileFault> {
         let path = self.dir.path.join(&self.expected.staged);
-        let (mut file, failed) = (self.file.take(), FileFault::io("read", &path));
-        let chunk;
-        (chunk, self.file) = self
+        let mut file = self.file.take();
+        let failed = FileFault::io("read", &path);
+        let (chunk, file) = self
             .dir
             .run_blocking(move |_| {
                 let mut chunk = Vec::with_capacity(CHUNK_BYTES);
@@ -46,11 +46,14 @@ impl<'a> StagedReader<'a> {
                 Ok((chunk, file))
             })
             .await?;
+        self.file = file;
+
         if !chunk.is_empty() {
             self.bytes_read += chunk.len() as u64;
             self.hash.update(&chunk);
             return Ok(Some(chunk.into()));
         }
+
         let hash = std::mem::replace(&mut self.hash, Context::new(&SHA256)).finish();
         if self.bytes_read != self.expected.bytes || hex::encode(hash) != self.expected.sha256 {
             return Err(FileFault::corrupt(&path, "length or SHA-256 mismatch"));

@@ -26,6 +26,7 @@ impl StdoutPublisher {
                 Err(error) if register.finished && error.is_absent() => return Ok(()),
                 text => text?,
             };
+
             let mut out = std::io::stdout().lock();
             out.write_all(&text)
                 .and_then(|()| out.flush())

@@ -44,6 +44,7 @@ impl TablePublisher {
         if committed.outputs.is_empty() {
             return Ok(());
         }
+
         let transient =
             |error: crate::storage::register::StoreError| PublishError::Transient(error.to_string());
         let written = store.read_note(TABLE_KEY).await.map_err(transient)?;
@@ -60,13 +61,17 @@ impl TablePublisher {
         if stored.as_ref().is_some_and(|table| table.batch >= committed.batch) {
             return Ok(());
         }
+
         let mut table = stored.unwrap_or_default();
-        (table.format, table.run, table.batch) = (1, register.run().to_owned(), committed.batch);
+        table.format = 1;
+        table.run = register.run().to_owned();
+        table.batch = committed.batch;
         for file in &committed.outputs {
             for row in read_rows(&self.staging, file).await? {
                 table.rows.insert(self.key_of(&row), row);
             }
         }
+
         let text = serde_json::to_vec(&table).expect("plain data with string keys always serializes to JSON");
         if text.len() > MAX_REGISTER_BYTES {
             let message = format!(

@@ -46,6 +46,7 @@ impl WebhookPublisher {
             // The read below reports any other error.
             _ => {}
         }
+
         let content = fetch_verified(&self.staging, file.reference()).await?;
         let mut url = self.target.url.clone();
         if let Some(path) = &self.target.password_file {
@@ -55,6 +56,7 @@ impl WebhookPublisher {
             // This fails only for a URL without a host. It escapes every special character except `%`.
             let _ = url.set_password(Some(&password.replace('%', "%25")));
         }
+
         let request = self
             .client()?
             .post(url)
@@ -67,6 +69,7 @@ impl WebhookPublisher {
             self.client = None;
             PublishError::Transient(error_chain(&error.without_url()))
         })?;
+
         let status = response.status();
         match status {
             _ if status.is_success() => {}
@@ -83,6 +86,7 @@ impl WebhookPublisher {
                 ));
             }
         }
+
         // If truncating fails, a new driver merely sends the part once more.
         let name = file.staged.clone();
         drop(self.staging.run_blocking(move |staging| staging.truncate(&name)).await);

@@ -57,6 +57,7 @@ impl SplitEnumerator {
             Self::Kafka(kafka) => kafka.scan(position, limits).await,
             Self::Received(logs) => logs.scan(position, limits).await,
         }?;
+
         stalls.set(StallReason::Source, scan.stall_reason.as_deref());
         Ok(scan)
     }
@@ -70,6 +71,7 @@ impl SplitEnumerator {
         let lost =
             || SourceError::io("the source directory")(std::io::Error::other("the scan task was lost"));
         let mut files = idle.take().ok_or_else(lost)?;
+
         let handle = tokio::task::spawn_blocking(move || (work(&mut files), files));
         let (result, files) = handle.await.map_err(|_| lost())?;
         *idle = Some(files);

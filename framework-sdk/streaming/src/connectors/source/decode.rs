@@ -120,6 +120,7 @@ impl<'a> FieldParser<'a> {
                 _ => {}
             }
         }
+
         *value = self.parse_value(index, text)?;
         Ok(())
     }
@@ -144,6 +145,7 @@ impl<'a> FieldParser<'a> {
         if self.is_null(text) {
             return Ok(Value::Null);
         }
+
         let kind = self.columns()[index].kind;
         let parser = &self.time_parsers[index];
         let mut buffer;
@@ -155,6 +157,7 @@ impl<'a> FieldParser<'a> {
         } else {
             Some(text)
         };
+
         let invalid = || self.describe_invalid(index, text, separators);
         if kind != Type::Time {
             return plain.and_then(|plain| kind.parse(plain)).ok_or_else(invalid);
@@ -202,6 +205,7 @@ impl<'a> FieldParser<'a> {
         if let Value::Time(ms) = value {
             return Ok(*ms);
         }
+
         let parser = &self.time_parsers[index];
         let text = || truncate(&value.to_text());
         let ms = parser.convert(value).ok_or_else(|| DecodeError::InvalidEventTime {

@@ -40,6 +40,7 @@ impl GeneratorEnumerator {
         let next = position.get(POSITION_KEY).map_or(0, |at| at.offset);
         let (started_at, first) = *self.start.get_or_insert_with(|| (Instant::now(), next));
         let Generator { records_per_second, partitions, records, paced, .. } = self.generator;
+
         let elapsed_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         let due =
             if paced { elapsed_ms.saturating_mul(records_per_second * partitions) / 1000 } else { u64::MAX };
@@ -48,6 +49,7 @@ impl GeneratorEnumerator {
         let end = first.saturating_add(due).min(next.saturating_add(count)).min(last).max(next);
         // The position may be past `last`, because `records` can be lowered.
         let done = end >= last;
+
         let chunk = Chunk {
             file: POSITION_KEY.to_owned(),
             start: next,
@@ -69,10 +71,12 @@ impl GeneratorEnumerator {
 pub(super) fn read(generator: Generator, range: &Range) -> RangeData {
     let mut text = String::new();
     for number in range.start..range.end {
-        let (partition, before) = (number % generator.partitions, number / generator.partitions);
+        let partition = number % generator.partitions;
+        let before = number / generator.partitions;
         let seq = before + 1;
         let time_ms =
             i64::try_from(before.saturating_mul(1000) / generator.records_per_second).unwrap_or(i64::MAX);
+
         if let Some(seed) = generator.nexmark_seed {
             nexmark::write_event(&mut text, seed, number, time_ms);
             continue;
@@ -80,6 +84,7 @@ pub(super) fn read(generator: Generator, range: &Range) -> RangeData {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "{partition},{seq},{},{seq},{}", seq % KEY_COUNT, format_rfc3339_ms(time_ms));
     }
+
     RangeData {
         layout: Layout::positional(generator.columns().len()).into(),
         start: range.start,

@@ -41,23 +41,29 @@ const STATES: [&str; 6] = ["AZ", "CA", "ID", "OR", "WA", "WY"];
 /// Appends event `number`, from 0, as a line of CSV.
 pub(super) fn write_event(text: &mut String, seed: u64, number: u64, time_ms: i64) {
     let mut rng = SplitMix64::for_event(seed, number);
-    let (cycle, index) = (number / CYCLE_EVENTS, number % CYCLE_EVENTS);
+    let cycle = number / CYCLE_EVENTS;
+    let index = number % CYCLE_EVENTS;
     let time = format_rfc3339_ms(time_ms);
+
     // Writing to a String cannot fail.
     let _ = match index {
         0 => {
-            let (first, last, state) = (rng.pick(&FIRST_NAMES), rng.pick(&LAST_NAMES), rng.pick(&STATES));
+            let first = rng.pick(&FIRST_NAMES);
+            let last = rng.pick(&LAST_NAMES);
+            let state = rng.pick(&STATES);
             writeln!(text, "person,{},,,,{first} {last},{state},{time}", FIRST_ID + cycle)
         }
         1..=AUCTIONS_PER_CYCLE => {
-            let (seller, price) = (rng.person(cycle, 0), rng.price());
-            let (auction, category) = (cycle * AUCTIONS_PER_CYCLE + index - 1, rng.below(CATEGORIES));
-            let (auction, category) = (FIRST_ID + auction, FIRST_CATEGORY + category);
+            let seller = rng.person(cycle, 0);
+            let price = rng.price();
+            let auction = FIRST_ID + cycle * AUCTIONS_PER_CYCLE + index - 1;
+            let category = FIRST_CATEGORY + rng.below(CATEGORIES);
             writeln!(text, "auction,{seller},{auction},{price},{category},,,{time}")
         }
         _ => {
             // The hot bidder differs from the hot seller.
-            let (bidder, price) = (rng.person(cycle, 1), rng.price());
+            let bidder = rng.person(cycle, 1);
+            let price = rng.price();
             let newest = cycle * AUCTIONS_PER_CYCLE + AUCTIONS_PER_CYCLE - 1;
             let auction = match rng.below(2) {
                 0 => newest / HOT_RATIO * HOT_RATIO,

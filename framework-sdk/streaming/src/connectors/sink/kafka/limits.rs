@@ -46,10 +46,12 @@ impl MessageLimits {
         if !self.may_reject(line.len() as u64) {
             return None;
         }
+
         let key = message_key(&self.key, line, self.legacy).ok()?;
         if self.needs_key && key.is_none() {
             return Some("the column of `sink.key` is null, which a compacted topic rejects");
         }
+
         let bytes = measure_batch(key.map_or(0, |key| key.len() as u64), line.len() as u64);
         (bytes > self.max_bytes)
             .then_some("the row exceeds the topic's `max.message.bytes` or `sink.max_message_bytes`")
@@ -76,6 +78,7 @@ pub(super) fn message_key(
     if columns.is_empty() {
         return Ok(None);
     }
+
     if legacy {
         let row: Value = serde_json::from_slice(line)?;
         let values: Vec<&Value> = columns.iter().map(|name| &row[name]).collect();
@@ -85,6 +88,7 @@ pub(super) fn message_key(
             _ => serde_json::to_string(&values)?,
         }));
     }
+
     // Raw values keep every digit of a decimal.
     let row: BTreeMap<String, &RawValue> = serde_json::from_slice(line)?;
     let values: Vec<&str> =

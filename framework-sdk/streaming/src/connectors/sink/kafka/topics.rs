@@ -24,6 +24,7 @@ impl TopicConfig {
         let admin = kafka.admin();
         // Require the topic to exist: brokers may auto-create it, with too few partitions.
         describe_topic(&admin, topic).await?;
+
         let described =
             admin.describe_configs([ConfigResource::topic(topic)], DescribeConfigsOptions::default()).await;
         match described.and_then(|topics| topics.into_values().next().transpose()).map_err(KafkaFault::from) {
@@ -44,6 +45,7 @@ impl TopicConfig {
         if let Some(max_bytes) = self.0.get("max.message.bytes").and_then(|text| text.parse().ok()) {
             limits.max_bytes = limits.max_bytes.min(max_bytes);
         }
+
         limits.needs_key = self.0.get("cleanup.policy").is_some_and(|policy| policy.contains("compact"));
         if limits.needs_key && target.key.is_empty() {
             let message =
@@ -101,6 +103,7 @@ pub(super) async fn create_marker_topic(
             Some(Err(error)) => return Err(error.into()),
             _ => wanted,
         };
+
     if replicas < wanted {
         warn!(
             topic = name,

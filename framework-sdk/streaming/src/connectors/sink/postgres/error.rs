@@ -21,6 +21,7 @@ impl From<Error> for PublishError {
             let remedy = "set this key to the CA of the server, and use a host that its certificate names";
             return Self::permanent("sink.ca_file", format!("{cause}; {remedy}"));
         }
+
         match error.source() {
             None => Self::Transient(error.to_string()),
             Some(cause) if cause.is::<io::Error>() => Self::Transient(format!("{error}: {cause}")),
@@ -36,6 +37,7 @@ fn classify_db_error(db_error: &DbError) -> PublishError {
         text.push_str("; ");
         text.push_str(detail);
     }
+
     match job_key_for(db_error.code().code(), db_error.table()) {
         Some(key) => {
             PublishError::permanent(key, format!("{text}; {}", suggest_remedy(key, db_error.code().code())))

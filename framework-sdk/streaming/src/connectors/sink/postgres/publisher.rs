@@ -178,6 +178,7 @@ pub(crate) fn find_key_inputs(job: &Job) -> Vec<usize> {
                 && aggregate.selection.top.is_none()
         })
     };
+
     let columns = job.pipeline_columns();
     let index_of = |name: &String| columns.iter().position(|column| column.name == *name);
     table.key.iter().filter(reaches_sink).filter_map(index_of).collect()

@@ -95,6 +95,7 @@ impl Session {
                 server.host(address.to_string());
             }
         }
+
         // Servers offer no TLS on Unix sockets, and libpq ignores the mode there.
         let mode = if is_local { SslMode::Disable } else { target.ssl_mode };
         let tls = TlsConnector::new(mode, target.ca_file.as_deref())?;
@@ -103,12 +104,17 @@ impl Session {
             Ok(session) => return Ok(session),
             Err(error) => error,
         };
+
         let is_rejected = |error: &Error| {
             error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
                 || find_tls_error(error).is_some()
         };
         let may_retry = is_rejected(&error) || error.code() == Some(&SqlState::INVALID_PASSWORD);
-        let Some(second) = second.filter(|_| may_retry) else { return Err(error.into()) };
+        let second = match second {
+            Some(second) if may_retry => second,
+            _ => return Err(error.into()),
+        };
+
         // Report the attempt that got further.
         let retried = Self::connect(server.ssl_mode(second), &tls).await;
         Ok(retried.map_err(|later| if is_rejected(&later) { error } else { later })?)

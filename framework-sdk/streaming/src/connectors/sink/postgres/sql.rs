@@ -46,6 +46,7 @@ impl Statements {
         let names = quoted_list(columns.iter().map(|column| column.name.as_str()));
         let key = quoted_list(target.key.iter().map(String::as_str));
         let marked = if uses_marker { "WHERE EXISTS (SELECT FROM marker)" } else { "" };
+
         // One statement cannot upsert the same key twice, so keep only the last row of each key.
         let (rows, conflict) = if target.key.is_empty() {
             (format!("SELECT {names} FROM pg_temp.{TEMP_TABLE} {marked}"), String::new())
@@ -58,6 +59,7 @@ impl Statements {
                 format!(" ON CONFLICT ({key}) DO {}", conflict_action(target, columns)),
             )
         };
+
         Self {
             create_table: target.create.then(|| create_table(&table, target, columns)),
             describe_table: format!(

@@ -26,6 +26,7 @@ pub(super) fn suggest_for_number(text: &str, kind: Type, declared: Separators) -
             "read it as text, and remove the symbol with `replace` and `cast` in a `map`".to_owned(),
         );
     }
+
     let mut remedies = Vec::new();
     if parses(declared, Type::Decimal) {
         remedies.push("`type = \"decimal\"` or `\"float\"`".to_owned());
@@ -39,17 +40,20 @@ pub(super) fn suggest_for_number(text: &str, kind: Type, declared: Separators) -
             "this type has {limit}; set `type = \"float\"`, or `\"text\"` to keep every digit"
         ));
     }
+
     for decimal_comma in [declared.decimal_comma, !declared.decimal_comma] {
         let candidates =
             [None, Some(if decimal_comma { '.' } else { ',' }), Some(' '), Some('\''), Some('_')];
         let found =
             candidates.into_iter().find(|&thousands| parses(Separators { decimal_comma, thousands }, kind));
         let Some(thousands) = found else { continue };
+
         let comma =
             (decimal_comma != declared.decimal_comma).then(|| format!("`decimal_comma = {decimal_comma}`"));
         let thousands = thousands.map(|separator| format!("`thousands_separator = \"{separator}\"`"));
         remedies.push(comma.into_iter().chain(thousands).collect::<Vec<_>>().join(" and "));
     }
+
     (!remedies.is_empty()).then(|| format!("set {}", remedies.join(", or ")))
 }
 

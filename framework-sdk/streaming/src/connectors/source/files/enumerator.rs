@@ -96,7 +96,8 @@ impl FileEnumerator {
         match snapshot {
             Some(snapshot) => self.index = FileIndex::load(snapshot, &self.state_dir)?,
             None if legacy => {
-                (self.index, self.needs_migration) = (FileIndex::new(FileSelection::legacy()), true)
+                self.index = FileIndex::new(FileSelection::legacy());
+                self.needs_migration = true;
             }
             None => {}
         }
@@ -130,27 +131,22 @@ impl FileEnumerator {
 
     /// Returns what an operator should know about the files.
     pub(crate) fn notes(&self) -> Vec<String> {
-        let skipped = (self.skipped.count > 0).then(|| {
+        let mut notes = Vec::new();
+        if self.skipped.count > 0 {
             let format = self.index.selection.format.map(|format| format!(" (the job reads {format} files)"));
-            format!(
-                "skipped {} in the source directory{}",
-                self.skipped.describe(),
-                format.unwrap_or_default()
-            )
-        });
-        let postponed = self
-            .postponed
-            .as_ref()
-            .map(|name| format!("{name} is not read yet: it may be a copy in progress"));
-        let unused = self
-            .is_prefix_unused
-            .then(|| format!("there are no objects under {} yet", self.dir.path.display()));
-        skipped
-            .into_iter()
-            .chain(unused)
-            .chain(postponed)
-            .chain(self.waits.values().take(1).chain(&self.index.events).cloned())
-            .collect()
+            let skipped = self.skipped.describe();
+            notes.push(format!("skipped {skipped} in the source directory{}", format.unwrap_or_default()));
+        }
+        if self.is_prefix_unused {
+            notes.push(format!("there are no objects under {} yet", self.dir.path.display()));
+        }
+        if let Some(name) = &self.postponed {
+            notes.push(format!("{name} is not read yet: it may be a copy in progress"));
+        }
+
+        notes.extend(self.waits.values().next().cloned());
+        notes.extend_from_slice(&self.index.events);
+        notes
     }
 
     /// Returns the input after the last scan. `position` is the position after that scan.
@@ -179,9 +175,11 @@ impl FileEnumerator {
                 refreshed => refreshed?,
             };
         }
+
         let mut scan =
             Scan { unread_bytes: Some(self.queue.iter().map(|file| file.1).sum()), ..Scan::default() };
-        let (mut left, mut name_bytes) = (limits, 0);
+        let mut left = limits;
+        let mut name_bytes = 0;
         while left.records > 0
             && left.bytes > 0
             && scan.chunks.len() < MAX_FILES_PER_SCAN
@@ -193,6 +191,7 @@ impl FileEnumerator {
                 is_complete = false;
                 continue;
             };
+
             self.index.set(&name, entry);
             self.unterminated.remove(&name);
             left.records -= chunk.ends.len() as u64;
@@ -201,12 +200,14 @@ impl FileEnumerator {
                 name_bytes += name.len();
                 scan.chunks.push(chunk);
             }
+
             if !entry.done {
                 let unread_bytes = self.unread_bytes(&name, &entry);
                 self.queue.push_front((name, unread_bytes));
                 break;
             }
         }
+
         scan.exhausted = is_complete && self.queue.is_empty();
         scan.has_backlog = !self.queue.is_empty();
         scan.must_commit = self.index.needs_commit;
@@ -223,16 +224,19 @@ impl FileEnumerator {
             );
             return Err(SourceError::invalid(&self.dir.path.display().to_string(), detail));
         }
+
         let started = Instant::now();
         let outputs = self.outputs.each_ref().map(PathBuf::as_path);
         let listing = listing::list(&self.dir, &mut self.index.selection, &outputs, now)?;
         let listing_time = started.elapsed();
+
         self.waits.retain(|name, _| listing.stamp(name).is_some());
         self.skipped = listing.skipped.clone();
         self.is_prefix_unused = listing.is_prefix_unused && self.index.is_empty();
         if self.source.finite && self.index.is_empty() && position.is_empty() {
             listing.ensure_readable(&self.dir)?;
         }
+
         let Self { source, index, verifier, renames, .. } = self;
         let mut reconciler = Reconciler {
             source,
@@ -254,6 +258,7 @@ impl FileEnumerator {
         if migrates {
             self.find_unterminated();
         }
+
         let mut unread: Vec<_> = self
             .index
             .present()
@@ -262,6 +267,7 @@ impl FileEnumerator {
         unread.sort_by_cached_key(|(name, _)| listing::reading_order(name));
         self.queue =
             unread.into_iter().map(|(name, file)| (name.to_owned(), self.unread_bytes(name, file))).collect();
+
         let is_large = listing.files.len().max(listing.listed_keys) > ALWAYS_LISTED_FILES;
         self.next_listing_at = is_large.then(|| Instant::now() + listing_time * PAUSE_FACTOR);
         Ok(self.postponed.is_none())
@@ -296,6 +302,7 @@ impl FileEnumerator {
             Ok(_) => return Ok(None),
             Err(error) => return tolerate(error, false).map(|()| None),
         };
+
         let is_settling = !self.source.finite && stamp.changed_within(SETTLE_TIME, now);
         let expected = read.as_ref().map_or(entry, |(_, after)| *after);
         match (self.verifier.verify(&self.source, name, expected, stamp), read) {
@@ -342,13 +349,17 @@ impl FileEnumerator {
         retained_bytes: u64,
     ) -> Result<(Chunk, TrackedFile), SourceError> {
         let mut file = self.open(name, entry)?;
-        let (mut data, mut blocks, mut ends) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut chunk_start, mut length) = (entry.offset, 0);
+        let mut data = Vec::new();
+        let mut blocks = Vec::new();
+        let mut ends = Vec::new();
+        let mut chunk_start = entry.offset;
+        let mut length = 0;
+
         entry.done = false;
         while !entry.done && (ends.len() as u64) < limits.records && (length as u64) < limits.bytes {
             let is_retained = length == 0 && retained_bytes > 0;
-            let bytes =
-                (limits.bytes - length as u64).min(if is_retained { retained_bytes } else { BLOCK_BYTES });
+            let step_bytes = if is_retained { retained_bytes } else { BLOCK_BYTES };
+            let bytes = (limits.bytes - length as u64).min(step_bytes);
             let left = ScanLimits { records: limits.records - ends.len() as u64, bytes };
             let records = match file.read_records(entry.offset, left) {
                 // The records before a malformed one are committed first.
@@ -359,6 +370,7 @@ impl FileEnumerator {
             // A growing file that ends in a partial record is also done, until its size changes.
             entry.done = records.at_end;
             let Some(first_end) = records.ends.first() else { break };
+
             let content = match entry.content {
                 Some(content) if content.all.length() == records.start => {
                     content.complete_head(&self.source, name, records.data[0])?
@@ -374,6 +386,7 @@ impl FileEnumerator {
             entry.content = Some(content.extend(&records.data));
             entry.offset = records.start + records.data.len() as u64;
             entry.records += records.ends.len() as u64;
+
             ends.extend(records.ends.iter().map(|end| length + end));
             let bytes = length..length + records.data.len();
             length = bytes.end;
@@ -383,14 +396,17 @@ impl FileEnumerator {
                 blocks.push(Block { bytes, crc: crc32fast::hash(&records.data) });
             }
         }
+
         self.waits.remove(name);
         if entry.done {
             self.waits.extend(file.explain_wait().map(|reason| (name.to_owned(), reason)));
         } else {
             self.current = Mutex::new(Some(file));
         }
-        let (file, after) = (name.to_owned(), entry.position());
-        Ok((Chunk { file, start: chunk_start, data, blocks, ends, after }, entry))
+
+        let chunk =
+            Chunk { file: name.to_owned(), start: chunk_start, data, blocks, ends, after: entry.position() };
+        Ok((chunk, entry))
     }
 
     /// Returns the removals from the position: the old names of partly read files, and the first names above the limit.
@@ -400,6 +416,7 @@ impl FileEnumerator {
         let renamed = others().filter(|(name, at)| !at.done && self.index.get(name).is_none());
         let excess =
             others().filter(|(_, at)| at.done).take(position.len().saturating_sub(MAX_POSITION_FILES));
+
         let tombstone = |(name, _): (&String, _)| Chunk {
             file: name.clone(),
             start: 0,

@@ -26,11 +26,13 @@ impl ReadContent {
         let mut boundary = Vec::new();
         let content = open_content(source, name, offset.saturating_sub(1))?;
         content.take(2).read_to_end(&mut boundary).map_err(SourceError::io(name))?;
-        let (Some(head), [_] | [b'\n' | b'\r', _] | [_, b'\n' | b'\r']) =
-            (read_head(source, name)?, &boundary[..])
-        else {
+
+        let Some(head) = read_head(source, name)? else { return Ok(None) };
+        let ends_line = matches!(boundary[..], [_] | [b'\n' | b'\r', _] | [_, b'\n' | b'\r']);
+        if !ends_line {
             return Ok(None);
-        };
+        }
+
         let mut hasher = ContentHasher::open(source, name, 0)?;
         let opening = hasher.advance(offset.min(head.length() + OPENING_BYTES))?;
         Ok(Some(Self { head, opening, all: hasher.advance(offset)?, tail: Fingerprint::default() }))

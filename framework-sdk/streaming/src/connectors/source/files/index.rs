@@ -48,8 +48,14 @@ impl FileIndex {
                 None => entries.remove(key),
             };
         };
-        segments.iter().try_for_each(|segment| read_segment(dir, segment, &mut apply))?;
-        changes.iter().for_each(|(key, entry)| apply(key, *entry));
+
+        for segment in &segments {
+            read_segment(dir, segment, &mut apply)?;
+        }
+        for (key, entry) in &changes {
+            apply(key, *entry);
+        }
+
         let changed = changes.into_iter().map(|(key, _)| key).collect();
         Ok(Self { selection, events, needs_commit: false, entries, segments, changed })
     }
@@ -70,6 +76,7 @@ impl FileIndex {
             self.segments.push(disk.write_new(dir, name, &self.encode_changes())?);
             self.changed.clear();
         }
+
         self.needs_commit = false;
         Ok(IndexSnapshot {
             selection: self.selection.clone(),
@@ -160,6 +167,7 @@ fn read_segment(
     let corrupt =
         || FileFault::corrupt(&dir.path.join(&segment.name), "not a file index of a supported version");
     let mut rest = bytes.strip_prefix(SEGMENT_HEADER).ok_or_else(corrupt)?;
+
     while !rest.is_empty() {
         let ((key, entry), after) = postcard::take_from_bytes(rest).map_err(|_| corrupt())?;
         visit(key, entry);

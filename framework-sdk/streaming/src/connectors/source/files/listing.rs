@@ -102,7 +102,9 @@ impl FileSelection {
         if self.legacy {
             return name.ends_with(".csv") || name.ends_with(".csv.gz");
         }
-        let (file, is_requested) = (classify(name), !self.include.is_empty());
+
+        let file = classify(name);
+        let is_requested = !self.include.is_empty();
         match file.format {
             Some(format) => self.format.is_none_or(|own| own == format) || (is_requested && names_format),
             None => is_requested || (self.plain_text && file.is_text),
@@ -112,7 +114,8 @@ impl FileSelection {
 
 /// Matches a name against a pattern in which `*` is any text and `?` any character.
 fn matches_pattern(pattern: &str, name: &str) -> bool {
-    let (mut pattern, mut name) = (pattern.chars(), name.chars());
+    let mut pattern = pattern.chars();
+    let mut name = name.chars();
     let mut last_star = None;
     loop {
         match pattern.next() {
@@ -125,7 +128,8 @@ fn matches_pattern(pattern: &str, name: &str) -> bool {
                     if rest.next().is_none() {
                         return false;
                     }
-                    (pattern, name) = (after_star.clone(), rest.clone());
+                    pattern = after_star.clone();
+                    name = rest.clone();
                 }
             },
         }
@@ -254,16 +258,20 @@ fn list_directory(
             "`source.path` must be a directory; to read one file of it, name that in `source.include`";
         return Err(SourceError::invalid(&root_name, detail));
     }
+
     // Also guards against cycles of symbolic links.
     let mut visited: BTreeSet<_> = outputs.iter().flat_map(fs::metadata).map(identify).collect();
     let holds_output = !visited.insert(identify(root));
-    let (mut listing, mut pending) = (Listing::default(), BTreeSet::from([String::new()]));
+
+    let mut listing = Listing::default();
+    let mut pending = BTreeSet::from([String::new()]);
     while let Some(prefix) = pending.pop_first() {
         let path = dir.path.join(&prefix);
         let entries = match fs::read_dir(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound && !prefix.is_empty() => continue,
             entries => entries.map_err(SourceError::io(&path.display().to_string()))?,
         };
+
         for entry in entries {
             let entry = entry.map_err(SourceError::io(&root_name))?;
             let raw_name = entry.file_name();
@@ -271,12 +279,15 @@ fn list_directory(
             if is_ignored(&name, holds_output) {
                 continue;
             }
+
             let relative = format!("{prefix}{name}");
             let is_valid = !is_hidden(&name) && raw_name.to_str().is_some();
             match fs::metadata(entry.path()) {
                 Ok(metadata) if metadata.is_dir() => {
                     if is_valid && selection.selects_directory(&name) {
-                        pending.extend(visited.insert(identify(metadata)).then(|| relative + "/"));
+                        if visited.insert(identify(metadata)) {
+                            pending.insert(relative + "/");
+                        }
                     } else if selection.include.is_empty() && !visited.contains(&identify(metadata)) {
                         listing.skipped.add(relative + "/");
                     }
@@ -296,6 +307,7 @@ fn list_directory(
                 Err(error) if error.kind() == ErrorKind::NotFound && !entry.path().is_symlink() => {}
                 _ => listing.skipped.add(relative),
             }
+
             if listing.files.len() > MAX_FILES {
                 return Err(SourceError::TooManyFiles { folder: root_name, limit: MAX_FILES }); // released
             }

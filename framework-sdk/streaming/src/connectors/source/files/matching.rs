@@ -54,10 +54,14 @@ impl GoneContents {
         stamp: FileStamp,
     ) -> Result<Candidate<'a>, SourceError> {
         let head = if self.0.is_empty() { None } else { read_head(source, name)? };
-        let (mut matches, mut may_be_partial) = (Vec::new(), head.is_none() && !self.0.is_empty());
+        let mut matches = Vec::new();
+        let mut may_be_partial = head.is_none() && !self.0.is_empty();
+
         if let Some(prefixes) = head.and_then(|head| self.0.get(&head)) {
             let mut hasher = ContentHasher::open(source, name, 0)?;
-            let (mut seen, mut has_ended, mut possible_length) = (Fingerprint::default(), false, 0);
+            let mut seen = Fingerprint::default();
+            let mut has_ended = false;
+            let mut possible_length = 0;
             // Fingerprints are ordered by length.
             for (prefix, known) in prefixes {
                 if !has_ended {
@@ -66,11 +70,14 @@ impl GoneContents {
                 }
                 if has_ended || seen == *prefix {
                     possible_length = known.longest.max(possible_length);
-                    matches.extend((known.is_complete && !has_ended).then_some(*prefix));
+                    if known.is_complete && !has_ended {
+                        matches.push(*prefix);
+                    }
                 }
             }
             may_be_partial = matches.is_empty() && seen.length() < possible_length;
         }
+
         Ok(Candidate { name, stamp, head, may_be_partial, matches })
     }
 }
@@ -110,7 +117,9 @@ pub(super) fn continue_gone_files(
         if candidates.iter().all(|candidate| candidate.matches.is_empty()) {
             break;
         }
-        let (mut gone, mut guesses) = (BTreeMap::<_, Vec<String>>::new(), BTreeMap::new());
+
+        let mut gone = BTreeMap::<_, Vec<String>>::new();
+        let mut guesses = BTreeMap::new();
         for (key, entry) in index.gone() {
             if let Some(content) = entry.content {
                 gone.entry((content.all, evidence_of(former_name(key), entry.stamp)))
@@ -118,17 +127,21 @@ pub(super) fn continue_gone_files(
                     .push(key.clone());
             }
         }
+
         for &Candidate { name, stamp, ref matches, .. } in candidates.iter() {
             let plain = classify(name).uncompressed;
             let is_guess = matches!(evidence_of(name, stamp), Evidence::Partition(_));
             if is_guess && (unread.ids.contains(&(stamp.id, stamp.size)) || unread.names.contains(plain)) {
                 continue;
             }
+
             let groups = || matches.iter().rev().map(|content| (*content, evidence_of(name, stamp)));
             if let Some((key, group)) = groups().find_map(|group| Some((gone.get_mut(&group)?.pop()?, group)))
             {
                 transfer(index, &key, name, stamp);
-                guesses.extend(is_guess.then_some((group, (key, name))));
+                if is_guess {
+                    guesses.insert(group, (key, name));
+                }
             } else if let Some((key, rival)) = groups().find_map(|group| guesses.get(&group))
                 && *rival != plain
             {
@@ -140,6 +153,7 @@ pub(super) fn continue_gone_files(
                 return Err(SourceError::invalid(name, detail));
             }
         }
+
         candidates.retain(|candidate| index.get(candidate.name).is_none());
     }
     Ok(())
@@ -149,7 +163,9 @@ fn transfer(index: &mut FileIndex, key: &str, name: &str, stamp: FileStamp) {
     let Some(entry) = index.remove(key) else { return };
     let done = entry.done && (stamp.id, stamp.size) == (entry.stamp.id, entry.stamp.size);
     index.set(name, TrackedFile { stamp, done, ..entry });
-    let (former, records) = (former_name(key), entry.records);
+
+    let former = former_name(key);
+    let records = entry.records;
     if former != name {
         index.add_event(format!("{name} continues {former}: its first {records} records are not read again"));
     }

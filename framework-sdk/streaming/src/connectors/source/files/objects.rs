@@ -49,7 +49,9 @@ pub(super) fn list_objects(
     let mut jumped_over = None;
     while let Some(start) = next {
         let page = bucket.list_page(&dir.path, start).map_err(SourceError::io(&root_name))?;
-        page.objects.into_iter().for_each(|object| selector.add(object));
+        for object in page.objects {
+            selector.add(object);
+        }
         if selector.listing.files.len() > MAX_FILES {
             return Err(SourceError::TooManyFiles { folder: root_name, limit: MAX_FILES }); // released
         }
@@ -99,6 +101,7 @@ impl ObjectSelector<'_> {
         if is_marker || is_ignored(name, holds_output) || !self.selection.includes(name) {
             return;
         }
+
         if is_valid_segment(name)
             && !is_hidden(name)
             && self.selection.selects_file(name, self.dir.format.is_some())

@@ -93,6 +93,7 @@ impl OpenFile {
             offset: 0,
             is_exhausted: false,
         };
+
         while file.layout.is_none() && !file.is_exhausted {
             if file.buffer.len() >= MAX_HEAD_BYTES {
                 return Err(SourceError::invalid(name, FormatError::HeadTooLong(MAX_HEAD_BYTES)));
@@ -151,6 +152,7 @@ impl OpenFile {
         if !self.is_worth_keeping() || offset < self.offset {
             return false;
         }
+
         let version = |file: &Metadata| (file.ino(), file.len(), file.mtime(), file.mtime_nsec());
         match &self.opened {
             OpenedVersion::Local(path, opened) => {
@@ -171,8 +173,12 @@ impl OpenFile {
         };
         let start = offset.max(layout.start);
         self.seek_to(start)?;
+
         let mut is_reserved = false;
-        let (mut ends, mut fields, mut end, mut at_end) = (Vec::new(), Vec::new(), 0, false);
+        let mut ends = Vec::new();
+        let mut fields = Vec::new();
+        let mut end = 0;
+        let mut at_end = false;
         while (ends.len() as u64) < limits.records && (end as u64) < limits.bytes {
             let first = skip_line_breaks(&self.buffer, end);
             let rest = &self.buffer[first..];
@@ -180,6 +186,7 @@ impl OpenFile {
             let next = self.buffer.len().min(first + frame.len + 1);
             let is_complete =
                 frame.len < rest.len() || (self.remainder() == Remainder::Nothing && !rest.is_empty());
+
             let is_too_long = (next - end) as u64 > MAX_RECORD_BYTES;
             let hides_records = (is_complete || is_too_long)
                 && layout.hides_records(&rest[..frame.len], frame.fault, &fields);
@@ -194,6 +201,7 @@ impl OpenFile {
                     SourceError::RecordTooLong { file: self.name.clone(), offset, limit: MAX_RECORD_BYTES }
                 });
             }
+
             if is_complete {
                 end = next;
                 ends.push(end);
@@ -210,6 +218,7 @@ impl OpenFile {
                 self.fill(READ_BYTES)?;
             }
         }
+
         Ok(Records { start, data: self.consume(end), ends, at_end })
     }
 
@@ -220,6 +229,7 @@ impl OpenFile {
         if self.remainder() != Remainder::Unwritten || rest.trim_ascii().is_empty() {
             return None;
         }
+
         if memchr::memchr2(b'\r', b'\n', rest).is_none() {
             return Some(format!("the last line of {} is not read until it has a line ending", self.name));
         }
@@ -238,7 +248,10 @@ impl OpenFile {
     /// Returns the records after those read last, or `None` if there are none within `limits`.
     pub(crate) fn read_next(&mut self, limits: ScanLimits) -> Result<Option<RangeData>, SourceError> {
         let Records { start, data, .. } = self.read_records(self.offset, limits)?;
-        Ok(self.layout.clone().filter(|_| !data.is_empty()).map(|layout| RangeData { layout, start, data }))
+        if data.is_empty() {
+            return Ok(None);
+        }
+        Ok(self.layout.clone().map(|layout| RangeData { layout, start, data }))
     }
 
     /// Returns the content from `start` to `end`, or `None` if the file ends before.
@@ -246,8 +259,10 @@ impl OpenFile {
         self.seek_to(start)?;
         let len = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
         self.peek(len)?;
-        let layout = self.layout.clone().filter(|_| self.buffer.len() >= len);
-        Ok(layout.map(|layout| RangeData { layout, start, data: self.consume(len) }))
+        if self.buffer.len() < len {
+            return Ok(None);
+        }
+        Ok(self.layout.clone().map(|layout| RangeData { layout, start, data: self.consume(len) }))
     }
 
     fn remainder(&self) -> Remainder {
@@ -295,6 +310,7 @@ impl OpenFile {
             self.offset = offset;
             return Ok(());
         }
+
         let from = self.offset + self.buffer.len() as u64;
         self.offset = self.content.advance(from, offset).map_err(SourceError::io(&self.name))?;
         self.buffer.clear();

@@ -34,6 +34,7 @@ impl FileRangeReader {
         if !range.file.split('/').all(crate::storage::is_plain_name) {
             return Err(changed("not a path within the source directory".to_owned()));
         }
+
         let cached = self.open.iter().position(|f| f.name == range.file && f.can_reuse_at(range.start));
         let mut file = match cached {
             Some(index) => self.open.remove(index),

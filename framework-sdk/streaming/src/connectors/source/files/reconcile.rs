@@ -57,9 +57,11 @@ impl ContentVerifier {
         let is_same_file = stamp.id == entry.stamp.id;
         let done = entry.done && is_same_file && stamp.size == entry.stamp.size;
         let mut updated = TrackedFile { stamp, done, ..entry };
-        let Some(content) = entry.content.filter(|_| !entry.stamp.is_current(stamp)) else {
+        let Some(content) = entry.content else { return Ok(Some(updated)) };
+        if entry.stamp.is_current(stamp) {
             return Ok(Some(updated));
-        };
+        }
+
         let started = Instant::now();
         self.due_at.retain(|_, due_at| *due_at > started);
         if is_same_file && stamp.size > entry.stamp.size && self.due_at.contains_key(&stamp.id) {
@@ -70,10 +72,12 @@ impl ContentVerifier {
         if is_unchanged && self.due_at.contains_key(&stamp.id) {
             return Ok(Some(entry));
         }
+
         let matches = content.matches(source, name)?;
         if matches && entry.offset > ALWAYS_VERIFIED_BYTES {
             self.due_at.insert(stamp.id, Instant::now() + started.elapsed() * PAUSE_FACTOR);
         }
+
         // What follows the content may have been rewritten at the same size.
         updated.done &= is_unchanged || entry.offset == stamp.size;
         Ok(matches.then_some(updated))
@@ -133,7 +137,9 @@ impl<'a> Reconciler<'a> {
         former: &str,
         entry: TrackedFile,
     ) -> Result<TrackedFile, SourceError> {
-        let (file, was, is) = (name.to_owned(), entry.stamp.size, stamp.size);
+        let file = name.to_owned();
+        let was = entry.stamp.size;
+        let is = stamp.size;
         if name == former && is < was {
             return Err(SourceError::Shrunk { file, was, is });
         }
@@ -143,6 +149,7 @@ impl<'a> Reconciler<'a> {
                 detail: format!("a compressed file of {was} bytes now has {is}"),
             });
         }
+
         let Some(content) = ReadContent::compute(self.source, name, entry.offset)? else {
             let detail = format!(
                 "no record ends at byte {}, up to which {former} was read; {RENAME_HINT}",
@@ -162,10 +169,30 @@ impl<'a> Reconciler<'a> {
         let vanished = self.check_known_files()?;
         let mut unmatched = self.find_candidates()?;
         continue_gone_files(self.index, &mut unmatched, &vanished)?;
-        let former_names: BTreeMap<String, String> =
-            (self.index.gone().take_while(|_| !unmatched.is_empty()))
-                .map(|(key, _)| (classify(former_name(key)).uncompressed.to_owned(), key.clone()))
-                .collect();
+        self.add_unmatched(unmatched)?;
+
+        // A postponed file may yet turn out to continue a gone one.
+        if self.postponed.is_some() {
+            return Ok(());
+        }
+        self.ensure_gone_files_were_read()?;
+
+        // An empty directory may be an unmounted mount point.
+        if !self.listing.files.is_empty() {
+            self.index.forget_oldest(gone_before);
+        }
+        Ok(())
+    }
+
+    /// Adds or postpones the candidates that continue no gone file.
+    fn add_unmatched(&mut self, unmatched: Vec<Candidate<'_>>) -> Result<(), SourceError> {
+        let mut former_names = BTreeMap::new();
+        if !unmatched.is_empty() {
+            for (key, _) in self.index.gone() {
+                former_names.insert(classify(former_name(key)).uncompressed.to_owned(), key.clone());
+            }
+        }
+
         let awaits_renames = self.dir.bucket.is_some() && !self.source.finite;
         if awaits_renames {
             self.renames.refresh(self.index, &unmatched);
@@ -182,25 +209,18 @@ impl<'a> Reconciler<'a> {
             let added = self.add(&candidate, &former_names);
             self.postpone_on_error(added, candidate.name, candidate.stamp)?;
         }
-        if self.postponed.is_some() {
-            return Ok(());
-        }
-        if let Some((key, _)) = self.index.gone().find(|(_, entry)| !entry.done) {
-            let file = former_name(key).to_owned();
-            let detail =
-                "it was replaced before it was fully read; put the old file back, under any name".to_owned();
-            let is_replaced = self.listing.stamp(&file).is_some();
-            return Err(if is_replaced {
-                SourceError::Changed { file, detail }
-            } else {
-                SourceError::Missing { file }
-            });
-        }
-        // An empty directory may be an unmounted mount point.
-        if !self.listing.files.is_empty() {
-            self.index.forget_oldest(gone_before);
-        }
         Ok(())
+    }
+
+    fn ensure_gone_files_were_read(&self) -> Result<(), SourceError> {
+        let Some((key, _)) = self.index.gone().find(|(_, entry)| !entry.done) else { return Ok(()) };
+        let file = former_name(key).to_owned();
+        if self.listing.stamp(&file).is_none() {
+            return Err(SourceError::Missing { file });
+        }
+
+        let detail = "it was replaced before it was fully read; put the old file back, under any name";
+        Err(SourceError::Changed { file, detail: detail.to_owned() })
     }
 
     fn is_settling(&self, stamp: FileStamp) -> bool {
@@ -232,6 +252,7 @@ impl<'a> Reconciler<'a> {
             })
             .map(|(name, entry, stamp)| (name.to_owned(), entry, stamp))
             .collect();
+
         let mut vanished = VanishedUnread::default();
         // In name order, so a file comes before its compressed copy.
         for (name, entry, stamp) in changed {
@@ -249,13 +270,16 @@ impl<'a> Reconciler<'a> {
                 }
                 _ => None,
             };
+
             match updated {
                 Some(updated) => self.index.set(&name, updated),
                 None => self.index.mark_gone(&name),
             }
             if updated.is_none() && entry.records == 0 && !entry.done {
                 vanished.ids.insert((entry.stamp.id, entry.stamp.size));
-                vanished.names.extend(stamp.is_none().then_some(name));
+                if stamp.is_none() {
+                    vanished.names.insert(name);
+                }
             }
         }
         Ok(vanished)
@@ -268,6 +292,7 @@ impl<'a> Reconciler<'a> {
         if unknown.is_empty() {
             return Ok(Vec::new());
         }
+
         // A listing is not atomic, so it can have both names of a file that was renamed meanwhile.
         let ids: BTreeSet<u64> = unknown.iter().map(|(_, stamp)| stamp.id).collect();
         let id_now = |name| {
@@ -277,8 +302,12 @@ impl<'a> Reconciler<'a> {
             .filter(|(name, entry)| ids.contains(&entry.stamp.id) && id_now(*name) != Some(entry.stamp.id))
             .map(|(name, _)| name.to_owned())
             .collect();
-        renamed.iter().for_each(|name| self.index.mark_gone(name));
-        let (gone, mut candidates) = (GoneContents::new(self.index), Vec::with_capacity(unknown.len()));
+        for name in &renamed {
+            self.index.mark_gone(name);
+        }
+
+        let gone = GoneContents::new(self.index);
+        let mut candidates = Vec::with_capacity(unknown.len());
         for (name, stamp) in unknown {
             match self.postpone_on_error(gone.compare(self.source, name, *stamp), name, *stamp)? {
                 Some(found) if found.may_be_partial && self.is_settling(*stamp) => {
@@ -303,6 +332,7 @@ impl<'a> Reconciler<'a> {
             return Ok(());
         }
         self.ensure_not_derived(name, stamp)?;
+
         let mut entry = TrackedFile::unread(stamp);
         let find_gone = |name| former_names.get(name).and_then(|key| Some((key, self.index.get(key)?)));
         let has_same_head =
@@ -315,6 +345,7 @@ impl<'a> Reconciler<'a> {
         {
             return Err(ambiguous(name, file.unrotated));
         }
+
         match find_gone(file.uncompressed) {
             Some((key, old)) if old.content.is_none() => {
                 // Without a fingerprint, only the same size shows that the same file is back.
@@ -327,7 +358,9 @@ impl<'a> Reconciler<'a> {
                 self.index.remove(key);
             }
             Some((key, old)) if has_same_head(old) => {
-                let (file, was, is) = (name.to_owned(), old.stamp.size, stamp.size);
+                let file = name.to_owned();
+                let was = old.stamp.size;
+                let is = stamp.size;
                 if is < was && former_name(key) == name {
                     return Err(SourceError::Shrunk { file, was, is });
                 }
@@ -339,6 +372,7 @@ impl<'a> Reconciler<'a> {
             }
             _ => {}
         }
+
         self.index.set(name, entry);
         Ok(())
     }
@@ -349,10 +383,12 @@ impl<'a> Reconciler<'a> {
         if plain == name || self.listing.stamp(plain).is_none() {
             return Ok(false);
         }
+
         let content = ContentHasher::open(self.source, name, 0)?.advance(u64::MAX)?;
         if ContentHasher::open(self.source, plain, 0)?.reaches(content)? {
             return Ok(true);
         }
+
         let head = read_head(self.source, name)?;
         if head.is_some() && head == read_head(self.source, plain)? {
             Err(ambiguous(name, plain))

@@ -27,6 +27,7 @@ pub(crate) fn find_moved<'r>(
             index.get(name).is_none_or(|entry| entry.is_copy || !entry.stamp.is_current(*stamp))
         })
         .collect();
+
     let find = |name: &String| {
         let entry = index.get(name)?;
         let has_content =
@@ -34,6 +35,7 @@ pub(crate) fn find_moved<'r>(
         if listing.stamp(name).is_some_and(|stamp| entry.stamp.is_current(stamp) || has_content(name)) {
             return None;
         }
+
         let is_related =
             |(other, stamp): &&&(String, FileStamp)| stamp.id == entry.stamp.id || other.starts_with(name);
         let same_partition =
@@ -42,6 +44,7 @@ pub(crate) fn find_moved<'r>(
             changed.iter().filter(is_related).chain(same_partition).find(|(other, _)| has_content(other))?;
         Some((name.clone(), found.clone()))
     };
+
     let names: BTreeSet<&String> = ranges.into_iter().map(|range| &range.file).collect();
     Some(names.into_iter().filter_map(find).collect())
 }

@@ -52,6 +52,7 @@ impl ContentReader {
         if dir.format_of(name) == FileFormat::Parquet {
             return open_parquet(file, columns, name);
         }
+
         let mut content = match compression {
             Compression::Gzip => {
                 Self::from_stream(Box::new(MultiGzDecoder::new(BufReader::with_capacity(READ_BYTES, file))))
@@ -59,12 +60,14 @@ impl ContentReader {
             Compression::Zstd => Self::from_stream(Box::new(zstd::Decoder::new(file)?)),
             Compression::None | Compression::Auto => Self::Plain(file),
         };
+
         let mut head = Vec::new();
         content.by_ref().take(4).read_to_end(&mut head)?;
         if matches!(head[..], [0xff, 0xfe, 0, 0] | [0, 0, 0xfe, 0xff]) {
             let error = FormatError::OtherContent("in the unsupported encoding UTF-32; convert it to UTF-8");
             return Err(io::Error::new(io::ErrorKind::InvalidData, error));
         }
+
         let encoding = Encoding::for_bom(&head).map(|(encoding, _)| encoding).or(dir.dialect.encoding);
         Ok(match (encoding.filter(|encoding| [UTF_16LE, UTF_16BE].contains(encoding)), content) {
             (Some(encoding), content) => Self::from_stream(Box::new(Utf16Reader {
@@ -108,6 +111,7 @@ fn open_parquet(mut file: InputFile, columns: &[Column], name: &str) -> io::Resu
             !is_key(column) || stored.iter().any(|(name, _)| name.eq_ignore_ascii_case(&column.name))
         });
     }
+
     Ok(ContentReader::from_stream(Box::new(crate::connectors::parquet::open_rows(file, &columns)?)))
 }
 
@@ -125,10 +129,12 @@ impl<R: BufRead> Read for Utf16Reader<R> {
             && let Some(decoder) = &mut self.decoder
         {
             let input = self.input.fill_buf()?;
-            let (mut text, is_last) = ([0; 4096], input.is_empty());
+            let mut text = [0; 4096];
+            let is_last = input.is_empty();
             let (result, read, written) =
                 decoder.decode_to_utf8_without_replacement(input, &mut text, is_last);
             self.input.consume(read);
+
             self.output = Cursor::new(text[..written].to_vec());
             if matches!(result, DecoderResult::Malformed(..)) {
                 self.output.get_mut().push(INVALID_BYTE);
@@ -166,15 +172,21 @@ pub(crate) fn open_content(
 pub(crate) fn find_line(source: &Source, name: &str, offset: u64) -> Option<String> {
     let format = directory_of(source, name).ok()?.format_of(name);
     let mut content = open_content(source, name, 0).ok()?.take(offset);
-    let (mut buffer, mut line, mut previous) = (vec![0; READ_BYTES], 1_u64, 0);
+    let mut buffer = vec![0; READ_BYTES];
+    let mut line = 1_u64;
+    let mut previous = 0;
     while let count @ 1.. = content.read(&mut buffer).ok()? {
         for &byte in &buffer[..count] {
-            line += u64::from(match format {
+            let ends_line = match format {
                 FileFormat::Lines => byte == b'\n',
                 _ => byte == b'\r' || (byte == b'\n' && previous != b'\r'),
-            });
+            };
+            if ends_line {
+                line += 1;
+            }
             previous = byte;
         }
     }
+
     Some(format!("{} {line}", if format == FileFormat::Parquet { "row" } else { "line" }))
 }

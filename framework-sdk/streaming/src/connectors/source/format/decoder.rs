@@ -80,6 +80,7 @@ impl<'a> RecordDecoder<'a> {
                 special_lengths[usize::from(first)] |= 1 << (name.len() % 32);
             }
         }
+
         let is_json = matches!(layout.format, FileFormat::JsonLines | FileFormat::Parquet);
         Self {
             source,
@@ -150,10 +151,9 @@ impl<'a> RecordDecoder<'a> {
             Some(QuoteFault::Unclosed) => Err(FormatError::UnclosedQuote.into()),
             None if self.layout.format.is_delimited() => {
                 let first = self.fields[0].slice(record).trim_ascii();
-                if (first.is_empty()
-                    || self.special_lengths[usize::from(first[0])] & (1 << (first.len() % 32)) != 0)
-                    && let Some(special) = self.classify_special(record, offset)
-                {
+                let may_be_special = first.is_empty()
+                    || self.special_lengths[usize::from(first[0])] & (1 << (first.len() % 32)) != 0;
+                if may_be_special && let Some(special) = self.classify_special(record, offset) {
                     return special;
                 }
                 self.read_fields(record, utf8)
@@ -167,6 +167,7 @@ impl<'a> RecordDecoder<'a> {
                 }
             },
         };
+
         values.and_then(|values| self.parser.build_row(values)).map_or_else(Decoded::Bad, Decoded::Row)
     }
 
@@ -179,9 +180,11 @@ impl<'a> RecordDecoder<'a> {
             let skips = dialect.skip_empty_rows.unwrap_or(!self.is_legacy && !is_null);
             return (skips || self.fields.len() != *width).then_some(Decoded::Ignored);
         }
+
         if let Some(header) = self.classify_header(record) {
             return Some(header);
         }
+
         if !totals::is_label(self.fields[0].slice(record)) {
             return None;
         }
@@ -203,7 +206,8 @@ impl<'a> RecordDecoder<'a> {
     }
 
     fn classify_header(&self, record: &[u8]) -> Option<Decoded> {
-        let (header, skips) = (&self.layout.header, self.layout.dialect.skip_repeated_headers);
+        let header = &self.layout.header;
+        let skips = self.layout.dialect.skip_repeated_headers;
         // A list of words may well contain the name of its only column.
         let is_word_list = header.len() == 1
             && self.source.columns.iter().all(|column| column.kind == Type::Text)
@@ -211,6 +215,7 @@ impl<'a> RecordDecoder<'a> {
         if self.fields.len() != header.len() || !skips.unwrap_or(!is_word_list) {
             return None;
         }
+
         let texts = || self.fields.iter().map(|field| field.slice(record).trim_ascii());
         let is_name = |text: &[u8], name: &String| text.eq_ignore_ascii_case(name.as_bytes());
         if texts().eq(header.iter().map(String::as_bytes)) {
@@ -240,10 +245,12 @@ impl<'a> RecordDecoder<'a> {
         if self.fields.len() != layout.width && !layout.dialect.ragged_rows && !self.has_legacy_trailer() {
             return Err(self.explain_field_count().into());
         }
+
         let mut values = std::mem::take(&mut self.spare);
         if values.len() != layout.origins.len() {
             values.resize(layout.origins.len(), Value::Null);
         }
+
         for (index, (origin, value)) in layout.origins.iter().zip(&mut values).enumerate() {
             let field = match origin {
                 ColumnOrigin::Field(number) if *number < self.fields.len() => self.fields[*number],
@@ -252,12 +259,14 @@ impl<'a> RecordDecoder<'a> {
                     continue;
                 }
             };
+
             // Invalid UTF-8 in a field that the job does not read is harmless.
             let checked = utf8.and_then(|utf8| utf8.get(field.start..field.end));
             let Some(text) = checked.or_else(|| str::from_utf8(field.slice(record)).ok()) else {
                 let column = self.source.columns[index].name.clone();
                 return Err(FormatError::ColumnEncoding { column, encoding: UTF_8.name() }.into());
             };
+
             let text = match field.quoting {
                 Quoting::None if layout.dialect.trim == Some(true) => text.trim(),
                 Quoting::None if self.trims_start => text.trim_start_matches(' '),
@@ -323,6 +332,7 @@ impl<'a> RecordDecoder<'a> {
         if let (Some(pattern), Some(groups)) = (&self.layout.pattern, &mut self.groups) {
             pattern.0.captures_read(groups, line).ok_or(FormatError::PatternMismatch)?;
         }
+
         let read = |(index, origin): (usize, &ColumnOrigin)| match origin {
             ColumnOrigin::Line => self.parser.parse_value(index, line),
             ColumnOrigin::Partition(_) => self.read_partition(index),
@@ -339,7 +349,8 @@ impl<'a> Iterator for RecordDecoder<'a> {
     type Item = FileRecord<'a>;
 
     fn next(&mut self) -> Option<FileRecord<'a>> {
-        let (layout, range) = (self.layout, self.range);
+        let layout = self.layout;
+        let range = self.range;
         let start = skip_line_breaks(&range.data, self.at);
         let rest = range.data.get(start..).filter(|rest| !rest.is_empty())?;
         let frame = if layout.format.is_delimited() {
@@ -348,7 +359,9 @@ impl<'a> Iterator for RecordDecoder<'a> {
             layout.frame(rest, &mut self.fields)
         };
         self.at = start + frame.len;
-        let (text, offset) = (&rest[..frame.len], range.start + start as u64);
+
+        let text = &rest[..frame.len];
+        let offset = range.start + start as u64;
         let decoded = if offset < layout.start {
             // The range was planned before `skip_lines` was raised.
             Decoded::Ignored

@@ -23,11 +23,13 @@ pub(super) struct HeaderCandidate {
 
 impl HeaderCandidate {
     pub(super) fn parse(layout: &Layout, record: &[u8], delimiter: u8) -> Self {
-        let (text, mut fields) = (layout.decode_lossy(record), Vec::new());
+        let text = layout.decode_lossy(record);
+        let mut fields = Vec::new();
         let text = text.as_bytes();
         let mut syntax = CsvSyntax { delimiter, ..layout.syntax };
         let lenient = CsvSyntax { is_padded: layout.dialect.trim != Some(false), ..syntax };
         let fault = lenient.split(text, &mut fields).fault;
+
         let is_space_next = |end: usize| {
             memchr::memchr(delimiter, &text[end..])
                 .is_some_and(|index| text.get(end + index + 1) == Some(&b' '))
@@ -35,6 +37,7 @@ impl HeaderCandidate {
         let inner = &fields[..fields.len() - 1];
         syntax.is_padded |=
             lenient.is_padded && !inner.is_empty() && inner.iter().all(|field| is_space_next(field.end));
+
         let names = fields.iter().map(|field| syntax.read_text(text, *field).trim().to_owned()).collect();
         Self { syntax, names, fault, len: record.len() }
     }
@@ -52,6 +55,7 @@ impl HeaderCandidate {
         if !exact.is_empty() {
             return exact;
         }
+
         let is_declared = |name: &str| columns.iter().any(|other| other.name == name);
         select(&|name| !name.is_empty() && fold(name).eq(fold(&column.name)) && !is_declared(name))
     }
@@ -92,16 +96,21 @@ pub(super) fn detect(
     file: &str,
     lines: HeadLines<'_>,
 ) -> Result<Option<Layout>, FormatError> {
-    let (head, remainder) = (lines.head, lines.remainder);
-    let (mut delimiters, mut titles) = (list_delimiters(&layout), Vec::new());
+    let head = lines.head;
+    let remainder = lines.remainder;
+    let mut delimiters = list_delimiters(&layout);
+    let mut titles = Vec::new();
     for line in lines {
         if line.text.iter().all(|byte| byte.is_ascii_whitespace() || delimiters.contains(byte)) {
             continue;
         }
-        if let Some(hint) = parse_delimiter_hint(line.text).filter(|_| titles.is_empty()) {
+        if titles.is_empty()
+            && let Some(hint) = parse_delimiter_hint(line.text)
+        {
             delimiters = vec![layout.dialect.delimiter.unwrap_or(hint)];
             continue;
         }
+
         let is_match = |candidate: &HeaderCandidate| {
             let fits = if layout.dialect.has_header {
                 candidate.find_missing(&layout, columns).next().is_none()
@@ -122,12 +131,14 @@ pub(super) fn detect(
                 }
             }
         }
+
         // Of equally wide candidates, the first wins.
         let widest =
             candidates.iter().rev().max_by_key(|c| c.names.len()).map_or(layout.syntax, |c| c.syntax);
         candidates.retain(is_match);
         if !layout.dialect.has_header {
-            (layout.syntax, layout.start) = (widest, line.offset as u64);
+            layout.syntax = widest;
+            layout.start = line.offset as u64;
             return bind_by_position(layout, &candidates).map(Some);
         }
         if let Some(header) = candidates.into_iter().next() {
@@ -135,21 +146,23 @@ pub(super) fn detect(
             layout.start = head.len().min(line.offset + header.len + 1) as u64;
             return bind_by_name(layout, header, columns).map(Some);
         }
+
         titles.push(line);
         if titles.len() > MAX_TITLE_LINES {
             break;
         }
     }
+
     let is_hopeless = match remainder {
         _ if titles.len() > MAX_TITLE_LINES => true,
         Remainder::Unread => false,
         Remainder::Unwritten => has_table(&layout, &titles, &delimiters),
         Remainder::Nothing => true,
     };
-    is_hopeless
-        .then(|| explain_missing(&layout, columns, file, &titles, &delimiters))
-        .flatten()
-        .map_or(Ok(None), Err)
+    if is_hopeless && let Some(error) = explain_missing(&layout, columns, file, &titles, &delimiters) {
+        return Err(error);
+    }
+    Ok(None)
 }
 
 fn count_required(layout: &Layout) -> usize {
@@ -163,6 +176,7 @@ fn extend(candidate: &mut HeaderCandidate, layout: &Layout, rest: &[u8], remaind
     if frame.len == MAX_MULTILINE_HEADER_BYTES {
         return true;
     }
+
     if frame.fault.is_none() {
         *candidate = HeaderCandidate::parse(layout, &window[..frame.len], candidate.syntax.delimiter);
     }
@@ -180,6 +194,7 @@ fn bind_by_position(mut layout: Layout, matches: &[HeaderCandidate]) -> Result<L
         }
         (first, _) => layout.syntax = first.unwrap_or(layout.syntax),
     }
+
     // Unlike in a header, a space in a record may be data.
     layout.syntax.is_padded = layout.dialect.trim == Some(true);
     for (index, origin) in
@@ -225,9 +240,11 @@ fn check_titles(
             && row.names.len() >= header.names.len()
             && 2 * row.count_filled() > header.count_filled()
     };
+
     // A title may contain the delimiter, but then an empty line must set it apart.
     let is_set_apart = titles.last().is_some_and(|last| last.number + 1 < header_line);
-    if titles.iter().filter(is_like_record).count() > usize::from(is_set_apart) {
+    let tolerated = if is_set_apart { 1 } else { 0 };
+    if titles.iter().filter(is_like_record).count() > tolerated {
         return Err(FormatError::RecordsAboveHeader { lines: header_line - 1 });
     }
     Ok(())

@@ -62,6 +62,7 @@ impl JsonDecoder {
         let key = MemberLookup { decoder: self, prefix: "" };
         (&mut json).deserialize_map(MembersVisitor { key, depth: 0, found: &mut found })?;
         json.end()?;
+
         self.has_decoded.set(true);
         for (index, (first, seen)) in self.first_indices.iter().zip(&self.seen).enumerate() {
             found[index] = found[*first];
@@ -116,11 +117,15 @@ impl<'de> Visitor<'de> for MembersVisitor<'_, 'de> {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             }
+
             let member = map.next_value::<&'de RawValue>()?.get();
             if let Some(index) = column.filter(|index| self.depth == 0 || self.found[*index].is_none()) {
                 self.found[index] = Some(member);
             }
-            if let Some(prefix) = prefix.filter(|_| member.starts_with('{') && self.depth < MAX_DEPTH) {
+            if let Some(prefix) = prefix
+                && member.starts_with('{')
+                && self.depth < MAX_DEPTH
+            {
                 let key = MemberLookup { prefix, ..self.key };
                 let nested = MembersVisitor { key, depth: self.depth + 1, found: &mut *self.found };
                 serde_json::Deserializer::from_str(member)

@@ -72,12 +72,15 @@ impl Layout {
 
     /// Returns what the job, the file's name and its byte order mark determine.
     pub(super) fn from_settings(dir: &Directory, columns: &[Column], name: &str, head: &[u8]) -> Self {
-        let (format, dialect, partitions) = (dir.format_of(name), dir.dialect, partition_values(name));
+        let format = dir.format_of(name);
+        let dialect = dir.dialect;
+        let partitions = partition_values(name);
         let origin = |column: &Column| {
             let partition = partitions.iter().rfind(|(key, _)| key.eq_ignore_ascii_case(&column.name));
             partition.map_or(ColumnOrigin::Line, |(_, value)| ColumnOrigin::Partition(value.clone()))
         };
         let is_utf8 = head.starts_with(BOM) || format == FileFormat::Parquet;
+
         Self {
             format,
             dialect,
@@ -111,11 +114,13 @@ impl Layout {
             return Ok(Some(layout));
         }
         reject_binary(head)?;
+
         let mut lines = HeadLines::new(head, remainder, dir.dialect.skip_lines);
         layout.start = lines.offset as u64;
         if layout.format.is_delimited() {
             return header::detect(layout, columns, name, lines);
         }
+
         if layout.format == FileFormat::JsonLines {
             reject_json_document(&head[lines.offset..])?;
         } else {
@@ -165,6 +170,7 @@ impl Layout {
         if fault.is_none() && (fields.is_empty() || fields.len() == self.width || self.dialect.ragged_rows) {
             return false;
         }
+
         let is_full =
             |line: &[u8]| memchr::memchr_iter(self.syntax.delimiter, line).count() + 1 >= self.width;
         let mut lines = record.trim_ascii_end().split(|byte| matches!(byte, b'\r' | b'\n'));
@@ -245,9 +251,11 @@ impl<'a> Iterator for HeadLines<'a> {
     type Item = HeadLine<'a>;
 
     fn next(&mut self) -> Option<HeadLine<'a>> {
-        let (offset, rest) = (self.offset, &self.head[self.offset..]);
+        let offset = self.offset;
+        let rest = &self.head[self.offset..];
         let is_last = self.remainder == Remainder::Nothing && !rest.is_empty();
         let len = memchr::memchr2(b'\r', b'\n', rest).or(is_last.then_some(rest.len()))?;
+
         self.offset += rest.len().min(len + if rest[len..].starts_with(b"\r\n") { 2 } else { 1 });
         self.number += 1;
         Some(HeadLine { number: self.number, offset, text: &rest[..len] })

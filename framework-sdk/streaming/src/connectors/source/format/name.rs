@@ -25,6 +25,7 @@ pub(crate) fn classify(name: &str) -> FileName<'_> {
     let is = |names: &[&str]| {
         extension.is_some_and(|found| names.iter().any(|name| found.eq_ignore_ascii_case(name)))
     };
+
     let formats: [(&[&str], FileFormat); 4] = [
         (&["csv"], FileFormat::Csv),
         (&["tsv", "tab"], FileFormat::Tsv),
@@ -53,6 +54,7 @@ fn strip_rotation(name: &str) -> &str {
     let numbers = name.trim_end_matches(|c: char| c.is_ascii_digit() || matches!(c, '.' | '-' | '_')).len();
     let Some(index) = name[numbers..].find(['.', '-']) else { return name };
     let (stem, suffix) = name.split_at(numbers + index);
+
     // `part-00001` is a file of its own, unlike `messages-20240301`.
     let is_rotation =
         suffix.starts_with('.') || base_name(stem).contains('.') || suffix.len() >= "-20240301".len();
@@ -83,7 +85,8 @@ pub(crate) fn partition_values(name: &str) -> Vec<(String, Option<String>)> {
 
 /// Decodes `%XX`. Unlike in a form, `+` is not a space.
 fn unescape(text: &str) -> String {
-    let (mut rest, mut bytes) = (text.as_bytes(), Vec::new());
+    let mut rest = text.as_bytes();
+    let mut bytes = Vec::new();
     while let [first, after @ ..] = rest {
         let mut byte = [0];
         if *first == b'%'

@@ -54,11 +54,13 @@ pub(crate) fn sniff(dir: &Directory, name: &str, max_records: u64) -> Result<Raw
         .and_then(|file| ContentReader::new(file, dir, &[], name))
         .and_then(|content| content.take(MAX_SAMPLE_BYTES).read_to_end(&mut head))
         .map_err(SourceError::io(name))?;
+
     let invalid = |error| SourceError::invalid(name, error);
     layout::reject_binary(&head).map_err(invalid)?;
     if head.len() as u64 == MAX_SAMPLE_BYTES {
         head.truncate(memchr::memrchr2(b'\r', b'\n', &head).unwrap_or(head.len()));
     }
+
     let layout = Layout::from_settings(dir, &[], name, &head);
     let body = &head[HeadLines::new(&head, Remainder::Nothing, dir.dialect.skip_lines).offset..];
     let (text, has_errors) = layout.encoding.decode_without_bom_handling(body);
@@ -71,6 +73,7 @@ pub(crate) fn sniff(dir: &Directory, name: &str, max_records: u64) -> Result<Raw
         is_utf8: !has_errors,
         malformed: 0,
     };
+
     let limit = usize::try_from(max_records).unwrap_or(usize::MAX);
     let lines = text.split(['\r', '\n']).filter(|line| !line.trim().is_empty()).take(limit);
     match layout.format {
@@ -83,14 +86,21 @@ pub(crate) fn sniff(dir: &Directory, name: &str, max_records: u64) -> Result<Raw
         }
         FileFormat::JsonLines | FileFormat::Parquet => {
             layout::reject_json_document(body).map_err(invalid)?;
-            lines.for_each(|line| sample.add_object(line));
+            for line in lines {
+                sample.add_object(line);
+            }
         }
     }
-    sample.rows.iter_mut().for_each(|row| row.resize(sample.names.len(), None));
+
+    for row in &mut sample.rows {
+        row.resize(sample.names.len(), None);
+    }
     for (key, value) in partition_values(name) {
         if !sample.names.iter().any(|name| name.eq_ignore_ascii_case(&key)) {
             sample.names.push(key);
-            sample.rows.iter_mut().for_each(|row| row.push(value.clone()));
+            for row in &mut sample.rows {
+                row.push(value.clone());
+            }
         }
     }
     sample.is_string.resize(sample.names.len(), false);
@@ -105,6 +115,7 @@ impl RawSample {
             None => (header::list_delimiters(layout), text),
         };
         let lenient = |delimiter| CsvSyntax { delimiter, is_padded: true, ..layout.syntax };
+
         // The delimiter and width that most records have in common.
         let votes = delimiters.iter().rev().filter_map(|delimiter| {
             let mut counts = BTreeMap::<usize, usize>::new();
@@ -117,6 +128,7 @@ impl RawSample {
         let best = votes.max_by_key(|(_, width, count)| (*width > 1).then_some((*count, *width)));
         let Some((delimiter, width, _)) = best else { return };
         self.delimiter = Some(delimiter);
+
         let mut rows = split_rows(lenient(delimiter), text);
         let filled = |fields: &[String]| fields.iter().filter(|field| !field.is_empty()).count();
         let fullest =
@@ -128,6 +140,7 @@ impl RawSample {
             return;
         };
         self.names = HeaderCandidate::parse(layout, record, delimiter).names;
+
         for (_, row) in rows.take(limit) {
             if row.len() != self.names.len() {
                 self.malformed += 1;
@@ -143,6 +156,7 @@ impl RawSample {
             self.malformed += 1;
             return;
         }
+
         let mut row = vec![None; self.names.len()];
         for (path, member) in leaves {
             let index = self.names.iter().position(|name| *name == path).unwrap_or(self.names.len());
@@ -163,17 +177,23 @@ impl RawSample {
 
 /// Returns each record that is neither empty nor a comment, with its fields. A malformed one has none.
 fn split_rows(syntax: CsvSyntax, text: &[u8]) -> impl Iterator<Item = (&[u8], Vec<String>)> {
-    let (mut rest, mut fields) = (text, Vec::new());
+    let mut rest = text;
+    let mut fields = Vec::new();
     let rows = std::iter::from_fn(move || {
         let data = Some(&rest[skip_line_breaks(rest, 0)..]).filter(|data| !data.is_empty())?;
         let frame = syntax.split(data, &mut fields);
         rest = &data[frame.len..];
-        let texts = fields.iter().filter(|_| frame.fault.is_none()).map(|field| {
+        if frame.fault.is_some() {
+            fields.clear();
+        }
+
+        let texts = fields.iter().map(|field| {
             let text = syntax.read_text(data, *field);
             if field.quoting == Quoting::None { text.trim().to_owned() } else { text }
         });
         Some((&data[..frame.len], texts.collect::<Vec<_>>()))
     });
+
     rows.skip_while(|(record, _)| header::is_comment(record))
         .filter(|(_, row)| row.is_empty() || row.iter().any(|field| !field.is_empty()))
 }
@@ -224,7 +244,8 @@ pub(crate) struct Sample {
 /// # Errors
 /// If they would stop the job whatever its `on_bad_record`.
 pub(crate) fn decode_sample(source: &Source, name: &str, max_records: u64) -> Result<Sample, SourceError> {
-    let (mut file, mut sample) = (OpenFile::open(source, name, source.finite)?, Sample::default());
+    let mut file = OpenFile::open(source, name, source.finite)?;
+    let mut sample = Sample::default();
     let mut left = ScanLimits { records: max_records, bytes: MAX_SAMPLE_BYTES };
     while let Some(range) = file.read_next(left)? {
         left.bytes = left.bytes.saturating_sub(range.data.len() as u64);
@@ -264,7 +285,8 @@ pub fn read_file_in_batches(
     name: &str,
     batch_records: u64,
 ) -> Result<Vec<Result<Vec<Value>, String>>, SourceError> {
-    let (mut file, mut rows) = (OpenFile::open(source, name, source.finite)?, Vec::new());
+    let mut file = OpenFile::open(source, name, source.finite)?;
+    let mut rows = Vec::new();
     while let Some(range) = file.read_next(ScanLimits { records: batch_records, bytes: MAX_SAMPLE_BYTES })? {
         let mut decoder = RecordDecoder::new(source, name, &range);
         while let Some(record) = decoder.next() {

@@ -93,6 +93,7 @@ impl CsvSyntax {
                     end
                 }
             };
+
             if end == data.len() || data[end] != self.delimiter {
                 return RecordFrame { len: end, fault };
             }
@@ -118,6 +119,7 @@ impl CsvSyntax {
             }
             at += 8;
         }
+
         while at < data.len() && data[at] != self.delimiter && !matches!(data[at], b'\r' | b'\n') {
             at += 1;
         }
@@ -125,13 +127,15 @@ impl CsvSyntax {
     }
 
     fn read_quoted(self, data: &[u8], start: usize, quote: u8) -> Option<FieldSpan> {
-        let (mut end, mut quoting) = (start, Quoting::Plain);
+        let mut end = start;
+        let mut quoting = Quoting::Plain;
         loop {
             end += memchr::memchr2(quote, self.escape.unwrap_or(quote), data.get(end..)?)?;
             if data[end] == quote && data.get(end + 1) != Some(&quote) {
                 return Some(FieldSpan { start, end, quoting });
             }
-            (end, quoting) = (end + 2, Quoting::Escaped);
+            end += 2;
+            quoting = Quoting::Escaped;
         }
     }
 
@@ -186,6 +190,7 @@ pub(crate) fn csv_message_fields(
     let text = &text[skip_line_breaks(text, 0)..];
     let mut fields = Vec::with_capacity(expected);
     let frame = CsvSyntax::STANDARD.split(text, &mut fields);
+
     if frame.fault.is_some() {
         return Err(FormatError::MessageQuote.into());
     }
@@ -196,6 +201,7 @@ pub(crate) fn csv_message_fields(
     if found != expected {
         return Err(DecodeError::FieldCount { found, expected }.into());
     }
+
     str::from_utf8(text).map_err(|_| DecodeError::MessageNotUtf8)?;
     Ok(fields.iter().map(|field| Some(Cow::Owned(CsvSyntax::STANDARD.read_text(text, *field)))).collect())
 }

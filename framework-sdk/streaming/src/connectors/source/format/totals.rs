@@ -35,7 +35,8 @@ pub(super) fn find_total_row(
         _ => {}
     }
 
-    let (mut sums, mut fields) = (vec![(0.0, 0); layout.width], Vec::new());
+    let mut sums = vec![(0.0, 0); layout.width];
+    let mut fields = Vec::new();
     let mut at = skip_line_breaks(&data, 0);
     while at < data.len() {
         let record = &data[at..];
@@ -43,12 +44,14 @@ pub(super) fn find_total_row(
         let numbers =
             fields.iter().map(|field| parse_number(field.slice(record), source.notation.separators));
         let mut columns = numbers.zip(&mut sums).filter_map(|(number, sum)| Some((number?, sum)));
+
         if is_label(fields[0].slice(record)) {
             let is_total = columns.any(|(number, (sum, count))| {
                 *count > 1 && (number - *sum).abs() < number.abs() * RELATIVE_TOLERANCE
             });
             return Ok(is_total.then_some(layout.start + at as u64));
         }
+
         for (number, (sum, count)) in columns {
             *sum += number;
             *count += 1;
@@ -59,7 +62,8 @@ pub(super) fn find_total_row(
 }
 
 fn parse_number(field: &[u8], separators: Separators) -> Option<f64> {
-    let (text, mut buffer) = (str::from_utf8(field).ok()?.trim(), [0; MAX_NUMBER_BYTES]);
+    let text = str::from_utf8(field).ok()?.trim();
+    let mut buffer = [0; MAX_NUMBER_BYTES];
     let plain = separators.normalize(text, &mut buffer).unwrap_or(text);
     plain.replace(',', ".").parse().ok().filter(|number| *number != 0.0)
 }

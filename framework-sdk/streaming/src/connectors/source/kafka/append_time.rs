@@ -24,6 +24,7 @@ pub(super) async fn apply_append_times(
         if seek_batch(&mut batches, record.offset).is_none() {
             batches = fetch_batches(kafka, record).await?;
         }
+
         // The leader has changed, or the record was deleted. Reading it again settles both.
         let missing = || KafkaFault {
             message: format!("failed to fetch the append time of offset {}", record.offset),
@@ -52,12 +53,15 @@ async fn fetch_batches(kafka: &Kafka, record: &ConsumerRecord) -> Result<Bytes, 
     partition.partition = record.partition;
     partition.fetch_offset = record.offset;
     partition.partition_max_bytes = MAX_FETCH_BYTES;
+
     let mut topic = FetchTopicRequest::default();
     topic.topic = record.topic.to_string();
     topic.partitions.push(partition);
+
     let mut request = FetchRequest::default();
     request.max_bytes = MAX_FETCH_BYTES;
     request.topics.push(topic);
+
     let leader = kafka_metadata(kafka).get_leader_connection(&record.topic, record.partition).await?;
     let mut response = leader.send_request(ApiKey::Fetch, 11, |body| request.encode_v11(body)).await?;
     let topic = FetchResponse::decode_v11(&mut response)?.responses.pop();

@@ -83,6 +83,7 @@ impl KafkaEnumerator {
             }
             Err(error) => return Err(error.into()),
         };
+
         self.warned_at = None;
         let records = limits.records.min(limits.bytes / self.message_bytes).max(1);
         Ok(Scan { source: Some(source), ..plan(&self.topic, position, &offsets, records)? })
@@ -102,20 +103,35 @@ impl KafkaEnumerator {
             None => connect(&self.topic.cluster, &self.job).await?.admin(),
         };
         let client = &*self.client.insert(client);
+
         let topic = &self.topic.topic;
         let described = describe_topic(client, topic).await?;
         let partitions: Vec<i32> = described.partitions.iter().map(|found| found.partition).collect();
+
         let fetch = |spec, committed| list_offsets(client, topic, &partitions, spec, committed);
         // Fetch the last stable offset first, so that timing cannot put it past the high watermark.
         let (first, stable) =
             tokio::try_join!(fetch(OffsetSpec::Earliest, false), fetch(OffsetSpec::Latest, true))?;
         let high = fetch(OffsetSpec::Latest, false).await?;
+
         let offsets = partitions.iter().filter_map(|partition| {
-            let (first, stable) = (*first.get(partition)?, *stable.get(partition)?);
+            let first = *first.get(partition)?;
+            let stable = *stable.get(partition)?;
             Some((*partition, PartitionOffsets { first, stable, high: (*high.get(partition)?).max(stable) }))
         });
         Ok((uuid::Uuid::from_bytes(described.topic_id).to_string(), offsets.collect()))
     }
+}
+
+/// What one partition has to read.
+struct PartitionBacklog {
+    name: String,
+    start: u64,
+    /// Number of offsets from `start` to the last stable offset.
+    readable: u64,
+    high: u64,
+    /// The partition's entry in the position.
+    at: Option<FilePosition>,
 }
 
 /// Divides `records` among the partitions. Those with a small backlog are read in full, and the others get equal
@@ -136,6 +152,7 @@ fn plan(
             None if is_first_scan && topic.from == Begin::Latest => *stable,
             None => *first,
         };
+
         if start < *first {
             if topic.on_gap == OnGap::Fail {
                 return Err(SourceError::Gap { partition: name, from: start, to: *first });
@@ -147,19 +164,24 @@ fn plan(
             let detail = format!("it ends at offset {stable}, but offsets up to {start} have been read");
             return Err(SourceError::Changed { file: name, detail });
         }
-        backlogs.push((stable - start, name, start, *high, at));
+
+        backlogs.push(PartitionBacklog { name, start, readable: stable - start, high: *high, at });
     }
-    backlogs
-        .sort_by(|(backlog, name, ..), (other, other_name, ..)| (backlog, name).cmp(&(other, other_name)));
-    let (mut left, mut chunks) = (records, Vec::new());
+
     // Messages held back by an open transaction may still be committed.
-    let exhausted = backlogs.iter().all(|(backlog, _, start, high, _)| *backlog == high - start)
-        && backlogs.iter().map(|(backlog, ..)| backlog).sum::<u64>() <= records;
+    let is_stable = backlogs.iter().all(|backlog| backlog.readable == backlog.high - backlog.start);
+    let exhausted = is_stable && backlogs.iter().map(|backlog| backlog.readable).sum::<u64>() <= records;
+
+    // Smallest first, so that the larger ones share what those leave.
+    backlogs.sort_by(|a, b| (a.readable, &a.name).cmp(&(b.readable, &b.name)));
     let count = backlogs.len() as u64;
-    for ((backlog, name, start, high, at), number) in backlogs.into_iter().zip(0..) {
-        let taken = backlog.min(left.div_ceil(count - number));
+    let mut left = records;
+    let mut chunks = Vec::new();
+    for (PartitionBacklog { name, start, readable, high, at }, number) in backlogs.into_iter().zip(0..) {
+        let taken = readable.min(left.div_ceil(count - number));
         left -= taken;
         let end = start + taken;
+
         let is_known = at.as_ref().is_some_and(|at| at.offset == end && at.done == (end == high));
         // Record a partition's start even if it has nothing to read, so that later deletions are detected as gaps.
         if is_known {
@@ -180,6 +202,7 @@ fn plan(
             },
         });
     }
+
     let must_commit = is_first_scan && topic.from == Begin::Latest && !chunks.is_empty();
     Ok(Scan { chunks, exhausted, has_backlog: left == 0, must_commit, ..Scan::default() })
 }

@@ -94,7 +94,9 @@ impl<'a> MessageDecoder<'a> {
             }
             MessageFormat::Csv => (Default::default(), csv_message_fields(message.text(), self.width)?),
         };
-        let (mut members, mut fields) = (members.iter().copied(), fields.into_iter());
+        let mut members = members.iter().copied();
+        let mut fields = fields.into_iter();
+
         let mut values = Vec::with_capacity(self.parts.len());
         for (index, part) in self.parts.iter().enumerate() {
             values.push(match part {
@@ -116,6 +118,7 @@ impl<'a> MessageDecoder<'a> {
                 Taken::Timestamp => Value::Time(message.timestamp_ms),
             });
         }
+
         self.parser.build_row(values)
     }
 

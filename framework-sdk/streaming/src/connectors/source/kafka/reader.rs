@@ -52,9 +52,12 @@ impl KafkaRangeReader {
             detail: "not a valid partition name".to_owned(),
         };
         let partition = parse_partition(&range.file).ok_or_else(invalid_name)?;
+
         Handle::current().block_on(async {
-            let (start, mut backoff) = (Instant::now(), Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY));
-            let (before, mut poll_timeout) = (*at, INITIAL_POLL_TIMEOUT);
+            let start = Instant::now();
+            let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+            let before = *at;
+            let mut poll_timeout = INITIAL_POLL_TIMEOUT;
             loop {
                 match self.fetch_chunk(partition, range, at, poll_timeout).await {
                     Ok(messages) if *at > before => return Ok(messages),
@@ -86,6 +89,7 @@ impl KafkaRangeReader {
                         return Err(error.into());
                     }
                 }
+
                 if *at >= range.end {
                     return Ok(Vec::new());
                 }
@@ -115,15 +119,18 @@ impl KafkaRangeReader {
             self.consumer = Some((consumer.build().await?, kafka));
         }
         let Some((consumer, kafka)) = &self.consumer else { return Ok(Vec::new()) };
+
         if self.position != Some((partition, *at)) {
             self.position = None;
             consumer.assign(&topic, vec![partition]).await?;
             consumer.seek(&topic, partition, i64::try_from(*at).unwrap_or(i64::MAX)).await?;
         }
+
         let mut records = match consumer.poll(poll_timeout).await {
             Err(KrafkaError::NoOffset { .. }) => return Err(FetchError::OutOfRange),
             records => records?,
         };
+
         // Offsets without a message may follow the last message.
         let last = records.last().map(|record| offset(record) + 1);
         let position = consumer.position(&topic, partition).await.and_then(|next| u64::try_from(next).ok());
@@ -132,6 +139,7 @@ impl KafkaRangeReader {
         if self.topic.taken.contains(&Taken::Timestamp) {
             apply_append_times(kafka, &mut records).await?;
         }
+
         self.position = Some((partition, next));
         *at = next.min(range.end);
         Ok(records.into_iter().map(Message::from).collect())
@@ -148,6 +156,7 @@ impl KafkaRangeReader {
             tokio::time::sleep(MAX_RETRY_DELAY).await;
             return Ok(());
         }
+
         if self.topic.on_gap == OnGap::Fail {
             return Err(SourceError::Gap {
                 partition: range.file.clone(),

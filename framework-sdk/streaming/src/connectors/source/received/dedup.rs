@@ -50,6 +50,7 @@ impl SenderSequences {
         if number > last + 1 {
             return Err(SequenceGap { sender: sender.to_owned(), missing: last + 1, found: number });
         }
+
         self.set(sender, number);
         Ok(true)
     }
@@ -77,6 +78,7 @@ impl SenderSequences {
                 updates.push(position_update(format!("{SENDER_PREFIX}{name}"), TOMBSTONE, None));
             }
         }
+
         for name in self.advanced {
             let (number, at) = self.last.get(&name).copied().unwrap_or_default();
             updates.push(position_update(format!("{SENDER_PREFIX}{name}"), number, Some(at)));
@@ -153,11 +155,16 @@ impl WalCursor {
             file: file.clone(),
             detail: error.to_string(),
         };
-        let (mut from, mut at, mut ends, mut gap) = (0, 0, Vec::new(), None);
+
+        let mut from = 0;
+        let mut at = 0;
+        let mut ends = Vec::new();
+        let mut gap = None;
         while at < bytes.len() && left.records > 0 && left.bytes > 0 {
             let Some(length) = memchr::memchr(b'\n', &bytes[at..]).map(|end| end + 1) else {
                 break;
             };
+
             match parse_lines(&bytes[at..at + length]).next().transpose().map_err(&changed)? {
                 Some(WalLine::Block(header, _)) => {
                     let accepted = match &header.sender {
@@ -187,6 +194,7 @@ impl WalCursor {
                 }
             }
         }
+
         self.emit_chunk(bytes, base, from, at, &mut ends, chunks);
         Ok(gap)
     }
@@ -205,6 +213,7 @@ impl WalCursor {
         if offset == self.offset {
             return;
         }
+
         self.offset = offset;
         self.records += ends.len() as u64;
         chunks.push(Chunk {

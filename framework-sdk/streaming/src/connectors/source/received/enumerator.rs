@@ -81,6 +81,7 @@ impl WalEnumerator {
         let client = self.client.clone();
         let mut listing = list_wals(&client).await.map_err(|error| wal_error(error.to_string()))?;
         let mut updates = expire_entries(position, &listing);
+
         let mut deletions = Vec::new();
         for log in position.keys().filter_map(|name| name.strip_prefix(ENDED_PREFIX)) {
             if let Some(replicas) = listing.wals.remove(log) {
@@ -94,8 +95,7 @@ impl WalEnumerator {
         // With this many servers unreachable, all replicas of an unknown WAL may be on them.
         hidden |= unreachable.len() as u64 >= self.copies;
 
-        let (mut senders, mut left, mut chunks) =
-            (SenderSequences::new(position, unix_time_ms().cast_signed()), limits, Vec::new());
+        let mut senders = SenderSequences::new(position, unix_time_ms().cast_signed());
         let mut logs = Vec::new();
         for (name, replicas) in wals {
             let known = position.get(&name).or_else(|| position.get(&format!("{LOST_PREFIX}{name}")));
@@ -104,6 +104,9 @@ impl WalEnumerator {
             logs.push((WalCursor { name, offset, records, end }, replicas));
         }
         self.repair_wals(&mut logs, &reachable, &unreachable).await;
+
+        let mut left = limits;
+        let mut chunks = Vec::new();
         let before: Vec<u64> = logs.iter().map(|(log, _)| log.offset).collect();
         let gap = self.read(&client, &mut logs, &mut senders, &mut left, &mut chunks, &unreachable).await?;
         hidden |= !logs.iter().all(is_fully_readable);
@@ -230,7 +233,8 @@ impl WalEnumerator {
         let mut all_readable = unreachable.is_empty() && logs.iter().all(is_fully_readable);
         let known = std::mem::take(&mut self.gaps);
         loop {
-            let (mut progress, mut gaps) = (false, Vec::new());
+            let mut progress = false;
+            let mut gaps = Vec::new();
             for (log, replicas) in &mut *logs {
                 while log.offset < log.end && left.records > 0 && left.bytes > 0 {
                     let before = log.offset;
@@ -240,6 +244,7 @@ impl WalEnumerator {
                         all_readable = false;
                         break;
                     };
+
                     let new_gap = log.consume(&bytes, senders, left, chunks)?;
                     progress |= log.offset > before;
                     if new_gap.is_some() || log.offset == before {
@@ -251,15 +256,21 @@ impl WalEnumerator {
             if progress {
                 continue;
             }
-            self.healthy_since =
-                self.healthy_since.filter(|_| all_readable).or(all_readable.then(Instant::now));
+
+            if all_readable {
+                self.healthy_since.get_or_insert_with(Instant::now);
+            } else {
+                self.healthy_since = None;
+            }
             self.gaps.extend(gaps.iter().map(|gap| (gap.sender.clone(), gap.missing)));
+
             let timed_out = self.healthy_since.is_some_and(|since| since.elapsed() >= MISSING_DATA_TIMEOUT);
             // A gap that is new since the last scan may be a request in flight.
             let old =
                 gaps.iter().position(|gap| timed_out && known.contains(&(gap.sender.clone(), gap.missing)));
             let Some(index) = old else { return Ok(gaps.pop()) };
             let gap = gaps.swap_remove(index);
+
             if gap.missing > 1 && self.on_gap == OnGap::Fail {
                 let SequenceGap { sender, missing: from, found: to } = gap;
                 return Err(SourceError::LostRequests { sender, from, to });
@@ -305,6 +316,7 @@ impl WalEnumerator {
             };
             Some(format!("the WALs on these agents are unreachable: {}{more}", agents.join(", ")))
         };
+
         if stall_reason.is_none() {
             self.warned_at = None;
         } else if self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {

@@ -43,7 +43,8 @@ impl WalRangeReader {
     /// If no agent has the records, or they differ from the plan.
     pub(crate) fn read(&mut self, range: &Range) -> Result<Vec<Message>, SourceError> {
         Handle::current().block_on(async {
-            let (start, mut all_responded_since) = (Instant::now(), None);
+            let start = Instant::now();
+            let mut all_responded_since: Option<Instant> = None;
             loop {
                 let missing = match self.read_any_replica(range).await {
                     Ok(bytes) => return parse_records(range, &bytes),
@@ -52,17 +53,23 @@ impl WalRangeReader {
 
                 // An outdated list may lack the disk that has the range.
                 let is_current = timeout(REFRESH_TIMEOUT, self.client.refresh()).await.is_ok();
-                let since = (missing.all_responded && is_current)
-                    .then(|| *all_responded_since.get_or_insert_with(Instant::now));
-                all_responded_since = since;
-                if since.is_some_and(|since| since.elapsed() >= MISSING_DATA_TIMEOUT) {
-                    let (log, from, to) = (range.file.clone(), range.start, range.end);
+                if missing.all_responded && is_current {
+                    all_responded_since.get_or_insert_with(Instant::now);
+                } else {
+                    all_responded_since = None;
+                }
+
+                if all_responded_since.is_some_and(|since| since.elapsed() >= MISSING_DATA_TIMEOUT) {
+                    let log = range.file.clone();
+                    let from = range.start;
+                    let to = range.end;
                     if self.on_gap == OnGap::Fail {
                         return Err(SourceError::LostLog { log, from, to });
                     }
                     warn!(log, from, to, missing.reason, "received records are lost; skipping them");
                     return Ok(Vec::new());
                 }
+
                 if start.elapsed() >= RETRY_TIMEOUT {
                     let source = std::io::Error::new(std::io::ErrorKind::TimedOut, missing.reason);
                     return Err(SourceError::Io { file: range.file.clone(), source });
@@ -128,6 +135,7 @@ async fn read_replica(
         at += chunk.len() as u64;
         bytes.extend_from_slice(&chunk);
     }
+
     let mut crc = flate2::Crc::new();
     crc.update(&bytes);
     if crc.sum() != range.crc {

@@ -74,13 +74,15 @@ impl WalReplicas {
     pub(super) async fn repair(&mut self, client: &WalClient, reachable: &[WalEndpoint]) -> bool {
         self.holders.sort_by_key(|(_, info)| std::cmp::Reverse(info.size));
         let Some((source, _)) = self.holders.first().cloned() else { return false };
-        let Some(target) = self.holders.get(1).map(|(endpoint, _)| endpoint).or_else(|| {
+        let (target, target_size) = match self.holders.get(1) {
+            Some((endpoint, info)) => (endpoint.clone(), info.size),
             // Any other server can take the replica.
-            reachable.iter().find(|endpoint| endpoint.id != source.id)
-        }) else {
-            return false;
+            None => match reachable.iter().find(|endpoint| endpoint.id != source.id) {
+                Some(endpoint) => (endpoint.clone(), 0),
+                None => return false,
+            },
         };
-        let (target, target_size) = (target.clone(), self.holders.get(1).map_or(0, |(_, info)| info.size));
+
         let copied = async {
             // Close the source first, so that its size is final.
             let size = client.close(&source, &self.name).await?;
@@ -89,6 +91,7 @@ impl WalReplicas {
                 client.complete(&target, &self.name, target_size, bytes).await?;
                 return Ok(Some(size));
             }
+
             let mut at = 0;
             while at < size {
                 let bytes = client.read(&source, &self.name, at, size.min(at + MAX_APPEND_BYTES)).await?;
@@ -102,6 +105,7 @@ impl WalReplicas {
             }
             Ok::<Option<u64>, WalClientError>(Some(size))
         };
+
         match copied.await {
             Ok(None) => false,
             Ok(Some(size)) => {
@@ -140,6 +144,7 @@ impl WalReplicas {
         if self.holders.iter().any(|(_, info)| info.writing) {
             return false;
         }
+
         let mut max_size = None;
         for (endpoint, info) in &self.holders {
             let size = if info.closed { Ok(info.size) } else { client.close(endpoint, &info.name).await };
