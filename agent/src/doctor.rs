@@ -230,7 +230,7 @@ fn check_cgroups(work_dir: &Path) -> Vec<Finding> {
         ("pids", "process limits", "cgroups/pids", "a task can start unlimited processes"),
     ];
     let findings = kinds.map(|(controller, name, isolator, consequence)| {
-        let reason = missing.iter().find_map(|reason| reason.strip_prefix(controller)?.strip_prefix(": "));
+        let reason = missing.iter().find(|missing| missing.name == controller).map(|missing| &missing.reason);
         match reason {
             None => Finding::passed(name, cgroups.describe_location(controller)),
             Some(reason) => {

@@ -450,6 +450,7 @@ fn open_cgroups(config: &Config, layout: &Layout) -> Result<Option<Cgroups>, Err
         return Ok(None);
     }
     let (cgroups, missing) = Cgroups::open(layout.work_dir(), config.isolation.cgroup_options);
+    let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
     if mode == CgroupMode::Required && !missing.is_empty() {
         return Err(Error::Config(format!("isolation by cgroups is not possible: {}", missing.join("; "))));
     }

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use tepui_sdk::leader_call::CallError;
 use tepui_sdk::operator::OperatorError;
-use tepui_sdk::scheduler::DriverError;
+use tepui_sdk::scheduler::SubscriptionError;
 use thiserror::Error;
 
 /// The command failed.
@@ -63,20 +63,29 @@ fn format_error(error: &anyhow::Error) -> String {
             "{} (select a valid token with --context or TEPUI_CLIENT_FILE, or set TEPUI_PRINCIPAL and TEPUI_SECRET)",
             text.trim_end_matches([':', ' '])
         );
-    } else if code(error) == UNREACHABLE && !text.contains("TLS handshake") {
+    } else if code(error) == UNREACHABLE && !is_untrusted(error) {
         text.push_str(" (check --masters or TEPUI_MASTERS, and that a majority of the masters is running)");
     }
     text
+}
+
+fn is_untrusted(error: &anyhow::Error) -> bool {
+    // It holds the reason of a `CallError::Unreachable`.
+    if let Some(NoLeader(reason)) = error.downcast_ref() {
+        return CallError::Unreachable(reason.clone()).is_untrusted();
+    }
+
+    error.chain().any(|cause| match cause.downcast_ref() {
+        Some(OperatorError::Call(call)) => call.is_untrusted(),
+        _ => cause.downcast_ref().is_some_and(CallError::is_untrusted),
+    })
 }
 
 fn is_unauthenticated(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| match (cause.downcast_ref(), cause.downcast_ref()) {
         (Some(OperatorError::Call(CallError::Refused { status, .. })), _)
         | (_, Some(CallError::Refused { status, .. })) => *status == 401,
-        // The SDK reports a rejected subscription only as text.
-        _ => cause
-            .downcast_ref::<DriverError>()
-            .is_some_and(|DriverError(reason)| reason.contains("answered 401")),
+        _ => cause.downcast_ref::<SubscriptionError>().is_some_and(|error| error.status == Some(401)),
     })
 }
 
@@ -98,6 +107,7 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use anyhow::Context;
+    use tepui_sdk::scheduler::DriverError;
 
     use super::*;
 
@@ -133,7 +143,7 @@ mod tests {
         for error in [
             OperatorError::Call(rejected(401)).into(),
             rejected(401).into(),
-            DriverError("m:5050 answered 401".into()).into(),
+            SubscriptionError::new(DriverError("reworded".into()), Some(401)).into(),
         ] {
             let text = message_of(error);
             assert!(text.contains("TEPUI_PRINCIPAL and TEPUI_SECRET"), "{text}");

@@ -48,6 +48,14 @@ pub enum CallError {
     Malformed(String),
 }
 
+impl CallError {
+    /// Returns whether the request was not sent because the client's TLS settings do not fit the masters.
+    pub fn is_untrusted(&self) -> bool {
+        // The released variant holds only text, so the transport and this test share one marker.
+        matches!(self, Self::Unreachable(reason) if reason.contains(TLS_MISMATCH))
+    }
+}
+
 fn describe_unreachable(reason: &str) -> &'static str {
     if reason.contains(TLS_MISMATCH) { "no trusted master" } else { "no leading master responded in time" }
 }

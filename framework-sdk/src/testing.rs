@@ -386,6 +386,7 @@ async fn scheduler_batch(
                     index: Some(index),
                     status: Some(code.into()),
                     reason: Some(reason),
+                    error_class: None,
                 });
             }
             None => {}

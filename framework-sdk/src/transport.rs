@@ -11,6 +11,7 @@ use reqwest::header::{
     ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, LOCATION,
     RETRY_AFTER,
 };
+use tepui_proto::outcome::{ERROR_CLASS_HEADER, ErrorClass};
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use thiserror::Error;
 
@@ -221,6 +222,21 @@ impl Transport {
         let exchange = async {
             let response = self.start(address, request).await?;
             read_response(address, response).await
+        };
+        with_timeout(address, request.timeout, exchange).await
+    }
+
+    /// Like [`Self::send`], and also returns the error class that the response names.
+    pub(crate) async fn send_classified(
+        &self,
+        address: &str,
+        request: &Request,
+    ) -> Result<(Answer, Option<ErrorClass>), TransportError> {
+        let exchange = async {
+            let response = self.start(address, request).await?;
+            let name = response.headers().get(ERROR_CLASS_HEADER).and_then(|name| name.to_str().ok());
+            let class = name.and_then(ErrorClass::from_str_name);
+            Ok((read_response(address, response).await?, class))
         };
         with_timeout(address, request.timeout, exchange).await
     }

@@ -18,8 +18,12 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 
 /// Large, rarely set fields of very numerous messages. For example, a `Resource` would take 1,208 bytes with `disk`
 /// inline.
-const BOXED: [&str; 3] =
-    [".tepui.agent_link.Event.run_task", ".mesos.v1.Resource.disk", ".mesos.v1.TaskStatus.container_status"];
+const BOXED: [&str; 4] = [
+    ".tepui.agent_link.Event.run_task",
+    ".mesos.v1.Resource.disk",
+    ".mesos.v1.TaskStatus.container_status",
+    ".mesos.v1.TaskStatus.tepui_outcome",
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     writeln!(stdout(), "cargo:rerun-if-changed=build\ncargo:rerun-if-changed=protos")?;

@@ -23,6 +23,9 @@ pub mod duration;
 mod encoding;
 mod http;
 pub mod ids;
+#[doc(hidden)]
+pub mod legacy_text;
+pub mod outcome;
 pub mod payload;
 pub mod redact;
 pub mod resources;

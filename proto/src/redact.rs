@@ -180,13 +180,17 @@ impl Redact for String {
 
 impl<T: Redact> Redact for Option<T> {
     fn redact(&mut self) {
-        self.iter_mut().for_each(T::redact);
+        if let Some(item) = self {
+            item.redact();
+        }
     }
 }
 
 impl<T: Redact> Redact for Vec<T> {
     fn redact(&mut self) {
-        self.iter_mut().for_each(T::redact);
+        for item in self.iter_mut() {
+            item.redact();
+        }
     }
 }
 
@@ -222,7 +226,6 @@ redact_fields! {
     v1::Parameters: parameter;
     v1::Task: statuses, labels, container, health_check;
     v1::TaskInfo: executor, command, container, health_check, check, labels;
-    v1::TaskStatus: message, labels;
     v1::Volume: image, source;
     v1::check_info::Command: command;
     v1::check_info::Http: path;
@@ -239,6 +242,15 @@ fn redact_named(name: Option<&str>, value: &mut Option<String>) {
     match value {
         Some(value) if name.is_some_and(is_sensitive_name) => *value = REDACTED.to_owned(),
         _ => value.redact(),
+    }
+}
+
+impl Redact for v1::TaskStatus {
+    fn redact(&mut self) {
+        self.message.redact();
+        self.labels.redact();
+        // No credential, but views are served on Mesos' paths, which have only Mesos' fields.
+        self.tepui_outcome = None;
     }
 }
 
@@ -288,8 +300,12 @@ impl Redact for v1::Secret {
 impl Redact for v1::volume::source::CsiVolume {
     fn redact(&mut self) {
         if let Some(volume) = &mut self.static_provisioning {
-            volume.node_stage_secrets.values_mut().for_each(Redact::redact);
-            volume.node_publish_secrets.values_mut().for_each(Redact::redact);
+            for secret in volume.node_stage_secrets.values_mut() {
+                secret.redact();
+            }
+            for secret in volume.node_publish_secrets.values_mut() {
+                secret.redact();
+            }
         }
     }
 }

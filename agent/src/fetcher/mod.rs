@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use nix::unistd::Uid;
 use tepui_proto::artifact::ArtifactId;
+use tepui_proto::legacy_text;
 use tepui_proto::redact::redact_text;
 use tepui_proto::v1::command_info::Uri;
 use tokio::io::AsyncReadExt;
@@ -25,7 +26,7 @@ use self::cache::{CacheLookup, CachedFile, FetcherCache};
 use crate::runtime::container_metrics::{FETCHES_FAILED, FETCHES_SUCCEEDED};
 use crate::runtime_dir::spec::{Confinement, ContainerSpec};
 use crate::security::SecurityError;
-use crate::shim::fetch::{FetchItem, FetchJob, TOO_LARGE};
+use crate::shim::fetch::{EXIT_TOO_LARGE, FetchItem, FetchJob};
 
 /// Maximum length of the error message read from the fetch helper.
 const MAX_REASON_BYTES: u64 = 4096;
@@ -51,17 +52,14 @@ pub(crate) enum FetchError {
     /// The message that the helper process printed.
     #[error("{0}")]
     Reported(String),
+    /// Likewise, for a file that exceeds the size limit.
+    #[error("{0}")]
+    TooLarge(String),
     /// The helper process failed without a message.
     #[error("the fetcher failed: {0}")]
     Exited(ExitStatus),
     #[error("fetching the command's files timed out after {FETCH_TIMEOUT:?}")]
     Timeout,
-}
-
-impl FetchError {
-    fn is_too_large(&self) -> bool {
-        matches!(self, Self::Reported(message) if message.ends_with(TOO_LARGE))
-    }
 }
 
 /// Why a URI cannot be fetched at all.
@@ -155,7 +153,7 @@ impl Fetcher {
                         match self.run_helper(vec![download], spec, Some(max_bytes), &helper).await {
                             Ok(()) => vacant.commit(),
                             // As in Mesos, a file that does not fit into the cache bypasses it.
-                            Err(error) if error.is_too_large() && disk_bytes != Some(max_bytes) => {
+                            Err(FetchError::TooLarge(_)) if disk_bytes != Some(max_bytes) => {
                                 items.push(item);
                                 continue;
                             }
@@ -277,6 +275,10 @@ impl Fetcher {
         match message.trim() {
             _ if status.success() => Ok(()),
             "" => Err(FetchError::Exited(status)),
+            // The helper may be of an older release.
+            reason if status.code() == Some(EXIT_TOO_LARGE) || legacy_text::is_fetch_too_large(reason) => {
+                Err(FetchError::TooLarge(reason.to_owned()))
+            }
             reason => Err(FetchError::Reported(reason.to_owned())),
         }
     }

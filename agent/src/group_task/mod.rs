@@ -127,7 +127,12 @@ impl GroupTask {
 
         let failed = |error: TaskLaunchError| {
             let reason = Some(Reason::ContainerLaunchFailed.into());
-            v1::TaskStatus { reason, message: Some(error.to_string()), ..status_in(State::TaskFailed) }
+            v1::TaskStatus {
+                reason,
+                message: Some(error.to_string()),
+                tepui_outcome: Some(Box::default()),
+                ..status_in(State::TaskFailed)
+            }
         };
         let container = match self.agent_container() {
             Ok(container) => container,

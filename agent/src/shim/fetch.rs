@@ -34,9 +34,8 @@ const MASTER_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Average delay before all masters are tried again.
 const MASTER_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Suffix of the error message when a file exceeds [`FetchJob::bytes_max`]. The agent matches this text, and the helper
-/// may be of another version, so it must not change.
-pub(crate) const TOO_LARGE: &str = "it is larger than the task's disk";
+/// Exit code of the helper if a file exceeds [`FetchJob::bytes_max`].
+pub(crate) const EXIT_TOO_LARGE: i32 = 3;
 
 /// All files to fetch for one command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -115,7 +114,8 @@ enum ItemError {
     ArtifactMissing,
     #[error("no master delivered it ({0})")]
     Masters(String),
-    #[error("{TOO_LARGE}")]
+    /// Released agents match this text.
+    #[error("it is larger than the task's disk")]
     TooLarge,
     #[error("failed to create {}: {cause}", .dir.display())]
     CreateDir { dir: PathBuf, cause: io::Error },
@@ -132,7 +132,11 @@ pub(super) fn run() -> i32 {
         Ok(()) => 0,
         Err(error) => {
             let _ignored = writeln!(io::stdout(), "{error}");
-            1
+            if matches!(error, JobError::Item { cause: ItemError::TooLarge, .. }) {
+                EXIT_TOO_LARGE
+            } else {
+                1
+            }
         }
     }
 }

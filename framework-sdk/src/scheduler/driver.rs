@@ -19,8 +19,8 @@ use tracing::{debug, info, warn};
 
 use super::builder::DriverBuilder;
 use super::event::Event;
-use super::link::{Link, OpenResult};
-use super::session::{Action, CallAnswer, Command, Input, Session};
+use super::link::{Link, OpenResult, SentCalls};
+use super::session::{Action, Command, Input, Session};
 use crate::event_stream::EventStream;
 use crate::master_detector::MasterDetector;
 use crate::polling::{next_event, poll_option, sleep_until, wait_for_capacity};
@@ -37,6 +37,24 @@ const MAX_BUFFERED_EVENTS: usize = 64;
 #[error("the master rejected this framework: {0}")]
 pub struct DriverError(pub String);
 
+/// A [`DriverError`] with its HTTP status.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("{error}")]
+#[non_exhaustive]
+pub struct SubscriptionError {
+    /// The master's message.
+    pub error: DriverError,
+    /// The status with which SUBSCRIBE was refused, or `None` if the driver stopped for another reason.
+    pub status: Option<u16>,
+}
+
+impl SubscriptionError {
+    /// Combines an error and its status.
+    pub fn new(error: DriverError, status: Option<u16>) -> Self {
+        Self { error, status }
+    }
+}
+
 /// A framework's connection to the current leading master.
 pub struct Driver {
     session: Session,
@@ -51,11 +69,13 @@ pub struct Driver {
     successor: Option<BoxFuture<'static, String>>,
     /// Maximum calls per request, as reported by the connected master. 0 is treated as 1.
     max_batch_calls: Arc<AtomicUsize>,
-    calls: FuturesUnordered<BoxFuture<'static, Vec<(u64, CallAnswer)>>>,
+    calls: FuturesUnordered<BoxFuture<'static, SentCalls>>,
     outbox: VecDeque<Event>,
     /// Whether the framework has dropped its handles or its event receiver. No more events or commands are exchanged.
     abandoned: bool,
     result: Option<Result<(), String>>,
+    /// The HTTP status with which SUBSCRIBE was refused.
+    rejected_with: Option<u16>,
 }
 
 impl Driver {
@@ -87,12 +107,23 @@ impl Driver {
             outbox: VecDeque::new(),
             abandoned: false,
             result: None,
+            rejected_with: None,
         }
     }
 
     /// Subscribes and keeps the subscription alive until the framework tears down, stops or drops its channels, or the
     /// master rejects it.
     pub async fn run(mut self) -> Result<(), DriverError> {
+        self.drive().await
+    }
+
+    /// Like [`Self::run`], for callers that tell errors apart, such as missing credentials.
+    pub async fn run_with_status(mut self) -> Result<(), SubscriptionError> {
+        let result = self.drive().await;
+        result.map_err(|error| SubscriptionError::new(error, self.rejected_with))
+    }
+
+    async fn drive(&mut self) -> Result<(), DriverError> {
         self.handle(Input::Tick);
         while self.result.is_none() {
             self.step().await;
@@ -103,7 +134,7 @@ impl Driver {
                 break;
             }
         }
-        self.result.unwrap_or(Ok(())).map_err(DriverError)
+        self.result.take().unwrap_or(Ok(())).map_err(DriverError)
     }
 
     async fn step(&mut self) {
@@ -127,7 +158,8 @@ impl Driver {
                 };
                 self.handle(input);
             }
-            Some(answers) = self.calls.next(), if !self.calls.is_empty() => {
+            Some(SentCalls { answers, classes }) = self.calls.next(), if !self.calls.is_empty() => {
+                self.session.set_error_classes(classes);
                 self.handle(Input::Answered { answers });
             }
             command = self.commands.recv(), if wants_commands && !self.abandoned => match command {
@@ -152,6 +184,11 @@ impl Driver {
                     Some(async move { link.wait_for_successor(&leader, &max_batch_calls).await }.boxed());
                 self.stream = Some((address, stream));
                 self.handle(Input::Opened { stream_id });
+            }
+            OpenResult::Rejected { reason, status } => {
+                debug!(%reason, "failed to subscribe");
+                self.rejected_with = Some(status);
+                self.handle(Input::OpenFailed { reason, fatal: true });
             }
             OpenResult::Failed { reason, fatal } => {
                 debug!(%reason, "failed to subscribe");

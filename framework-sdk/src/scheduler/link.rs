@@ -3,10 +3,12 @@
 //! Calls that are queued at the same time are batched into one request (`POST /tepui/v1/scheduler`) if the master
 //! supports it, and sent sequentially otherwise. The session decides what is sent.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tepui_proto::outcome::{ErrorClass, STREAM_OPTIONS_HEADER};
 use tepui_proto::{MediaType, wire};
 use tracing::{debug, warn};
 
@@ -38,8 +40,29 @@ const TOO_MANY_REQUESTS: u16 = 429;
 
 /// Result of [`Link::open`].
 pub(super) enum OpenResult {
-    Stream { address: String, stream_id: String, stream: Box<EventStream<WireEvent>> },
-    Failed { reason: String, fatal: bool },
+    Stream {
+        address: String,
+        stream_id: String,
+        stream: Box<EventStream<WireEvent>>,
+    },
+    Failed {
+        reason: String,
+        fatal: bool,
+    },
+    /// A master refused the request with this HTTP status. Retrying does not help.
+    Rejected {
+        reason: String,
+        status: u16,
+    },
+}
+
+/// The error classes that the master named, by the token of the call.
+pub(super) type ErrorClasses = BTreeMap<u64, ErrorClass>;
+
+/// The result of sending a batch of calls.
+pub(super) struct SentCalls {
+    pub(super) answers: Vec<(u64, CallAnswer)>,
+    pub(super) classes: ErrorClasses,
 }
 
 /// Request context; cheap to clone into a future.
@@ -63,7 +86,8 @@ impl Link {
     /// Finds the leader and subscribes to it.
     pub(super) async fn open(&self, call: &Call) -> OpenResult {
         let request = self.request(PATH, wire::encode(self.media_type, call)).answer_within(OPEN_TIMEOUT);
-        // Masters translate status messages into Mesos' wording for other clients.
+        let request = request.header(STREAM_OPTIONS_HEADER, "typed, coalesced");
+        // Masters of 0.2.0 select the wording by this name.
         let request = request.header("user-agent", concat!("tepui-sdk/", env!("CARGO_PKG_VERSION")));
         let failed = |reason: String| OpenResult::Failed { reason, fatal: false };
         let mut address = match self.detector.locate(&self.transport).await {
@@ -103,8 +127,11 @@ impl Link {
     fn on_open_rejected(&self, address: &str, response: &Answer) -> OpenResult {
         self.detector.failed(address);
         let reason = format!("{address} answered {} {}", response.status, response.reason());
-        let fatal = matches!(response.status, 400 | 401 | 403 | 406 | 415);
-        OpenResult::Failed { reason: reason.trim_end().to_owned(), fatal }
+        let reason = reason.trim_end().to_owned();
+        match response.status {
+            status @ (400 | 401 | 403 | 406 | 415) => OpenResult::Rejected { reason, status },
+            _ => OpenResult::Failed { reason, fatal: false },
+        }
     }
 
     /// Waits until `leader` has been replaced, and returns its successor. Stores in `max_batch_calls` the maximum
@@ -131,16 +158,19 @@ impl Link {
         address: &str,
         stream_id: &str,
         calls: Vec<(u64, Box<Call>)>,
-    ) -> Vec<(u64, CallAnswer)> {
+    ) -> SentCalls {
+        let mut classes = ErrorClasses::new();
         let results = match calls.len() {
             1 => None,
-            _ => self.send_batch(address, stream_id, &calls).await,
+            _ => self.send_batch(address, stream_id, &calls, &mut classes).await,
         };
         let results = match results {
             Some(results) => results,
-            None => self.send_sequentially(address, stream_id, &calls).await,
+            None => self.send_sequentially(address, stream_id, &calls, &mut classes).await,
         };
-        calls.into_iter().map(|(token, _)| token).zip(results).collect()
+
+        let answers = calls.into_iter().map(|(token, _)| token).zip(results).collect();
+        SentCalls { answers, classes }
     }
 
     /// Sends all calls in one request. Returns `None` if the master does not accept the batch, in which case no call
@@ -150,6 +180,7 @@ impl Link {
         address: &str,
         stream_id: &str,
         calls: &[(u64, Box<Call>)],
+        classes: &mut ErrorClasses,
     ) -> Option<Vec<CallAnswer>> {
         let record = |(_, call): &(u64, Box<Call>)| wire::encode_record::<Call>(self.media_type, call);
         let records: Vec<Bytes> = calls.iter().map(record).collect();
@@ -187,6 +218,9 @@ impl Link {
                 let index = first.saturating_add(outcome.index() as usize);
                 let status = u16::try_from(outcome.status()).unwrap_or_default();
                 let Some(response) = results.get_mut(index) else { continue };
+                if outcome.error_class.is_some() {
+                    classes.insert(calls[index].0, outcome.error_class());
+                }
                 let reason = truncate_reason(outcome.reason());
                 if status == TOO_MANY_REQUESTS {
                     limited_at.get_or_insert(index);
@@ -216,10 +250,15 @@ impl Link {
         address: &str,
         stream_id: &str,
         calls: &[(u64, Box<Call>)],
+        classes: &mut ErrorClasses,
     ) -> Vec<CallAnswer> {
         let mut results = Vec::with_capacity(calls.len());
-        for (_, call) in calls {
-            let result = self.call(address, stream_id, call).await;
+        for (token, call) in calls {
+            let (result, class) = self.call(address, stream_id, call).await;
+            if let Some(class) = class {
+                classes.insert(*token, class);
+            }
+
             let can_continue = matches!(result, CallAnswer::Accepted | CallAnswer::Refused { .. });
             results.push(result);
             if !can_continue {
@@ -232,18 +271,20 @@ impl Link {
         results
     }
 
-    async fn call(&self, address: &str, stream_id: &str, call: &Call) -> CallAnswer {
+    async fn call(&self, address: &str, stream_id: &str, call: &Call) -> (CallAnswer, Option<ErrorClass>) {
         let request = self.request(PATH, wire::encode(self.media_type, call));
         let request = request.header(STREAM_ID, stream_id).answer_within(CALL_TIMEOUT);
         let mut retries = 0;
         loop {
-            match self.transport.send(address, &request).await {
-                Ok(response) if response.status == TOO_MANY_REQUESTS && retries < MAX_RATE_LIMIT_RETRIES => {
+            match self.transport.send_classified(address, &request).await {
+                Ok((response, _))
+                    if response.status == TOO_MANY_REQUESTS && retries < MAX_RATE_LIMIT_RETRIES =>
+                {
                     retries += 1;
                     wait_retry_after(&response).await;
                 }
-                Ok(response) => return classify_status(response.status, response.reason()),
-                Err(error) => return classify_error(&error),
+                Ok((response, class)) => return (classify_status(response.status, response.reason()), class),
+                Err(error) => return (classify_error(&error), None),
             }
         }
     }

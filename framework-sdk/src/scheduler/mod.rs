@@ -23,7 +23,7 @@ mod link;
 pub mod session;
 
 pub use builder::{BuildError, DriverBuilder};
-pub use driver::{Driver, DriverError};
+pub use driver::{Driver, DriverError, SubscriptionError};
 pub use event::{CallFailed, Event, Outcome};
 pub use events::Events;
 pub use handle::{DriverGone, Handle};

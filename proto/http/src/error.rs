@@ -3,6 +3,7 @@
 use axum::http::StatusCode;
 use axum::http::header::{HeaderName, HeaderValue, RETRY_AFTER};
 use axum::response::{IntoResponse, Response};
+use tepui_proto::outcome::{ERROR_CLASS_HEADER, ErrorClass};
 use tepui_proto::plain::FormError;
 use tepui_proto::text::truncate;
 use tepui_proto::wire::DecodeError;
@@ -18,12 +19,18 @@ pub struct HttpError {
     status: StatusCode,
     reason: String,
     header: Option<(HeaderName, HeaderValue)>,
+    class: Option<ErrorClass>,
 }
 
 impl HttpError {
     /// Creates an error with a status and a human-readable reason.
     pub fn new(status: StatusCode, reason: impl Into<String>) -> Self {
-        Self { status, reason: truncate(&reason.into(), MAX_REASON_BYTES).into_owned(), header: None }
+        Self {
+            status,
+            reason: truncate(&reason.into(), MAX_REASON_BYTES).into_owned(),
+            header: None,
+            class: None,
+        }
     }
 
     /// Returns 400.
@@ -50,6 +57,16 @@ impl HttpError {
     /// Attaches a header to the response, replacing any that was attached before.
     pub fn with_header(self, name: HeaderName, value: HeaderValue) -> Self {
         Self { header: Some((name, value)), ..self }
+    }
+
+    /// Classifies the error, so that clients need not read its reason.
+    pub fn with_class(self, class: ErrorClass) -> Self {
+        Self { class: Some(class), ..self }
+    }
+
+    /// Returns the class, if the error has one.
+    pub fn class(&self) -> Option<ErrorClass> {
+        self.class
     }
 
     /// Returns the HTTP status.
@@ -86,6 +103,9 @@ impl IntoResponse for HttpError {
         *response.status_mut() = self.status;
         if let Some((name, value)) = self.header {
             response.headers_mut().insert(name, value);
+        }
+        if let Some(class) = self.class {
+            response.headers_mut().insert(ERROR_CLASS_HEADER, HeaderValue::from_static(class.as_str_name()));
         }
         response
     }

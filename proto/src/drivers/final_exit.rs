@@ -1,8 +1,10 @@
 //! Non-retryable exit codes, with which a supervised driver signals that a restart would fail in the same way.
 //!
 //! The codes are stored in a label of the driver's spec, so masters that do not support the feature ignore it and
-//! restart the driver as usual. This module builds the label and matches status messages against it.
+//! restart the driver as usual. This module builds the label and matches outcomes against it.
 
+use crate::legacy_text;
+use crate::outcome::{Cause, TaskOutcome};
 use crate::v1::Label;
 
 /// Label key. The value is a comma-separated list such as `65,78`.
@@ -18,19 +20,28 @@ pub fn label(codes: &[u8]) -> Label {
 }
 
 /// Extracts the exit code from a status message. Ignores any prefix that a master or an agent has added.
+/// [`TaskOutcome::of_status`] does not depend on the wording.
 #[must_use]
 pub fn code_in(message: &str) -> Option<u8> {
-    let (_, code) = message.rsplit_once("exited with status ")?;
-    code.split_whitespace().next()?.parse().ok()
+    legacy_text::parse_exit_code(message)
 }
 
-/// Returns whether a run exited on its own with a code that these labels declare non-retryable. `message` is the
-/// message of its last status.
+/// Returns whether a run exited on its own with a code that these labels declare non-retryable.
+#[must_use]
+pub fn is_final_outcome(labels: &[Label], outcome: &TaskOutcome) -> bool {
+    let Some(code) = outcome.exit_code else { return false };
+    if outcome.cause() != Cause::CommandExited {
+        return false;
+    }
+
+    let lists = labels.iter().filter(|label| label.key() == KEY).map(Label::value);
+    lists.flat_map(|list| list.split(',')).any(|item| item.trim().parse::<u32>() == Ok(code))
+}
+
+/// Like [`is_final_outcome`], given only the message of the run's last status.
 #[must_use]
 pub fn is_final(labels: &[Label], message: &str) -> bool {
-    let Some(code) = code_in(message).filter(|_| message.starts_with(EXITED)) else { return false };
-    let lists = labels.iter().filter(|label| label.key() == KEY).map(Label::value);
-    lists.flat_map(|list| list.split(',')).any(|item| item.trim().parse::<u8>() == Ok(code))
+    is_final_outcome(labels, &legacy_text::parse_outcome(message))
 }
 
 // Names from release 0.1.0.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::final_exit;
+use crate::outcome::{TaskOutcome, format_signal};
 use crate::tepui::operator::Attempt;
 use crate::v1::TaskState;
 
@@ -24,13 +24,12 @@ fn cause(attempt: &Attempt) -> String {
         TaskDropped, TaskFailed, TaskFinished, TaskGone, TaskGoneByOperator, TaskKilled, TaskLost,
         TaskUnreachable,
     };
-    // Match the agent's status message, to which a master may have added a prefix.
-    let signal = attempt.message().rsplit_once("terminated with signal ");
-    let signal = signal.and_then(|(_, name)| name.split_whitespace().next());
+
     let label = match attempt.state() {
-        TaskFailed => match final_exit::code_in(attempt.message()) {
-            Some(code) => return format!("exit {code}"),
-            None => signal.unwrap_or("other"),
+        TaskFailed => match TaskOutcome::of_attempt(attempt) {
+            TaskOutcome { exit_code: Some(code), .. } => return format!("exit {code}"),
+            TaskOutcome { signal: Some(signal), .. } => return format_signal(signal),
+            _ => "other",
         },
         TaskKilled => "request",
         TaskFinished => "finished",

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::legacy_text;
 use crate::redact::redact_text;
 use crate::tepui::operator::DriverState;
 use crate::text::{escape_control, truncate};
@@ -182,9 +183,33 @@ pub struct StallNote {
     generation: Option<u64>,
     #[serde(rename = "for")]
     reason: Option<String>,
+    cause: Option<StallCause>,
+}
+
+/// The part of its pipeline that a job is stalled on; of several, the first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum StallCause {
+    /// The source does not deliver.
+    Source,
+    /// Executors are missing.
+    Executors,
+    /// The sink does not accept output.
+    Sink,
+    /// Anything else, such as storage.
+    #[serde(other)]
+    Other,
 }
 
 impl StallNote {
+    /// Returns the cause that [`Self::current_reason`] describes.
+    #[must_use]
+    pub fn cause(&self) -> StallCause {
+        self.cause
+            .unwrap_or_else(|| legacy_text::parse_stall_cause(self.reason.as_deref().unwrap_or_default()))
+    }
+
     /// Returns what the job is stalled on, given the state and generation of its driver. A note counts only while the
     /// driver that wrote it is running.
     #[must_use]
@@ -309,5 +334,17 @@ mod tests {
         assert_eq!(note.current_reason(DriverState::DriverRunning, 2), Some("its sink"));
         assert_eq!(note.current_reason(DriverState::DriverRunning, 3), None);
         assert_eq!(note.current_reason(DriverState::DriverFinished, 2), None);
+    }
+
+    #[test]
+    fn the_text_of_a_stall_counts_only_without_a_typed_cause() {
+        for (note, expected) in [
+            (r#"{"for":"its sink: full"}"#, StallCause::Sink),
+            (r#"{"for":"its executors: none; and for its sink: full"}"#, StallCause::Executors),
+            (r#"{"for":"the output","cause":"sink"}"#, StallCause::Sink),
+            (r#"{"for":"its sink: full","cause":"of_a_later_release"}"#, StallCause::Other),
+        ] {
+            assert_eq!(serde_json::from_str::<StallNote>(note).unwrap().cause(), expected, "{note}");
+        }
     }
 }

@@ -15,6 +15,8 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tepui_http::HttpError;
 use tepui_proto::ids::AgentId;
+use tepui_proto::legacy_text;
+use tepui_proto::outcome::{ERROR_CLASS_HEADER, ErrorClass};
 use tepui_tls::{Alpn, Expect, HostKind, MaybeTls};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -122,12 +124,20 @@ pub(crate) async fn send_to_leader(
     match response.status() {
         StatusCode::OK => serde_json::from_slice(response.body()).map_err(|_| no_response()),
         StatusCode::TEMPORARY_REDIRECT => Err(unavailable("has just been replaced; retry")),
-        StatusCode::NOT_FOUND
-            if response.body().is_empty() || response.body().starts_with(b"no such endpoint") =>
-        {
+        StatusCode::NOT_FOUND if classify_error(&response) == ErrorClass::UnknownEndpoint => {
             Err(unavailable("runs an older release; finish the upgrade"))
         }
         status => Err(HttpError::new(status, String::from_utf8_lossy(response.body()).trim_end())),
+    }
+}
+
+fn classify_error(response: &hyper::Response<Bytes>) -> ErrorClass {
+    match response.headers().get(ERROR_CLASS_HEADER) {
+        Some(name) => name.to_str().ok().and_then(ErrorClass::from_str_name).unwrap_or_default(),
+        None => legacy_text::parse_error_class(
+            response.status().as_u16(),
+            &String::from_utf8_lossy(response.body()),
+        ),
     }
 }
 

@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use hyper::header::{HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Method, StatusCode};
 use tepui_http::{HttpError, response};
+use tepui_proto::outcome::ErrorClass;
 
 use crate::http::access::{self, Caller, guard, origin};
 use crate::http::api::maintenance::MachineEndpoint;
@@ -47,7 +48,9 @@ async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
             }
             Err(refusal) => refusal.into_response(),
         },
-        None => HttpError::not_found("no such endpoint; see /help").into_response(),
+        None => HttpError::not_found("no such endpoint; see /help")
+            .with_class(ErrorClass::UnknownEndpoint)
+            .into_response(),
     };
     if let Some(cors_origin) = cors_origin {
         origin::allow(&mut response, cors_origin);

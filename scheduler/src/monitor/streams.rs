@@ -6,7 +6,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tepui_proto::stream_status::{
-    DETAILS_KEY, HISTORY_KEY, LAGS_KEY, REGISTER_KEY, StallNote, StreamDetails, StreamStatus, WAITING_KEY,
+    DETAILS_KEY, HISTORY_KEY, LAGS_KEY, REGISTER_KEY, StallCause, StallNote, StreamDetails, StreamStatus,
+    WAITING_KEY,
 };
 use tepui_proto::tepui::operator::DriverState;
 use tepui_scheduler_core::Registry;
@@ -50,21 +51,30 @@ pub(super) fn read_details(registry: &Registry, name: &str) -> StreamDetails {
     read(registry, name, DETAILS_KEY)
 }
 
-/// Returns what a stream waits for, and when it said so.
-pub(super) fn find_stall(registry: &Registry, driver: &DriverRecord) -> Option<(String, u64)> {
+/// What a stream waits for, and when it said so.
+pub(super) struct Stall {
+    pub(super) cause: StallCause,
+    pub(super) reason: String,
+    pub(super) since_ms: u64,
+}
+
+pub(super) fn find_stall(registry: &Registry, driver: &DriverRecord) -> Option<Stall> {
     let note: StallNote = read(registry, driver.name(), WAITING_KEY);
     let reason = abridge(note.current_reason(driver.state(), driver.generation)?);
-    Some((reason, registry.register(driver.name(), WAITING_KEY)?.written_wall_ms))
+    let since_ms = registry.register(driver.name(), WAITING_KEY)?.written_wall_ms;
+    Some(Stall { cause: note.cause(), reason, since_ms })
 }
 
 pub(super) fn render_row(registry: &Registry, driver: &DriverRecord, now_ms: u64) -> Value {
     let status: StreamStatus = read(registry, driver.name(), REGISTER_KEY);
-    let stall = find_stall(registry, driver).map(|(reason, _)| reason);
+    let stall = find_stall(registry, driver);
     let state =
         if stall.is_some() { "stalled" } else { driver.state().as_str_name().trim_start_matches("DRIVER_") };
     let is_running = driver.state() == DriverState::DriverRunning;
     json!({
-        "name": driver.name(), "state": state.to_lowercase(), "waiting_for": stall,
+        "name": driver.name(), "state": state.to_lowercase(),
+        "waiting_for": stall.as_ref().map(|stall| &stall.reason),
+        "waiting_cause": stall.as_ref().map(|stall| stall.cause),
         "last_error": status.last_error.as_deref().map(abridge),
         "last_commit_ms": status.batches.last().map(|batch| batch.committed_at_ms),
         "records": status.totals.records, "records_per_second": measure_rate(&status, now_ms).filter(|_| is_running),

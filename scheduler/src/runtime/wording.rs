@@ -1,59 +1,33 @@
-//! Mesos' wording of the status and error messages that frameworks parse.
+//! The wording of status and error messages on a scheduler's stream, and the options by which a client selects it.
 //!
-//! Released masters, drivers and `tepui run` parse Tepui's own wording, so agents, the registry and Tepui's SDKs keep
-//! it. Events are translated as they are sent to any other framework.
+//! Agents and the registry use Tepui's wording. Events are translated from their typed fields as they are sent, and
+//! those fields are removed unless the client asked for them.
+
+use std::time::Duration;
 
 use hyper::HeaderMap;
-use hyper::header::USER_AGENT;
-use tepui_proto::MediaType;
+use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, USER_AGENT};
+use tepui_proto::legacy_text::SIGNALS;
+use tepui_proto::outcome::{Cause, ErrorClass, STREAM_OPTIONS_HEADER, TaskOutcome};
 use tepui_proto::v1::scheduler::Event;
 use tepui_proto::v1::task_status::{Reason, Source};
 use tepui_proto::v1::{TaskState, TaskStatus, container_info, executor_info};
+use tepui_proto::{MediaType, duration};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::ids::{ExecutorKey, FrameworkId, TaskKey, from_wire};
 
 use crate::http::access::DRIVER_TOKEN_HEADER;
 use crate::runtime::applied_state::AppliedState;
 
-/// Linux's signals from number 1, with the text of glibc's `strsignal`.
-const SIGNALS: [(&str, &str); 31] = [
-    ("SIGHUP", "Hangup"),
-    ("SIGINT", "Interrupt"),
-    ("SIGQUIT", "Quit"),
-    ("SIGILL", "Illegal instruction"),
-    ("SIGTRAP", "Trace/breakpoint trap"),
-    ("SIGABRT", "Aborted"),
-    ("SIGBUS", "Bus error"),
-    ("SIGFPE", "Floating point exception"),
-    ("SIGKILL", "Killed"),
-    ("SIGUSR1", "User defined signal 1"),
-    ("SIGSEGV", "Segmentation fault"),
-    ("SIGUSR2", "User defined signal 2"),
-    ("SIGPIPE", "Broken pipe"),
-    ("SIGALRM", "Alarm clock"),
-    ("SIGTERM", "Terminated"),
-    ("SIGSTKFLT", "Stack fault"),
-    ("SIGCHLD", "Child exited"),
-    ("SIGCONT", "Continued"),
-    ("SIGSTOP", "Stopped (signal)"),
-    ("SIGTSTP", "Stopped"),
-    ("SIGTTIN", "Stopped (tty input)"),
-    ("SIGTTOU", "Stopped (tty output)"),
-    ("SIGURG", "Urgent I/O condition"),
-    ("SIGXCPU", "CPU time limit exceeded"),
-    ("SIGXFSZ", "File size limit exceeded"),
-    ("SIGVTALRM", "Virtual timer expired"),
-    ("SIGPROF", "Profiling timer expired"),
-    ("SIGWINCH", "Window changed"),
-    ("SIGIO", "I/O possible"),
-    ("SIGPWR", "Power failure"),
-    ("SIGSYS", "Bad system call"),
-];
-
 /// The wording of the messages on one stream.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Wording {
+    /// Tepui's wording, with the typed fields.
+    Typed,
+    /// For the SDKs of 0.2.0.
     Tepui,
+    /// For the SDK of 0.1.0.
+    FirstRelease,
     /// With the framework's ID, once it is subscribed.
     Mesos(Option<FrameworkId>),
 }
@@ -61,38 +35,115 @@ pub(crate) enum Wording {
 impl Wording {
     /// Selects the wording for a SUBSCRIBE request.
     pub(crate) fn select(headers: &HeaderMap, media: MediaType) -> Self {
-        let is_own_sdk = match headers.get(USER_AGENT) {
-            Some(name) => name.as_bytes().starts_with(b"tepui-sdk"),
-            // The SDK of release 0.1.0 does not name itself.
-            None => media == MediaType::Protobuf || headers.contains_key(DRIVER_TOKEN_HEADER),
-        };
-        if is_own_sdk { Self::Tepui } else { Self::Mesos(None) }
+        match read_option(headers, "typed") {
+            Some(true) => Self::Typed,
+            None if has_user_agent(headers, "tepui-sdk") => Self::Tepui,
+            None if is_first_sdk(headers, media) => Self::FirstRelease,
+            Some(false) | None => Self::Mesos(None),
+        }
     }
 
     /// Translates the stream's next event.
     pub(crate) fn apply(&mut self, event: &mut Event, state: &AppliedState) {
-        let Self::Mesos(framework) = self else { return };
-        if let Some(subscribed) = &event.subscribed {
+        self.translate(event, &|framework, status| find_subject(&state.latest().registry, framework, status));
+    }
+
+    fn translate(
+        &mut self,
+        event: &mut Event,
+        subject_of: &impl Fn(FrameworkId, &TaskStatus) -> Option<&'static str>,
+    ) {
+        if *self == Self::Typed {
+            return;
+        }
+        if let Self::Mesos(framework) = self
+            && let Some(subscribed) = &event.subscribed
+        {
             *framework = subscribed.framework_id.as_ref().map(FrameworkId::from);
         }
-        if let Some(error) = &mut event.error
-            && let Some(message) = translate_error(error.message())
-        {
-            error.message = Some(message.to_owned());
-        }
-        if let Some(status) = event.update.as_mut().and_then(|update| update.status.as_mut()) {
-            let subject = || find_subject(&state.latest().registry, framework.clone()?, status);
-            if let Some(message) = translate_status(status, &subject) {
-                status.message = Some(message);
+
+        if let Some(error) = &mut event.error {
+            if matches!(self, Self::Mesos(_))
+                && let Some(message) = translate_error(error.tepui_class())
+            {
+                error.message = Some(message.to_owned());
             }
+            error.tepui_class = None;
+        }
+
+        if let Some(status) = event.update.as_mut().and_then(|update| update.status.as_mut()) {
+            let translated = match self {
+                Self::Mesos(framework) => {
+                    translate_status(status, &|| subject_of(framework.clone()?, status))
+                }
+                Self::FirstRelease => translate_for_first_release(status),
+                Self::Typed | Self::Tepui => None,
+            };
+            if translated.is_some() {
+                status.message = translated;
+            }
+            status.tepui_outcome = None;
         }
     }
 }
 
-fn translate_error(message: &str) -> Option<&'static str> {
-    match message.strip_prefix("framework ")? {
-        "failed over" => Some("Framework failed over"),
-        rest => rest.ends_with("has been removed").then_some("Framework has been removed"),
+/// Returns whether the subscriber can read several events from one HTTP chunk.
+pub(crate) fn accepts_coalescing(headers: &HeaderMap) -> bool {
+    read_option(headers, "coalesced").unwrap_or_else(|| has_user_agent(headers, "tepui-sdk/"))
+}
+
+/// Returns whether the client lists an option, or `None` if it sends no list, like the SDKs of 0.1.0 and 0.2.0.
+fn read_option(headers: &HeaderMap, option: &str) -> Option<bool> {
+    let list = headers.get(STREAM_OPTIONS_HEADER)?.to_str().unwrap_or_default();
+    Some(list.split(',').any(|item| item.trim().eq_ignore_ascii_case(option)))
+}
+
+fn has_user_agent(headers: &HeaderMap, prefix: &str) -> bool {
+    headers.get(USER_AGENT).is_some_and(|name| name.as_bytes().starts_with(prefix.as_bytes()))
+}
+
+/// Recognizes the SDK of 0.1.0, which does not name itself.
+fn is_first_sdk(headers: &HeaderMap, media: MediaType) -> bool {
+    if headers.contains_key(USER_AGENT) {
+        return false;
+    }
+    if media == MediaType::Protobuf || headers.contains_key(DRIVER_TOKEN_HEADER) {
+        return true;
+    }
+
+    // It sends exactly these. Other JSON clients without a name add headers such as `Connection`.
+    let expected = [HOST, CONTENT_LENGTH, CONTENT_TYPE, ACCEPT];
+    expected.iter().all(|name| headers.contains_key(name))
+        && headers.keys().all(|name| expected.contains(name) || *name == AUTHORIZATION)
+        && headers.get(ACCEPT) == headers.get(CONTENT_TYPE)
+}
+
+/// Returns the message of 0.1.0 for a termination that has been reworded since.
+fn translate_for_first_release(status: &TaskStatus) -> Option<String> {
+    let describe_limit = |resource: &str| {
+        let outcome = TaskOutcome::of_status(status);
+        let used = to_mib(outcome.used_bytes?);
+        let limit = to_mib(outcome.limit_bytes?);
+        Some(format!("{resource} limit exceeded: used {used:.1} MB, allowed are {limit:.1} MB"))
+    };
+    let describe_exit = || TaskOutcome::of_status(status).describe_exit("executor");
+
+    match status.reason() {
+        Reason::ContainerLimitationMemory => describe_limit("memory"),
+        Reason::ContainerLimitationDisk => describe_limit("disk"),
+        Reason::ExecutorRegistrationTimeout => {
+            Some(format!("executor did not register in time; {}", describe_exit()?))
+        }
+        Reason::ExecutorReregistrationTimeout => describe_exit(),
+        _ => None,
+    }
+}
+
+fn translate_error(class: ErrorClass) -> Option<&'static str> {
+    match class {
+        ErrorClass::FrameworkFailedOver => Some("Framework failed over"),
+        ErrorClass::FrameworkRemoved => Some("Framework has been removed"),
+        _ => None,
     }
 }
 
@@ -116,34 +167,37 @@ fn find_subject(registry: &Registry, framework: FrameworkId, status: &TaskStatus
 /// Returns Mesos' message for a status, or `None` to keep the message.
 fn translate_status(status: &TaskStatus, subject: &dyn Fn() -> Option<&'static str>) -> Option<String> {
     let message = status.message.as_deref()?;
+    let outcome = TaskOutcome::of_status(status);
     if status.source() == Source::Executor {
-        // The default executor reports the limits of its tasks itself.
-        let limit = translate_limit(message).filter(|_| subject().is_some());
-        return limit.or_else(|| translate_exit(message, subject));
+        return match outcome.cause() {
+            // Mesos reports why it killed a task only in `reason` and `healthy`.
+            Cause::CommandExited | Cause::CommandAborted => translate_exit(&outcome, subject()?),
+            // The default executor reports the limits of its tasks itself.
+            Cause::MemoryLimit | Cause::DiskLimit if subject().is_some() => translate_limit(&outcome),
+            _ => None,
+        };
     }
+
     Some(match status.reason() {
-        Reason::ContainerLimitationMemory | Reason::ContainerLimitationDisk => translate_limit(message)?,
+        Reason::ContainerLimitationMemory | Reason::ContainerLimitationDisk => translate_limit(&outcome)?,
         Reason::ContainerLaunchFailed => format!("Failed to launch container: {message}"),
         Reason::InvalidOffers => format!("Task launched with invalid offers: {message}"),
         Reason::TaskKilledDuringLaunch if status.source() == Source::Agent => {
             "Killed before delivery to the executor".to_owned()
         }
-        Reason::ExecutorRegistrationTimeout | Reason::ExecutorReregistrationTimeout => {
-            format!("Executor did not {}", message.strip_prefix("executor did not ")?.split(';').next()?)
-        }
-        Reason::ExecutorTerminated
-            if message.starts_with("executor exited with")
-                || message.starts_with("executor terminated with") =>
-        {
+        Reason::ExecutorRegistrationTimeout => translate_timeout(&outcome, "register"),
+        Reason::ExecutorReregistrationTimeout => translate_timeout(&outcome, "reregister"),
+        Reason::ExecutorTerminated if outcome.cause() == Cause::ExecutorExited => {
             "Executor terminated".to_owned()
         }
         Reason::Reconciliation => {
-            let text = match (message.strip_prefix("reconciliation: ")?, status.state()) {
-                ("the latest state of the task", _) => "Latest task state",
-                (_, TaskState::TaskGone) => "Task is unknown to the agent",
-                (_, TaskState::TaskGoneByOperator) => "Task is gone",
-                _ if status.unreachable_time.is_some() => "Task is unreachable",
-                _ => "Task is unknown",
+            let text = match (outcome.cause(), status.state()) {
+                (Cause::LatestState, _) => "Latest task state",
+                (Cause::NotInRegistry, TaskState::TaskGone) => "Task is unknown to the agent",
+                (Cause::NotInRegistry, TaskState::TaskGoneByOperator) => "Task is gone",
+                (Cause::NotInRegistry, _) if status.unreachable_time.is_some() => "Task is unreachable",
+                (Cause::NotInRegistry, _) => "Task is unknown",
+                _ => return None,
             };
             format!("Reconciliation: {text}")
         }
@@ -151,16 +205,20 @@ fn translate_status(status: &TaskStatus, subject: &dyn Fn() -> Option<&'static s
     })
 }
 
-fn translate_exit(message: &str, subject: &dyn Fn() -> Option<&'static str>) -> Option<String> {
-    // Mesos reports why it killed a task only in `reason` and `healthy`.
-    let exit = message.rsplit("; ").next()?.strip_prefix("command ")?;
-    if let Some(code) = exit.strip_prefix("exited with status ") {
-        return Some(format!("{} exited with status {code}", subject()?));
+fn translate_timeout(outcome: &TaskOutcome, verb: &str) -> String {
+    match outcome.timeout_ms.map(Duration::from_millis) {
+        Some(timeout) => format!("Executor did not {verb} within {}", duration::format(timeout)),
+        None => format!("Executor did not {verb} in time"),
     }
-    let signal = exit.strip_prefix("terminated with signal ")?;
-    let by_name = || Some(SIGNALS.iter().position(|(name, _)| *name == signal)? + 1);
-    let number = signal.parse::<u8>().ok().map(usize::from).or_else(by_name)?;
-    Some(match (subject()?, number) {
+}
+
+fn translate_exit(outcome: &TaskOutcome, subject: &str) -> Option<String> {
+    if let Some(code) = outcome.exit_code {
+        return Some(format!("{subject} exited with status {code}"));
+    }
+
+    let number = usize::from(u8::try_from(outcome.signal?).ok()?);
+    Some(match (subject, number) {
         // As `docker run` reports it.
         ("Container", _) => format!("Container exited with status {}", 128 + number),
         (_, 1..=31) => format!("Command terminated with signal {}", SIGNALS[number - 1].1),
@@ -169,27 +227,33 @@ fn translate_exit(message: &str, subject: &dyn Fn() -> Option<&'static str>) -> 
     })
 }
 
-fn translate_limit(message: &str) -> Option<String> {
-    let (resource, amounts) = message.split_once(" limit exceeded: used ")?;
-    let (used, limit) = amounts.strip_suffix(" MB")?.split_once(" MB, ")?;
-    let format_size = |text: &str| {
-        let mib = text.rsplit(' ').next()?.parse::<f64>().ok()?.ceil() as u64;
-        Some(if mib > 0 && mib.is_multiple_of(1024) {
-            format!("{}GB", mib / 1024)
-        } else {
-            format!("{mib}MB")
-        })
-    };
-    let (used, limit) = (format_size(used)?, format_size(limit)?);
-    match resource {
-        "memory" => Some(format!("Memory limit exceeded: Requested: {limit} Maximum Used: {used}\n")),
-        "disk" => Some(format!("Disk usage ({used}) exceeds quota ({limit})")),
+fn translate_limit(outcome: &TaskOutcome) -> Option<String> {
+    let used = format_size(outcome.used_bytes?);
+    let limit = format_size(outcome.limit_bytes?);
+    match outcome.cause() {
+        Cause::MemoryLimit => {
+            Some(format!("Memory limit exceeded: Requested: {limit} Maximum Used: {used}\n"))
+        }
+        Cause::DiskLimit => Some(format!("Disk usage ({used}) exceeds quota ({limit})")),
         _ => None,
     }
 }
 
+fn format_size(bytes: u64) -> String {
+    // Older agents report tenths of a MiB, and the same usage reads the same from any agent.
+    let tenths = (to_mib(bytes) * 10.0).round() as u64;
+    let mib = tenths.div_ceil(10);
+    if mib > 0 && mib.is_multiple_of(1024) { format!("{}GB", mib / 1024) } else { format!("{mib}MB") }
+}
+
+fn to_mib(bytes: u64) -> f64 {
+    bytes as f64 / 1_048_576.0
+}
+
 #[cfg(test)]
 mod tests {
+    use tepui_proto::v1::scheduler::event;
+
     use super::*;
 
     fn translate(
@@ -243,15 +307,15 @@ mod tests {
         ] {
             assert_eq!(translate(Source::Agent, Some(reason), None, message), expected);
         }
-        assert_eq!(translate_error("framework f-1 has been removed"), Some("Framework has been removed"));
-        assert_eq!(translate_error("framework failed over"), Some("Framework failed over"));
+        assert_eq!(translate_error(ErrorClass::FrameworkRemoved), Some("Framework has been removed"));
+        assert_eq!(translate_error(ErrorClass::FrameworkFailedOver), Some("Framework failed over"));
     }
 
     #[test]
     fn current_and_released_sdks_keep_their_wording() {
         for (name, value, media, expected) in [
-            ("host", "a", MediaType::Protobuf, Wording::Tepui),
-            (DRIVER_TOKEN_HEADER, "a", MediaType::Json, Wording::Tepui),
+            ("host", "a", MediaType::Protobuf, Wording::FirstRelease),
+            (DRIVER_TOKEN_HEADER, "a", MediaType::Json, Wording::FirstRelease),
             ("user-agent", "tepui-sdk-jvm", MediaType::Json, Wording::Tepui),
             ("user-agent", "Go-http-client/1.1", MediaType::Protobuf, Wording::Mesos(None)),
             ("host", "a", MediaType::Json, Wording::Mesos(None)),
@@ -259,6 +323,71 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(name, value.parse().unwrap());
             assert_eq!(Wording::select(&headers, media), expected, "{name}: {value}");
+        }
+    }
+
+    #[test]
+    fn stream_options_override_the_user_agent() {
+        for (options, agent, wording, is_coalesced) in [
+            ("typed, coalesced", "proxy/1", Wording::Typed, true),
+            ("later,typed", "tepui-sdk/1", Wording::Typed, false),
+            ("none", "tepui-sdk/1", Wording::Mesos(None), false),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert(STREAM_OPTIONS_HEADER, options.parse().unwrap());
+            headers.insert(USER_AGENT, agent.parse().unwrap());
+            assert_eq!(Wording::select(&headers, MediaType::Protobuf), wording, "{options}");
+            assert_eq!(accepts_coalescing(&headers), is_coalesced, "{options}");
+        }
+    }
+
+    #[test]
+    fn the_first_sdk_is_recognized_with_json() {
+        let mut headers = HeaderMap::new();
+        let json = MediaType::Json.as_str();
+        for (name, value) in [(HOST, "m"), (CONTENT_LENGTH, "9"), (CONTENT_TYPE, json), (ACCEPT, json)] {
+            headers.insert(name, value.parse().unwrap());
+        }
+        assert_eq!(Wording::select(&headers, MediaType::Json), Wording::FirstRelease);
+
+        headers.insert("connection", "close".parse().unwrap());
+        assert_eq!(Wording::select(&headers, MediaType::Json), Wording::Mesos(None));
+    }
+
+    #[test]
+    fn translations_come_from_typed_fields_that_only_typed_streams_carry() {
+        let outcome = TaskOutcome {
+            used_bytes: Some(9 << 20),
+            limit_bytes: Some(8 << 20),
+            ..TaskOutcome::new(Cause::DiskLimit)
+        };
+        for (mut wording, expected) in [
+            (Wording::Typed, "reworded"),
+            (Wording::Tepui, "reworded"),
+            (Wording::FirstRelease, "disk limit exceeded: used 9.0 MB, allowed are 8.0 MB"),
+            (Wording::Mesos(None), "Disk usage (9MB) exceeds quota (8MB)"),
+        ] {
+            let status = TaskStatus {
+                reason: Some(Reason::ContainerLimitationDisk.into()),
+                message: Some("reworded".into()),
+                tepui_outcome: Some(Box::new(outcome)),
+                ..Default::default()
+            };
+            let mut event = Event {
+                update: Some(event::Update { status: Some(status) }),
+                error: Some(event::Error {
+                    message: None,
+                    tepui_class: Some(ErrorClass::FrameworkRemoved.into()),
+                }),
+                ..Default::default()
+            };
+
+            wording.translate(&mut event, &|_, _| None);
+
+            let status = event.update.unwrap().status.unwrap();
+            assert_eq!(status.message(), expected);
+            assert_eq!(status.tepui_outcome.is_some(), wording == Wording::Typed);
+            assert_eq!(event.error.unwrap().tepui_class.is_some(), wording == Wording::Typed);
         }
     }
 }

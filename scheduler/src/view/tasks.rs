@@ -153,7 +153,8 @@ impl<'a> EncodedTask<'a> {
         (allocations.find_map(|allocation| find_text(allocation, 1)), find_text(self.task, TASK_USER))
     }
 
-    /// Returns whether the task may hold a credential, so that it must not be rendered from its encoded form.
+    /// Returns whether the task may hold a credential or a field that Mesos lacks, so that it must not be rendered from
+    /// its encoded form.
     pub(crate) fn needs_redaction(&self) -> bool {
         self.last_status.is_some_and(has_sensitive_status)
             || fields(self.task).any(|(number, value)| match number {
@@ -178,6 +179,7 @@ const RESOURCE_ALLOCATION: u32 = 11;
 const STATUS_MESSAGE: u32 = 4;
 const STATUS_TIMESTAMP: u32 = 6;
 const STATUS_LABELS: u32 = 12;
+const STATUS_OUTCOME: u32 = 1000;
 
 fn select(message: &[u8], field: u32) -> impl Iterator<Item = &[u8]> {
     fields(message).filter(move |(number, _)| *number == field).map(|(_, value)| value.bytes)
@@ -194,6 +196,7 @@ fn find_double(message: &[u8], field: u32) -> Option<f64> {
 fn has_sensitive_status(status: &[u8]) -> bool {
     fields(status).any(|(number, value)| match number {
         STATUS_MESSAGE => redact_text(value.text()) != value.text(),
+        STATUS_OUTCOME => true,
         STATUS_LABELS => has_sensitive_label(value.bytes),
         _ => false,
     })

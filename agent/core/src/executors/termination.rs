@@ -2,6 +2,7 @@
 //!
 //! Generates terminal updates for the executor's remaining tasks and reports the exit to the master.
 
+use tepui_proto::outcome::{Cause, TaskOutcome};
 use tepui_proto::tepui::agent_link::{Call, call};
 use tepui_proto::v1;
 use v1::executor::event;
@@ -31,6 +32,15 @@ pub(crate) enum Termination {
     NotStarted {
         message: String,
     },
+}
+
+impl Termination {
+    fn wait_status(&self) -> Option<i32> {
+        match self {
+            Self::Exited(Exit::Status { status, .. } | Exit::Limited { status, .. }) => Some(*status),
+            Self::Exited(Exit::Unknown { .. }) | Self::NotStarted { .. } => None,
+        }
+    }
 }
 
 impl Agent {
@@ -135,10 +145,7 @@ impl Agent {
             container_id: executor.container_id.clone(),
         };
         let record = self.checkpoint(turn, Kind::ExecutorExited(exited));
-        let wait_status = match &termination {
-            Termination::Exited(Exit::Status { status, .. } | Exit::Limited { status, .. }) => Some(*status),
-            Termination::Exited(Exit::Unknown { .. }) | Termination::NotStarted { .. } => None,
-        };
+        let wait_status = termination.wait_status();
         let status = wait_status.unwrap_or(UNKNOWN_STATUS);
         let container_id = executor.container_id.clone();
         self.defer_until_durable(
@@ -163,8 +170,14 @@ impl Agent {
             Termination::Exited(Exit::Unknown { message }) => format!("executor terminated: {message}"),
             Termination::NotStarted { message } => message.clone(),
         };
+        let mut outcome = match termination.wait_status() {
+            Some(status) => TaskOutcome::from_wait_status(Cause::ExecutorExited, status),
+            None => TaskOutcome::default(),
+        };
+
         if task.abandoned || executor.shutdown_cause == Some(ShutdownCause::FrameworkRemoved) {
-            return StatusDetails::agent(State::TaskKilled, Reason::FrameworkRemoved, message);
+            let details = StatusDetails::agent(State::TaskKilled, Reason::FrameworkRemoved, message);
+            return StatusDetails { outcome, ..details };
         }
         if let Termination::Exited(Exit::Limited { exceeded, .. }) = termination {
             return StatusDetails::limit_exceeded(*exceeded);
@@ -178,13 +191,16 @@ impl Agent {
             format!("executor did not {verb} within {timeout}; {message}")
         };
         let delivered = !matches!(task.phase, task::Phase::Accepting | task::Phase::Queued);
-        match (executor.shutdown_cause, termination) {
+
+        let details = match (executor.shutdown_cause, termination) {
             (Some(ShutdownCause::RegistrationTimeout), _) => {
-                let text = timed_out("register", self.config.executor_registration_timeout_ms);
+                outcome.timeout_ms = Some(self.config.executor_registration_timeout_ms);
+                let text = timed_out("register", outcome.timeout_ms());
                 StatusDetails::agent(State::TaskFailed, Reason::ExecutorRegistrationTimeout, text)
             }
             (Some(ShutdownCause::ReregistrationTimeout), _) => {
-                let text = timed_out("reregister", self.config.executor_reregistration_timeout_ms);
+                outcome.timeout_ms = Some(self.config.executor_reregistration_timeout_ms);
+                let text = timed_out("reregister", outcome.timeout_ms());
                 lost(Reason::ExecutorReregistrationTimeout, State::TaskGone, text)
             }
             (None, Termination::NotStarted { .. }) => {
@@ -192,7 +208,8 @@ impl Agent {
             }
             _ if delivered => StatusDetails::agent(State::TaskFailed, Reason::ExecutorTerminated, message),
             _ => lost(Reason::ExecutorTerminated, State::TaskDropped, message),
-        }
+        };
+        StatusDetails { outcome, ..details }
     }
 
     /// Reports an executor exit to the master. If the link is down, buffers it for the next registration.

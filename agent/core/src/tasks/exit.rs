@@ -1,5 +1,6 @@
 //! Maps the exit of a command task (wait status, kill reason or exceeded limit) to its terminal status update.
 
+use tepui_proto::outcome::{Cause, TaskOutcome};
 use tepui_proto::v1;
 use v1::task_status::Reason;
 
@@ -26,11 +27,17 @@ impl Agent {
     }
 }
 
-/// Returns the state, reason, message and limitation of a command's terminal update.
+/// Returns the state, reason, message, limitation and outcome of a command's terminal update.
 pub fn terminal_status(exit: &Exit, kill: Option<KillReason>) -> v1::TaskStatus {
-    let StatusDetails { state, reason, message, limitation, .. } = exit_details(exit, kill);
-    let (state, reason) = (Some(state.into()), reason.map(Into::into));
-    v1::TaskStatus { state, reason, message, limitation, ..Default::default() }
+    let StatusDetails { state, reason, message, limitation, outcome, .. } = exit_details(exit, kill);
+    v1::TaskStatus {
+        state: Some(state.into()),
+        reason: reason.map(Into::into),
+        message,
+        limitation,
+        tepui_outcome: Some(Box::new(outcome)),
+        ..Default::default()
+    }
 }
 
 fn exit_details(exit: &Exit, kill: Option<KillReason>) -> StatusDetails {
@@ -44,7 +51,16 @@ fn exit_details(exit: &Exit, kill: Option<KillReason>) -> StatusDetails {
         Exit::Limited { exceeded, .. } => return StatusDetails::limit_exceeded(*exceeded),
         Exit::Unknown { message } => (None, message.clone(), kill),
     };
-    match (kill, status) {
+
+    let cause = match kill {
+        Some(KillReason::MaxCompletionTime | KillReason::Unhealthy) => Cause::CommandAborted,
+        Some(KillReason::FrameworkRemoved | KillReason::Requested | KillReason::AgentShutdown) | None => {
+            Cause::CommandExited
+        }
+    };
+    let outcome = status.map(|status| TaskOutcome::from_wait_status(cause, status)).unwrap_or_default();
+
+    let details = match (kill, status) {
         (Some(KillReason::MaxCompletionTime), _) => StatusDetails::executor(State::TaskFailed)
             .with_reason(Some(Reason::MaxCompletionTimeReached))
             .with_message(format!("maximum completion time reached; {message}")),
@@ -59,39 +75,13 @@ fn exit_details(exit: &Exit, kill: Option<KillReason>) -> StatusDetails {
         (None, Some(0)) => StatusDetails::executor(State::TaskFinished).with_message(message),
         (None, Some(_)) => StatusDetails::executor(State::TaskFailed).with_message(message),
         (None, None) => StatusDetails::agent(State::TaskFailed, Reason::ExecutorTerminated, message),
-    }
+    };
+    StatusDetails { outcome, ..details }
 }
 
-/// Formats a raw wait status as a message about `subject`. Released programs parse it, and masters translate it into
-/// Mesos' wording, so it must not change.
+/// Formats a raw wait status as a message about `subject`.
 pub(crate) fn describe_exit(subject: &str, status: i32) -> String {
-    let signal = status & 0x7f;
-    if signal == 0 {
-        format!("{subject} exited with status {}", (status >> 8) & 0xff)
-    } else {
-        match signal_name(signal) {
-            Some(name) => format!("{subject} terminated with signal {name}"),
-            None => format!("{subject} terminated with signal {signal}"),
-        }
-    }
-}
-
-fn signal_name(signal: i32) -> Option<&'static str> {
-    Some(match signal {
-        1 => "SIGHUP",
-        2 => "SIGINT",
-        3 => "SIGQUIT",
-        4 => "SIGILL",
-        6 => "SIGABRT",
-        7 => "SIGBUS",
-        8 => "SIGFPE",
-        9 => "SIGKILL",
-        11 => "SIGSEGV",
-        13 => "SIGPIPE",
-        14 => "SIGALRM",
-        15 => "SIGTERM",
-        _ => return None,
-    })
+    TaskOutcome::from_wait_status(Cause::Other, status).describe_exit(subject).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -132,8 +122,25 @@ mod tests {
             assert_eq!((details.state, details.reason), (state, reason), "{exit:?}");
             assert!(details.message.as_deref().unwrap().contains(text), "{:?}", details.message);
         }
-        // Masters parse the exit code of a supervised driver from this message.
+        // Released masters parse the exit code of a supervised driver from this message.
         let details = exit_details(&status(65 << 8, false), None);
         assert_eq!(details.message, Some(format!("{}65", tepui_proto::final_exit::EXITED)));
+    }
+
+    #[test]
+    fn the_outcome_says_what_released_peers_read_in_the_message() {
+        let exceeded = crate::ExceededLimit {
+            resource: crate::LimitedResource::Memory,
+            used_bytes: 9 << 20,
+            allowed_bytes: 8 << 20,
+        };
+        let exits = [0, 65 << 8, 9, 34].map(|status| Exit::Status { status, kill_requested: false });
+        for exit in exits.into_iter().chain([Exit::Limited { status: 9, exceeded }]) {
+            for kill in [None, Some(KillReason::Requested), Some(KillReason::Unhealthy)] {
+                let mut status = terminal_status(&exit, kill);
+                let typed = *status.tepui_outcome.take().unwrap();
+                assert_eq!(typed, TaskOutcome::of_status(&status), "{}", status.message());
+            }
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use tepui_proto::outcome::{Cause, TaskOutcome};
 use tepui_proto::v1;
 use v1::task_status::{Reason, Source};
 
@@ -18,26 +19,44 @@ pub(crate) struct StatusDetails {
     pub(crate) reason: Option<Reason>,
     pub(crate) message: Option<String>,
     pub(crate) limitation: Option<v1::TaskResourceLimitation>,
+    /// Sent only with a terminal state.
+    pub(crate) outcome: TaskOutcome,
 }
 
 impl StatusDetails {
     /// A state change of the command itself (SOURCE_EXECUTOR).
     pub(crate) fn executor(state: v1::TaskState) -> Self {
-        Self { state, source: Source::Executor, reason: None, message: None, limitation: None }
+        Self {
+            state,
+            source: Source::Executor,
+            reason: None,
+            message: None,
+            limitation: None,
+            outcome: TaskOutcome::default(),
+        }
     }
 
     /// A state change decided by the agent (SOURCE_AGENT).
     pub(crate) fn agent(state: v1::TaskState, reason: Reason, message: impl Into<String>) -> Self {
         let (reason, message) = (Some(reason), Some(message.into()));
-        Self { state, source: Source::Agent, reason, message, limitation: None }
+        Self {
+            state,
+            source: Source::Agent,
+            reason,
+            message,
+            limitation: None,
+            outcome: TaskOutcome::default(),
+        }
     }
 
     /// A failure caused by a container exceeding a limit.
     pub(crate) fn limit_exceeded(exceeded: ExceededLimit) -> Self {
         const MIB: f64 = 1_048_576.0;
-        let (name, label, reason) = match exceeded.resource {
-            LimitedResource::Memory => ("mem", "memory", Reason::ContainerLimitationMemory),
-            LimitedResource::Disk => ("disk", "disk", Reason::ContainerLimitationDisk),
+        let (name, label, reason, cause) = match exceeded.resource {
+            LimitedResource::Memory => {
+                ("mem", "memory", Reason::ContainerLimitationMemory, Cause::MemoryLimit)
+            }
+            LimitedResource::Disk => ("disk", "disk", Reason::ContainerLimitationDisk, Cause::DiskLimit),
             LimitedResource::Port(port) => return Self::port_violation(port),
         };
         #[expect(
@@ -53,7 +72,12 @@ impl StatusDetails {
         };
         let message = format!("{label} limit exceeded: used {used:.1} MB, limit {allowed:.1} MB");
         let limitation = Some(v1::TaskResourceLimitation { resources: vec![resource] });
-        Self { limitation, ..Self::agent(v1::TaskState::TaskFailed, reason, message) }
+        let outcome = TaskOutcome {
+            used_bytes: Some(exceeded.used_bytes),
+            limit_bytes: Some(exceeded.allowed_bytes),
+            ..TaskOutcome::new(cause)
+        };
+        Self { limitation, outcome, ..Self::agent(v1::TaskState::TaskFailed, reason, message) }
     }
 
     /// A failure caused by a container listening on a port that was not allocated to it.
@@ -97,6 +121,7 @@ pub(crate) fn build_status(
         source: Some(details.source.into()),
         reason: details.reason.map(Into::into),
         limitation: details.limitation,
+        tepui_outcome: details.state.is_terminal().then(|| Box::new(details.outcome)),
         ..Default::default()
     }
 }

@@ -58,10 +58,18 @@ pub(crate) struct Cgroups {
     protection: Arc<Mutex<()>>,
 }
 
+/// A cgroup controller that the agent cannot use.
+#[derive(Debug, PartialEq, thiserror::Error)]
+#[error("{name}: {reason}")]
+pub(crate) struct MissingController {
+    pub(crate) name: &'static str,
+    pub(crate) reason: String,
+}
+
 impl Cgroups {
     /// Detects the controllers that this agent can use and creates the parent cgroups for its containers. Also returns
     /// the unavailable controllers, each with the reason.
-    pub(crate) fn open(work_dir: &Path, options: CgroupOptions) -> (Self, Vec<String>) {
+    pub(crate) fn open(work_dir: &Path, options: CgroupOptions) -> (Self, Vec<MissingController>) {
         let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let hierarchies =
             Hierarchies::parse(&read("/proc/self/mountinfo"), &read("/proc/self/cgroup"), |dir| {
@@ -71,20 +79,23 @@ impl Cgroups {
         Self::open_at(hierarchies, work_dir, options)
     }
 
-    fn open_at(mut hierarchies: Hierarchies, work_dir: &Path, options: CgroupOptions) -> (Self, Vec<String>) {
+    fn open_at(
+        mut hierarchies: Hierarchies,
+        work_dir: &Path,
+        options: CgroupOptions,
+    ) -> (Self, Vec<MissingController>) {
         let key = agent_cgroup_name(work_dir);
         let mut missing = Vec::new();
-        let mut take = |name: &str| {
+        let mut take = |name: &'static str| {
             let Some(hierarchy) = hierarchies.controllers.remove(name) else {
-                missing.push(format!(
-                    "{name}: controller is missing on this host or not available to this agent"
-                ));
+                let reason = "controller is missing on this host or not available to this agent".to_owned();
+                missing.push(MissingController { name, reason });
                 return None;
             };
             match create_parents(&hierarchy, name, &key) {
                 Ok(dir) => Some(Hierarchy { dir, ..hierarchy }),
                 Err(error) => {
-                    missing.push(format!("{name}: {error}"));
+                    missing.push(MissingController { name, reason: error.to_string() });
                     None
                 }
             }

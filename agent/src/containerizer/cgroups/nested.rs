@@ -167,7 +167,7 @@ mod tests {
             let bounds = CgroupOptions { enable_cfs: false, max_pids: 7 };
             let (cgroups, missing) =
                 Cgroups::open_at(Hierarchies { controllers, unified }, Path::new("/work"), bounds);
-            assert_eq!(missing, Vec::<String>::new());
+            assert_eq!(missing, []);
 
             let mut executor = cgroups.create("c", &memory_limits(256)).unwrap();
             cgroups.prepare_for_children("c", &mut executor).unwrap();

@@ -204,7 +204,9 @@ impl<'a> SnapshotBuilder<'a> {
             executor_id: executor.and_then(|executor| executor.executor_id.clone()),
             state: Some(state.into()),
             resources: info.resources.clone(),
-            statuses: latest.cloned().into_iter().collect(),
+            statuses: Vec::from_iter(
+                latest.map(|status| v1::TaskStatus { tepui_outcome: None, ..status.clone() }),
+            ),
             labels: info.labels.clone(),
             discovery: info.discovery.clone(),
             container: info.container.clone(),

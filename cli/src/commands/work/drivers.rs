@@ -9,6 +9,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use serde::Serialize;
+use tepui_proto::legacy_text;
 use tepui_proto::resources::Resources;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{Attempt, Driver, DriverState};
@@ -132,7 +133,7 @@ fn queued_reason(driver: &Driver) -> Option<String> {
     if driver.state() != DriverState::DriverQueued {
         return None;
     }
-    if driver.message().contains(" is not authorized to ") {
+    if driver.launch_denied.unwrap_or_else(|| legacy_text::is_launch_denial(driver.message())) {
         return None;
     }
 

@@ -189,9 +189,10 @@ pub(crate) async fn send(
         return Ok(ExitCode::SUCCESS);
     }
 
+    let name = spec.name().to_owned();
     let response = match client.submit_driver(spec).await {
         Err(error @ OperatorError::Call(CallError::Refused { status: 409, .. }))
-            if error.to_string().contains("another spec") =>
+            if is_active(client, &name).await.unwrap_or(false) =>
         {
             anyhow::bail!("submit the driver: {error}; add --replace, or use another name")
         }

@@ -1,9 +1,11 @@
 //! Core of the scheduler session: its phases, and the handling of events, commands and timers.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use tepui_proto::outcome::ErrorClass;
 
 use super::super::calls;
 use super::super::event::{CallFailed, Event, Outcome};
@@ -40,6 +42,8 @@ pub struct Session {
     /// does not.
     is_failover: bool,
     reconcile_wait_ms: u64,
+    /// The error classes of the next `Input::Answered`, by token.
+    pub(super) error_classes: BTreeMap<u64, ErrorClass>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -74,6 +78,7 @@ impl Session {
             tasks: TaskTracker::default(),
             queue: CallQueue::default(),
             subscription: 0,
+            error_classes: BTreeMap::new(),
             tearing_down: false,
             abandoned: false,
             is_failover: config.framework.id.as_ref().is_some_and(|id| !id.value().is_empty()),

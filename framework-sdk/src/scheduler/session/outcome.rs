@@ -1,6 +1,11 @@
 //! Handling of call outcomes in the scheduler session: retrying, resubscribing, or reporting the failure to the
 //! framework.
 
+use std::collections::BTreeMap;
+
+use tepui_proto::legacy_text;
+use tepui_proto::outcome::ErrorClass;
+
 use super::super::calls;
 use super::super::event::{CallFailed, Event, Outcome};
 use super::call_queue::InFlightCall;
@@ -10,10 +15,18 @@ use crate::v1::Filters;
 use crate::v1::scheduler::Call;
 use crate::v1::scheduler::call::Type;
 
-/// Start of the reason with which the leader sheds launches.
-const OVERLOADED: &str = "the leader is overloaded";
-
 impl Session {
+    /// Sets the error classes of the next `Input::Answered`, by token. [`CallAnswer`] is released without a class.
+    pub(crate) fn set_error_classes(&mut self, classes: BTreeMap<u64, ErrorClass>) {
+        self.error_classes = classes;
+    }
+
+    fn is_overloaded(&self, token: u64, outcome: &Outcome) -> bool {
+        let Outcome::Refused { status: 429, reason } = outcome else { return false };
+        let class = self.error_classes.get(&token).copied();
+        class.unwrap_or_else(|| legacy_text::parse_error_class(429, reason)) == ErrorClass::Overloaded
+    }
+
     pub(super) fn on_outcomes(
         &mut self,
         now_ms: u64,
@@ -67,11 +80,12 @@ impl Session {
         if let (Some(reason), true) = (lost, is_current) {
             self.on_disconnected(now_ms, &reason, actions);
         }
-        self.on_failed(sent, is_current, outcome, actions)
+        self.on_failed(token, sent, is_current, outcome, actions)
     }
 
     fn on_failed(
         &mut self,
+        token: u64,
         sent: InFlightCall,
         is_current: bool,
         outcome: Outcome,
@@ -92,10 +106,7 @@ impl Session {
         if !matches!(outcome, Outcome::Unknown { .. }) {
             self.tasks.forget_launches(&sent.launched);
         }
-        if is_current
-            && !sent.offer_ids.is_empty()
-            && matches!(&outcome, Outcome::Refused { status: 429, reason } if reason.starts_with(OVERLOADED))
-        {
+        if is_current && !sent.offer_ids.is_empty() && self.is_overloaded(token, &outcome) {
             // The framework considers the offers used, and would get no new ones until they time out.
             self.queue
                 .push(Box::new(calls::decline(sent.offer_ids, Some(Filters { refuse_seconds: Some(0.0) }))));

@@ -401,7 +401,7 @@ fn reconciliation_drops_unchanged_states_and_retries_until_every_task_is_reporte
 fn an_error_is_final() {
     let mut session = session(None);
     subscribe(&mut session, 0);
-    let error = Some(event::Error { message: Some("failed over".into()) });
+    let error = Some(event::Error { message: Some("failed over".into()), tepui_class: None });
     let event = Input::Event(Box::new(WireEvent { error, ..wire_event(EventType::Error) }));
     let actions = session.handle(1, event);
     assert_eq!(delivered(&actions), [Event::Error("failed over".into())]);
@@ -420,7 +420,7 @@ fn a_teardown_succeeds_even_if_its_response_is_lost() {
     complete_call(&mut session, 2, calls[0].0, CallAnswer::Unknown { reason: "cut".into() });
     session.handle(100, Input::Tick);
     session.handle(101, Input::Opened { stream_id: "s".into() });
-    let error = Some(event::Error { message: Some("framework has been removed".into()) });
+    let error = Some(event::Error { message: Some("framework has been removed".into()), tepui_class: None });
     let event = Input::Event(Box::new(WireEvent { error, ..wire_event(EventType::Error) }));
     assert_eq!(session.handle(102, event).last(), Some(&Action::End(Ok(()))));
 }
@@ -501,5 +501,18 @@ fn the_offers_of_a_launch_that_an_overloaded_leader_rejects_are_returned() {
     let refusal = CallAnswer::Refused { status: 429, reason: "the leader is overloaded: wait".into() };
     let actions = complete_call(&mut session, 0, accept[0].0, refusal);
     assert!(matches!(delivered(&actions)[..], [Event::CallFailed(CallFailed { call: Type::Accept, .. })]));
+    assert_eq!(sent(&actions)[0].1.decline.as_ref().unwrap().offer_ids, offers);
+}
+
+#[test]
+fn an_overloaded_leader_is_recognized_by_its_error_class() {
+    let mut session = session(None);
+    subscribe(&mut session, 0);
+    let offers = vec![v1::OfferId { value: Some("o".into()) }];
+    let token = sent(&session.handle(0, command(calls::accept(offers.clone(), Vec::new(), None))))[0].0;
+
+    session.set_error_classes([(token, tepui_proto::outcome::ErrorClass::Overloaded)].into());
+    let actions =
+        complete_call(&mut session, 0, token, CallAnswer::Refused { status: 429, reason: "reworded".into() });
     assert_eq!(sent(&actions)[0].1.decline.as_ref().unwrap().offer_ids, offers);
 }

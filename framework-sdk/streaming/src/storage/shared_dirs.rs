@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use tepui_proto::final_exit;
+use tepui_proto::outcome::TaskOutcome;
 use tracing::debug;
 
 use crate::language::job::{Input, Job};
@@ -70,10 +70,9 @@ impl SharedDir {
         }
     }
 
-    /// Returns the directory that an executor missed, given the message of its terminal status.
-    pub(crate) fn from_status_message(message: &str) -> Option<Self> {
-        let code = final_exit::code_in(message)?;
-        Self::ALL.into_iter().find(|dir| dir.exit_code() == code)
+    /// Returns the directory that an executor missed, given the outcome of its task.
+    pub(crate) fn from_outcome(outcome: &TaskOutcome) -> Option<Self> {
+        Self::ALL.into_iter().find(|dir| outcome.exit_code == Some(dir.exit_code().into()))
     }
 
     /// Returns where the sentinel file goes. The source may be read-only, and every process sees the same cluster.
@@ -235,11 +234,12 @@ mod tests {
     #[test]
     fn the_exit_code_identifies_the_missing_directory() {
         for dir in SharedDir::ALL {
-            let message = format!("{}{}", final_exit::EXITED, dir.exit_code());
-            assert_eq!(SharedDir::from_status_message(&message), Some(dir));
+            let outcome = TaskOutcome { exit_code: Some(dir.exit_code().into()), ..Default::default() };
+            assert_eq!(SharedDir::from_outcome(&outcome), Some(dir));
         }
         for other in ["command exited with status 1", "command terminated with signal SIGKILL", "66", ""] {
-            assert_eq!(SharedDir::from_status_message(other), None, "{other}");
+            let outcome = tepui_proto::legacy_text::parse_outcome(other);
+            assert_eq!(SharedDir::from_outcome(&outcome), None, "{other}");
         }
     }
 }

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde_json::json;
+use tepui_proto::stream_status::StallCause;
 use tepui_std_ext::sync::lock;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
@@ -35,6 +36,15 @@ pub(crate) enum StallReason {
 }
 
 impl StallReason {
+    fn cause(self) -> StallCause {
+        match self {
+            Self::Source => StallCause::Source,
+            Self::Executors => StallCause::Executors,
+            Self::Sink => StallCause::Sink,
+            Self::Receivers | Self::Checkpoint | Self::Bucket | Self::Cluster => StallCause::Other,
+        }
+    }
+
     fn name(self) -> &'static str {
         match self {
             Self::Source => "its source",
@@ -87,11 +97,12 @@ impl StallTracker {
         let mut reported = Some(None);
         loop {
             sleep(CHECK_INTERVAL).await;
-            let text = self.describe();
+            let (cause, text) = self.describe().unzip();
             if reported.as_ref() != Some(&text) {
                 let published = self.published_batch.load(Ordering::Relaxed);
-                let document =
-                    json!({ "format": 1, "generation": generation, "for": text, "published": published });
+                let document = json!({
+                    "format": 1, "generation": generation, "for": text, "cause": cause, "published": published,
+                });
                 let written = store.note(WAITING_KEY, document.to_string().into_bytes()).await;
                 reported = written
                     .inspect_err(|error| debug!(%error, "failed to report a stall; will retry"))
@@ -101,15 +112,18 @@ impl StallTracker {
         }
     }
 
-    fn describe(&self) -> Option<String> {
+    /// Returns the cause of the first long stall, and a description of all of them.
+    fn describe(&self) -> Option<(StallCause, String)> {
         let all = lock(&self.stalls);
-        let long = all.iter().filter(|(_, stall)| stall.since.elapsed() >= REPORT_THRESHOLD);
+        let mut long = all.iter().filter(|(_, stall)| stall.since.elapsed() >= REPORT_THRESHOLD).peekable();
+        let cause = long.peek()?.0.cause();
+
         let texts: Vec<String> = long
             .map(|(reason, stall)| {
                 format!("{}: {}", reason.name(), stall.detail.as_deref().unwrap_or("no response yet"))
             })
             .collect();
-        (!texts.is_empty()).then(|| texts.join("; and for "))
+        Some((cause, texts.join("; and for ")))
     }
 }
 

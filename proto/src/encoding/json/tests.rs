@@ -374,7 +374,7 @@ fn depth_is_bounded_in_both_encodings() {
 fn text_is_ascii_on_one_line() {
     let event = scheduler::Event {
         r#type: Some(scheduler::event::Type::Error as i32),
-        error: Some(scheduler::event::Error { message: Some("naïve\n😀".into()) }),
+        error: Some(scheduler::event::Error { message: Some("naïve\n😀".into()), tepui_class: None }),
         ..Default::default()
     };
     assert_eq!(written(&event), r#"{"type":"ERROR","error":{"message":"na\u00efve\n\ud83d\ude00"}}"#);

@@ -143,7 +143,7 @@ pub(crate) struct Supervisor {
     /// Earliest cluster time of the next attempt for drivers whose last launch was rejected.
     retry_at_ms: BTreeMap<String, u64>,
     /// Terminal updates of current tasks, received before their `Observe` was applied.
-    terminal_updates: BTreeMap<TaskKey, (v1::TaskState, String)>,
+    terminal_updates: BTreeMap<TaskKey, run_state::RunState>,
     /// Tasks whose kill this leader has requested, with the time of the request.
     kill_requests: BTreeMap<TaskKey, u64>,
     demands: Arc<[Demand]>,
@@ -253,7 +253,7 @@ impl Supervisor {
         let driver = task.task.as_str().rsplit_once(".g").and_then(|(name, _)| cx.registry.driver(name));
         let Some(driver) = driver.filter(|driver| driver.task_key().as_ref() == Some(task)) else { return };
         if status.state().is_terminal() && !driver.has_ended() {
-            self.terminal_updates.insert(task.clone(), (status.state(), run_state::message_of(status)));
+            self.terminal_updates.insert(task.clone(), run_state::terminated(status.state(), Some(status)));
         }
 
         let driver = driver.clone();

@@ -20,7 +20,7 @@ use super::supervision::{ReplaceDriver, SubmitDriver};
 /// 6   registers can be deleted; register tokens; exclusive drivers
 /// 7   security state; secrets; drivers record their submitter
 /// 8   atomic batches of register writes; larger and retained scopes
-/// 9   terminated drivers that can resume are evicted last
+/// 9   terminated drivers that can resume are evicted last; typed outcomes of drivers
 /// ```
 pub const FEATURE_LEVEL: u32 = 9;
 
@@ -54,6 +54,9 @@ const REGISTER_BATCH_LEVEL: u32 = 8;
 /// The level from which terminated drivers are evicted by what they lose, and only then by age.
 pub(super) const EVICTION_ORDER_LEVEL: u32 = 9;
 
+/// The level from which the registry holds typed outcomes and launch denials of drivers.
+pub const TYPED_OUTCOME_LEVEL: u32 = 9;
+
 impl Operation {
     /// Returns the lowest feature level whose builds can apply this operation.
     pub fn level(&self) -> u32 {
@@ -79,6 +82,11 @@ impl Operation {
             }
             Operation::LaunchDriver(launch) if launch.exclusive_lease_ms > 0 => EXCLUSIVE_LEVEL,
             Operation::LaunchDriver(launch) if !launch.register_token.is_empty() => REGISTER_ACCESS_LEVEL,
+            Operation::ObserveDriver(observe)
+                if observe.outcome.is_some() || observe.launch_denied.is_some() =>
+            {
+                TYPED_OUTCOME_LEVEL
+            }
             Operation::TakeLead(_)
             | Operation::Tick(_)
             | Operation::AdmitFramework(_)

@@ -344,6 +344,9 @@ pub struct DriverRecord {
     /// Set once a driver of this name has written a batch, or has written with `max_registers`.
     #[prost(message, optional, tag = "21")]
     pub scope: Option<super::ScopeRecord>,
+    /// Whether `message` is a denial of the next launch.
+    #[prost(bool, optional, tag = "22")]
+    pub launch_denied: Option<bool>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

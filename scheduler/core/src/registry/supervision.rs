@@ -1,6 +1,7 @@
 //! Operations on supervised drivers and their registers. As in `operation.rs`, field numbers are never reused.
 
 use bytes::Bytes;
+use tepui_proto::outcome::TaskOutcome;
 use tepui_proto::tepui::operator;
 use tepui_proto::v1;
 
@@ -89,6 +90,12 @@ pub struct ObserveDriver {
     /// Whether this exit counts against the restart budget. The loss of an agent does not.
     #[prost(bool, tag = "8")]
     pub counted: bool,
+    /// How the task of the ended attempt terminated.
+    #[prost(message, optional, tag = "9")]
+    pub outcome: Option<TaskOutcome>,
+    /// Whether `message` is a denial of the next launch.
+    #[prost(bool, optional, tag = "10")]
+    pub launch_denied: Option<bool>,
 }
 
 /// Compare-and-set of a framework state register; the fence is evaluated when this is applied.

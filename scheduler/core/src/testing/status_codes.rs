@@ -5,7 +5,7 @@ use crate::validation::RejectionKind;
 /// Returns the status code that a client sees for this kind of rejection.
 pub fn status_code(kind: RejectionKind) -> u16 {
     match kind {
-        RejectionKind::Invalid => 400,
+        RejectionKind::Invalid | RejectionKind::StaleStream => 400,
         RejectionKind::Forbidden => 403,
         RejectionKind::NotFound => 404,
         RejectionKind::Conflict => 409,

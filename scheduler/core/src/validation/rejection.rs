@@ -5,6 +5,8 @@
 pub enum RejectionKind {
     /// The call is malformed or does not apply. As in Mesos, most calls that name an unknown object get this kind.
     Invalid,
+    /// The call carries the ID of a stream that has been replaced.
+    StaleStream,
     /// The caller lacks the subscription or the token that the call needs.
     Forbidden,
     /// The object that the call is about does not exist.

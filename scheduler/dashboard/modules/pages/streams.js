@@ -58,7 +58,7 @@ function streamCharts({ batches, markers }) {
 /** @param {StreamDetail} stream */
 function streamOverview(stream) {
   const href = toHref(["streams", stream.name], { tab: "rejected records" });
-  const blocked = stream.waiting_for?.match(/^its (source|sink)/)?.[1];
+  const blocked = stream.waiting_cause;
   return [
     h("div.tiles", {},
       tile("Records per second", format.number(stream.records_per_second), `${format.compact(stream.records)} so far`),

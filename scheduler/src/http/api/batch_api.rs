@@ -145,6 +145,7 @@ fn rejected_outcome(index: u32, error: &HttpError) -> Outcome {
         index: Some(index),
         status: Some(error.status().as_u16().into()),
         reason: Some(error.reason().to_owned()),
+        error_class: error.class().map(Into::into),
     }
 }
 
@@ -154,7 +155,7 @@ fn reply_outcome(index: u32, reply: Reply) -> Option<Outcome> {
         Reply::Accepted | Reply::Ok | Reply::Operator(_) => None,
         Reply::AcceptedWithWarning(text) => {
             let status = Some(StatusCode::ACCEPTED.as_u16().into());
-            Some(Outcome { index: Some(index), status, reason: Some(text) })
+            Some(Outcome { index: Some(index), status, reason: Some(text), error_class: None })
         }
         Reply::Rejected { kind, reason } => Some(rejected_outcome(index, &error::from_core(kind, reason))),
     }

@@ -5,7 +5,7 @@ pub(super) mod launches;
 
 use axum::extract::Request;
 use axum::response::Response;
-use hyper::header::{HeaderName, HeaderValue, USER_AGENT};
+use hyper::header::{HeaderName, HeaderValue};
 use tepui_http::{HttpError, decode};
 use tepui_proto::MediaType;
 use tepui_proto::v1::scheduler::Call;
@@ -21,7 +21,7 @@ use crate::http::middleware::rate_limit;
 use crate::http::middleware::{admission, redirect};
 use crate::http::response::error;
 use crate::http::response::respond;
-use crate::runtime::wording::Wording;
+use crate::runtime::wording::{Wording, accepts_coalescing};
 
 pub(crate) const STREAM_ID_HEADER: &str = "mesos-stream-id";
 
@@ -57,9 +57,8 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
                 .subscribe(call, principal, token, media, Wording::select(headers, media))
                 .await
                 .map_err(|_| respond::unavailable())?;
-            let is_sdk =
-                headers.get(USER_AGENT).is_some_and(|name| name.as_bytes().starts_with(b"tepui-sdk/"));
-            let receiver = if is_sdk { opened.receiver.coalesced() } else { opened.receiver };
+            let receiver =
+                if accepts_coalescing(headers) { opened.receiver.coalesced() } else { opened.receiver };
             let mut response = respond::stream(media, receiver);
             let value = HeaderValue::from_str(&opened.stream_id).map_err(|_| respond::unavailable())?;
             response.headers_mut().insert(HeaderName::from_static(STREAM_ID_HEADER), value);

@@ -3,6 +3,7 @@
 use hyper::header::{ALLOW, HeaderValue};
 use hyper::{Method, StatusCode};
 use tepui_http::HttpError;
+use tepui_proto::outcome::ErrorClass;
 use tepui_scheduler_core::RejectionKind;
 use tepui_scheduler_core::validation::Rejection;
 
@@ -22,6 +23,9 @@ pub(crate) fn not_implemented(feature: &str) -> HttpError {
 pub(crate) fn from_core(kind: RejectionKind, reason: String) -> HttpError {
     let status = match kind {
         RejectionKind::Invalid => StatusCode::BAD_REQUEST,
+        RejectionKind::StaleStream => {
+            return HttpError::bad_request(reason).with_class(ErrorClass::StaleStream);
+        }
         RejectionKind::Forbidden => StatusCode::FORBIDDEN,
         RejectionKind::NotFound => StatusCode::NOT_FOUND,
         RejectionKind::Conflict => StatusCode::CONFLICT,

@@ -2,6 +2,7 @@
 
 use tepui_jobs_status::JobSummary;
 use tepui_proto::resources::{Millis, Resources};
+use tepui_proto::stream_status::StallCause;
 use tepui_proto::tepui::operator::DriverState;
 use tepui_scheduler_core::ids::{AgentId, FrameworkId};
 use tepui_scheduler_core::registry::{DriverRecord, FrameworkRecord};
@@ -129,13 +130,15 @@ impl Detector<'_> {
 
         let subject = Subject::status(registry, driver);
         let command = format!("tepui stream status {}", quote(name));
-        let Some((mut reason, since_ms)) = streams::find_stall(registry, driver) else {
+        let Some(streams::Stall { cause: stalled_on, mut reason, since_ms }) =
+            streams::find_stall(registry, driver)
+        else {
             let warning = streams::read_alarms(registry, name).warning?;
             let cause = Cause::new(&warning, "Fix the cause. The stream keeps running meanwhile.", &command);
             return Some(Problem::new(problem::STREAM_WARNING, subject, "is impaired", cause));
         };
 
-        if reason.starts_with("its sink")
+        if stalled_on == StallCause::Sink
             && let Some((_, sink)) =
                 streams::read_details(registry, name).pipeline.iter().find(|(kind, _)| kind == "sink")
         {
@@ -143,7 +146,7 @@ impl Detector<'_> {
         }
 
         let remedy = "Restore what it waits for. It retries, and continues from its last commit.";
-        let cause = reason.starts_with("its executors").then(|| self.explain_executors(driver)).flatten();
+        let cause = if stalled_on == StallCause::Executors { self.explain_executors(driver) } else { None };
         let cause =
             cause.unwrap_or_else(|| Cause::new(&format!("it is waiting for {reason}"), remedy, &command));
         Some(Problem::new(problem::STREAM_STALLED, subject, "is stalled", cause).since(since_ms))

@@ -1,9 +1,6 @@
 //! Mapping from a task's terminal status to the exit code of `tepui run`.
 
-use std::str::FromStr;
-
-use nix::sys::signal::Signal;
-use tepui_proto::final_exit;
+use tepui_proto::outcome::TaskOutcome;
 use tepui_sdk::v1::{TaskState, TaskStatus};
 
 /// Returns the exit code for a terminal status: the command's own, if the agent reported it.
@@ -11,15 +8,10 @@ pub(super) fn exit_code(status: &TaskStatus) -> u8 {
     if status.state() == TaskState::TaskFinished {
         return 0;
     }
-    if let Some(code) = final_exit::code_in(status.message()) {
-        return code.max(1);
-    }
-    let signal = status.message().split_once("terminated with signal ");
-    if let Some(name) = signal.and_then(|(_, rest)| rest.split_whitespace().next()) {
-        let number = name.parse().ok().or_else(|| Signal::from_str(name).ok().map(|signal| signal as i32));
-        return number.and_then(|number| u8::try_from(number + 128).ok()).unwrap_or(1);
-    }
-    1
+
+    let outcome = TaskOutcome::of_status(status);
+    let code = outcome.exit_code.or_else(|| outcome.signal?.checked_add(128));
+    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1).max(1)
 }
 
 /// Returns whether the task certainly never started, so that relaunching it cannot run it twice.
@@ -33,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_exit_code_is_taken_from_the_status_message() {
+    fn the_exit_code_is_taken_from_the_outcome_or_an_older_peers_message() {
         let cases = [
             (TaskState::TaskFinished, "", 0),
             (TaskState::TaskFailed, "command exited with status 3", 3),
@@ -51,6 +43,11 @@ mod tests {
                 ..Default::default()
             };
             assert_eq!(exit_code(&status), expected, "{state:?} {message}");
+
+            let tepui_outcome = Some(Box::new(TaskOutcome::of_status(&status)));
+            let reworded =
+                TaskStatus { tepui_outcome, message: Some("exited with status 77".into()), ..status };
+            assert_eq!(exit_code(&reworded), expected, "{state:?} {message}");
         }
     }
 }

@@ -29,8 +29,8 @@ use tepui_sdk::v1::framework_info::capability;
 use tepui_sdk::{artifacts, v1};
 use tepui_streaming::submit::find_defaults;
 
-use super::secret::SecretFlags;
 use crate::args::ClientArgs;
+use crate::commands::access::secret::SecretFlags;
 use crate::files;
 use runner::Runner;
 use spec::TaskSpec;
@@ -140,7 +140,7 @@ pub async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let masters = LeaderCaller::new(transport, MasterDetector::new(args.client.masters()));
     let (driver, handle, events) = builder.build()?;
 
-    let mut drive = std::pin::pin!(driver.run());
+    let mut drive = std::pin::pin!(driver.run_with_status());
     let mut runner = Runner::new(request, handle.clone(), masters, args.client.timeout, args.quiet);
     let outcome = tokio::select! {
         outcome = Box::pin(runner.run(events)) => outcome,

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use tepui_proto::fencing;
+use tepui_proto::outcome::TaskOutcome;
 use tepui_proto::resources::Resources;
 use tepui_sdk::environment::{DRIVER_NAME, DriverEnvironment, MASTERS};
 use tepui_sdk::scheduler::{DriverError, DriverGone, Event, Events, Handle, Outcome};
@@ -212,7 +213,7 @@ impl FrameworkScheduler {
                 );
 
                 if let Some((dir, agent)) =
-                    SharedDir::from_status_message(status.message()).zip(agent.as_deref())
+                    SharedDir::from_outcome(&TaskOutcome::of_status(&status)).zip(agent.as_deref())
                 {
                     self.on_missing_dir(agent, dir).await;
                 }
@@ -502,8 +503,9 @@ impl FrameworkScheduler {
 /// Returns whether an executor was probably killed because of its work: by the memory limit or a signal. SIGTERM does
 /// not count, since it is sent on request and to every process when an agent or host shuts down.
 fn was_killed(status: &v1::TaskStatus) -> bool {
+    const SIGTERM: u32 = 15;
+
     let limited = status.reason() == v1::task_status::Reason::ContainerLimitationMemory;
-    let message = status.message();
-    let signaled = message.contains("terminated with signal") && !message.ends_with("SIGTERM");
+    let signaled = TaskOutcome::of_status(status).signal.is_some_and(|signal| signal != SIGTERM);
     status.state() == v1::TaskState::TaskFailed && (limited || signaled)
 }

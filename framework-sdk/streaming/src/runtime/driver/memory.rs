@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
+use tepui_proto::outcome::{Cause, TaskOutcome};
 use tepui_proto::resources::Resources;
-use tepui_proto::{MediaType, final_exit, wire};
+use tepui_proto::{MediaType, wire};
 use tepui_sdk::environment::DriverEnvironment;
 use tepui_sdk::leader_call::Repeat;
 use tepui_sdk::operator::Client;
@@ -139,13 +140,14 @@ fn next_mem_mib(job: &Job, mem_mib: u64, agents_mib: &[u64]) -> Result<u64, Memo
     Err(MemoryExhausted { mem_mib, limit, remedy })
 }
 
-/// Returns the memory limit that the previous launch exceeded, if it did. Attempts keep only the agent's message.
+/// Returns the memory limit that the previous launch exceeded, if it did.
 fn exceeded_limit_mib(driver: &Driver) -> Option<u64> {
-    let mut earlier = driver.attempts.iter().rev().skip(1).peekable();
+    let mut earlier = driver.attempts.iter().rev().skip(1).map(TaskOutcome::of_attempt).peekable();
     // The masters give up only after two launches in a row have reported the failure.
-    earlier.next_if(|attempt| final_exit::code_in(attempt.message()) == Some(EXIT_DATA));
-    let (_, amounts) = earlier.next()?.message().split_once("memory limit exceeded: ")?;
-    amounts.split_once("limit ")?.1.split('.').next()?.parse().ok()
+    earlier.next_if(|outcome| outcome.exit_code == Some(EXIT_DATA.into()));
+
+    let outcome = earlier.next().filter(|outcome| outcome.cause() == Cause::MemoryLimit)?;
+    Some(outcome.limit_bytes? >> 20)
 }
 
 fn mem_mib(resources: &[v1::Resource]) -> u64 {

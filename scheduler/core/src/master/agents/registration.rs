@@ -240,13 +240,21 @@ impl Master {
             return Ok(vec![Operation::AdmitAgent(AdmitAgent { info, version, boot_id, ip })]);
         }
 
+        let mut tasks = request.tasks;
+        for task in &mut tasks {
+            let framework = task.framework_id.as_ref().map_or("", |id| id.value());
+            for status in [&mut task.unacknowledged, &mut task.latest_status].into_iter().flatten() {
+                self.trim_outcome(framework, status);
+            }
+        }
+
         registration_split::split(ReregisterAgent {
             info,
             version,
             boot_id,
             ip,
             accepted_launch_seq: accepted,
-            tasks: request.tasks,
+            tasks,
             executors: request.executors,
             frameworks: request.frameworks,
             framework_grace_ms: self.config.framework_grace_ms,

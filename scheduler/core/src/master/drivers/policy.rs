@@ -18,6 +18,7 @@
 //! sliding window of cluster time, so time without a leader does not count.
 
 use tepui_proto::final_exit;
+use tepui_proto::outcome::TaskOutcome;
 use tepui_proto::tepui::operator::{Attempt, DriverState, Supervise, supervise::Policy};
 use tepui_proto::v1::TaskState;
 
@@ -30,7 +31,7 @@ const UNRELATED_FAILURE_AFTER_MS: u64 = 600_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RunEnd {
     /// The task is in this terminal state.
-    Task(TaskState),
+    Task(TaskState, TaskOutcome),
     /// The lease expired. This counts against the restart budget only if the agent is connected, which means that the
     /// driver itself hung.
     LeaseExpired { agent_connected: bool },
@@ -48,32 +49,42 @@ pub(super) struct Decision {
     /// Whether the run counts against the restart budget.
     pub(super) counted: bool,
     pub(super) message: String,
+    /// How the task terminated, unless it was stopped on request.
+    pub(super) outcome: Option<TaskOutcome>,
+    /// Whether `message` is a denial of the next launch.
+    pub(super) launch_denied: bool,
 }
 
 /// Decides the driver's next state after a run. `message` is the known reason why the run ended.
 pub(super) fn decide_next(driver: &DriverRecord, end: RunEnd, message: &str, now_ms: u64) -> Decision {
+    let outcome = match end {
+        RunEnd::Task(_, outcome) if driver.kill.is_none() && driver.replace.is_none() => Some(outcome),
+        RunEnd::Task(..) | RunEnd::Unreachable | RunEnd::LeaseExpired { .. } => None,
+    };
     let decide = |state, message: String| Decision {
         state,
         next_launch_ms: 0,
         backoff_ms: driver.backoff_ms,
         counted: false,
         message,
+        outcome,
+        launch_denied: false,
     };
     let supervise = supervise(driver);
     let policy = supervise.policy();
 
     // The first matching arm decides: a kill takes precedence over a restart request, and both over the policy.
     match end {
-        RunEnd::Task(_) | RunEnd::Unreachable | RunEnd::LeaseExpired { .. } if driver.kill.is_some() => {
+        RunEnd::Task(..) | RunEnd::Unreachable | RunEnd::LeaseExpired { .. } if driver.kill.is_some() => {
             decide(DriverState::DriverKilled, "killed on request".to_owned())
         }
-        RunEnd::Task(_) if driver.replace.is_some() => {
+        RunEnd::Task(..) if driver.replace.is_some() => {
             decide(DriverState::DriverQueued, "stopped on request, for a restart".to_owned())
         }
-        RunEnd::Task(TaskState::TaskFinished) if policy != Policy::Always => {
+        RunEnd::Task(TaskState::TaskFinished, _) if policy != Policy::Always => {
             decide(DriverState::DriverFinished, message.to_owned())
         }
-        RunEnd::Task(TaskState::TaskError) => decide(DriverState::DriverFailed, message.to_owned()),
+        RunEnd::Task(TaskState::TaskError, _) => decide(DriverState::DriverFailed, message.to_owned()),
         RunEnd::Unreachable => decide(DriverState::DriverUnreachable, message.to_owned()),
         RunEnd::LeaseExpired { agent_connected } => {
             let counted = agent_connected && policy != Policy::Never && driver.replace.is_none();
@@ -83,18 +94,18 @@ pub(super) fn decide_next(driver: &DriverRecord, end: RunEnd, message: &str, now
             }
             Decision { counted, ..decide(DriverState::DriverUnreachable, message.to_owned()) }
         }
-        RunEnd::Task(_) if policy == Policy::Never => decide(DriverState::DriverFailed, message.to_owned()),
+        RunEnd::Task(..) if policy == Policy::Never => decide(DriverState::DriverFailed, message.to_owned()),
         // The run was already counted, if applicable, when the driver became UNREACHABLE.
-        RunEnd::Task(_) if driver.state() == DriverState::DriverUnreachable => {
+        RunEnd::Task(..) if driver.state() == DriverState::DriverUnreachable => {
             decide(DriverState::DriverQueued, message.to_owned())
         }
-        RunEnd::Task(state) => {
+        RunEnd::Task(state, outcome) => {
             let lost = is_lost(state);
             if lost && driver.state() == DriverState::DriverRunning {
                 return decide(DriverState::DriverQueued, message.to_owned());
             }
 
-            if state == TaskState::TaskFailed && is_permanent_failure(driver, message, now_ms) {
+            if state == TaskState::TaskFailed && is_permanent_failure(driver, &outcome, now_ms) {
                 let message = format!("non-retryable exit code twice in a row: {message}");
                 return Decision { counted: true, ..decide(DriverState::DriverFailed, message) };
             }
@@ -129,24 +140,24 @@ pub(super) fn is_agent_suspect(driver: &DriverRecord) -> bool {
     let mut failures = driver.attempts.iter().rev().take_while(failed_there);
     // `failed_at_ms` is empty if no run has failed since the driver was submitted or updated.
     !driver.failed_at_ms.is_empty()
-        && failures
-            .next()
-            .is_some_and(|last| is_non_retryable(driver, last.message()) || failures.next().is_some())
+        && failures.next().is_some_and(|last| {
+            is_non_retryable(driver, &TaskOutcome::of_attempt(last)) || failures.next().is_some()
+        })
 }
 
 /// Returns whether the driver exited with a non-retryable code for the second time in a row. The first exit may have
 /// been caused by its host.
-fn is_permanent_failure(driver: &DriverRecord, message: &str, now_ms: u64) -> bool {
+fn is_permanent_failure(driver: &DriverRecord, outcome: &TaskOutcome, now_ms: u64) -> bool {
     // The last attempt is the run that is ending now.
     let before = driver.attempts.iter().rev().nth(1);
-    is_non_retryable(driver, message)
+    is_non_retryable(driver, outcome)
         && now_ms.saturating_sub(driver.launched_ms) < UNRELATED_FAILURE_AFTER_MS
         && !driver.failed_at_ms.is_empty()
-        && before.is_some_and(|attempt| is_non_retryable(driver, attempt.message()))
+        && before.is_some_and(|attempt| is_non_retryable(driver, &TaskOutcome::of_attempt(attempt)))
 }
 
-fn is_non_retryable(driver: &DriverRecord, message: &str) -> bool {
-    driver.spec.as_ref().is_some_and(|spec| final_exit::is_final(&spec.labels, message))
+fn is_non_retryable(driver: &DriverRecord, outcome: &TaskOutcome) -> bool {
+    driver.spec.as_ref().is_some_and(|spec| final_exit::is_final_outcome(&spec.labels, outcome))
 }
 
 fn supervise(driver: &DriverRecord) -> Supervise {
@@ -188,6 +199,7 @@ fn budget_exhausted_message(supervise: &Supervise, message: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use tepui_proto::legacy_text::parse_outcome;
     use tepui_proto::tepui::operator::DriverSpec;
 
     use super::*;
@@ -213,7 +225,7 @@ mod tests {
     }
 
     fn state(driver: &DriverRecord, end: TaskState) -> DriverState {
-        decide_next(driver, RunEnd::Task(end), "", NOW).state
+        decide_next(driver, RunEnd::Task(end, TaskOutcome::default()), "", NOW).state
     }
 
     #[test]
@@ -257,28 +269,35 @@ mod tests {
         let mut driver = driver(Policy::OnFailure);
         let mut backoffs = Vec::new();
         for _ in 0..5 {
-            let decision = decide_next(&driver, RunEnd::Task(TaskState::TaskFailed), "", NOW);
+            let decision =
+                decide_next(&driver, RunEnd::Task(TaskState::TaskFailed, TaskOutcome::default()), "", NOW);
             assert_eq!(decision.next_launch_ms, NOW + decision.backoff_ms, "an absolute time");
             backoffs.push(decision.backoff_ms);
             driver.backoff_ms = decision.backoff_ms;
         }
         assert_eq!(backoffs, [1_000, 2_000, 4_000, 5_000, 5_000]);
         driver.launched_ms = NOW - 30_000;
-        assert_eq!(decide_next(&driver, RunEnd::Task(TaskState::TaskFailed), "", NOW).backoff_ms, 1_000);
+        assert_eq!(
+            decide_next(&driver, RunEnd::Task(TaskState::TaskFailed, TaskOutcome::default()), "", NOW)
+                .backoff_ms,
+            1_000
+        );
     }
 
     #[test]
     fn the_budget_is_a_sliding_window() {
         let mut driver = driver(Policy::OnFailure);
         driver.failed_at_ms = vec![NOW - 70_000, NOW - 60_000, NOW - 59_999, NOW - 10];
-        let decision = decide_next(&driver, RunEnd::Task(TaskState::TaskFailed), "exit 1", NOW);
+        let decision =
+            decide_next(&driver, RunEnd::Task(TaskState::TaskFailed, TaskOutcome::default()), "exit 1", NOW);
         assert_eq!(
             (decision.state, decision.counted),
             (DriverState::DriverBackoff, true),
             "the third of three"
         );
         driver.failed_at_ms.push(NOW - 5);
-        let decision = decide_next(&driver, RunEnd::Task(TaskState::TaskFailed), "exit 1", NOW);
+        let decision =
+            decide_next(&driver, RunEnd::Task(TaskState::TaskFailed, TaskOutcome::default()), "exit 1", NOW);
         assert_eq!((decision.state, decision.counted), (DriverState::DriverFailed, true));
         assert_eq!(decision.message, "gave up after 3 restarts within 60000 ms: exit 1");
     }
@@ -296,7 +315,8 @@ mod tests {
         driver.spec.as_mut().unwrap().labels.push(final_exit::label(&[65]));
         driver.agent_id = "a".to_owned();
         let state = |driver: &DriverRecord, message: &str| {
-            decide_next(driver, RunEnd::Task(TaskState::TaskFailed), message, NOW).state
+            decide_next(driver, RunEnd::Task(TaskState::TaskFailed, parse_outcome(message)), "reworded", NOW)
+                .state
         };
         driver.attempts = vec![Attempt::default()];
         assert_eq!(state(&driver, &bad), DriverState::DriverBackoff, "the first time");
@@ -305,7 +325,8 @@ mod tests {
         driver.failed_at_ms = vec![NOW - 5];
         assert_eq!(state(&driver, &bad), DriverState::DriverFailed);
         assert_eq!(state(&driver, &other), DriverState::DriverBackoff);
-        let killed = decide_next(&driver, RunEnd::Task(TaskState::TaskKilled), &bad, NOW);
+        let killed =
+            decide_next(&driver, RunEnd::Task(TaskState::TaskKilled, parse_outcome(&bad)), "reworded", NOW);
         assert_eq!(killed.state, DriverState::DriverBackoff, "it was killed and did not exit");
         let long = DriverRecord { launched_ms: NOW - UNRELATED_FAILURE_AFTER_MS, ..driver.clone() };
         assert_eq!(state(&long, &bad), DriverState::DriverBackoff, "the run outlasted the previous error");
@@ -338,7 +359,7 @@ mod tests {
         let mut driver = driver(Policy::OnFailure);
         driver.failed_at_ms = vec![NOW - 3, NOW - 2, NOW - 1];
         for end in [TaskState::TaskLost, TaskState::TaskGone, TaskState::TaskDropped] {
-            let decision = decide_next(&driver, RunEnd::Task(end), "", NOW);
+            let decision = decide_next(&driver, RunEnd::Task(end, TaskOutcome::default()), "", NOW);
             assert_eq!((decision.state, decision.counted), (DriverState::DriverQueued, false));
         }
         let decision = decide_next(&driver, RunEnd::LeaseExpired { agent_connected: false }, "", NOW);
@@ -352,7 +373,8 @@ mod tests {
             backoff_ms: 1_000,
             ..driver(Policy::OnFailure)
         };
-        let decision = decide_next(&staging, RunEnd::Task(TaskState::TaskDropped), "", NOW);
+        let decision =
+            decide_next(&staging, RunEnd::Task(TaskState::TaskDropped, TaskOutcome::default()), "", NOW);
         assert_eq!(
             (decision.state, decision.counted, decision.backoff_ms),
             (DriverState::DriverBackoff, false, 2_000)
@@ -373,7 +395,8 @@ mod tests {
         assert_eq!((decision.state, decision.counted), (DriverState::DriverUnreachable, false));
         // The subsequent kill ends the same run, which has already been counted.
         driver.set_state(DriverState::DriverUnreachable);
-        let decision = decide_next(&driver, RunEnd::Task(TaskState::TaskKilled), "", NOW);
+        let decision =
+            decide_next(&driver, RunEnd::Task(TaskState::TaskKilled, TaskOutcome::default()), "", NOW);
         assert_eq!((decision.state, decision.counted), (DriverState::DriverQueued, false));
         // A driver that finished in the meantime is FINISHED.
         assert_eq!(state(&driver, TaskState::TaskFinished), DriverState::DriverFinished);

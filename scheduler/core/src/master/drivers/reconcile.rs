@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use tepui_proto::outcome::TaskOutcome;
 use tepui_proto::tepui::operator::DriverState;
 use tepui_proto::v1::{self, TaskState};
 
@@ -17,7 +18,7 @@ use super::{
 use crate::allocator::Demand;
 use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId, TaskKey};
 use crate::master::effect::{LogEvent, LogLevel};
-use crate::registry::{AgentRecord, DriverRecord, ObserveDriver, Operation, Registry};
+use crate::registry::{AgentRecord, DriverRecord, ObserveDriver, Operation, Registry, TYPED_OUTCOME_LEVEL};
 
 /// Delay before a kill is requested again if its marker is still not committed.
 const KILL_RETRY_DELAY_MS: u64 = 5_000;
@@ -77,10 +78,8 @@ impl Supervisor {
             DriverState::DriverBackoff if cx.now.cluster_ms >= driver.next_launch_ms => {
                 let decision = Decision {
                     state: DriverState::DriverQueued,
-                    next_launch_ms: 0,
-                    backoff_ms: driver.backoff_ms,
-                    counted: false,
                     message: driver.message.clone(),
+                    ..running_decision(driver)
                 };
                 self.observe(cx, driver, decision, None);
             }
@@ -91,8 +90,12 @@ impl Supervisor {
             DriverState::DriverQueued => {
                 if let Some(message) = launch_denial(cx, driver).filter(|message| *message != driver.message)
                 {
-                    let decision =
-                        Decision { state: DriverState::DriverQueued, message, ..running_decision(driver) };
+                    let decision = Decision {
+                        state: DriverState::DriverQueued,
+                        message,
+                        launch_denied: true,
+                        ..running_decision(driver)
+                    };
                     self.observe(cx, driver, decision, None);
                 }
             }
@@ -104,10 +107,7 @@ impl Supervisor {
         let now_ms = cx.now.cluster_ms;
         let lease = self.leases.until_ms(driver, now_ms);
         let terminal_update = driver.task_key().and_then(|task| self.terminal_updates.get(&task).cloned());
-        let run_state = match terminal_update {
-            Some((state, message)) => RunState::Terminated { state, message },
-            None => run_state::from_registry(cx.registry, driver),
-        };
+        let run_state = terminal_update.unwrap_or_else(|| run_state::from_registry(cx.registry, driver));
 
         let is_launching = || {
             now_ms.saturating_sub(driver.launched_ms) < LAUNCH_TIMEOUT_MS
@@ -125,14 +125,14 @@ impl Supervisor {
         // The first matching arm decides, so a known end of the run takes precedence over an expired lease.
         let unreachable = driver.state() == DriverState::DriverUnreachable;
         match run_state {
-            RunState::Terminated { state, message } => {
-                let decision = policy::decide_next(driver, RunEnd::Task(state), &message, now_ms);
+            RunState::Terminated { state, message, outcome } => {
+                let decision = policy::decide_next(driver, RunEnd::Task(state, outcome), &message, now_ms);
                 self.observe(cx, driver, decision, Some(state));
             }
             RunState::Unknown if run_state::can_declare_lost(cx.registry, driver) => {
                 let decision = policy::decide_next(
                     driver,
-                    RunEnd::Task(TaskState::TaskLost),
+                    RunEnd::Task(TaskState::TaskLost, TaskOutcome::default()),
                     "its agent does not know it",
                     now_ms,
                 );
@@ -279,7 +279,7 @@ impl Supervisor {
             ],
         }));
 
-        let operation = ObserveDriver {
+        let mut operation = ObserveDriver {
             name: name.clone(),
             generation: driver.generation,
             state: decision.state as i32,
@@ -288,7 +288,13 @@ impl Supervisor {
             next_launch_ms: decision.next_launch_ms,
             backoff_ms: decision.backoff_ms,
             counted: decision.counted,
+            ..Default::default()
         };
+        // An older master would drop these fields, and its registry would then differ.
+        if cx.registry.feature_level >= TYPED_OUTCOME_LEVEL {
+            operation.outcome = decision.outcome;
+            operation.launch_denied = Some(decision.launch_denied);
+        }
 
         self.in_flight.insert(name.clone());
         let operation = Operation::ObserveDriver(operation);
@@ -425,6 +431,8 @@ fn running_decision(driver: &DriverRecord) -> Decision {
         backoff_ms: driver.backoff_ms,
         counted: false,
         message: String::new(),
+        outcome: None,
+        launch_denied: false,
     }
 }
 

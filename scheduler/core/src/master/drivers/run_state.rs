@@ -1,5 +1,6 @@
 //! Derives the state of a driver's current task from the registry.
 
+use tepui_proto::outcome::TaskOutcome;
 use tepui_proto::redact::redact_text;
 use tepui_proto::v1::{TaskState, TaskStatus};
 
@@ -20,6 +21,7 @@ pub(super) enum RunState {
     Terminated {
         state: TaskState,
         message: String,
+        outcome: TaskOutcome,
     },
     /// The registry has no record of the task.
     Unknown,
@@ -46,7 +48,7 @@ pub(super) fn from_registry(registry: &Registry, driver: &DriverRecord) -> RunSt
                 if !has_terminal_update && is_agent_connected() {
                     RunState::Terminating
                 } else {
-                    terminated(&record, state)
+                    terminated(state, record.last_status.as_ref())
                 }
             }
             TaskState::TaskStaging | TaskState::TaskStarting => RunState::Staging,
@@ -56,7 +58,7 @@ pub(super) fn from_registry(registry: &Registry, driver: &DriverRecord) -> RunSt
     }
 
     match find_in_history(registry, &key) {
-        Some(record) => terminated(&record, record.state()),
+        Some(record) => terminated(record.state(), record.last_status.as_ref()),
         None => RunState::Unknown,
     }
 }
@@ -68,16 +70,17 @@ pub(super) fn can_declare_lost(registry: &Registry, driver: &DriverRecord) -> bo
 }
 
 /// Returns the message of a status, or the name of its state if it has none.
-pub(super) fn message_of(status: &TaskStatus) -> String {
+fn message_of(status: &TaskStatus) -> String {
     match status.message.as_deref() {
         Some(message) if !message.is_empty() => redact_text(message).into_owned(),
         _ => status.state().as_str_name().to_owned(),
     }
 }
 
-fn terminated(record: &TaskRecord, state: TaskState) -> RunState {
-    let message = record.last_status.as_ref().map_or_else(|| state.as_str_name().to_owned(), message_of);
-    RunState::Terminated { state, message }
+pub(super) fn terminated(state: TaskState, last_status: Option<&TaskStatus>) -> RunState {
+    let message = last_status.map_or_else(|| state.as_str_name().to_owned(), message_of);
+    let outcome = last_status.map(TaskOutcome::of_status).unwrap_or_default();
+    RunState::Terminated { state, message, outcome }
 }
 
 /// Finds a task in the history. Searches newest first, because the lookup happens soon after the task terminates.

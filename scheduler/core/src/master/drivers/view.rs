@@ -53,6 +53,7 @@ fn driver_view(registry: &Registry, driver: &DriverRecord) -> operator::Driver {
         attempts: driver.attempts.clone(),
         next_launch_in_ms: next_launch_in_ms(registry, driver),
         message: text(&driver.message),
+        launch_denied: driver.launch_denied,
         registers: registry
             .scope_registers(driver.name(), "")
             .take(MAX_REGISTERS)

@@ -95,7 +95,8 @@ impl Master {
         match stream_id {
             None => Err(Rejection::new("all non-subscribe calls need the header 'Mesos-Stream-Id'")),
             Some(given) if given != live.stream_id && !mutant!("old-instance-served") => {
-                Err(Rejection::new(format!("stream id '{given}' is not that of framework {id}'s stream")))
+                let reason = format!("stream id '{given}' is not that of framework {id}'s stream");
+                Err(Rejection::with_kind(RejectionKind::StaleStream, reason))
             }
             Some(_) => Ok(id.clone()),
         }

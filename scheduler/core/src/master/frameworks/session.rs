@@ -1,5 +1,6 @@
 //! Framework sessions: event streams, heartbeats, disconnection and the failover timeout.
 
+use tepui_proto::outcome::ErrorClass;
 use tepui_proto::v1::scheduler::{Event, event};
 use tepui_proto::v1::{self, TaskState};
 
@@ -79,7 +80,17 @@ impl Master {
 
     /// Sends ERROR and closes the stream. ERROR signals that the framework should not retry the same subscription.
     pub(crate) fn close_with_error(&mut self, connection: ConnectionId, message: impl Into<String>) {
-        let error = event::Error { message: Some(message.into()) };
+        self.close_with_class(connection, ErrorClass::Unclassified, message);
+    }
+
+    /// Like [`Self::close_with_error`], for an error that frameworks tell from others.
+    pub(crate) fn close_with_class(
+        &mut self,
+        connection: ConnectionId,
+        class: ErrorClass,
+        message: impl Into<String>,
+    ) {
+        let error = event::Error { message: Some(message.into()), tepui_class: Some(class.into()) };
         let event =
             Event { r#type: Some(event::Type::Error as i32), error: Some(error), ..Default::default() };
         self.send_to_framework(connection, event);

@@ -1,5 +1,6 @@
 //! Handler of the SUBSCRIBE call: first subscription, resubscription, and failover to a new scheduler instance.
 
+use tepui_proto::outcome::ErrorClass;
 use tepui_proto::v1;
 use tepui_proto::v1::scheduler::{Call, Event, event};
 
@@ -50,6 +51,9 @@ impl Master {
 
         let subject = self.identify_subscriber(&call, principal.as_deref());
         match self.validate_subscription(&call, &subject, principal.as_deref(), driver_token) {
+            Err(error @ SubscribeError::Removed(_)) => {
+                self.close_with_class(connection, ErrorClass::FrameworkRemoved, error.to_string());
+            }
             Err(error) => self.close_with_error(connection, error.to_string()),
             Ok((framework, operation)) => {
                 self.connections.insert(connection, Peer::Framework(framework.clone()));
@@ -189,14 +193,13 @@ impl Master {
         self.finish_subscription(&id);
 
         if let Outcome::Rejected(rejection) = outcome {
-            let message = match rejection {
-                _ if self.registry.completed_framework(&id).is_some() => {
-                    format!("framework {id} has been removed")
-                }
-                other => format!("framework {id} was not admitted: {other}"),
+            let (class, message) = if self.registry.completed_framework(&id).is_some() {
+                (ErrorClass::FrameworkRemoved, format!("framework {id} has been removed"))
+            } else {
+                (ErrorClass::Unclassified, format!("framework {id} was not admitted: {rejection}"))
             };
             if self.connections.contains_key(&connection) {
-                self.close_with_error(connection, message);
+                self.close_with_class(connection, class, message);
             }
             return;
         }
@@ -221,7 +224,7 @@ impl Master {
         // The new subscription replaces the old one, even if its own stream has closed since.
         if let Some(old) = self.framework_stream(&id) {
             self.deactivate_framework(&id);
-            self.close_with_error(old, "framework failed over");
+            self.close_with_class(old, ErrorClass::FrameworkFailedOver, "framework failed over");
         }
         if !self.connections.contains_key(&connection) {
             // The framework disconnected before it was admitted.

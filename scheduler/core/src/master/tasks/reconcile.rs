@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use tepui_proto::outcome::{Cause, TaskOutcome};
 use tepui_proto::v1::scheduler::call;
 use tepui_proto::v1::{self, TaskState, task_status::Reason};
 
@@ -292,6 +293,7 @@ impl Master {
             Reason::Reconciliation,
             "reconciliation: the task is unknown",
         );
+        status.tepui_outcome = Some(Box::new(TaskOutcome::new(Cause::NotInRegistry)));
         if state == TaskState::TaskUnreachable
             && let Some(record) = agent.and_then(|agent| self.registry.agents.get(&agent))
         {
@@ -323,13 +325,14 @@ impl Master {
 
     fn reconcile_pending_task(&mut self, id: &FrameworkId, key: &TaskKey) {
         let Some((launch, _)) = self.proposals.task(key) else { return };
-        let status = self.build_status(
+        let mut status = self.build_status(
             key,
             Some(launch.agent.to_proto()),
             TaskState::TaskStaging,
             Reason::Reconciliation,
             "reconciliation: the latest state of the task",
         );
+        status.tepui_outcome = Some(Box::new(TaskOutcome::new(Cause::LatestState)));
         self.send_update(id, status, TaskState::TaskStaging);
     }
 
@@ -351,6 +354,7 @@ impl Master {
         status.source = Some(v1::task_status::Source::Master as i32);
         status.reason = Some(Reason::Reconciliation as i32);
         status.message = Some("reconciliation: the latest state of the task".to_owned());
+        status.tepui_outcome = Some(Box::new(TaskOutcome::new(Cause::LatestState)));
         status.timestamp = Some(seconds(self.now.wall_ms));
         status.uuid = None;
 

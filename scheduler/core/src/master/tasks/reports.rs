@@ -11,14 +11,14 @@ use bytes::Bytes;
 use prost::Message;
 use tepui_proto::v1::{self, TaskState};
 
-use crate::ids::{AgentId, FrameworkId, TaskKey};
+use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId, TaskKey};
 use crate::master::core::Master;
 use crate::master::proposals::Pending;
 use crate::master::supervisor_adapter::acknowledge_event;
 use crate::master::timers::Timer;
 use crate::registry::{
     Observation, Observe, Observed, ObservedAccept, ObservedAcknowledgement, ObservedExecutorExit,
-    ObservedStatus, Operation,
+    ObservedStatus, Operation, TYPED_OUTCOME_LEVEL,
 };
 
 /// A batch is proposed early when it has this many events.
@@ -148,6 +148,7 @@ impl Master {
         latest: TaskState,
     ) {
         trim_status(&mut status);
+        self.trim_outcome(key.framework.as_str(), &mut status);
         let bytes = status.encoded_len() + key.framework.as_str().len();
         let report = Arc::new(PendingReport { latest, status, agent: agent.clone(), key: key.clone() });
         self.reports.insert(report.clone());
@@ -157,6 +158,14 @@ impl Master {
             self.large_tasks.remove(key);
         }
         self.push_report(Report::Status(report), bytes);
+    }
+
+    /// Removes the outcome from a status that is to be committed, unless the registry keeps it. It does so for drivers,
+    /// whose restart the next leader may have to decide, but not while an older master would drop the field.
+    pub(crate) fn trim_outcome(&self, framework: &str, status: &mut v1::TaskStatus) {
+        if framework != DRIVERS_FRAMEWORK || self.registry.feature_level < TYPED_OUTCOME_LEVEL {
+            status.tepui_outcome = None;
+        }
     }
 
     /// Adds an acknowledgement to the open batch and forwards it: immediately if the terminal status is already

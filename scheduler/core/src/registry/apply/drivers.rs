@@ -167,6 +167,7 @@ impl ApplyContext<'_> {
         driver.next_launch_ms = 0;
         driver.launched_ms = self.tables.cluster_ms;
         driver.message.clear();
+        driver.launch_denied = None;
         if !launch.framework_id.is_empty() {
             driver.framework_id.clone_from(&launch.framework_id);
         }
@@ -226,6 +227,7 @@ impl ApplyContext<'_> {
 
         driver.set_state(state);
         driver.message.clone_from(&observe.message);
+        driver.launch_denied = observe.launch_denied;
         driver.backoff_ms = if superseded { 0 } else { observe.backoff_ms };
         driver.next_launch_ms = if state == DriverState::DriverBackoff { observe.next_launch_ms } else { 0 };
 
@@ -240,6 +242,7 @@ impl ApplyContext<'_> {
             && let Some(attempt) = driver.attempts.last_mut().filter(|attempt| is_last(attempt))
         {
             attempt.state = Some(ended);
+            attempt.outcome = observe.outcome;
             attempt.message = Some(observe.message.clone()).filter(|text| !text.is_empty());
             attempt.ended_at_ms = Some(self.tables.wall_ms);
         }

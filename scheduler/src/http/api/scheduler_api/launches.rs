@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use hyper::StatusCode;
 use hyper::header::{HeaderValue, RETRY_AFTER};
 use tepui_http::{HttpError, budget};
+use tepui_proto::outcome::ErrorClass;
 use tepui_proto::v1::scheduler::Call;
 use tepui_proto::v1::scheduler::call::Type;
 use tepui_proto::v1::{TaskId, TaskInfo};
@@ -16,7 +17,7 @@ use tepui_std_ext::clock::unix_time_ms;
 use crate::http::App;
 use crate::runtime::launch_gate::{LaunchRequest, LaunchTicket};
 
-/// The SDK recognizes the text before the colon.
+/// The SDK of 0.2.0 recognizes the text before the colon.
 const OVERLOADED: &str = "the leader is overloaded: too many launches are waiting; \
     the call had no effect and its offers are still outstanding, so retry it or decline them";
 
@@ -95,6 +96,7 @@ impl LaunchAdmission {
             tracing::warn!(framework_id, "rejected launches with 429: too many are waiting");
         }
         Err(HttpError::new(StatusCode::TOO_MANY_REQUESTS, OVERLOADED)
+            .with_class(ErrorClass::Overloaded)
             .with_header(RETRY_AFTER, HeaderValue::from(1)))
     }
 }

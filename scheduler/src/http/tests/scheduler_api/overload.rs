@@ -51,6 +51,7 @@ async fn a_launch_waits_for_room_and_is_rejected_if_none_appears() {
     let rejected = post(&world, vec![accept()]).await;
     assert_eq!(rejected.status(), 429);
     assert_eq!(rejected.headers()["retry-after"], "1");
+    assert_eq!(rejected.headers()["tepui-error-class"], "OVERLOADED");
     assert!(fixture::text(rejected).await.starts_with("the leader is overloaded:"));
     let mut launch = pin!(post(&world, vec![accept()]));
     assert!(timeout(IDLE, &mut launch).await.is_err());

@@ -53,7 +53,8 @@ final class HttpConnection implements AutoCloseable {
         String content = body == null ? "" : body.toString();
         StringBuilder request = new StringBuilder(body == null ? "GET " : "POST ").append(path).append(" HTTP/1.1\r\n");
         request.append("Host: ").append(address).append("\r\nConnection: close\r\nAccept: application/json\r\n");
-        // Masters translate status messages into Mesos' wording for other clients.
+        request.append("Tepui-Stream-Options: typed\r\n");
+        // Masters of 0.2.0 select the wording by this name.
         request.append("User-Agent: tepui-sdk-jvm\r\n");
         headers.forEach((name, value) -> request.append(name).append(": ").append(value).append("\r\n"));
         if (body != null) {

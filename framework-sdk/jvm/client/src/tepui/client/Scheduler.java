@@ -333,7 +333,8 @@ public final class Scheduler implements AutoCloseable {
                 break;
             case "ERROR":
                 String message = body.get("message").string("the master gave no reason");
-                if (message.equals("framework failed over")) {
+                String errorClass = LegacyText.resolveErrorClass(body.get("tepui_class").string(""), message);
+                if (errorClass.equals("FRAMEWORK_FAILED_OVER")) {
                     // A delayed SUBSCRIBE of this process can cause this. A replaced driver's next one is rejected.
                     throw new IOException(message);
                 }
@@ -427,7 +428,8 @@ public final class Scheduler implements AutoCloseable {
             return;
         }
         String reason = response.readError();
-        boolean isStale = response.status == 401 || response.status == 403 || reason.contains("stream id");
+        String errorClass = LegacyText.resolveErrorClass(response.header("tepui-error-class"), reason);
+        boolean isStale = response.status == 401 || response.status == 403 || errorClass.equals("STALE_STREAM");
         if (!response.isRejection() || isStale || isTearingDown()) {
             throw new IOException(reason);
         }

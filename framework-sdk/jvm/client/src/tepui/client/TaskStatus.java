@@ -1,10 +1,7 @@
 package tepui.client;
 
-import java.util.List;
 import java.util.OptionalInt;
 import java.util.Set;
-import java.util.regex.Matcher;
-import java.util.regex.Pattern;
 
 /** A status update. Text fields are empty if the update lacks them. */
 public final class TaskStatus {
@@ -12,13 +9,6 @@ public final class TaskStatus {
             "TASK_FINISHED", "TASK_FAILED", "TASK_KILLED", "TASK_ERROR", "TASK_LOST", "TASK_DROPPED", "TASK_GONE");
     private static final Set<String> ABSENT_STATES =
             Set.of("TASK_UNREACHABLE", "TASK_UNKNOWN", "TASK_GONE_BY_OPERATOR");
-    private static final Pattern EXIT =
-            Pattern.compile("exited with status ([0-9]{1,3})\\b|terminated with signal (?:([0-9]{1,2})\\b|SIG(\\w+))");
-    /** Linux's signals, from number 1. */
-    private static final List<String> SIGNALS = List.of(
-            "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE", "ALRM",
-            "TERM", "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ", "VTALRM", "PROF",
-            "WINCH", "IO", "PWR", "SYS");
 
     private final Json json;
 
@@ -68,14 +58,16 @@ public final class TaskStatus {
 
     /** Returns the command's exit code, or 128 plus the signal that terminated it, if the agent reported either. */
     public OptionalInt exitCode() {
-        Matcher exit = EXIT.matcher(message());
-        if (!exit.find()) {
-            return state().equals("TASK_FINISHED") ? OptionalInt.of(0) : OptionalInt.empty();
-        } else if (exit.group(1) != null) {
-            return OptionalInt.of(Integer.parseInt(exit.group(1)));
+        Json outcome = json.get("tepui_outcome");
+        OptionalInt code = OptionalInt.empty();
+        if (!outcome.exists()) {
+            code = LegacyText.parseExitCode(message());
+        } else if (outcome.get("exit_code").exists()) {
+            code = OptionalInt.of((int) outcome.get("exit_code").integer());
+        } else if (outcome.get("signal").exists()) {
+            code = OptionalInt.of(128 + (int) outcome.get("signal").integer());
         }
-        int signal = exit.group(2) != null ? Integer.parseInt(exit.group(2)) : SIGNALS.indexOf(exit.group(3)) + 1;
-        return signal == 0 ? OptionalInt.empty() : OptionalInt.of(128 + signal);
+        return code.isEmpty() && state().equals("TASK_FINISHED") ? OptionalInt.of(0) : code;
     }
 
     public Json json() {

@@ -74,6 +74,16 @@ public final class WireTest {
                 Check.equal(code, new TaskStatus(Json.object("message", message)).exitCode().orElse(-1)));
     }
 
+    static void typedFieldsOverrideTheMessage() {
+        Json status = Json.object("message", "command exited with status 7");
+        Map.of("{\"exit_code\":52}", 52, "{\"signal\":9}", 137, "{}", -1).forEach((outcome, code) -> {
+            TaskStatus typed = new TaskStatus(status.with("tepui_outcome", Json.parse(outcome)));
+            Check.equal(code, typed.exitCode().orElse(-1));
+        });
+        Check.equal("UNCLASSIFIED", LegacyText.resolveErrorClass("UNCLASSIFIED", "framework failed over"));
+        Check.equal("FRAMEWORK_FAILED_OVER", LegacyText.resolveErrorClass("", "framework failed over"));
+    }
+
     private static HttpResponse response(String header, String body) throws IOException {
         String text = "HTTP/1.1 200 OK\r\n" + header + "\r\n\r\n" + body;
         return new HttpResponse(new ByteArrayInputStream(text.getBytes(StandardCharsets.UTF_8)));
