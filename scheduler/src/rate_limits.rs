@@ -32,6 +32,7 @@ pub fn parse_rate_limits(text: &str) -> Result<RateLimits, RateLimitsError> {
     let value: Value = serde_json::from_str(text).map_err(RateLimitsError::Json)?;
     let Value::Object(object) = value else { return Err(RateLimitsError::NotAnObject) };
     check_known_fields(&object, "", &["limits", "aggregate_default_qps", "aggregate_default_capacity"])?;
+
     let mut all = RateLimits::default();
     let entries = match object.get("limits") {
         None | Some(Value::Null) => &[][..],
@@ -43,6 +44,7 @@ pub fn parse_rate_limits(text: &str) -> Result<RateLimits, RateLimitsError> {
         let Value::Object(entry) = entry else { return Err(invalid_field("", &prefix, "an object")) };
         let prefix = format!("{prefix}.");
         check_known_fields(entry, &prefix, &["principal", "qps", "capacity"])?;
+
         let principal = match entry.get("principal") {
             Some(Value::String(name)) if !name.is_empty() => name.clone(),
             _ => return Err(invalid_field(&prefix, "principal", "a non-empty string")),
@@ -52,6 +54,7 @@ pub fn parse_rate_limits(text: &str) -> Result<RateLimits, RateLimitsError> {
             return Err(RateLimitsError::DuplicatePrincipal { index, principal });
         }
     }
+
     all.aggregate_default = parse_rate(&object, "", "aggregate_default_qps", "aggregate_default_capacity")?;
     Ok(all)
 }
@@ -61,6 +64,7 @@ pub(crate) fn format_rate_limits(limits: &RateLimits) -> String {
     if *limits == RateLimits::default() {
         return String::new();
     }
+
     let mut all = Map::new();
     let entries = limits.limits.iter().map(|(principal, rate)| {
         let mut entry = Map::from_iter([("principal".to_owned(), json!(principal))]);
@@ -68,6 +72,7 @@ pub(crate) fn format_rate_limits(limits: &RateLimits) -> String {
         Value::Object(entry)
     });
     all.insert("limits".to_owned(), entries.collect());
+
     insert_rate(
         &mut all,
         limits.aggregate_default.as_ref(),
@@ -108,6 +113,7 @@ fn parse_rate(
 ) -> Result<Option<Rate>, RateLimitsError> {
     let invalid_qps = || invalid_field(prefix, qps, "a number above 0");
     let invalid_capacity = || invalid_field(prefix, capacity, "a positive integer");
+
     let burst = match object.get(capacity) {
         None | Some(Value::Null) => None,
         Some(value) => Some(value.as_u64().ok_or_else(invalid_capacity)?),
@@ -116,6 +122,7 @@ fn parse_rate(
         None | Some(Value::Null) => return Ok(None),
         Some(value) => value.as_f64().ok_or_else(invalid_qps)?,
     };
+
     Rate::new(calls, burst).map(Some).map_err(|error| match error {
         InvalidRate::Qps => invalid_qps(),
         InvalidRate::Capacity => invalid_capacity(),

@@ -25,6 +25,7 @@ pub(super) fn describe_election(election: &Election) -> Event {
         .duration_ms
         .map(|ms| format!(" after a failover of {}", DurationStyle::Approximate.format_ms(ms)));
     let predicate = format!("became the leader{}", failover.unwrap_or_default());
+
     let severity = if election.epoch > 1 { Warning } else { Info };
     let mut event = Event::about(LEADER_ELECTED, severity, Subject::master(election.node_id), &predicate);
     event.duration_ms = election.duration_ms;
@@ -32,9 +33,13 @@ pub(super) fn describe_election(election: &Election) -> Event {
 }
 
 pub(super) fn compare_members(before: &Status, after: &Status, events: &mut Vec<Event>) {
+    if before.members.is_empty() {
+        return;
+    }
+
     let changes =
         [(after, before, "master_added", "joined"), (before, after, "master_removed", "was removed")];
-    for (with, without, kind, predicate) in changes.into_iter().filter(|_| !before.members.is_empty()) {
+    for (with, without, kind, predicate) in changes {
         let ids = with.members.keys().filter(|id| !without.members.contains_key(id));
         events.extend(ids.map(|id| Event::about(kind, Info, Subject::master(*id), predicate)));
     }
@@ -57,12 +62,15 @@ pub(super) fn compare_registries(before: &Registry, after: &Registry, events: &m
             (None, None) => {}
         }
     }
+
     compare_frameworks(before, after, events);
+
     if !before.drivers.ptr_eq(&after.drivers) {
         for new in after.drivers.values() {
             compare_driver(after, before.driver(new.name()).map(AsRef::as_ref), new, events);
         }
     }
+
     if before.quotas != after.quotas {
         let roles: BTreeSet<_> = before.quotas.keys().chain(after.quotas.keys()).collect();
         for role in roles.into_iter().filter(|role| before.quotas.get(*role) != after.quotas.get(*role)) {
@@ -73,6 +81,7 @@ pub(super) fn compare_registries(before: &Registry, after: &Registry, events: &m
             events.push(Event::about("quota_changed", Info, Subject::role(role, Right::Quotas), &predicate));
         }
     }
+
     for (role, weight) in
         after.weights.iter().filter(|(role, weight)| before.weights.get(*role) != Some(weight))
     {
@@ -106,7 +115,8 @@ fn compare_agent(old: &AgentRecord, new: &AgentRecord) -> Option<Event> {
 fn compare_frameworks(before: &Registry, after: &Registry, events: &mut Vec<Event>) {
     for record in after.frameworks.values().chain(&after.completed_frameworks) {
         let id = record.id();
-        let (was_live, is_live) = (before.frameworks.contains_key(&id), record.unregistered_wall_ms == 0);
+        let was_live = before.frameworks.contains_key(&id);
+        let is_live = record.unregistered_wall_ms == 0;
         if (was_live && is_live)
             || record.internal
             || find_driver(after, &id).is_some()
@@ -114,6 +124,7 @@ fn compare_frameworks(before: &Registry, after: &Registry, events: &mut Vec<Even
         {
             continue;
         }
+
         let subject = Subject::framework(after, record);
         if !was_live {
             events.push(
@@ -139,6 +150,7 @@ fn compare_driver(
     if old.is_some_and(|old| std::ptr::eq(old, new)) {
         return;
     }
+
     let subject = Subject::driver(registry, new);
     if old.is_none_or(|old| old.submitted_wall_ms != new.submitted_wall_ms) {
         events.push(
@@ -146,6 +158,7 @@ fn compare_driver(
                 .at(new.submitted_wall_ms),
         );
     }
+
     for attempt in &new.attempts {
         let generation = attempt.generation();
         let known = old.and_then(|old| old.attempts.iter().rfind(|known| known.generation() == generation));
@@ -158,6 +171,7 @@ fn compare_driver(
             events
                 .push(Event::about("driver_started", Info, subject, &predicate).at(attempt.started_at_ms()));
         }
+
         if attempt.ended_at_ms.is_some() && known.is_none_or(|known| known.ended_at_ms.is_none()) {
             let severity = if is_failure(attempt) { Warning } else { Info };
             let predicate = format!("ended generation {generation}: {}", attempt.message());
@@ -166,6 +180,7 @@ fn compare_driver(
             );
         }
     }
+
     if new.state() == DriverState::DriverKilled && old.is_none_or(|old| old.state != new.state) {
         events.push(Event::about("driver_killed", Info, subject, "was killed"));
     }
@@ -184,8 +199,10 @@ pub(super) fn compare_jobs(
         if known.is_none() && driver.submitted_wall_ms < elected_ms {
             continue;
         }
+
         for job in list.jobs.iter() {
-            let (old, version) = (known.and_then(|known| known.find(&job.name)), job.version);
+            let old = known.and_then(|known| known.find(&job.name));
+            let version = job.version;
             let mut add = |kind, severity, predicate: &str| {
                 events.push(Event::about(
                     kind,
@@ -194,6 +211,7 @@ pub(super) fn compare_jobs(
                     predicate,
                 ));
             };
+
             match old {
                 None => add("job_submitted", Info, "was submitted"),
                 Some(old) if old.version < version => {
@@ -211,6 +229,7 @@ pub(super) fn compare_jobs(
                 }
                 Some(_) => {}
             }
+
             match job.state {
                 state if old.is_some_and(|old| old.state == state) => {}
                 JobState::Failed => add("job_failed", Warning, "failed"),

@@ -121,6 +121,8 @@ impl History {
         if events.is_empty() {
             return;
         }
+
+        // Replace the excess of a burst by one event.
         let mut bursts: BTreeMap<(String, bool), usize> = BTreeMap::new();
         events.retain(|event| {
             let number = bursts.entry((event.kind.clone(), event.subject.is_public())).or_default();
@@ -138,14 +140,18 @@ impl History {
                 format!("At least {} more events of type {kind} are not listed", number - MAX_BURST_EVENTS);
             events.push(Event::new("events_omitted", Severity::Info, subject, &message));
         }
-        events
-            .iter_mut()
-            .filter(|event| !(1..now_ms).contains(&event.at_ms))
-            .for_each(|event| event.at_ms = now_ms);
+
+        for event in &mut events {
+            if !(1..now_ms).contains(&event.at_ms) {
+                event.at_ms = now_ms;
+            }
+        }
         events.sort_by_key(|event| event.at_ms);
         for event in events {
             self.events.push_back(Event { id: self.last_id().saturating_add(1).max(now_ms * 1000), ..event });
         }
+
+        // Keep the newest events of each kind of object.
         let mut kept: BTreeMap<&str, usize> = BTreeMap::new();
         let mut is_kept = Vec::new();
         for event in self.events.iter().rev() {
@@ -182,6 +188,7 @@ impl History {
         if query.object.kind.is_some_and(|kind| !kinds.contains(&kind)) {
             return Err(format!("'kind' must be one of {}", kinds.join(", ")));
         }
+
         let words = query.q.unwrap_or_default().to_lowercase();
         let is_selected = |event: &&Event| {
             let has_words = || {
@@ -194,19 +201,22 @@ impl History {
                 && (words.is_empty() || has_words())
                 && is_visible(&event.subject)
         };
+
         let selected: Vec<&Event> = self.events.iter().rev().filter(is_selected).collect();
         let offset = if after.is_some() { selected.len().saturating_sub(query.limit) } else { query.offset };
         let cursor = match after {
             Some(after) if offset > 0 => selected.get(offset).map_or(after, |event| event.id),
             _ => self.last_id().max(after.unwrap_or(0)),
         };
+
         let items = selected.iter().skip(offset).take(query.limit).map(|event| {
             json!({
                 "at_ms": event.at_ms, "type": event.kind, "severity": event.severity, "object": event.subject.object,
                 "related": event.subject.related, "message": event.message, "duration_ms": event.duration_ms,
             })
         });
-        let (items, missed) = (Value::from_iter(items), after.is_some_and(|after| after < self.dropped_id));
+        let items = Value::from_iter(items);
+        let missed = after.is_some_and(|after| after < self.dropped_id);
         Ok(json!({ "items": items, "total": selected.len(), "cursor": cursor.to_string(), "missed": missed }))
     }
 
@@ -215,9 +225,11 @@ impl History {
         if self.samples.back().map_or(registry.agents.is_empty(), is_recent) {
             return;
         }
+
         let counts = counts::count(registry);
         let [total, allocated] =
             [counts.total, counts.allocated].map(|sum| [sum.cpus, sum.mem, sum.disk, sum.gpus]);
+
         let oldest_ms = now_ms.saturating_sub(SAMPLE_INTERVAL_MS * (MAX_SAMPLES as u64 - 1));
         self.samples.retain(|sample| (oldest_ms..now_ms).contains(&sample.at_ms));
         self.samples.push_back(CapacitySample {
@@ -232,7 +244,8 @@ impl History {
     pub(super) fn render_capacity(&self) -> Value {
         let named = |[cpus, mem, disk, gpus]: [f64; 4]| Scalars { cpus, mem, disk, gpus };
         Value::from_iter(self.samples.iter().map(|sample| {
-            let (total, allocated) = (named(sample.total), named(sample.allocated));
+            let total = named(sample.total);
+            let allocated = named(sample.allocated);
             json!({ "at_ms": sample.at_ms, "total": total, "allocated": allocated, "tasks": sample.tasks })
         }))
     }

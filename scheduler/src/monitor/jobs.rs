@@ -77,10 +77,12 @@ pub(super) async fn poll_drivers(app: &App) {
                 registry.drivers.values().filter(|driver| job_driver::is_reserved(driver.name())).cloned(),
             );
         }
+
         lock(lists).retain(|name, _| drivers.binary_search_by(|driver| driver.name().cmp(name)).is_ok());
         futures::stream::iter(drivers)
             .for_each_concurrent(MAX_CONCURRENT_POLLS, |driver| refresh(app, driver))
             .await;
+
         let delay: Duration =
             lock(lists).values().map(|list| DELAY_PER_DRIVER + DELAY_PER_JOB * list.jobs.len() as u32).sum();
         sleep(POLL_INTERVAL + delay).await;
@@ -89,6 +91,7 @@ pub(super) async fn poll_drivers(app: &App) {
 
 async fn refresh(app: &App, driver: Arc<DriverRecord>) {
     let fetched = timeout(LIST_TIMEOUT, fetch(app, &driver)).await.unwrap_or(Err("it does not respond"));
+
     let mut lists = lock(&app.stats.monitor.jobs);
     let total: usize = lists.values().map(|list| list.bytes).sum();
     let list = lists.entry(driver.name().to_owned()).or_default();
@@ -103,8 +106,10 @@ async fn fetch(app: &App, driver: &DriverRecord) -> Result<JobList, &'static str
     if driver.state() != DriverState::DriverRunning {
         return Err("it is not running");
     }
+
     let epoch = app.applied_state.latest().registry.epoch;
-    let (mut all, mut bytes) = (Vec::<JobSummary>::new(), 0);
+    let mut all = Vec::<JobSummary>::new();
+    let mut bytes = 0;
     loop {
         let request =
             json!({ "key": "", "command": { "list": { "after": all.last().map(|job| &job.name) } } });
@@ -112,11 +117,13 @@ async fn fetch(app: &App, driver: &DriverRecord) -> Result<JobList, &'static str
         let response = mailbox
             .send(epoch, request.to_string().as_bytes(), true)
             .ok_or("too many requests wait for it")?;
+
         let body = response.await.unwrap_or_default();
         bytes += body.len();
         if bytes > MAX_LIST_BYTES {
             return Err("its job list is too large");
         }
+
         let ListResponse::Ok { jobs } =
             serde_json::from_slice(&body).or(Err("its response is not a job list"))?;
         if jobs.is_empty() {

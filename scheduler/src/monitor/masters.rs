@@ -65,7 +65,8 @@ pub(super) struct Election {
 
 /// Returns the leader, unless this master has lost contact with it.
 pub(super) fn find_leader(app: &App, status: &Status) -> Option<u64> {
-    status.leader.filter(|_| *app.role.borrow() != Role::Following { leader: None })
+    let has_lost_contact = *app.role.borrow() == Role::Following { leader: None };
+    if has_lost_contact { None } else { status.leader }
 }
 
 /// Lists the members. Only the leader knows how the others are doing.
@@ -74,6 +75,7 @@ pub(super) fn list(status: &Status, leader: Option<u64>) -> Vec<MasterRow> {
         let matched_index = status.replication.get(&node_id).copied().flatten();
         let lag = status.replication.get(&node_id).and(status.committed_index);
         let lag = lag.map(|committed| committed.saturating_sub(matched_index.unwrap_or(0)));
+
         let state = if leader == Some(node_id) {
             "leader"
         } else if status.silent.contains(&node_id) {
@@ -87,6 +89,7 @@ pub(super) fn list(status: &Status, leader: Option<u64>) -> Vec<MasterRow> {
         } else {
             "learner"
         };
+
         let heard_ms_ago = status.heard.get(&node_id).map(|age| age.as_millis() as u64);
         MasterRow {
             node_id,
@@ -105,6 +108,7 @@ pub(super) fn check_leader(app: &App, status: &Status) -> Option<Problem> {
     if find_leader(app, status).is_some() {
         return None;
     }
+
     let voters = status.members.values().filter(|(_, voter)| *voter).count();
     let why = match voters {
         0 => "this master is in no cluster yet; the first master needs --bootstrap".to_owned(),
@@ -117,6 +121,7 @@ pub(super) fn check_leader(app: &App, status: &Status) -> Option<Problem> {
     };
     let remedy = "Start the stopped masters, and check the network between their peer ports.";
     let cause = Cause::new(&why, remedy, "tepui raft status");
+
     let problem = Problem::new(problem::NO_LEADER, Subject::cluster(), "", cause);
     let since_ms = lock(&app.stats.monitor.contact).last_ms.unwrap_or(app.info.started_wall_ms);
     Some(Problem { what: "The cluster has no leader".to_owned(), ..problem }.since(since_ms))
@@ -125,6 +130,7 @@ pub(super) fn check_leader(app: &App, status: &Status) -> Option<Problem> {
 pub(super) fn check_members(rows: &[MasterRow], now_ms: u64) -> Vec<Problem> {
     let voters = rows.iter().filter(|row| row.voter).count();
     let up = rows.iter().filter(|row| row.voter && row.state != "down").count();
+
     let problems = rows.iter().filter_map(|row| {
         let (kind, why, remedy) = match row.state {
             "down" => {
@@ -151,9 +157,11 @@ pub(super) fn check_members(rows: &[MasterRow], now_ms: u64) -> Vec<Problem> {
             }
             _ => return None,
         };
-        let (predicate, cause) =
-            (format!("({}) is {}", row.api, row.state), Cause::new(&why, remedy, "tepui raft status"));
-        let since_ms = row.heard_ms_ago.filter(|_| row.state == "down").map(|ms| now_ms.saturating_sub(ms));
+
+        let predicate = format!("({}) is {}", row.api, row.state);
+        let cause = Cause::new(&why, remedy, "tepui raft status");
+        let silence_ms = if row.state == "down" { row.heard_ms_ago } else { None };
+        let since_ms = silence_ms.map(|ms| now_ms.saturating_sub(ms));
         Some(Problem { since_ms, ..Problem::new(kind, Subject::master(row.node_id), &predicate, cause) })
     });
     problems.collect()
@@ -182,6 +190,7 @@ pub(super) async fn check_disks(app: &App, status: &Status) -> Vec<Problem> {
         sync_p99_ms: storage.sync_p99.unwrap_or_default().as_millis() as u64,
     };
     app.applied_state.disk_report.store(Arc::new(serde_json::to_vec(&own).unwrap_or_default()));
+
     let is_unfit =
         |id: &u64| *id != status.node_id && storage.unfit_members.contains(id) && !status.silent.contains(id);
     let queries = status.members.iter().filter(|(id, _)| is_unfit(id)).map(|(id, (peer, _))| {
@@ -189,6 +198,7 @@ pub(super) async fn check_disks(app: &App, status: &Status) -> Vec<Problem> {
             app.replica.query_peer(*id, peer.clone(), Bytes::from_static(DISK_QUERY), QUERY_TIMEOUT);
         async move { describe_disk(*id, serde_json::from_slice(&response.await.unwrap_or_default()).ok()) }
     });
+
     let mut problems = join_all(queries.collect::<Vec<_>>()).await;
     problems.push(describe_disk(status.node_id, Some(own)));
     problems.into_iter().flatten().collect()
@@ -220,6 +230,7 @@ fn describe_disk(node_id: u64, report: Option<DiskReport>) -> Option<Problem> {
             (problem::MASTER_DISK, "slow or full", "it has asked not to lead".to_owned(), "Read its log.")
         }
     };
+
     let cause = Cause::new(&why, remedy, "tepui raft status");
     Some(Problem::new(kind, Subject::master(node_id), &format!("has a {state} disk"), cause))
 }
@@ -237,20 +248,30 @@ pub(super) async fn watch_leader(app: &App) {
 
 fn sample_contact(app: &App) {
     // The term is read after the age, so that the age cannot belong to a later leader.
-    let (now_ms, age, term) = (unix_time_ms(), app.replica.age(), app.replica.status().term);
+    let now_ms = unix_time_ms();
+    let age = app.replica.age();
+    let term = app.replica.status().term;
     let registry = &app.applied_state.latest().registry;
     let Some(leader) = &registry.leader else { return };
+
     let mut contact = lock(&app.stats.monitor.contact);
     if contact.epoch != registry.epoch {
-        let (epoch, at_ms) = (registry.epoch, leader.elected_wall_ms);
+        let epoch = registry.epoch;
+        let at_ms = leader.elected_wall_ms;
         let is_witness = contact.epoch + 1 == epoch && now_ms.abs_diff(at_ms) < MAX_ELECTION_AGE_MS;
-        let duration_ms =
-            contact.last_ms.take().filter(|_| is_witness).map(|last_ms| now_ms.saturating_sub(last_ms));
+        let duration_ms = match contact.last_ms.take() {
+            Some(last_ms) if is_witness => Some(now_ms.saturating_sub(last_ms)),
+            _ => None,
+        };
         contact.elections.push(Election { epoch, node_id: leader.node_id, at_ms, duration_ms });
         contact.epoch = epoch;
     }
+
     let has_leader = matches!(*app.role.borrow(), Role::Serving { .. } | Role::Following { leader: Some(_) });
-    if let Some(age) = age.filter(|_| has_leader && term == leader.term) {
+    if has_leader
+        && term == leader.term
+        && let Some(age) = age
+    {
         contact.last_ms = Some(now_ms.saturating_sub(age.as_millis() as u64));
     }
 }

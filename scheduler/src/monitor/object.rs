@@ -135,10 +135,12 @@ impl Subject {
 
     /// Returns a task, related to its job or stream, its framework and its agent.
     pub(super) fn task(registry: &Registry, row: &TaskRow) -> Self {
-        let (framework, id) = (&row.key.framework, row.key.task.as_str());
+        let framework = &row.key.framework;
+        let id = row.key.task.as_str();
         let mut subject = Self::public(task_ref(row))
             .requiring(Right::Frameworks, framework_object(registry, framework).unwrap_or_default())
             .requiring(Right::Tasks, task_object(registry, row));
+
         subject.related.extend(find_driver(registry, framework).map(|driver| match id.split_once('.') {
             Some((job, _)) if tepui_proto::job_driver::is_reserved(driver.name()) => job_ref(driver, job),
             _ => Self::driver(registry, driver).object,
@@ -173,7 +175,9 @@ impl Subject {
                 Right::Roles => Action::ViewRoles,
                 Right::All => return viewer.is_unrestricted(registry),
             };
-            let (role, user, owner) = (role.as_deref(), user.as_deref(), owner.as_deref());
+            let role = role.as_deref();
+            let user = user.as_deref();
+            let owner = owner.as_deref();
             viewer.driver().is_none()
                 && viewer.allows(registry, action, &Object { role, roles, user, owner, path: None })
         })

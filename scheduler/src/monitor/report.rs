@@ -39,9 +39,14 @@ impl<'a> Report<'a> {
 
     /// Returns the masters and the problems.
     pub(crate) fn cluster(&self, filter: ObjectFilter<'_>) -> Value {
-        let (app, registry, status) = (self.app, &self.registry, self.app.replica.status());
-        let (leader, no_leader) = (masters::find_leader(app, &status), masters::check_leader(app, &status));
+        let app = self.app;
+        let registry = &self.registry;
+        let status = self.app.replica.status();
+
+        let leader = masters::find_leader(app, &status);
+        let no_leader = masters::check_leader(app, &status);
         let (problems, omitted) = self.list_problems(no_leader.as_ref(), filter);
+
         json!({
             "now_ms": unix_time_ms(), "name": app.info.cluster, "cluster_id": *registry.cluster_id,
             "version": env!("CARGO_PKG_VERSION"), "node_id": app.info.node_id, "leader": leader,
@@ -58,6 +63,7 @@ impl<'a> Report<'a> {
             |state: &str| TaskState::from_str_name(state).is_some_and(|state| !state.is_terminal());
         let tasks: usize =
             counts.tasks.iter().filter(|(state, _)| is_active(state)).map(|(_, number)| number).sum();
+
         let local = self.app.applied_state.local();
         let faulty = local
             .iter()
@@ -65,6 +71,7 @@ impl<'a> Report<'a> {
             .filter_map(|id| visible.agents.get(id));
         let active_agents =
             counts.agents_active.saturating_sub(faulty.filter(|agent| !agent.deactivated).count());
+
         json!({
             "agents": visible.agents.len(), "active_agents": active_agents,
             "frameworks": visible.frameworks.values().filter(|framework| !framework.internal).count(),
@@ -99,7 +106,8 @@ impl<'a> Report<'a> {
 
     /// Returns the jobs as of the last poll of their drivers. Only the leader has any.
     pub(crate) fn jobs(&self) -> Vec<Value> {
-        let (lists, mut rows) = (lock(&self.app.stats.monitor.jobs).clone(), Vec::new());
+        let lists = lock(&self.app.stats.monitor.jobs).clone();
+        let mut rows = Vec::new();
         for (driver, list) in
             with_drivers(&self.registry, &lists).filter(|(driver, _)| self.sees_status(driver))
         {
@@ -139,7 +147,11 @@ impl<'a> Report<'a> {
     pub(crate) fn write_metric(&self, text: &mut String) {
         let name = "tepui_master_problems";
         write_header(text, name, MetricType::Gauge, Some("open problems by kind; only on the leader."));
-        for kind in KINDS.iter().filter(|_| self.app.role.borrow().is_leader()) {
+        if !self.app.role.borrow().is_leader() {
+            return;
+        }
+
+        for kind in KINDS.iter() {
             let open = self
                 .problems
                 .iter()
@@ -154,6 +166,7 @@ impl<'a> Report<'a> {
         let all = no_leader.into_iter().chain(others);
         let all: Vec<_> =
             all.filter(|problem| filter.matches(&problem.subject) && self.sees(&problem.subject)).collect();
+
         let kinds = all.chunk_by(|left, right| left.kind.name == right.kind.name);
         let listed = kinds.flat_map(|problems| problems.iter().take(MAX_LISTED_PROBLEMS));
         let listed: Vec<_> = listed.map(|problem| self.render_problem(problem)).collect();
@@ -162,7 +175,8 @@ impl<'a> Report<'a> {
     }
 
     fn render_problem(&self, problem: &Problem) -> Value {
-        let (Problem { kind, subject, .. }, cause) = (problem, self.visible_cause(problem));
+        let Problem { kind, subject, .. } = problem;
+        let cause = self.visible_cause(problem);
         let related = &subject.related[..subject.related.len().min(MAX_RELATED_OBJECTS)];
         json!({
             "kind": kind.name, "severity": kind.severity, "object": subject.object, "related": related,

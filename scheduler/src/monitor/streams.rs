@@ -71,13 +71,15 @@ pub(super) fn render_row(registry: &Registry, driver: &DriverRecord, now_ms: u64
     let state =
         if stall.is_some() { "stalled" } else { driver.state().as_str_name().trim_start_matches("DRIVER_") };
     let is_running = driver.state() == DriverState::DriverRunning;
+    let rate = if is_running { measure_rate(&status, now_ms) } else { None };
+
     json!({
         "name": driver.name(), "state": state.to_lowercase(),
         "waiting_for": stall.as_ref().map(|stall| &stall.reason),
         "waiting_cause": stall.as_ref().map(|stall| stall.cause),
         "last_error": status.last_error.as_deref().map(abridge),
         "last_commit_ms": status.batches.last().map(|batch| batch.committed_at_ms),
-        "records": status.totals.records, "records_per_second": measure_rate(&status, now_ms).filter(|_| is_running),
+        "records": status.totals.records, "records_per_second": rate,
         "late_records": status.totals.dropped_late, "bad_records": status.totals.bad_records,
         "output_rows": status.totals.output_rows,
         "backlog_records": status.backlog_records(), "backlog_bytes": status.backlog_bytes,
@@ -101,15 +103,19 @@ pub(super) fn render_detail(
     sees_records: bool,
     now_ms: u64,
 ) -> Value {
-    let (name, mut detail) = (driver.name(), render_row(registry, driver, now_ms));
-    let (status, details): (StreamStatus, _) =
-        (read(registry, name, REGISTER_KEY), read_details(registry, name));
+    let name = driver.name();
+    let mut detail = render_row(registry, driver, now_ms);
+    let status: StreamStatus = read(registry, name, REGISTER_KEY);
+    let details = read_details(registry, name);
+
     let mut notes: Vec<_> = status.notes.iter().map(|note| abridge(note)).collect();
     if !sees_records && !details.samples.is_empty() {
         notes.push(
             "samples of late and bad records are shown only to users who may manage the stream".to_owned(),
         );
     }
+    let samples = if sees_records { json!(details.samples) } else { json!([]) };
+
     let steps =
         details.pipeline.iter().map(|(kind, text)| json!({ "kind": kind, "description": abridge(text) }));
     let fields = [
@@ -124,9 +130,11 @@ pub(super) fn render_detail(
         ("notes", notes.into()),
         ("pipeline", steps.collect()),
         ("batches", list_batches(registry, name, &status)),
-        ("samples", details.samples.iter().filter(|_| sees_records).map(|sample| json!(sample)).collect()),
+        ("samples", samples),
     ];
-    fields.into_iter().for_each(|(key, value)| detail[key] = value);
+    for (key, value) in fields {
+        detail[key] = value;
+    }
     detail
 }
 
@@ -137,6 +145,7 @@ fn describe_position(register: &Value) -> Option<String> {
     let mut parts: Vec<_> = entries
         .filter_map(|(name, at)| Some(format!("{} at {}", shorten(name), at["offset"].as_u64()?)))
         .collect();
+
     if let more @ 1.. = parts.len().saturating_sub(MAX_LISTED_POSITIONS) {
         parts.truncate(MAX_LISTED_POSITIONS);
         parts.push(format!("{more} more"));
@@ -152,12 +161,14 @@ fn list_batches(registry: &Registry, name: &str, status: &StreamStatus) -> Value
             let Some(number) = row[0].as_u64().filter(|number| *number < first_recent) else { continue };
             if key == HISTORY_KEY || older.contains_key(&number) {
                 let batch = older.entry(number).or_default();
+                let default = if key == HISTORY_KEY { Some(0) } else { None };
                 for (index, column) in columns.iter().enumerate() {
-                    batch[column] = row[index].as_u64().or((key == HISTORY_KEY).then_some(0)).into();
+                    batch[column] = row[index].as_u64().or(default).into();
                 }
             }
         }
     }
+
     older.into_values().chain(status.batches.iter().map(|batch| json!(batch))).collect()
 }
 
@@ -171,6 +182,7 @@ pub(super) fn list_markers(driver: &DriverRecord, history: &History) -> Value {
     });
     let elections =
         history.events.iter().filter(|event| event.kind == LEADER_ELECTED && event.at_ms > start_ms);
+
     let mut markers: Vec<_> =
         restarts.chain(elections.map(|event| (event.at_ms, "leader", event.message.clone()))).collect();
     markers.sort();

@@ -32,6 +32,7 @@ impl FileSummary {
                 artifacts += 1;
             }
         }
+
         warnings.extend(
             missing.iter().map(|id| format!("artifact {id} is in use but not included; upload it again")),
         );
@@ -55,6 +56,7 @@ impl FileSource {
             Self::Survivors(dirs) => salvage(&dirs, registry, work_dir),
         };
         let synced = installed.and_then(|summary| sync_tree(work_dir).map(|()| summary));
+
         if synced.is_err() {
             for dir in StoredFile::DIRECTORIES {
                 // If this fails, the next attempt reports that the directory is not empty.
@@ -69,6 +71,7 @@ fn extract(backup: &Path, work_dir: &Path) -> io::Result<()> {
     if !archive::is_archive(backup)? {
         return Ok(());
     }
+
     let write_file = |file: &StoredFile, content: &mut dyn Read| {
         let target = prepare_path(work_dir, file)?;
         io::copy(content, &mut File::create_new(&target)?)?;
@@ -123,6 +126,7 @@ fn list_files(work_dir: &Path) -> io::Result<Vec<String>> {
                 return Err(io::Error::other(format!("failed to list {}: {error}", path.display())));
             }
         };
+
         for entry in entries {
             let entry = entry?;
             let name = format!("{dir}/{}", entry.file_name().display());

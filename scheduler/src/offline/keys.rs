@@ -27,8 +27,11 @@ pub(super) fn prepare(
     work_dir: &Path,
 ) -> Result<Option<Arc<SealingKey>>, OfflineError> {
     let state = &registry.security;
+    if state.mode() == SecurityMode::Off {
+        return Ok(None);
+    }
+
     let signer = match source {
-        _ if state.mode() == SecurityMode::Off => return Ok(None),
         KeySource::None => return Err(OfflineError::MissingKey),
         KeySource::File(path) => {
             CachedState::from_settings(&state.settings).unseal(Arc::new(SealingKey::read(&path)?))?
@@ -50,6 +53,7 @@ pub(super) fn prepare(
                 operation: Some(Operation::ChangeSecurity(change)),
                 ..Default::default()
             };
+
             let (outcome, _) = registry.apply(&envelope);
             if outcome != Outcome::Done {
                 let reason = StateError::BootstrapRejected(Box::new(outcome));

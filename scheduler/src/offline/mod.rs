@@ -184,9 +184,11 @@ fn read_replica(
         let dir = work_dir.join(RAFT_DIR);
         let (replica, replay) = tepui_raft_store::read_offline(&dir, Replay::new(FEATURE_LEVEL)).await?;
         let registry = replay.finish().map_err(state_error)?;
+
         let last = replica.last.ok_or_else(|| state_error(StateError::EmptyLog))?;
         let cluster_id = replica.cluster_id.clone().ok_or_else(|| state_error(StateError::NoCluster))?;
         let own = replica.members.get(&replica.node_id).map(|(peer, _)| peer);
+
         let report = ReplicaReport {
             dir: work_dir.to_owned(),
             node_id: replica.node_id,
@@ -238,6 +240,7 @@ pub async fn restore(
     if let Some(id) = successors.iter().find(|id| !is_cluster_id(id)) {
         return Err(OfflineError::ClusterId(id.clone()));
     }
+
     let path = file.to_owned();
     let read = tokio::task::spawn_blocking(move || {
         let (info, registry, summary) = read_backup(&path)?;
@@ -252,6 +255,7 @@ pub async fn restore(
             });
         }
     };
+
     let state = InitialState {
         former_cluster_id: info.cluster_id,
         successors: successors.to_vec(),
@@ -286,6 +290,7 @@ pub async fn recover(
     let recorded = replica.members.get(&replica.node_id).map(|(peer, _)| peer.clone());
     let peer_info = peer_info.or(recorded).ok_or_else(|| state_error(StateError::NoAddress))?;
     let last = replica.last.ok_or_else(|| state_error(StateError::EmptyLog))?;
+
     let state = InitialState {
         former_cluster_id: report.cluster_id,
         successors: Vec::new(),
@@ -325,6 +330,7 @@ fn bootstrap(
         if work_dir.exists() && fs::read_dir(work_dir).map_err(file_error)?.next().is_some() {
             return Err(OfflineError::NotEmpty(work_dir.to_owned()));
         }
+
         let sealing_key = keys::prepare(&mut registry, key, work_dir)?;
         fs::create_dir_all(work_dir).map_err(file_error)?;
         // Before the Raft store, so that no master can start with only some of the files.
@@ -333,12 +339,14 @@ fn bootstrap(
         if let Some(key) = sealing_key {
             CachedState::from_settings(&registry.security.settings).install(work_dir, &key)?;
         }
+
         let cluster_id = uuid::Uuid::new_v4().to_string();
         // Replay each intermediate bootstrap, so that epoch and generations jump once per cluster, as they did there.
         for id in successors.iter().chain([&cluster_id]) {
             if registry.is_or_succeeds(id) {
                 continue;
             }
+
             let envelope = Envelope {
                 epoch: registry.epoch,
                 cluster_ms: registry.cluster_ms,
@@ -353,6 +361,7 @@ fn bootstrap(
                 return Err(OfflineError::InitialState { path: work_dir.to_owned(), reason });
             }
         }
+
         let new_cluster =
             NewCluster { cluster_id: cluster_id.clone(), node_id, me: peer_info, after: Some(last), term };
         let contents = StateSummary::from_registry(&registry);
@@ -360,6 +369,7 @@ fn bootstrap(
             registry.write_snapshot(out)
         })
         .await?;
+
         Ok(BootstrapReport {
             dir: work_dir.to_owned(),
             cluster_id,
@@ -380,6 +390,7 @@ fn fence_checkpoint_owners(registry: &mut Registry) {
         let Some(mut driver) = registry.driver(&name).filter(|driver| !driver.has_ended()).cloned() else {
             continue;
         };
+
         let record = Arc::make_mut(&mut driver);
         record.token_sha256 = rand::random::<[u8; 32]>().to_vec().into();
         record.replace.get_or_insert_default();

@@ -124,7 +124,11 @@ impl AppliedState {
             (None, None) => true,
             _ => false,
         };
-        let version = self.local_version.load(Ordering::Relaxed) + u64::from(!same);
+
+        let mut version = self.local_version.load(Ordering::Relaxed);
+        if !same {
+            version += 1;
+        }
         self.local_version.store(version, Ordering::Relaxed);
         self.local.store(local.map(|view| Arc::new(VersionedLocalView { view: Arc::new(view), version })));
     }
@@ -146,6 +150,7 @@ impl AppliedState {
             }
             self.notify_changes(changes.iter().cloned());
         }
+
         self.on_apply.notify_one();
         self.register_waiters.wake(changes);
     }
@@ -295,6 +300,7 @@ impl ChangeFeed {
         if self.paused.load(Ordering::SeqCst) {
             return self.ready.notify_one();
         }
+
         let mut any = false;
         {
             let mut dirty = lock(&self.dirty);
@@ -305,6 +311,7 @@ impl ChangeFeed {
                 }
             }
         }
+
         if any {
             self.ready.notify_one();
         }
@@ -328,6 +335,7 @@ impl ChangeFeed {
         for key in &keys {
             dirty.queued.remove(key);
         }
+
         if !dirty.order.is_empty() {
             self.ready.notify_one();
         }

@@ -77,6 +77,7 @@ pub(super) fn propose(
     if !operation.may_be_proposed(registry.feature_level) {
         return std::future::ready(Err(CommitError::FeatureLevel)).boxed();
     }
+
     let envelope = Envelope {
         epoch: registry.epoch,
         cluster_ms: now.cluster_ms,

@@ -101,11 +101,13 @@ impl EffectRunner {
                 Effect::Log(event) => log(&event),
             }
         }
+
         while let Some(connection) = self.streams.evict_largest() {
             tracing::warn!(connection, "disconnected the slowest consumer: the stream queues are full");
             self.slow_consumers.push(connection);
         }
         self.streams.flush();
+
         if !touched.is_empty() {
             self.applied_state.notify_changes(touched);
         }
@@ -154,7 +156,8 @@ impl EffectRunner {
 
     fn propose(&mut self, lead: &Lead, proposal: ProposalId, command: Bytes) {
         let outcome = self.replica.propose(lead, command);
-        let (stats, start) = (self.stats.clone(), Instant::now());
+        let stats = self.stats.clone();
+        let start = Instant::now();
         let watched = async move {
             match outcome.await {
                 // The outcome itself arrives through the `AppliedState`, in log order.
@@ -207,6 +210,7 @@ fn log(event: &LogEvent) {
         fields.push_str(&format!(" {name}={value}"));
     }
     let fields = fields.trim_start();
+
     match event.level {
         LogLevel::Debug => tracing::debug!(fields, "{}", event.message),
         LogLevel::Info => tracing::info!(fields, "{}", event.message),

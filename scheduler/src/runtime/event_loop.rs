@@ -132,6 +132,7 @@ impl EventLoop {
         let mut leadership = self.parts.replica.leadership();
         leadership.mark_changed();
         let mut batch = Vec::with_capacity(MESSAGES_PER_TURN);
+
         loop {
             match self.wait(&mut leadership, &mut batch).await {
                 WakeReason::Stop => break,
@@ -151,6 +152,7 @@ impl EventLoop {
                 WakeReason::Follow => self.follow(),
                 WakeReason::Timer | WakeReason::Capacity => {}
             }
+
             // Under steady load the biased select would starve the timer, so check it on every iteration.
             let current = Instant::now();
             if self.session.as_mut().is_some_and(|session| session.clock.take_expired(current)) {
@@ -158,6 +160,7 @@ impl EventLoop {
             }
             self.publish();
         }
+
         self.depose();
         self.parts.role.send_replace(Role::Following { leader: None });
     }
@@ -170,7 +173,8 @@ impl EventLoop {
         let parts = &mut self.parts;
         let has_capacity = parts.runner.proposals_in_flight() < parts.proposals_in_flight;
         let timer = sleep_until_opt(self.session.as_ref().map(|session| session.clock.deadline()));
-        let follow_timer = sleep_until_opt(self.follow_at.filter(|_| self.session.is_none()));
+        let follow_timer = sleep_until_opt(if self.session.is_none() { self.follow_at } else { None });
+
         tokio::select! {
             biased;
             () = parts.stop.cancelled() => WakeReason::Stop,
@@ -219,6 +223,7 @@ impl EventLoop {
         let mut seed = [0; 32];
         rand::rng().fill_bytes(&mut seed);
         tracing::info!(term = lead.term, master_id = %identity.master_id, epoch = registry.epoch + 1, "elected");
+
         let elected_at = Instant::now();
         self.session = Some(Session {
             lead,
@@ -228,6 +233,7 @@ impl EventLoop {
             allocation_time: Duration::ZERO,
         });
         self.parts.metrics.elections.inc();
+
         self.handle_input(Input::Elected { registry, identity, seed });
         self.handle_input(Input::Whitelist(self.parts.whitelist.clone()));
     }
@@ -236,15 +242,20 @@ impl EventLoop {
         if self.session.is_none() {
             return;
         }
+
         tracing::info!("no longer leading");
+        // This precedes the end of the session, without which the core gets no input.
         self.handle_input(Input::Deposed);
+
         self.session = None;
         self.parts.runner.end_session();
         self.parts.applied_state.end_session();
         self.parts.applied_state.launch_gate.set_capacity(None);
         self.parts.applied_state.publish_local(None);
         self.effects.clear();
-        (self.follow_at, self.has_whitelist) = (Some(Instant::now()), false);
+
+        self.follow_at = Some(Instant::now());
+        self.has_whitelist = false;
     }
 
     /// Warms up a standby's core from the applied state, one slice per iteration.
@@ -252,12 +263,16 @@ impl EventLoop {
         let registry = self.parts.applied_state.latest().registry.clone();
         let now = Now { cluster_ms: registry.cluster_ms, wall_ms: registry.wall_ms };
         let master = &mut self.parts.master;
-        if !std::mem::replace(&mut self.has_whitelist, true) {
+
+        if !self.has_whitelist {
+            self.has_whitelist = true;
             master.handle(now, Input::Whitelist(self.parts.whitelist.clone()), &mut self.effects);
         }
+
         let started = Instant::now();
         master.handle(now, Input::Follow { registry }, &mut self.effects);
         self.parts.metrics.standby_turn_seconds.observe(started.elapsed().as_secs_f64());
+
         self.follow_at = master.is_behind().then(Instant::now);
         // A standby performs no effects.
         self.effects.clear();
@@ -288,35 +303,27 @@ impl EventLoop {
 
     /// Handles one message. While this master is not serving, requests are rejected by dropping their reply channel.
     fn on_message(&mut self, message: Message) {
-        if matches!(message, Message::Drain) {
-            self.draining = true;
-            return;
+        let is_serving = self.parts.master.is_serving() && self.session.is_some();
+        match message {
+            Message::Drain => self.draining = true,
+            Message::Acls(acls) => self.parts.master.set_acls(acls),
+            Message::Whitelist(hosts) => {
+                self.parts.whitelist.clone_from(&hosts);
+                self.follow_at = Some(Instant::now());
+                self.has_whitelist = false;
+                self.handle_input(Input::Whitelist(hosts));
+            }
+            Message::Barrier(reply) => {
+                let _ = reply.send(());
+            }
+            Message::Masters(masters) => self.handle_input(Input::Masters(masters)),
+            request if is_serving => self.on_request(request),
+            _ => {}
         }
-        if let Message::Acls(acls) = message {
-            self.parts.master.set_acls(acls);
-            return;
-        }
-        if let Message::Whitelist(hosts) = message {
-            self.parts.whitelist.clone_from(&hosts);
-            (self.follow_at, self.has_whitelist) = (Some(Instant::now()), false);
-            self.handle_input(Input::Whitelist(hosts));
-            return;
-        }
-        if let Message::Barrier(reply) = message {
-            let _ = reply.send(());
-            return;
-        }
-        if let Message::Masters(masters) = message {
-            self.handle_input(Input::Masters(masters));
-            return;
-        }
-        if !self.parts.master.is_serving() || self.session.is_none() {
-            return;
-        }
-        if let Message::VoterLevel(level) = message {
-            self.handle_input(Input::VoterLevel(level));
-            return;
-        }
+    }
+
+    /// Handles a message that only a serving leader accepts.
+    fn on_request(&mut self, message: Message) {
         // The rest of the message, with its charge, is dropped only after the turn.
         if let Message::Calls { calls, stream_id, principal, .. } = message {
             let runner = &mut self.parts.runner;
@@ -333,6 +340,7 @@ impl EventLoop {
             });
             return self.report_slow_consumers();
         }
+
         if let Message::Subscribe { opened, .. } | Message::AgentRegister { opened, .. } = &message
             && opened.is_closed()
         {
@@ -340,6 +348,7 @@ impl EventLoop {
             // tear down a framework.
             return;
         }
+
         let runner = &mut self.parts.runner;
         let input = match message {
             Message::Subscribe { call, principal, driver_token, media, wording, opened, .. } => {
@@ -370,10 +379,10 @@ impl EventLoop {
             }
             Message::Commit { operation, proposed } => return self.commit(*operation, proposed),
             Message::ConsistencyCheck(checkpoint) => Input::ConsistencyCheck(checkpoint),
+            Message::VoterLevel(level) => Input::VoterLevel(level),
             Message::Drain
             | Message::Whitelist(_)
             | Message::Acls(_)
-            | Message::VoterLevel(_)
             | Message::Masters(_)
             | Message::Barrier(_)
             | Message::Calls { .. } => return,
@@ -383,9 +392,14 @@ impl EventLoop {
 
     fn commit(&self, operation: Operation, proposed: oneshot::Sender<PendingCommit>) {
         // An abandoned change must not take effect after its client has made a later one.
-        let Some(session) = self.session.as_ref().filter(|_| !proposed.is_closed()) else { return };
+        if proposed.is_closed() {
+            return;
+        }
+        let Some(session) = &self.session else { return };
+
         let Parts { replica, node_id, applied_state, .. } = &self.parts;
-        let (latest, now) = (applied_state.latest(), session.clock.now(Instant::now()));
+        let latest = applied_state.latest();
+        let now = session.clock.now(Instant::now());
         let pending = commit::propose(&**replica, &session.lead, *node_id, &latest.registry, now, operation);
         drop(proposed.send(pending));
     }
@@ -408,11 +422,13 @@ impl EventLoop {
     fn run_turn(&mut self, turn: impl FnOnce(&mut Master, Now, &mut Vec<Effect>)) {
         let Some(session) = &mut self.session else { return };
         let Parts { master, runner, metrics, applied_state, .. } = &mut self.parts;
+
         let started = Instant::now();
         let before = master.allocation_metrics();
         turn(master, session.clock.now(started), &mut self.effects);
         let elapsed = started.elapsed();
         metrics.turn_seconds.observe(elapsed.as_secs_f64());
+
         let after = master.allocation_metrics();
         if after.slices > before.slices {
             session.allocation_time += elapsed;
@@ -420,6 +436,7 @@ impl EventLoop {
         if after.runs > before.runs {
             runner.stats.record_allocation(std::mem::take(&mut session.allocation_time), after.latency_ms);
         }
+
         // Publish before sending anything, so that a client that receives an event can also read its result.
         applied_state.publish_local(Some(master.local_view()));
         runner.perform(&mut self.effects, &session.lead, &mut session.clock);
@@ -433,6 +450,7 @@ impl EventLoop {
             session.fetch_recorded = true;
             self.parts.runner.stats.record_fetch(session.elected_at.elapsed());
         }
+
         let role = match (self.parts.master.is_serving(), self.draining) {
             (_, true) => Role::Draining,
             (true, false) => Role::Serving { lead: session.lead.clone() },
@@ -443,6 +461,7 @@ impl EventLoop {
             *current = role;
             changed
         });
+
         let metrics = &self.parts.metrics;
         metrics.streams_open.set(i64::try_from(self.parts.runner.streams.len()).unwrap_or(i64::MAX));
         metrics

@@ -209,9 +209,11 @@ impl EventLoopHandle {
     ) -> Result<Vec<Reply>, Unavailable> {
         let (senders, mut responses): (Vec<_>, Vec<_>) = calls.iter().map(|_| oneshot::channel()).unzip();
         let calls = calls.into_iter().zip(senders).collect();
+
         let exchange = async {
             let message = Message::Calls { calls, stream_id, principal, _charge: Charge::new(ticket) };
             self.messages.send(message).await.map_err(|_| Unavailable)?;
+
             let mut replies = Vec::with_capacity(responses.len());
             // Await the last reply first: it arrives last, so this task wakes only once.
             while let Some(response) = responses.pop() {

@@ -81,11 +81,13 @@ impl LaunchGate {
         let mut tasks: Vec<u64> =
             request.task_ids.iter().map(|id| self.hasher.hash_one((stream_id, id))).collect();
         tasks.sort_unstable();
+
         let mut state = lock(&self.state);
         if state.has_room() {
             state.admitted_bytes += launch_bytes;
             return Some(LaunchTicket { gate: self.clone(), launch_bytes, delay: None });
         }
+
         let body_bytes = request.body_bytes.max(MIN_REQUEST_BYTES);
         let is_full = state.waiting_bytes >= MAX_WAITING_BYTES;
         let id = state.next_id;
@@ -106,6 +108,7 @@ impl LaunchGate {
                 false
             }
         };
+
         let (admitted, receiver) = watch::channel(false);
         delayed.insert(id, DelayedRequest { tasks, launch_bytes, body_bytes, admitted });
         state.next_id += 1;
@@ -119,6 +122,7 @@ impl LaunchGate {
         if task_ids.is_empty() || lock(&self.state).delayed.is_empty() {
             return;
         }
+
         let mut named: Vec<u64> = task_ids.iter().map(|id| self.hasher.hash_one((stream_id, id))).collect();
         named.sort_unstable();
         let launches: Vec<_> = {
@@ -126,6 +130,7 @@ impl LaunchGate {
             let launches = state.delayed.iter().filter(|(_, request)| intersects(&named, &request.tasks));
             launches.map(|(id, request)| (*id, request.admitted.subscribe())).collect()
         };
+
         for (id, mut launch) in launches {
             lock(&self.state).admit(id);
             while launch.changed().await.is_ok() {}
@@ -160,12 +165,16 @@ impl GateState {
         if request.admitted.send_replace(true) {
             return;
         }
+
         self.admitted_bytes += request.launch_bytes;
         self.waiting_bytes -= request.body_bytes;
+
         let index = self.queues.iter().position(|(_, queue)| queue.contains(&id));
         if let Some((stream, mut queue)) = index.and_then(|index| self.queues.remove(index)) {
             queue.retain(|other| *other != id);
-            self.queues.extend((!queue.is_empty()).then_some((stream, queue)));
+            if !queue.is_empty() {
+                self.queues.push_back((stream, queue));
+            }
         }
     }
 }

@@ -78,7 +78,8 @@ impl ReadView {
     /// Returns the view's ETag. Two views of this process with the same tag have the same content. The tag is weak
     /// because the bytes are not guaranteed to be identical.
     pub(crate) fn etag(&self, info: &ProcessInfo) -> String {
-        let (process, local) = (info.started_wall_ms, self.local_version);
+        let process = info.started_wall_ms;
+        let local = self.local_version;
         format!("W/\"{}-{process:x}-{:x}-{local:x}\"", info.node_id, self.applied_index)
     }
 

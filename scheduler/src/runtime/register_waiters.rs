@@ -60,6 +60,7 @@ impl RegisterWaiters {
     ) -> Result<RegisterWaiter<'a>, WaiterLimitError> {
         let total_limit = max_connections.div_ceil(SHARE_DIVISOR);
         let scope_limit = total_limit.div_ceil(SHARE_DIVISOR);
+
         let mut list = lock(&self.0);
         if list.count >= total_limit {
             return Err(WaiterLimitError::Total(total_limit));
@@ -67,6 +68,7 @@ impl RegisterWaiters {
         if list.scopes.get(scope).is_some_and(|of_scope| of_scope.count >= scope_limit) {
             return Err(WaiterLimitError::Scope(scope_limit));
         }
+
         list.count += 1;
         let of_scope = list.scopes.entry(scope.to_owned()).or_default();
         of_scope.count += 1;
@@ -100,6 +102,7 @@ impl Drop for RegisterWaiter<'_> {
     fn drop(&mut self) {
         let mut list = lock(&self.waiters.0);
         list.count -= 1;
+
         let Some(of_scope) = list.scopes.get_mut(self.scope) else { return };
         of_scope.count -= 1;
         if of_scope.count == 0 {

@@ -84,12 +84,14 @@ impl StateMachine for Registrar {
         let mut own = Vec::new();
         let mut changes = Vec::new();
         let mut last_index = None;
+
         // A replica that has diverged must neither serve its state nor write it to a snapshot.
         self.fatal_error = self.fatal_error.take().or_else(|| self.checker.results.divergence());
         for (entry, response) in entries.into_iter().zip(&mut responses) {
             if self.fatal_error.is_some() {
                 break;
             }
+
             let envelope = match decode_envelope(entry.command.clone()) {
                 Ok(envelope) => envelope,
                 Err(error) => {
@@ -99,6 +101,7 @@ impl StateMachine for Registrar {
                     break;
                 }
             };
+
             let (outcome, changed) = self.registry.apply(&envelope);
             if let Err(error) = check_level(&self.registry, self.level) {
                 let reason = error.to_string();
@@ -106,11 +109,13 @@ impl StateMachine for Registrar {
                 self.fatal_error = Some(reason);
                 break;
             }
+
             self.maybe_diverge();
             if let (Some(Operation::ConsistencyCheck(check)), Outcome::Done) = (&envelope.operation, &outcome)
             {
                 self.checker.on_check_applied(check, &self.registry);
             }
+
             if envelope.proposal == DIRECT_PROPOSAL {
                 *response = encode_outcome(&outcome);
             } else if envelope.node_id == self.node_id {
@@ -123,6 +128,7 @@ impl StateMachine for Registrar {
             changes.extend(changed);
             last_index = Some(entry.index);
         }
+
         if let Some(index) = last_index {
             self.applied_state.publish(self.published(index), own, &changes);
         }

@@ -81,7 +81,8 @@ impl Replica for RaftStore {
     }
 
     fn read_barrier(&self, lead: &Lead) -> BoxFuture<'static, Result<u64, ProposeError>> {
-        let (store, lead) = (self.clone(), lead.clone());
+        let store = self.clone();
+        let lead = lead.clone();
         async move { RaftStore::read_barrier(&store, &lead).await }.boxed()
     }
 

@@ -79,9 +79,11 @@ impl MailboxHandle<'_> {
         {
             return None;
         }
+
         state.total_bytes += body.len();
         state.last_id += 1;
         self.request_id = Some(format!("{epoch}-{}", state.last_id));
+
         let message = RelayedMessage {
             id: self.request_id.clone(),
             body: Some(Bytes::copy_from_slice(body)),
@@ -126,6 +128,7 @@ impl Drop for MailboxHandle<'_> {
         for request in mailbox.requests.extract_if(.., |request| request.message.id == self.request_id) {
             state.total_bytes -= request.message.body().len();
         }
+
         mailbox.handles -= 1;
         if mailbox.handles == 0 {
             state.mailboxes.remove(&self.recipient);

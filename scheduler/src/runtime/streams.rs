@@ -83,8 +83,11 @@ impl RecordQueue {
             bytes <= COALESCE_BYTES
         });
         let count @ 2.. = fitting.count() else { return self.pop() };
+
         let mut chunk = Vec::with_capacity(bytes.min(COALESCE_BYTES));
-        (0..count).filter_map(|_| self.pop()).for_each(|record| chunk.extend_from_slice(&record));
+        for record in (0..count).filter_map(|_| self.pop()) {
+            chunk.extend_from_slice(&record);
+        }
         Some(chunk.into())
     }
 
@@ -146,6 +149,7 @@ impl StreamTable {
     ) -> (ConnectionId, StreamReceiver) {
         let id = self.next;
         self.next += 1;
+
         let queue = Arc::new(Mutex::new(RecordQueue {
             total_bytes: self.total_bytes.clone(),
             ..RecordQueue::default()
@@ -181,6 +185,7 @@ impl StreamTable {
         if queue.closed {
             return Ok(());
         }
+
         // A record larger than the byte limit is accepted into an empty queue, or it could never be delivered. It is
         // charged one byte, or no record could follow it until it has been sent.
         let length = if queue.bytes == 0 && record.len() > self.limits.bytes { 1 } else { record.len() };
@@ -189,6 +194,7 @@ impl StreamTable {
             self.close(id);
             return Err(TooSlow);
         }
+
         queue.bytes += length;
         self.total_bytes.fetch_add(length, Ordering::Relaxed);
         queue.records.push_back((record, length));
@@ -205,6 +211,7 @@ impl StreamTable {
         if self.total_bytes.load(Ordering::Relaxed) <= self.limits.bytes.saturating_mul(TOTAL_LIMIT_FACTOR) {
             return None;
         }
+
         let queues = self.open.iter().map(|(id, stream)| (id, &stream.queue)).chain(&self.closing);
         let (&id, queue) = queues.max_by_key(|(_, queue)| lock(queue).bytes)?;
         lock(queue).discard();
@@ -245,6 +252,7 @@ impl StreamReceiver {
         if let Some(first) = self.first.take() {
             return Poll::Ready(Some(first));
         }
+
         let mut queue = lock(&self.queue);
         let chunk = if self.coalesce { queue.pop_coalesced() } else { queue.pop() };
         if chunk.is_none() && !queue.closed {

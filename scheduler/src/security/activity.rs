@@ -53,6 +53,7 @@ impl Activity {
                 None => key = OVERFLOW.to_owned(),
             }
         }
+
         let open_responses =
             open_responses + self.observations.get(&key).map_or(0, |seen| seen.open_responses);
         self.observations.insert(key.clone(), Observation { open_responses, last_seen: Instant::now() });

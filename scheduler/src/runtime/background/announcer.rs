@@ -48,7 +48,8 @@ impl EncodedLeaderUpdate {
     pub(crate) fn new(update: News) -> EncodedLeaderUpdate {
         let update = normalize(update);
         let record = |media| wire::encode_record(media, &update);
-        let (json, protobuf) = (record(MediaType::Json), record(MediaType::Protobuf));
+        let json = record(MediaType::Json);
+        let protobuf = record(MediaType::Protobuf);
         let list = Some(update.masters.join(",")).filter(|list| update.serving() && !list.is_empty());
         let header = list.and_then(|list| HeaderValue::from_str(&list).ok());
         EncodedLeaderUpdate { update, json, protobuf, header }
@@ -95,6 +96,7 @@ impl LeaderAnnouncer {
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut relay_at: Option<Instant> = None;
         let mut sent_list = None;
+
         loop {
             let relay = async move {
                 match relay_at {
@@ -112,6 +114,7 @@ impl LeaderAnnouncer {
                 _ = ticks.tick() => false,
                 () = relay => true,
             };
+
             let current = self.current_update();
             if current.serving() && sent_list.as_ref() != Some(&(current.epoch(), current.masters.clone())) {
                 // The core forwards the list to agents and to the drivers that it launches.
@@ -119,6 +122,7 @@ impl LeaderAnnouncer {
                     sent_list = Some((current.epoch(), current.masters.clone()));
                 }
             }
+
             let urgency = urgency(&self.updates.borrow().update, &current);
             match urgency {
                 Urgency::Unchanged => relay_at = None,
@@ -146,6 +150,7 @@ impl LeaderAnnouncer {
         let addresses = members.list.into_values().map(|member| member.peer.api_addr);
         let masters: BTreeSet<String> = addresses.filter(|address| !address.is_empty()).collect();
         let masters = masters.into_iter().collect();
+
         match role {
             Role::Serving { .. } => News {
                 leader: Some(self.api_address.clone()),

@@ -142,6 +142,7 @@ impl ConsistencyChecker {
             hash: StateHash::default(),
             number: 0,
         };
+
         let thread = std::thread::Builder::new().name(format!("audit-{node_id}"));
         if let Err(error) = thread.spawn(move || worker.run(&queue)) {
             tracing::warn!(%error, "failed to spawn the hashing thread; consistency checks are disabled");
@@ -218,7 +219,11 @@ impl HashWorker {
     fn evaluate(&mut self, check: &ConsistencyCheck) {
         let own = self.results.digest(check.check_number);
         match check.evaluate(own, STATE_HASH_VERSION) {
-            ConsistencyVerdict::Consistent => lock(&self.results.inner).compared += u64::from(own.is_some()),
+            ConsistencyVerdict::Consistent => {
+                if own.is_some() {
+                    lock(&self.results.inner).compared += 1;
+                }
+            }
             ConsistencyVerdict::Undecided => {
                 lock(&self.results.inner).undecided += 1;
                 let reports: Vec<String> = check.reports.iter().map(format_report).collect();
@@ -234,6 +239,7 @@ impl HashWorker {
                     self.results.record(self.number, majority);
                     return;
                 }
+
                 let own = own.map_or_else(|| "unknown".to_owned(), |own| own.to_string());
                 let reason = format!(
                     "the state of master {} differs from that of the majority at consistency check {}: \
@@ -270,9 +276,12 @@ pub(crate) async fn coordinate(coordinator: CheckCoordinator, stop: Cancellation
     if coordinator.interval.is_zero() {
         return;
     }
+
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (mut index, mut since) = (0, Instant::now());
+    let mut index = 0;
+    let mut since = Instant::now();
+
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let serving = matches!(*coordinator.role.borrow(), Role::Serving { .. });
         let latest = coordinator.applied_state.latest();
@@ -283,8 +292,10 @@ pub(crate) async fn coordinate(coordinator: CheckCoordinator, stop: Cancellation
         if !serving || !due || !supported {
             continue;
         }
+
         let check = coordinator.collect(latest.registry.consistency_checks).await;
-        (index, since) = (coordinator.applied_state.latest().applied_index, Instant::now());
+        index = coordinator.applied_state.latest().applied_index;
+        since = Instant::now();
         // Fails only if the event loop has exited.
         let _ = coordinator.handle.submit_check(check).await;
     }
@@ -302,6 +313,7 @@ impl CheckCoordinator {
         if number == 0 {
             return check;
         }
+
         check.reports.extend(self.results.report(self.node_id, number));
         let request = Bytes::copy_from_slice(&number.to_be_bytes());
         let others = voters.into_iter().filter(|(id, _)| *id != self.node_id);
@@ -309,6 +321,7 @@ impl CheckCoordinator {
             let response = self.replica.query_peer(id, peer, request.clone(), HASH_REQUEST_TIMEOUT);
             async move { (id, response.await) }
         });
+
         for (id, response) in futures::future::join_all(responses).await {
             let report = response.and_then(HashReport::from_bytes);
             check.reports.extend(report.filter(|report| report.node_id == id));

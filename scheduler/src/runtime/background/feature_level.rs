@@ -29,10 +29,12 @@ pub(crate) async fn watch(
             () = stop.cancelled() => return,
             _ = ticks.tick() => {}
         }
+
         // Only the leading master has a local view.
         if applied_state.local().is_none() {
             continue;
         }
+
         let lowest = lowest_voter_level(&replica.status()).unwrap_or_default();
         if lowest > applied_state.latest().registry.feature_level
             && handle.set_voter_level(lowest).await.is_err()
@@ -45,7 +47,7 @@ pub(crate) async fn watch(
 /// Returns the lowest feature level among the voters, or `None` if any voter is unresponsive or its level is unknown.
 fn lowest_voter_level(status: &Status) -> Option<u32> {
     let voters = status.members.iter().filter(|(_, (_, votes))| *votes);
-    let level = |id: &u64| status.levels.get(id).copied().filter(|_| !status.silent.contains(id));
+    let level = |id: &u64| if status.silent.contains(id) { None } else { status.levels.get(id).copied() };
     voters.map(|(id, _)| level(id)).min().flatten()
 }
 

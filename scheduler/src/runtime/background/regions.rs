@@ -43,6 +43,7 @@ pub(crate) async fn watch(
             () = stop.cancelled() => return,
             _ = ticks.tick() => {}
         }
+
         let registry = applied_state.latest().registry.clone();
         match compare(domain.as_ref(), &registry, &replica.status()) {
             RegionCheck::Consistent => {}
@@ -67,6 +68,7 @@ fn compare(own: Option<&DomainInfo>, registry: &Registry, status: &Status) -> Re
     {
         return RegionCheck::Consistent;
     }
+
     let leader_name = format!(
         "the leading master {} ({})",
         leader.node_id,

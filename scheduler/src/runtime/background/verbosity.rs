@@ -51,7 +51,7 @@ impl Verbosity {
             let mut state = lock(&self.state);
             set(level);
             // A duration that overflows the clock means forever.
-            let expires_at = (level > 0).then(|| Instant::now().checked_add(duration)).flatten();
+            let expires_at = if level > 0 { Instant::now().checked_add(duration) } else { None };
             *state = State { level, expires_at };
         }
         self.changed.notify_one();
@@ -68,6 +68,7 @@ impl Verbosity {
                     None => std::future::pending().await,
                 }
             };
+
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = self.changed.notified() => {}

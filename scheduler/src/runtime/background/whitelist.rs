@@ -43,6 +43,7 @@ pub(crate) async fn watch(
             () = stop.cancelled() => return,
             () = tokio::time::sleep(RELOAD_INTERVAL) => {}
         }
+
         match tokio::fs::read_to_string(strip_file_scheme(&path)).await {
             Err(error) => {
                 if !unreadable {

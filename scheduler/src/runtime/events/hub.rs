@@ -91,6 +91,7 @@ impl EventHub {
         {
             return audience.chunks.subscribe();
         }
+
         let (chunks, receiver) = broadcast::channel(MAX_QUEUED_CHUNKS);
         audiences.push(Audience { viewer: viewer.clone(), chunks });
         self.parts.feed.set_paused(false);
@@ -107,6 +108,7 @@ impl EventHub {
         if self.subscribers() >= self.parts.subscribers {
             return None;
         }
+
         // Subscribe before taking the snapshot, so that a concurrent change is sent twice rather than lost.
         let live = BroadcastStream::new(self.join_audience(viewer));
         let live = tokio_stream::StreamExt::map_while(live, |chunk| match chunk {
@@ -124,9 +126,11 @@ impl EventHub {
         poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut heartbeat = tokio::time::interval(self.parts.heartbeat_interval);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         let mut polled = PollState::default();
         let mut earliest = Instant::now();
         let mut previous = self.parts.applied_state.latest();
+
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -157,6 +161,7 @@ impl EventHub {
         if self.subscribers() == 0 {
             return true;
         }
+
         let view = ReadView::latest(&self.parts.applied_state);
         let mut keys: BTreeSet<Change> = changes.keys.into_iter().collect();
         let mut touched = Vec::new();
@@ -175,10 +180,12 @@ impl EventHub {
             }
         }
         keys.extend(touched);
+
         let mut events: Vec<_> =
             keys.iter().filter_map(|key| Some((key, render::change(&view.registry, key)?))).collect();
         events.extend(keys.get(&Change::Leadership).map(|key| (key, self.leadership(&view))));
         let all: Bytes = events.iter().map(|(_, event)| &**event).collect::<Vec<_>>().concat().into();
+
         let audiences = self.audiences().clone();
         for Audience { viewer, chunks } in audiences {
             let visible = events.iter().filter(|(key, _)| viewer.sees_change(before, &view.registry, key));
@@ -189,6 +196,7 @@ impl EventHub {
                 let _ = chunks.send(Chunk::Events(bytes));
             }
         }
+
         keys.iter().any(|key| matches!(key, Change::Agent(_) | Change::Framework(_) | Change::Task(_)))
     }
 
@@ -198,10 +206,12 @@ impl EventHub {
             *polled = PollState::default();
             return;
         }
+
         let view = ReadView::latest(&self.parts.applied_state);
         let mut current: BTreeMap<String, Bytes> = self.masters().collect();
         current.insert("leadership".to_owned(), self.leadership(&view));
         current.insert("cluster".to_owned(), polled.cluster(&view, || self.cluster(&view)));
+
         let mut events = BytesMut::new();
         for (key, event) in &current {
             if polled.last.get(key) != Some(event) {
@@ -213,6 +223,7 @@ impl EventHub {
                 events.extend_from_slice(&render::object::<objects::Master>("master", id, None));
             }
         }
+
         polled.last = current;
         self.send(events.freeze());
     }
@@ -243,8 +254,10 @@ impl EventHub {
     fn masters(&self) -> impl Iterator<Item = (String, Bytes)> {
         let status = self.parts.replica.status();
         let applied = ReadView::latest(&self.parts.applied_state).applied_index;
-        let (node_id, leader) = (self.parts.node_id, status.leader);
+        let node_id = self.parts.node_id;
+        let leader = status.leader;
         let replication = status.replication;
+
         status.members.into_iter().map(move |(id, (peer, voter))| {
             let master = objects::Master {
                 node_id: id,
@@ -298,13 +311,17 @@ impl EventHub {
         chunks.push(&render::event("snapshot-begin", &"{}").into());
         chunks.push(&self.leadership(&view));
         chunks.push(&self.cluster(&view));
-        self.masters().for_each(|(_, event)| chunks.push(&event));
+        for (_, event) in self.masters() {
+            chunks.push(&event);
+        }
+
         let view = view.restrict_to(viewer);
         for key in self.keys(&view) {
             if let Some(event) = render::change(&view.registry, &key) {
                 chunks.push(&event);
             }
         }
+
         chunks.push(&render::event("ready", &"{}").into());
         chunks.push(&self.heartbeat());
         chunks.finish()
@@ -316,10 +333,12 @@ impl EventHub {
         let mut keys: Vec<Change> = registry.agents.keys().cloned().map(Change::Agent).collect();
         keys.extend(registry.frameworks.keys().cloned().map(Change::Framework));
         keys.extend(registry.drivers.keys().map(|name| Change::Driver(name.to_string())));
+
         let is_large = |scope| registry.driver(scope).is_some_and(|driver| driver.has_large_scope());
         keys.extend(registry.registers.keys().filter(|key| !is_large(&key.scope)).map(|register| {
             Change::Register { scope: register.scope.to_string(), key: register.key.to_string() }
         }));
+
         let ended = registry
             .history
             .values()
@@ -349,9 +368,10 @@ impl PollState {
             Duration::ZERO
         };
         let due = self.counted_at.is_none_or(|at| self.counts_stale && at.elapsed() >= interval);
-        if let (false, Some(cached)) = (due, self.last.get("cluster")) {
+        if !due && let Some(cached) = self.last.get("cluster") {
             return cached.clone();
         }
+
         self.counts_stale = false;
         self.counted_at = Some(Instant::now());
         count()

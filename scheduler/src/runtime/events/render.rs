@@ -55,7 +55,7 @@ pub(super) fn change(registry: &Registry, change: &Change) -> Option<Bytes> {
         Change::Task(key) => {
             let visible =
                 registry.frameworks.contains_key(&key.framework) || !registry.tasks.contains_key(key);
-            let record = view::tasks::find(registry, key).filter(|_| visible);
+            let record = if visible { view::tasks::find(registry, key) } else { None };
             object(
                 "task",
                 &key.to_string(),
@@ -83,6 +83,7 @@ fn agent<'a>(registry: &Registry, id: &'a str, record: &'a AgentRecord) -> objec
     let info = record.info.as_deref();
     let key = record.id();
     let held = registry.charges.get(&key).map(|charges| charges.total.to_proto()).unwrap_or_default();
+
     objects::Agent {
         agent_id: id,
         hostname: info.and_then(|info| info.hostname.as_deref()).unwrap_or_default(),
@@ -132,6 +133,7 @@ fn task<'a>(registry: &Registry, key: &'a TaskKey, record: &'a TaskRecord) -> ob
     let info = record.task.as_ref();
     let amounts = scalars(info.into_iter().flat_map(|task| &task.resources));
     let agent = info.and_then(|task| task.agent_id.as_ref());
+
     objects::Task {
         framework_id: key.framework.as_str(),
         task_id: key.task.as_str(),

@@ -30,6 +30,7 @@ fn agent(before: &Registry, after: &Registry, id: &AgentId) -> Option<Event> {
     fn present<'a>(registry: &'a Registry, id: &AgentId) -> Option<&'a std::sync::Arc<AgentRecord>> {
         registry.agents.get(id).filter(|record| record.unreachable_ms.is_none())
     }
+
     match (present(before, id), present(after, id)) {
         (None, Some(record)) => {
             let agent = Some(view::agents::agent(after, &Default::default(), record));
@@ -96,11 +97,13 @@ fn task(before: &Registry, after: &Registry, key: &TaskKey) -> Vec<Event> {
     let old = view::tasks::find(before, key).map(|row| row.decode());
     let Some(row) = view::tasks::find(after, key) else { return Vec::new() };
     let new = row.decode();
+
     let mut events = Vec::new();
     if old.as_ref().is_none_or(|old| old.launch_seq != new.launch_seq) {
         let task = view::tasks::task(row);
         events.push(Event { task_added: Some(TaskAdded { task }), ..event_of(Type::TaskAdded) });
     }
+
     let added = statuses_since(old.as_ref(), &new);
     let count = added.len();
     for (number, status) in (1..).zip(added) {
@@ -117,11 +120,13 @@ fn task(before: &Registry, after: &Registry, key: &TaskKey) -> Vec<Event> {
 
 /// Returns the statuses added since `old`, in order, even if they were committed together.
 fn statuses_since<'a>(old: Option<&TaskRecord>, new: &'a TaskRecord) -> Vec<&'a TaskStatus> {
-    let (before, mut current) = (old.map(statuses).unwrap_or_default(), statuses(new));
+    let before = old.map(statuses).unwrap_or_default();
+    let mut current = statuses(new);
     let Some(reported) = before.last() else { return current };
     if let Some(index) = current.iter().rposition(|status| status == reported) {
         return current.split_off(index + 1);
     }
+
     // A status replaces an earlier one with the same state, and the oldest are dropped when there are too many.
     let index = match current.get(before.len() - 1) {
         Some(same) if same.state == reported.state => before.len() - 1,

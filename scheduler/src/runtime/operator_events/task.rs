@@ -96,6 +96,7 @@ impl OperatorEvents {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut heartbeat = tokio::time::interval(self.parts.heartbeat_interval);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -105,6 +106,7 @@ impl OperatorEvents {
                 Some(request) = self.requests.recv() => self.on_request(request).await,
                 _ = heartbeat.tick() => self.broadcast(&[event_of(Type::Heartbeat)], &|_| true),
             }
+
             self.parts.feed.set_paused(self.subscribers.is_empty());
             self.count.store(self.subscribers.len(), Ordering::Relaxed);
         }
@@ -128,6 +130,7 @@ impl OperatorEvents {
                 self.broadcast(&events, &|viewer| viewer.sees_change(&before, &latest, key));
             }
         }
+
         if changes.reset {
             self.parts.streams.close_all();
             self.subscribers.clear();
@@ -139,22 +142,27 @@ impl OperatorEvents {
         if !matches!(*self.parts.role.borrow(), Role::Serving { .. }) {
             return;
         }
+
         self.parts.feed.set_paused(false);
         // Flush pending changes, so that they reach the existing subscribers and are part of the new one's snapshot.
         self.on_changes();
+
         if self.subscribers.len() >= self.parts.subscribers
             && let Some(oldest) = self.subscribers.keys().next().copied()
         {
             self.parts.streams.close(oldest);
             self.remove_subscriber(oldest);
         }
+
         let (id, receiver) = self.parts.streams.open(request.media);
         if request.opened.send(receiver).is_err() {
             self.parts.streams.close(id);
             return;
         }
         self.subscribers.insert(id, (request.media, request.viewer.clone()));
-        let (local, registry) = (self.parts.applied_state.local(), self.last_sent.clone());
+
+        let local = self.parts.applied_state.local();
+        let registry = self.last_sent.clone();
         let interval = self.parts.heartbeat_interval.as_secs_f64();
         let write = move || {
             let registry = request.viewer.filter(&registry);
@@ -167,6 +175,7 @@ impl OperatorEvents {
             };
             encode_record(request.media, &snapshot)
         };
+
         // Encoding a large cluster takes seconds, so use a blocking thread. Changes in the meantime are sent
         // afterwards, to the existing subscribers too.
         let Ok(snapshot) = tokio::task::spawn_blocking(write).await else { return };
@@ -178,6 +187,7 @@ impl OperatorEvents {
         let allowed =
             self.subscribers.iter().filter(|(_, (_, viewer))| !events.is_empty() && is_visible(viewer));
         let recipients: Vec<_> = allowed.map(|(id, (media, _))| (*id, *media)).collect();
+
         for event in events {
             // Encode once per media type, so that many slow subscribers use no more memory than one.
             let records = [MediaType::Json, MediaType::Protobuf].map(|media| (media, OnceCell::new()));
