@@ -68,6 +68,7 @@ pub(crate) fn serve_asset(asset: Asset, path: &str, request_headers: &HeaderMap)
             }
         }
     };
+
     let mut hasher = DefaultHasher::new();
     hasher.write(text.as_bytes());
     let etag = format!("\"{:x}\"", hasher.finish());
@@ -76,6 +77,7 @@ pub(crate) fn serve_asset(asset: Asset, path: &str, request_headers: &HeaderMap)
     } else {
         response::body(content_type, text)
     };
+
     let headers = response.headers_mut();
     headers.extend(HeaderValue::try_from(etag).map(|etag| (ETAG, etag)));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));

@@ -34,6 +34,7 @@ pub(crate) fn render(app: &App, view: &ReadView) -> Bytes {
         text.push_str(&exposition::render(&legacy::metrics_snapshot(app, view)));
         encode_eof(&mut text)
     });
+
     match written {
         Ok(()) => text.into(),
         Err(error) => {
@@ -50,11 +51,13 @@ fn sample(app: &App, view: &ReadView) {
     metrics.storage.sample(&app.replica.storage());
     metrics.epoch.set(to_gauge(view.registry.epoch));
     metrics.applied_index.set(to_gauge(view.applied_index));
+
     let checks = app.consistency_checks.counts();
     metrics.consistency_check.set(to_gauge(checks.latest));
     metrics.states_compared.set(to_gauge(checks.compared));
     metrics.states_undecided.set(to_gauge(checks.undecided));
     metrics.state_differs.set(i64::from(checks.diverged));
+
     metrics.offers.set(to_gauge(view.local.as_ref().map_or(0, |local| local.offers.len() as u64)));
     metrics.event_subscribers.set(to_gauge(app.events.subscribers() as u64));
     metrics.checkpoints.update(&app.checkpoints);
@@ -62,6 +65,7 @@ fn sample(app: &App, view: &ReadView) {
     metrics.artifacts.set(to_gauge(artifacts as u64));
     metrics.artifact_bytes.set(to_gauge(artifact_bytes));
     metrics.artifacts_missing.set(to_gauge(app.artifacts.missing.load(Ordering::Relaxed) as u64));
+
     let agents = [
         ("registered", counts.agents_registered),
         ("disconnected", counts.agents_disconnected),

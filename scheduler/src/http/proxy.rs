@@ -54,6 +54,7 @@ pub(crate) async fn send_to_agent(
     let permit = app.proxy_permits.try_acquire();
     let _permit =
         permit.map_err(|_| HttpError::unavailable("too many concurrent sandbox reads; retry later"))?;
+
     let ticket = endpoints::issue_ticket(app, caller, id.as_str(), &head.uri)?;
     let authorization = match ticket.ticket {
         Some(ticket) => HeaderValue::try_from(format!("Bearer {ticket}")).ok(),
@@ -64,6 +65,7 @@ pub(crate) async fn send_to_agent(
     if let Some(value) = authorization {
         request = request.header(AUTHORIZATION, value);
     }
+
     let expect = ticket.host_id.map(|id| Expect::Host(HostKind::Agent, id));
     let response = async {
         exchange(connect(app, &address, expect).await?, request, Bytes::new(), MAX_AGENT_BODY_BYTES).await
@@ -106,6 +108,7 @@ pub(crate) async fn send_to_leader(
     }
     let _permit =
         LEADER_PERMITS.try_acquire().map_err(|_| unavailable("has too many requests; retry later"))?;
+
     let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
     let mut request = Request::builder().method(&head.method).uri(path);
     request = request.header(HOST, leader).header(FORWARDED_HEADER, app.info.node_id);
@@ -114,13 +117,16 @@ pub(crate) async fn send_to_leader(
             request = request.header(name, value);
         }
     }
+
     let connecting = Box::pin(connect(app, leader, caller.is_tls().then_some(Expect::Master)));
     let connection =
         timeout(LEADER_CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|late| Err(late.into()));
     let connection = connection.map_err(|error| unavailable(&format!("cannot be reached: {error}")))?;
+
     let no_response = || unknown_outcome(&format!("the leading master at {leader} did not respond"));
     let response = timeout(limit, Box::pin(exchange(connection, request, body, MAX_LEADER_BODY_BYTES))).await;
     let response = response.ok().and_then(Result::ok).ok_or_else(no_response)?;
+
     match response.status() {
         StatusCode::OK => serde_json::from_slice(response.body()).map_err(|_| no_response()),
         StatusCode::TEMPORARY_REDIRECT => Err(unavailable("has just been replaced; retry")),

@@ -286,6 +286,7 @@ pub(crate) fn find(path: &str) -> Option<Route> {
         Some(rest) if rest.is_empty() || rest.starts_with('/') => rest.trim_start_matches('/'),
         _ => path,
     };
+
     routes::find(TABLE, path).or_else(|| {
         let (_, endpoint) = ENDPOINTS.into_iter().find(|(known, _)| trimmed(known) == path)?;
         Some(Route::Security(endpoint))

@@ -38,6 +38,7 @@ async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
         Some(Route::View | Route::Sandbox) => origin::find_master_origin(&app, request.headers()),
         _ => None,
     };
+
     let mut response = match route {
         // A preflight request has no credentials.
         _ if cors_origin.is_some() && request.method() == Method::OPTIONS => response::empty(StatusCode::OK),
@@ -52,6 +53,7 @@ async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
             .with_class(ErrorClass::UnknownEndpoint)
             .into_response(),
     };
+
     if let Some(cors_origin) = cors_origin {
         origin::allow(&mut response, cors_origin);
     }
@@ -60,6 +62,7 @@ async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
     masters::add_header(&app, route, &mut response);
+
     app.metrics.count_response(response.status());
     if gzip { gzip::compress_response(&app, response).await } else { response }
 }

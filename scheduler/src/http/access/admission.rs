@@ -40,11 +40,14 @@ pub(crate) fn admit(app: &App, route: Route, request: &Request) -> Result<Caller
     if matches!(guard, Guard::Public | Guard::Server) {
         return Ok(caller);
     }
-    let (registry, path) = (&app.applied_state.latest().registry, request.uri().path());
+
+    let registry = &app.applied_state.latest().registry;
+    let path = request.uri().path();
     let mode = app.security.mode(registry);
     if mode == SecurityMode::Strict && !caller.is_tls() && !may_be_plain(app, route, ip) {
         return Err(caller.deny(app, path, "this cluster requires TLS; use https://, or a client file"));
     }
+
     let realm = match route {
         Route::Artifacts if artifacts::is_from_server(app, registry, request) => None,
         Route::Artifacts => Some(Realm::first_protected(&app.authentication)),
@@ -55,11 +58,13 @@ pub(crate) fn admit(app: &App, route: Route, request: &Request) -> Result<Caller
     };
     let Some(realm) = realm else { return Ok(caller) };
     caller.enter(app, mode, realm);
+
     let session_key = session::get_key(route, &caller, request.headers());
     match session_key {
         Some(key) => authenticate_session(app, registry, realm, key, &mut caller)?,
         None => authenticate(app, registry, route, realm, request, &mut caller)?,
     }
+
     if origin::is_cross_origin(request) {
         // A browser adds cookies and cached passwords by itself, but not a session key.
         let is_safe_read =
@@ -71,6 +76,7 @@ pub(crate) fn admit(app: &App, route: Route, request: &Request) -> Result<Caller
             return Err(caller.deny(app, path, "a page of another origin may not change the cluster"));
         }
     }
+
     let is_for_drivers = caller
         .viewer
         .driver()
@@ -121,12 +127,16 @@ fn authenticate(
     if !checks_users && app.security.acls().is_none() {
         return Ok(());
     }
-    let authorization = get_header(headers, "authorization").filter(|_| checks_users);
+
+    let authorization = if checks_users { get_header(headers, "authorization") } else { None };
     // The sandbox relay needs a ticket to speak for a driver.
     let admits_drivers = realm != Realm::ReadOnly || (route == Route::Sandbox && is_secure);
-    let driver_token = get_header(headers, DRIVER_TOKEN_HEADER).filter(|_| admits_drivers);
-    let register_token = get_header(headers, REGISTER_TOKEN_HEADER)
-        .filter(|_| matches!(route, Route::TepuiOperator | Route::Checkpoints));
+    let driver_token = if admits_drivers { get_header(headers, DRIVER_TOKEN_HEADER) } else { None };
+    let register_token = match route {
+        Route::TepuiOperator | Route::Checkpoints => get_header(headers, REGISTER_TOKEN_HEADER),
+        _ => None,
+    };
+
     let (found, has_unknown_token) = match credentials::verify_user(app, registry, authorization, None) {
         Verification::Valid(identity, proof) => (Some((identity, proof)), false),
         Verification::Unknown => (None, true),
@@ -139,12 +149,15 @@ fn authenticate(
         caller.identify(identity, proof);
         return Ok(());
     }
+
+    // A lagging master may not know a new token yet, so it must not reject one.
     if has_unknown_token || driver_token.or(register_token).is_some() {
         ensure_authoritative(app, registry, request.uri())?;
     }
     if !caller.needs_credentials && !has_unknown_token {
         return Ok(());
     }
+
     let reason = match has_unknown_token {
         true => "the credentials are unknown, revoked or expired",
         false => "authentication is required",
@@ -185,6 +198,7 @@ pub(crate) fn finish(app: &App, route: Route, caller: Caller, mut response: Resp
     if guard::for_route(route) == Guard::Server && matches!(response.status().as_u16(), 401 | 403) {
         caller.record(app, Verdict::Deny, route.path(), "the host's credentials do not allow the request");
     }
+
     if !caller.is_client() {
         return response;
     }
@@ -194,6 +208,7 @@ pub(crate) fn finish(app: &App, route: Route, caller: Caller, mut response: Resp
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
         headers.append(VARY, HeaderValue::from_static("authorization"));
     }
+
     // A large read is finite, and would look complete in protobuf if it were cut short.
     let is_read = headers.contains_key("tepui-applied-index");
     let is_stream = !is_read && response.body().size_hint().exact().is_none();
@@ -207,6 +222,7 @@ pub(crate) fn finish(app: &App, route: Route, caller: Caller, mut response: Resp
             app.security.note_denial(describe());
         }
     }
+
     // The core ends a driver's subscription, after telling it why.
     if is_stream && caller.viewer.driver().is_none() { guard_stream(app, caller, response) } else { response }
 }

@@ -61,6 +61,7 @@ impl AuditLog {
                 io::Error::new(error.kind(), format!("cannot open --audit-log {}: {error}", path.display()))
             })?;
         }
+
         let path = configured.map_or_else(|| config.work_dir.join("audit.log"), Path::to_owned);
         let (lines, queue) = mpsc::sync_channel(MAX_QUEUED_LINES);
         let dropped = Arc::new(AtomicU64::new(0));
@@ -68,6 +69,7 @@ impl AuditLog {
         std::thread::Builder::new()
             .name("audit".to_owned())
             .spawn(move || write_lines(&path, &queue, &counter))?;
+
         let is_configured = configured.is_some() || config.security.acls.is_some();
         Ok(Arc::new(Self { security, is_configured, lines, dropped, denials: Mutex::default() }))
     }
@@ -81,7 +83,8 @@ impl AuditLog {
         if event.verdict == Verdict::WouldDeny {
             self.security.note_denial(event.to_string());
         }
-        let (principal, action) = (event.principal.as_deref(), event.action.name());
+        let principal = event.principal.as_deref();
+        let action = event.action.name();
         let record =
             AuditRecord { principal, client, action, object: &event.object, rule: &event.rule, detail };
         self.record(event.verdict, &record);
@@ -91,6 +94,7 @@ impl AuditLog {
         if !self.is_configured && self.security.tls().mode() == Mode::Off {
             return;
         }
+
         let is_admitted =
             verdict == Verdict::Allow || self.admit_denial(record.principal.is_some(), unix_time_ms());
         if !is_admitted || self.lines.try_send(format_line(verdict, record)).is_err() {
@@ -100,7 +104,8 @@ impl AuditLog {
 
     fn admit_denial(&self, is_authenticated: bool, now_ms: u64) -> bool {
         let mut denials = lock(&self.denials);
-        let (minute, class) = (now_ms / 60_000, usize::from(is_authenticated));
+        let minute = now_ms / 60_000;
+        let class = usize::from(is_authenticated);
         if denials.0 != minute {
             *denials = (minute, [0; 2]);
         }
@@ -120,6 +125,7 @@ fn format_line(verdict: Verdict, record: &AuditRecord<'_>) -> String {
         Verdict::WouldDeny => "would_deny",
         Verdict::Deny => "denied",
     };
+
     let AuditRecord { principal, client, action, object, rule, detail } = *record;
     let mut line =
         json!({ "time_ms": unix_time_ms(), "outcome": outcome, "principal": principal.map(sanitize) });
@@ -138,8 +144,10 @@ fn write_lines(path: &Path, queue: &Receiver<String>, dropped: &AtomicU64) {
         if first == Err(RecvTimeoutError::Disconnected) {
             return;
         }
+
         let lines: Vec<String> = first.into_iter().chain(queue.try_iter().take(MAX_QUEUED_LINES)).collect();
-        let (mut text, count) = (lines.concat(), dropped.swap(0, Ordering::Relaxed));
+        let mut text = lines.concat();
+        let count = dropped.swap(0, Ordering::Relaxed);
         if count > 0 {
             text +=
                 &format!("{}\n", json!({ "time_ms": unix_time_ms(), "outcome": "dropped", "count": count }));
@@ -147,6 +155,7 @@ fn write_lines(path: &Path, queue: &Receiver<String>, dropped: &AtomicU64) {
         if text.is_empty() {
             continue;
         }
+
         let result = append(path, &text, MAX_FILE_BYTES);
         if let Err(error) = &result {
             dropped.fetch_add(count + lines.len() as u64, Ordering::Relaxed);
@@ -167,6 +176,7 @@ fn append(path: &Path, text: &str, max_bytes: u64) -> io::Result<()> {
         }
         fs::rename(path, rotated(1))?;
     }
+
     open_file(path)?.write_all(text.as_bytes())
 }
 

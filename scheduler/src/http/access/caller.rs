@@ -88,7 +88,11 @@ impl Caller {
     /// Rejects a driver's request that is outside the scope of its token. An open realm treats it as anonymous.
     pub(crate) fn confine(&self, app: &App, is_in_scope: bool, request: &str) -> Result<Caller, HttpError> {
         let mut caller = self.clone();
-        let Some(name) = self.viewer.driver().filter(|_| !is_in_scope) else { return Ok(caller) };
+        let Some(name) = self.viewer.driver() else { return Ok(caller) };
+        if is_in_scope {
+            return Ok(caller);
+        }
+
         let reason = match self.viewer.identity {
             Identity::DriverTask(_) => {
                 format!(
@@ -100,6 +104,7 @@ impl Caller {
         if self.needs_credentials {
             return Err(self.deny(app, request, &reason));
         }
+
         app.security.note_denial(sanitize(&format!("{request}: {reason}")));
         caller.identify(Identity::Anonymous, Proof::None);
         Ok(caller)
@@ -132,6 +137,7 @@ impl Caller {
         let latest = app.applied_state.latest();
         // The client may have taken long to send its body.
         self.ensure_valid(&latest.registry)?;
+
         let authorizer = self.viewer.authorizer(&latest.registry);
         let object = objects.iter().max_by_key(|object| authorizer.decide(action, object).verdict);
         let object = object.unwrap_or(&Object::ANY);
@@ -139,6 +145,7 @@ impl Caller {
         if decision.verdict == Verdict::Allow && !guard::is_audited(action) {
             return Ok(());
         }
+
         let event = authorizer.audit_event(action, object, decision);
         app.audit.record_request(&event, &self.address(), detail);
         if decision.is_allowed() {
@@ -164,6 +171,7 @@ impl Caller {
                 None => self.ensure_valid(registry)?,
             }
         }
+
         app.handle.operator(call, self.to_principal(), driver_token).await.map_err(|_| respond::unavailable())
     }
 
@@ -174,6 +182,7 @@ impl Caller {
             Proof::DriverToken(_) => (None, None),
             Proof::None | Proof::RegisterToken(_) => return None,
         };
+
         let principal = self.viewer.acting_principal(&app.applied_state.latest().registry)?.to_owned();
         let expires_ms = until_ms.min(expires_ms.unwrap_or(u64::MAX));
         let claims = Claims { principal, token_id, expires_ms };
@@ -188,7 +197,8 @@ impl Caller {
 
     pub(super) fn record(&self, app: &App, verdict: Verdict, object: &str, detail: &str) {
         let latest = app.applied_state.latest();
-        let (principal, client) = (self.viewer.acting_principal(&latest.registry), &self.address());
+        let principal = self.viewer.acting_principal(&latest.registry);
+        let client = &self.address();
         app.audit.record(verdict, &AuditRecord { principal, client, object, detail, ..Default::default() });
     }
 

@@ -99,6 +99,7 @@ pub(super) fn verify_user(
         app.security.note_password_user(principal);
         return confirm(app, registry, principal, Proof::User { token_id: None, expires_ms: None });
     }
+
     let Some(secret) = header.and_then(parse_secret).filter(|secret| secret.starts_with(TOKEN_PREFIX)) else {
         return Verification::Absent;
     };
@@ -106,6 +107,7 @@ pub(super) fn verify_user(
         return agent_id
             .map_or(Verification::Unknown, |id| verify_signed(app, registry, Audience::Agent(id), &secret));
     }
+
     let Ok(token) = JoinToken::parse(&secret) else { return Verification::Unknown };
     match registry.security.tokens.get(token.id.as_str()) {
         Some(record)
@@ -162,7 +164,10 @@ fn parse_secret(header: &str) -> Option<String> {
     if scheme.eq_ignore_ascii_case("bearer") {
         return Some(value.trim().to_owned());
     }
-    let decoded =
-        BASE64_STANDARD.decode(value.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
+
+    let decoded = BASE64_STANDARD.decode(value.trim()).ok()?;
     Some(str::from_utf8(&decoded).ok()?.split_once(':')?.1.to_owned())
 }

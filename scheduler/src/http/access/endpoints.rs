@@ -81,6 +81,7 @@ pub(crate) async fn handle(
                 ensure_authoritative(app, &app.applied_state.latest().registry, &uri)?;
                 return Err(forbidden("the certificate is not valid for this agent ID"));
             }
+
             let is_secure = app.security.mode(&app.applied_state.latest().registry) != SecurityMode::Off;
             if is_secure && app.replica.age().is_none_or(|age| age > MAX_REVIEW_STALENESS) {
                 app.read_barrier().await?;
@@ -93,6 +94,7 @@ pub(crate) async fn handle(
             };
             let id: String = decode::json(&read_body(request, MAX_BODY_BYTES).await?).await?;
             let id = ArtifactId::parse(&id).ok_or_else(|| HttpError::bad_request("expecting a SHA-256"))?;
+
             let expires_ms = unix_time_ms() + ARTIFACT_TOKEN_LIFETIME_MS;
             let claims = Claims { principal: host.id, token_id: None, expires_ms };
             Ok(to_response(&signed::sign(&key, Audience::Artifact(id), &claims)))
@@ -120,6 +122,7 @@ fn decide(app: &App, caller: &Caller, query: &PermissionQuery) -> Result<Permiss
         caller.authorize(app, Action::ManageSecurity, &Object::ANY)?;
         viewer.identity = Identity::User(other.to_owned());
     }
+
     let registry = &app.applied_state.latest().registry;
     let principal = viewer.acting_principal(registry);
     let user = principal.and_then(|name| registry.security.users.get(name));
@@ -130,6 +133,7 @@ fn decide(app: &App, caller: &Caller, query: &PermissionQuery) -> Result<Permiss
         owner: named.owner.or(query.owner.as_deref()).or(principal),
         ..named
     };
+
     let is_barred = action == Action::RunTasks
         && object.user.is_none_or(is_root)
         && app.info.flags.iter().any(|(name, value)| name == "root_submissions" && value == "false");
@@ -158,6 +162,7 @@ pub(crate) fn issue_ticket(
         ensure_authoritative(app, registry, uri)?;
         return Err(HttpError::not_found(format!("agent '{}' is unknown or revoked", sanitize(agent_id))));
     }
+
     let now_ms = unix_time_ms();
     let until_ms = now_ms - now_ms % TICKET_ROUNDING_MS + TICKET_LIFETIME_MS;
     let (ticket, expires_ms) = caller.delegate(app, Audience::Agent(agent_id), until_ms).unzip();
@@ -171,6 +176,7 @@ fn authenticate_agent(app: &App, request: &Request) -> Result<Option<HostRecord>
     let connection = request.extensions().get::<ConnectionInfo>();
     let is_current =
         |info: &&ConnectionInfo| info.host.as_ref().is_some_and(|host| app.security.tls().is_current(host));
+
     if let Some(connection) = connection.filter(is_current) {
         if let Some(host) = agent_host(registry, connection) {
             return Ok(Some(host.clone()));
@@ -186,12 +192,15 @@ fn review_access(app: &App, review: &AccessReview, uri: &Uri) -> Result<ReviewRe
     if review.checks.len() > MAX_CHECKS {
         return Err(HttpError::bad_request(format!("expecting at most {MAX_CHECKS} checks")));
     }
+
     let registry = &app.applied_state.latest().registry;
-    let (mode, agent) = (app.security.mode(registry), sanitize(&format!("agent {}", review.agent_id)));
+    let mode = app.security.mode(registry);
+    let agent = sanitize(&format!("agent {}", review.agent_id));
     let mut client = Caller::anonymous(app, review.client.parse().ok(), !review.plain);
     client.enter(app, mode, if review.readwrite { Realm::ReadWrite } else { Realm::ReadOnly });
-    let header =
-        review.authorization.as_deref().filter(|_| client.needs_credentials || mode != SecurityMode::Off);
+
+    let checks_users = client.needs_credentials || mode != SecurityMode::Off;
+    let header = if checks_users { review.authorization.as_deref() } else { None };
     let agent_id = Some(review.agent_id.as_str()).filter(|id| !id.is_empty());
     match credentials::verify_user(app, registry, header, agent_id) {
         Verification::Valid(identity, proof) => client.identify(identity, proof),
@@ -204,14 +213,17 @@ fn review_access(app: &App, review: &AccessReview, uri: &Uri) -> Result<ReviewRe
             return Ok(ReviewResult::default());
         }
     }
+
     if mode == SecurityMode::Mixed && review.plain {
         drop(app.security.note_plain_client(format!("{} on {agent}", client.describe())));
     } else if mode == SecurityMode::Mixed && client.principal().is_none() {
         app.security.note_denial(format!("{} on {agent}", client.describe()));
     }
+
     let mut denials = Vec::new();
     for check in &review.checks {
-        let (action, object) = (parse_action(&check.action)?, resolve_object(registry, check));
+        let action = parse_action(&check.action)?;
+        let object = resolve_object(registry, check);
         denials.push(if check.filter {
             (!client.viewer.allows(registry, action, &object)).then(|| format!("hidden by {}", action.name()))
         } else {
@@ -219,12 +231,15 @@ fn review_access(app: &App, review: &AccessReview, uri: &Uri) -> Result<ReviewRe
             client.authorize_all(app, action, &[object], &detail).err().map(|error| error.reason().to_owned())
         });
     }
+
     let unrestricted = client.viewer.is_unrestricted(registry);
     Ok(ReviewResult { admitted: true, principal: client.to_principal(), unrestricted, denials })
 }
 
 fn resolve_object<'a>(registry: &'a Registry, check: &'a AccessCheck) -> Object<'a> {
-    let (role, user, path) = (check.role.as_deref(), check.user.as_deref(), check.path.as_deref());
+    let role = check.role.as_deref();
+    let user = check.user.as_deref();
+    let path = check.path.as_deref();
     let reported = Object { role, user, ..Object::ANY };
     let object = match (check.framework_id.as_deref(), &check.workload) {
         (Some(framework), Some(id)) => Object::workload(registry, framework, id, role, user),

@@ -163,6 +163,7 @@ pub(super) fn for_change<'a>(
     };
     let on_framework =
         |action, id| (action, Vec::from_iter(framework_object(registry, id)), format!("framework {id}"));
+
     Some(match call {
         OperatorCall::Teardown(id) => on_framework(Action::TeardownFrameworks, id),
         // With an action of its own, existing permissive ACLs would let everyone kill any task.
@@ -265,6 +266,7 @@ pub(crate) fn is_tepui_call_in_scope(
     call: &operator::Call,
 ) -> bool {
     use operator::call::Type;
+
     let (Identity::Driver(own) | Identity::DriverTask(own)) = identity else { return false };
     let name = match call.r#type() {
         Type::StateGet => call.state_get.as_ref().map(|get| get.scope()),

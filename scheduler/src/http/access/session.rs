@@ -39,6 +39,7 @@ pub(super) async fn handle(app: &App, request: Request, mut caller: Caller) -> R
     if request.method() != Method::GET && is_cross_origin(&request) {
         return Err(caller.deny(app, AUDIT_OBJECT, "a page of another origin may not log in or out"));
     }
+
     let (head, _) = request.into_parts();
     let cookie = match head.method {
         Method::GET => None,
@@ -46,6 +47,7 @@ pub(super) async fn handle(app: &App, request: Request, mut caller: Caller) -> R
         Method::DELETE => Some((String::new(), 0)),
         ref other => return Err(error::method_not_allowed("GET, POST, DELETE", other)),
     };
+
     let registry = &app.applied_state.latest().registry;
     // Only a login has identified the caller so far, so neither a cookie nor a key can be exchanged for a new key.
     let key = caller.delegate(app, Audience::SessionKey, unix_time_ms() + SESSION_LIFETIME_S * 1000);
@@ -56,6 +58,7 @@ pub(super) async fn handle(app: &App, request: Request, mut caller: Caller) -> R
     if let (None, Some((identity, proof))) = (&cookie, session) {
         caller.identify(identity, proof);
     }
+
     let mode = app.security.mode(registry);
     caller.enter(app, mode, Realm::ReadOnly);
     let is_loopback = app.info.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
@@ -68,6 +71,7 @@ pub(super) async fn handle(app: &App, request: Request, mut caller: Caller) -> R
     if let Some((key, _)) = key {
         state["session_key"] = key.into();
     }
+
     let mut response = to_response(&state);
     if let Some((value, seconds)) = cookie {
         let cookie =
@@ -82,6 +86,7 @@ async fn log_in(app: &App, headers: &HeaderMap, caller: &mut Caller) -> Result<S
     if !caller.is_tls() {
         return Err(caller.deny(app, AUDIT_OBJECT, "logging in requires TLS; use https://"));
     }
+
     let authorization = get_header(headers, "authorization");
     let verify = || credentials::verify_user(app, &app.applied_state.latest().registry, authorization, None);
     // A redirect would set the cookie for another host, so a standby catches up instead.
@@ -91,6 +96,7 @@ async fn log_in(app: &App, headers: &HeaderMap, caller: &mut Caller) -> Result<S
     if let Verification::Valid(identity, proof) = verify() {
         caller.identify(identity, proof);
     }
+
     let Some((cookie, _)) =
         caller.delegate(app, Audience::Dashboard, unix_time_ms() + SESSION_LIFETIME_S * 1000)
     else {
@@ -100,6 +106,7 @@ async fn log_in(app: &App, headers: &HeaderMap, caller: &mut Caller) -> Result<S
         let challenge = HeaderValue::from_static("Bearer");
         return Err(HttpError::new(StatusCode::UNAUTHORIZED, reason).with_header(WWW_AUTHENTICATE, challenge));
     };
+
     caller.record(app, Verdict::Allow, AUDIT_OBJECT, "logged in");
     Ok(cookie)
 }

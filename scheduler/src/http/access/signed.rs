@@ -49,6 +49,7 @@ pub(crate) fn verify(key: &SealingKey, audience: Audience<'_>, text: &str, now_m
     if !constant_time_eq(mac.as_bytes(), compute_mac(key, audience, payload).as_bytes()) {
         return None;
     }
+
     let payload = String::from_utf8(BASE64.decode(payload).ok()?).ok()?;
     let mut fields = payload.splitn(3, ' ');
     let expires_ms = fields.next()?.parse().ok().filter(|expires_ms| now_ms < *expires_ms)?;

@@ -72,6 +72,7 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     }
     let request: ActionRequest = decode::json(&body).await?;
     budget::release_call();
+
     let role = wait_for_settled_role(app).await;
     let mut detail = format!("{} {} {}", request.action, request.kind, request.id);
     let result = if let Some(leader) = proxy::find_leader(&role) {
@@ -82,6 +83,7 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     } else {
         json!({"message": Box::pin(ActionExecutor { app, caller, request }.execute()).await?})
     };
+
     let mut response = endpoints::to_response(&result);
     let message = result["message"].as_str().unwrap_or_default();
     response.extensions_mut().insert(AuditDetail(format!("{detail}: {message}")));
@@ -109,7 +111,8 @@ struct ActionExecutor<'a> {
 impl ActionExecutor<'_> {
     async fn execute(&self) -> Result<String, HttpError> {
         let ActionRequest { action, kind, id, count, path, grace_ms, .. } = &self.request;
-        let (name, grace_ms) = (Some(id.clone()), *grace_ms);
+        let name = Some(id.clone());
+        let grace_ms = *grace_ms;
         let (call, verb) = match (kind.as_str(), action.as_str()) {
             ("driver" | "stream", "kill") => {
                 (OperatorCall::KillDriver(call::KillDriver { name, grace_ms }), "killing")
@@ -149,6 +152,7 @@ impl ActionExecutor<'_> {
             }
             _ => return Err(HttpError::bad_request(format!("kind {kind:?} has no action {action:?}"))),
         };
+
         self.submit(call).await?;
         Ok(format!("{verb} {kind} {id}"))
     }
@@ -168,11 +172,14 @@ impl ActionExecutor<'_> {
     }
 
     async fn kill_task(&self) -> Result<String, HttpError> {
-        let (id, framework) = (self.request.id.as_str(), require(&self.request.parent, "parent")?.as_str());
-        let (key, registry) = (TaskKey::new(framework, id), &self.app.applied_state.latest().registry);
+        let id = self.request.id.as_str();
+        let framework = require(&self.request.parent, "parent")?.as_str();
+        let key = TaskKey::new(framework, id);
+        let registry = &self.app.applied_state.latest().registry;
         let row = tasks::find(registry, &key).filter(|row| self.caller.viewer.sees_task(registry, row));
         let row =
             row.ok_or_else(|| HttpError::not_found(format!("framework {framework:?} has no task {id:?}")))?;
+
         if row.state().is_terminal() {
             return Ok(format!("task {id} has already ended"));
         }
@@ -182,11 +189,13 @@ impl ActionExecutor<'_> {
                 "task {id} is a supervised driver; use `tepui kill-driver {name}`"
             )));
         }
+
         let policy = self.request.grace_ms.map(|ms| {
             let nanoseconds = Some(i64::try_from(ms).unwrap_or(i64::MAX).saturating_mul(1_000_000));
             v1::KillPolicy { grace_period: Some(v1::DurationInfo { nanoseconds }) }
         });
         self.submit(OperatorCall::KillTask(key.clone(), policy)).await?;
+
         // Unlike a framework, an operator does not repeat a kill after a failover, so wait for its commit.
         let is_pending = || {
             self.app.applied_state.latest().registry.tasks.get(&key).is_some_and(|now| {
@@ -200,6 +209,7 @@ impl ActionExecutor<'_> {
             }
             sleep(COMMIT_POLL_INTERVAL).await;
         }
+
         Ok(match registry.agents.get(&row.agent).is_some_and(|agent| registry.is_agent_connected(agent)) {
             true => format!("killing task {id}"),
             false => format!("task {id} will be killed when its agent reconnects"),
@@ -232,6 +242,7 @@ impl ActionExecutor<'_> {
             variables.iter_mut().find(|variable| variable.name() == JOB_VARIABLE)?.value.as_mut()
         });
         let job = job.ok_or_else(|| self.unknown_driver(name))?;
+
         let scaled = self.call_driver(name, json!({"scale": {"job": job, "count": count}})).await?;
         match scaled {
             Value::String(scaled) if get_spec() == before => *job = scaled,
@@ -240,6 +251,7 @@ impl ActionExecutor<'_> {
         if spec == before {
             return Ok(format!("stream {name} is unchanged"));
         }
+
         self.submit(OperatorCall::UpdateDriver(call::UpdateDriver { spec, grace_ms: self.request.grace_ms }))
             .await?;
         Ok(format!("scaling stream {name} to {count}"))
@@ -251,6 +263,7 @@ impl ActionExecutor<'_> {
         let key = self.request.key.clone().unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
         let body = Some(json!({"key": key, "command": command}).to_string().into());
         let request = call::SendRequest { name: Some(name.to_owned()), body, ..Default::default() };
+
         let deadline = Instant::now() + DRIVER_TIMEOUT;
         while Instant::now() < deadline && self.app.role.borrow().is_leader() && !self.app.stop.is_cancelled()
         {
@@ -272,11 +285,16 @@ impl ActionExecutor<'_> {
             "job" => job_driver::is_reserved(name),
             _ => crate::monitor::is_stream(registry, name),
         };
-        match registry.driver(name).filter(|_| is_of_kind && self.caller.viewer.sees_driver(registry, name)) {
-            Some(driver) if driver.state() == DriverState::DriverRunning => Ok(()),
-            Some(_) => Err(conflict(format!("driver {name} is not running; see `tepui drivers {name}`"))),
-            None => Err(self.unknown_driver(name)),
+        let driver = if is_of_kind { registry.driver(name) } else { None };
+        let Some(driver) = driver else { return Err(self.unknown_driver(name)) };
+        if !self.caller.viewer.sees_driver(registry, name) {
+            return Err(self.unknown_driver(name));
         }
+
+        if driver.state() != DriverState::DriverRunning {
+            return Err(conflict(format!("driver {name} is not running; see `tepui drivers {name}`")));
+        }
+        Ok(())
     }
 
     fn unknown_driver(&self, name: &str) -> HttpError {

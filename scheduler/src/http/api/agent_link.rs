@@ -46,7 +46,9 @@ async fn serve(app: &App, request: Request) -> Result<Response, HttpError> {
     if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
         return Ok(not_serving.response(request.uri()));
     }
+
     let host = authenticate(app, &request)?;
+    // Only an authenticated agent may use the reserved memory.
     budget::use_reserved();
     let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
     if admitted.media != MediaType::Protobuf {
@@ -55,6 +57,7 @@ async fn serve(app: &App, request: Request) -> Result<Response, HttpError> {
             format!("expecting 'Content-Type' of {}", MediaType::Protobuf),
         ));
     }
+
     let mut call = decode::message_with::<Call, _>(MediaType::Protobuf, &admitted.body, |body: &[u8]| {
         let call: Call = wire::decode(MediaType::Protobuf, body)?;
         validation::validate_agent_call(&call).map_err(error::from_rejection)?;
@@ -64,21 +67,25 @@ async fn serve(app: &App, request: Request) -> Result<Response, HttpError> {
     if let Some(host) = &host {
         hosts::bind_call(app, host, &admitted.parts.headers, &mut call).await?;
     }
+
     let kind = call.r#type.and_then(|kind| Type::try_from(kind).ok()).unwrap_or(Type::Unknown);
-    let kinds = std::iter::once(&call).chain(&call.more).map(|single| (single, single.r#type()));
-    let kinds: Vec<Type> = kinds
-        .inspect(|(single, kind)| app.stats.count_agent_call(single, *kind))
-        .map(|(_, kind)| kind)
-        .collect();
+    let mut kinds = Vec::with_capacity(1 + call.more.len());
+    for single in std::iter::once(&call).chain(&call.more) {
+        app.stats.count_agent_call(single, single.r#type());
+        kinds.push(single.r#type());
+    }
+
     match kind {
         Type::Unknown => Err(HttpError::bad_request("expecting 'type' to be present")),
         Type::Register | Type::Attach => {
             authorize_registration(app)?;
             let mut opened = app.handle.agent_register(call).await.map_err(|_| respond::unavailable())?;
             opened.receiver.ready(FIRST_EVENT_TIMEOUT).await;
+
             let mut response = respond::stream(MediaType::Protobuf, opened.receiver);
             let value = HeaderValue::from_str(&opened.stream_id).map_err(|_| respond::unavailable())?;
             response.headers_mut().insert(HeaderName::from_static(STREAM_ID_HEADER), value);
+
             let applied_state = app.applied_state.clone();
             let is_admitted = move || {
                 let latest = applied_state.latest();
@@ -92,18 +99,24 @@ async fn serve(app: &App, request: Request) -> Result<Response, HttpError> {
         _ => {
             let stream_id = admission::header(&admitted.parts.headers, STREAM_ID_HEADER);
             let reply = app.handle.agent_call(call, stream_id).await;
-            let count = |reply: &_| kinds.iter().for_each(|kind| app.stats.count_agent_reply(*kind, reply));
-            respond::from_reply(MediaType::Protobuf, reply.inspect(count))
+            if let Ok(reply) = &reply {
+                for kind in kinds {
+                    app.stats.count_agent_reply(kind, reply);
+                }
+            }
+            respond::from_reply(MediaType::Protobuf, reply)
         }
     }
 }
 
 /// Returns the host of the agent's certificate, or `None` for an agent that the cluster secret admits.
 fn authenticate(app: &App, request: &Request) -> Result<Option<HostRecord>, HttpError> {
-    let (latest, connection) = (app.applied_state.latest(), request.extensions().get::<ConnectionInfo>());
+    let latest = app.applied_state.latest();
+    let connection = request.extensions().get::<ConnectionInfo>();
     if let Some(host) = connection.and_then(|connection| agent_host(&latest.registry, connection)) {
         return Ok(Some(host.clone()));
     }
+
     let reason = if connection.is_some_and(|connection| connection.proven_key.is_some()) {
         "the certificate is expired or revoked, or not that of an agent of this cluster"
     } else if app.security.mode(&latest.registry) == SecurityMode::Strict {
@@ -121,6 +134,7 @@ fn authorize_registration(app: &App) -> Result<(), HttpError> {
     if decision.is_allowed() {
         return Ok(());
     }
+
     let reason = authorizer.describe_denial(Action::RegisterAgents, &Object::ANY, decision);
     tracing::warn!(reason, "agent registration rejected");
     Err(HttpError::new(StatusCode::FORBIDDEN, reason))

@@ -28,16 +28,19 @@ use crate::secret::Secret;
 /// Handles one request.
 pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Result<Response, HttpError> {
     let (head, body) = request.into_parts();
-    let (store, query) = (&app.artifacts, head.uri.query());
+    let store = &app.artifacts;
+    let query = head.uri.query();
     if caller.is_client() {
         let action =
             if head.method == Method::GET { Action::DownloadArtifacts } else { Action::UploadArtifacts };
         caller.authorize_all(app, action, &[], &format!("{} {}", head.method, head.uri.path()))?;
     }
+
     let node = parse_number(query, "node")?;
     let id = parse_id(&head.uri).ok_or_else(|| {
         HttpError::bad_request("expecting the path to end with a SHA-256 of 64 lowercase hexadecimal digits")
     })?;
+
     let durability = match (&head.method, node) {
         (&Method::GET, _) => {
             let (bytes, body) = store.download(id).await?;
@@ -69,6 +72,7 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
         }
         (other, _) => return Err(error::method_not_allowed("GET, PUT, POST", other)),
     };
+
     Ok(response::empty(match durability {
         Durability::Stored => StatusCode::OK,
         Durability::Pending => StatusCode::ACCEPTED,
@@ -81,17 +85,23 @@ pub(crate) fn is_from_server(app: &App, registry: &Registry, request: &Request) 
     let is_download = request.method() == Method::GET;
     let is_replication =
         request.method() == Method::POST && plain::parameter(request.uri().query(), "node").is_some();
-    let Some(id) = parse_id(request.uri()).filter(|_| is_download || is_replication) else { return false };
+    if !is_download && !is_replication {
+        return false;
+    }
+    let Some(id) = parse_id(request.uri()) else { return false };
+
     let host = request.extensions().get::<ConnectionInfo>().and_then(|connection| connection.host.as_ref());
     if host.is_some_and(|host| host.identity.kind == HostKind::Master && app.security.tls().is_current(host))
     {
         return true;
     }
+
     let token = request.headers().get(TOKEN_HEADER).and_then(|token| token.to_str().ok()).unwrap_or_default();
     let key = app.security.sealing_key();
     if key.is_some_and(|key| signed::verify(&key, Audience::Artifact(id), token, unix_time_ms()).is_some()) {
         return is_download;
     }
+
     app.security.mode(registry) != SecurityMode::Strict
         && app
             .secret

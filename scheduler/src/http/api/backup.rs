@@ -38,6 +38,7 @@ pub(crate) async fn handle(app: &App, method: &Method, uri: &Uri) -> Result<Resp
     if method != Method::GET {
         return Err(error::method_not_allowed("GET", method));
     }
+
     let permit = acquire_permit(&app.backup_permits)?;
     let backup = match plain::parameter(uri.query(), "files").as_deref() {
         None | Some("false") => {

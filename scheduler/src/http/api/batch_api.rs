@@ -38,14 +38,18 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
         return Ok(not_serving.response(request.uri()));
     }
+
     let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
     let headers = &admitted.parts.headers;
     let media = admission::negotiate_accept(headers)?;
     let stream_id = admission::header(headers, scheduler_api::STREAM_ID_HEADER);
-    let (encoding, principal) = (admitted.media, caller.to_principal());
+
+    let encoding = admitted.media;
+    let principal = caller.to_principal();
     let parse = move |record: &[u8]| scheduler_api::parse_call(encoding, record, &principal);
     let mut records =
         decode::records_with::<Call, _>(encoding, split_records(&admitted.body)?, parse.clone()).await?;
+
     let valid: Vec<&Call> = records.iter().flatten().map(|(call, _)| call).collect();
     let mut launches = LaunchAdmission::request(app, stream_id.as_deref(), &valid, admitted.body.len()).await;
     if launches.is_delayed() {
@@ -57,8 +61,9 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
         records = decode::records_with::<Call, _>(encoding, split_records(&admitted.body)?, parse).await?;
     }
 
-    let (mut calls, mut admitted_calls, mut outcomes) =
-        (Vec::with_capacity(records.len()), Vec::new(), Vec::new());
+    let mut calls = Vec::with_capacity(records.len());
+    let mut admitted_calls = Vec::new();
+    let mut outcomes = Vec::new();
     let mut rate_limited: Option<HttpError> = None;
     for (index, record) in (0..).zip(records) {
         let result = match &rate_limited {
@@ -82,6 +87,7 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
             }
         }
     }
+
     if !calls.is_empty() {
         let replies = app.handle.call_batch(calls, stream_id, caller.to_principal(), launches.ticket).await;
         for principal in admitted_calls.iter().filter_map(|entry| entry.counted.as_deref()) {
@@ -94,6 +100,7 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
         }
         outcomes.sort_by_key(|outcome| outcome.index);
     }
+
     let mut response = match outcomes.is_empty() {
         true => empty(StatusCode::ACCEPTED),
         false => respond::message(media, &Answer { outcomes }),
@@ -110,6 +117,7 @@ fn split_records(body: &[u8]) -> Result<Vec<Bytes>, HttpError> {
         |error: RecordError| HttpError::bad_request(format!("expecting a record for each call: {error}"));
     let mut decoder = Decoder::new(body.len());
     decoder.push(body);
+
     let mut records = Vec::new();
     while let Some(record) = decoder.next_record().map_err(malformed)? {
         if records.len() == MAX_BATCH_CALLS as usize {
@@ -118,6 +126,7 @@ fn split_records(body: &[u8]) -> Result<Vec<Bytes>, HttpError> {
         records.push(record);
     }
     decoder.finish().map_err(malformed)?;
+
     match records.is_empty() {
         true => Err(HttpError::bad_request("expecting a record for each call, but the body is empty")),
         false => Ok(records),

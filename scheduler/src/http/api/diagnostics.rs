@@ -31,6 +31,7 @@ pub(crate) async fn handle(
 ) -> Result<Response, HttpError> {
     let query = request.uri().query().map(str::to_owned);
     let viewer = caller.viewer.clone();
+
     match endpoint {
         Diagnostic::System => {
             Ok(codec::json_response(query.as_deref(), to_json(&process::read_system_stats())))
@@ -60,7 +61,8 @@ pub(crate) async fn handle(
 
 /// Returns the log level, or changes it temporarily if the query has `level` and `duration`.
 fn toggle_logging(app: &App, query: Option<&str>) -> Result<Response, HttpError> {
-    let (level, duration) = (parameter(query, "level"), parameter(query, "duration"));
+    let level = parameter(query, "level");
+    let duration = parameter(query, "duration");
     process::toggle_logging(
         level.as_deref(),
         duration.as_deref(),

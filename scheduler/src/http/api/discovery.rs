@@ -69,6 +69,7 @@ pub(crate) async fn handle(
             PARAMETERS.join(", ")
         )));
     }
+
     let mut options = ReadOptions::from_request(&request);
     options.consistent |= app.replica.age().is_none_or(|age| age > MAX_STALENESS);
     let viewer = caller.viewer.clone();
@@ -80,6 +81,7 @@ pub(crate) async fn handle(
                 && is_selected(&query, "owner", driver.principal().unwrap_or_default())
                 && viewer.sees_driver(registry, driver.name())
         });
+
         let catalog = Catalog { registry, drivers: drivers.collect(), query: &query };
         match format {
             DiscoveryFormat::Traefik => catalog.write_traefik(sink),
@@ -99,7 +101,8 @@ struct Catalog<'a> {
 impl Catalog<'_> {
     /// Returns a driver's backends by service and port name.
     fn read_backends(&self, driver: &DriverRecord) -> BTreeMap<(String, String), Backend> {
-        let (mut backends, mut items) = (BTreeMap::<_, Backend>::new(), 0);
+        let mut backends = BTreeMap::<_, Backend>::new();
+        let mut items = 0;
         let is_wanted = |parameter, name: &str| {
             (1..=MAX_NAME_BYTES).contains(&name.len()) && is_selected(self.query, parameter, name)
         };
@@ -108,6 +111,7 @@ impl Catalog<'_> {
             .scope_registers(driver.name(), KEY_PREFIX)
             .take_while(|record| record.key.starts_with(KEY_PREFIX));
         let services = records.filter_map(|record| Service::from_bytes(&record.value));
+
         for mut service in services.filter(|service| is_wanted("service", &service.name)) {
             service.instances.retain(|instance| self.is_live(driver, instance));
             for (index, port) in
@@ -122,6 +126,7 @@ impl Catalog<'_> {
                     );
                     return backends;
                 }
+
                 let backend = backends.entry((service.name.clone(), port.name)).or_default();
                 // Traefik parses the document as YAML, which forbids many other characters.
                 let rule = port.traefik_rule.filter(|rule| {
@@ -173,7 +178,8 @@ impl Catalog<'_> {
                         );
                         item = json!({"targets": [join_address(host, *port)], "labels": labels});
                     } else {
-                        (item["host"], item["port"]) = (json!(host), json!(port));
+                        item["host"] = json!(host);
+                        item["port"] = json!(port);
                     }
                     write!(out, "{}{item}", std::mem::replace(&mut separator, ","))?;
                 }

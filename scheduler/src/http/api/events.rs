@@ -22,6 +22,7 @@ pub(crate) fn handle(app: &App, request: &Request, caller: &Caller) -> Result<Re
         Method::HEAD => return Ok(with_headers(empty(StatusCode::OK), origin)),
         ref other => return Err(error::method_not_allowed("GET", other)),
     }
+
     let subscription =
         app.events.subscribe(&caller.viewer).ok_or_else(|| HttpError::unavailable("too many subscribers"))?;
     let chunks = subscription.take_until(app.stop.clone().cancelled_owned());

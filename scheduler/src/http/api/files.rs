@@ -36,10 +36,12 @@ pub(crate) async fn handle(
         let paths: std::collections::BTreeMap<_, _> = paths.collect();
         return Ok(codec::json_response(query, codec::to_json(&paths)));
     }
+
     let Some(path) = parameter(query, "path").filter(|path| !path.is_empty()) else {
         return Err(HttpError::bad_request("expecting 'path=value' in query"));
     };
     let file = resolve(app, &path)?;
+
     match endpoint {
         FileEndpoint::Browse => {
             let info = run_blocking(move || read_file_info(&file)).await?;
@@ -68,6 +70,7 @@ pub(crate) async fn handle(
             let offset = number("offset")?.and_then(|offset| u64::try_from(offset).ok());
             let length = number("length")?.and_then(|length| u64::try_from(length).ok());
             let length = if offset.is_some() { length.unwrap_or(MAX_READ_BYTES) } else { 0 };
+
             let range = run_blocking(move || read_range(&file, offset.unwrap_or(0), length)).await?;
             Ok(codec::json_response(query, codec::to_json(&range.to_json(offset))))
         }
@@ -88,7 +91,8 @@ pub(crate) async fn list(app: &App, call: &call::ListFiles) -> Result<response::
 /// Handles READ_FILE.
 pub(crate) async fn read(app: &App, call: &call::ReadFile) -> Result<response::ReadFile, HttpError> {
     let file = resolve(app, call.path())?;
-    let (offset, length) = (call.offset(), call.length.unwrap_or(MAX_READ_BYTES));
+    let offset = call.offset();
+    let length = call.length.unwrap_or(MAX_READ_BYTES);
     let range = run_blocking(move || read_range(&file, offset, length)).await?;
     Ok(response::ReadFile { size: Some(range.size), data: Some(range.data.into()) })
 }

@@ -77,6 +77,7 @@ pub(crate) async fn handle(
     if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
         return Ok(not_serving.response(&uri));
     }
+
     // Scripts post JSON here without a `Content-Type`.
     let allowed = if endpoint == MachineEndpoint::Schedule { "GET, POST" } else { "POST" };
     let body = codec::read_body(request, &[(Method::POST, allowed)], app.limits.body_bytes).await?;
@@ -87,6 +88,7 @@ pub(crate) async fn handle(
         MachineEndpoint::Down => FleetCall::StartMaintenance(decode::json_with(&body, parse_machines).await?),
         MachineEndpoint::Up => FleetCall::StopMaintenance(decode::json_with(&body, parse_machines).await?),
     };
+
     respond::from_reply(MediaType::Json, Ok(caller.submit(app, OperatorCall::Fleet(change), None).await?))
 }
 
@@ -109,10 +111,9 @@ fn require_agent_id(id: Option<&tepui_proto::v1::AgentId>) -> Result<tepui_proto
 }
 
 fn to_millis(duration: Duration) -> Result<u64, HttpError> {
-    let (seconds, nanos) = (duration.seconds.unwrap_or_default(), duration.nanos.unwrap_or_default());
-    let (Ok(seconds), Ok(nanos)) = (u64::try_from(seconds), u64::try_from(nanos)) else {
-        return Err(HttpError::bad_request("'max_grace_period' is negative"));
-    };
+    let negative = |_| HttpError::bad_request("'max_grace_period' is negative");
+    let seconds = u64::try_from(duration.seconds.unwrap_or_default()).map_err(negative)?;
+    let nanos = u64::try_from(duration.nanos.unwrap_or_default()).map_err(negative)?;
     Ok(seconds.saturating_mul(1000).saturating_add(nanos / 1_000_000))
 }
 

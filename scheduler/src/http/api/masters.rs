@@ -37,9 +37,11 @@ pub(crate) fn handle(app: &App, request: &Request) -> Result<Response, HttpError
         Method::HEAD => return Ok(empty(StatusCode::OK)),
         ref other => return Err(error::method_not_allowed("GET", other)),
     }
+
     let media = admission::negotiate_accept(request.headers())?;
     let permit = app.leader_subscribers.clone().try_acquire_owned();
     let permit = permit.map_err(|_| HttpError::unavailable("too many subscribers"))?;
+
     let records = records(app.masters.clone(), media, permit).take_until(app.stop.clone().cancelled_owned());
     let mut response = Response::new(Body::from_stream(records.map(Ok::<_, Infallible>)));
     let headers = response.headers_mut();

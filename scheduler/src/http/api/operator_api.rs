@@ -41,9 +41,10 @@ pub(crate) async fn handle(app: &Arc<App>, request: Request, caller: &Caller) ->
     let local = admission::wants_local(request.headers(), request.uri().query());
     let uri = request.uri().clone();
     let options = ReadOptions::from_request(&request);
-    if let (Err(not_serving), false) = (&leading, local) {
+    if !local && let Err(not_serving) = &leading {
         return Ok(not_serving.clone().response(&uri));
     }
+
     let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
     let encoding = admitted.media;
     let (call, number) =
@@ -53,10 +54,12 @@ pub(crate) async fn handle(app: &Arc<App>, request: Request, caller: &Caller) ->
     if kind == Type::Unknown {
         return Err(error::not_implemented(&format!("call type {number}")));
     }
+
     let caller = caller.confine(app, guard::is_operator_call_in_scope(kind), kind.as_str_name())?;
     caller.pass(app, guard::for_operator_call(kind), kind.as_str_name())?;
     validate_payload(kind, &call)?;
     let media = admission::negotiate_accept(&admitted.parts.headers)?;
+
     match (kind, leading) {
         (Type::Subscribe, Err(not_serving)) => Ok(not_serving.response(&uri)),
         (Type::Subscribe, Ok(())) => {
@@ -154,6 +157,7 @@ async fn handle_read(
         })
         .await;
     }
+
     let render: fn(&App, &ReadView) -> Message = match kind {
         Type::GetHealth => |_, _| Message {
             get_health: Some(response::GetHealth { healthy: Some(true) }),
@@ -210,6 +214,7 @@ async fn handle_read(
         },
         other => return Err(error::not_implemented(other.as_str_name())),
     };
+
     render::to_response(app, options, format, move |app, view, sink| {
         let view =
             if kind == Type::GetMetrics { view.with_viewer(&viewer) } else { view.restrict_to(&viewer) };

@@ -43,6 +43,7 @@ pub(crate) async fn handle(
     if !is_raft_call {
         return None;
     }
+
     let Some(store) = app.replica.store() else {
         return Some(Err(error::not_implemented(kind.as_str_name())));
     };
@@ -95,6 +96,7 @@ async fn execute(app: &App, store: &RaftStore, kind: Type, call: &Call) -> Resul
     let node = |id: Option<u64>, name: &str| {
         id.ok_or_else(|| HttpError::bad_request(format!("expecting '{name}.node_id' to be present")))
     };
+
     match kind {
         Type::RaftAdd => {
             let id = node(call.raft_add.as_ref().and_then(|add| add.node_id), "raft_add")?;
@@ -120,6 +122,7 @@ async fn execute(app: &App, store: &RaftStore, kind: Type, call: &Call) -> Resul
                 api_addr: address(to.api_addr, "api_addr")?,
             };
             store.relocate_member(id, peer.clone(), CHANGE_TIMEOUT).await.map_err(membership_error)?;
+
             // A single master is stopped next, and could then no longer send its new address to the agents.
             let mut updates = app.masters.clone();
             let announced = updates.wait_for(|update| !update.omits(&peer.api_addr));

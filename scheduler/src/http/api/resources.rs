@@ -34,6 +34,7 @@ pub(crate) async fn handle(
     if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
         return Ok(not_serving.response(request.uri()));
     }
+
     let form = codec::read_form(request, app.limits.body_bytes).await?;
     let agent = Some(AgentId { value: Some(form.require("slaveId")?.to_owned()) });
     let field = match endpoint {
@@ -43,6 +44,7 @@ pub(crate) async fn handle(
     let text = form.require(field)?.to_owned().into();
     let list =
         decode::json_with(&text, move |text| parse_resources(field, &String::from_utf8_lossy(text))).await?;
+
     let call = match endpoint {
         ResourceEndpoint::Reserve => reserve(agent, list, Vec::new()),
         ResourceEndpoint::Unreserve => unreserve(agent, list),
@@ -58,7 +60,10 @@ fn parse_resources(field: &str, text: &str) -> Result<Vec<Resource>, HttpError> 
         HttpError::bad_request(format!("'{field}' is not a list of resources in JSON: {reason}"))
     };
     let mut list: Vec<Resource> = serde_json::from_str(text).map_err(|error| bad(error.to_string()))?;
-    list.iter_mut().for_each(one_form);
+    for resource in &mut list {
+        one_form(resource);
+    }
+
     match list.iter().find_map(WireMessage::missing) {
         Some(missing) => Err(bad(format!("required field '{missing}' is not set"))),
         None => Ok(list),

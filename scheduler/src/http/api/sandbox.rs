@@ -30,10 +30,12 @@ const HEADER_PREFIX: &str = "tepui-";
 /// Handles one request.
 pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Result<Response, HttpError> {
     let (head, _) = request.into_parts();
-    let (method, query) = (&head.method, head.uri.query());
+    let method = &head.method;
+    let query = head.uri.query();
     if method != Method::GET {
         return Err(error::method_not_allowed("GET", method));
     }
+
     let agent_id = plain::parameter(query, "agent_id").filter(|id| !id.is_empty());
     let agent_id = agent_id.ok_or_else(|| HttpError::bad_request("expecting 'agent_id' to be present"))?;
     let agent_id = AgentId::from(agent_id.as_ref());
@@ -46,8 +48,10 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
             None => caller.pass(app, guard::VIEW, PATH)?,
         }
     }
+
     let path = format!("{PATH}?{}", query.unwrap_or_default());
     let (head, body) = proxy::send_to_agent(app, caller, &agent_id, &head, &path).await?.into_parts();
+
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = head.status;
     *response.headers_mut() = forwarded_headers(&head.headers);

@@ -31,18 +31,22 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
         return Ok(not_serving.response(request.uri()));
     }
+
     let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
-    let (encoding, principal) = (admitted.media, caller.to_principal());
+    let encoding = admitted.media;
+    let principal = caller.to_principal();
     let parse = move |body: &[u8]| parse_call(encoding, body, &principal).map(|parsed| (parsed, principal));
     let ((mut call, kind), principal) =
         decode::message_with::<Call, _>(encoding, &admitted.body, parse.clone()).await?;
     confine(app, caller, &call)?;
+
     let headers = &admitted.parts.headers;
     let stream_id = admission::header(headers, STREAM_ID_HEADER);
     let media = match kind {
         Type::Subscribe | Type::ReconcileOperations => admission::negotiate_accept(headers)?,
         _ => admitted.media,
     };
+
     match kind {
         Type::Subscribe => {
             app.stats.count_call(&call, kind);
@@ -51,6 +55,7 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
                     "subscribe calls should not include the 'Mesos-Stream-Id' header",
                 ));
             }
+
             let token = admission::header(headers, DRIVER_TOKEN_HEADER);
             let opened = app
                 .handle
@@ -59,6 +64,7 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
                 .map_err(|_| respond::unavailable())?;
             let receiver =
                 if accepts_coalescing(headers) { opened.receiver.coalesced() } else { opened.receiver };
+
             let mut response = respond::stream(media, receiver);
             let value = HeaderValue::from_str(&opened.stream_id).map_err(|_| respond::unavailable())?;
             response.headers_mut().insert(HeaderName::from_static(STREAM_ID_HEADER), value);
@@ -76,6 +82,7 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
                 ((call, _), _) = decode::message_with::<Call, _>(encoding, &admitted.body, parse).await?;
                 confine(app, caller, &call)?;
             }
+
             launches.check(&call)?;
             let counted = admit_call(app, &call, kind, &principal)?;
             let reply = app.handle.call(call, stream_id, principal, launches.ticket).await;
@@ -111,6 +118,7 @@ pub(crate) fn parse_call(
     {
         return Err(HttpError::bad_request(reason));
     }
+
     validation::validate_call(&call).map_err(error::from_rejection)?;
     validation::validate_principal(&call, principal.as_deref()).map_err(error::from_rejection)?;
     let kind = call.r#type.and_then(|kind| Type::try_from(kind).ok()).unwrap_or(Type::Unknown);
@@ -130,11 +138,13 @@ pub(crate) fn admit_call(
 ) -> Result<Option<String>, HttpError> {
     let latest = app.applied_state.latest();
     let caller = rate_limit::Caller::identify(call, principal, &latest.registry);
-    if let (true, Some(name)) = (caller.registered, &caller.principal) {
+    if caller.registered
+        && let Some(name) = &caller.principal
+    {
         app.stats.principals.count_received(name, &latest.registry);
     }
+
     app.rate_limiter.admit(&caller)?;
     app.stats.count_call(call, kind);
-    let rate_limit::Caller { principal, registered } = caller;
-    Ok(principal.filter(|_| registered))
+    Ok(if caller.registered { caller.principal } else { None })
 }

@@ -42,18 +42,21 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     if !caller.is_tls() {
         return Err(forbidden("secrets require TLS; use a client file"));
     }
+
     if request.method() == Method::GET {
         return list(app, caller);
     }
     if request.method() != Method::POST {
         return Err(error::method_not_allowed("GET, POST", request.method()));
     }
+
     let body = admission::admit_post(request, MAX_BODY_BYTES).await?.body;
     // The parser's message could quote the value.
     let malformed = |_| HttpError::bad_request("expecting JSON with 'role', 'name', and 'value' or 'delete'");
     let change: SecretChange = serde_json::from_slice(&body).map_err(malformed)?;
     let record = prepare_change(app, caller, &change)?;
     app.handle.commit(Box::new(Operation::SetSecret(record))).await?;
+
     let verb = if change.delete { "deleted" } else { "set" };
     let detail = format!("{verb} secret '{}' of role '{}'", change.name, change.role);
     let mut response = to_response(&detail)?;
@@ -83,6 +86,7 @@ fn prepare_change(app: &App, caller: &Caller, change: &SecretChange) -> Result<S
     }
     role::validate(role).map_err(|error| HttpError::bad_request(format!("invalid role: {error}")))?;
     validate_name(name).map_err(|error| HttpError::bad_request(error.to_string()))?;
+
     let registry = &app.applied_state.latest().registry;
     caller.authorize(app, Action::ManageSecrets, &Object::role(role))?;
     let sealed_value = match (&change.value, change.delete) {
@@ -106,12 +110,14 @@ pub(crate) async fn release(app: &App, request: Request) -> Result<Response, Htt
         connection.host.as_ref().is_some_and(|host| app.security.tls().is_current(host))
     });
     let connection = connection.cloned().ok_or_else(unauthorized)?;
+
     tepui_http::budget::use_reserved();
     let body = admission::admit_post(request, MAX_BODY_BYTES).await?.body;
     let request: ReleaseRequest = decode::json(&body).await?;
     if request.names.len() > MAX_PER_CONTAINER {
         return Err(HttpError::bad_request(format!("expecting at most {MAX_PER_CONTAINER} names")));
     }
+
     // A lagging master may lack the launch, the latest value or the agent's revocation.
     if !matches!(tokio::time::timeout(CATCH_UP_TIMEOUT, app.replica.wait_caught_up()).await, Ok(Ok(_))) {
         return Err(HttpError::unavailable("this master cannot confirm that its state is current"));
@@ -120,17 +126,20 @@ pub(crate) async fn release(app: &App, request: Request) -> Result<Response, Htt
     if !speaks_for(agent_host(registry, &connection).ok_or_else(unauthorized)?, &request.agent_id) {
         return Err(forbidden("the certificate belongs to another agent"));
     }
+
     let granted = registry.granted_secrets(
         &request.agent_id.into(),
         &request.framework_id.into(),
         &request.executor_id,
     );
-    let (key, mut released) = (sealing_key(app)?, ReleasedSecrets::new());
+    let key = sealing_key(app)?;
+    let mut released = ReleasedSecrets::new();
     for name in request.names {
         validate_name(&name).map_err(|error| HttpError::bad_request(error.to_string()))?;
         let role = granted.iter().find_map(|key| key.strip_suffix(&secret_key("", &name)));
         let role = role
             .ok_or_else(|| forbidden(format!("no live task of this container references secret '{name}'")))?;
+
         let value =
             key.open(&context(role, &name), &find(registry, role, &name)?.sealed_value).map_err(|_| {
                 HttpError::new(

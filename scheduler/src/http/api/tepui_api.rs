@@ -38,10 +38,12 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
             .await?;
     let media = admission::negotiate_accept(&admitted.parts.headers)?;
     let kind = call.r#type.and_then(|kind| Type::try_from(kind).ok()).unwrap_or(Type::Unknown);
+
     let is_in_scope =
         guard::is_tepui_call_in_scope(&app.applied_state.latest().registry, &caller.viewer.identity, &call);
     let caller = &caller.confine(app, is_in_scope, kind.as_str_name())?;
     caller.pass(app, guard::for_tepui_call(kind), kind.as_str_name())?;
+
     if consistent && matches!(kind, Type::GetDrivers | Type::GetRaft | Type::StateGet | Type::StateList) {
         app.read_barrier().await?;
     }
@@ -51,11 +53,13 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     if let Some(result) = raft_calls::handle(app, kind, &call, media, &uri, &admitted.parts.headers).await {
         return result;
     }
+
     let token = admission::header(&admitted.parts.headers, DRIVER_TOKEN_HEADER);
     if matches!(kind, Type::SendRequest | Type::PollRequests) {
         drop(admitted.body);
         return Box::pin(relay::serve(app, caller, call, token.as_deref(), &uri, media)).await;
     }
+
     let change = match kind {
         Type::GetDrivers => return Ok(get_drivers(app, caller, &call, media)),
         Type::GetRaft => return Ok(get_raft(app, media)),
@@ -87,6 +91,7 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
         Type::RenewLease => OperatorCall::RenewLease(require_field(call.renew_lease, "renew_lease")?),
         _ => return Err(HttpError::bad_request("expecting 'type' to be present")),
     };
+
     if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
         return Ok(not_serving.response(&uri));
     }
@@ -99,7 +104,8 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
 /// Keeps the name of a job driver for its owner. Even an administrator may not submit it, because the stored jobs would
 /// then run with the administrator's rights.
 fn check_reserved_name(app: &App, caller: &Caller, spec: &DriverSpec) -> Result<(), HttpError> {
-    let (name, role) = (spec.name(), spec.role.as_deref().unwrap_or(tepui_proto::role::ANY));
+    let name = spec.name();
+    let role = spec.role.as_deref().unwrap_or(tepui_proto::role::ANY);
     let is_own = match app.applied_state.latest().registry.driver(name) {
         Some(driver) => driver.principal() == caller.principal() || driver.principal().is_none(),
         None => name == job_driver::derive_name(caller.principal(), role),
@@ -129,6 +135,7 @@ fn get_drivers(app: &App, caller: &Caller, call: &Call, media: MediaType) -> Res
     drivers.drivers.retain(|driver| {
         caller.viewer.sees_driver(&view.registry, driver.spec.as_ref().map_or("", |spec| spec.name()))
     });
+
     let message = Message { get_drivers: Some(drivers), ..typed_response(ResponseType::GetDrivers) };
     respond::with_freshness(respond::message(media, &message), &view)
 }

@@ -63,6 +63,7 @@ pub(crate) async fn handle_metrics(
         duration::parse(&timeout)
             .map_err(|error| HttpError::bad_request(format!("failed to parse 'timeout': {error}")))?;
     }
+
     let viewer = caller.viewer.clone();
     let render = move |app: &App, view: &ReadView| {
         let metrics = metrics_snapshot(app, &view.with_viewer(&viewer))
@@ -90,9 +91,11 @@ pub(crate) async fn handle(
     if endpoint == LegacyRead::MaintenanceStatus && request.method() != Method::GET {
         return Err(error::method_not_allowed("GET", request.method()));
     }
+
     let options = ReadOptions::from_request(&request);
     drop(request);
-    let (params, format) = (ReadQuery::from(query.as_deref()), ResponseFormat::json(query.as_deref()));
+    let params = ReadQuery::from(query.as_deref());
+    let format = ResponseFormat::json(query.as_deref());
     let viewer = caller.viewer.clone();
     render::to_response(app, &options, format, move |app, view, sink| {
         write_response(app, &view.restrict_to(&viewer), endpoint, &params, sink)
@@ -192,6 +195,7 @@ fn task_page<'a>(view: &'a ReadView, params: &ReadQuery) -> Vec<&'a Arc<TaskRow>
             && params.filter.includes_agent(row.agent.as_str())
             && params.task.as_deref().is_none_or(|id| row.key.task.as_str() == id)
     });
+
     let time = |row: &TaskRow| {
         let record = row.decode();
         let first = record.task.as_ref().and_then(|task| task.statuses.first());
@@ -202,6 +206,7 @@ fn task_page<'a>(view: &'a ReadView, params: &ReadQuery) -> Vec<&'a Arc<TaskRow>
     if !params.ascending {
         selected.reverse();
     }
+
     let limit = params.limit.unwrap_or(DEFAULT_PAGE_SIZE);
     selected.into_iter().skip(params.offset).take(limit).map(|(_, row)| row).collect()
 }

@@ -63,6 +63,7 @@ impl Serialize for TaskList<'_> {
             self.filter.agents.is_empty() || self.filter.includes_agent(row.agent.as_str())
         };
         let live = || tasks::of_framework(self.registry, &self.framework).filter(selected);
+
         match self.list {
             TaskListKind::Active => {
                 let active = || live().filter(|record| record.unreachable_wall_ms.is_none());
@@ -173,7 +174,8 @@ impl<'a> Framework<'a> {
     ) -> Option<Framework<'a>> {
         let info = record.info.as_ref()?;
         let head = Framework::head(registry, record, lookups)?;
-        let (id, framework_id) = (record.id(), head.id);
+        let id = record.id();
+        let framework_id = head.id;
         let multi_role = record.has_capability(Type::MultiRole);
         let no_offers = Vec::new();
         let offers = lookups.offers.get(id.as_str()).unwrap_or(&no_offers);
@@ -183,6 +185,7 @@ impl<'a> Framework<'a> {
             filter.includes_agent(or_empty(offer.agent_id.as_ref().and_then(|id| id.value.as_deref())))
         };
         let resources = head.used_resources.clone().plus(offered());
+
         Some(Framework {
             head,
             user: or_empty(info.user.as_deref()),
@@ -218,6 +221,7 @@ impl<'a> Framework<'a> {
             lookups.offers.get(id.as_str()).into_iter().flatten().flat_map(|offer| &offer.resources);
         let completed = record.unregistered_wall_ms > 0;
         let connected = (record.internal || registry.is_framework_connected(record)) && !completed;
+
         Some(FrameworkHead {
             id: or_empty(info.id.as_ref().and_then(|id| id.value.as_deref())),
             name: or_empty(info.name.as_deref()),

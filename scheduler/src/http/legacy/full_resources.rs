@@ -28,6 +28,7 @@ impl FullResources {
                 role => reserved.entry(role.to_owned()).or_default().push(both_forms(resource)),
             }
         }
+
         FullResources {
             reserved_resources_full: reserved,
             unreserved_resources_full: unreserved,

@@ -29,6 +29,7 @@ pub(crate) fn metrics_snapshot(app: &App, view: &ReadView) -> Vec<(String, f64)>
     if !app.stats.frameworks.enabled() || view.registry.frameworks.len() > MAX_FRAMEWORKS_WITH_ZEROS {
         return metrics;
     }
+
     let mut names = Vec::new();
     for number in 0..i32::from(u8::MAX) {
         let state = TaskState::try_from(number);
@@ -46,6 +47,7 @@ pub(crate) fn metrics_snapshot(app: &App, view: &ReadView) -> Vec<(String, f64)>
             names.extend(name.map(|name| format!("{group}/{}", name.to_lowercase())));
         }
     }
+
     let mut all = BTreeMap::new();
     for record in view.visible_registry().frameworks.values() {
         let prefix = stats::metric_prefix(record);
@@ -63,6 +65,7 @@ fn collect_metrics(app: &App, view: &ReadView) -> Vec<(String, f64)> {
     let mut put = |name: &str, number: f64| all.push((name.to_owned(), number));
     report_master(app, view, &counts, &mut put);
     report_registrar(app, view, &mut put);
+
     let visible = view.visible_registry();
     let mut roles = roles::roles(&view.registry, view.local.as_deref());
     report_quotas(&visible, &roles, &mut put);
@@ -74,6 +77,7 @@ fn collect_metrics(app: &App, view: &ReadView) -> Vec<(String, f64)> {
             report_framework(&visible, record, &mut put);
         }
     }
+
     all.extend(tepui_http::host::read_metrics());
     all.extend(app.stats.metrics(&visible));
     all
@@ -85,6 +89,7 @@ fn report_master(app: &App, view: &ReadView, counts: &ClusterCounts, put: &mut i
     let (messages, requests) = app.handle.queued();
     put("master/elected", if app.role.borrow().is_leader() { 1.0 } else { 0.0 });
     put("master/uptime_secs", uptime_ms as f64 / 1000.0);
+
     let numbers = [
         ("slaves_active", counts.agents_active),
         ("slaves_connected", counts.agents_registered),
@@ -104,10 +109,12 @@ fn report_master(app: &App, view: &ReadView, counts: &ClusterCounts, put: &mut i
     for (name, number) in numbers {
         put(&format!("master/{name}"), number as f64);
     }
+
     let fleet = view.local.as_ref().map(|local| local.counters).unwrap_or_default();
     put("master/slave_unreachable_scheduled", fleet.unreachable_scheduled as f64);
     put("master/slave_unreachable_completed", fleet.unreachable_completed as f64);
     put("master/slave_unreachable_canceled", fleet.unreachable_canceled as f64);
+
     for (name, pick) in SCALARS {
         let kinds = [
             ("", pick(&counts.total), pick(&counts.allocated)),
@@ -119,6 +126,7 @@ fn report_master(app: &App, view: &ReadView, counts: &ClusterCounts, put: &mut i
             put(&format!("master/{name}_{kind}percent"), if total > 0.0 { used / total } else { 0.0 });
         }
     }
+
     // Non-terminal states only; terminal ones are counted when tasks reach them.
     for state in ["staging", "starting", "running", "killing", "unreachable"] {
         let name = format!("TASK_{}", state.to_uppercase());
@@ -152,6 +160,7 @@ fn report_allocator(
         let active = numbers.filters.get(role.as_str()).copied().unwrap_or_default();
         put(&format!("allocator/mesos/offer_filters/roles/{role}/active"), active as f64);
     }
+
     let offers = view.local.iter().flat_map(|local| local.offers.values());
     let offered = scalars(offers.flat_map(|offer| &offer.resources));
     // Offers and shares are relative to all resources, including revocable ones.
@@ -161,6 +170,7 @@ fn report_allocator(
         let allocated = pick(&counts.allocated) + pick(&counts.revocable_allocated) + pick(&offered);
         put(&format!("allocator/mesos/resources/{name}/offered_or_allocated"), allocated);
     }
+
     for (name, role) in roles {
         let allocated = scalars(role.allocated.iter().chain(&role.offered));
         let counts_for_share = |name: &str| !numbers.excluded_from_shares.contains(name);
@@ -181,6 +191,7 @@ fn report_quotas(registry: &Registry, roles: &BTreeMap<String, RoleUsage>, put: 
         let allocated = scalars(role.allocated.iter().chain(&role.offered));
         let consumed = scalars(role.consumed());
         let prefix = format!("allocator/mesos/quota/roles/{name}/resources");
+
         for (kind, amounts) in [("guarantee", &quota.guarantees), ("limit", &quota.limits)] {
             for (resource, amount) in settings::to_floats(amounts) {
                 put(&format!("{prefix}/{resource}/{kind}"), amount);
@@ -235,6 +246,7 @@ fn report_framework(registry: &Registry, record: &FrameworkRecord, put: &mut imp
         let suppressed = record.suppressed_roles.contains(&role);
         put(&format!("{prefix}/roles/{role}/suppressed"), if suppressed { 1.0 } else { 0.0 });
     }
+
     let id = record.id();
     let live = tasks::of_framework(registry, &id);
     for (state, number) in counts::by_state(live.chain(registry.history.get(&id).into_iter().flatten())) {

@@ -53,7 +53,8 @@ impl ResourceSummary {
     /// Sums the resources that live tasks hold. Nearly all are scalars, which are added without conversion to messages.
     /// Runs of equal resources are common and are multiplied.
     pub(super) fn of_allocated<'a>(all: impl IntoIterator<Item = &'a Resources>) -> ResourceSummary {
-        let (mut sums, mut all) = (ResourceSummary::default(), all.into_iter().peekable());
+        let mut sums = ResourceSummary::default();
+        let mut all = all.into_iter().peekable();
         while let Some(allocated) = all.next() {
             if !amounts::are_plain_scalars(allocated) {
                 sums = sums.plus(&allocated.to_proto());
@@ -121,12 +122,16 @@ where
     I: Iterator<Item = &'a Arc<TaskRow>>,
 {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (mut list, mut cache) = (serializer.serialize_seq(None)?, ResourceCache::default());
-        let (mut text, mut parts) = (Vec::new(), TaskFields::default());
+        let mut list = serializer.serialize_seq(None)?;
+        let mut cache = ResourceCache::default();
+        let mut text = Vec::new();
+        let mut parts = TaskFields::default();
+
         for row in (self.0)() {
             let Some(encoded) = EncodedTask::from_row(row) else { continue };
             parts.scan(&encoded);
             cache.update(row, &parts.resources);
+
             text.clear();
             let written = match encoded.needs_redaction() {
                 true => write_redacted(row, &cache.json, &mut text),
@@ -158,6 +163,7 @@ impl<'a> ResourceCache<'a> {
         if self.resources == resources && !self.json.is_empty() {
             return;
         }
+
         let task = row.decode().task.unwrap_or_default();
         let role =
             task.resources.iter().find_map(|resource| resource.allocation_info.as_ref()?.role.as_deref());
@@ -185,6 +191,7 @@ impl<'a> TaskFields<'a> {
         self.resources.clear();
         self.statuses.clear();
         self.limits.clear();
+
         for (number, value) in fields(encoded.task) {
             match number {
                 7 => self.resources.push(value.bytes),
@@ -212,12 +219,16 @@ impl<'a> TaskFields<'a> {
             quoted(text.unwrap_or_default(), out)?;
         }
         out.extend_from_slice(resources);
+
         out.extend_from_slice(br#","statuses":["#);
         for (index, status) in self.statuses.iter().enumerate() {
-            out.extend((index > 0).then_some(b','));
+            if index > 0 {
+                out.push(b',');
+            }
             write_status(status, out)?;
         }
         out.push(b']');
+
         write_optional("user", self.singular[14].map(String::from_utf8_lossy), out)?;
         write_optional("labels", self.singular[11].map(labels), out)?;
         write_optional("discovery", self.singular[12].map(Packed::<v1::DiscoveryInfo>::new), out)?;
@@ -247,7 +258,8 @@ fn labels(message: &[u8]) -> Vec<Packed<'_, v1::Label>> {
 
 /// Decodes a resource limit. JSON has no number for infinity, so Mesos writes the string "Infinity".
 fn decode_limit(entry: &[u8]) -> (&str, Value) {
-    let (mut name, mut limit) = ("", 0.0);
+    let mut name = "";
+    let mut limit = 0.0;
     for (number, value) in fields(entry) {
         match number {
             1 => name = value.text(),
@@ -258,8 +270,11 @@ fn decode_limit(entry: &[u8]) -> (&str, Value) {
 }
 
 fn write_status(message: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
-    let (mut state, mut timestamp, mut healthy, mut status_labels, mut container) =
-        (None, None, None, None, None);
+    let mut state = None;
+    let mut timestamp = None;
+    let mut healthy = None;
+    let mut status_labels = None;
+    let mut container = None;
     // Field numbers of `mesos.v1.TaskStatus`.
     for (number, value) in fields(message) {
         match number {
@@ -271,6 +286,7 @@ fn write_status(message: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
             _ => {}
         }
     }
+
     out.extend_from_slice(br#"{"state":"#);
     match state {
         Some(state) => quoted(state.as_str_name().as_bytes(), out)?,

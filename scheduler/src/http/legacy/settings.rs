@@ -30,14 +30,16 @@ pub(crate) async fn handle(
     let query = request.uri().query().map(str::to_owned);
     let read = request.method() == Method::GET;
     let local = read && admission::wants_local(request.headers(), query.as_deref());
-    if let (Err(not_serving), false) = (redirect::ensure_leader(&app.role.borrow()), local) {
+    if !local && let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
         return Ok(not_serving.response(request.uri()));
     }
+
     if read {
         caller.pass(app, guard::VIEW, request.uri().path())?;
         if ReadOptions::from_request(&request).consistent {
             app.read_barrier().await?;
         }
+
         let viewer = caller.viewer.clone();
         let render = move |_: &App, view: &ReadView| {
             let visible = viewer.filter(&view.registry);
@@ -49,12 +51,15 @@ pub(crate) async fn handle(
         let (bytes, view) = render::to_bytes(app, render).await?;
         return Ok(respond::with_freshness(codec::json_response(query.as_deref(), bytes), &view));
     }
-    let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+
+    let method = request.method().clone();
+    let path = request.uri().path().to_owned();
     let allowed: &[(Method, &'static str)] = match setting {
         SettingEndpoint::Weights => &[(Method::PUT, "GET, PUT")],
         SettingEndpoint::Quota => &[(Method::POST, "GET, POST, DELETE"), (Method::DELETE, "")],
     };
     let body = codec::read_body(request, allowed, app.limits.body_bytes).await?;
+
     let change = match setting {
         SettingEndpoint::Weights => {
             OperatorCall::UpdateWeights(decode::json::<Vec<WeightInfo>>(&body).await?)

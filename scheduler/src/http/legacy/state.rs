@@ -97,7 +97,10 @@ pub(super) struct Agent<'a> {
 pub(super) fn state<'a>(app: &'a App, view: &'a ReadView, filter: &'a ReadFilter) -> impl Serialize + 'a {
     let registry = &view.registry;
     let leader = registry.leader.as_deref();
-    let (mut activated, mut deactivated, mut unreachable) = (0, 0, 0);
+
+    let mut activated = 0;
+    let mut deactivated = 0;
+    let mut unreachable = 0;
     for agent in registry.agents.values() {
         match connection_state(registry, agent) {
             ConnectionState::Unreachable => unreachable += 1,
@@ -108,6 +111,7 @@ pub(super) fn state<'a>(app: &'a App, view: &'a ReadView, filter: &'a ReadFilter
             ConnectionState::Registered | ConnectionState::Disconnected => deactivated += 1,
         }
     }
+
     State {
         version: MESOS_VERSION,
         tepui_version: PRODUCT_VERSION,
@@ -209,6 +213,7 @@ fn select_agents<'a>(
     let records = registry.agents.iter().filter(|(id, _)| filter.includes_agent(id.as_str()));
     let records =
         records.map(|(_, record)| record).filter(move |record| include(connection_state(registry, record)));
+
     records.filter_map(move |record| {
         let info = record.info.as_deref()?;
         let id = record.id();

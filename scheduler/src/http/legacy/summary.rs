@@ -85,10 +85,12 @@ pub(super) fn summary<'a>(app: &'a App, view: &'a ReadView, filter: &'a ReadFilt
     let mut by_agent: BTreeMap<&str, TaskCounts> = BTreeMap::new();
     let mut by_framework: BTreeMap<&str, TaskCounts> = BTreeMap::new();
     for record in tasks::visible(registry).chain(registry.history.values().flatten()) {
-        let (agent, framework) = (record.agent.as_str(), record.key.framework.as_str());
+        let agent = record.agent.as_str();
+        let framework = record.key.framework.as_str();
         by_agent.entry(agent).or_default().add(record, framework);
         by_framework.entry(framework).or_default().add(record, agent);
     }
+
     let agents = state::agents(view, filter).map(|agent| {
         let tasks = by_agent.remove(agent.id).unwrap_or_default();
         Agent { agent, counts: tasks.counts(), framework_ids: tasks.related_ids }
@@ -100,6 +102,7 @@ pub(super) fn summary<'a>(app: &'a App, view: &'a ReadView, filter: &'a ReadFilt
         let tasks = by_framework.remove(head.id).unwrap_or_default();
         Some(FrameworkSummary { head, counts: tasks.counts(), slave_ids: tasks.related_ids })
     });
+
     Summary {
         hostname: &app.info.hostname,
         cluster: app.info.cluster.as_deref(),

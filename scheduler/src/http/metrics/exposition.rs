@@ -16,6 +16,7 @@ pub(crate) fn render(metrics: &[(String, f64)]) -> String {
         let (family, labels) = split_name(name);
         families.entry(family).or_default().push((labels, *sample));
     }
+
     let mut text = String::with_capacity(metrics.len() * 64);
     for (family, samples) in &families {
         write_header(&mut text, family, MetricType::Unknown, None);
@@ -53,6 +54,7 @@ fn split_name(name: &str) -> (String, Vec<(&'static str, String)>) {
             return (sanitize_name(&format!("master/framework/{rest}")), labels);
         }
     }
+
     if let Some(rest) = name.strip_prefix("master/task_") {
         let mut parts = rest.splitn(3, '/');
         if let (Some(state), Some(source), Some(reason)) = (parts.next(), parts.next(), parts.next()) {
@@ -65,6 +67,7 @@ fn split_name(name: &str) -> (String, Vec<(&'static str, String)>) {
             return (sanitize_name("master/task_transitions"), labels);
         }
     }
+
     if let Some(rest) = name.strip_prefix("master/operations/") {
         return match rest.split_once('/') {
             Some((kind, state)) => {
@@ -73,6 +76,7 @@ fn split_name(name: &str) -> (String, Vec<(&'static str, String)>) {
             None => (sanitize_name(name), Vec::new()),
         };
     }
+
     for (start, end) in
         [("allocator/mesos/roles/", "/shares/dominant"), ("allocator/mesos/offer_filters/roles/", "/active")]
     {
@@ -83,6 +87,7 @@ fn split_name(name: &str) -> (String, Vec<(&'static str, String)>) {
             );
         }
     }
+
     if let Some((role, rest)) =
         name.strip_prefix("allocator/mesos/quota/roles/").and_then(|rest| rest.split_once("/resources/"))
         && let Some((resource, kind)) = rest.rsplit_once('/')
@@ -90,6 +95,7 @@ fn split_name(name: &str) -> (String, Vec<(&'static str, String)>) {
         let labels = vec![("role", owned(role)), ("resource", owned(resource))];
         return (sanitize_name(&format!("allocator/mesos/quota/{kind}")), labels);
     }
+
     // A principal may contain slashes; the metric name after it does not.
     if let Some((principal, kind)) = name.strip_prefix("frameworks/").and_then(|rest| rest.rsplit_once('/')) {
         return (sanitize_name(&format!("frameworks/{kind}")), vec![("principal", owned(principal))]);

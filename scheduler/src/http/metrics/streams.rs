@@ -62,6 +62,7 @@ pub(crate) fn render(registry: &Registry, now_ms: i64) -> String {
     };
     let seconds = |ms: i64| ms.max(0) as f64 / 1000.0;
     let milliseconds = |ms: u64| ms as f64 / 1000.0;
+
     family("records_total", "records read and committed", &|stream| {
         Some(stream.status.totals.records as f64)
     });
@@ -72,6 +73,7 @@ pub(crate) fn render(registry: &Registry, now_ms: i64) -> String {
         Some(stream.status.totals.bad_records as f64)
     });
     family("output_rows_total", "rows written", &|stream| Some(stream.status.totals.output_rows as f64));
+
     family("batch", "number of the last committed batch", &|stream| {
         Some(stream.status.committed.batch as f64)
     });
@@ -94,15 +96,20 @@ pub(crate) fn render(registry: &Registry, now_ms: i64) -> String {
         Some(seconds(now_ms.saturating_sub(stream.status.batches.last()?.committed_at_ms)))
     });
     family("watermark_lag_seconds", "lag of the watermark behind the wall clock", &|stream| {
-        let watermark_ms = stream.status.committed.watermark_ms.filter(|_| !stream.status.finished)?;
+        if stream.status.finished {
+            return None;
+        }
+        let watermark_ms = stream.status.committed.watermark_ms?;
         Some(seconds(now_ms.saturating_sub(watermark_ms)))
     });
+
     let backlog_records = |stream: &Stream| Some(stream.status.backlog_records()? as f64);
     let backlog_bytes = |stream: &Stream| Some(stream.status.backlog_bytes? as f64);
     family("backlog_records", "backlog of unread messages in the source topic", &backlog_records);
     family("backlog_bytes", "backlog of unread bytes in files or received records", &backlog_bytes);
     family("ahead_messages", "deprecated name of tepui_stream_backlog_records", &backlog_records);
     family("ahead_bytes", "deprecated name of tepui_stream_backlog_bytes", &backlog_bytes);
+
     family("generation", "generation of the driver; increases with each launch", &|stream| {
         Some(stream.status.generation as f64)
     });
@@ -115,11 +122,14 @@ pub(crate) fn render(registry: &Registry, now_ms: i64) -> String {
     family("stopped", "1 if the last driver stopped with an error that an operator must fix", &|stream| {
         Some(f64::from(u8::from(stream.status.last_error.is_some())))
     });
+
     if streams.is_empty() {
         return String::new();
     }
+
     // A gauge rather than a counter, because masters drop the oldest launches.
-    let (name, help) = ("tepui_stream_restarts", "driver restarts among the last 50 launches, by cause.");
+    let name = "tepui_stream_restarts";
+    let help = "driver restarts among the last 50 launches, by cause.";
     write_header(&mut text, name, MetricType::Gauge, Some(help));
     for stream in &streams {
         let Some(driver) = registry.driver(&stream.name) else { continue };

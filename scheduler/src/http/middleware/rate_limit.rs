@@ -66,6 +66,7 @@ impl CallLimiter {
         if !caller.registered && caller.principal.is_none() {
             return Ok(());
         }
+
         let now_ms = u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut limiter = lock(&limiter);
         limiter.try_acquire(caller.principal.as_deref(), now_ms).map_err(|exceeded| {

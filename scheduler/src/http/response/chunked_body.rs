@@ -127,7 +127,9 @@ impl ChunkSender {
         if chunk.is_empty() {
             return Ok(());
         }
-        (self.permit, self.started) = (None, true);
+        self.permit = None;
+        self.started = true;
+
         let sent = async {
             tokio::select! {
                 biased;
@@ -203,6 +205,7 @@ impl ChunkedBodies {
             stop: self.stop.clone(),
             runtime: Handle::current(),
         };
+
         let writer = std::thread::Builder::new().name("answer".to_owned()).spawn(move || {
             // Writes, small responses and the log apply thread take priority.
             priority::lower();
@@ -223,6 +226,7 @@ impl ChunkedBodies {
             tracing::warn!(%error, "failed to spawn a thread for a large response");
             return None;
         }
+
         let chunks = futures::stream::unfold(chunks, async |mut chunks| Some((chunks.recv().await?, chunks)));
         let failure = futures::stream::once(outcome)
             .filter_map(async |outcome| outcome.unwrap_or_else(|_| Err(disconnected())).err().map(Err));

@@ -55,9 +55,11 @@ impl<'a> ResourceJsonCache<'a> {
                     json::to_vec(&messages).expect("messages have string keys and a Vec accepts all writes");
                 *cached = resources;
             }
+
             list.push(if list.is_empty() { b'[' } else { b',' });
             list.extend_from_slice(&text[1..text.len() - 1]);
         }
+
         if !list.is_empty() {
             list.push(b']');
         }
@@ -71,7 +73,8 @@ pub(crate) fn agents<'a>(
     local: Option<&LocalView>,
     filter: &'a ReadFilter,
 ) -> impl Iterator<Item = SplicedMessage<Agent>> + use<'a> {
-    let (offered, mut cache) = (agents::offered(local), ResourceJsonCache::default());
+    let offered = agents::offered(local);
+    let mut cache = ResourceJsonCache::default();
     agents::listed_records(registry, filter).map(move |record| {
         let mut head = agents::unallocated(registry, &offered, record);
         let tail = Agent {
@@ -93,7 +96,8 @@ pub(crate) fn frameworks<'a>(
     local: Option<&'a LocalView>,
     filter: &'a ReadFilter,
 ) -> impl Iterator<Item = SplicedMessage<Framework>> {
-    let (allocated, mut cache) = (AllocationIndex::build(registry), ResourceJsonCache::default());
+    let allocated = AllocationIndex::build(registry);
+    let mut cache = ResourceJsonCache::default();
     frameworks::unallocated(registry, local, filter).map(move |(id, mut head)| {
         let tail = Framework {
             offered_resources: take(&mut head.offered_resources),

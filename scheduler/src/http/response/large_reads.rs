@@ -127,8 +127,10 @@ impl FilteredView<'_> {
     }
 
     fn emit_tasks(&self, mut emit: impl FnMut(GetTasks) -> io::Result<()>) -> io::Result<()> {
-        let (registry, filter) = (&self.view.registry, self.filter);
+        let registry = &self.view.registry;
+        let filter = self.filter;
         let decode = |row: &Arc<TaskRow>| tasks::task(row);
+
         // The field must be present even if all its lists are empty.
         emit(GetTasks::default())?;
         emit_in_parts(tasks::reachable(registry, filter).filter_map(decode), |part| {
@@ -143,7 +145,9 @@ impl FilteredView<'_> {
     }
 
     fn emit_frameworks(&self, mut emit: impl FnMut(GetFrameworks) -> io::Result<()>) -> io::Result<()> {
-        let (view, filter) = (self.view, self.filter);
+        let view = self.view;
+        let filter = self.filter;
+
         emit(GetFrameworks::default())?;
         emit_in_parts(frameworks::live(&view.registry, view.local.as_deref(), filter), |part| {
             emit(GetFrameworks { frameworks: part, ..GetFrameworks::default() })
@@ -154,7 +158,9 @@ impl FilteredView<'_> {
     }
 
     fn emit_agents(&self, mut emit: impl FnMut(GetAgents) -> io::Result<()>) -> io::Result<()> {
-        let (view, filter) = (self.view, self.filter);
+        let view = self.view;
+        let filter = self.filter;
+
         emit(GetAgents::default())?;
         emit_in_parts(agents::listed(&view.registry, view.local.as_deref(), filter), |part| {
             emit(GetAgents { agents: part, ..GetAgents::default() })
@@ -227,7 +233,9 @@ struct Tasks<'a>(&'a FilteredView<'a>);
 
 impl Serialize for Tasks<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (registry, filter) = (&self.0.view.registry, self.0.filter);
+        let registry = &self.0.view.registry;
+        let filter = self.0.filter;
+
         let mut map = serializer.serialize_map(None)?;
         serialize_list(&mut map, "tasks", || tasks::reachable(registry, filter).filter_map(Task::of))?;
         serialize_list(&mut map, "completed_tasks", || {
@@ -268,8 +276,11 @@ struct Frameworks<'a>(&'a FilteredView<'a>);
 
 impl Serialize for Frameworks<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (view, filter) = (self.0.view, self.0.filter);
-        let (registry, local) = (&view.registry, view.local.as_deref());
+        let view = self.0.view;
+        let filter = self.0.filter;
+        let registry = &view.registry;
+        let local = view.local.as_deref();
+
         let mut map = serializer.serialize_map(None)?;
         if registry.frameworks.keys().any(|id| filter.includes_framework(id.as_str())) {
             map.serialize_entry("frameworks", &LazySeq(|| json_cache::frameworks(registry, local, filter)))?;
@@ -283,8 +294,11 @@ struct Agents<'a>(&'a FilteredView<'a>);
 
 impl Serialize for Agents<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (view, filter) = (self.0.view, self.0.filter);
-        let (registry, local) = (&view.registry, view.local.as_deref());
+        let view = self.0.view;
+        let filter = self.0.filter;
+        let registry = &view.registry;
+        let local = view.local.as_deref();
+
         let mut map = serializer.serialize_map(None)?;
         if agents::listed_records(registry, filter).next().is_some() {
             map.serialize_entry("agents", &LazySeq(|| json_cache::agents(registry, local, filter)))?;

@@ -84,6 +84,7 @@ where
     if options.consistent {
         app.read_barrier().await?;
     }
+
     let view = app.read_view();
     let etag = options.uses_etag().then(|| view.etag(&app.info));
     let mut response = match &etag {
@@ -98,13 +99,16 @@ where
             format.wrap(Body::from(sink.into_bytes()))
         }
         _ => {
-            let (thread_app, thread_view, thread_format) = (Arc::clone(app), view.clone(), format.clone());
+            let thread_app = Arc::clone(app);
+            let thread_view = view.clone();
+            let thread_format = format.clone();
             let body = app.chunked_bodies.spawn(options.gzip, move |sink| {
                 thread_format.write(sink, |sink| write(&thread_app, &thread_view, sink))
             });
             let body = body.ok_or_else(|| {
                 HttpError::unavailable("too many large responses are in flight; retry later")
             })?;
+
             let mut response = format.wrap(body);
             if options.gzip {
                 let headers = response.headers_mut();
@@ -114,6 +118,7 @@ where
             response
         }
     };
+
     if let Some(etag) = etag.and_then(|etag| HeaderValue::try_from(etag).ok()) {
         response.headers_mut().insert(ETAG, etag);
         // Caches must revalidate on every use.
@@ -142,6 +147,7 @@ where
     if is_small(&view) {
         return Ok((render(app, &view), view));
     }
+
     let permit = app.render_permits.clone().acquire_owned().await.map_err(|_| respond::unavailable())?;
     // Take the view after the wait, so that time spent in the queue does not make the response stale.
     let view = app.read_view();

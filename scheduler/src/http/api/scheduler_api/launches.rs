@@ -46,8 +46,10 @@ impl LaunchAdmission {
     ) -> Self {
         // The core rejects calls without a stream ID.
         let Some(stream_id) = stream_id else { return Self::default() };
+
         let mut request = LaunchRequest { stream_id, task_ids: Vec::new(), launch_bytes: 0, body_bytes };
-        let (mut named, mut may_shed) = (Vec::new(), true);
+        let mut named = Vec::new();
+        let mut may_shed = true;
         for call in calls {
             for task in launched_tasks(call) {
                 request.task_ids.extend(task.task_id.as_ref().map(TaskId::value));
@@ -60,6 +62,7 @@ impl LaunchAdmission {
             may_shed &=
                 !matches!(call.r#type(), Type::Kill | Type::Acknowledge | Type::AcknowledgeOperationStatus);
         }
+
         let gate = &app.applied_state.launch_gate;
         gate.expedite(stream_id, &named).await;
         match request.launch_bytes {
@@ -90,6 +93,7 @@ impl LaunchAdmission {
         if self.ticket.is_some() || !self.may_shed || launched_tasks(call).next().is_none() {
             return Ok(());
         }
+
         let second = unix_time_ms() / 1_000;
         if LOGGED_SECOND.swap(second, Ordering::Relaxed) != second {
             let framework_id = call.framework_id.as_ref().map(|id| id.value());

@@ -73,11 +73,14 @@ impl<'a> RegisterRead<'a> {
         if registry.driver(scope).is_none() && registry.registers_of(scope).is_empty() {
             return caller.authorize_all(app, Action::ViewCluster, &[], "").map(|()| false);
         }
-        let (driver, detail) = ([driver_object(registry, scope)], format!("the registers of driver {scope}"));
+
+        let driver = [driver_object(registry, scope)];
+        let detail = format!("the registers of driver {scope}");
         caller.authorize_all(app, Action::ReadRegisters, &driver, &detail)?;
         if caller.viewer.allows_on_driver(registry, Action::ManageDrivers, scope) {
             return Ok(false);
         }
+
         let is_status = match self {
             Self::Get(get) => registers::is_status(get.key()),
             Self::Wait(wait) => registers::is_status(wait.key()),
@@ -113,6 +116,7 @@ impl<'a> RegisterRead<'a> {
             }
             app.ensure_healthy()?;
         }
+
         let view = app.read_view();
         let is_redacted = self.authorize(app, caller, &view.registry)?;
         let mut message = match self {
@@ -138,15 +142,18 @@ pub(super) fn redirect_to_leader(role: &Role, uri: &Uri) -> Result<Response, Htt
 
 /// Waits until the register's version differs from the known one, or until the timeout.
 async fn wait_for_change(app: &App, wait: &StateWait) -> Result<(), HttpError> {
-    let (scope, key) = (wait.scope(), wait.key());
+    let scope = wait.scope();
+    let key = wait.key();
     let is_known =
         || app.applied_state.latest().registry.register_version(scope, key) == wait.known_version();
     if !is_known() {
         return Ok(());
     }
+
     budget::check_may_wait()?;
     let added = app.applied_state.register_waiters.add(scope, key, app.limits.connections);
     let mut waiter = added.map_err(|error| HttpError::too_many_requests(error.to_string()))?;
+
     let changed = async {
         while is_known() {
             waiter.changed().await;
@@ -175,7 +182,8 @@ fn read_register(registry: &Registry, scope: &str, key: &str, kind: ResponseType
 
 /// Returns one page. It holds the whole of a scope that is not enlarged.
 fn list_registers(registry: &Registry, list: &StateList) -> Message {
-    let (mut page, mut bytes) = (response::StateList::default(), 0);
+    let mut page = response::StateList::default();
+    let mut bytes = 0;
     let records = registry.scope_registers(list.scope(), list.prefix().max(list.after()));
     for record in records
         .take_while(|record| record.key.starts_with(list.prefix()))
@@ -187,6 +195,7 @@ fn list_registers(registry: &Registry, list: &StateList) -> Message {
             page.more = Some(true);
             break;
         }
+
         page.registers.push(ListedRegister {
             key: Some(record.key.clone()),
             version: Some(record.version),

@@ -40,6 +40,7 @@ pub(super) async fn serve(
     if !matches!(role, Role::Serving { .. }) {
         return redirect_to_leader(&role, uri);
     }
+
     let r#type = call.r#type;
     let exchange = async {
         match call.r#type() {
@@ -62,11 +63,13 @@ pub(crate) async fn send(app: &App, caller: &Caller, call: Call) -> Result<Vec<R
         let reason = format!("'send_request.body' has more than {MAX_REQUEST_BYTES} bytes");
         return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
     }
+
     let latest = app.applied_state.latest();
     let mut mailbox = app.relay.open(authorize(app, caller, &latest.registry, request)?);
     let response = mailbox.send(latest.registry.epoch, request.body(), request.read_only());
     let response =
         response.ok_or_else(|| HttpError::too_many_requests("too many requests wait for drivers"))?;
+
     drop((call, latest));
     budget::release_call();
     let Ok(Ok(body)) = timeout(RESPONSE_TIMEOUT, response).await else { return Ok(Vec::new()) };
@@ -86,6 +89,7 @@ fn authorize(
         caller.authorize_all(app, Action::ViewCluster, &[], &detail)?;
         return Err(HttpError::not_found(format!("there is no driver named '{name}'")));
     };
+
     let object = driver_object(registry, name);
     caller.ensure_valid(registry)?;
     // Clients poll with reads, which would flood the audit log.
@@ -97,12 +101,14 @@ fn authorize(
             caller.authorize_all(app, action, &[object], &detail)?;
         }
     }
+
     if driver.has_ended() {
         return Err(HttpError::new(
             StatusCode::CONFLICT,
             format!("driver '{name}' has ended: {}", driver.message),
         ));
     }
+
     let submitter = Viewer { identity: Identity::Driver(name.to_owned()), security: app.security.clone() };
     let authorizer = submitter.authorizer(registry);
     let base = Object { owner: None, ..object };
@@ -125,13 +131,17 @@ async fn poll(app: &App, caller: &Caller, call: Call, token: &str) -> Result<Vec
         driver.map(|driver| to_recipient(driver)).ok_or_else(|| caller.deny(app, "POLL_REQUESTS", reason))
     };
     let mut mailbox = app.relay.open(authenticate()?);
+
     if poll.responses.len() > MAX_RESPONSES {
         return Err(HttpError::bad_request(format!("expecting at most {MAX_RESPONSES} responses")));
     }
     if !poll.responses.is_empty() {
-        poll.responses.into_iter().for_each(|response| mailbox.respond(response));
+        for response in poll.responses {
+            mailbox.respond(response);
+        }
         return Ok(Vec::new());
     }
+
     budget::check_may_wait()?;
     let deadline = Instant::now() + POLL_TIMEOUT;
     loop {

@@ -24,7 +24,8 @@ pub(super) fn list(scope: &Scope) -> ViewResult {
 }
 
 pub(super) fn to_row(scope: &Scope, agent: &AgentRecord) -> Value {
-    let (registry, id) = (&scope.registry, agent.id());
+    let registry = &scope.registry;
+    let id = agent.id();
     let has_disk_fault = scope.local.as_ref().is_some_and(|local| local.disk_faults.contains_key(&id));
     let state = match (connection_state(registry, agent), &agent.drain) {
         (ConnectionState::Unreachable, _) => "unreachable",
@@ -35,10 +36,12 @@ pub(super) fn to_row(scope: &Scope, agent: &AgentRecord) -> Value {
         _ if has_disk_fault => "disk_fault",
         _ => "active",
     };
+
     let mut allocated = Amounts::default();
     if let Some(charges) = registry.charges.get(&id) {
         allocated.add(&charges.total);
     }
+
     let mut row = json!({
         "agent_id": id.as_str(),
         "hostname": get_hostname(agent),
@@ -68,6 +71,7 @@ pub(super) fn describe(scope: &Scope) -> ViewResult {
         "reservations": collect_reservations(scope, agent).into_iter().take(MAX_HOLDINGS).collect::<Value>(),
         "offers": collect_offers(scope, &|agent, _, _| agent == id.as_str()),
     });
+
     let is_draining = agent.drain.as_ref().is_some_and(|drain| !drain.drained);
     let actions = [
         ("drain", agent.drain.is_none() && scope.allows(Action::DrainAgents, &Object::ANY)),
@@ -97,6 +101,7 @@ pub(super) fn collect_reservations(scope: &Scope, agent: &AgentRecord) -> Vec<Va
             groups.entry(key).or_default().insert(identity.clone(), amount.clone());
         }
     }
+
     let rows = groups.into_iter().map(|((role, is_dynamic, principal), resources)| {
         let holding = to_holding(scope, agent.id().as_str(), role, &resources);
         merge(holding, json!({"dynamic": is_dynamic, "principal": principal}))
@@ -107,12 +112,13 @@ pub(super) fn collect_reservations(scope: &Scope, agent: &AgentRecord) -> Vec<Va
 /// Returns the offers whose agent ID, framework ID and role pass `filter`, or `None` on a standby.
 pub(super) fn collect_offers(scope: &Scope, filter: &dyn Fn(&str, &str, &str) -> bool) -> Option<Value> {
     let rows = scope.local.as_ref()?.offers.values().filter_map(|offer| {
-        let (agent_id, framework_id) =
-            (offer.agent_id.as_ref()?.value(), offer.framework_id.as_ref()?.value());
+        let agent_id = offer.agent_id.as_ref()?.value();
+        let framework_id = offer.framework_id.as_ref()?.value();
         let role = offer.allocation_info.as_ref().map_or("*", |allocation| allocation.role());
         if !filter(agent_id, framework_id, role) || !scope.sees_role(role) {
             return None;
         }
+
         let name = get_framework_name(scope.get_framework(&framework_id.into())?);
         let holding = to_holding(scope, agent_id, role, &Resources::from_proto(&offer.resources).ok()?);
         Some(merge(holding, json!({"framework_id": framework_id, "framework_name": name})))
@@ -125,6 +131,7 @@ fn to_holding(scope: &Scope, agent_id: &str, role: &str, resources: &Resources) 
     for (identity, amount) in resources.iter() {
         plain.insert(Identity::plain(identity.name(), identity.kind()), amount.clone());
     }
+
     json!({
         "agent_id": agent_id,
         "hostname": scope.get_hostname(agent_id),

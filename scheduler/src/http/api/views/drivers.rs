@@ -79,6 +79,7 @@ pub(super) fn describe(scope: &Scope) -> ViewResult {
             true => to_display_text(command.value()),
             false => to_display_text(&command.arguments.join(" ")),
         });
+
     let attempts = driver.attempts.iter().map(|attempt| {
         let agent_id = attempt.agent_id.as_ref().map(|id| id.value());
         json!({
@@ -92,12 +93,14 @@ pub(super) fn describe(scope: &Scope) -> ViewResult {
             "ended_at_ms": attempt.ended_at_ms,
         })
     });
+
     let fields = json!({
         "command": command,
         "resources": Amounts::from_messages(&spec.resources).to_json(),
         "restarts_by_cause": restarts::by_cause(&driver.attempts),
         "attempts": attempts.collect::<Value>(),
     });
+
     let actions = ["restart", "kill"].map(|action| (action, may_manage(scope, driver)));
     let row = to_row(scope, &scope.report(), driver);
     Ok(scope.to_detail(merge(row, fields), ("driver", driver.name(), None), &actions))
@@ -108,6 +111,7 @@ pub(super) fn describe_stream(scope: &Scope) -> ViewResult {
     let stream = scope.report().stream(driver.name());
     let stream =
         stream.ok_or_else(|| HttpError::not_found(format!("no stream matches {:?}", driver.name())))?;
+
     let may_manage = may_manage(scope, driver);
     let may_request = may_manage && driver.state() == DriverState::DriverRunning;
     let actions =
@@ -123,7 +127,9 @@ pub(super) fn collect_jobs(scope: &Scope) -> Result<Vec<Value>, HttpError> {
 }
 
 fn find_job(scope: &Scope) -> ViewResult {
-    let (text, parent, rows) = (scope.query.require_id()?, scope.query.get("parent"), collect_jobs(scope)?);
+    let text = scope.query.require_id()?;
+    let parent = scope.query.get("parent");
+    let rows = collect_jobs(scope)?;
     let rows = rows.iter().filter(|row| parent.is_none_or(|parent| row["driver"] == parent));
     let matches = select_best(text, rows.map(|row| (get_text(row, "name"), "", row)));
     let describe = |row: &&Value| format!("{} (driver {})", get_text(row, "name"), get_text(row, "driver"));
@@ -133,8 +139,10 @@ fn find_job(scope: &Scope) -> ViewResult {
 pub(super) async fn describe_job(request: &ViewRequest<'_>) -> ViewResult {
     let row = request.scan(find_job as fn(&Scope) -> ViewResult).await?;
     let scope = Scope::new(request.app, &request.caller.viewer, &request.query);
-    let (name, driver) = (get_text(&row, "name"), scope.registry.driver(get_text(&row, "driver")));
+    let name = get_text(&row, "name");
+    let driver = scope.registry.driver(get_text(&row, "driver"));
     let driver = driver.ok_or_else(|| HttpError::not_found(format!("no job matches {name:?}")))?;
+
     let mut job = merge(row.clone(), json!({"framework_id": driver.framework_id}));
     if let Some(status) = fetch_status(&scope, driver, name).await {
         for field in ["version", "state", "counts"] {
@@ -155,6 +163,7 @@ pub(super) async fn describe_job(request: &ViewRequest<'_>) -> ViewResult {
         job["error"] =
             format!("job driver {0} did not respond; see `tepui drivers {0}`", driver.name()).into();
     }
+
     let is_over = matches!(get_text(&job, "state"), "stopping" | "stopped" | "succeeded" | "failed");
     let may_stop = !is_over && may_manage(&scope, driver);
     let may_scale = may_stop && job["kind"] == "service";
@@ -164,8 +173,11 @@ pub(super) async fn describe_job(request: &ViewRequest<'_>) -> ViewResult {
 
 /// Asks a job driver for a job's status. The master writes the request, so the viewer needs no right to send any.
 async fn fetch_status(scope: &Scope, driver: &DriverRecord, name: &str) -> Option<Value> {
-    let _permit =
-        STATUS_PERMITS.try_acquire().ok().filter(|_| driver.state() == DriverState::DriverRunning)?;
+    if driver.state() != DriverState::DriverRunning {
+        return None;
+    }
+    let _permit = STATUS_PERMITS.try_acquire().ok()?;
+
     let body = json!({"key": "", "command": {"status": {"name": name}}}).to_string();
     let mut mailbox = scope.app.relay.open((driver.name().to_owned(), driver.principal().map(str::to_owned)));
     let response = mailbox.send(scope.registry.epoch, body.as_bytes(), true)?;

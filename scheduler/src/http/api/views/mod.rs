@@ -87,6 +87,7 @@ pub(crate) async fn handle(app: &Arc<App>, request: Request, caller: &Caller) ->
     if request.method() != Method::GET {
         return Err(error::method_not_allowed("GET", request.method()));
     }
+
     let is_cross_origin = origin::is_cross_origin(&request);
     let (head, _) = request.into_parts();
     let requested = head.uri.path().split_once("/view/").map(|(_, name)| name.trim_end_matches('/'));
@@ -96,12 +97,14 @@ pub(crate) async fn handle(app: &Arc<App>, request: Request, caller: &Caller) ->
         return Err(HttpError::not_found(format!("no such view; expecting one of {names}")));
     };
     let request = ViewRequest { app, caller, query: Query::parse(head.uri.query(), parameters)?, head };
+
     let forwarded = if prefers_leader { request.forward().await } else { None };
     let from_leader = forwarded.is_some() || app.applied_state.local().is_some();
     let mut view = match forwarded {
         Some(result) => result?,
         None => request.render(name).await?,
     };
+
     if is_cross_origin && let Some(actions) = view.get_mut("actions") {
         *actions = json!([]);
     }
@@ -121,6 +124,7 @@ impl ViewRequest<'_> {
             proxy::send_to_leader(self.app, self.caller, &leader, &self.head, Bytes::new(), FORWARD_TIMEOUT);
         let leader_change =
             async { role.wait_for(|role| proxy::find_leader(role) != Some(&leader)).await.is_ok() };
+
         let result = tokio::select! { result = exchange => result, _ = leader_change => return None };
         match result {
             Ok(view) if view["from_leader"] == true => Some(Ok(view)),
@@ -177,6 +181,7 @@ impl ViewRequest<'_> {
         };
         let scope = Scope::new(self.app, &self.caller.viewer, &self.query);
         self.caller.ensure_valid(&scope.registry)?;
+
         let result = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             work(&scope)
@@ -201,6 +206,7 @@ fn list_events(scope: &Scope) -> ViewResult {
     if query.get("sort").is_some() {
         return Err(HttpError::bad_request("events are always listed newest first; omit 'sort'"));
     }
+
     let events = scope.report().events(&EventQuery {
         object: to_object_filter(query),
         severity: query.get("severity"),

@@ -45,6 +45,7 @@ impl Query {
                 return Err(HttpError::bad_request(format!("'{name}' is given more than once")));
             }
         }
+
         let parse_number = |name: &str, default: usize, max: usize| {
             let number = parameters.get(name).map_or(Some(default), |text| text.parse().ok());
             let number = number.filter(|number| *number <= max);
@@ -55,6 +56,7 @@ impl Query {
         if parameters.get("order").is_some_and(|order| order != "asc" && order != "desc") {
             return Err(HttpError::bad_request("'order' must be asc or desc"));
         }
+
         let search = parameters.get("q").map_or("", String::as_str);
         let words: Vec<String> = search.split_whitespace().map(str::to_lowercase).collect();
         if words.len() > MAX_SEARCH_WORDS {
@@ -94,6 +96,7 @@ impl Query {
             };
             order.then(a.cmp(b))
         };
+
         let mut indexes: Vec<usize> = (0..keys.len()).collect();
         let end = self.offset + self.limit;
         if end < indexes.len() {
@@ -120,6 +123,7 @@ impl Query {
             })
         });
         let keys = keys.collect::<Result<Vec<_>, _>>()?;
+
         let items: Value = self.select_page(&keys).into_iter().map(|index| rows[index].clone()).collect();
         Ok(json!({"items": items, "total": rows.len()}))
     }

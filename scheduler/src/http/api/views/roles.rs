@@ -26,14 +26,13 @@ fn collect_roles(scope: &Scope) -> Vec<Value> {
     let to_amounts = |millis: Option<&BTreeMap<String, u64>>| -> Value {
         millis.into_iter().flatten().map(|(name, millis)| (name, *millis as f64 / 1000.0)).collect()
     };
+
     let all = roles::roles(registry, scope.local.as_deref());
     let rows = all.iter().filter(|(name, _)| scope.sees_role(name)).map(|(name, role)| {
         let allocated = Amounts::from_messages(role.allocated.iter().filter(|item| item.revocable.is_none()));
         let shares = allocated.0.iter().filter_map(|(name, amount)| Some(amount / capacity.0.get(name)?));
-        let quota = registry
-            .quotas
-            .get(name.as_str())
-            .filter(|_| scope.allows(Action::GetQuotas, &Object::role(name)));
+        let sees_quota = scope.allows(Action::GetQuotas, &Object::role(name));
+        let quota = if sees_quota { registry.quotas.get(name.as_str()) } else { None };
         json!({
             "name": name,
             "weight": role.weight,
@@ -51,10 +50,12 @@ fn collect_roles(scope: &Scope) -> Vec<Value> {
 }
 
 pub(super) fn describe(scope: &Scope) -> ViewResult {
-    let (text, rows) = (scope.query.require_id()?, collect_roles(scope));
+    let text = scope.query.require_id()?;
+    let rows = collect_roles(scope);
     let matches = select_best(text, rows.iter().map(|row| (get_text(row, "name"), "", row)));
     let row = require_one("role", text, matches, |row| get_text(row, "name").to_owned())?;
     let name = get_text(row, "name");
+
     let is_in_subtree =
         |role: &str| role.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
     let reservations = scope.registry.agents.values().flat_map(|agent| collect_reservations(scope, agent));
@@ -107,7 +108,8 @@ fn to_framework_row(
 
 fn describe_framework(scope: &Scope) -> ViewResult {
     let record = scope.find_framework(scope.query.require_id()?)?;
-    let (id, info) = (record.id(), record.info.as_ref());
+    let id = record.id();
+    let info = record.info.as_ref();
     let capabilities = info.iter().flat_map(|info| &info.capabilities);
     let fields = json!({
         "principal": info.and_then(|info| info.principal.as_deref()),
@@ -117,6 +119,7 @@ fn describe_framework(scope: &Scope) -> ViewResult {
         "capabilities": capabilities.map(|capability| capability.r#type().as_str_name()).collect::<Value>(),
         "offers": collect_offers(scope, &|_, framework, _| framework == id.as_str()),
     });
+
     let row = to_framework_row(scope, record, &sum_by_framework(scope));
     Ok(scope.to_detail(merge(row, fields), ("framework", id.as_str(), None), &[]))
 }
@@ -125,10 +128,12 @@ fn describe_framework(scope: &Scope) -> ViewResult {
 pub(super) async fn explain_framework(request: &ViewRequest<'_>) -> ViewResult {
     /// An explanation visits every agent for every role on the event loop, which polling must not delay.
     const MAX_EXPLAINED_PAIRS: usize = 1000;
+
     let mut view = request.scan(describe_framework as fn(&Scope) -> ViewResult).await?;
     if view["state"] != "connected" || view["offers"].is_null() {
         return Ok(view);
     }
+
     let id = get_text(&view, "framework_id");
     let agents = request.app.applied_state.latest().registry.agents.len();
     if agents * view["roles"].as_array().map_or(1, Vec::len) > MAX_EXPLAINED_PAIRS {
@@ -146,8 +151,11 @@ fn to_sentences(explanation: &ExplainOffers) -> Vec<String> {
     if explanation.awaits_agents() {
         sentences.push("All offers are paused until most agents have re-registered".to_owned());
     }
+
     for role in &explanation.roles {
-        let (name, made, declined) = (role.role(), role.offers_made(), role.offers_declined());
+        let name = role.role();
+        let made = role.offers_made();
+        let declined = role.offers_declined();
         sentences.push(format!("Role {name}: {declined} of {made} offers declined"));
         sentences.extend(role.blocked.iter().map(|reason| format!("Role {name} gets no offers: {reason}")));
         for obstacle in &role.obstacles {

@@ -129,6 +129,7 @@ impl Scope {
             Some(parent) => vec![self.find_framework(parent)?.id()],
             None => self.list_frameworks().map(|record| record.id()).collect(),
         };
+
         let exact =
             frameworks.iter().filter_map(|id| tasks::find(&self.registry, &TaskKey::new(id.clone(), text)));
         let mut matches: Vec<_> = exact.filter(|row| self.sees_task(row)).collect();
@@ -142,6 +143,7 @@ impl Scope {
             let mut seen = HashSet::new();
             matches.retain(|row| seen.insert(&row.key));
         }
+
         prefer(&mut matches, |row| !row.state().is_terminal());
         require_one("task", text, matches, |row| {
             format!("{} (framework {})", row.key.task, row.key.framework)
@@ -197,7 +199,9 @@ pub(super) fn require_one<T>(
     let count = matches.len();
     if count > 1 {
         let mut listed: Vec<_> = matches.iter().take(MAX_LISTED_CANDIDATES).map(describe).collect();
-        listed.extend((count > listed.len()).then(|| "...".to_owned()));
+        if count > listed.len() {
+            listed.push("...".to_owned());
+        }
         return Err(conflict(format!("{text:?} matches {count} {kind}s: {}", listed.join(", "))));
     }
     matches.pop().ok_or_else(|| HttpError::not_found(format!("no {kind} matches {text:?}")))

@@ -23,7 +23,8 @@ const FAR_FUTURE_S: f64 = 1e11;
 
 /// Returns the tasks that pass the query's filters and search, each with its framework's name.
 pub(super) fn select(scope: &Scope) -> Result<Vec<(&Arc<TaskRow>, &str)>, HttpError> {
-    let (query, agent) = (&scope.query, scope.find_filtered_agent()?);
+    let query = &scope.query;
+    let agent = scope.find_filtered_agent()?;
     let frameworks = match query.get("framework_id") {
         // A driver's framework may not have subscribed yet.
         Some(id) if drivers::find_by_framework(scope, id).is_some() => {
@@ -32,11 +33,15 @@ pub(super) fn select(scope: &Scope) -> Result<Vec<(&Arc<TaskRow>, &str)>, HttpEr
         Some(text) => vec![scope.find_framework(text)?],
         None => scope.list_frameworks().collect(),
     };
-    let (state, role, get_hostname) = (query.get("state"), query.get("role"), scope.index_hostnames());
+
+    let state = query.get("state");
+    let role = query.get("role");
+    let get_hostname = scope.index_hostnames();
     if let Some(text) = state.filter(|text| !is_state_filter(text)) {
         let expected = "a task state, active, ended or unhealthy";
         return Err(HttpError::bad_request(format!("unknown state {text:?}; expecting {expected}")));
     }
+
     let mut selected = Vec::new();
     for framework in frameworks {
         let name = get_framework_name(framework);
@@ -50,6 +55,7 @@ pub(super) fn select(scope: &Scope) -> Result<Vec<(&Arc<TaskRow>, &str)>, HttpEr
                 state,
             ])
         };
+
         let rows = scope.list_tasks(&framework.id()).filter(|row| {
             agent.as_ref().is_none_or(|agent| *agent == row.agent)
                 && state.is_none_or(|state| is_in_state(row, state))
@@ -76,7 +82,10 @@ fn is_in_state(row: &TaskRow, state: &str) -> bool {
 }
 
 pub(super) fn list(scope: &Scope) -> ViewResult {
-    let (rows, sort, get_hostname) = (select(scope)?, scope.query.get("sort"), scope.index_hostnames());
+    let rows = select(scope)?;
+    let sort = scope.query.get("sort");
+    let get_hostname = scope.index_hostnames();
+
     let to_number = |number: Option<f64>| number.map_or(SortKey::Absent, SortKey::Number);
     let mut keys = Vec::with_capacity(rows.len());
     for (row, framework_name) in &rows {
@@ -108,6 +117,7 @@ pub(super) fn list(scope: &Scope) -> ViewResult {
             }
         });
     }
+
     let items: Value =
         scope.query.select_page(&keys).into_iter().map(|index| to_row(scope, rows[index].0)).collect();
     Ok(json!({"items": items, "total": rows.len()}))
@@ -154,7 +164,9 @@ fn list_ports(task: &Task) -> Value {
 
 pub(super) fn describe(scope: &Scope) -> ViewResult {
     let row = scope.find_task()?;
-    let (task, key) = (tasks::task(row).unwrap_or_default(), &row.key);
+    let task = tasks::task(row).unwrap_or_default();
+    let key = &row.key;
+
     let statuses = task.statuses.iter().map(|status| {
         json!({
             "at_ms": get_time_ms(status),
@@ -169,6 +181,7 @@ pub(super) fn describe(scope: &Scope) -> ViewResult {
         None => container.mesos.as_ref()?.image.as_ref()?.docker.as_ref()?.name.as_deref(),
     });
     let labels = task.labels.iter().flat_map(|labels| &labels.labels);
+
     let fields = json!({
         "user": task_object(&scope.registry, row).user.filter(|user| !user.is_empty()),
         "image": image,
@@ -178,6 +191,7 @@ pub(super) fn describe(scope: &Scope) -> ViewResult {
         "statuses": statuses.collect::<Value>(),
         "kill_requested": row.kill_requested,
     });
+
     let may_kill = !row.state().is_terminal()
         && key.framework.as_str() != DRIVERS_FRAMEWORK
         && framework_object(&scope.registry, &key.framework)

@@ -115,6 +115,7 @@ async fn sample_agents(
     let results = futures::stream::iter(agents)
         .map(|id| async move { (tokio::time::timeout_at(deadline, sample_agent(request, &id)).await, id) });
     let mut results = results.buffer_unordered(MAX_CONCURRENT_SAMPLES);
+
     let mut samples = BTreeMap::new();
     while let Some((result, id)) = results.next().await {
         match result {
@@ -133,10 +134,13 @@ fn select_targets(scope: &Scope) -> Result<(Vec<Arc<TaskRow>>, Vec<AgentId>), Ht
     let busy: BTreeSet<_> = rows.iter().map(|row| &row.agent).collect();
     let only = scope.find_filtered_agent()?;
     let includes_idle = ["q", "role", "framework_id"].iter().all(|name| scope.query.get(name).is_none());
+
     let reachable = scope.registry.agents.iter().filter(|(_, agent)| agent.unreachable_ms.is_none());
     let ids = reachable.map(|(id, _)| id.clone()).filter(|id| only.as_ref().is_none_or(|only| only == id));
     let (mut agents, idle): (Vec<_>, Vec<_>) = ids.partition(|id| busy.contains(id));
-    agents.extend(idle.into_iter().filter(|_| includes_idle));
+    if includes_idle {
+        agents.extend(idle);
+    }
     Ok((rows, agents))
 }
 
@@ -147,16 +151,20 @@ pub(super) async fn rank(request: &ViewRequest<'_>) -> ViewResult {
     let (rows, mut agent_ids) = request.scan(select_targets).await?;
     let agents_omitted = agent_ids.len().saturating_sub(MAX_SAMPLED_AGENTS);
     agent_ids.truncate(MAX_SAMPLED_AGENTS);
+
     let mut errors = Vec::new();
     let before = sample_agents(request, agent_ids.clone(), &mut errors).await;
     tokio::time::sleep(SAMPLE_INTERVAL).await;
     let after = sample_agents(request, before.keys().cloned().collect(), &mut errors).await;
+
     let render = move |scope: &Scope| {
         let compute_cpus = |agent: &AgentId, key: &(String, String)| {
-            let (old, new) = (before.get(agent)?.get(key)?, after.get(agent)?.get(key)?);
+            let old = before.get(agent)?.get(key)?;
+            let new = after.get(agent)?.get(key)?;
             (new.at_s > old.at_s)
                 .then(|| round((new.cpu_seconds - old.cpu_seconds).max(0.0) / (new.at_s - old.at_s)))
         };
+
         let sampled = BTreeSet::from_iter(&agent_ids);
         let items = rows.iter().filter(|row| sampled.contains(&row.agent)).map(|row| {
             let key = to_container_key(row);
@@ -166,6 +174,7 @@ pub(super) async fn rank(request: &ViewRequest<'_>) -> ViewResult {
         });
         let mut items: Vec<_> = items.collect();
         items.sort_by_cached_key(|item| (item["cpus_used"].as_f64().unwrap_or(-1.0) * -1000.0) as i64);
+
         let agents = agent_ids.iter().filter_map(|id| {
             let sample = after.get(id);
             let cpus =
@@ -175,6 +184,7 @@ pub(super) async fn rank(request: &ViewRequest<'_>) -> ViewResult {
             let usage = json!({"cpus_used": cpus.map(round), "mem_bytes": mem_bytes});
             Some(merge(agents::to_row(scope, scope.registry.agents.get(id)?), usage))
         });
+
         let rest =
             json!({"agents": agents.collect::<Value>(), "agents_omitted": agents_omitted, "errors": errors});
         Ok(merge(scope.query.sort_and_page(&items)?, rest))
@@ -186,10 +196,12 @@ pub(super) async fn list_files(request: &ViewRequest<'_>) -> ViewResult {
     let row = find_task(request).await?;
     let registry = &request.app.applied_state.latest().registry;
     request.caller.authorize(request.app, Action::AccessSandboxes, &task_object(registry, &row))?;
+
     let path = request.query.get("path").unwrap_or_default();
     if path.starts_with('/') || path.split('/').any(|part| part == "..") {
         return Err(HttpError::bad_request("'path' must be relative to the sandbox, without '..'"));
     }
+
     let (framework, executor) = to_container_key(&row);
     let to_url = |subdir: &str| {
         let path = format!("/frameworks/{framework}/executors/{executor}/runs/latest/{subdir}{path}");
@@ -204,6 +216,7 @@ pub(super) async fn list_files(request: &ViewRequest<'_>) -> ViewResult {
         listing = fetch_list(request, &row.agent, &to_url("")).await;
     }
     let (entries, is_truncated) = listing?;
+
     let files = entries.iter().map(|entry| {
         json!({
             "name": get_text(entry, "path").rsplit('/').next(),
