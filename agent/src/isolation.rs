@@ -91,6 +91,7 @@ impl Isolation {
                     )));
                 }
             };
+
             if mode.is_some_and(|mode| mode != requested) {
                 return Err(Error::Config(format!(
                     "isolation: '{isolators}' mixes cgroups, posix or auto isolators in the same list"
@@ -98,6 +99,7 @@ impl Isolation {
             }
             mode = Some(requested);
         }
+
         Ok(mode.unwrap_or(CgroupMode::Auto))
     }
 
@@ -131,6 +133,7 @@ impl Isolation {
             CgroupMode::Required => "cgroups/cpu,cgroups/mem,cgroups/pids",
             CgroupMode::Off => "posix/cpu,posix/mem",
         };
+
         let more = [
             (self.private_tmp, FILESYSTEM_ISOLATOR),
             (self.pid_namespace, PID_ISOLATOR),

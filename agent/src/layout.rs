@@ -63,10 +63,12 @@ impl Layout {
         let mut builder = fs::DirBuilder::new();
         builder.recursive(true).mode(0o700).create(&meta).map_err(Error::file("create directory", &meta))?;
         fs::create_dir_all(meta.join("containers")).map_err(Error::file("create directory", &meta))?;
+
         let work_dir = fs::canonicalize(work_dir).map_err(Error::file("resolve directory", work_dir))?;
         let layout = Self { work_dir, parents_lock: Arc::default(), runs: Arc::default() };
         let lock = layout.lock()?;
         layout.check_format()?;
+
         fs::create_dir_all(layout.sandboxes())
             .map_err(Error::file("create directory", &layout.sandboxes()))?;
         Ok((layout, lock))
@@ -158,6 +160,7 @@ impl Layout {
     fn lock(&self) -> Result<WorkDirLock, Error> {
         let path = self.meta().join("lock");
         let file = File::create(&path).map_err(Error::file("open", &path))?;
+
         let deadline = Instant::now() + LOCK_TIMEOUT;
         loop {
             match file.try_lock() {

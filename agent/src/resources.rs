@@ -30,6 +30,7 @@ pub(crate) fn agent_resources(
         let reason = format!("host reserve {host_text:?}: '{name}' is not one of cpus, mem and disk");
         return Err(Error::Config(reason));
     }
+
     let available = |name: &str, all: f64, default_reserve: f64| {
         if host.names().contains(name) {
             (all - host.scalar(name).to_f64()).max(0.0)
@@ -37,6 +38,7 @@ pub(crate) fn agent_resources(
             without_reserve(all, default_reserve)
         }
     };
+
     let text = text.unwrap_or_default();
     let given =
         Resources::parse(text).map_err(|error| Error::Config(format!("resources {text:?}: {error}")))?;
@@ -52,6 +54,7 @@ pub(crate) fn agent_resources(
         );
         return Err(Error::Config(message));
     }
+
     let mut all = given.to_proto();
     let names = given.names();
     let detected = [
@@ -65,6 +68,7 @@ pub(crate) fn agent_resources(
         if names.contains(name) || mentions(text, name) {
             continue;
         }
+
         let resource = Resources::parse(&format!("{name}:{amount}"))
             .map_err(|error| Error::Config(format!("detected {name}: {error}")))?;
         all.extend(resource.to_proto());

@@ -69,15 +69,18 @@ impl Server {
         fail_point::validate()?;
         let resources = offered_resources(&config)?;
         let attributes = resources::attributes(config.attributes.as_deref())?;
+
         let (layout, lock) = Layout::open(&config.work_dir)?;
         check_isolation(&config, &layout)?;
         let file = JournalFile::open(&layout.journal())?;
+
         addresses::check_masters(&config.masters, &file.state().masters)?;
         let host = addresses::advertised_ip(&config);
         addresses::warn_if_unreachable(&config.masters, host);
         let info = agent_info(&config, host, resources, attributes);
         let rebooted = containerizer::has_rebooted(&layout);
         config.reconfiguration.check(file.state(), &info, rebooted).map_err(Error::Reconfigured)?;
+
         let masters = watch::Sender::new(file.state().masters.clone());
         let security = Security::open(&config, masters.subscribe())?;
         let (listener, address) = listen(&config).await?;
@@ -104,16 +107,20 @@ impl Server {
             stop_external: CancellationToken::new(),
             stop: CancellationToken::new(),
         };
+
         // If anything fails from here on, these guards stop what has been started.
         let guards = (startup.stop_external.clone().drop_guard(), startup.stop.clone().drop_guard());
+
         // Serve before recovery, so that clients get a retryable 503 instead of a refused connection.
         let app = startup.serve_http(listener, address);
         write_endpoint(&startup.layout, startup.advertised, address)?;
+
         let RecoveredContainers { processes, executors, adopted, networks: mut recovered } =
             startup.recover(file.state().clone()).await?;
         let containers = startup.start_containerizer(&app)?;
         containers.adopt(adopted);
         recovered.push(Input::Recovered { processes, executors });
+
         startup.start_disk_monitor().await;
         let CoreTasks { event_loop, journal } =
             startup.start_core(info, file, containers, receivers, recovered)?;
@@ -163,18 +170,21 @@ impl Server {
             }
             result = &mut self.event_loop => Some(result),
         };
+
         self.stop_external.cancel();
         self.stop.cancel();
         let result = match result {
             Some(result) => result,
             None => self.event_loop.await,
         };
+
         // The event loop has dropped the journal handle, so the writer flushes its queue and returns.
         let written = self.journal.await.map_err(|_| Error::ComponentStopped("journal"));
         self.tracker.close();
         if tokio::time::timeout(self.timers.drain_timeout, self.tracker.wait()).await.is_err() {
             tracing::debug!("some connections did not finish before the drain timeout");
         }
+
         match (result, written) {
             (_, Err(error)) => Err(Error::Checkpoint(Box::new(error))),
             (Err(_), _) => Err(Error::ComponentStopped("event loop")),
@@ -225,6 +235,7 @@ impl Startup {
             security: self.security.clone(),
             requires_executor_tokens: config.authenticate_http_executors,
         };
+
         let app =
             http::App::new(settings, handle.clone(), stats.clone(), tracker.clone(), stop_external.clone());
         tracker.spawn(http::serve(listener, app.clone(), config.connection_limits(), stop_external.clone()));
@@ -242,6 +253,7 @@ impl Startup {
         });
         let recovered = recovery.await.map_err(|_| Error::ComponentStopped("recovery"))??;
         fail_point::hit("containers-recovered");
+
         let layout = self.layout.clone();
         self.tracker.spawn_blocking(move || volumes::empty_trash(&layout));
         Ok(recovered)
@@ -257,11 +269,13 @@ impl Startup {
         );
         let settings =
             containerizer_settings(config, layout.clone(), self.advertised, self.security.clone(), secrets)?;
+
         let cgroups = open_cgroups(config, layout)?;
         let has_cpu_cgroup = cgroups.as_ref().is_some_and(|opened| opened.controllers().contains(&"cpu"));
         if config.oversubscribed_cpus.is_some() && !has_cpu_cgroup {
             tracing::warn!("without the cpu cgroup, tasks on revocable CPUs get as much CPU time as others");
         }
+
         let artifacts = ArtifactResolver {
             configured: config.masters.clone(),
             reported: self.masters.subscribe(),
@@ -269,6 +283,7 @@ impl Startup {
             security: self.security.clone(),
         };
         let fetcher = open_fetcher(config, layout, artifacts.clone())?;
+
         let nested = NestedContainers::new(
             settings.clone(),
             artifacts,
@@ -278,6 +293,7 @@ impl Startup {
             stop.clone(),
         );
         app.set_nested_containers(nested);
+
         let networks =
             Networks::new(config.network.clone(), settings.clone(), tracker.clone(), stop.clone())?;
         Containerizer::new(
@@ -309,7 +325,9 @@ impl Startup {
         let enrollment =
             self.security.clone().maintain(handle.clone(), self.layout.clone(), info.hostname().to_owned());
         let core = core_config(config, advertised.ip(), info);
-        let (masters, reported) = (self.masters.clone(), self.masters.subscribe());
+
+        let masters = self.masters.clone();
+        let reported = self.masters.subscribe();
         let link = MasterLink::new(
             config,
             self.security.clone(),
@@ -318,6 +336,7 @@ impl Startup {
             stats.clone(),
             reported,
         )?;
+
         let (journal, durable, write) = Journal::new(file, stats.disk.clone());
         let journal_task = tokio::task::spawn_blocking(write);
 
@@ -335,6 +354,7 @@ impl Startup {
             stats: stats.clone(),
             stop: self.stop.clone(),
         };
+
         let event_loop = tracker.spawn(EventLoop::new(parts).run(initial));
         tracker.spawn(streams.watch(receivers.ended_streams, handle.clone(), stop_external.clone()));
         tracker.spawn(stop_external.clone().run_until_cancelled_owned(Box::pin(enrollment)));
@@ -449,6 +469,7 @@ fn open_cgroups(config: &Config, layout: &Layout) -> Result<Option<Cgroups>, Err
     if mode == CgroupMode::Off {
         return Ok(None);
     }
+
     let (cgroups, missing) = Cgroups::open(layout.work_dir(), config.isolation.cgroup_options);
     let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
     if mode == CgroupMode::Required && !missing.is_empty() {
@@ -458,6 +479,7 @@ fn open_cgroups(config: &Config, layout: &Layout) -> Result<Option<Cgroups>, Err
         tracing::warn!(reason, "a cgroup controller is unavailable; its limit is not enforced");
     }
     tracing::info!(limits = cgroups.controllers().join(","), "containers are limited by cgroups");
+
     let containers =
         std::fs::read_dir(layout.containers()).map_err(Error::file("read", &layout.containers()))?;
     let known = containers.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
@@ -496,6 +518,7 @@ fn core_config(config: &Config, host: IpAddr, info: v1::AgentInfo) -> tepui_agen
     use crate::runtime::milliseconds;
     let mut seed = [0; 32];
     rand::rng().fill_bytes(&mut seed);
+
     let timers = &config.timers;
     let mut core = tepui_agent_core::Config::new(info, host.to_string(), seed);
     core.version = PRODUCT_VERSION.to_owned();
@@ -504,6 +527,7 @@ fn core_config(config: &Config, host: IpAddr, info: v1::AgentInfo) -> tepui_agen
         core.gpu_devices = devices.split_terminator(',').map(|id| id.trim().to_owned()).collect();
     }
     core.boot_id = uuid::Uuid::new_v4().to_string();
+
     core.default_grace_ms = milliseconds(timers.kill_grace);
     core.update_retry_min_ms = milliseconds(timers.update_retry_min);
     core.update_retry_max_ms = milliseconds(timers.update_retry_max);

@@ -79,7 +79,8 @@ impl ImageCache {
 
     /// Returns an image and marks it as recently used.
     pub(super) fn open(&self, key: &str) -> io::Result<Image> {
-        let (lease, dir) = (self.lease(key), self.dir.join(key));
+        let lease = self.lease(key);
+        let dir = self.dir.join(key);
         let runtime = serde_json::from_slice(&fs::read(dir.join("config"))?)?;
         reset_age(&dir);
         Ok(Image { root: dir.join("root"), runtime, lease })
@@ -118,6 +119,7 @@ impl ImageCache {
         if self.open(key).is_ok() {
             return Ok(());
         }
+
         let (unused, used_bytes) = self.list_images();
         let size_bytes = read_size(draft).unwrap_or(0);
         if must_fit && used_bytes + size_bytes > self.max_bytes {
@@ -126,12 +128,14 @@ impl ImageCache {
                 "it needs {size}, but images in use take {used} of the cache's {max}; see the agent's --image-cache-size"
             )));
         }
+
         for blob in fs::read_dir(draft.join(BLOBS)).into_iter().flatten().flatten() {
             fs::create_dir_all(self.dir.join(BLOBS))?;
             fs::rename(blob.path(), self.dir.join(BLOBS).join(blob.file_name()))?;
         }
         // Renaming a hard link onto the same file leaves both names.
         let _absent = fs::remove_dir_all(draft.join(BLOBS));
+
         fs::rename(draft, self.dir.join(key))?;
         self.evict(unused, used_bytes + size_bytes, Duration::MAX);
         Ok(())
@@ -142,6 +146,7 @@ impl ImageCache {
         let _guard = lock(&self.updating);
         let (unused, used_bytes) = self.list_images();
         self.evict(unused, used_bytes, max_age.max(MIN_RETENTION));
+
         for (index, grant) in list(&self.dir.join(GRANTS)).into_iter().enumerate() {
             let is_evicted = fs::read_to_string(&grant.path).is_ok_and(|key| !self.dir.join(key).exists());
             if index >= MAX_GRANTS || is_evicted {
@@ -154,11 +159,13 @@ impl ImageCache {
     fn list_images(&self) -> (Vec<Entry>, u64) {
         // A lease that ends after this line still counts, because its container's spec may be missed below.
         lock(&self.leases).retain(|_, lease| Arc::strong_count(lease) > 1);
+
         let mut entries = list(&self.dir);
         entries.retain(|entry| !entry.path.ends_with(BLOBS) && !entry.path.ends_with(GRANTS));
         if entries.is_empty() {
             return (entries, 0);
         }
+
         let roots = find_used_roots(&self.layout)
             .inspect_err(|error| tracing::warn!(%error, "failed to list the images in use; keeping all"))
             .ok();
@@ -187,14 +194,17 @@ impl ImageCache {
         if !path.is_dir() {
             return fs::remove_file(path);
         }
+
         let (draft, _lease) = self.reserve_draft();
         let leases = lock(&self.leases);
         if leases.contains_key(path) {
             return Ok(());
         }
+
         // Rename first, so that a partly deleted image is never mistaken for a complete one.
         fs::rename(path, &draft)?;
         drop(leases);
+
         tracing::info!(path = %path.display(), "removing an unused image");
         fs::remove_dir_all(draft)
     }
@@ -206,15 +216,23 @@ fn read_size(image: &Path) -> Option<u64> {
 
 /// Lists a directory, most recently used first.
 fn list(dir: &Path) -> Vec<Entry> {
-    let (mut entries, now) = (Vec::new(), SystemTime::now());
+    let mut entries = Vec::new();
+    let now = SystemTime::now();
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        let (path, Ok(metadata)) = (entry.path(), entry.metadata()) else { continue };
+        let Ok(metadata) = entry.metadata() else { continue };
+        let path = entry.path();
         let is_draft = entry.file_name().to_string_lossy().starts_with(DRAFT_PREFIX);
-        let size_bytes =
-            if metadata.is_dir() { read_size(&path).filter(|_| !is_draft) } else { Some(metadata.len()) };
+        let size_bytes = if !metadata.is_dir() {
+            Some(metadata.len())
+        } else if is_draft {
+            None
+        } else {
+            read_size(&path)
+        };
         let age = metadata.modified().ok().and_then(|at| now.duration_since(at).ok()).unwrap_or_default();
         entries.push(Entry { path, age, size_bytes });
     }
+
     entries.sort_by_key(|entry| entry.age);
     entries
 }

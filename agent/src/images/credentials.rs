@@ -35,6 +35,7 @@ impl Credentials {
     pub(super) fn parse_secret(value: &[u8]) -> Result<Self, String> {
         let text = str::from_utf8(value).map_err(|_| "it is not UTF-8 text; save it as UTF-8")?;
         let text = text.trim_start_matches('\u{feff}').trim();
+
         match text.split_once(':') {
             _ if text.starts_with('{') => Self::parse_config(text),
             Some((user, password)) if !text.contains(char::is_control) => {
@@ -48,9 +49,11 @@ impl Credentials {
         let config: Value = parse_json("config.json", text.as_bytes())?;
         let mut by_host = BTreeMap::new();
         let find_host = |key: &str| parse_host(strip_scheme(key.trim()).split('/').next()?);
+
         for (key, _) in config["credHelpers"].as_object().into_iter().flatten() {
             by_host.extend(find_host(key).map(|host| (host, Login::InHelper)));
         }
+
         // The older `.dockercfg` has its entries at the top level.
         let entries =
             config.get("auths").unwrap_or(&config).as_object().ok_or("expected an `auths` object")?;
@@ -59,19 +62,24 @@ impl Credentials {
             if key.ends_with("/access-token") || key.ends_with("/refresh-token") {
                 continue;
             }
+
             let host = find_host(key).ok_or("a key of `auths` is not HOST[:PORT] or a URL")?;
             let login = parse_entry(entry).map_err(|reason| format!("the entry for {host}: {reason}"))?;
-            by_host.extend(
-                login
-                    .or_else(|| config.get("credsStore").map(|_| Login::InHelper))
-                    .map(|login| (host, login)),
-            );
+            if let Some(login) = login {
+                by_host.insert(host, login);
+            } else if config.get("credsStore").is_some() {
+                by_host.insert(host, Login::InHelper);
+            }
         }
+
         Ok(Self { by_host, origin: None })
     }
 
     pub(super) fn find(&self, host: &str, is_origin: bool) -> Option<&Login> {
-        self.by_host.get(host).or(self.origin.as_ref().filter(|_| is_origin))
+        match self.by_host.get(host) {
+            None if is_origin => self.origin.as_ref(),
+            login => login,
+        }
     }
 }
 
@@ -81,6 +89,7 @@ fn parse_entry(entry: &Value) -> Result<Option<Login>, &'static str> {
     if let Some(token) = field("registrytoken") {
         return Ok(Some(Login::Bearer(token.trim().to_owned())));
     }
+
     let pair = match (field("auth"), field("username"), field("password")) {
         (Some(auth), ..) => {
             let bytes =
@@ -91,6 +100,7 @@ fn parse_entry(entry: &Value) -> Result<Option<Login>, &'static str> {
         (None, None, None) => return Ok(None),
         _ => return Err("expected both `username` and `password`"),
     };
+
     // `echo USER:PASSWORD | base64` includes a line break.
     let (user, password) = pair.trim_end_matches(['\r', '\n']).split_once(':').ok_or(INVALID_AUTH)?;
     Ok(Some(Login::Basic(user.to_owned(), field("identitytoken").unwrap_or(password).to_owned())))

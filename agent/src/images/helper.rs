@@ -67,15 +67,18 @@ fn run() -> JobResult {
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
     let HelperRequest { job, draft, max_image_bytes } = parse_json("pull request", line.as_bytes())?;
+
     std::thread::spawn(|| {
         let _closed = io::stdin().read(&mut [0]);
         std::process::exit(1);
     });
+
     let memory = if matches!(job, Job::Resolve(_)) { RESOLVE_MEMORY_BYTES } else { UNPACK_MEMORY_BYTES };
     // A core dump would contain credentials.
     for (resource, limit) in [(Resource::RLIMIT_DATA, memory), (Resource::RLIMIT_CORE, 0)] {
         let _already_lower = setrlimit(resource, limit, limit);
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let create_unpacker = || {
         fs::create_dir_all(draft.join("root"))?;
@@ -93,6 +96,7 @@ fn run() -> JobResult {
             ImageSource { path, tag }.open(&draft, |layer, diff_id| unpacker.apply(layer, diff_id))?
         }
     };
+
     cache::finish_draft(&draft, &config, unpacker.size_bytes())?;
     Ok(None)
 }
@@ -111,6 +115,7 @@ async fn pull(
         let [size, max] = [total_bytes, max_bytes].map(format_size);
         return Err(format!("its {size} exceed the limit of {max}; see the agent's --max-image-size").into());
     }
+
     fs::create_dir(draft.join(BLOBS))?;
     let downloader = Downloader {
         client: RegistryClient::new(remote),
@@ -120,6 +125,7 @@ async fn pull(
         done_bytes: AtomicU64::new(0),
     };
     downloader.add_progress(0);
+
     downloader.fetch(&image.config).await?;
     let json = fs::read(downloader.path(&image.config))?;
     let ImageConfig { config, rootfs } = parse_json("image configuration", &json)?;
@@ -127,12 +133,15 @@ async fn pull(
     if !platform.is_native() {
         return Err(format!("it is built for {platform}, but this agent runs {}", Platform::native()).into());
     }
-    let (diff_ids, count) = (rootfs.diff_ids.unwrap_or_default(), image.layers.len());
+    let diff_ids = rootfs.diff_ids.unwrap_or_default();
+    let count = image.layers.len();
     if diff_ids.len() != count {
         return Err(format!("the image has {count} layers but {} digests", diff_ids.len()).into());
     }
+
     let downloads = futures::stream::iter(layers.values()).map(|layer| downloader.fetch(layer));
     downloads.buffer_unordered(MAX_CONCURRENT_BLOBS).try_collect::<()>().await?;
+
     for (index, (layer, diff_id)) in image.layers.iter().zip(&diff_ids).enumerate() {
         report(format!("unpacking layer {} of {count}", index + 1));
         unpacker.apply(File::open(downloader.path(layer))?, diff_id)?;
@@ -170,6 +179,7 @@ impl Downloader<'_> {
             }
             fs::remove_file(&path)?;
         }
+
         let counted = AtomicU64::new(0);
         let on_progress =
             |bytes: u64| self.add_progress(bytes.saturating_sub(counted.fetch_max(bytes, Ordering::Relaxed)));

@@ -18,12 +18,14 @@ pub(super) fn find_source(dir: &Path, name: &str) -> io::Result<ImageSource> {
     if name.is_empty() || !is_inside {
         return Err(io::Error::other("invalid image name"));
     }
+
     // A colon before the last slash separates a registry's port.
     let after_slash = name.rfind('/').map_or(0, |slash| slash + 1);
     let (repository, tag) = match name[after_slash..].rfind(':') {
         Some(colon) => (&name[..after_slash + colon], &name[after_slash + colon + 1..]),
         None => (name, "latest"),
     };
+
     for archive in [format!("{name}.tar"), format!("{repository}:{tag}.tar")] {
         let path = dir.join(archive);
         if path.is_file() {
@@ -36,6 +38,7 @@ pub(super) fn find_source(dir: &Path, name: &str) -> io::Result<ImageSource> {
             return Ok(ImageSource { path, tag: tag.to_owned() });
         }
     }
+
     let dir = dir.display();
     Err(io::Error::new(
         io::ErrorKind::NotFound,

@@ -79,6 +79,7 @@ impl JobRunner {
             {
                 return done.ok().and_then(|state| state.result.clone()).unwrap_or_else(cancelled);
             }
+
             let progress = state.borrow().progress.clone();
             if let (Some((handle, task)), Some(message)) = (target, progress) {
                 handle.send_input(Input::LaunchProgress { task: task.clone(), message }).await;
@@ -96,9 +97,12 @@ impl JobRunner {
                 return receiver;
             }
         }
+
         let (state, receiver) = watch::channel(JobState::default());
         running.insert(key.to_owned(), state.clone());
-        let (this, key) = (self.clone(), key.to_owned());
+
+        let this = self.clone();
+        let key = key.to_owned();
         self.tracker.spawn(Box::pin(async move {
             let (draft, _lease) = this.cache.reserve_draft();
             let result = this.execute(key, job, &draft, &state).await;
@@ -123,6 +127,7 @@ impl JobRunner {
         };
         let report =
             |text: &str| state.send_modify(|state| state.progress = Some(format!("pulling {name}: {text}")));
+
         if permits.available_permits() == 0 {
             report("waiting for other pulls");
         }
@@ -130,12 +135,16 @@ impl JobRunner {
             permit = permits.acquire() => permit,
             () = state.closed() => return cancelled(),
         };
+
         // Another job may have finished the image since the caller looked for it.
-        let (cache, image) = (self.cache.clone(), key.clone());
+        let cache = self.cache.clone();
+        let image = key.clone();
         if run_blocking(move || cache.create_dir().map(|()| cache.open(&image).is_ok())).await? {
             return Ok(None);
         }
-        let (is_pulled, started) = (matches!(job, Job::Download(..)), Instant::now());
+
+        let is_pulled = matches!(job, Job::Download(..));
+        let started = Instant::now();
         let request = HelperRequest { job, draft: draft.to_owned(), max_image_bytes: self.max_image_bytes };
         let mut child =
             self.spawn_helper().map_err(|error| format!("failed to start the pull helper: {error}"))?;
@@ -147,6 +156,7 @@ impl JobRunner {
         if let Some(resolved) = result? {
             return Ok(Some(resolved));
         }
+
         let cache = self.cache.clone();
         run_blocking(move || cache.publish(&request.draft, &key, is_pulled)).await?;
         if is_pulled {
@@ -177,12 +187,13 @@ async fn communicate(
     request: &HelperRequest,
     report: &(dyn Fn(&str) + Sync),
 ) -> JobResult {
-    let (Some(mut stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
-        return cancelled();
-    };
+    let Some(mut stdin) = child.stdin.take() else { return cancelled() };
+    let Some(stdout) = child.stdout.take() else { return cancelled() };
+
     let line = serde_json::to_string(request).map_err(io::Error::other)? + "\n";
     // If the helper is gone, its exit status says more than this error.
     let _gone = stdin.write_all(line.as_bytes()).await;
+
     let mut lines = BufReader::new(stdout).lines();
     while let Some(line) = lines.next_line().await? {
         match serde_json::from_slice(line.as_bytes()).map_err(io::Error::other)? {
@@ -190,6 +201,7 @@ async fn communicate(
             HelperEvent::Done(result) => return result,
         }
     }
+
     let status = child.wait().await?;
     Err(format!(
         "the pull helper ended with {status}; a response or layer may have exceeded its memory limit"

@@ -202,9 +202,11 @@ impl ImageStore {
                 Err(error) => return Err(error.into()),
             }
         }
+
         if !self.options.enabled {
             return Err(format!("{missing}, and pulls are disabled (--image-pulls)").into());
         }
+
         let credentials = match (&request.secret, &request.image.credential) {
             (Some(secret), _) => {
                 let value = secrets.read(owner, secret).await.map_err(|error| error.to_string())?;
@@ -224,7 +226,9 @@ impl ImageStore {
         progress: ProgressTarget<'_>,
     ) -> Result<Image, Failure> {
         let reference = ImageReference::parse(&wanted.name, &self.options.default_host()?)?;
-        let (options, cache, force_pull) = (self.options.clone(), self.cache.clone(), wanted.force_pull);
+        let options = self.options.clone();
+        let cache = self.cache.clone();
+        let force_pull = wanted.force_pull;
         let (mut remote, grant, cached) = run_blocking(move || {
             let remote = options.locate(reference, &credentials).map_err(io::Error::other)?;
             let grant = remote.grant_key();
@@ -235,6 +239,7 @@ impl ImageStore {
         if let Some(image) = cached {
             return Ok(image);
         }
+
         let cache = self.cache.clone();
         let resolved = match self.jobs.run(&grant, Job::Resolve(remote.clone()), progress).await {
             Err(failure) if failure.kind == FailureKind::Denied => {
@@ -243,6 +248,7 @@ impl ImageStore {
             }
             result => result?.ok_or_else(|| "the pull helper returned no manifest".to_owned())?,
         };
+
         // Anyone can serve a copy of a private manifest, so its digest alone must not select the tree.
         let key = hash_key(&[&remote.reference.registry, &remote.reference.repository, &resolved.digest]);
         remote.endpoints.drain(..resolved.endpoint);
@@ -261,12 +267,14 @@ impl ImageStore {
     ) -> Result<Image, Failure> {
         let _lease = self.cache.lease(key);
         let open = || {
-            let (cache, key) = (self.cache.clone(), key.to_owned());
+            let cache = self.cache.clone();
+            let key = key.to_owned();
             run_blocking(move || cache.open(&key))
         };
         if let Ok(image) = open().await {
             return Ok(image);
         }
+
         self.jobs.run(key, job, progress).await?;
         Ok(open().await?)
     }

@@ -73,22 +73,27 @@ impl PullOptions {
         reference: ImageReference,
         task: &Credentials,
     ) -> Result<RemoteImage, String> {
-        let (mut hosts, mut insecure_hosts) = (Vec::new(), Vec::new());
+        let mut hosts = Vec::new();
+        let mut insecure_hosts = Vec::new();
         for registry in &self.insecure_registries {
             insecure_hosts.push(parse_registry("--insecure-registry", registry)?);
         }
         if self.default_registry.starts_with("http://") {
             insecure_hosts.push(self.default_host()?);
         }
+
         for entry in &self.mirrors {
             let (registry, mirror) = entry.split_once('=').unwrap_or((&self.default_registry, entry));
             let host = parse_registry("--registry-mirror", mirror)?;
-            insecure_hosts.extend(mirror.trim().starts_with("http://").then(|| host.clone()));
-            hosts.extend(
-                (parse_registry("--registry-mirror", registry)? == reference.registry).then_some(host),
-            );
+            if mirror.trim().starts_with("http://") {
+                insecure_hosts.push(host.clone());
+            }
+            if parse_registry("--registry-mirror", registry)? == reference.registry {
+                hosts.push(host);
+            }
         }
         hosts.push(reference.registry.clone());
+
         let agent = self.read_credentials().map_err(|error| format!("--docker-config: {error}"))?;
         let endpoints = hosts.into_iter().map(|host| {
             let login = task.find(&host, host == reference.registry).or_else(|| agent.find(&host, false));
@@ -97,6 +102,7 @@ impl PullOptions {
             let allows_http = is_loopback || insecure_hosts.contains(&host);
             Endpoint { login: login.cloned().unwrap_or(Login::Anonymous), allows_http, host }
         });
+
         Ok(RemoteImage {
             endpoints: endpoints.collect(),
             reference,
@@ -120,6 +126,7 @@ impl PullOptions {
             let pem = text.split(['\r', '\n', '\u{feff}']).map(str::trim).collect::<Vec<_>>().join("\n");
             let certs: Vec<_> =
                 CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>().unwrap_or_default();
+
             let (valid, invalid) = rustls::RootCertStore::empty().add_parsable_certificates(certs.clone());
             if valid == 0 || invalid > 0 {
                 return Err(format!("{}: expected certificates in PEM format", path.display()));

@@ -30,14 +30,16 @@ impl ImageReference {
         };
         let (host, path) =
             name.split_once('/').filter(|(first, _)| is_host(first)).unwrap_or((default_registry, name));
+
         let is_tag = (1..=MAX_TAG_BYTES).contains(&tag.len())
             && !tag.starts_with(['.', '-'])
             && tag.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
         let is_valid = is_tag && name.len() <= MAX_NAME_BYTES && path.split('/').all(is_path_component);
-        let registry = parse_host(host)
-            .filter(|_| is_valid)
+        let registry = if is_valid { parse_host(host) } else { None };
+        let registry = registry
             .ok_or("invalid image name; expected [HOST/]PATH[:TAG][@DIGEST] with a lowercase path")?;
         digest.map(parse_digest).transpose()?;
+
         let prefix = if registry == DOCKER_HUB && !path.contains('/') { "library/" } else { "" };
         Ok(Self {
             registry,
@@ -69,6 +71,7 @@ pub(super) fn parse_host(text: &str) -> Option<String> {
     let host = strip_port(&text);
     let is_valid =
         if text.starts_with('[') { host.parse::<Ipv6Addr>().is_ok() } else { host.split('.').all(is_label) };
+
     let is_hub = matches!(&*text, "index.docker.io" | "registry-1.docker.io");
     is_valid.then(|| if is_hub { DOCKER_HUB.to_owned() } else { text })
 }

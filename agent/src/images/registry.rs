@@ -111,15 +111,19 @@ impl<'a> RegistryClient<'a> {
         let mut denials = vec![0; endpoints.len()];
         let mut pending: Vec<usize> = (0..endpoints.len()).collect();
         let mut attempt = 1;
+
         loop {
             for &index in &pending {
                 failures[index] = match async { request(self.connect(index).await?).await }.await {
                     Ok(value) => return Ok(value),
                     Err(failure) => failure,
                 };
-                denials[index] += u32::from(failures[index].kind == Denied);
+                if failures[index].kind == Denied {
+                    denials[index] += 1;
+                }
                 self.session.take();
             }
+
             // The first denial may be due to an expired token.
             pending.retain(|&index| failures[index].kind != Permanent && denials[index] < 2);
             let messages: Vec<_> = endpoints.iter().zip(&failures).map(describe_failure).collect();
@@ -130,6 +134,7 @@ impl<'a> RegistryClient<'a> {
                     message,
                 });
             }
+
             if failures.iter().any(|failure| failure.kind == Transient) {
                 helper::report(format!("attempt {attempt} of {MAX_ATTEMPTS} failed: {message}"));
                 let delay = self.remote.retry_delay * (1 << (attempt - 1));

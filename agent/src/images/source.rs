@@ -60,6 +60,7 @@ impl ImageSource {
             tar::Archive::new(io::BufReader::new(File::open(&self.path)?)).unpack(&archive)?;
             &archive
         };
+
         let (config, layers) = find_blobs(dir, &self.tag)?;
         let config: ImageConfig = read_json(dir, &config)?;
         let diff_ids = config.rootfs.diff_ids.unwrap_or_default();
@@ -67,9 +68,11 @@ impl ImageSource {
             let reason = format!("the image has {} layers but {} digests", layers.len(), diff_ids.len());
             return Err(io::Error::other(reason));
         }
+
         for (path, digest) in layers.iter().zip(&diff_ids) {
             layer(File::open(resolve_inside(dir, path)?)?, digest)?;
         }
+
         if archive.exists() {
             fs::remove_dir_all(&archive)?;
         }
@@ -147,6 +150,7 @@ fn resolve_inside(dir: &Path, path: &str) -> io::Result<PathBuf> {
     if !Path::new(path).components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir)) {
         return Err(io::Error::other(format!("'{path}' is not inside the image")));
     }
+
     let resolved = fs::canonicalize(dir.join(path))
         .map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))?;
     if resolved.starts_with(fs::canonicalize(dir)?) {

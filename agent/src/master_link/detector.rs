@@ -89,20 +89,17 @@ impl LeaderDetector {
     ) -> (Self, watch::Receiver<LeaderView>) {
         let (updates, inbox) = mpsc::channel(64);
         let (view, receiver) = watch::channel(LeaderView::default());
-        let (watchers, tasks) = (BTreeMap::new(), JoinSet::new());
-        (
-            Self {
-                client,
-                updates,
-                inbox,
-                view,
-                addresses,
-                watchers,
-                tasks,
-                stale_connection: Arc::default(),
-            },
-            receiver,
-        )
+        let detector = Self {
+            client,
+            updates,
+            inbox,
+            view,
+            addresses,
+            watchers: BTreeMap::new(),
+            tasks: JoinSet::new(),
+            stale_connection: Arc::default(),
+        };
+        (detector, receiver)
     }
 
     /// Watches the masters until `stop` is cancelled.
@@ -127,6 +124,7 @@ impl LeaderDetector {
             }
             keep
         });
+
         for address in list {
             self.start_watcher(address);
         }
@@ -137,7 +135,9 @@ impl LeaderDetector {
         if self.watchers.contains_key(&address) || self.watchers.len() >= MAX_WATCHED_MASTERS {
             return;
         }
-        let (wake, stop) = (Arc::new(Notify::new()), CancellationToken::new());
+
+        let wake = Arc::new(Notify::new());
+        let stop = CancellationToken::new();
         let task = watch_master(self.client.clone(), address.clone(), self.updates.clone(), wake.clone());
         let cancel = stop.clone();
         self.tasks.spawn(async move {
@@ -175,6 +175,7 @@ impl LeaderDetector {
             self.watchers.iter().filter_map(|(address, watcher)| Some((address, watcher.latest.as_ref()?)));
         let open_streams = latest.clone().count();
         let leading = latest.filter(|(_, update)| update.serving()).max_by_key(|(_, update)| update.epoch());
+
         let leader = leading.map(|(address, update)| Leader {
             address: address.clone(),
             epoch: update.epoch(),
@@ -207,6 +208,7 @@ async fn watch_master(
         if updates.send((address.clone(), None)).await.is_err() {
             return;
         }
+
         let max_delay = if is_supported { backoff } else { UNSUPPORTED_RETRY_DELAY };
         let wait = max_delay.mul_f64(rand::rng().random_range(0.5..1.0));
         tokio::select! {
@@ -234,6 +236,7 @@ async fn read_stream(
         StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => return false,
         _ => return true,
     }
+
     let mut decoder = Decoder::new(MAX_RECORD_BYTES);
     while let Ok(Ok(Some(chunk))) = tokio::time::timeout(STREAM_IDLE_TIMEOUT, response.chunk()).await {
         decoder.push(&chunk);

@@ -64,6 +64,7 @@ impl MasterLink {
         if config.masters.is_empty() {
             return Err(Error::Config("no masters are configured".to_owned()));
         }
+
         let candidates = MasterCandidates::new(merge_addresses(&config.masters, &reported.borrow()));
         Ok(Self {
             security,
@@ -86,15 +87,19 @@ impl MasterLink {
                 return;
             }
         }
+
         let (addresses, list) = watch::channel(merge_addresses(&self.configured, &self.reported.borrow()));
         let (detector, view) = LeaderDetector::new(client, list);
-        let (mut reported, configured) = (self.reported.clone(), self.configured.clone());
+
+        let mut reported = self.reported.clone();
+        let configured = self.configured.clone();
         let follow = async {
             while reported.changed().await.is_ok() {
                 addresses.send_replace(merge_addresses(&configured, &reported.borrow_and_update()));
             }
             std::future::pending::<()>().await;
         };
+
         let stale_connection = detector.stale_connection.clone();
         let security = self.security.clone();
         let reconnect = async {
@@ -103,6 +108,7 @@ impl MasterLink {
                 security.reconnect();
             }
         };
+
         tokio::select! {
             () = detector.run(stop.clone()) => {}
             () = follow => {}
@@ -117,11 +123,13 @@ impl MasterLink {
         // The highest epoch seen on any link so far.
         let mut seen_epoch = 0;
         let mut last_failure = String::new();
+
         loop {
             self.candidates.replace(merge_addresses(&self.configured, &self.reported.borrow()));
             if let Some(leader) = view.borrow_and_update().leader.clone() {
                 self.candidates.prefer(leader.address);
             }
+
             attempt += 1;
             let session = Session {
                 security: &self.security,
@@ -140,6 +148,7 @@ impl MasterLink {
                 outcome = session.run(&mut self.candidates) => outcome,
                 () = stop.cancelled() => return,
             };
+
             // An agent that is always pointed to the leader never wraps around its list, so back off in this case too.
             let leader_rejected = matches!(outcome, SessionOutcome::Failed { .. })
                 && view.borrow().leader.as_ref().is_some_and(|leader| leader.address == address);
@@ -164,6 +173,7 @@ impl MasterLink {
                     last_failure = reason;
                 }
             }
+
             if self.candidates.advance() || leader_rejected {
                 backoff = backoff.saturating_mul(2).min(self.timers.reconnect_max);
             }
@@ -186,6 +196,7 @@ async fn wait_before_retry(view: &mut watch::Receiver<LeaderView>, seen_epoch: u
         _ => backoff,
     };
     let sleep = tokio::time::sleep(jitter(backoff));
+
     let new_leader = async {
         // The failed attempt already knew the current leader, unless the value has changed since.
         let mut has_changed = view.has_changed().unwrap_or(false);
@@ -201,6 +212,7 @@ async fn wait_before_retry(view: &mut watch::Receiver<LeaderView>, seen_epoch: u
             }
         }
     };
+
     tokio::select! {
         () = sleep => {}
         leader = new_leader => tokio::time::sleep(jitter(leader.reconnect_spread)).await,

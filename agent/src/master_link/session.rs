@@ -84,12 +84,14 @@ impl Session<'_> {
         if !self.handle.send_link_event(self.attempt, LinkEvent::Open { calls: sender }).await {
             return SessionOutcome::AgentStopping;
         }
+
         let address = candidates.current().to_owned();
         let is_plain = !self.security.client().is_tls;
         let opened = tokio::select! {
             opened = self.open(candidates, &mut calls) => opened,
             leader = self.wait_for_new_leader_delayed(&address) => Err(LinkError::NewLeader { address: leader }),
         };
+
         let outcome = match opened {
             Ok(stream) => {
                 let address = candidates.current().to_owned();
@@ -108,6 +110,7 @@ impl Session<'_> {
             }
             Err(error) => SessionOutcome::Failed { error },
         };
+
         self.handle.send_link_event(self.attempt, LinkEvent::Closed).await;
         outcome
     }
@@ -148,6 +151,7 @@ impl Session<'_> {
         let mut register = calls.recv().await.ok_or(LinkError::NotReady)?;
         register.call.disk_fault = self.stats.disk.fault();
         let body = Bytes::from(register.call.encode_to_vec());
+
         for _ in 0..MAX_REDIRECTS {
             let address = candidates.current().to_owned();
             let response = self.post(&address, None, body.clone(), self.timers.register_timeout).await?;
@@ -172,6 +176,7 @@ impl Session<'_> {
                 _ => return Err(read_rejection(response).await),
             }
         }
+
         Err(LinkError::TooManyRedirects)
     }
 
@@ -192,6 +197,7 @@ impl Session<'_> {
                 Ok(None) => return LinkError::StreamClosed,
                 Err(error) => return LinkError::Read(error),
             }
+
             loop {
                 let record = match decoder.next_record() {
                     Ok(Some(record)) => record,
@@ -202,6 +208,7 @@ impl Session<'_> {
                     Ok(event) => event,
                     Err(error) => return LinkError::Decode(error),
                 };
+
                 self.epoch.fetch_max(event.epoch(), Ordering::Relaxed);
                 if let Some(registered) = &event.registered {
                     self.max_batch_calls.store(registered.calls_together(), Ordering::Relaxed);
@@ -230,6 +237,7 @@ impl Session<'_> {
                     None => return LinkError::AgentLeft,
                 },
             };
+
             // Hold the message budget of each call until it has been delivered.
             let OutgoingCall { mut call, _permit } = first;
             let mut permits = vec![_permit];
@@ -245,6 +253,7 @@ impl Session<'_> {
                 call.more.push(next.call);
                 permits.push(next._permit);
             }
+
             call.disk_fault = self.stats.disk.fault();
             let body = Bytes::from(call.encode_to_vec());
             match self.post(address, Some(stream_id), body, self.timers.call_timeout).await {
@@ -271,17 +280,20 @@ impl Session<'_> {
         timeout: Duration,
     ) -> Result<Response, LinkError> {
         let client = self.security.client();
+        let secret = if client.is_tls { None } else { self.secret };
         let mut request = client
-            .request(Method::POST, address, PATH, self.secret.filter(|_| !client.is_tls))
+            .request(Method::POST, address, PATH, secret)
             .header(CONTENT_TYPE, MediaType::Protobuf.as_str())
             .header(POLICY_HEADER, self.security.applied_version().as_str());
         if let Some(stream_id) = stream_id {
             request = request.header(STREAM_ID_HEADER, stream_id);
         }
+
         let sent = tokio::time::timeout(timeout, request.body(body).send()).await;
         let sent = sent.map_err(|_| LinkError::Timeout(timeout))?;
         let response =
             sent.inspect_err(|error| self.security.observe_error(error)).map_err(LinkError::Request)?;
+
         // No task may start before the leader's policy is in effect. Later changes are applied in the background.
         if self.security.observe(address, &response) && stream_id.is_none() {
             match Box::pin(self.security.refresh_policy()).await {

@@ -53,6 +53,7 @@ pub(crate) fn read_metrics() -> Vec<(String, f64)> {
         ("containerizer/mesos/provisioner/bind/remove_rootfs_errors", &zero),
         ("gc/path_removals_pending", &SANDBOXES_PENDING),
     ];
+
     let mut all = IMAGE_PULL_MS.metrics("containerizer/docker/image_pull_ms");
     all.extend(IMAGE_PULL_MS.metrics("containerizer/mesos/provisioner/docker_store/image_pull_ms"));
     all.extend(metrics.map(|(name, metric)| (name.to_owned(), metric.0.load(Ordering::Relaxed) as f64)));

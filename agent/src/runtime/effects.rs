@@ -16,6 +16,7 @@ const MIN_MESSAGE_KIB: usize = 64;
 impl EventLoop {
     pub(super) fn perform(&mut self, effect: Effect) {
         self.stats.record_effect(&effect);
+
         match effect {
             Effect::Checkpoint { id, record } => self.journal.buffer(id, record),
             Effect::Send(call) => {
@@ -79,6 +80,7 @@ impl EventLoop {
 
     fn send(&mut self, call: Call) {
         let Some(calls) = &self.calls else { return };
+
         let permit = match &call.message {
             None => None,
             Some(message) => {
@@ -96,6 +98,7 @@ impl EventLoop {
                 permit
             }
         };
+
         match calls.try_send(OutgoingCall { call, _permit: permit }) {
             Ok(()) => return,
             // Disconnect from a master that cannot keep up. The next registration sends it the full state.
@@ -104,6 +107,7 @@ impl EventLoop {
             }
             Err(TrySendError::Closed(_)) => {}
         }
+
         self.calls = None;
         self.link_lost = true;
     }

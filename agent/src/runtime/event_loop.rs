@@ -94,6 +94,7 @@ impl EventLoop {
         }
         fail_point::hit("recovery-handled");
         self.stats.set_recovered();
+
         while self.shutdown_message.is_none() {
             let wake_at = self.wake_at;
             let wake = async move {
@@ -126,6 +127,7 @@ impl EventLoop {
                 }
             }
         }
+
         Ok(self.shutdown_message)
     }
 
@@ -170,12 +172,14 @@ impl EventLoop {
             self.stats.record_input(&input);
             let mut effects: Vec<Effect> = Vec::new();
             self.agent.handle(self.clock.now(), input, &mut effects);
+
             for effect in effects {
                 self.perform(effect);
             }
             if !self.journal.submit().await {
                 return Err(Error::ComponentStopped("journal"));
             }
+
             self.logger.log_suppressed(self.clock.now().mono_ms);
             next = std::mem::take(&mut self.link_lost).then_some(Input::LinkDown);
         }

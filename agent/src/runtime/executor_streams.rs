@@ -63,11 +63,13 @@ impl ExecutorStreams {
     pub(crate) fn open(&self, executor: ExecutorKey, media: MediaType) -> (u64, EventReceiver) {
         let (sender, records) = mpsc::channel(MAX_QUEUED_RECORDS);
         let queued_bytes = Arc::new(AtomicUsize::new(0));
+
         let mut table = self.table();
         table.last_id += 1;
         let id = table.last_id;
         table.open.insert(id, EventSender { records: sender, queued_bytes: queued_bytes.clone(), media });
         table.owners.insert(id, executor);
+
         (id, EventReceiver { id, records, queued_bytes, closed: self.closed.clone() })
     }
 
@@ -76,8 +78,10 @@ impl ExecutorStreams {
         let mut table = self.table();
         let Some(sender) = table.open.get(&id) else { return };
         let record = wire::encode_record(sender.media, event);
+
         // An event above the byte limit is allowed if the queue is empty.
-        let (bytes, queued_bytes) = (record.len(), sender.queued_bytes.load(Ordering::Relaxed));
+        let bytes = record.len();
+        let queued_bytes = sender.queued_bytes.load(Ordering::Relaxed);
         let fits = queued_bytes == 0 || queued_bytes.saturating_add(bytes) <= MAX_QUEUED_BYTES;
         sender.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         if !fits || sender.records.try_send(record).is_err() {
@@ -104,6 +108,7 @@ impl ExecutorStreams {
                 () = stop.cancelled() => None,
             };
             let Some(id) = id else { break };
+
             let executor = {
                 let mut table = self.table();
                 table.open.remove(&id);
@@ -113,6 +118,7 @@ impl ExecutorStreams {
                 handle.send_input(Input::ExecutorDisconnected { executor, connection: id }).await;
             }
         }
+
         self.table().open.clear();
     }
 

@@ -18,7 +18,8 @@ pub(crate) fn has_nested(dir: &Path) -> bool {
 
 /// Returns the runtime directories of a container and all its descendants. Blocking.
 pub(crate) fn with_descendants(dir: PathBuf) -> Vec<PathBuf> {
-    let (mut dirs, mut pending) = (Vec::new(), vec![dir]);
+    let mut dirs = Vec::new();
+    let mut pending = vec![dir];
     while let Some(dir) = pending.pop() {
         pending.extend(child_dirs(&dir));
         dirs.push(dir);

@@ -117,7 +117,8 @@ struct FormatOnly {
 
 fn encode<T: Serialize>(dir: Option<&Path>, body: &T) -> io::Result<Vec<u8>> {
     let body = serde_json::value::to_raw_value(body)?;
-    let (crc32c, name) = (Some(checksum(&body)), dir.and_then(dir_name).map(str::to_owned));
+    let crc32c = Some(checksum(&body));
+    let name = dir.and_then(dir_name).map(str::to_owned);
     Ok(serde_json::to_vec(&Envelope { format: FORMAT_VERSION, crc32c, dir_name: name, body: &body })?)
 }
 
@@ -159,6 +160,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
+
     let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
     let envelope = serde_json::from_slice::<Envelope>(&bytes);
     let format = match &envelope {
@@ -173,6 +175,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
             "{file} is of format {format}, this build reads format {FORMAT_VERSION}"
         )));
     }
+
     let envelope = envelope.map_err(|error| invalid(error.to_string()))?;
     if envelope.dir_name.is_some_and(|name| path.parent().and_then(dir_name) != Some(&name)) {
         return Ok(None);
@@ -180,6 +183,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     if envelope.crc32c.is_some_and(|written| written != checksum(envelope.body)) {
         return Err(invalid(format!("{} is corrupt: checksum mismatch", path.display())));
     }
+
     serde_json::from_str(envelope.body.get()).map(Some).map_err(|error| invalid(error.to_string()))
 }
 
@@ -233,10 +237,12 @@ pub(crate) fn write_exit(dir: &Path, exit: &ExitRecord) -> io::Result<()> {
 /// hard-links the file as `exit`.
 pub(crate) fn write_reserved_exit(dir: &Path, lock: &File, exit: &ExitRecord) -> io::Result<()> {
     secrets::store::remove(dir);
+
     let mut bytes = encode(Some(dir), exit)?;
     // Overwrite anything left by a writer that died before linking. Trailing spaces are ignored by the parser.
     bytes.resize(bytes.len().max(EXIT_BYTES), b' ');
     replace(lock, &bytes)?;
+
     fs::hard_link(dir.join(LOCK), dir.join(EXIT)).or_else(|_| {
         // A torn record from a power loss has that name, or the file system does not support hard links.
         replace_record(&dir.join(EXIT), exit)

@@ -50,6 +50,7 @@ impl SecretResolver {
         }
         let masters = self.0.as_deref().filter(|masters| masters.tls.trusted_pem().is_some());
         let masters = masters.ok_or(SecretError::NotSecure)?;
+
         let deadline = Instant::now() + FETCH_TIMEOUT;
         let _permit = masters.permits.acquire().await;
         let mut last_error = "timed out".to_owned();
@@ -58,6 +59,7 @@ impl SecretResolver {
             reported.shuffle(&mut rand::rng());
             let mut addresses = merge_addresses(&masters.configured, &reported);
             prefer_reachable(&mut addresses).await;
+
             for address in addresses {
                 match masters.request(&address, request).await {
                     Err(SecretError::Unavailable(error)) => last_error = format!("{address}: {error}"),
@@ -66,6 +68,7 @@ impl SecretResolver {
             }
             sleep(RETRY_DELAY).await;
         }
+
         Err(SecretError::Unavailable(last_error))
     }
 }
@@ -80,7 +83,9 @@ impl Masters {
         let body = serde_json::to_vec(request).map_err(unavailable)?;
         let response = post.header("content-type", "application/json").body(body).send().await;
         let response = response.map_err(unavailable)?;
-        let (status, body) = (response.status(), response.bytes().await.map_err(unavailable)?);
+
+        let status = response.status();
+        let body = response.bytes().await.map_err(unavailable)?;
         let reason = || String::from_utf8_lossy(&body).trim().to_owned();
         match status {
             StatusCode::OK => decode(&body).ok_or_else(|| unavailable("malformed response")),

@@ -88,6 +88,7 @@ impl SecretResolver {
             let value = variable.secret.as_ref().and_then(|secret| secret.value.as_ref());
             return Ok(value.map(|value| value.data().to_vec()).unwrap_or_default());
         };
+
         let request = ReleaseRequest { agent_id, framework_id, executor_id, names: vec![name.to_owned()] };
         self.fetch(&request)
             .await?
@@ -106,11 +107,13 @@ impl SecretResolver {
         if variables.len() > MAX_PER_CONTAINER {
             return Err(SecretError::TooMany);
         }
+
         let mut names = Vec::new();
         for variable in &variables {
             names.extend(validate(variable)?.map(str::to_owned));
         }
         let fetched = self.fetch(&ReleaseRequest { agent_id, framework_id, executor_id, names }).await?;
+
         let mut resolved = ResolvedSecrets::default();
         for variable in variables {
             let secret = variable.secret.take().unwrap_or_default();
@@ -119,6 +122,7 @@ impl SecretResolver {
                 None => secret.value.as_ref().map(v1::secret::Value::data),
             };
             let value = value.ok_or_else(|| invalid(variable, "the master did not return it"))?;
+
             if value.len() > MAX_VALUE_BYTES {
                 return Err(invalid(variable, &format!("the value exceeds {MAX_VALUE_BYTES} bytes")));
             }
@@ -126,7 +130,9 @@ impl SecretResolver {
             if !is_file && (value.contains(&0) || str::from_utf8(value).is_err()) {
                 return Err(invalid(variable, "a variable needs UTF-8 text without NUL; use a file instead"));
             }
-            (variable.r#type, variable.value) = (None, Some(resolved.add(value.to_vec(), is_file)));
+
+            variable.r#type = None;
+            variable.value = Some(resolved.add(value.to_vec(), is_file));
         }
         Ok(resolved)
     }
@@ -137,6 +143,7 @@ fn validate(variable: &Variable) -> Result<Option<&str>, SecretError> {
     if variable.name().strip_prefix(FILE_PREFIX).is_some_and(|path| !secret::is_file_path(path)) {
         return Err(invalid(variable, "expected the path of a file, without '..'"));
     }
+
     match variable.secret.as_ref().map(|secret| (secret.r#type(), &secret.reference, &secret.value)) {
         Some((v1::secret::Type::Value, None, Some(_))) => Ok(None),
         Some((v1::secret::Type::Reference, Some(reference), None)) => {

@@ -46,6 +46,7 @@ impl ResolvedSecrets {
         if self.0.is_empty() {
             return Ok(());
         }
+
         remove(runtime_dir);
         self.write(runtime_dir, spec).map_err(|error| {
             remove(runtime_dir);
@@ -58,6 +59,7 @@ impl ResolvedSecrets {
         // The link comes first, so that a crash leaves no values that recovery cannot find.
         symlink(&dir, runtime_dir.join(LINK))?;
         DirBuilder::new().mode(0o700).create(&dir)?;
+
         for secret in &self.0 {
             let path = dir.join(&secret.id);
             File::options().write(true).create_new(true).mode(0o400).open(&path)?.write_all(&secret.value)?;
@@ -65,6 +67,7 @@ impl ResolvedSecrets {
                 spec.confinement.chown(&path)?;
             }
         }
+
         fs::set_permissions(&dir, Permissions::from_mode(0o711))
     }
 }
@@ -99,10 +102,8 @@ fn find_file(runtime_dir: &Path, id: &str) -> Option<PathBuf> {
 
 /// Returns the runtime directory of the container whose environment a session inherits.
 fn session_parent(spec: &ContainerSpec) -> Option<&Path> {
-    spec.parent_dir
-        .as_deref()
-        .filter(|_| spec.streams.as_ref().is_some_and(StdioMode::is_session))
-        .map(Path::new)
+    let is_session = spec.streams.as_ref().is_some_and(StdioMode::is_session);
+    if is_session { spec.parent_dir.as_deref().map(Path::new) } else { None }
 }
 
 fn find_inherited(spec: &ContainerSpec, id: &str) -> Option<PathBuf> {
@@ -124,6 +125,7 @@ pub(crate) fn expose(runtime_dir: &Path, spec: &mut ContainerSpec) -> io::Result
             spec.environment.push((name, value));
             continue;
         };
+
         // The values stay in the shim's memory.
         spec.reuse_shim = false;
         let missing = || io::Error::other(format!("variable {name} contains NUL, or its secret is gone"));
@@ -148,7 +150,9 @@ fn expose_file(
     id: &str,
 ) -> io::Result<Option<SecretLink>> {
     let reject = |reason: &str| Err(io::Error::other(format!("secret for '{path}': {reason}")));
-    let (is_absolute, from) = (path.starts_with('/'), file.display().to_string());
+    let is_absolute = path.starts_with('/');
+    let from = file.display().to_string();
+
     let target = match spec.namespaces.as_mut().filter(|namespaces| namespaces.root.is_some()) {
         _ if !is_file_path(path) => return reject("expected the path of a file, without '..'"),
         None if is_absolute => return reject("without an image, the path must be relative to the sandbox"),
@@ -178,6 +182,7 @@ impl SecretLink {
             }
             rustix::fs::symlinkat(&self.target, &dir, path.file_name().unwrap_or_default())
         };
+
         create().map_err(|error| {
             io::Error::other(format!("failed to create the secret file '{}': {error}", self.path))
         })

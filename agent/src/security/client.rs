@@ -94,7 +94,8 @@ impl Security {
     /// Posts JSON as this agent, and returns the body of the response.
     pub(crate) async fn post(&self, path: &str, body: &[u8]) -> Result<Vec<u8>, SecurityError> {
         let client = self.client();
-        self.post_with(&client, self.config.secret.as_ref().filter(|_| !client.is_tls), path, body).await
+        let secret = if client.is_tls { None } else { self.config.secret.as_ref() };
+        self.post_with(&client, secret, path, body).await
     }
 
     /// Makes later requests use new connections. Open streams continue.
@@ -117,6 +118,7 @@ impl Security {
             let request = client.request(Method::POST, address, path, secret);
             send(request.header(CONTENT_TYPE, "application/json").body(body.to_vec()))
         };
+
         let known = merge_addresses(&self.config.masters, &self.reported.borrow());
         let leader = self.leader.load_full().map(|address| address.to_string());
         let mut failure = SecurityError::Other("no masters are configured");
@@ -143,13 +145,16 @@ pub(super) async fn send(request: RequestBuilder) -> Result<Vec<u8>, SecurityErr
     {
         return Err(SecurityError::Redirected(leader.to_owned()));
     }
-    let (status, mut body) = (response.status(), Vec::new());
+
+    let status = response.status();
+    let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await? {
         body.extend_from_slice(&chunk);
         if body.len() > MAX_RESPONSE_BYTES {
             return Err(SecurityError::Other("the master's response is too large"));
         }
     }
+
     if status.is_success() {
         return Ok(body);
     }

@@ -28,8 +28,11 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 impl Security {
     /// Keeps the policy and the certificate current. Never completes.
     pub(crate) async fn maintain(self: Arc<Self>, handle: LoopHandle, layout: Layout, hostname: String) {
-        let (mut delay, mut last_failure) = (MIN_RETRY_DELAY, String::new());
-        let (mut is_outdated, mut swept_mode) = (false, Mode::Off);
+        let mut delay = MIN_RETRY_DELAY;
+        let mut last_failure = String::new();
+        let mut is_outdated = false;
+        let mut swept_mode = Mode::Off;
+
         loop {
             let result = self.synchronize(&handle, &hostname, is_outdated).await;
             if swept_mode < self.mode() {
@@ -37,6 +40,7 @@ impl Security {
                 let layout = layout.clone();
                 tokio::task::spawn_blocking(move || sandboxes::restrict_all(&layout));
             }
+
             let failure = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
             if result.is_err() && failure != last_failure {
                 tracing::warn!(
@@ -45,6 +49,7 @@ impl Security {
                 );
             }
             last_failure = failure;
+
             // Backing off after some successes too keeps a wrong clock from flooding the leader with renewals.
             let is_settled = result.is_ok() && !self.is_renewal_due();
             delay = if is_settled { MIN_RETRY_DELAY } else { (delay * 2).min(MAX_RETRY_DELAY) };
@@ -83,6 +88,7 @@ impl Security {
         is_outdated: bool,
     ) -> Result<(), SecurityError> {
         let refreshed = if is_outdated { self.refresh_policy().await } else { Ok(()) };
+
         let state = self.state.load_full();
         let token = self.config.token_file.as_deref().map(JoinToken::read).transpose();
         let Some(identity) = &state.identity else {
@@ -94,6 +100,7 @@ impl Security {
         if !state.needs_certificate() && !self.is_renewal_due() {
             return refreshed;
         }
+
         // A revoked agent must not return with the token that it already has.
         let token = token.ok().flatten().filter(|token| identity.token_id.as_ref() != Some(&token.id));
         match self.renew(identity).await {
@@ -113,6 +120,7 @@ impl Security {
             Some(token) => (Tls::pinned(token.pin), None),
             None => (self.tls.clone(), self.config.secret.as_ref()),
         };
+
         let key_file = self.config.work_dir.join(JOIN_KEY_FILE);
         let mut key = PrivateKey::load_or_create(&key_file)?;
         // A crash can leave the file of an earlier join, and its key may have been revoked since.
@@ -120,6 +128,7 @@ impl Security {
             key = PrivateKey::generate()?;
             tepui_tls::write_private(&key_file, key.to_pem().as_bytes())?;
         }
+
         let agent_id = handle.query(|agent| agent.agent_id().to_owned()).await;
         let agent_id = agent_id.ok_or(SecurityError::Other("the agent is stopping"))?;
         let request = serde_json::to_vec(&JoinRequest {
@@ -128,6 +137,7 @@ impl Security {
             agent_id: Some(agent_id).filter(|id| !id.is_empty()),
             ..build_request(&key)
         })?;
+
         let _turn = self.exchange_lock.lock().await;
         let grant = self.post_with(&MasterClient::new(&tls, true)?, secret, JOIN_PATH, &request).await?;
         self.accept_grant(&grant, &key, token.map(|token| token.id)).await?;

@@ -63,9 +63,12 @@ impl Security {
     pub(crate) fn open(config: &Config, reported: watch::Receiver<Vec<String>>) -> Result<Arc<Self>, Error> {
         let path = config.work_dir.join(STATE_FILE);
         let state = StoredState::read(&path)?;
-        if let Some(token_file) = config.token_file.as_ref().filter(|_| state.identity.is_none()) {
+        if state.identity.is_none()
+            && let Some(token_file) = &config.token_file
+        {
             JoinToken::read(token_file).map_err(|error| Error::Config(format!("--token-file: {error}")))?;
         }
+
         let signer = match &config.jwt_secret_key {
             Some(key_file) => TokenSigner::read(key_file)?,
             None if config.authenticate_http_executors => {
@@ -74,14 +77,17 @@ impl Security {
             }
             None => TokenSigner::new(state.executor_key.as_bytes()),
         };
+
         let tls = Tls::new();
         configure_tls(&tls, &state).map_err(|error| Error::Corrupt {
             path,
             offset: 0,
             reason: error.to_string(),
         })?;
+
         let variables = inherited(std::env::vars_os()).filter_map(|(name, value)| {
-            let (name, value) = (name.into_string().ok()?, value.to_string_lossy());
+            let name = name.into_string().ok()?;
+            let value = value.to_string_lossy();
             (is_credential(&name, &value) && !config.shared_variables.contains(&name)).then_some(name)
         });
         Ok(Arc::new(Self {
@@ -161,6 +167,7 @@ impl Security {
         if !is_enforced || matches!(name, "" | "root") || !Uid::effective().is_root() {
             return Ok(());
         }
+
         let cause = if self.config.isolation.switch_user { "it has UID 0" } else { "of --switch-user=false" };
         Err(io::Error::other(format!(
             "user '{name}' would be root on this agent because {cause}; request the user 'root'"
@@ -170,10 +177,11 @@ impl Security {
     /// Inspects a response on the master link. Returns whether the leader has a policy that the agent has not seen.
     pub(crate) fn observe(&self, address: &str, response: &reqwest::Response) -> bool {
         let is_rejected = response.status() == StatusCode::FORBIDDEN;
-        let version = response.headers().get(POLICY_HEADER);
-        let Some(version) = version.filter(|_| is_rejected || response.status().is_success()) else {
+        if !is_rejected && !response.status().is_success() {
             return false;
-        };
+        }
+        let Some(version) = response.headers().get(POLICY_HEADER) else { return false };
+
         if self.leader.load().as_deref().is_none_or(|known| known != address) {
             self.leader.store(Some(Arc::new(address.to_owned())));
         }
@@ -205,11 +213,13 @@ impl Security {
             };
             tracing::warn!(%ip, %mode, "listening on a non-loopback address: {exposure}; see `tepui security --help`");
         }
+
         if mode != Mode::Off && !(isolation.switch_user && Uid::effective().is_root()) {
             tracing::warn!(
                 "all tasks run as the agent's user, so they can read its keys and each other's sandboxes"
             );
         }
+
         if mode != Mode::Off && !self.credential_variables.is_empty() {
             let variables = self.credential_variables.join(",");
             tracing::warn!(
@@ -222,14 +232,18 @@ impl Security {
     /// Changes the state, puts it into effect and stores it. Blocking.
     fn update(&self, policy: Policy, identity: Option<state::HostIdentity>) -> Result<(), SecurityError> {
         let _turn = lock(&self.update_lock);
-        let (previous, is_renewed) = (self.state.load_full(), identity.is_some());
+        let previous = self.state.load_full();
+        let is_renewed = identity.is_some();
         let state = Arc::new(previous.with_policy(policy, identity)?);
+
         // Before storing, so that a full disk cannot keep a port open or let a certificate expire.
         configure_tls(&self.tls, &state)?;
         self.state.store(state.clone());
         self.applied_version.store(Arc::default());
+
         let path = self.config.work_dir.join(STATE_FILE);
         let stored = if state.is_protected() || path.exists() { state.write(&path) } else { Ok(()) };
+
         if is_renewed || (state.identity.is_some() && state.policy.ca_certs != previous.policy.ca_certs) {
             self.client.send_replace(MasterClient::new(&self.tls, true)?);
         }

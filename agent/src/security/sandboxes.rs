@@ -54,6 +54,7 @@ pub(super) fn restrict_all(layout: &Layout) {
     let sandboxes = executors.flat_map(|executor| subdirs(&executor.join("runs")));
     // A volume that belongs to root may be shared between users.
     let volumes = subdirs(&layout.volumes().join("roles")).flat_map(|role| subdirs(&role));
+
     for dir in
         sandboxes.chain(volumes.filter(|volume| !is_owned_by_root(volume))).filter(|dir| !is_private(dir))
     {
@@ -68,17 +69,20 @@ fn restrict(sandbox: &Path) -> io::Result<()> {
     if !is_owned_by_root(sandbox) {
         return make_private(sandbox);
     }
+
     // Root in a confined container can replace these with symlinks to the host.
     let parents = [GroupTask::SANDBOXES_DIR, NESTED_SANDBOXES_DIR].map(|name| open_dir(&sandbox.join(name)));
     let list = |parent: &File| subdirs(Path::new(&format!("/proc/self/fd/{}", parent.as_raw_fd())));
     let children: Vec<PathBuf> = parents.iter().flatten().flat_map(list).collect();
-    children.iter().filter(|child| !is_private(child)).try_for_each(|child| make_private(child))?;
-    match children.iter().all(|child| is_owned_by_root(child)) {
-        // A concurrent launch may just have made it traversable.
-        true if is_private(sandbox) => Ok(()),
-        true => make_private(sandbox),
-        false => set_mode(sandbox, TRAVERSABLE_MODE),
+    for child in children.iter().filter(|child| !is_private(child)) {
+        make_private(child)?;
     }
+
+    if !children.iter().all(|child| is_owned_by_root(child)) {
+        return set_mode(sandbox, TRAVERSABLE_MODE);
+    }
+    // A concurrent launch may just have made it traversable.
+    if is_private(sandbox) { Ok(()) } else { make_private(sandbox) }
 }
 
 fn is_owned_by_root(dir: &Path) -> bool {

@@ -39,7 +39,8 @@ impl StoredState {
     pub(super) fn read(path: &Path) -> Result<Self, Error> {
         let bytes = match fs::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let (policy, executor_key) = (Policy::default(), tepui_tls::random_token());
+                let policy = Policy::default();
+                let executor_key = tepui_tls::random_token();
                 return Ok(Self {
                     format: FORMAT_VERSION,
                     mode: Mode::Off,
@@ -50,6 +51,7 @@ impl StoredState {
             }
             read => read.map_err(Error::file("read", path))?,
         };
+
         let path = path.to_owned();
         match serde_json::from_slice::<Self>(&bytes) {
             Ok(state) if state.format == FORMAT_VERSION => Ok(state),
@@ -76,8 +78,8 @@ impl StoredState {
         let mode: Mode = serde_json::from_value(policy.mode.as_str().into())?;
         // A mode that was learned without TLS may be that of a wrong cluster, so it does not bind.
         let floor = if self.identity.is_some() { self.mode } else { Mode::Off };
-        let (executor_key, identity) =
-            (self.executor_key.clone(), identity.or_else(|| self.identity.clone()));
+        let executor_key = self.executor_key.clone();
+        let identity = identity.or_else(|| self.identity.clone());
         Ok(Self { format: FORMAT_VERSION, mode: mode.max(floor), policy, executor_key, identity })
     }
 

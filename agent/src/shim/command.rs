@@ -40,6 +40,7 @@ impl NamespaceMode {
             }
             namespaces.prepare(spec).map(Self::New)
         };
+
         match (&spec.namespaces, &spec.parent_dir) {
             (None, _) => Ok(Self::Inherited),
             (Some(namespaces), None) => create(namespaces),
@@ -96,24 +97,29 @@ fn spawn(spec: &ContainerSpec, streams: StdioFiles) -> io::Result<(Pid, Option<S
             .map_err(|error| io::Error::new(error.kind(), describe_error(&error)))?;
         return Ok((pid, None));
     }
+
     let mode = NamespaceMode::for_spec(spec, streams.terminal.as_ref())?;
     let mut status_pipe =
         if let NamespaceMode::New(namespaces) = &mode { Some(namespaces.status_pipe()?) } else { None };
+
     // Declared after the relays, so that after an error the pipes close first.
     let mut streams = streams;
-    if let Some(pipe) =
-        status_pipe.as_mut().filter(|_| spec.confinement.clean_environment && spec.streams.is_none())
+    if spec.confinement.clean_environment
+        && spec.streams.is_none()
+        && let Some(pipe) = &mut status_pipe
     {
         for stream in [&mut streams.output, &mut streams.errors] {
             pipe.relays.push(OutputRelay::start(stream)?);
         }
     }
+
     let previous = mode.switch_pid_namespace()?;
     let mut command = build_command(spec, streams, mode)?;
     let started = command.spawn();
     namespaces::restore_pid_namespace(previous)?;
     // From here on, only the child holds the write end of the status pipe.
     drop(command);
+
     let child = started.map_err(|error| {
         let reason = match status_pipe.as_mut().and_then(StatusPipe::failed_step) {
             Some(step) => format!("failed to {step}: {error}"),
@@ -135,6 +141,7 @@ fn build_command(spec: &ContainerSpec, streams: StdioFiles, mode: NamespaceMode)
     for name in &spec.confinement.hidden_variables {
         command.env_remove(name);
     }
+
     command
         .args(&spec.arguments)
         .envs(spec.environment.iter().map(|(name, value)| (name, value)))
@@ -145,6 +152,7 @@ fn build_command(spec: &ContainerSpec, streams: StdioFiles, mode: NamespaceMode)
         // Not with a terminal: a session leader gets its own process group anyway.
         command.process_group(0);
     }
+
     let dir = spec.namespaces.as_ref().map_or("", |namespaces| &namespaces.working_dir).to_owned();
     let reopens_stdin = spec.streams.is_none() && spec.has_image();
     confine(&mut command, spec.confinement.prepare()?, streams.terminal, mode, dir, reopens_stdin);
@@ -176,6 +184,7 @@ fn confine(
             setsid()?;
             ioctl_tiocsctty(terminal)?;
         }
+
         mode.enter(&dir, &confinement)?;
         // Through the shim's descriptor, the container could change the owner and mode of the host's `/dev/null`.
         if reopens_stdin {
@@ -183,6 +192,7 @@ fn confine(
         }
         Ok(())
     };
+
     // SAFETY: between fork and exec the child only makes system calls with prepared data and converts error numbers. It
     // does not allocate or take locks. The libc calls that change the user synchronize with other threads, but the
     // child has none.

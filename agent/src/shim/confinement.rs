@@ -50,6 +50,7 @@ impl Confinement {
                 io::Error::new(error.kind(), format!("failed to open cgroup {dir}: {error}"))
             })
         };
+
         let rlimit = |limit: &Rlimit| {
             let unknown = || io::Error::other(format!("unknown rlimit type {}", limit.kind));
             Ok((rlimit_resource(limit.kind).ok_or_else(unknown)?, limit.soft, limit.hard))
@@ -59,6 +60,7 @@ impl Confinement {
                 .map_err(|error| io::Error::other(format!("failed to build the seccomp filter: {error}")))?,
             false => Vec::new(),
         };
+
         Ok(PreparedConfinement {
             seccomp_filters,
             ambient_capabilities: self.ambient_capabilities.map(CapabilitySet::from_bits_retain),
@@ -86,22 +88,29 @@ impl Confinement {
     /// `work` fails, or this process cannot restore its own user and must not continue.
     pub(super) fn as_user<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let Some(user) = &self.user else { return work() };
-        let original = (geteuid(), getegid(), getgroups()?);
+        let own_uid = geteuid();
+        let own_gid = getegid();
+        let own_groups = getgroups()?;
+
+        // Only root can change groups, so the UID changes last and is restored first.
         let groups: Vec<Gid> = user.groups.iter().copied().map(Gid::from_raw).collect();
         setgroups(&groups)?;
         setegid(Gid::from_raw(user.gid))?;
         seteuid(Uid::from_raw(user.uid))?;
+
         let result = work();
-        seteuid(original.0)?;
-        setegid(original.1)?;
-        setgroups(&original.2)?;
+
+        seteuid(own_uid)?;
+        setegid(own_gid)?;
+        setgroups(&own_groups)?;
         result
     }
 
     /// Gives a nested sandbox to the command's user, unless a symlink leads out of the top-level sandbox.
     pub(crate) fn chown_sandbox(&self, sandbox: &str) -> io::Result<()> {
         let Some(user) = &self.user else { return Ok(()) };
-        let (dir, flags) = (super::working_dir::open_checked(sandbox)?, nix::fcntl::AtFlags::empty());
+        let dir = super::working_dir::open_checked(sandbox)?;
+        let flags = nix::fcntl::AtFlags::empty();
         Ok(nix::unistd::fchownat(dir, ".", Some(user.uid.into()), Some(user.gid.into()), flags)?)
     }
 
@@ -124,10 +133,12 @@ impl PreparedConfinement {
         if self.cgroup_namespace {
             unshare(CloneFlags::CLONE_NEWCGROUP)?;
         }
+
         namespaces::make_read_only(&self.read_only)?;
         for (resource, soft, hard) in &self.rlimits {
             setrlimit(*resource, *soft, *hard)?;
         }
+
         for number in 0..u64::BITS {
             if self.dropped_capabilities & (1 << number) != 0 {
                 remove_capability_from_bounding_set(CapabilitySet::from_bits_retain(1 << number))?;
@@ -136,16 +147,19 @@ impl PreparedConfinement {
         if self.no_new_privileges {
             set_no_new_privs(true)?;
         }
+
         if let Some(ambient) = self.ambient_capabilities {
             // Until exec, this process has files of the host open, which the container must not reach through `/proc`.
             prctl::set_dumpable(false)?;
             prctl::set_keepcaps(!ambient.is_empty())?;
         }
         if let Some((uid, gid, groups)) = &self.user {
+            // The UID changes last, because only root can change groups.
             setgroups(groups)?;
             setgid(*gid)?;
             setuid(*uid)?;
         }
+
         if let Some(ambient) = self.ambient_capabilities {
             let permitted = match geteuid().is_root() {
                 true => {
@@ -154,10 +168,11 @@ impl PreparedConfinement {
                 false => ambient,
             };
             set_capabilities(None, CapabilitySets { effective: permitted, permitted, inheritable: ambient })?;
-            ambient
-                .iter()
-                .try_for_each(|capability| configure_capability_in_ambient_set(capability, true))?;
+            for capability in ambient.iter() {
+                configure_capability_in_ambient_set(capability, true)?;
+            }
         }
+
         self.seccomp_filters.iter().try_for_each(seccomp::install)
     }
 }

@@ -38,12 +38,14 @@ fn enter(dir: &Path) -> io::Result<std::convert::Infallible> {
     let mut text = Vec::new();
     io::stdin().lock().read_to_end(&mut text)?;
     let request: EnterRequest = serde_json::from_slice(&text)?;
+
     // Do this first: the files that it opens may not be visible in the container.
     let confinement = spec.confinement.prepare()?;
     let joined = match &spec.namespaces {
         Some(namespaces) => Some(join(dir, namespaces)?),
         None => None,
     };
+
     let working_dir = spec.namespaces.as_ref().map_or(&spec.sandbox, |namespaces| &namespaces.working_dir);
     // Do this before dropping privileges: the task's user may not be allowed to traverse the path.
     let has_entered = match spec.has_image() {
@@ -54,6 +56,7 @@ fn enter(dir: &Path) -> io::Result<std::convert::Infallible> {
     if !has_entered {
         super::working_dir::enter(working_dir)?;
     }
+
     let mut command = Command::new(&request.program);
     if spec.confinement.clean_environment {
         command.env_clear();
@@ -68,6 +71,7 @@ fn enter(dir: &Path) -> io::Result<std::convert::Infallible> {
     let variables = spec.environment.iter().chain(&request.environment);
     command.args(&request.arguments).envs(variables.map(|(name, value)| (name, value)));
     command.stdin(Stdio::null());
+
     if joined.is_some_and(|previous| previous.is_some()) {
         // Joining a PID namespace only affects children, so fork instead of exec.
         let status = command.status()?;

@@ -143,17 +143,20 @@ pub(super) fn run() -> i32 {
 
 fn run_job() -> Result<(), JobError> {
     let job = read_job().map_err(JobError::Read)?;
+
     // Do this before dropping privileges: the task's user may not be allowed to traverse the path.
     super::working_dir::enter(&job.sandbox)
         .map_err(io::Error::from)
         .map_err(|cause| JobError::EnterSandbox { sandbox: job.sandbox.clone(), cause })?;
     let confined = job.confinement.prepare().and_then(|prepared| prepared.apply());
     confined.map_err(JobError::Confine)?;
+
     // Nothing more is sent on stdin, so EOF means that the agent has exited.
     std::thread::spawn(|| {
         let _closed = io::copy(&mut io::stdin().lock(), &mut io::sink());
         std::process::exit(1);
     });
+
     let stall_timeout = Duration::from_millis(job.stall_ms);
     job.items.iter().try_for_each(|item| {
         fetch(item, stall_timeout, job.bytes_max)
@@ -173,12 +176,15 @@ fn read_job() -> io::Result<FetchJob> {
 
 fn fetch(item: &FetchItem, stall_timeout: Duration, max_bytes: Option<u64>) -> Result<(), ItemError> {
     let target = PathBuf::from(&item.target);
-    let archive_format =
-        ArchiveFormat::from_name(&item.archive_name).filter(|_| item.extract && !item.executable);
+    let should_extract = item.extract && !item.executable;
+    let archive_format = if should_extract { ArchiveFormat::from_name(&item.archive_name) } else { None };
     let sandbox = Path::new(".");
-    if let Some(archive_format) = archive_format.as_ref().filter(|_| item.cached) {
+    if item.cached
+        && let Some(archive_format) = &archive_format
+    {
         return unpack(Path::new(&item.source), archive_format, sandbox).map_err(ItemError::Unpack);
     }
+
     if let Some(dir) = target.parent().filter(|dir| !dir.as_os_str().is_empty()) {
         fs::create_dir_all(dir).map_err(|cause| ItemError::CreateDir { dir: dir.to_owned(), cause })?;
     }
@@ -191,6 +197,7 @@ fn fetch(item: &FetchItem, stall_timeout: Duration, max_bytes: Option<u64>) -> R
             verify(item, digest)?;
         }
     }
+
     if item.executable {
         fs::set_permissions(&target, Permissions::from_mode(EXECUTABLE_MODE))?;
     }
@@ -215,15 +222,18 @@ fn fetch_artifact(
     stall_timeout: Duration,
     max_bytes: Option<u64>,
 ) -> Result<(), ItemError> {
-    let (target, timeout) = (Path::new(&item.target), stall_timeout.min(MASTER_STALL_TIMEOUT));
+    let target = Path::new(&item.target);
+    let timeout = stall_timeout.min(MASTER_STALL_TIMEOUT);
     let fetch_from = |source: &str| verify(item, copy(source, Some(artifact), target, timeout, max_bytes)?);
     if item.cached && fetch_from(&item.source).is_ok() {
         return Ok(());
     }
+
     let scheme = if artifact.ca_certs.is_some() { "https" } else { "http" };
     let mut failing_since = None;
     loop {
-        let (mut failures, mut is_missing) = (Vec::new(), true);
+        let mut failures = Vec::new();
+        let mut is_missing = true;
         for master in &artifact.masters {
             let Err(error) = fetch_from(&format!("{scheme}://{master}{}", artifact.path)) else {
                 return Ok(());
@@ -235,6 +245,7 @@ fn fetch_artifact(
                 _ => failures.push(format!("{master}: {error}")),
             }
         }
+
         if is_missing {
             return Err(ItemError::ArtifactMissing);
         }
@@ -263,6 +274,7 @@ fn copy(
         digest.update(chunk);
         file.write_all(chunk).map_err(write_error)
     };
+
     if source.starts_with('/') {
         // Open without blocking and accept only regular files: a FIFO may never deliver data, and a device may never
         // end.
@@ -270,6 +282,7 @@ fn copy(
         if !from.metadata().is_ok_and(|metadata| metadata.is_file()) {
             return Err(ItemError::NotRegularFile);
         }
+
         let mut chunk = vec![0; CHUNK_BYTES];
         loop {
             match from.read(&mut chunk)? {
@@ -280,6 +293,7 @@ fn copy(
     } else {
         download(source, artifact, stall_timeout, write_chunk)?;
     }
+
     Ok(hex::encode(digest.finalize()))
 }
 

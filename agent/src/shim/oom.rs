@@ -68,16 +68,19 @@ impl<'a> OomWatcher<'a> {
     pub(super) fn poll(&mut self, now: Instant) -> bool {
         if self.notifier.as_mut().is_some_and(|notifier| notifier.event.read_exact(&mut [0; 8]).is_ok()) {
             // The notification arrives before the kernel has killed a process and counted the kill.
-            (self.poll_at, self.polls_left) = (Some(now + POLL_INTERVAL), POLLS_AFTER_OOM);
+            self.poll_at = Some(now + POLL_INTERVAL);
+            self.polls_left = POLLS_AFTER_OOM;
         }
         if self.poll_at.is_none_or(|at| now < at) {
             return false;
         }
+
         let is_first = self.notifier.is_none();
         if is_first {
             // Register before checking, so that no later OOM is missed.
             self.notifier = OomNotifier::register(Path::new(&self.cgroup.dir)).ok();
         }
+
         let oom_killed = read_exceeded_limit(self.cgroup).is_some();
         self.polls_left = if oom_killed { 0 } else { self.polls_left.saturating_sub(1) };
         self.poll_at = match self.notifier {
@@ -97,11 +100,13 @@ pub(super) fn read_exceeded_limit(cgroup: &MemoryCgroup) -> Option<ExceededLimit
     } else {
         ("memory.oom_control", "memory.max_usage_in_bytes", "memory.limit_in_bytes")
     };
+
     let counts = read_small_file(&dir.join(counts)).ok()?;
     let kills = counts.lines().find_map(|line| line.strip_prefix("oom_kill ")?.trim().parse::<u64>().ok())?;
     if kills == 0 {
         return None;
     }
+
     // A command whose cgroup has siblings in its container is only limited by their common parent.
     let limited = dir
         .parent()

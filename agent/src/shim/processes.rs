@@ -53,6 +53,7 @@ pub(crate) fn stat(pid: i32) -> Option<ProcessStat> {
     // The name is in parentheses and may contain any character, including parentheses.
     let fields: Vec<&str> = text.get(text.rfind(')')? + 1..)?.split_whitespace().collect();
     let number = |index: usize| fields.get(index).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
+
     Some(ProcessStat {
         pid,
         zombie: matches!(*fields.first()?, "Z" | "X"),
@@ -115,6 +116,7 @@ impl ProcessTree {
 pub(crate) fn leftovers(container_id: &str, started: Option<StartRecord>) -> Vec<i32> {
     let marker = format!("{CONTAINER_VARIABLE}={container_id}");
     let own_pid = std::process::id().cast_signed();
+
     all()
         .into_iter()
         .filter(|process| process.pid != own_pid && !process.zombie)

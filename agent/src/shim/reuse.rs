@@ -41,7 +41,8 @@ impl ReuseListener {
     /// Returns the runtime directory of the next container. Returns `None` on timeout, if the agent has exited, or on a
     /// termination signal.
     pub(super) fn wait(&mut self, signals: &SignalFd) -> Option<PathBuf> {
-        let (input, deadline) = (io::stdin(), Instant::now() + IDLE_TIMEOUT);
+        let input = io::stdin();
+        let deadline = Instant::now() + IDLE_TIMEOUT;
         loop {
             let remaining = Timespec::try_from(deadline.checked_duration_since(Instant::now())?).ok()?;
             let mut ready = [
@@ -50,6 +51,7 @@ impl ReuseListener {
                 PollFd::new(&self.0, PollFlags::IN),
             ];
             poll(&mut ready, Some(&remaining)).ok()?;
+
             match ready.map(|fd| !fd.revents().is_empty()) {
                 [true, _, _] => return None,
                 // Handle signals first: one that was meant for the last command must not kill the next.

@@ -52,31 +52,38 @@ pub(super) fn read(
             io::Error::new(io::ErrorKind::QuotaExceeded, reason)
         })
     };
+
     let (name, algorithm) =
         if diff_id.starts_with("sha512:") { ("sha512", &SHA512) } else { ("sha256", &SHA256) };
     let mut layer = BufReader::with_capacity(BUFFER_BYTES, layer);
     let decoder = Compression::detect(layer.fill_buf()?).decode(layer, MAX_WINDOW_LOG)?;
-    let (inner, headers) = (BufReader::with_capacity(BUFFER_BYTES, decoder), RefCell::new(None));
+    let inner = BufReader::with_capacity(BUFFER_BYTES, decoder);
+    let headers = RefCell::new(None);
     let mut stream = LayerStream { inner, hash: Context::new(algorithm), block_offset: 0, headers: &headers };
     let mut archive = tar::Archive::new(&mut stream as &mut dyn Read);
     let mut members = archive.entries()?;
+
     loop {
         headers.replace(Some(Vec::new()));
-        let (member, headers) = (members.next(), headers.take().unwrap_or_default());
+        let member = members.next();
+        let headers = headers.take().unwrap_or_default();
         let Some(mut member) = member.transpose().map_err(corrupt)? else { break };
         let size = member.size();
         charge(size.saturating_add(headers.len() as u64))?;
+
         let is_global = member.header().entry_type().is_pax_global_extensions();
-        let entry = (!is_global).then(|| parse_entry(&member, &headers)).transpose().map_err(corrupt)?;
+        let entry = if is_global { None } else { Some(parse_entry(&member, &headers).map_err(corrupt)?) };
         let mut content = (&mut member).take(size);
         if let Some(entry) = entry {
             visit(&entry, &mut content)?;
         }
+
         io::copy(&mut content, &mut io::sink())?;
         if content.limit() > 0 {
             return Err(corrupt(io::Error::other("it is truncated")));
         }
     }
+
     // The digest covers the padding after the archive too.
     let remaining = charge(0)?;
     charge(io::copy(&mut (&mut stream).take(remaining.saturating_add(1)), &mut io::sink())?)?;
@@ -112,6 +119,7 @@ impl Read for LayerStream<'_> {
         let result = self.inner.read(buffer);
         let mut count = if headers.is_some() { result? } else { result.map_err(corrupt)? };
         self.hash.update(&buffer[..count]);
+
         if let Some(headers) = &mut *headers {
             // Some tools, such as `umoci insert`, do not pad the last file.
             if count == 0 && headers.is_empty() && self.block_offset > 0 {
@@ -125,6 +133,7 @@ impl Read for LayerStream<'_> {
             }
             headers.extend_from_slice(&buffer[..count]);
         }
+
         self.block_offset = (self.block_offset + count) % BLOCK_BYTES;
         Ok(count)
     }
@@ -137,10 +146,12 @@ fn parse_entry(member: &tar::Entry<'_, &mut dyn Read>, headers: &[u8]) -> io::Re
         let reason = "sparse files in PAX format are not supported; create the layer without --sparse";
         return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
     }
+
     let record = |key: &str| records.get(key.as_bytes()).copied().filter(|value| !value.is_empty());
     let path =
         |key, default: &[u8]| PathBuf::from(OsString::from_vec(record(key).unwrap_or(default).to_vec()));
-    let (header, fields) = (member.header(), member.header().as_old());
+    let header = member.header();
+    let fields = member.header().as_old();
     let number = |key, field: &[u8], value: io::Result<u64>| match record(key) {
         Some(text) => String::from_utf8_lossy(text).parse().map_err(|_| invalid(key)),
         None if field.iter().all(|byte| matches!(byte, 0 | b' ')) => Ok(0),
@@ -148,6 +159,7 @@ fn parse_entry(member: &tar::Entry<'_, &mut dyn Read>, headers: &[u8]) -> io::Re
     };
     // `chown` would ignore the largest ID, and a setuid file would belong to root.
     let id = |id: u64| u32::try_from(id).ok().filter(|id| *id != u32::MAX).ok_or_else(|| invalid("owner"));
+
     if record("size").is_some() && number("size", &[], Ok(0))? != member.size() {
         return Err(invalid("size"));
     }
@@ -157,6 +169,7 @@ fn parse_entry(member: &tar::Entry<'_, &mut dyn Read>, headers: &[u8]) -> io::Re
             Timespec { tv_sec: number("mtime", &fields.mtime, header.mtime())?.cast_signed(), tv_nsec: 0 }
         }
     };
+
     let name = path("path", &member.path_bytes());
     let kind = match header.entry_type() {
         EntryType::Regular if name.as_os_str().as_encoded_bytes().ends_with(b"/") => EntryType::Directory,
@@ -172,6 +185,7 @@ fn parse_entry(member: &tar::Entry<'_, &mut dyn Read>, headers: &[u8]) -> io::Re
     let xattrs = records
         .iter()
         .filter_map(|(key, value)| Some((key.strip_prefix(b"SCHILY.xattr.")?.to_vec(), value.to_vec())));
+
     Ok(LayerEntry {
         kind,
         path: name,
@@ -187,7 +201,8 @@ fn parse_entry(member: &tar::Entry<'_, &mut dyn Read>, headers: &[u8]) -> io::Re
 
 /// Finds the `LENGTH KEY=VALUE\n` records in the headers of a member, which start with the previous member's padding.
 fn parse_pax_records(headers: &[u8]) -> Option<BTreeMap<&[u8], &[u8]>> {
-    let (mut blocks, mut records) = (&headers[headers.len() % BLOCK_BYTES..], BTreeMap::new());
+    let mut blocks = &headers[headers.len() % BLOCK_BYTES..];
+    let mut records = BTreeMap::new();
     let mut text = loop {
         let (header, rest) = blocks.split_at_checked(BLOCK_BYTES)?;
         let header = tar::Header::from_byte_slice(header);
@@ -200,6 +215,7 @@ fn parse_pax_records(headers: &[u8]) -> Option<BTreeMap<&[u8], &[u8]>> {
             _ => return Some(records),
         }
     };
+
     while !text.is_empty() {
         let space = text.iter().position(|byte| *byte == b' ')?;
         let (record, rest) = text.split_at_checked(str::from_utf8(&text[..space]).ok()?.parse().ok()?)?;

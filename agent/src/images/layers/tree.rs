@@ -47,11 +47,13 @@ impl<'a> TreeWriter<'a> {
         self.count_entry()?;
         let path = normalize(&entry.path)?;
         // As in Docker, an entry for the root has no effect.
-        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(()) };
+        let Some(name) = path.file_name() else { return Ok(()) };
+        let Some(parent) = path.parent() else { return Ok(()) };
         if parent.iter().any(|name| name.as_bytes().starts_with(WHITEOUT_PREFIX)) {
             // Internal files of AUFS.
             return Ok(());
         }
+
         let (parent, has_new_symlink) = self.resolve(parent)?;
         match name.as_bytes().strip_prefix(WHITEOUT_PREFIX) {
             Some(b"" | b"." | b"..") => Err(io::Error::other("invalid whiteout")),
@@ -65,6 +67,7 @@ impl<'a> TreeWriter<'a> {
                 self.create_dirs(&parent)?;
                 let path = parent.join(name);
                 keep_mtime(&parent, &mut || self.create(&path, entry, content))?;
+
                 for path in path.ancestors() {
                     if !self.written.insert(self.hash(path)) {
                         break;
@@ -93,11 +96,17 @@ impl<'a> TreeWriter<'a> {
     /// Returns a host path without symlinks, which need not exist, and whether a symlink of this layer was followed.
     fn resolve(&self, path: &Path) -> io::Result<(PathBuf, bool)> {
         let mut pending: Vec<_> = path.iter().rev().map(OsStr::to_owned).collect();
-        let (mut resolved, mut depth, mut symlinks, mut has_new_symlink) =
-            (self.root.to_owned(), 0, 0, false);
+        let mut resolved = self.root.to_owned();
+        let mut depth = 0;
+        let mut symlinks = 0;
+        let mut has_new_symlink = false;
+
         while let Some(name) = pending.pop() {
             match name.as_bytes() {
-                b"/" => (resolved, depth) = (self.root.to_owned(), 0),
+                b"/" => {
+                    resolved = self.root.to_owned();
+                    depth = 0;
+                }
                 b".." if depth > 0 => {
                     resolved.pop();
                     depth -= 1;
@@ -110,10 +119,12 @@ impl<'a> TreeWriter<'a> {
                         has_new_symlink |= self.written.contains(&self.hash(&next));
                         pending.extend(fs::read_link(&next)?.iter().rev().map(OsStr::to_owned));
                     } else {
-                        (resolved, depth) = (next, depth + 1);
+                        resolved = next;
+                        depth += 1;
                     }
                 }
             }
+
             if symlinks > MAX_SYMLINKS {
                 return Err(Errno::LOOP.into());
             }
@@ -121,6 +132,7 @@ impl<'a> TreeWriter<'a> {
                 return Err(io::Error::other(format!("the path has more than {MAX_DEPTH} directories")));
             }
         }
+
         Ok((resolved, has_new_symlink))
     }
 
@@ -128,7 +140,12 @@ impl<'a> TreeWriter<'a> {
         if is_dir(dir)? {
             return Ok(());
         }
-        let parent = dir.parent().filter(|_| dir != self.root).ok_or(Errno::NOENT)?;
+
+        if dir == self.root {
+            return Err(Errno::NOENT.into());
+        }
+
+        let parent = dir.parent().ok_or(Errno::NOENT)?;
         self.count_entry()?;
         self.create_dirs(parent)?;
         keep_mtime(parent, &mut || remove(dir).and_then(|()| fs::create_dir(dir)))?;
@@ -157,6 +174,7 @@ impl<'a> TreeWriter<'a> {
         if entry.kind == EntryType::Directory && is_dir(path)? {
             return set_metadata(path, entry);
         }
+
         remove(path)?;
         let mknod = |kind| rustix::fs::mknodat(CWD, path, kind, Mode::empty(), entry.device);
         match entry.kind {
@@ -174,6 +192,7 @@ impl<'a> TreeWriter<'a> {
             }
             kind => return Err(io::Error::other(format!("unsupported entry type {kind:?}"))),
         }
+
         set_metadata(path, entry)
     }
 
@@ -181,6 +200,7 @@ impl<'a> TreeWriter<'a> {
         let target = normalize(target)?;
         let (parent, name) = target.parent().zip(target.file_name()).ok_or(Errno::ISDIR)?;
         let target = self.resolve(parent)?.0.join(name);
+
         if target != path {
             remove(path)?;
             rustix::fs::linkat(CWD, &target, CWD, path, AtFlags::empty())?;
@@ -225,6 +245,7 @@ fn replace_xattrs(path: &Path, entry: &LayerEntry) -> io::Result<()> {
     for name in names.split(|byte| *byte == 0).filter(|name| is_portable_xattr(name)) {
         rustix::fs::lremovexattr(path, name)?;
     }
+
     for (name, value) in entry.xattrs.iter().filter(|(name, _)| is_portable_xattr(name)) {
         match rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty()) {
             // These grant and deny nothing, and tmpfs has them only since Linux 6.6.

@@ -26,16 +26,18 @@ impl NamespaceSpec {
         let children = fs::read_to_string(format!("/proc/{shim_pid}/task/{shim_pid}/children"))?;
         let gone = || io::Error::other("the container has terminated");
         let child = children.split_whitespace().next().ok_or_else(gone)?;
+
         // Until its setup is complete, the child still has the host's root.
         let device = |path: &str| fs::metadata(path).map(|metadata| metadata.dev());
         if self.root.is_some() && device(&format!("/proc/{child}/root"))? == device("/")? {
             return Err(io::Error::other("the container is still starting"));
         }
+
         let open = |name: &str| File::open(format!("/proc/{child}/ns/{name}"));
         let pid = if self.pid_namespace { Some(open("pid_for_children")?) } else { None };
         let ipc = self.ipc_namespace.then(|| open("ipc")).transpose()?;
-        let network = self.network.iter().find(|network| network.namespace.is_some());
-        let network = network.map(|_| open("net")).transpose()?;
+        let has_network = self.network.iter().any(|network| network.namespace.is_some());
+        let network = if has_network { Some(open("net")?) } else { None };
         Ok(OpenNamespaces { mount: open("mnt")?, uts: open("uts")?, ipc, network, pid })
     }
 }

@@ -36,6 +36,7 @@ impl NamespaceSetup {
             let at = format!("{root}{path}");
             self.bind(&at, &at, true)?;
         }
+
         for path in MASKED_PATHS {
             let at = format!("{root}{path}");
             match fs::metadata(path).map(|metadata| metadata.is_dir()) {
@@ -54,6 +55,7 @@ impl NamespaceSetup {
             if !is_own {
                 return Err(io::Error::other(format!("sysctl {name} cannot be set in the host's namespace")));
             }
+
             let path = c_path(&format!("{root}/proc/sys/{}", name.replace('.', "/")))?;
             self.add(format!("set sysctl {name}"), SetupStep::Write { path, text: value.clone() });
         }
@@ -62,11 +64,13 @@ impl NamespaceSetup {
 
     /// Mounts the container's cgroups read-only where programs expect the roots of the hierarchies.
     pub(super) fn mount_cgroups(&mut self, root: &str, own: &[String]) -> io::Result<()> {
-        let (host, at) = (Path::new(CGROUP_ROOT), format!("{root}{CGROUP_ROOT}"));
+        let host = Path::new(CGROUP_ROOT);
+        let at = format!("{root}{CGROUP_ROOT}");
         if host.join("cgroup.controllers").exists() {
             let dir = own.iter().find(|dir| Path::new(dir).join("cgroup.controllers").exists());
             return dir.map_or(Ok(()), |dir| self.bind(dir, &at, true));
         }
+
         self.mount("tmpfs", &at, PROC_FLAGS, Some("mode=755"))?;
         // Lines look like `5:cpu,cpuacct:/a/b`.
         let inherited = fs::read_to_string("/proc/self/cgroup")?;
@@ -79,6 +83,7 @@ impl NamespaceSetup {
             let dir = joined.unwrap_or_else(|| format!("{}{path}", hierarchy.display()));
             // An agent in a container has its own cgroup at the mount point.
             let dir = if Path::new(&dir).exists() { dir } else { hierarchy.display().to_string() };
+
             let target = format!("{at}/{names}");
             self.add(format!("create {target}"), SetupStep::CreateDir { at: c_path(&target)? });
             self.bind(&dir, &target, true)?;
@@ -87,6 +92,7 @@ impl NamespaceSetup {
                 self.add(format!("create {at}/{name}"), step);
             }
         }
+
         self.remount_read_only(&at, PROC_FLAGS)
     }
 }

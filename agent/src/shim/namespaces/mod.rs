@@ -136,15 +136,18 @@ impl NamespaceSpec {
             status_reader,
             status_writer,
         };
+
         let mounts = self.resolve_mounts(&mut setup)?;
         // Mounts inside the sandbox come first, because the sandbox is then bind-mounted recursively.
         for entry in mounts.iter().filter(|entry| !entry.at.starts_with('/')) {
-            let (from, at) = (c_path(&entry.from)?, c_path(&entry.at)?);
+            let from = c_path(&entry.from)?;
+            let at = c_path(&entry.at)?;
             setup.add(
                 format!("bind-mount {} at {} in the sandbox", entry.from, entry.at),
                 SetupStep::BindBeneath { from, at, read_only: entry.read_only },
             );
         }
+
         let absolute = mounts.iter().filter(|entry| entry.at.starts_with('/'));
         match &self.root {
             Some(root) => rootfs::add_root_steps(
@@ -171,6 +174,7 @@ impl NamespaceSpec {
                 }
             }
         }
+
         setup.descriptions.push(format!("change directory to {}", self.working_dir));
         Ok(setup)
     }
@@ -193,7 +197,8 @@ impl NamespaceSetup {
     }
 
     fn mount(&mut self, kind: &str, at: &str, flags: MsFlags, data: Option<&str>) -> io::Result<()> {
-        let (from, data) = (c_path(kind)?, data.map(c_path).transpose()?);
+        let from = c_path(kind)?;
+        let data = data.map(c_path).transpose()?;
         let step = SetupStep::Mount { kind: Some(from.clone()), from, at: c_path(at)?, flags, data };
         self.add(format!("mount {kind} at {at}"), step);
         Ok(())
@@ -243,14 +248,17 @@ impl NamespaceSetup {
         if let Some(hostname) = &self.hostname {
             sethostname(hostname)?;
         }
+
         stop_mount_propagation()?;
         for (index, step) in self.steps.iter().enumerate() {
             self.report(index, step.execute())?;
         }
+
         let has_entered = match self.has_image {
             true => working_dir::enter_if_in_image(dir),
             false => self.report(self.steps.len(), working_dir::enter(dir)).map(|()| true)?,
         };
+
         if self.pid_namespace {
             init::fork(self.status_writer.as_raw_fd())?;
         }
@@ -281,6 +289,7 @@ impl SetupStep {
                     .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
                 let cwd = open(c".", OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
                 let target = openat2(AT_FDCWD, at.as_c_str(), how)?;
+
                 fchdir(&target)?;
                 let bound = bind(from, c".", false).and_then(|()| {
                     // The mount covers the open directory, so the path must be resolved again to reach it.
@@ -289,6 +298,7 @@ impl SetupStep {
                     fchdir(&target)?;
                     if *read_only { remount_read_only(c".") } else { Ok(()) }
                 });
+
                 fchdir(&cwd)?;
                 bound
             }

@@ -22,6 +22,7 @@ impl OutputRelay {
         let (reader, writer) = io::pipe()?;
         let file = std::mem::replace(stream, OwnedFd::from(writer).into());
         stream.set_permissions(Permissions::from_mode(0o666))?;
+
         let (running, finished) = mpsc::channel();
         thread::Builder::new().spawn(move || {
             copy(reader, file);

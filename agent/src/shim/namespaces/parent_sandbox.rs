@@ -20,6 +20,7 @@ impl NamespaceSpec {
         let mut mounts = self.mounts.clone();
         let overlay_dir = self.root.as_ref().map(|root| &root.overlay_dir);
         let Some(staging_dir) = self.staging_dir.as_ref().or(overlay_dir) else { return Ok(mounts) };
+
         for (index, mount) in mounts.iter_mut().enumerate() {
             let Some(subpath) = mount.subpath.take() else { continue };
             let at = format!("{staging_dir}/from/{index}");
@@ -44,6 +45,7 @@ pub(super) fn bind_from(from: &CStr, subpath: &CStr, at: &CStr) -> nix::Result<(
         OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
     let cwd = open(c".", flags, Mode::empty())?;
     let from = open(from, flags, Mode::empty())?;
+
     fchdir(openat2(&from, subpath, how)?)?;
     let bound = bind(c".", at, false);
     fchdir(&cwd)?;

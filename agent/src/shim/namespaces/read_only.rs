@@ -37,8 +37,10 @@ pub(in crate::shim) fn make_read_only(dirs: &[CString]) -> nix::Result<()> {
     if dirs.is_empty() {
         return Ok(());
     }
+
     unshare(CloneFlags::CLONE_NEWNS)?;
     stop_mount_propagation()?;
+
     for dir in dirs {
         let target =
             open(dir.as_c_str(), OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
@@ -66,6 +68,7 @@ fn clone_tree(source: &OwnedFd, flags: libc::c_int, attributes: u64) -> nix::Res
     })?;
     // SAFETY: the file descriptor is new and has no other owner.
     let copy = unsafe { OwnedFd::from_raw_fd(RawFd::try_from(copy).map_err(|_| Errno::EBADF)?) };
+
     if attributes != 0 {
         set_attributes(copy.as_raw_fd(), c"", attributes)?;
     }
@@ -78,7 +81,9 @@ pub(super) fn mount_clone(source: &OwnedFd, target: &OwnedFd, attributes: u64) -
     /// `MOVE_MOUNT_F_EMPTY_PATH` and `MOVE_MOUNT_T_EMPTY_PATH` of move_mount(2).
     const MOVE_MOUNT_EMPTY_PATHS: libc::c_uint = 0x04 | 0x40;
     let copy = clone_tree(source, RECURSIVE, attributes)?;
-    let (from, to, none) = (copy.as_raw_fd(), target.as_raw_fd(), c"".as_ptr());
+    let from = copy.as_raw_fd();
+    let to = target.as_raw_fd();
+    let none = c"".as_ptr();
     // SAFETY: the kernel reads two empty paths and writes nothing.
     Errno::result(unsafe {
         libc::syscall(libc::SYS_move_mount, from, none, to, none, MOVE_MOUNT_EMPTY_PATHS)

@@ -65,6 +65,7 @@ pub(super) fn add_root_steps(
         fs::create_dir_all(dir)?;
     }
     fs::set_permissions(&dirs.upper, fs::metadata(&dirs.lower)?.permissions())?;
+
     let merged = path_string(&dirs.merged)?;
     // Commas and colons are separators in these options. The agent has checked that the paths contain none.
     let data = format!(
@@ -77,10 +78,12 @@ pub(super) fn add_root_steps(
     let overlay_flags =
         if spec.host_access == HostAccess::Privileged { MsFlags::empty() } else { DATA_FLAGS };
     setup.mount("overlay", &merged, overlay_flags, Some(&data))?;
+
     add_kernel_steps(setup, spec, &dirs)?;
     if confinement.cgroup_namespace {
         setup.mount_cgroups(&merged, &confinement.cgroups.enter)?;
     }
+
     for (index, tmpfs) in spec.tmpfs.iter().enumerate() {
         let from = format!("{}/tmpfs/{index}", root.overlay_dir);
         fs::create_dir_all(&from)?;
@@ -92,10 +95,12 @@ pub(super) fn add_root_steps(
         )?;
         mounts.push(Mount { from, subpath: None, at: tmpfs.at.clone(), read_only: false });
     }
+
     if fs::symlink_metadata(dirs.lower.join("tmp")).is_err() {
         dirs.create_dir("/tmp")?;
         fs::set_permissions(dirs.upper.join("tmp"), Permissions::from_mode(0o1777))?;
     }
+
     let owner = confinement.user.as_ref().map_or((0, 0), |user| (user.uid, user.gid));
     let mut bind = |from: &str, at: &str, read_only: bool, is_device: bool| {
         let is_dir = fs::metadata(from)?.is_dir();
@@ -105,6 +110,7 @@ pub(super) fn add_root_steps(
         if Path::new(&target) == dirs.merged {
             return Err(io::Error::other(format!("the mount point {at} is the root of the image")));
         }
+
         let attributes = match (is_device, spec.host_access == HostAccess::Confined) {
             // A device on a read-only mount can be written to, but its owner and mode cannot be changed.
             (true, _) => READ_ONLY,
@@ -112,6 +118,7 @@ pub(super) fn add_root_steps(
             (false, false) => 0,
         };
         let attributes = if read_only { attributes | READ_ONLY } else { attributes };
+
         let step = RootBind {
             from: c_path(from)?,
             root: c_path(&merged)?,
@@ -123,9 +130,11 @@ pub(super) fn add_root_steps(
         setup.add(format!("bind-mount {from} at {at}"), SetupStep::BindInRoot(step));
         Ok(())
     };
+
     for (from, at) in spec.devices.iter().filter(|(from, at)| from != at || !DEVICES.contains(&at.as_str())) {
         bind(from, at, true, true)?;
     }
+
     let own_files = spec.network.as_ref().map_or(&[][..], |network| &network.files);
     for name in RESOLVER_FILES {
         if Path::new(name).exists() && own_files.iter().all(|(_, at)| at != name) {
@@ -136,13 +145,16 @@ pub(super) fn add_root_steps(
         // A nested container shares these files with its parent.
         bind(from, at, spec.read_only_root || spec.top_sandbox.is_some(), false)?;
     }
+
     // Mount the sandbox through the working directory, since its path may point elsewhere by now.
     bind(".", SANDBOX_MOUNT_POINT, false, false)?;
+
     // A volume must not cover one below it.
     mounts.sort_by_key(|mount| Path::new(&mount.at).components().count());
     for mount in &mounts {
         bind(&mount.from, &mount.at, mount.read_only, DEVICES.contains(&mount.from.as_str()))?;
     }
+
     dirs.create_dir(&spec.working_dir)
         .map_err(|error| io::Error::other(format!("failed to create the working directory: {error}")))?;
     setup.add(format!("change the root to {merged}"), SetupStep::PivotRoot { root: c_path(&merged)? });
@@ -158,18 +170,22 @@ fn add_kernel_steps(setup: &mut NamespaceSetup, spec: &NamespaceSpec, dirs: &Ove
     if spec.host_access != HostAccess::Privileged {
         setup.remount_read_only(&sys, PROC_FLAGS)?;
     }
+
     setup.set_sysctls(&merged, spec)?;
     if spec.host_access == HostAccess::Confined {
         setup.mask_kernel_paths(&merged)?;
     }
+
     for device in DEVICES.into_iter().filter(|device| Path::new(device).exists()) {
         setup.bind(device, &dirs.create_file(device)?, true)?;
     }
-    let (flags, options) = (MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC, "newinstance,ptmxmode=0666,mode=0620");
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
+    let options = "newinstance,ptmxmode=0666,mode=0620";
     setup.mount("devpts", &dirs.create_dir("/dev/pts")?, flags, Some(options))?;
     let shm_bytes = spec.shm_bytes.filter(|bytes| *bytes != 0).unwrap_or(DEFAULT_SHM_BYTES);
     let options = format!("mode=1777,size={shm_bytes}");
     setup.mount("tmpfs", &dirs.create_dir("/dev/shm")?, DATA_FLAGS, Some(&options))?;
+
     for (at, to) in DEV_SYMLINKS {
         match symlink(to, dirs.upper.join(at)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
@@ -197,21 +213,24 @@ impl RootBind {
     /// Runs between fork and exec.
     pub(super) fn execute(&self) -> nix::Result<()> {
         let root = open(self.root.as_c_str(), PATH_FLAGS, Mode::empty())?;
-        let (path, read_only) =
-            (&self.at.as_bytes()[self.root.count_bytes()..], self.attributes & READ_ONLY != 0);
+        let path = &self.at.as_bytes()[self.root.count_bytes()..];
+        let read_only = self.attributes & READ_ONLY != 0;
         let target = match open_in_root(&root, path) {
             // Before Linux 5.6. Nested containers and protected agents then have no sandbox volumes.
             Err(Errno::ENOSYS) => return bind(&self.from, &self.at, read_only),
             // The mount point is inside another volume, where only the command's user may create it.
             Err(Errno::ENOENT) => {
-                let previous = (setfsgid(Gid::from_raw(self.owner.1)), setfsuid(Uid::from_raw(self.owner.0)));
+                let (uid, gid) = self.owner;
+                let previous_gid = setfsgid(Gid::from_raw(gid));
+                let previous_uid = setfsuid(Uid::from_raw(uid));
                 let created = create_in_root(&root, path, self.is_dir);
-                setfsuid(previous.1);
-                setfsgid(previous.0);
+                setfsuid(previous_uid);
+                setfsgid(previous_gid);
                 created?
             }
             target => target?,
         };
+
         let source = open(self.from.as_c_str(), PATH_FLAGS, Mode::empty())?;
         match mount_clone(&source, &target, self.attributes) {
             // Before Linux 5.12.
@@ -231,7 +250,8 @@ fn open_in_root(root: &OwnedFd, path: &[u8]) -> nix::Result<OwnedFd> {
 
 /// Creates and opens a normalized absolute path.
 fn create_in_root(root: &OwnedFd, path: &[u8], is_dir: bool) -> nix::Result<OwnedFd> {
-    let (mut current, mut end) = (open_in_root(root, b"/")?, 0);
+    let mut current = open_in_root(root, b"/")?;
+    let mut end = 0;
     for name in path.split(|byte| *byte == b'/').skip(1) {
         end += 1 + name.len();
         let created = match is_dir || end < path.len() {
@@ -285,23 +305,27 @@ impl OverlayDirs {
     /// in place of a symlink would hide everything behind the link.
     fn resolve(&self, at: &str) -> io::Result<PathBuf> {
         let mut pending: Vec<PathBuf> = reversed_components(Path::new(at));
-        let (mut resolved, mut links) = (PathBuf::new(), 0);
+        let mut resolved = PathBuf::new();
+        let mut links = 0;
         while let Some(part) = pending.pop() {
             if part == Path::new("..") {
                 resolved.pop();
                 continue;
             }
+
             let current = resolved.join(&part);
             let upper = self.upper.join(&current);
             if current.components().count() > MAX_DEPTH {
                 return Err(io::Error::other(format!("the path is more than {MAX_DEPTH} directories deep")));
             }
+
             let visible =
                 if fs::symlink_metadata(&upper).is_ok() { Some(upper) } else { self.lower_path(&current) };
             let Some(target) = visible.and_then(|path| fs::read_link(path).ok()) else {
                 resolved = current;
                 continue;
             };
+
             links += 1;
             if links > MAX_SYMLINKS {
                 return Err(io::Error::other(format!("too many levels of symlinks in the image at '{at}'")));
@@ -311,6 +335,7 @@ impl OverlayDirs {
             }
             pending.extend(reversed_components(&target));
         }
+
         if links > 0 && (resolved.starts_with("proc") || resolved.starts_with("sys")) {
             return Err(io::Error::other("a symlink of the image leads into /proc or /sys"));
         }
@@ -325,8 +350,8 @@ impl OverlayDirs {
 
     /// Copies a directory's owner and mode from the image, because the upper directory's would override them.
     fn copy_permissions(&self, relative: &Path) -> io::Result<()> {
-        let (upper, original) =
-            (self.upper.join(relative), self.lower_path(relative).map(fs::symlink_metadata));
+        let upper = self.upper.join(relative);
+        let original = self.lower_path(relative).map(fs::symlink_metadata);
         match original {
             Some(Ok(original)) if original.is_dir() => {
                 chown(&upper, Some(original.uid()), Some(original.gid()))?;
