@@ -146,6 +146,7 @@ impl Server {
             tracing::warn!("{finding}");
         }
         prepare_work_dir(&config)?;
+
         let listener = listen(SocketAddr::new(config.ip, config.port))?;
         let api = listener.local_addr().map_err(|source| ServerError::Listen {
             address: SocketAddr::new(config.ip, config.port),
@@ -154,6 +155,7 @@ impl Server {
         let zookeeper = config.zk_port.map(|port| listen(SocketAddr::new(config.ip, port))).transpose()?;
         let host = config.advertised_host();
         let advertised = address::join(&host, api.port());
+
         let security = Security::open(&config, &advertised).await?;
         let tls = security.tls().clone();
         if !config.join.is_empty() && !security.peers().is_empty() {
@@ -165,10 +167,12 @@ impl Server {
         let stats_feed = Arc::new(ChangeFeed::default());
         let applied_state =
             AppliedState::new(vec![event_feed.clone(), operator_feed.clone(), stats_feed.clone()]);
+
         let me = Peer { peer_addr: peer_address(&config, config.peer_port), api_addr: advertised.clone() };
         if !config.join.is_empty() {
             config.node_id = claim_node_id(&config, me.clone(), tls.clone()).await?;
         }
+
         let registrar = Registrar::new(
             config.node_id,
             config.feature_level,
@@ -179,6 +183,7 @@ impl Server {
         let store = RaftStore::open_with_tls(settings::store_config(&config, me), registrar, tls).await?;
         security.refresh(&applied_state.latest().registry)?;
         warn_if_exposed(&config, security.tls().mode());
+
         // Only now is it certain that no other master uses this directory.
         let work_dir = &config.work_dir;
         let unreadable = |what| move |source| ServerError::File { what, path: work_dir.clone(), source };
@@ -187,6 +192,7 @@ impl Server {
         let checkpoints = CheckpointStore::open(&config, Arc::new(store.clone()), applied_state.clone(), tls)
             .map_err(unreadable("read the checkpoints in"))?;
         let audit = AuditLog::open(&config, security.clone()).map_err(ServerError::AuditLog)?;
+
         let addresses = Addresses { api, peer: store.peer_listen_addr(), advertised };
         let members = members(&config, &addresses);
         bootstrap(&config, &store, members.clone()).await?;
@@ -199,6 +205,7 @@ impl Server {
         let known = known.into_values().map(|member| member.peer.api_addr);
         let listed = members.into_values().map(|peer| peer.api_addr);
         let masters: Vec<String> = if known.len() > 0 { known.collect() } else { listed.collect() };
+
         let whitelist = match &config.whitelist {
             Some(path) => Some(whitelist::read(path).map_err(|source| ServerError::File {
                 what: "read",
@@ -207,6 +214,7 @@ impl Server {
             })?),
             None => None,
         };
+
         let masters = masters.join(",");
         let parts = Assembly {
             applied_state,
@@ -224,6 +232,7 @@ impl Server {
         if let Some(listener) = zookeeper {
             zookeeper::start(listener, &server);
         }
+
         tracing::info!(api = %server.addresses.api, peer = %server.addresses.peer, "master started");
         Ok(server)
     }
@@ -257,6 +266,7 @@ impl Server {
             reason = wait_for_fatal(&mut state_fatal) => Err(ServerError::Fatal(reason)),
             _ = &mut self.event_loop => Err(ServerError::Fatal("the event loop exited unexpectedly".to_owned())),
         };
+
         // Transfer leadership even after a fatal error, as long as the log still works.
         let log_works = self.store.fatal().borrow().is_none();
         if log_works && self.role.borrow().is_leader() {
@@ -299,6 +309,7 @@ impl Server {
                 "some connections were still open after the drain timeout"
             );
         }
+
         if tokio::time::timeout(RAFT_SHUTDOWN_TIMEOUT, self.store.shutdown()).await.is_err() {
             tracing::warn!("timed out shutting down Raft");
         }
@@ -339,7 +350,9 @@ fn assemble(
         security,
         audit,
     } = parts;
-    let (stop, tracker, metrics) = (CancellationToken::new(), TaskTracker::new(), Arc::new(Metrics::new()));
+    let stop = CancellationToken::new();
+    let tracker = TaskTracker::new();
+    let metrics = Arc::new(Metrics::new());
     let stats = Arc::new(Stats::new(config.per_framework_metrics));
     let verbosity = Verbosity::new(config.log.set_verbosity.clone());
     let replica: Arc<dyn Replica> = Arc::new(store.clone());
@@ -367,6 +380,7 @@ fn assemble(
         whitelist: whitelist.clone(),
         stop: stop.clone(),
     });
+
     let (streams, closed) = StreamTable::new(bounds);
     let (operator_handle, operator_events) = OperatorEvents::new(operator_events::Parts {
         applied_state: applied_state.clone(),
@@ -377,6 +391,7 @@ fn assemble(
         heartbeat_interval: config.timers.heartbeat_interval,
         subscribers: limits.operator_subscribers,
     });
+
     let hub = Arc::new(events::EventHub::new(events::Parts {
         node_id: config.node_id,
         cluster_name: config.cluster.clone(),
@@ -389,6 +404,7 @@ fn assemble(
         subscribers: limits.event_subscribers,
         tasks: limits.event_tasks,
     }));
+
     let tls = security.tls().clone();
     let artifacts = ArtifactStore::new(
         &config,
@@ -400,6 +416,7 @@ fn assemble(
     );
     artifacts.start_maintenance(applied_state.clone());
     tracker.spawn(stop.clone().run_until_cancelled_owned(Box::pin(checkpoints.clone().maintain())));
+
     let app = Arc::new(App {
         checkpoints,
         artifacts,
@@ -433,9 +450,11 @@ fn assemble(
     // The event loop gets its own thread; as a task it would queue behind thousands of busy connections.
     let runtime = tokio::runtime::Handle::current();
     let event_loop = tracker.spawn_blocking(move || runtime.block_on(event_loop.run()));
+
     if let (Some(path), Some(hosts)) = (config.whitelist.clone(), whitelist) {
         tracker.spawn(whitelist::watch(path, hosts, handle.clone(), stop.clone()));
     }
+
     let coordinator = consistency_check::CheckCoordinator {
         node_id: config.node_id,
         applied_state: applied_state.clone(),
@@ -446,6 +465,7 @@ fn assemble(
         interval: config.timers.consistency_check_interval,
     };
     tracker.spawn(consistency_check::coordinate(coordinator, stop.clone()));
+
     let announcer = LeaderAnnouncer {
         api_address: addresses.advertised.clone(),
         applied_state: applied_state.clone(),
@@ -454,6 +474,7 @@ fn assemble(
         handle: handle.clone(),
         updates,
     };
+
     tracker.spawn(Box::pin(crate::monitor::run(app.clone(), config.work_dir.clone())));
     tracker.spawn(announcer.run(stop.clone()));
     tracker.spawn(operator_events.run(stop.clone()));
@@ -474,6 +495,7 @@ fn assemble(
     tracker.spawn(async move { hub.run(hub_stop).await });
     tracker.spawn(security::maintain(app.clone()));
     crate::copy_check::start(&app, &config, &store, &tracker);
+
     let reloader = Reloader(app.clone());
     let router = http::router::router(app);
     let connection_bounds = connections::Bounds::new(limits.connections);
@@ -558,6 +580,7 @@ async fn bootstrap(
     if !config.bootstrap {
         return Ok(());
     }
+
     // Try even if a cluster ID exists: an earlier start may have been interrupted right after writing it.
     match store.bootstrap(members).await {
         Ok(cluster_id) => tracing::info!(cluster_id, "created the cluster"),

@@ -77,9 +77,11 @@ pub(crate) fn store_config(config: &Config, me: Peer) -> tepui_raft_store::Confi
     store.secret = config.secret.as_ref().map(|secret| secret.expose().to_owned());
     store.level = config.feature_level;
     store.timing = config.raft_timing;
+
     // The copy check asks for the vote.
     store.join = (!config.join.is_empty())
         .then(|| tepui_raft_store::Join { contacts: config.join.clone(), vote: false });
+
     store.disk = config.disk;
     store.faults.clone_from(&config.disk_faults);
     store.leader_contact_timeout = config.timers.leader_contact_timeout;
@@ -96,6 +98,7 @@ pub(crate) fn flags(config: &Config) -> Vec<(String, String)> {
     let text = |value: &dyn std::fmt::Display| value.to_string();
     let secs = |value: Duration| format!("{}secs", value.as_secs_f64());
     let millis = |value: u64| format!("{value}ms");
+
     let flags = [
         ("node_id", text(&config.node_id)),
         ("ip", text(&config.ip)),

@@ -77,6 +77,7 @@ pub(crate) async fn handle(
         (_, &Method::POST) => {}
         (_, other) => return Err(error::method_not_allowed("POST", other)),
     }
+
     if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
         return Ok(not_serving.response(request.uri()));
     }
@@ -84,6 +85,7 @@ pub(crate) async fn handle(
         return Err(HttpError::unavailable("the cluster's CA is not committed yet"));
     }
     super::refresh(app).await;
+
     let (head, body) = request.into_parts();
     let connection = head.extensions.get::<ConnectionInfo>();
     // This also stops a request that was admitted in mode `off` just before security was enabled.
@@ -91,6 +93,7 @@ pub(crate) async fn handle(
         get_signer(app)?;
         return Err(forbidden("this endpoint requires TLS"));
     }
+
     let body = admission::read_body(body, MAX_BODY_BYTES).await?;
     let result = match endpoint {
         Endpoint::Policy => Ok(get_policy(app)),
@@ -104,6 +107,7 @@ pub(crate) async fn handle(
         Endpoint::Strict => transitions::enter_strict(app, decode::json(&body).await?).await,
         Endpoint::Rotate => transitions::rotate(app, decode::json(&body).await?).await,
     };
+
     result.map_err(|error| match HeaderValue::try_from(app.security.policy_version()) {
         Ok(version) if error.header().is_none() => {
             error.with_header(HeaderName::from_static(POLICY_HEADER), version)
@@ -132,6 +136,8 @@ pub(super) async fn commit(app: &App, plan: ChangePlanner<'_>) -> Result<(), Htt
     let busy = || HttpError::unavailable("other security changes are in progress");
     let turn = tokio::time::timeout(QUEUE_TIMEOUT, app.security.commit_lock.lock());
     let _turn = turn.await.map_err(|_| busy())?;
+
+    // The state is read under the lock, so that the plan sees the previous change.
     let state = app.applied_state.latest().registry.security.clone();
     let Some(change) = plan(&state)? else { return Ok(()) };
     match app
@@ -145,6 +151,7 @@ pub(super) async fn commit(app: &App, plan: ChangePlanner<'_>) -> Result<(), Htt
         Err(error @ CommitError::FeatureLevel) => return Err(HttpError::unavailable(error.to_string())),
         result => result?,
     }
+
     super::refresh(app).await;
     Ok(())
 }

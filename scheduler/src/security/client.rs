@@ -41,10 +41,12 @@ pub(super) async fn join(config: &Config, token_file: &Path) -> Result<CachedSta
         master: true,
         ..Default::default()
     });
+
     tracing::info!(masters = ?config.join, "joining with a token");
     let response =
         post(Some(&Tls::pinned(token.pin)), &config.join, JOIN_PATH, &request, JOIN_TIMEOUT).await?;
     let grant: MasterGrant = serde_json::from_slice(&response).map_err(|_| unexpected_response())?;
+
     if grant.needs_secret && config.secret.is_none() {
         return Err(SecurityError::Usage(
             "until the cluster is in mode strict, a master also needs --secret-file",
@@ -77,6 +79,7 @@ pub fn recover_admin(work_dir: &Path) -> BoxFuture<'_, Result<ClientAccess, Secu
         let signer = cached.unseal(Arc::new(state::read_sealing_key(work_dir)?))?;
         let tls = Tls::trusting(&cached.ca_certs().concat())?;
         signer.certify_master(&tls, &[], Duration::from_hours(1))?;
+
         let endpoint = std::fs::read(work_dir.join("endpoint.json")).unwrap_or_default();
         let endpoint: serde_json::Value = serde_json::from_slice(&endpoint).unwrap_or_default();
         let address =
@@ -95,9 +98,11 @@ async fn create_admin(
     let mut token = JoinToken::generate([0; 32]);
     let request =
         key.seal(ADMIN_REQUEST_CONTEXT, &[&token.secret_digest()[..], token.id.as_bytes()].concat());
+
     let response = post(tls, masters, ADMIN_PATH, &request, timeout).await?;
     let response = key.open(&format!("{ADMIN_RESPONSE_CONTEXT} {}", token.id), &response)?;
     let access: ClientAccess = serde_json::from_slice(&response).map_err(|_| unexpected_response())?;
+
     token.pin = CertificateInfo::from_pem(&access.ca_cert)?.key.pin();
     Ok(ClientAccess { token: token.encode(), ..access })
 }
@@ -119,8 +124,10 @@ async fn post(
     timeout: Duration,
 ) -> Result<Vec<u8>, SecurityError> {
     let deadline = Instant::now() + timeout;
-    let (mut contacts, mut leader) = (masters.iter().cycle(), None);
+    let mut contacts = masters.iter().cycle();
+    let mut leader = None;
     let mut untrusted = 0;
+
     while let Some(address) = leader.take().or_else(|| contacts.next().cloned()) {
         let (reason, is_final) = match send(tls, &address, path, Some(body)).await {
             Ok((StatusCode::OK, _, body)) => return Ok(body),
@@ -144,6 +151,7 @@ async fn post(
                 (format!("{}{hint}", error.root_cause()), is_final)
             }
         };
+
         if is_final || Instant::now() >= deadline {
             return Err(SecurityError::Call { address, reason });
         }
@@ -162,6 +170,7 @@ async fn send(
     let tls = tls.cloned().unwrap_or_default();
     let builder = client_builder(ProxyPolicy::Direct, TlsPolicy::masters(&tls), TimeoutPolicy::PerRequest);
     let client = builder.redirect(reqwest::redirect::Policy::none()).build()?;
+
     let request = match body {
         Some(body) => client
             .post(url)
@@ -170,7 +179,9 @@ async fn send(
             .timeout(POST_TIMEOUT),
         None => client.get(url).timeout(POLICY_TIMEOUT),
     };
-    let (mut response, mut body) = (request.send().await?, Vec::new());
+
+    let mut response = request.send().await?;
+    let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await? {
         body.extend_from_slice(&chunk);
         anyhow::ensure!(body.len() <= MAX_RESPONSE_BYTES, "the response is too large");

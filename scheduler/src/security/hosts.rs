@@ -62,6 +62,7 @@ pub(crate) async fn bind_call(
         agent_id = format!("{}-S{}", host.id, u32::from_be_bytes([a, b, c, d]));
         call.agent_id = Some(AgentId::from(agent_id.as_str()).to_proto());
     }
+
     if !speaks_for(host, &agent_id) {
         // During a migration, an agent's first plain registration can overtake its join.
         commit(app, &|state| {
@@ -70,15 +71,21 @@ pub(crate) async fn bind_call(
                     && record.agent_id.is_empty()
                     && record.token_id.is_empty()
             });
-            let record = record.filter(|_| check_unclaimed(state, &host.id, &agent_id).is_ok());
-            let record = record.ok_or_else(|| {
-                forbidden(format!("the certificate of host {} is not valid for this agent ID", host.id))
-            })?;
+            let record = match record {
+                Some(record) if check_unclaimed(state, &host.id, &agent_id).is_ok() => record,
+                _ => {
+                    let reason =
+                        format!("the certificate of host {} is not valid for this agent ID", host.id);
+                    return Err(forbidden(reason));
+                }
+            };
+
             let put_hosts = vec![HostRecord { agent_id: agent_id.clone(), ..HostRecord::clone(record) }];
             Ok(Some(ChangeSecurity { put_hosts, ..Default::default() }))
         })
         .await?;
     }
+
     check_name("agent_id", &agent_id)?;
     let policy_version = join_header(headers, POLICY_HEADER).unwrap_or_default();
     check_name(POLICY_HEADER, &policy_version)?;
@@ -94,11 +101,13 @@ pub(super) async fn join(
     let token = request.token.as_deref().map(JoinToken::parse).transpose();
     let token = token.map_err(|error| forbidden(error.to_string()))?;
     let kind = if request.master { TokenKind::Master } else { TokenKind::Agent };
+
     // Before the queue for changes, so that strangers cannot fill it.
     find_token(&app.applied_state.latest().registry.security, token.as_ref(), kind, unix_time_ms())?;
     if token.is_none() {
         check_secret(app.secret.as_ref(), headers)?;
     }
+
     let key = parse_key(&request)
         .ok_or_else(|| HttpError::bad_request("expecting 'public_key' to be a P-256 key in Base64"))?;
     let host = HostRecord {
@@ -112,7 +121,9 @@ pub(super) async fn join(
     };
     check_name("hostname", &host.hostname)?;
     check_name("agent_id", &host.agent_id)?;
+
     commit(app, &|state| plan_join(state, token.as_ref(), &host, unix_time_ms())).await?;
+
     let response = if request.master {
         let mut state = CachedState::from_settings(&app.applied_state.latest().registry.security.settings);
         state.peers = app.replica.status().members.into_values().map(|(peer, _)| peer.peer_addr).collect();
@@ -121,6 +132,7 @@ pub(super) async fn join(
     } else {
         grant(app, &key)?
     };
+
     let credential = token.map_or("the cluster secret".to_owned(), |token| format!("token {}", token.id));
     let kind = tokens::kind_name(kind);
     Ok(with_audit(response, format!("{kind} {} ({}) joined with {credential}", host.id, host.hostname)))
@@ -137,6 +149,7 @@ fn find_token<'a>(
         let may_trade = kind == TokenKind::Agent && state.mode() == SecurityMode::Mixed;
         return if may_trade { Ok(None) } else { Err(refuse_token("is missing", kind)) };
     };
+
     let record = state.tokens.get(token.id.as_str());
     match record.filter(|record| tepui_tls::constant_time_eq(&record.digest, &token.secret_digest())) {
         None => Err(refuse_token("is unknown, revoked or expired", kind)),
@@ -172,6 +185,7 @@ fn plan_join(
         }
         _ => {}
     }
+
     let mut change = ChangeSecurity { put_hosts: vec![host.clone()], ..Default::default() };
     if let Some((token, uses)) = token.and_then(|token| Some((token, token.uses_left?))) {
         let left = uses.checked_sub(1).ok_or_else(|| refuse_token("has been used", host.kind()))?;
@@ -211,7 +225,8 @@ fn grant(app: &App, key: &PublicKey) -> Result<Response, HttpError> {
     let lifetime = app.security.config.security.certificate_lifetime;
     let chain = get_signer(app)?.issue(HostKind::Agent, key, &[], lifetime).map_err(internal)?;
     let info = CertificateInfo::from_pem(&chain).map_err(internal)?;
-    let (renew_at_ms, expires_ms) = (info.renew_at() * 1000, info.not_after * 1000);
+    let renew_at_ms = info.renew_at() * 1000;
+    let expires_ms = info.not_after * 1000;
     Ok(json(&Grant { host_id: host_id(key), chain, renew_at_ms, expires_ms, policy }))
 }
 

@@ -195,12 +195,15 @@ impl Security {
         if !self.is_stale(registry) {
             return Ok(());
         }
+
         let active = self.active.load_full();
         if !active.cached.is_superseded_by(&registry.security.settings) {
             return self.activate(active.cached.clone());
         }
+
         let peers = active.cached.peers.clone();
         let cached = CachedState { peers, ..CachedState::from_settings(&registry.security.settings) };
+        // The file comes first, so that a restart does not return to settings older than those that were in effect.
         cached.write(&self.config.work_dir)?;
         tracing::info!(mode = %cached.mode, cas = cached.authorities.len(), "security settings changed");
         self.activate(cached)?;
@@ -222,6 +225,7 @@ impl Security {
             self.tls.set_trusted(&cached.ca_certs().concat())?;
             signer.certify_master(&self.tls, &addresses, config.security.certificate_lifetime)?;
         }
+
         let mut policy = Policy {
             version: String::new(),
             mode: cached.mode.to_string(),
@@ -233,6 +237,7 @@ impl Security {
             ca_certs: cached.ca_certs(),
         };
         policy.version = hex::encode(&tepui_tls::digest(&to_json(&policy))[..8]);
+
         let renew_at_s = self.tls.certificate().map_or(u64::MAX, |certificate| certificate.renew_at());
         self.tls.set_mode(cached.mode);
         self.active.store(Arc::new(ActiveState { cached, signer, policy, renew_at_s }));
@@ -249,20 +254,24 @@ impl Security {
 
 /// Keeps the security state current until the master stops.
 pub(crate) async fn maintain(app: Arc<App>) {
-    let (mut versions, mut role) = (app.applied_state.watch_security(), app.role.clone());
+    let mut versions = app.applied_state.watch_security();
+    let mut role = app.role.clone();
     let mut reloads = tokio::time::interval(RELOAD_INTERVAL);
     reloads.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut known = app.applied_state.latest().registry.security.clone();
+
     loop {
         refresh(&app).await;
         let before = std::mem::replace(&mut known, app.applied_state.latest().registry.security.clone());
         api::evict_revoked(&app, &before, &known);
+
         let is_serving = matches!(*role.borrow_and_update(), Role::Serving { .. });
         let mode = app.security.tls.mode();
         lock(&app.security.activity).set_observing(is_serving && mode == Mode::Mixed);
         if is_serving {
             startup::commit_bootstrap(&app).await;
         }
+
         tokio::select! {
             () = app.stop.cancelled() => return,
             Ok(()) = versions.changed() => {}
@@ -279,7 +288,8 @@ pub(crate) async fn maintain(app: Arc<App>) {
 
 /// Catches up with the registry. A master that cannot do so exits, since it would enforce outdated settings.
 async fn refresh(app: &App) {
-    let (security, latest) = (app.security.clone(), app.applied_state.latest());
+    let security = app.security.clone();
+    let latest = app.applied_state.latest();
     if security.is_stale(&latest.registry)
         && let Ok(Err(error)) = tokio::task::spawn_blocking(move || security.refresh(&latest.registry)).await
     {

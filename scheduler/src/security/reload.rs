@@ -28,6 +28,7 @@ impl Reloader {
         {
             return Err(SecurityError::Usage("authentication is enabled, but the file lists no principal"));
         }
+
         self.0.security.set_credentials(credentials);
         Ok(())
     }

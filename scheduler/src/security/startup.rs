@@ -28,6 +28,7 @@ impl Security {
         let security = Self::new(config);
         security.load_operator_certificate()?;
         tepui_tls::create_private_dir(&config.work_dir.join(SECURITY_DIR))?;
+
         let has_log = config.work_dir.join(RAFT_DIR).read_dir().is_ok_and(|mut files| files.next().is_some());
         let cached = match (CachedState::read(&config.work_dir)?, &config.security.token_file) {
             (Some(cached), _) if config.bootstrap && !has_log && cached.admin_token.is_none() => {
@@ -40,7 +41,10 @@ impl Security {
             (None, None) if config.security.secure => bootstrap(config, has_log)?,
             (None, None) => CachedState::default(),
         };
-        if let Some(token) = cached.admin_token.clone().filter(|_| !config.admin_file().exists()) {
+
+        if let Some(token) = cached.admin_token.clone()
+            && !config.admin_file().exists()
+        {
             let access = ClientAccess {
                 masters: vec![api_address.to_owned()],
                 ca_cert: cached.ca_certs().concat(),
@@ -48,6 +52,7 @@ impl Security {
             };
             access.write(&config.admin_file())?;
         }
+
         security.activate(cached)?;
         Ok(security)
     }
@@ -75,6 +80,7 @@ fn bootstrap(config: &Config, has_log: bool) -> Result<CachedState, SecurityErro
         let reason = "already exists; remove it or choose another --admin-file".to_owned();
         return Err(SecurityError::File { path: config.admin_file(), reason });
     }
+
     let signer = Signer::generate(SealingKey::generate())?;
     let mut cached = CachedState::from_settings(&SecuritySettings {
         mode: SecurityMode::Strict as i32,
@@ -91,7 +97,9 @@ fn bootstrap(config: &Config, has_log: bool) -> Result<CachedState, SecurityErro
 pub(super) async fn commit_bootstrap(app: &App) {
     let active = app.security.active.load_full();
     let token = active.cached.admin_token.as_deref().and_then(|token| JoinToken::parse(token).ok());
-    let (Some(token), Some(signer)) = (token, &active.signer) else { return };
+    let Some(token) = token else { return };
+    let Some(signer) = &active.signer else { return };
+
     let admin = tokens::add_admin(&token.id, &token.secret_digest());
     let change = transitions::add_first_ca(admin, signer, SecurityMode::Strict);
     if let Err(error) = app.handle.change_security(change).await {

@@ -65,6 +65,7 @@ impl CachedState {
         if matches!(path.try_exists(), Ok(false)) {
             return Ok(None);
         }
+
         let reason = match serde_json::from_slice::<Self>(tepui_tls::read_text(&path)?.as_bytes()) {
             Ok(state) if state.format == FORMAT_VERSION => return Ok(Some(state)),
             Ok(state) => format!("format {} needs a newer build", state.format),

@@ -61,9 +61,12 @@ pub(super) async fn create(app: &App, request: CreateToken) -> Result<Response, 
         (_, None) => return Err(HttpError::bad_request("expecting 'kind' to be agent, master or user")),
         _ => return Err(HttpError::bad_request("'uses' applies only to agents, and must be at least 1")),
     };
-    let (signer, now_ms, ttl_ms) =
-        (get_signer(app)?, unix_time_ms(), request.ttl_ms.unwrap_or(default_ttl_ms));
-    let user = (kind == TokenKind::User).then(|| parse_user(request)).transpose()?;
+
+    let signer = get_signer(app)?;
+    let now_ms = unix_time_ms();
+    let ttl_ms = request.ttl_ms.unwrap_or(default_ttl_ms);
+    let user = if kind == TokenKind::User { Some(parse_user(request)?) } else { None };
+
     let token = JoinToken::generate(signer.ca.pin());
     let record = TokenRecord {
         id: token.id.clone(),
@@ -74,6 +77,7 @@ pub(super) async fn create(app: &App, request: CreateToken) -> Result<Response, 
         expires_ms: if ttl_ms == 0 { 0 } else { now_ms.saturating_add(ttl_ms) },
         uses_left,
     };
+
     commit(app, &|state| {
         if let Some(user) = &user
             && let Some(known) = state.users.get(user.name.as_str())
@@ -86,6 +90,7 @@ pub(super) async fn create(app: &App, request: CreateToken) -> Result<Response, 
                 user.name
             )));
         }
+
         let expired = delete_tokens(state, &|token| is_expired(token, now_ms));
         Ok(Some(ChangeSecurity {
             put_tokens: vec![record.clone()],
@@ -94,6 +99,7 @@ pub(super) async fn create(app: &App, request: CreateToken) -> Result<Response, 
         }))
     })
     .await?;
+
     let holder = user.as_ref().map_or_else(|| format!("{}s", kind_name(kind)), describe_user);
     Ok(with_audit(
         json(&build_access(app, &signer, token.encode())),
@@ -118,6 +124,7 @@ fn parse_user(request: CreateToken) -> Result<UserRecord, HttpError> {
         "submitter" => Preset::Submitter,
         _ => return invalid("expecting 'preset' to be reader, submitter or admin"),
     };
+
     for name in unix_users.iter().chain([&name]) {
         let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@+".contains(&byte));
         if !is_plain || name.is_empty() || name.len() > MAX_NAME_BYTES {
@@ -129,11 +136,13 @@ fn parse_user(request: CreateToken) -> Result<UserRecord, HttpError> {
     if unix_users.iter().any(|user| user == "root" || user.parse() == Ok(0_u32)) {
         return invalid("running as root needs the preset admin, or a run_tasks rule in --acls");
     }
+
     for role in &roles {
         if let Err(error) = tepui_proto::role::validate(role.strip_suffix("/%").unwrap_or(role)) {
             return invalid(&format!("invalid role {role:?}: {error}"));
         }
     }
+
     for (list, default) in [(&mut roles, "*"), (&mut unix_users, "nobody")] {
         if preset == Preset::Submitter && list.is_empty() {
             list.push(default.to_owned());
@@ -146,6 +155,7 @@ fn parse_user(request: CreateToken) -> Result<UserRecord, HttpError> {
 fn delete_tokens(state: &SecurityState, matches: &dyn Fn(&TokenRecord) -> bool) -> ChangeSecurity {
     let tokens = state.tokens.values().filter(|token| matches(token));
     let delete_tokens: Vec<String> = tokens.map(|token| token.id.clone()).collect();
+
     let masters = state
         .hosts
         .values()
@@ -213,6 +223,7 @@ fn plan_revocation(
             return Ok(ChangeSecurity { delete_hosts, ..Default::default() });
         }
     };
+
     let keeps_admin = state.tokens.values().any(|token| {
         state.users.get(token.user.as_str()).is_some_and(|user| user.preset() == Preset::Admin)
             && !is_expired(token, now_ms)

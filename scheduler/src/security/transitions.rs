@@ -25,7 +25,8 @@ const DEFAULT_QUIET_PERIOD: Duration = Duration::from_secs(30);
 const MAX_LISTED: usize = 50;
 
 pub(super) fn add_first_ca(change: ChangeSecurity, signer: &Signer, mode: SecurityMode) -> ChangeSecurity {
-    let (mode, trust_domain) = (Some(mode as i32), Some(signer.trust_domain.clone()));
+    let mode = Some(mode as i32);
+    let trust_domain = Some(signer.trust_domain.clone());
     ChangeSecurity { mode, trust_domain, authorities: vec![signer.to_record()], ..change }
 }
 
@@ -46,15 +47,18 @@ pub(super) async fn create_admin(
         Some(key) => (*key).clone(),
         None => state::read_sealing_key(&security.config.work_dir).map_err(|_| wrong_key())?,
     };
+
     let request = key.open(ADMIN_REQUEST_CONTEXT, sealed).map_err(|_| wrong_key())?;
     let (digest, id) = request.split_at_checked(32).ok_or_else(wrong_key)?;
     let id = String::from_utf8_lossy(id);
+
     if security.tls.mode() == Mode::Off {
         let blockers = check_masters(app, Some(key.id())).await;
         if !blockers.is_empty() {
             return Err(conflict(blockers.join("; ")));
         }
     }
+
     let host = connection.and_then(|connection| connection.host.as_deref());
     let is_master =
         host.is_some_and(|host| host.identity.kind == HostKind::Master && security.tls.is_current(host));
@@ -68,6 +72,7 @@ pub(super) async fn create_admin(
         _ => Err(conflict("security is already enabled; for a new client file, run `tepui security recover-admin` on a master")),
     })
     .await?;
+
     let access = to_json(&build_access(app, &get_signer(app)?, String::new()));
     let sealed = key.seal(&format!("{ADMIN_RESPONSE_CONTEXT} {id}"), &access);
     let detail = format!("created token {id} for user admin with the sealing key");
@@ -89,6 +94,7 @@ pub(super) async fn enter_strict(app: &App, request: Transition) -> Result<Respo
     if !blockers.is_empty() {
         return Ok(json(&blockers));
     }
+
     let change = ChangeSecurity { mode: Some(SecurityMode::Strict as i32), ..Default::default() };
     commit(app, &|state| Ok((state.mode() == SecurityMode::Mixed).then(|| change.clone()))).await?;
     Ok(with_audit(json(&blockers), "switched to strict".to_owned()))
@@ -98,11 +104,13 @@ pub(super) async fn rotate(app: &App, request: Transition) -> Result<Response, H
     if request.old_ca_cert.is_empty() {
         return Err(HttpError::bad_request("expecting 'old_ca_cert' to be present"));
     }
+
     let before = app.applied_state.latest().registry.security.settings.authorities.clone();
     let mut blockers = Vec::new();
     if before.first().is_none_or(|oldest| oldest.certificate != request.old_ca_cert) {
         return Ok(json(&blockers));
     }
+
     // The checks compare with the state in effect, which must not be older than `before`.
     super::refresh(app).await;
     blockers = check_masters(app, None).await;
@@ -112,6 +120,7 @@ pub(super) async fn rotate(app: &App, request: Transition) -> Result<Response, H
     if !blockers.is_empty() {
         return Ok(json(&blockers));
     }
+
     let (authorities, detail) = if let [old] = &before[..] {
         let signer = get_signer(app)?;
         let ca = signer.ca.generate_successor(unix_now(), CA_LIFETIME).map_err(internal)?;
@@ -120,6 +129,7 @@ pub(super) async fn rotate(app: &App, request: Transition) -> Result<Response, H
     } else {
         (before[1..].to_vec(), "dropped the old CA")
     };
+
     commit(app, &|state| {
         if state.settings.authorities != before {
             return Err(HttpError::unavailable("another request has advanced the rotation"));
@@ -132,7 +142,10 @@ pub(super) async fn rotate(app: &App, request: Transition) -> Result<Response, H
 
 pub(super) async fn get_status(app: &App) -> SecurityStatus {
     let active = app.security.active.load_full();
-    let (mode, ca_certs, mut blockers) = (active.cached.mode, active.cached.ca_certs(), Vec::new());
+    let mode = active.cached.mode;
+    let ca_certs = active.cached.ca_certs();
+    let mut blockers = Vec::new();
+
     if mode == Mode::Mixed || ca_certs.len() > 1 {
         blockers = check_masters(app, None).await;
         blockers.extend(check_agents(app));
@@ -140,7 +153,9 @@ pub(super) async fn get_status(app: &App) -> SecurityStatus {
     if mode == Mode::Mixed {
         blockers.extend(check_clients(app, DEFAULT_QUIET_PERIOD));
     }
-    let (latest, activity) = (app.applied_state.latest(), lock(&app.security.activity));
+
+    let latest = app.applied_state.latest();
+    let activity = lock(&app.security.activity);
     let agents = latest.registry.security.hosts.values().filter(|host| host.kind() == TokenKind::Agent);
     let hosts = agents.map(|host| HostInfo {
         id: host.id.clone(),
@@ -157,11 +172,13 @@ async fn check_masters(app: &App, key_id: Option<String>) -> Vec<String> {
     let tls = active.signer.as_ref().map(|_| app.security.tls());
     let mut members = app.replica.status().members;
     members.remove(&app.info.node_id);
+
     let mut requests = Vec::new();
     for (peer, _) in members.values() {
         requests.push(client::get_policy(tls, &peer.api_addr));
     }
     let results = join_all(requests).await;
+
     let blockers = members.iter().zip(results).filter_map(|((id, (peer, _)), result)| {
         let problem = match result {
             Err(error) => format!(
@@ -183,10 +200,12 @@ async fn check_masters(app: &App, key_id: Option<String>) -> Vec<String> {
 
 /// Lists the reachable agents that have not confirmed the current policy over TLS.
 fn check_agents(app: &App) -> Vec<String> {
-    let (latest, version) = (app.applied_state.latest(), app.security.policy_version());
+    let latest = app.applied_state.latest();
+    let version = app.security.policy_version();
     let activity = lock(&app.security.activity);
     let applied: BTreeMap<&str, &str> =
         activity.links.values().map(|link| (link.agent_id.as_str(), link.policy_version.as_str())).collect();
+
     let reachable = latest.registry.agents.iter().filter(|(_, agent)| agent.unreachable_ms.is_none());
     let blockers = reachable.filter_map(|(id, agent)| {
         let problem = match applied.get(id.as_str()) {
@@ -202,6 +221,7 @@ fn check_agents(app: &App) -> Vec<String> {
 /// Lists the clients and drivers that `strict` would refuse.
 fn check_clients(app: &App, quiet_period: Duration) -> Vec<String> {
     let mut blockers = lock(&app.security.activity).list_recent(quiet_period);
+
     let latest = app.applied_state.latest();
     let live = latest.registry.drivers.values().filter(|driver| !driver.has_ended());
     let drivers = live.filter_map(|driver| {
@@ -211,6 +231,7 @@ fn check_clients(app: &App, quiet_period: Duration) -> Vec<String> {
                 "driver {name} has no submitter; run `tepui restart-driver {name}` with a client file"
             ));
         };
+
         let authorizer = Authorizer::new(app.security.acls(), &latest.registry, Some(submitter))
             .with_mode(SecurityMode::Strict);
         let mut requirements = driver_requirements(driver.spec.as_ref()?).into_iter();

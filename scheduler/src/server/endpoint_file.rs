@@ -13,6 +13,7 @@ pub(super) fn prepare_work_dir(config: &Config) -> Result<(), ServerError> {
         path: path.clone(),
         source,
     })?;
+
     let endpoint = path.join("endpoint.json");
     match std::fs::remove_file(&endpoint) {
         Err(source) if source.kind() != std::io::ErrorKind::NotFound => {

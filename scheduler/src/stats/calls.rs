@@ -34,7 +34,10 @@ impl Stats {
             Type::AcknowledgeOperationStatus => Some(Counter::MessagesOperationStatusUpdateAcknowledgement),
             _ => None,
         };
-        counter.into_iter().for_each(|counter| self.count(counter));
+
+        if let Some(counter) = counter {
+            self.count(counter);
+        }
         self.frameworks.count_call(call, kind);
     }
 
@@ -45,6 +48,7 @@ impl Stats {
         let dropped = matches!(reply, Reply::AcceptedWithWarning(_))
             && matches!(kind, Type::Acknowledge | Type::AcknowledgeOperationStatus);
         let valid = !rejected && !dropped;
+
         let counter = match (kind, valid) {
             (Type::Message, true) => Counter::ValidFrameworkToExecutor,
             (Type::Message, false) => Counter::InvalidFrameworkToExecutor,

@@ -104,6 +104,7 @@ fn count_task(stats: &Stats, before: &Registry, after: &Registry, key: &TaskKey)
     if old.is_some_and(|old| old.state() == new.state()) {
         return;
     }
+
     // A status with the same state supplies the source and reason; without one, only the state is counted.
     let status = new.last_status().filter(|status| status.state() == new.state());
     let bare = || TaskStatus { state: Some(new.state() as i32), ..Default::default() };

@@ -60,10 +60,12 @@ impl FrameworkStats {
         let Some(id) = call.framework_id.as_ref().map(FrameworkId::from) else { return };
         let mut tracked = self.tracked();
         let Some(counters) = tracked.frameworks.get_mut(&id) else { return };
+
         // SUBSCRIBE is counted when it succeeds, because only then is its framework known.
         if kind != Type::Subscribe {
             *counters.calls.entry(kind).or_default() += 1;
         }
+
         let offers = |list: usize| u64::try_from(list).unwrap_or(u64::MAX);
         if let Some(accept) = &call.accept {
             counters.accepted += offers(accept.offer_ids.len());
@@ -81,6 +83,7 @@ impl FrameworkStats {
         if !self.enabled {
             return;
         }
+
         let mut tracked = self.tracked();
         let tracked = &mut *tracked;
         let kind = event.r#type();
@@ -93,6 +96,7 @@ impl FrameworkStats {
             *counters.calls.entry(Type::Subscribe).or_default() += 1;
             tracked.connections.insert(connection, id);
         }
+
         let Some(counters) =
             tracked.connections.get(&connection).and_then(|id| tracked.frameworks.get_mut(id))
         else {
@@ -130,6 +134,7 @@ impl FrameworkStats {
             let Some(record) = registry.frameworks.get(id) else { continue };
             let prefix = metric_prefix(record);
             let mut put = |name: String, number: u64| all.push((format!("{prefix}/{name}"), number as f64));
+
             put("calls".to_owned(), counters.calls.values().sum());
             for (kind, number) in &counters.calls {
                 put(format!("calls/{}", kind.as_str_name().to_lowercase()), *number);
@@ -142,6 +147,7 @@ impl FrameworkStats {
             for (kind, number) in &counters.operations {
                 put(format!("operations/{}", kind.as_str_name().to_lowercase()), *number);
             }
+
             put("offers/sent".to_owned(), counters.sent);
             put("offers/accepted".to_owned(), counters.accepted);
             put("offers/declined".to_owned(), counters.declined);

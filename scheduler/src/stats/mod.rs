@@ -127,6 +127,7 @@ impl Stats {
             .map(|(name, number)| ((*name).to_owned(), number.load(Ordering::Relaxed) as f64))
             .collect();
         all.extend(names::ALWAYS_ZERO.iter().map(|name| ((*name).to_owned(), 0.0)));
+
         let transitions = lock(&self.transitions);
         for ((state, source, reason), number) in transitions.iter() {
             let Some(reason) = reason else { continue };
@@ -139,6 +140,7 @@ impl Stats {
             all.push((name, *number as f64));
         }
         drop(transitions);
+
         for (window, name) in [
             (&self.fetch, "registrar/state_fetch_ms"),
             (&self.store, "registrar/state_store_ms"),

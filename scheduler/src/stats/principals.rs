@@ -40,6 +40,7 @@ impl PrincipalStats {
             counters.received += 1;
             return;
         }
+
         if tracked.counters.len() >= tracked.prune_threshold.max(MIN_PRUNE_THRESHOLD) {
             let active = active_principals(registry);
             tracked.counters.retain(|name, _| active.contains(name.as_str()));

@@ -99,10 +99,12 @@ impl Metrics {
         registry.register("leader", "1 if this master is the leader", self.leader.clone());
         registry.register("epoch", "current leader epoch", self.epoch.clone());
         registry.register("applied_index", "log index of the last applied entry", self.applied_index.clone());
+
         registry.register("artifacts", "uploaded files on this master", self.artifacts.clone());
         registry.register("artifact_bytes", "total size of the uploaded files", self.artifact_bytes.clone());
         let missing = "uploaded files that are in use and that this master lacks";
         registry.register("artifacts_missing", missing, self.artifacts_missing.clone());
+
         let checkpoint = "latest consistency check for which this master has a state hash";
         registry.register("checkpoint", checkpoint, self.consistency_check.clone());
         let compared = "consistency checks in which this master agreed with the others";
@@ -111,6 +113,7 @@ impl Metrics {
         registry.register("states_undecided", undecided, self.states_undecided.clone());
         let differs = "1 if this master's state differs from the majority's; the master then exits";
         registry.register("state_differs", differs, self.state_differs.clone());
+
         registry.register("offers_outstanding", "offers not yet accepted or declined", self.offers.clone());
         registry.register(
             "event_subscribers",
@@ -121,9 +124,11 @@ impl Metrics {
         registry.register("frameworks", "frameworks by state", self.frameworks.clone());
         registry.register("tasks", "tasks by state, including retained terminal tasks", self.tasks.clone());
         registry.register("drivers", "supervised drivers by state", self.drivers.clone());
+
         registry.register("http_answers", "HTTP responses by status code", self.responses.clone());
         registry.register("connections", "open client connections", self.connections.clone());
         registry.register("streams", "open streams of frameworks and agents", self.streams_open.clone());
+
         registry.register(
             "proposals_in_flight",
             "proposals without an outcome",
@@ -131,8 +136,10 @@ impl Metrics {
         );
         registry.register("proposals_failed", "proposals that did not commit", self.proposals_failed.clone());
         registry.register("elections", "elections won by this process", self.elections.clone());
+
         self.storage.register(registry);
         self.checkpoints.register(registry);
+
         registry.register("turn_seconds", "time the core spends on one input", self.turn_seconds.clone());
         registry.register(
             "standby_turn_seconds",

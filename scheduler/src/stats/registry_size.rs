@@ -43,6 +43,7 @@ impl RegistrySize {
     pub(super) fn get(&self, registry: &Registry, applied_index: u64, term: u64) -> Option<u64> {
         let ended: usize = registry.history.values().map(|ended| ended.len()).sum();
         let small = registry.tasks.len() + ended + registry.agents.len() <= SMALL_REGISTRY_ROWS;
+
         let mut cache = lock(&self.0);
         let last = cache.last;
         if let Some(last) = last
@@ -54,11 +55,14 @@ impl RegistrySize {
             cache.last = measure(registry, applied_index, Instant::now());
             return cache.last.map(|last| last.bytes);
         }
+
         let is_new = registry.leader.as_ref().is_some_and(|leader| {
             leader.term < term || unix_time_ms().abs_diff(leader.elected_wall_ms) < NEW_LEADER_DELAY_MS
         });
-        if !is_new && !std::mem::replace(&mut cache.measuring, true) {
-            let (size, registry, at) = (self.clone(), registry.clone(), Instant::now());
+        if !is_new && !cache.measuring {
+            let size = self.clone();
+            let registry = registry.clone();
+            let at = Instant::now();
             let thread = std::thread::Builder::new().name("size".to_owned()).spawn(move || {
                 priority::lower();
                 let measured = measure(&registry, applied_index, at);

@@ -46,6 +46,7 @@ impl StorageMetrics {
         );
         seconds("snapshot_age_seconds", "age of the latest snapshot; 0 if there is none", &self.snapshot_age);
         registry.register("log_syncs", "fsyncs of the Raft log", self.syncs.clone());
+
         let mut number = |name, help, gauge: &Gauge| registry.register(name, help, gauge.clone());
         number("snapshot_bytes", "size of the latest snapshot", &self.snapshot_bytes);
         number("log_bytes", "size of the Raft log on disk", &self.log_bytes);
@@ -56,11 +57,13 @@ impl StorageMetrics {
 
     pub(crate) fn sample(&self, storage: &Storage) {
         self.syncs.inc_by(storage.syncs.saturating_sub(self.syncs.get()));
+
         let seconds = |time: Option<Duration>| time.unwrap_or_default().as_secs_f64();
         self.sync_p50.set(seconds(storage.sync_p50));
         self.sync_p99.set(seconds(storage.sync_p99));
         self.commit_stall.set(storage.commit_stall.as_secs_f64());
         self.snapshot_age.set(seconds(storage.snapshot_age));
+
         let bytes = |bytes: Option<u64>| i64::try_from(bytes.unwrap_or_default()).unwrap_or(i64::MAX);
         self.snapshot_bytes.set(bytes(storage.snapshot_bytes));
         self.log_bytes.set(bytes(Some(storage.log_bytes)));

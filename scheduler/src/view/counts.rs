@@ -43,7 +43,9 @@ pub(crate) fn count(registry: &Registry) -> ClusterCounts {
         match connection_state(registry, agent) {
             ConnectionState::Registered => {
                 counts.agents_registered += 1;
-                counts.agents_active += usize::from(!agent.deactivated);
+                if !agent.deactivated {
+                    counts.agents_active += 1;
+                }
             }
             ConnectionState::Disconnected | ConnectionState::Recovered => counts.agents_disconnected += 1,
             ConnectionState::Unreachable => {
@@ -51,10 +53,12 @@ pub(crate) fn count(registry: &Registry) -> ClusterCounts {
                 continue;
             }
         }
+
         let (revocable, own) = split_revocable(agent.total());
         add(&mut counts.total, &own);
         add(&mut counts.revocable_total, &revocable);
     }
+
     let mut scalars = Resources::new();
     let mut hold = |resources: &Resources| {
         let (revocable, own) = split_revocable(&resources.to_proto());
@@ -71,6 +75,7 @@ pub(crate) fn count(registry: &Registry) -> ClusterCounts {
         }
     }
     hold(&scalars);
+
     for framework in registry.frameworks.values() {
         if framework.internal || registry.is_framework_connected(framework) {
             counts.frameworks_connected += 1;
@@ -78,6 +83,7 @@ pub(crate) fn count(registry: &Registry) -> ClusterCounts {
             counts.frameworks_disconnected += 1;
         }
     }
+
     let states = by_state(tasks::visible(registry).chain(registry.history.values().flatten()));
     counts.tasks = states.into_iter().map(|(state, number)| (state_name(state), number)).collect();
     for driver in registry.drivers.values() {

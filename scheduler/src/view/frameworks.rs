@@ -51,6 +51,7 @@ pub(crate) fn unallocated<'a>(
     records.map(move |(id, record)| {
         let mut message = framework(registry, record);
         message.offers = offers.get(id.as_str()).cloned().unwrap_or_default();
+
         let inverse = local.into_iter().flat_map(|local| local.inverse_offers.values());
         let inverse = inverse
             .filter(|offer| offer.framework_id.as_ref().is_some_and(|owner| owner.value() == id.as_str()));
@@ -101,6 +102,7 @@ pub(crate) struct ConstraintReport {
 pub(crate) fn constraints(registry: &Registry) -> BTreeMap<String, ConstraintReport> {
     let reachable = registry.agents.values().filter(|record| record.unreachable_ms.is_none());
     let agents: Vec<&AgentInfo> = reachable.filter_map(|record| record.info.as_deref()).collect();
+
     let report = |record: &FrameworkRecord| {
         let excluded = excluded_by_constraints(
             record.offer_constraints.as_ref(),

@@ -12,8 +12,10 @@ use crate::runtime::read_view::ReadView;
 
 /// Returns the schedule as submitted, minus the machines that have since been brought up.
 pub(crate) fn schedule(view: &ReadView) -> Schedule {
-    let schedule = view.registry.maintenance.schedule.clone();
-    schedule.filter(|_| view.shows(Action::GetMaintenanceSchedules, None)).unwrap_or_default()
+    if !view.shows(Action::GetMaintenanceSchedules, None) {
+        return Schedule::default();
+    }
+    view.registry.maintenance.schedule.clone().unwrap_or_default()
 }
 
 /// Returns the draining machines, with the frameworks' responses to inverse offers, and the machines that are down.
@@ -22,9 +24,12 @@ pub(crate) fn status(view: &ReadView) -> ClusterStatus {
     if !view.shows(Action::GetMaintenanceStatuses, None) {
         return ClusterStatus::default();
     }
-    let (registry, local) = (&view.registry, view.local.as_deref());
+
+    let registry = &view.registry;
+    let local = view.local.as_deref();
     let mut responses = inverse_offer_statuses(registry, local);
     let windows = registry.maintenance.schedule.iter().flat_map(|schedule| &schedule.windows);
+
     let mut status = ClusterStatus::default();
     for id in windows.flat_map(|window| &window.machine_ids) {
         let key = machine_key(id);

@@ -24,12 +24,14 @@ pub(crate) fn registry(view: &ReadView) -> Value {
             slave
         })
         .collect();
+
     let unreachable: Vec<Value> = registry
         .agents
         .iter()
         .filter(|(_, record)| record.unreachable_ms.is_some())
         .map(|(id, record)| removed_agent(id.as_str(), time_info(record.unreachable_wall_ms)))
         .collect();
+
     let gone: Vec<Value> = registry
         .gone_agents
         .iter()
@@ -39,16 +41,19 @@ pub(crate) fn registry(view: &ReadView) -> Value {
             removed_agent(id.as_str(), time_info(registry.wall_ms.saturating_sub(ago)))
         })
         .collect();
+
     let quota = settings::quota_status(registry);
     let quotas: Vec<Value> = quota.infos.iter().map(|info| json!({ "info": info })).collect();
     let weights = settings::get_weights(registry).weight_infos;
     let weights: Vec<Value> = weights.iter().map(|info| json!({ "info": info })).collect();
+
     let actions = [Action::GetMaintenanceSchedules, Action::GetMaintenanceStatuses];
     let machines = if actions.into_iter().all(|action| view.shows(action, None)) {
         machines(registry)
     } else {
         Vec::new()
     };
+
     let mut rendered = json!({
         "slaves": { "slaves": slaves },
         "machines": { "machines": machines },

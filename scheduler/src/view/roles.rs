@@ -44,11 +44,13 @@ pub(crate) fn roles(registry: &Registry, local: Option<&LocalView>) -> BTreeMap<
             add_framework(&mut all, &name, id);
         }
     }
+
     let mut seen = CountedVolumes::default();
     let mut hold = |agent: &str, (framework, name): &Client, resources: &Resources| {
         if !registry.frameworks.contains_key(framework) {
             return;
         }
+
         add_framework(&mut all, name, framework);
         let held: Vec<_> = in_role(resources, name).collect();
         for ancestor in with_ancestors(name) {
@@ -56,6 +58,7 @@ pub(crate) fn roles(registry: &Registry, local: Option<&LocalView>) -> BTreeMap<
             all.entry(ancestor.to_owned()).or_default().allocated.extend(new);
         }
     };
+
     // Monitoring polls this every few seconds, so plain scalars are summed before conversion to messages.
     let mut scalars: BTreeMap<&Client, Resources> = BTreeMap::new();
     for (agent, charges) in &registry.charges {
@@ -67,7 +70,10 @@ pub(crate) fn roles(registry: &Registry, local: Option<&LocalView>) -> BTreeMap<
             }
         }
     }
-    scalars.iter().for_each(|(client, sum)| hold("", client, sum));
+    for (client, sum) in &scalars {
+        hold("", client, sum);
+    }
+
     for offer in local.into_iter().flat_map(|local| local.offers.values()) {
         let name = offer.allocation_info.as_ref().and_then(|info| info.role.as_deref());
         let name = name.or_else(|| {
@@ -79,14 +85,20 @@ pub(crate) fn roles(registry: &Registry, local: Option<&LocalView>) -> BTreeMap<
             all.entry(ancestor.to_owned()).or_default().offered.extend(new);
         }
     }
+
     for agent in registry.agents.values().filter(|agent| agent.unreachable_ms.is_none()) {
         for resource in agent.total() {
             let name = reserved_role(resource);
-            for ancestor in Some(name).filter(|name| *name != "*").into_iter().flat_map(with_ancestors) {
+            if name == "*" {
+                continue;
+            }
+            for ancestor in with_ancestors(name) {
                 all.entry(ancestor.to_owned()).or_default().reserved.push(resource.clone());
             }
         }
     }
+
+    // Roles that hold nothing are listed too, with their ancestors.
     for name in registry.weights.keys().chain(registry.quotas.keys()) {
         all.entry(name.to_string()).or_default();
     }
@@ -99,6 +111,7 @@ pub(crate) fn roles(registry: &Registry, local: Option<&LocalView>) -> BTreeMap<
             all.entry(ancestor.to_owned()).or_default();
         }
     }
+
     for (name, role) in &mut all {
         role.weight = weight(registry, name);
     }
@@ -141,7 +154,10 @@ impl CountedVolumes {
     /// Returns `resources` without the shared volumes already counted for this role and agent.
     fn filter_new(&mut self, role: &str, agent: &str, resources: &[Resource]) -> Vec<Resource> {
         let new = resources.iter().filter(|resource| {
-            let disk = resource.disk.as_ref().filter(|_| resource.shared.is_some());
+            if resource.shared.is_none() {
+                return true;
+            }
+            let disk = resource.disk.as_ref();
             let volume = disk.and_then(|disk| disk.persistence.as_ref());
             volume.is_none_or(|volume| {
                 self.0.insert((role.to_owned(), agent.to_owned(), volume.id().to_owned()))

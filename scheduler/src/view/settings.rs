@@ -27,6 +27,7 @@ pub(crate) fn quota_status(registry: &Registry) -> QuotaStatus {
             guarantees: scalars(&quota.guarantees),
             limits: scalars(&quota.limits),
         });
+
         let guarantee = quota.guarantees.iter().map(|(name, milli)| (name.as_str(), millis(*milli)));
         status.infos.push(QuotaInfo {
             role: Some(quota.role.clone()),

@@ -135,17 +135,20 @@ impl Viewer {
         if self.is_unrestricted(registry) {
             return visible;
         }
+
         if !self.sees_all_workloads(registry) {
             self.hide_workloads(registry, &mut visible);
         }
         for name in registry.drivers.keys().filter(|name| !self.sees_driver(registry, name)) {
             visible.drivers.remove(name);
         }
+
         let shown = registers::list_displayed(registry)
             .filter(|key| self.sees_register(registry, &key.scope, &key.key));
         visible.registers = shown
             .filter_map(|key| registry.registers.get(&key).map(|record| (key, record.clone())))
             .collect();
+
         let is_hidden = |action, role: &str| !self.allows(registry, action, &Object::role(role));
         for role in registry.weights.keys().filter(|role| is_hidden(Action::ViewRoles, role)) {
             visible.weights.remove(role);
@@ -167,6 +170,7 @@ impl Viewer {
                 visible.tasks.remove(&row.key);
             }
         }
+
         let completed = registry.completed_frameworks.iter();
         visible.completed_frameworks =
             completed.filter(|record| self.sees_framework(registry, record)).cloned().collect();
@@ -178,6 +182,7 @@ impl Viewer {
                 visible.history.insert(id.clone(), rows.cloned().collect());
             }
         }
+
         for (key, record) in &registry.executors {
             let object = || record.info.as_ref().map_or(Object::ANY, |info| Object::executor(registry, info));
             if visible.frameworks.contains_key(&key.framework)
@@ -186,6 +191,7 @@ impl Viewer {
                 visible.executors.remove(key);
             }
         }
+
         for key in registry.operations.keys() {
             if !visible.frameworks.contains_key(&key.framework) {
                 visible.operations.remove(key);

@@ -58,9 +58,11 @@ async fn publish_leader(
     while stop.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
         let is_current = store.age().is_some_and(|age| age <= MAX_STALENESS);
         let latest = applied_state.latest();
-        let (epoch, leader) = (latest.registry.epoch, latest.registry.leader.as_deref());
+        let epoch = latest.registry.epoch;
+        let leader = if is_current { latest.registry.leader.as_deref() } else { None };
+
         let published = sender.borrow().as_ref().map(|node| node.epoch);
-        let node = match leader.filter(|_| is_current) {
+        let node = match leader {
             Some(leader) if published != Some(epoch) => Some(build_node(epoch, leader.clone()).await),
             None if published.is_some() => None,
             _ => continue,
@@ -79,6 +81,7 @@ async fn build_node(epoch: u64, mut leader: LeaderRecord) -> LeaderNode {
         let ip = ips.find(|ip| ip.is_ipv4() && !ip.is_loopback());
         leader.ip = ip.map_or_else(|| leader.hostname.clone(), |ip| ip.to_string());
     }
+
     let data = tepui_proto::json::to_vec(&master_info(&leader)).expect("a Vec accepts all writes");
     LeaderNode { epoch, elected_wall_ms: leader.elected_wall_ms, data: data.into() }
 }
@@ -93,6 +96,7 @@ async fn accept_connections(
     let mut open: BTreeMap<IpAddr, Arc<()>> = BTreeMap::new();
     let count = |entry: &Arc<()>| Arc::strong_count(entry) - 1;
     let mut next_warning = Instant::now();
+
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
@@ -102,6 +106,7 @@ async fn accept_connections(
                 continue;
             }
         };
+
         open.retain(|_, entry| count(entry) > 0);
         let total: usize = open.values().map(count).sum();
         let entry = open.entry(peer.ip()).or_default();
@@ -112,7 +117,10 @@ async fn accept_connections(
             }
             continue;
         }
-        let (entry, leader, stop) = (entry.clone(), leader.clone(), stop.clone());
+
+        let entry = entry.clone();
+        let leader = leader.clone();
+        let stop = stop.clone();
         tracker.spawn(async move {
             stop.run_until_cancelled(serve_connection(stream, leader)).await;
             tracing::debug!(%peer, "closed a ZooKeeper connection");
@@ -124,10 +132,13 @@ async fn accept_connections(
 /// Serves one session. The protocol has no response to a malformed frame or a timeout, so they close the connection.
 async fn serve_connection(mut stream: TcpStream, mut leader: LeaderWatch) -> Option<()> {
     stream.set_nodelay(true).ok()?;
-    let (mut input, mut output) = (BytesMut::new(), Vec::new());
+    let mut input = BytesMut::new();
+    let mut output = Vec::new();
+
     let request = timeout(HANDSHAKE_TIMEOUT, read_frame(&mut stream, &mut input)).await.ok()??;
     let node = leader.borrow_and_update().clone()?;
     let mut session = Session::connect(&request, node, &mut output)?;
+
     let mut deadline = Instant::now() + session.timeout;
     loop {
         timeout_at(deadline, stream.write_all(&output)).await.ok()?.ok()?;
@@ -135,6 +146,7 @@ async fn serve_connection(mut stream: TcpStream, mut leader: LeaderWatch) -> Opt
         if session.is_closed {
             return Some(());
         }
+
         tokio::select! {
             changed = leader.changed() => {
                 changed.ok()?;
@@ -161,6 +173,7 @@ async fn read_frame(stream: &mut TcpStream, input: &mut BytesMut) -> Option<Byte
                 return Some(input.split_to(length).freeze());
             }
         }
+
         stream.read_buf(input).await.ok().filter(|read| *read > 0)?;
     }
 }

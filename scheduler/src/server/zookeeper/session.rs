@@ -72,10 +72,14 @@ impl Session {
     /// Handles the first frame. Rejects a client that has seen a later leader, so that it tries another master.
     pub(super) fn connect(mut request: &[u8], leader: LeaderNode, output: &mut Vec<u8>) -> Option<Self> {
         let _version = request.try_get_i32().ok()?;
-        request.try_get_i64().ok().filter(|seen| *seen <= leader.epoch.cast_signed())?;
+        let last_seen_epoch = request.try_get_i64().ok()?;
+        if last_seen_epoch > leader.epoch.cast_signed() {
+            return None;
+        }
         let timeout_ms = request.try_get_u32().ok()?.clamp(MIN_TIMEOUT_MS, MAX_TIMEOUT_MS);
         let id = request.try_get_u64().ok()?;
         let _password = read_buffer(&mut request)?;
+
         let mut response = vec![0; 4];
         response.put_u32(timeout_ms);
         response.put_u64(if id == 0 { u64::from(rand::random::<u32>()) + 1 } else { id });
@@ -85,6 +89,7 @@ impl Session {
             response.put_u8(0);
         }
         write_buffer(output, &response);
+
         let timeout = Duration::from_millis(timeout_ms.into());
         Some(Self { timeout, is_closed: false, leader, watches_children: false, watches_leader: false })
     }
@@ -94,6 +99,7 @@ impl Session {
         if leader.epoch == self.leader.epoch {
             return;
         }
+
         if take(&mut self.watches_leader) {
             write_event(output, EVENT_DELETED, self.leader.path().as_bytes());
         }
@@ -104,7 +110,9 @@ impl Session {
     }
 
     pub(super) fn handle_request(&mut self, mut request: &[u8], output: &mut Vec<u8>) -> Option<()> {
-        let (xid, opcode) = (request.try_get_i32().ok()?, request.try_get_i32().ok()?);
+        let xid = request.try_get_i32().ok()?;
+        let opcode = request.try_get_i32().ok()?;
+
         let mut body = Vec::new();
         let error = match opcode {
             OP_PING | OP_AUTH | OP_CLOSE => OK,
@@ -120,6 +128,7 @@ impl Session {
             OP_CREATE if self.find_node(read_buffer(&mut request)?).is_some() => ERROR_NODE_EXISTS,
             _ => ERROR_UNIMPLEMENTED,
         };
+
         self.is_closed = opcode == OP_CLOSE;
         write_response(output, xid, self.leader.epoch.cast_signed(), error, &body);
         Some(())
@@ -134,14 +143,17 @@ impl Session {
     }
 
     fn read_node(&mut self, opcode: i32, mut request: &[u8], body: &mut Vec<u8>) -> Option<i32> {
-        let (path, watch) = (read_buffer(&mut request)?, request.try_get_u8().ok()? != 0);
+        let path = read_buffer(&mut request)?;
+        let watch = request.try_get_u8().ok()? != 0;
         let Some(kind) = self.find_node(path) else { return Some(ERROR_NO_NODE) };
+
         let name = self.leader.name();
         let (data, child) = match kind {
             NodeKind::Root => (&[][..], Some(&DIRECTORY[1..])),
             NodeKind::Directory => (&[][..], Some(name.as_str())),
             NodeKind::Leader => (&self.leader.data[..], None),
         };
+
         self.watches_leader |= watch && kind == NodeKind::Leader;
         if opcode == OP_GET_DATA {
             write_buffer(body, data);
@@ -162,6 +174,7 @@ impl Session {
         let LeaderNode { epoch, elected_wall_ms, .. } = self.leader;
         let (zxid, time) = if kind == NodeKind::Leader { (epoch, elected_wall_ms) } else { (0, 0) };
         let children_zxid = if kind == NodeKind::Directory { epoch } else { 0 };
+
         // Creation and last modification.
         for field in [zxid, zxid, time, time] {
             body.put_u64(field);
