@@ -29,7 +29,8 @@ impl StateMachine for Counter {
     fn apply(&mut self, entries: Vec<Entry>) -> Vec<Bytes> {
         let mut responses = Vec::new();
         for entry in entries {
-            let (from, to) = (number(&entry.command, 0), number(&entry.command, 8));
+            let from = number(&entry.command, 0);
+            let to = number(&entry.command, 8);
             if self.0 == from {
                 self.0 = to;
             }

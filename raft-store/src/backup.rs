@@ -88,6 +88,7 @@ pub fn read_backup<T>(
         _ => OpenError::Io { what: path.display().to_string(), source },
     })?;
     let info = read_info(&file).map_err(|e| corrupt(e.to_string()))?;
+
     let mut body = file.body().map_err(|e| corrupt(e.to_string()))?;
     let read = state(&mut body)
         .map_err(|e| OpenError::Install { file: path.to_owned(), reason: format!("{e:#}") })?;

@@ -261,6 +261,7 @@ pub(crate) fn decode_entry(index: u64, bytes: &[u8]) -> Result<RaftEntry, CodecE
     if header.id.index != index {
         return Err(CodecError::Malformed(format!("entry {} is stored at index {index}", header.id.index)));
     }
+
     let payload: Payload = match header.kind {
         EntryKind::Blank if rest.is_empty() => EntryPayload::Blank,
         EntryKind::Blank => return Err(CodecError::Malformed("blank entry with a payload".to_owned())),

@@ -164,6 +164,7 @@ impl Config {
     pub(crate) fn validate(&self) -> Result<(), OpenError> {
         let Timing { heartbeat_ms, election_min_ms, election_max_ms } = self.timing;
         let invalid = |reason: String| Err(OpenError::Config(reason));
+
         if heartbeat_ms == 0 || election_min_ms <= heartbeat_ms.saturating_mul(3) {
             return invalid(format!(
                 "election_min_ms {election_min_ms} must exceed three heartbeats of {heartbeat_ms} ms"
@@ -178,6 +179,7 @@ impl Config {
         if election_max_ms > MAX_ELECTION_MS {
             return invalid(format!("election_max_ms {election_max_ms} is more than {MAX_ELECTION_MS} ms"));
         }
+
         let DiskLimits { low_bytes, full_bytes, slow_for, .. } = self.disk;
         if low_bytes > 0 && low_bytes < full_bytes {
             return invalid(format!("low_bytes {low_bytes} must not be less than full_bytes {full_bytes}"));
@@ -185,6 +187,7 @@ impl Config {
         if slow_for.as_secs() == 0 || slow_for.as_secs() > 59 {
             return invalid(format!("slow_for {slow_for:?} must be between 1 and 59 seconds"));
         }
+
         if self.max_command_bytes == 0 || self.max_command_bytes > 16 << 20 {
             return invalid(format!(
                 "max_command_bytes {} must be between 1 and 16 MiB",

@@ -27,6 +27,7 @@ impl FatalReporter {
             tracing::debug!(%reason, "error during shutdown");
             return;
         }
+
         tracing::error!(%reason, "fatal error in the Raft store");
         self.sender.send_if_modified(|current| {
             let first = current.is_none();

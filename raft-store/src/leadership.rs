@@ -76,31 +76,32 @@ impl LeadershipTracker {
             // Earlier quorum contact may be stale.
             self.distrust_until = Some(now);
         }
-        let contact = mutants::on(Mutant::LeadAlone)
-            || observation.quorum_acked_at.is_some_and(|at| {
-                now.saturating_duration_since(at) < self.timeout && self.distrust_until.is_none_or(|d| at > d)
-            });
+
+        let is_recent = |at: Instant| now.saturating_duration_since(at) < self.timeout;
+        let is_trusted = |at: Instant| self.distrust_until.is_none_or(|until| at > until);
+        let has_quorum = mutants::on(Mutant::LeadAlone)
+            || observation.quorum_acked_at.is_some_and(|at| is_recent(at) && is_trusted(at));
+
         let next = match observation.ready_term {
-            Some(term) if contact && !transferring => {
+            Some(term) if has_quorum && !transferring => {
                 self.distrust_until = None;
-                match &self.current {
-                    Leadership::Leading(lead) if lead.term == term => return &self.current,
-                    _ => {}
+                if matches!(&self.current, Leadership::Leading(lead) if lead.term == term) {
+                    return &self.current;
                 }
+
+                // The serial tells this leadership from an earlier one in the same term.
                 self.serial += 1;
                 Leadership::Leading(Lead { term, node_id: self.node_id, serial: self.serial })
             }
             Some(_) => Leadership::Following { leader: None },
             None => {
                 // Openraft remembers a leader until it learns of another. Do not report one that has gone silent.
-                let is_alive = observation
-                    .leader_contact_at
-                    .is_some_and(|at| now.saturating_duration_since(at) < self.timeout);
-                Leadership::Following {
-                    leader: observation.leader.filter(|(id, _)| is_alive && *id != self.node_id),
-                }
+                let is_alive = observation.leader_contact_at.is_some_and(is_recent);
+                let other = observation.leader.filter(|(id, _)| *id != self.node_id);
+                Leadership::Following { leader: if is_alive { other } else { None } }
             }
         };
+
         self.current = next;
         &self.current
     }
@@ -257,6 +258,7 @@ impl LeadershipGate {
             }
             changed
         });
+
         if changed {
             self.changed.notify_waiters();
         }
@@ -277,9 +279,11 @@ pub(crate) async fn watch_raft(
     let mut tracker = LeadershipTracker::new(node_id, gate.timeout, Instant::now());
     let mut suppression = HeartbeatSuppression::new(gate.timeout);
     let mut candidacy = CandidacyPolicy::new(Duration::from_millis(timing.election_max_ms), Instant::now());
+
     let poll_interval = Duration::from_millis(timing.heartbeat_ms.clamp(10, 100));
     let mut ticker = tokio::time::interval(poll_interval);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
         tokio::select! {
             biased;
@@ -291,6 +295,7 @@ pub(crate) async fn watch_raft(
                 break;
             }
         }
+
         let now = Instant::now();
         let (observation, error) = {
             let metrics = metrics.borrow_watched();
@@ -301,12 +306,15 @@ pub(crate) async fn watch_raft(
             fatal.report(format!("Raft stopped: {error}"));
             break;
         }
+
         let suppressed = suppression.update(now, observation.is_raft_leader, observation.quorum_acked_at);
-        if gate.suppressed.swap(suppressed, Ordering::AcqRel) != suppressed && suppressed {
+        let was_suppressed = gate.suppressed.swap(suppressed, Ordering::AcqRel);
+        if suppressed && !was_suppressed {
             tracing::warn!("no quorum responds to this leader; pausing heartbeats to allow an election");
         }
-        let (leader_contact_at, vote_denied_at) =
-            (gate.last_leader_contact(), gate.load_instant(&gate.vote_denied_ms));
+
+        let leader_contact_at = gate.last_leader_contact();
+        let vote_denied_at = gate.load_instant(&gate.vote_denied_ms);
         if let Some(campaigns) = candidacy.update(
             now,
             gate.health.is_unfit(),
@@ -316,18 +324,16 @@ pub(crate) async fn watch_raft(
         ) {
             raft.runtime_config().elect(campaigns);
         }
-        let rejected = gate.rejected.load(Ordering::Acquire) >= tracker.serial && tracker.serial > 0;
-        let rejected = rejected && matches!(tracker.current, Leadership::Leading(_));
+
+        let was_leading = tracker.serial > 0 && matches!(tracker.current, Leadership::Leading(_));
+        let rejected = gate.rejected.load(Ordering::Acquire) >= tracker.serial && was_leading;
         let stepped_down = observation.ready_term.is_some_and(|term| gate.stepped_down(term));
-        let next = tracker.update(
-            now,
-            observation,
-            rejected,
-            stepped_down || gate.transferring.load(Ordering::Acquire),
-        );
+        let transferring = stepped_down || gate.transferring.load(Ordering::Acquire);
+        let next = tracker.update(now, observation, rejected, transferring);
         gate.publish(next);
         gate.last_update_ms.store(gate.now_ms(), Ordering::Release);
     }
+
     gate.suppressed.store(false, Ordering::Release);
     gate.publish(&Leadership::Following { leader: None });
 }
@@ -340,12 +346,15 @@ fn observe(
 ) -> RaftObservation {
     let applied_by = metrics.last_applied.map(|id| id.leader_id);
     let is_raft_leader = metrics.state == ServerState::Leader && metrics.vote.committed;
+    // Once a leader has applied an entry of its own, it has applied all that earlier leaders committed.
     let complete = applied_by == Some(metrics.vote.leader_id);
+
     let membership = metrics.membership_config.membership();
     let alone = membership.voter_ids().eq([node_id]);
     let quorum_acked_at =
         if alone { Some(now) } else { quorum_contact_age(metrics).and_then(|age| now.checked_sub(age)) };
     let leader = metrics.current_leader.and_then(|id| Some((id, membership.get_node(&id)?.peer.clone())));
+
     RaftObservation {
         ready_term: (is_raft_leader && complete).then_some(metrics.current_term),
         is_raft_leader,

@@ -61,12 +61,16 @@ impl StateMachineAdapter {
             snapshot_trigger,
             fatal,
         };
+
         if let Some(file) = adapter.snapshots.current() {
             let install_error = |reason: String| OpenError::Install { file: file.path.clone(), reason };
             let meta = file.meta().map_err(|e| install_error(e.to_string()))?;
             adapter.snapshot_trigger.record_snapshot_size(file.size());
             adapter.load(file.clone()).await.map_err(|e| install_error(e.to_string()))?;
-            adapter.last_applied = meta.last_log_id.filter(|_| !mutants::on(Mutant::ForgetPlace));
+
+            if !mutants::on(Mutant::ForgetPlace) {
+                adapter.last_applied = meta.last_log_id;
+            }
             adapter.set_membership(meta.last_membership);
         }
         Ok(adapter)
@@ -92,6 +96,7 @@ impl StateMachineAdapter {
                 Err(_) => Err(io::Error::other("the state machine panicked")),
             }
         };
+
         crate::env::blocking::run(work).await.unwrap_or_else(|e| Err(io::Error::other(e)))
     }
 
@@ -104,6 +109,7 @@ impl StateMachineAdapter {
             self.last_applied = Some(entry.log_id);
             let outcome = match entry.payload {
                 EntryPayload::Blank => EntryOutcome::NoCommand,
+                // A command that was proposed in another term was decided on a state that may be outdated.
                 EntryPayload::Normal(command)
                     if command.term != entry.log_id.leader_id.term && !mutants::on(Mutant::IgnoreTerm) =>
                 {
@@ -121,23 +127,15 @@ impl StateMachineAdapter {
             };
             responders.push((outcome, responder));
         }
-        let expected = commands.len();
-        let mut responses = Vec::new();
-        if expected > 0 {
-            let mut machine = lock(&self.machine);
-            responses = catch_unwind(AssertUnwindSafe(|| machine.apply(commands)))
-                .map_err(|_| io::Error::other("the state machine panicked"))?;
-        }
-        if responses.len() != expected {
-            let text =
-                format!("the state machine returned {} responses for {expected} commands", responses.len());
-            return Err(io::Error::other(text));
-        }
+
+        let responses = self.apply_commands(commands)?;
+
         self.snapshot_trigger.record_applied(
             self.last_applied.map_or(0, |id| id.index),
             responders.len(),
             bytes,
         );
+
         let mut responses = responses.into_iter();
         for (outcome, responder) in responders {
             let response = match outcome {
@@ -150,6 +148,25 @@ impl StateMachineAdapter {
             }
         }
         Ok(())
+    }
+
+    /// Applies commands to the state machine, and returns exactly one response for each.
+    fn apply_commands(&self, commands: Vec<Entry>) -> io::Result<Vec<Bytes>> {
+        let expected = commands.len();
+        if expected == 0 {
+            return Ok(Vec::new());
+        }
+
+        let mut machine = lock(&self.machine);
+        let responses = catch_unwind(AssertUnwindSafe(|| machine.apply(commands)))
+            .map_err(|_| io::Error::other("the state machine panicked"))?;
+
+        if responses.len() != expected {
+            let text =
+                format!("the state machine returned {} responses for {expected} commands", responses.len());
+            return Err(io::Error::other(text));
+        }
+        Ok(responses)
     }
 
     fn set_membership(&mut self, membership: StoredMembership) {
@@ -189,6 +206,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
             // Yield, so that tasks woken on this thread by the last batch (possibly openraft's core) do not wait for
             // this batch too.
             tokio::task::yield_now().await;
+
             let batch = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
             let applied = self.apply_batch(batch);
             self.report_if_error("committed entries could not be applied", applied)?;
@@ -223,12 +241,15 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
             if mutants::on(Mutant::SkipInstall) { Ok(()) } else { self.load(snapshot.clone()).await };
         self.report_if_error("a received snapshot could not be installed", loaded)?;
         self.snapshot_trigger.record_snapshot_size(snapshot.size());
+
+        // Only a snapshot that could be installed is stored, because the next start installs the newest one.
         let snapshots = self.snapshots.clone();
         let persisted = crate::env::blocking::run(move || snapshots.persist(snapshot)).await;
         self.report_if_error(
             "a received snapshot could not be stored",
             persisted.unwrap_or_else(|e| Err(io::Error::other(e))),
         )?;
+
         self.last_applied = meta.last_log_id;
         self.set_membership(meta.last_membership.clone());
         self.snapshot_trigger.reset();
@@ -265,6 +286,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             last: self.meta.last_log_id.map(Into::into),
             membership: (&self.meta.last_membership).into(),
         };
+
         let snapshots = self.snapshots.clone();
         let work = move || {
             catch_unwind(AssertUnwindSafe(|| snapshots.write_if_it_fits(&header, frozen)))
@@ -273,6 +295,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let written = priority::run_in_background("snapshot", work).await;
         let written =
             written.inspect_err(|e| self.fatal.report(format!("a snapshot could not be written: {e}")))?;
+
         match written {
             Ok(snapshot) => {
                 self.snapshot_trigger.record_snapshot_size(snapshot.size());

@@ -43,6 +43,7 @@ pub(crate) fn validate_initial_members(
     if members.len() > MAX_VOTERS {
         return invalid(format!("{} members exceed the limit of {MAX_VOTERS}", members.len()));
     }
+
     let mut addresses = BTreeSet::new();
     for (id, peer) in members {
         if peer.peer_addr.is_empty() {
@@ -85,6 +86,7 @@ impl LatestMembership {
         if 2 * reachable > voters.len() {
             return Ok(());
         }
+
         let unreachable: Vec<String> = voters.difference(&self.reachable).map(ToString::to_string).collect();
         reject(format!(
             "no majority would remain: of {} voters only {reachable} respond; unreachable: {}",
@@ -127,12 +129,16 @@ impl MembershipChanger {
         let _guard = self.lock().await?;
         let latest = self.latest_membership()?;
         let mut records = latest.records();
-        let same = |record: &MemberRecord| incarnation.is_some() && record.incarnation == incarnation;
-        if let Some((id, _)) =
-            records.iter().find(|(id, record)| same(record) && requested_id.is_none_or(|w| w == **id))
-        {
+
+        let is_same_replica = |id: NodeId, record: &MemberRecord| {
+            incarnation.is_some()
+                && record.incarnation == incarnation
+                && requested_id.is_none_or(|requested| requested == id)
+        };
+        if let Some((id, _)) = records.iter().find(|(id, record)| is_same_replica(**id, record)) {
             return Ok(*id);
         }
+
         let max_id = record::max_node_id(&latest.membership);
         let id = match requested_id {
             None => max_id + 1,
@@ -144,29 +150,31 @@ impl MembershipChanger {
                 return reject(format!("node ID {id} cannot be reused; the next free ID is {}", max_id + 1));
             }
         };
+
         validate_address(&records, None, &peer)?;
         if record::all_legacy(records.values()) {
-            let unreported: Vec<String> =
-                self.view.unreported(records.keys()).map(ToString::to_string).collect();
-            return Err(MembershipError::Busy(match unreported.as_slice() {
-                [] => "the members are being bound to their data directories".to_owned(),
-                some => {
-                    format!(
-                        "cannot add a member while others run an older build or are down: {}",
-                        some.join(", ")
-                    )
-                }
-            }));
+            return Err(MembershipError::Busy(self.describe_unbound(&records)));
         }
         if records.len() >= 2 * MAX_VOTERS {
             return reject(format!("the limit of {} members is reached", records.len()));
         }
+
         records.insert(id, MemberRecord { peer, incarnation, max_node_id: id });
+        // Every record carries the highest ID, so that it is not forgotten and reused when its member is removed.
         for record in records.values_mut() {
             record.max_node_id = id;
         }
         self.commit_change(&latest, ChangeMembers::SetNodes(records), timeout).await?;
         Ok(id)
+    }
+
+    /// Explains why the membership is still in the legacy format.
+    fn describe_unbound(&self, records: &BTreeMap<NodeId, MemberRecord>) -> String {
+        let unreported: Vec<String> = self.view.unreported(records.keys()).map(ToString::to_string).collect();
+        if unreported.is_empty() {
+            return "the members are being bound to their data directories".to_owned();
+        }
+        format!("cannot add a member while others run an older build or are down: {}", unreported.join(", "))
     }
 
     /// Returns a member's lag in entries, or `None` if it has not responded yet.
@@ -188,6 +196,7 @@ impl MembershipChanger {
         if latest.membership.get_node(&id).is_none() {
             return reject(format!("replica {id} is not a member"));
         }
+
         let mut metrics = self.raft.metrics();
         let caught_up = async {
             while self.lag(id)?.is_none_or(|entries| entries > MAX_PROMOTION_LAG) {
@@ -202,6 +211,8 @@ impl MembershipChanger {
             let lag = entries.map_or("does not respond".to_owned(), |n| format!("is {n} entries behind"));
             Err(MembershipError::Busy(format!("replica {id} {lag}; it has no vote yet")))
         })?;
+
+        // The wait above holds no lock, so the membership may have changed and is read again.
         let _guard = self.lock().await?;
         let latest = self.latest_membership()?;
         let mut voters = latest.voters();
@@ -210,6 +221,7 @@ impl MembershipChanger {
             return reject(format!("the limit of {MAX_VOTERS} voters is reached"));
         }
         latest.check_majority(&voters)?;
+
         let remaining = timeout.saturating_sub(start.elapsed()).max(LOCK_TIMEOUT);
         self.commit_change(&latest, ChangeMembers::AddVoterIds(BTreeSet::from([id])), remaining).await
     }
@@ -223,12 +235,15 @@ impl MembershipChanger {
             let past = if known { " any more" } else { "" };
             return reject(format!("replica {id} is not a member{past}"));
         }
+
         let mut voters = latest.voters();
-        if !voters.remove(&id) {
+        let is_learner = !voters.remove(&id);
+        if is_learner {
             return self
                 .commit_change(&latest, ChangeMembers::RemoveNodes(BTreeSet::from([id])), timeout)
                 .await;
         }
+
         if voters.is_empty() {
             return reject(format!("replica {id} is the only voter"));
         }
@@ -236,6 +251,7 @@ impl MembershipChanger {
             return reject(format!("replica {id} is the leader; transfer leadership before removing it"));
         }
         latest.check_majority(&voters)?;
+
         self.commit_change(&latest, ChangeMembers::RemoveVoters(BTreeSet::from([id])), timeout).await
     }
 
@@ -256,6 +272,7 @@ impl MembershipChanger {
         if record.peer == peer {
             return Ok(());
         }
+
         record.peer = peer;
         self.commit_change(&latest, ChangeMembers::SetNodes(BTreeMap::from([(id, record)])), timeout).await
     }
@@ -265,18 +282,22 @@ impl MembershipChanger {
     pub(crate) async fn reconcile(&self, timeout: Duration) -> Result<(), MembershipError> {
         let Ok(_guard) = self.change_lock.try_lock() else { return Ok(()) };
         let latest = self.latest_membership()?;
+
         if latest.membership.get_joint_config().len() > 1 {
             tracing::info!(membership = %latest.membership, "completing an interrupted membership change");
             return self.commit_change(&latest, ChangeMembers::AddVoterIds(BTreeSet::new()), timeout).await;
         }
+
         let moved = self.view.moved_records(&latest.membership);
         if !moved.is_empty() {
             return self.commit_change(&latest, ChangeMembers::SetNodes(moved), timeout).await;
         }
+
         let bind = self.view.pending_bindings(&latest.membership);
         if bind.is_empty() {
             return Ok(());
         }
+
         let max_id = record::max_node_id(&latest.membership);
         let mut records = latest.records();
         for (id, record) in &mut records {
@@ -301,6 +322,7 @@ impl MembershipChanger {
                 leader: leader.and_then(|id| Some((id, peer(&id)?.peer))),
             });
         }
+
         Ok(LatestMembership {
             membership: metrics.membership_config.membership().clone(),
             log_id: *metrics.membership_config.log_id(),
@@ -321,6 +343,7 @@ impl MembershipChanger {
             .await
             .map_err(|_| MembershipError::Unknown("not committed in time".to_owned()))?
             .map_err(to_membership_error)?;
+
         match &changed.membership {
             Some(now) if now.get_joint_config().len() > 1 => Err(MembershipError::Unknown(
                 "the change is still in joint consensus and will be completed automatically".to_owned(),
@@ -344,6 +367,7 @@ fn validate_address(
     if peer.peer_addr.is_empty() {
         return reject("the peer address is empty".to_owned());
     }
+
     let taken = |(id, record): (&NodeId, &MemberRecord)| {
         (Some(*id) != except && record.peer.peer_addr == peer.peer_addr).then_some(*id)
     };
@@ -391,6 +415,7 @@ fn to_membership_error(e: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -
         RaftError::Fatal(e) => return MembershipError::Unknown(e.to_string()),
         RaftError::APIError(e) => e,
     };
+
     match e {
         ClientWriteError::ForwardToLeader(forward) => {
             let peer = forward.leader_node.map(|record| record.peer);

@@ -90,6 +90,7 @@ impl Node {
         tls: Tls,
     ) -> Result<Node, OpenError> {
         config.validate()?;
+
         let runtime = Builder::new_multi_thread()
             .worker_threads(WORKER_THREADS)
             .thread_name(format!("raft-{}", config.node_id))
@@ -97,9 +98,11 @@ impl Node {
             .enable_all()
             .build()
             .map_err(|source| OpenError::Io { what: "raft runtime".to_owned(), source })?;
+
         let handle = runtime.handle().clone();
         let opening = handle.spawn(async move { start(config, machine, &RealEnvironment { tls }).await });
         let opened = opening.await.unwrap_or_else(|e| Err(OpenError::Raft(e.to_string())));
+
         match opened {
             Ok(mut node) => {
                 node.runtime = Mutex::new(Some(runtime));
@@ -133,8 +136,8 @@ impl Node {
     }
 
     pub(crate) fn storage(&self) -> Storage {
-        let (health, latency) =
-            (self.gate.health(), self.log.latency().map(LatencyTracker::summary).unwrap_or_default());
+        let health = self.gate.health();
+        let latency = self.log.latency().map(LatencyTracker::summary).unwrap_or_default();
         let snapshot = self.snapshots.current();
         Storage {
             syncs: latency.count,
@@ -153,17 +156,22 @@ impl Node {
 
     /// Shuts down gracefully. The data directory can be reopened afterwards.
     pub(crate) async fn close(&self) {
+        // This comes first, so that the errors that the shutdown causes are not reported as fatal.
         self.fatal.closing();
         self.cancel.cancel();
+
         let raft = self.raft.clone();
         // Returns when openraft's core has stopped. An error means that it had already stopped.
         let _ = self.run(async move { drop(raft.shutdown().await) }).await;
+
         self.tasks.close();
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.tasks.wait()).await.is_err() {
             tracing::warn!(tasks = self.tasks.len(), "tasks of the Raft store did not stop in time");
         }
+
         // Snapshots are written on separate threads, which openraft does not wait for.
         self.snapshots.close().await;
+        // The log holds the lock on the data directory, so it closes after all other writers.
         self.log.close().await;
         self.stop_runtime();
     }
@@ -185,6 +193,7 @@ impl Node {
             self.cancel.clone(),
         );
         self.tasks.spawn_on(watching, &self.handle);
+
         let detector = leadership::crash_detector::CrashDetector {
             me: self.config.node_id,
             raft: self.raft.clone(),
@@ -225,6 +234,7 @@ impl Node {
             Arc::clone(&snapshot_trigger),
         );
         self.spawn_until_cancelled(Box::pin(monitor.run()));
+
         let snapshotting = take_snapshots(
             self.raft.clone(),
             snapshot_trigger,
@@ -246,6 +256,7 @@ impl Node {
             network: self.network.clone(),
         };
         self.spawn_until_cancelled(Box::pin(reconciler.run()));
+
         if let Some(join) = config.join.clone() {
             self.spawn_join(join);
         }
@@ -287,6 +298,7 @@ async fn start(
     let fatal = FatalReporter::new();
     let (log, incarnation) = env.open_log(&config, fatal.clone()).await?;
     let view = MembershipView::new(config.node_id, incarnation, fatal.clone());
+
     let started = start_with_log(config, machine, log.clone(), view, fatal, env).await;
     if started.is_err() {
         // Release the data directory, so that it can be reopened immediately.
@@ -306,6 +318,7 @@ async fn start_with_log(
     let cluster =
         ClusterIdentity::with_level(config.node_id, config.secret.clone(), log.clone(), config.level);
     let snapshots = open_snapshots(&config, &log, &cluster).await?;
+
     let snapshot_trigger =
         Arc::new(SnapshotTrigger::new(config.snapshot_every_entries, config.snapshot_every_bytes));
     let adapter = StateMachineAdapter::open(
@@ -317,12 +330,14 @@ async fn start_with_log(
         fatal.clone(),
     )
     .await?;
+
     let query_handler = adapter.query_handler();
     let query_client = QueryClient::new(cluster.clone(), view.clone(), env.tls());
     let gate = LeadershipGate::new(config.contact_timeout());
     let transport = env.transport(&config)?;
     let network = Network::new(&config, cluster.clone(), view.clone(), Arc::clone(&gate), transport);
     let (listen, serving) = env.listen(&config).await?;
+
     let raft =
         Raft::build(config.node_id, Arc::new(raft_config(&config)?), network.clone(), log.clone(), adapter)
             .await
@@ -355,6 +370,7 @@ async fn start_with_log(
         handle: Handle::current(),
         runtime: Mutex::new(None),
     };
+
     node.spawn_leadership_watcher();
     node.spawn_until_cancelled(Box::pin(batching));
     node.spawn_peer_server(serving, query_handler);
@@ -376,6 +392,7 @@ async fn open_snapshots(
     let snapshots = crate::env::blocking::run(move || SnapshotStore::open_with_floor(&dir, floor))
         .await
         .unwrap_or_else(|e| Err(OpenError::Raft(e.to_string())))?;
+
     check_log_and_snapshot(&snapshot_dir, log, &snapshots, cluster)?;
     if let Some(covered) = snapshots.current().and_then(|file| file.header.last) {
         let io_error = |source| OpenError::Io { what: config.dir.display().to_string(), source };
@@ -398,6 +415,7 @@ pub(crate) fn check_log_and_snapshot(
         let reason = format!("it is from cluster {}, but the log is from {here}", file.header.cluster_id);
         return Err(OpenError::Foreign { file: file.path.clone(), reason });
     }
+
     let covered = current.and_then(|file| file.header.last).map(LogId::from);
     let purged = log.purged();
     if purged.map(|id| id.index) > covered.map(|id| id.index) {
@@ -430,11 +448,13 @@ async fn take_snapshots(
             // The snapshot would not fit. It stays due, and each applied entry signals that again.
             continue;
         }
+
         if skipped.has_changed().unwrap_or(false) {
             // Back off: repeatedly filling the disk would harm other writers.
             skipped.mark_unchanged();
             tokio::time::sleep(SNAPSHOT_RETRY_DELAY).await;
         }
+
         if raft.trigger().snapshot().await.is_err() {
             return;
         }

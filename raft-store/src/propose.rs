@@ -77,7 +77,9 @@ impl Proposer {
         command: Bytes,
     ) -> impl Future<Output = Outcome> + Send + use<> {
         let submitted = self.submit(lead.clone(), command);
-        let (gate, lead) = (Arc::clone(&self.gate), lead.clone());
+        let gate = Arc::clone(&self.gate);
+        let lead = lead.clone();
+
         async move {
             let (outcome, _permit) = submitted?;
             let unknown = |text: &str| Err(ProposeError::Unknown(text.to_owned()));
@@ -101,10 +103,12 @@ impl Proposer {
             return Err(not_leading(&self.gate));
         }
         self.gate.health().admit_command(lead.serial)?;
+
         let weight = u32::try_from(command.len() + COMMAND_OVERHEAD_BYTES).unwrap_or(u32::MAX);
         let Ok(permit) = Arc::clone(&self.in_flight).try_acquire_many_owned(weight) else {
             return Err(ProposeError::Busy);
         };
+
         let (outcome, receiver) = oneshot::channel();
         let queued = self.queue.send(Proposal { lead, command, outcome });
         queued.map_err(|_| ProposeError::NotLeading { leader: None })?;
@@ -151,6 +155,7 @@ impl Batcher {
             self.reject(pending.drain(..stale));
             return Some(());
         }
+
         let mut bytes = 0;
         let fits = |s: &&Proposal| {
             let has_space = bytes < MAX_BATCH_BYTES;
@@ -161,16 +166,19 @@ impl Batcher {
         let commands =
             pending.iter().take(count).map(|s| Command { term: lead.term, bytes: s.command.clone() });
         let mut outcomes = self.raft.client_write_many(commands.collect::<Vec<_>>()).await.ok()?;
+
         // Openraft handles messages in order, so after this call the whole batch is either appended or rejected.
         self.raft.with_raft_state(|_| ()).await.ok()?;
         let first = tokio::task::unconstrained(outcomes.next()).now_or_never().flatten();
         if let Some(Ok(Err(ClientWriteError::ForwardToLeader(forward)))) = &first {
+            // After an expired lease, the batch stays in the queue and is retried.
             if forward.reason != ForwardReason::LeaseExpired {
                 self.gate.rejected(&lead);
                 self.reject(pending.drain(..count));
             }
             return Some(());
         }
+
         let waiters: Vec<_> = pending.drain(..count).map(|s| s.outcome).collect();
         let outcomes = futures::stream::iter(first).chain(outcomes).boxed();
         self.forwarders.spawn(forward_outcomes(outcomes, waiters, lead, Arc::clone(&self.gate)));
@@ -197,6 +205,7 @@ impl Batcher {
             if valid {
                 return;
             }
+
             tokio::select! {
                 biased;
                 () = self.gate.await_end(lead) => return,
@@ -227,9 +236,11 @@ async fn forward_outcomes(
             Err(_) if mutants::on(Mutant::RefuseReplaced) => Err(not_leading(&gate)),
             Err(e) => Err(ProposeError::Unknown(e.to_string())),
         };
+
         if matches!(outcome, Err(ProposeError::NotLeading { .. })) {
             gate.rejected(&lead);
         }
+
         // The caller may have stopped waiting.
         drop(waiter.send(outcome));
     }

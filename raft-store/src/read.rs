@@ -29,12 +29,14 @@ pub(crate) async fn await_read_index(
             let other = metrics.current_leader.and_then(|id| Some((id, membership.get_node(&id)?.clone())));
             if is_leader { None } else { Some(other.ok_or(ReadError::NoLeader)?) }
         };
+
         let index = match leader {
             None => confirm_read_index(raft, timeout).await.ok_or(ReadError::NoLeader)?,
             Some((id, peer)) => {
                 network.read_index(id, &peer, timeout).await.map_err(|e| ReadError::Leader(e.to_string()))?
             }
         };
+
         let mut metrics = raft.metrics();
         loop {
             let applied = metrics.borrow_watched().last_applied.map(|id| id.index);
@@ -44,6 +46,7 @@ pub(crate) async fn await_read_index(
             metrics.changed().await.map_err(|_| ReadError::Closed)?;
         }
     };
+
     tokio::time::timeout(timeout, work).await.unwrap_or(Err(ReadError::TooLate { within: timeout }))
 }
 
@@ -85,7 +88,8 @@ impl StalenessTracker {
         let mut state = lock(&self.state);
         state.advance(applied);
         if committed <= applied {
-            (state.up_to_date_at, state.awaited) = (Some(now), None);
+            state.up_to_date_at = Some(now);
+            state.awaited = None;
         } else {
             state.awaited.get_or_insert((now, committed));
         }

@@ -24,7 +24,7 @@ use crate::membership::cluster_identity::ClusterIdentity;
 use crate::membership::node_identity::NodeIdentity;
 use crate::membership::record::MemberRecord;
 use crate::node::check_log_and_snapshot;
-use crate::snapshot::{SnapshotHeader, SnapshotStore};
+use crate::snapshot::{SnapshotFile, SnapshotHeader, SnapshotStore};
 use crate::types::{LogId, Membership, RaftEntry, StoredMembership, Vote, log_id};
 
 /// Maximum number of entries in one call of `apply`.
@@ -88,6 +88,7 @@ async fn read_from<S: StateMachine>(
         file: dir.to_owned(),
         reason: "it contains no node ID".to_owned(),
     })?;
+
     let snapshot_dir = dir.join("snapshots");
     let owned_dir = snapshot_dir.clone();
     let snapshots = run_blocking(move || SnapshotStore::open(&owned_dir)).await?;
@@ -101,21 +102,11 @@ async fn read_from<S: StateMachine>(
     if let Some(file) = current.clone() {
         let install_error = |reason: String| OpenError::Install { file: file.path.clone(), reason };
         let meta = file.meta().map_err(|e| install_error(e.to_string()))?;
-        (last, membership) = (meta.last_log_id, meta.last_membership);
-        let snapshot_file = file.clone();
-        machine = run_blocking(move || {
-            let mut body = snapshot_file
-                .body()
-                .map_err(|source| OpenError::Io { what: snapshot_file.path.display().to_string(), source })?;
-            let installed = machine.install(&mut body, snapshot_file.header.last_index().unwrap_or(0));
-            installed.map_err(|e| OpenError::Install {
-                file: snapshot_file.path.clone(),
-                reason: format!("{e:#}"),
-            })?;
-            Ok(machine)
-        })
-        .await?;
+        last = meta.last_log_id;
+        membership = meta.last_membership;
+        machine = run_blocking(move || install(machine, &file)).await?;
     }
+
     loop {
         let next = last.map_or(0, |id| id.index + 1);
         let chunk = log.limited_get_log_entries(next, u64::MAX).await.map_err(io_error)?;
@@ -124,6 +115,7 @@ async fn read_from<S: StateMachine>(
             // The snapshot supersedes these entries, but a crash prevented their removal.
             break;
         }
+
         for entry in &chunk {
             if let EntryPayload::Membership(new) = &entry.payload {
                 membership = StoredMembership::new(Some(entry.log_id), new.clone());
@@ -132,6 +124,7 @@ async fn read_from<S: StateMachine>(
         apply(&mut machine, chunk);
         last = Some(newest);
     }
+
     let position = |id: Option<LogId>| id.map(|id| Position::from(crate::codec::LogIdRecord::from(id)));
     let committed = log.read_committed().await.map_err(io_error)?;
     let snapshot = current.and_then(|file| file.header.last).map(LogId::from);
@@ -148,6 +141,15 @@ async fn read_from<S: StateMachine>(
     Ok((replica, machine))
 }
 
+/// Installs a snapshot in the state machine. Blocks.
+fn install<S: StateMachine>(mut machine: S, file: &SnapshotFile) -> Result<S, OpenError> {
+    let mut body =
+        file.body().map_err(|source| OpenError::Io { what: file.path.display().to_string(), source })?;
+    let installed = machine.install(&mut body, file.header.last_index().unwrap_or(0));
+    installed.map_err(|e| OpenError::Install { file: file.path.clone(), reason: format!("{e:#}") })?;
+    Ok(machine)
+}
+
 /// Applies the commands among `entries`. Like a running replica, skips commands proposed in another term.
 fn apply<S: StateMachine>(machine: &mut S, entries: Vec<RaftEntry>) {
     let mut commands = Vec::with_capacity(MAX_APPLY_BATCH);
@@ -160,6 +162,7 @@ fn apply<S: StateMachine>(machine: &mut S, entries: Vec<RaftEntry>) {
             machine.apply(std::mem::take(&mut commands));
         }
     }
+
     if !commands.is_empty() {
         machine.apply(commands);
     }
@@ -178,11 +181,13 @@ pub async fn bootstrap_from_state(
     let io_error = |source| OpenError::Io { what: dir.display().to_string(), source };
     let temp_dir = temp_path_for(dir);
     ensure_empty(dir)?;
+
     if temp_dir.exists() {
         // Left by an interrupted attempt; its contents were never used.
         fs::remove_dir_all(&temp_dir).map_err(io_error)?;
     }
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&temp_dir).map_err(io_error)?;
+
     let written = write_initial_files(&temp_dir, new_cluster, write).await;
     let moved = written.and_then(|()| {
         if dir.exists() {
@@ -192,6 +197,7 @@ pub async fn bootstrap_from_state(
         fs::rename(&temp_dir, dir).map_err(io_error)?;
         sync_parent_dir(dir).map_err(io_error)
     });
+
     if moved.is_err() {
         // If this fails, the next attempt removes it.
         drop(fs::remove_dir_all(&temp_dir));
@@ -228,6 +234,7 @@ async fn write_initial_files(
     // Exceed every term of the old cluster, so that its entries can never override the new cluster's.
     let term = term.max(after.map_or(0, |after| after.term)).saturating_add(1);
     let first = log_id(term, node_id, after.map_or(0, |after| after.index.saturating_add(1)));
+
     let voters = vec![std::collections::BTreeSet::from([node_id])];
     let record = MemberRecord { peer: me, incarnation: None, max_node_id: node_id };
     let membership = Membership::new(voters, BTreeMap::from([(node_id, record)]))
@@ -238,6 +245,7 @@ async fn write_initial_files(
         last: Some(first.into()),
         membership: (&membership).into(),
     };
+
     let owned_dir = dir.to_owned();
     let mut log = run_blocking(move || {
         let io_error = |source| OpenError::Io { what: owned_dir.display().to_string(), source };
@@ -248,6 +256,7 @@ async fn write_initial_files(
         log::open(&owned_dir, node_id, log::faults::FaultInjector::default(), FatalReporter::new())
     })
     .await?;
+
     let written = async {
         let identity = LogIdentity { node_id, cluster_id: Some(cluster_id), created_here: true };
         log.save_identity(identity).await?;
@@ -257,6 +266,7 @@ async fn write_initial_files(
         log.save_vote(&Vote { leader_id, committed: false }).await
     }
     .await;
+
     log.close().await;
     written.map_err(|source| OpenError::Io { what: dir.display().to_string(), source })
 }

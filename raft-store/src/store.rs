@@ -89,20 +89,26 @@ impl RaftStore {
             return Err(BootstrapError::AlreadyBootstrapped { cluster_id });
         }
         membership::validate_initial_members(self.node.config.node_id, &members)?;
-        let (cluster, raft) = (self.node.cluster.clone(), self.node.raft.clone());
-        let (me, incarnation) = (self.node.config.node_id, self.node.view.incarnation());
+
+        let cluster = self.node.cluster.clone();
+        let raft = self.node.raft.clone();
+        let me = self.node.config.node_id;
+        let incarnation = self.node.view.incarnation();
         let client = JoinClient::new(self.node.config.secret.clone(), self.node.tls.clone());
+
         let work = async move {
             // Hello requests use real sockets, which a simulated replica does not have.
             if !crate::env::rng::is_simulated() {
                 ensure_no_other_cluster(&client, me, cluster.id(), &members).await?;
             }
+
             let cluster_id = cluster.create_id().await?;
             let max_node_id = members.keys().copied().max().unwrap_or_default();
             let record = |(id, peer)| {
                 let incarnation = (id == me).then_some(incarnation);
                 (id, MemberRecord { peer, incarnation, max_node_id })
             };
+
             match raft.initialize(members.into_iter().map(record).collect::<BTreeMap<_, _>>()).await {
                 Ok(()) => Ok(cluster_id),
                 Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {
@@ -111,6 +117,7 @@ impl RaftStore {
                 Err(e) => Err(BootstrapError::Failed(e.to_string())),
             }
         };
+
         self.node.run(work).await.unwrap_or_else(|| Err(BootstrapError::Failed(closed_message())))
     }
 
@@ -202,7 +209,9 @@ impl RaftStore {
         timeout: Duration,
     ) -> Result<NodeId, HandOverError> {
         let node = &self.node;
-        let (raft, gate, me) = (node.raft.clone(), Arc::clone(&node.gate), node.config.node_id);
+        let raft = node.raft.clone();
+        let gate = Arc::clone(&node.gate);
+        let me = node.config.node_id;
         let liveness_timeout = node.config.liveness_timeout();
         let work = async move {
             transfer::transfer_leadership(&raft, &gate, me, to, liveness_timeout, timeout).await
@@ -215,12 +224,15 @@ impl RaftStore {
     /// # Errors
     /// Fails if nothing has been applied yet or the snapshot cannot be written, for example for lack of disk space.
     pub async fn trigger_snapshot(&self) -> Result<SnapshotTaken, SnapshotError> {
-        let (raft, snapshots) = (self.node.raft.clone(), self.node.snapshots.clone());
+        let raft = self.node.raft.clone();
+        let snapshots = self.node.snapshots.clone();
         let work = async move {
-            let (mut metrics, mut skipped) = (raft.metrics(), snapshots.skipped());
+            let mut metrics = raft.metrics();
+            let mut skipped = snapshots.skipped();
             let index = |id: Option<crate::types::LogId>| id.map(|id| id.index);
             let target = index(metrics.borrow_watched().last_applied)
                 .ok_or_else(|| SnapshotError("nothing was applied yet".to_owned()))?;
+
             loop {
                 let done = index(metrics.borrow_watched().snapshot);
                 if done.is_some_and(|done| done >= target)
@@ -229,6 +241,7 @@ impl RaftStore {
                     let bytes = file.bytes().map_err(|e| SnapshotError(e.to_string()))?;
                     return Ok(SnapshotTaken { index: file.header.last_index().unwrap_or_default(), bytes });
                 }
+
                 // Trigger again after a change, because openraft ignores the trigger until an earlier snapshot is
                 // done. A trigger sent during a write could arrive after its failure, and fill the disk again.
                 if !snapshots.is_writing() && !skipped.has_changed().unwrap_or(true) {
@@ -241,6 +254,7 @@ impl RaftStore {
                 }
             }
         };
+
         let timed = async move { tokio::time::timeout(SNAPSHOT_TIMEOUT, work).await };
         match self.node.run(timed).await {
             Some(Ok(taken)) => taken,
@@ -258,6 +272,7 @@ impl RaftStore {
     /// Fails if nothing has been applied yet or the snapshot cannot be written.
     pub async fn backup(&self) -> Result<Backup, SnapshotError> {
         self.trigger_snapshot().await?;
+
         let raft = self.node.raft.clone();
         let latest = self.node.run(async move { raft.get_snapshot().await }).await;
         match latest {
@@ -283,7 +298,9 @@ impl RaftStore {
         if mutants::on(Mutant::ReadAlone) {
             return Ok(self.status().applied_index.unwrap_or(0));
         }
-        let (raft, timeout) = (self.node.raft.clone(), self.node.config.contact_timeout());
+
+        let raft = self.node.raft.clone();
+        let timeout = self.node.config.contact_timeout();
         let work = async move {
             let policy = if mutants::on(Mutant::ReadFromLease) {
                 ReadPolicy::LeaseRead
@@ -295,6 +312,8 @@ impl RaftStore {
             let ready = linearizer.try_await_ready(&raft, Some(timeout)).await.ok()?.ok()?;
             ready.applied().map(|id| (id.leader_id, id.index))
         };
+
+        // The leadership is checked again, because it may have ended during the wait.
         match self.node.run(work).await.flatten() {
             Some((leader, index)) if leader.term == lead.term && self.node.gate.is_current(lead) => Ok(index),
             _ => Err(not_leading()),
@@ -308,8 +327,9 @@ impl RaftStore {
     /// See [`ReadError`]: there is no leader, the leader does not respond, or `leader_contact_timeout` expires.
     pub async fn await_read_index(&self) -> Result<u64, ReadError> {
         let node = &self.node;
-        let (raft, network, timeout) =
-            (node.raft.clone(), node.network.clone(), node.config.contact_timeout());
+        let raft = node.raft.clone();
+        let network = node.network.clone();
+        let timeout = node.config.contact_timeout();
         let work = async move { read::await_read_index(&raft, &network, timeout).await };
         node.run(work).await.unwrap_or(Err(ReadError::Closed))
     }
@@ -330,6 +350,7 @@ impl RaftStore {
             let alone = metrics.membership_config.membership().voter_ids().eq([self.node.config.node_id]);
             return if alone { Some(Duration::ZERO) } else { quorum_contact_age(&metrics) };
         }
+
         let applied = metrics.last_applied.map_or(0, |id| id.index);
         self.node.staleness.age(Instant::now(), applied)
     }
@@ -457,6 +478,7 @@ async fn ensure_no_other_cluster(
     let others = members.iter().filter(|(id, _)| **id != me);
     let requests =
         others.map(async |(id, peer)| (*id, peer, client.hello(&peer.peer_addr, HELLO_TIMEOUT).await));
+
     for (id, peer, response) in futures::future::join_all(requests).await {
         // A peer that does not respond is assumed to have no cluster yet.
         let their_cluster = response.ok().and_then(|hello| hello.cluster_id);
@@ -477,7 +499,8 @@ fn closed_message() -> String {
 /// replica has it. Until that entry is committed, a quorum may be impossible without the current leader, so the change
 /// is not complete.
 pub(crate) fn is_changing(metrics: &Metrics) -> bool {
-    let (latest, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
+    let latest = &metrics.membership_config;
+    let committed = &metrics.committed_membership_config;
     latest.membership().get_joint_config().len() > 1 || latest.log_id() != committed.log_id()
 }
 
@@ -492,6 +515,15 @@ fn status(metrics: &Metrics, cluster_id: Option<String>) -> Status {
         ServerState::Learner => "learner",
         ServerState::Shutdown => "stopped",
     };
+
+    let contact_age = if !leads {
+        None
+    } else if voters.len() == 1 {
+        Some(Duration::ZERO)
+    } else {
+        quorum_contact_age(metrics)
+    };
+
     Status {
         node_id: metrics.id,
         cluster_id,
@@ -520,10 +552,7 @@ fn status(metrics: &Metrics, cluster_id: Option<String>) -> Status {
             .flatten()
             .map(|(id, matched)| (*id, matched.map(|id| id.index)))
             .collect(),
-        last_quorum_contact_ms: leads
-            .then(|| if voters.len() == 1 { Some(Duration::ZERO) } else { quorum_contact_age(metrics) })
-            .flatten()
-            .map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+        last_quorum_contact_ms: contact_age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
     }
 }
 

@@ -92,6 +92,7 @@ impl DiskHealth {
         if level < DiskLevel::Full {
             return Ok(());
         }
+
         let first = self.last_admitted_serial.fetch_max(lead_serial, Ordering::AcqRel) < lead_serial;
         if first && level < DiskLevel::Exhausted {
             return Ok(());

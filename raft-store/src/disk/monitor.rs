@@ -74,6 +74,7 @@ impl StorageMonitor {
         let mut ticker = tokio::time::interval(CHECK_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let gate = Arc::clone(&self.gate);
+
         loop {
             let leads_on_full_disk = self.is_leader() && self.gate.health().level() >= DiskLevel::Full;
             tokio::select! {
@@ -88,6 +89,7 @@ impl StorageMonitor {
                 () = gate.await_change() => {}
                 () = tokio::time::sleep(FULL_DISK_RETRY_INTERVAL), if leads_on_full_disk => {}
             }
+
             if self.gate.health().is_unfit() {
                 self.try_transfer_leadership().await;
             }
@@ -103,6 +105,7 @@ impl StorageMonitor {
         // The check panicked: space is no longer monitored, and a full disk shows up as a write error.
         let Ok((space, measured)) = measuring.await else { return };
         self.space = Some(space);
+
         let (free, level) = match measured {
             Ok(measured) => measured,
             Err(error) => {
@@ -110,6 +113,7 @@ impl StorageMonitor {
                 return;
             }
         };
+
         let before = self.gate.health().level();
         if level > before {
             tracing::warn!(free, ?level, "the disk of this replica is filling up");
@@ -120,15 +124,18 @@ impl StorageMonitor {
     }
 
     fn check_latency(&self) {
-        let (limit, seconds) = (self.config.disk.slow_sync, self.config.disk.slow_for.as_secs());
+        let limit = self.config.disk.slow_sync;
+        let seconds = self.config.disk.slow_for.as_secs();
         let slow =
             !limit.is_zero() && self.log.latency().is_some_and(|latency| latency.is_slow(limit, seconds));
+
         let health = self.gate.health();
         if slow != health.slow() {
             health.set_slow(slow);
-            match slow {
-                true => tracing::warn!(?limit, seconds, "the disk of this replica is slow"),
-                false => tracing::info!("the disk of this replica is no longer slow"),
+            if slow {
+                tracing::warn!(?limit, seconds, "the disk of this replica is slow");
+            } else {
+                tracing::info!("the disk of this replica is no longer slow");
             }
         }
     }
@@ -139,12 +146,14 @@ impl StorageMonitor {
             let metrics = metrics.borrow_watched();
             (metrics.last_log_index, metrics.local_committed.map(|id| id.index))
         };
+
         let now = Instant::now();
         self.stalled = match self.stalled {
             _ if last <= committed => None,
             Some((stuck, since)) if stuck == committed => Some((stuck, since)),
             _ => Some((committed, now)),
         };
+
         let stall = self.stalled.map_or(Duration::ZERO, |(_, since)| now - since);
         self.gate.health().set_stall(stall);
     }
@@ -169,10 +178,12 @@ impl StorageMonitor {
         if cooling_down || !self.is_leader() {
             return;
         }
+
         let liveness_timeout = Duration::from_millis(2 * self.config.timing.election_max_ms);
         if !transfer::has_fit_successor(&self.raft, &self.gate, self.config.node_id, liveness_timeout) {
             return;
         }
+
         let result = transfer::transfer_leadership(
             &self.raft,
             &self.gate,
@@ -182,10 +193,12 @@ impl StorageMonitor {
             TRANSFER_TIMEOUT,
         )
         .await;
+
         // Lost leadership or the lack of a candidate does not count as an attempt.
         if matches!(result, Ok(_) | Err(HandOverError::TimedOut { .. })) {
             self.last_transfer = Some((Instant::now(), result.is_ok()));
         }
+
         let low_space = level >= DiskLevel::Low;
         match result {
             Ok(to) => {

@@ -63,9 +63,9 @@ impl SnapshotTrigger {
         self.marks().record(last_index, bytes as u64);
         let entries = self.entries.fetch_add(entries as u64, Ordering::Relaxed) + entries as u64;
         let bytes = self.bytes.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
-        let size = Some(self.snapshot_bytes.load(Ordering::Relaxed))
-            .filter(|size| *size >= SMALL_SNAPSHOT_BYTES)
-            .unwrap_or(0);
+
+        let last_size = self.snapshot_bytes.load(Ordering::Relaxed);
+        let size = if last_size >= SMALL_SNAPSHOT_BYTES { last_size } else { 0 };
         if bytes >= self.every_bytes.max(size) || (entries >= self.every_entries && bytes >= size / 4) {
             self.due.notify_one();
         }
@@ -124,6 +124,7 @@ impl LogSizeMarks {
         if self.list.back().is_none_or(|(_, before)| before + MARK_INTERVAL_BYTES <= self.total) {
             self.list.push_back((last_index, self.total));
         }
+
         if self.list.len() > MAX_MARKS {
             let mut odd = false;
             self.list.retain(|_| {

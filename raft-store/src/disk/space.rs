@@ -55,20 +55,25 @@ impl SpaceMonitor {
         let free = read_free_bytes(&self.dir, &self.faults)?;
         let held = fs::metadata(self.reserve_path()).map_or(0, |meta| meta.len());
         let missing = reserve_bytes(&self.limits).saturating_sub(held);
+
         // Do not count the released reserve as free, or normal writes would consume it. If it could not be allocated,
         // nothing was released.
         let released = if self.reserve_failed { 0 } else { missing };
         let counted = if self.level >= DiskLevel::Full { free.saturating_sub(released) } else { free };
         self.level = level_for(&self.limits, self.level, counted);
+
         let result = match self.level {
             DiskLevel::Enough if missing > 0 => self.restore_reserve(),
             DiskLevel::Full | DiskLevel::Exhausted if held > 0 => fs::remove_file(self.reserve_path()),
             _ => return Ok((free, self.level)),
         };
+
         // Not every file system supports `fallocate`. Report the level anyway, or a leader would reject commands
         // forever, or never.
-        let failed = result.is_err();
-        if let (Err(error), false) = (result, std::mem::replace(&mut self.reserve_failed, failed)) {
+        let had_failed = std::mem::replace(&mut self.reserve_failed, result.is_err());
+        if let Err(error) = result
+            && !had_failed
+        {
             tracing::warn!(%error, file = %self.reserve_path().display(), "failed to allocate or release the disk space reserve");
         }
         Ok((free, self.level))
@@ -117,10 +122,12 @@ impl SpaceFloor {
         if self.min_free_bytes == 0 {
             return Ok(());
         }
+
         let free = read_free_bytes(&self.dir, &self.faults)?;
         if free >= self.min_free_bytes.saturating_add(bytes) {
             return Ok(());
         }
+
         let text = format!(
             "{free} bytes are free, {bytes} are needed and {} are reserved for the log",
             self.min_free_bytes
@@ -154,6 +161,7 @@ fn level_for(limits: &DiskLimits, before: DiskLevel, free: u64) -> DiskLevel {
         (DiskLevel::Full, limits.full_bytes),
         (DiskLevel::Low, limits.low_bytes),
     ];
+
     for (level, threshold) in levels {
         let threshold = if before >= level { threshold.saturating_add(threshold / 4) } else { threshold };
         if free < threshold {

@@ -56,15 +56,20 @@ impl Environment for RealEnvironment {
         config: &Config,
         fatal: FatalReporter,
     ) -> BoxFuture<'static, Result<(LogStore, Incarnation), OpenError>> {
-        let (dir, node_id) = (config.dir.clone(), config.node_id);
+        let dir = config.dir.clone();
+        let node_id = config.node_id;
         let faults = FaultInjector::from_control_file(config.faults.as_deref());
+
         let work = move || {
             node_identity::create_data_dir(&dir)?;
             NodeIdentity::validate_dir(&dir, node_id)?;
             let log = log::open(&dir, node_id, faults, fatal)?;
+            // The node ID is stored only once the log exists, because `validate_dir` takes an ID without a log for a
+            // lost log.
             let incarnation = NodeIdentity::assign_node_id(&dir, node_id)?;
             Ok((log, incarnation))
         };
+
         Box::pin(
             async move { blocking::run(work).await.unwrap_or_else(|e| Err(OpenError::Raft(e.to_string()))) },
         )
@@ -79,7 +84,10 @@ impl Environment for RealEnvironment {
     }
 
     fn listen(&self, config: &Config) -> BoxFuture<'static, Result<(SocketAddr, ServeFn), OpenError>> {
-        let (addr, tls, secret) = (config.peer_listen, self.tls(), config.secret.clone());
+        let addr = config.peer_listen;
+        let tls = self.tls();
+        let secret = config.secret.clone();
+
         Box::pin(async move {
             let failed = |source| OpenError::Listen { addr, source };
             let listener = TcpListener::bind(addr).await.map_err(failed)?;

@@ -33,6 +33,7 @@ pub(crate) async fn run_in_background<T: Send + 'static>(
     if super::sim_context::is_simulated() {
         return work();
     }
+
     let (sender, result) = oneshot::channel();
     thread::Builder::new().name(name.to_owned()).spawn(move || {
         if let Err(error) = setpriority_process(None, LOWERED_NICE) {
@@ -41,6 +42,7 @@ pub(crate) async fn run_in_background<T: Send + 'static>(
         // The caller may have stopped waiting.
         drop(sender.send(work()));
     })?;
+
     result.await.unwrap_or_else(|_| Err(io::Error::other("the background thread panicked")))
 }
 

@@ -180,6 +180,7 @@ impl<T: Send + Sync> WatchReceiver<FairWatch, T> for Receiver<T> {
             if closed {
                 return Err(RecvError(()));
             }
+
             notified.await;
         }
     }

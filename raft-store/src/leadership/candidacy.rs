@@ -41,6 +41,7 @@ impl CandidacyPolicy {
         let last = if is_raft_leader { Some(now) } else { leader_contact_at };
         self.last_leader_at = last.map_or(self.last_leader_at, |last| last.max(self.last_leader_at));
         let leaderless = now.saturating_duration_since(self.last_leader_at);
+
         // That candidate cannot win without this replica's vote, and will not get it.
         let is_needed = vote_denied_at.is_some_and(|at| at > self.last_leader_at)
             && leaderless >= self.max_election_timeout * ONE_ROUND_FACTOR;
@@ -48,7 +49,12 @@ impl CandidacyPolicy {
             || is_raft_leader
             || is_needed
             || leaderless >= self.max_election_timeout * TWO_ROUNDS_FACTOR;
-        (std::mem::replace(&mut self.campaigns, campaigns) != campaigns).then_some(campaigns)
+
+        if self.campaigns == campaigns {
+            return None;
+        }
+        self.campaigns = campaigns;
+        Some(campaigns)
     }
 }
 

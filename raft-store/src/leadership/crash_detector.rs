@@ -49,17 +49,22 @@ impl CrashDetector {
         let heartbeat = Duration::from_millis(self.timing.heartbeat_ms);
         let overdue = overdue_after(self.timing);
         let lease = Duration::from_millis(self.timing.election_max_ms);
+
         loop {
             let silence = self.gate.leader_contact_age();
             if silence < overdue {
                 sleep(overdue - silence).await;
                 continue;
             }
+
             // Once the lease has expired, the timers are about to fire anyway.
-            let Some(leader) = self.followed_leader().filter(|_| silence < lease) else {
+            let leader = if silence < lease { self.followed_leader() } else { None };
+            let Some(leader) = leader else {
                 sleep(overdue).await;
                 continue;
             };
+
+            // The silence is measured again after the probe, because a leader may have made contact meanwhile.
             let id = leader.vote.leader_id.node_id;
             if self.network.refuses_connections(id, &leader.record, lease).await
                 && self.gate.leader_contact_age() >= overdue
@@ -73,19 +78,22 @@ impl CrashDetector {
 
     fn followed_leader(&self) -> Option<FollowedLeader> {
         self.gate.last_leader_contact()?;
+
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let (vote, membership) = (metrics.vote, metrics.membership_config.membership());
+        let vote = metrics.vote;
+        let membership = metrics.membership_config.membership();
         let id = vote.leader_id.node_id;
+
         let mut successors: Vec<NodeId> = membership.voter_ids().filter(|voter| *voter != id).collect();
         // Of two candidates in one term, the higher ID wins, so it goes first.
         successors.reverse();
+
         let record = membership.get_node(&id)?.clone();
-        (vote.committed && successors.contains(&self.me)).then_some(FollowedLeader {
-            vote,
-            record,
-            successors,
-        })
+        if !vote.committed || !successors.contains(&self.me) {
+            return None;
+        }
+        Some(FollowedLeader { vote, record, successors })
     }
 
     /// Gives up the lease, and campaigns in this replica's turns until an election has begun.
@@ -93,8 +101,10 @@ impl CrashDetector {
         // Openraft ends a lease only for a transfer. One to the leader itself has no other effect.
         let request = TransferLeaderRequest::new(leader.vote, leader.vote.leader_id.node_id, None);
         self.raft.handle_transfer_leader(request).await.ok()?.ok()?;
+
         // The other followers need a moment to do the same.
         sleep(turn / 3).await;
+
         for successor in leader.successors.repeat(TURNS_PER_FOLLOWER) {
             // The metrics show a new vote only once it is on disk.
             if self.raft.with_raft_state(|state| *state.vote_ref()).await.ok()? != leader.vote {

@@ -30,10 +30,11 @@ impl HeartbeatSuppression {
     ) -> bool {
         let has_quorum = quorum_acked_at.is_some_and(|at| now.saturating_duration_since(at) < self.timeout);
         if !is_raft_leader || has_quorum {
-            self.waiting_since = quorum_acked_at.filter(|_| is_raft_leader);
+            self.waiting_since = if is_raft_leader { quorum_acked_at } else { None };
             self.until = None;
             return false;
         }
+
         if let Some(until) = self.until {
             if now < until {
                 return true;
@@ -42,6 +43,7 @@ impl HeartbeatSuppression {
             self.until = None;
             self.waiting_since = None;
         }
+
         let since = *self.waiting_since.get_or_insert(now);
         if now.saturating_duration_since(since) >= self.timeout {
             self.until = Some(now + self.timeout);

@@ -34,28 +34,34 @@ pub(crate) async fn transfer_leadership(
     if let Some(target) = target {
         await_heartbeat_response(raft, me, target, liveness_timeout).await;
     }
+
     let (successor, term) = {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         if metrics.state != ServerState::Leader {
             return Err(HandOverError::NotLeading { leader: gate.other_leader() });
         }
+
         let unfit = gate.health().unfit_peers();
         let fit = match target {
             Some(target) => Some(validate_successor(&metrics, me, target, liveness_timeout, &unfit)?),
             None => choose_successor(&metrics, me, liveness_timeout, &unfit),
         };
+        // If no voter has a healthy disk, any reachable one will do.
         let successor = fit.or_else(|| choose_successor(&metrics, me, liveness_timeout, &BTreeSet::new()));
         (successor.ok_or(HandOverError::NoCandidate)?, metrics.current_term)
     };
+
     // Raft accepts no commands from here on, so stop reporting this replica as the leader.
     let _guard = TransferGuard::new(gate);
     tracing::info!(to = successor, "transferring leadership");
     raft.trigger().transfer_leader(successor).await.map_err(|e| HandOverError::Failed(e.to_string()))?;
+
     let takeover_timeout = timeout.min(TAKEOVER_TIMEOUT_FACTOR * liveness_timeout);
     if let Ok(result) = tokio::time::timeout(takeover_timeout, await_new_leader(raft, me, term)).await {
         return result;
     }
+
     // Openraft cannot cancel a transfer: it rejects every command in this term, while its heartbeats suppress
     // elections. Stop the heartbeats now, however long the caller's timeout is.
     gate.step_down(term);
@@ -75,6 +81,7 @@ async fn await_new_leader(raft: &Raft, me: NodeId, term: u64) -> Result<NodeId, 
             let is_voter = metrics.membership_config.voter_ids().any(|voter| voter == me);
             (metrics.current_leader, metrics.current_term, is_voter)
         };
+
         match leader {
             Some(leader) if leader != me => return Ok(leader),
             Some(_) if current_term > term => {
@@ -85,6 +92,7 @@ async fn await_new_leader(raft: &Raft, me: NodeId, term: u64) -> Result<NodeId, 
             }
             _ => {}
         }
+
         metrics.changed().await.map_err(|_| HandOverError::Failed("the store stopped".to_owned()))?;
     }
 }
@@ -108,6 +116,7 @@ async fn await_heartbeat_response(raft: &Raft, me: NodeId, target: NodeId, liven
             }
         }
     };
+
     // The caller checks the outcome.
     drop(tokio::time::timeout(liveness_timeout, responded).await);
 }
@@ -123,6 +132,7 @@ pub(crate) fn has_fit_successor(
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let chosen = choose_successor(&metrics, me, liveness_timeout, &gate.health().unfit_peers());
+
     chosen.is_some_and(|chosen| {
         let matched =
             metrics.replication.as_ref().and_then(|matched| matched.get(&chosen).copied().flatten());
@@ -149,6 +159,7 @@ fn validate_successor(
     if !metrics.membership_config.voter_ids().any(|voter| voter == target) {
         return unfit("it has no vote");
     }
+
     if !reachable_members(metrics, me, liveness_timeout).contains(&target) {
         return unfit("it does not respond");
     }

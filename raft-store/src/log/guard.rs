@@ -35,6 +35,7 @@ impl GuardFile {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(GuardError::Io(e)),
         };
+
         let corrupt = |reason: String| GuardError::Corrupt(Corruption(reason));
         if let Some(version) = bytes.first().filter(|version| **version > codec::FORMAT_VERSION) {
             return Err(GuardError::NewerFormat(*version));
@@ -42,6 +43,7 @@ impl GuardFile {
         if bytes.len() != RECORD_BYTES {
             return Err(corrupt(format!("it has {} bytes instead of {RECORD_BYTES}", bytes.len())));
         }
+
         let body = codec::unseal(CHECKSUM_SEED, &bytes).map_err(|e| corrupt(e.to_string()))?;
         let (tail, _padding) = codec::decode_prefix(body).map_err(|e| corrupt(e.to_string()))?;
         Ok(Some(tail))
@@ -52,6 +54,7 @@ impl GuardFile {
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
         let guard = GuardFile { path: path.to_owned(), file };
         guard.write(tail)?;
+
         // Sync even if the file existed: the process that created it may have been killed before syncing.
         guard.file.sync_all()?;
         if let Some(parent) = path.parent() {

@@ -75,6 +75,7 @@ impl LatencyTracker {
             .flat_map(|second| second.micros.iter().copied())
             .collect();
         micros.sort_unstable();
+
         let at = |percent| percentile(&micros, percent).map(|micros| Duration::from_micros(micros.into()));
         LatencySummary { count: history.count, p50: at(50), p99: at(99) }
     }
@@ -92,6 +93,7 @@ impl LatencyTracker {
         let running =
             history.running_since.filter(|started_at| now.saturating_duration_since(*started_at) > limit);
         let waited_since = running.map(|started_at| self.second(started_at));
+
         let mut slow_seconds = 0;
         for number in end.saturating_sub(seconds)..end {
             let bucket = history.seconds.iter().find(|second| second.number == number);
@@ -100,6 +102,7 @@ impl LatencyTracker {
                 micros.sort_unstable();
                 percentile(&micros, 99)
             });
+
             let waits = waited_since.is_some_and(|since| since <= number);
             match p99 {
                 Some(p99) if !waits && Duration::from_micros(p99.into()) <= limit => return false,
@@ -108,15 +111,19 @@ impl LatencyTracker {
                 None => {}
             }
         }
+
         slow_seconds * 2 >= seconds
     }
 
     fn record_commit(&self, started_at: Instant, now: Instant) {
         let micros = u32::try_from(now.saturating_duration_since(started_at).as_micros()).unwrap_or(u32::MAX);
-        let (first, last) = (self.second(started_at), self.second(now));
+        let first = self.second(started_at);
+        let last = self.second(now);
+
         let mut history = self.history();
         history.running_since = None;
         history.count += 1;
+
         // A commit that spans several seconds counts in each of them.
         for number in first.max(last.saturating_sub(HISTORY_SECONDS))..=last {
             history.add_sample(number, micros);
@@ -140,6 +147,7 @@ impl LatencyHistory {
         while self.seconds.len() as u64 > HISTORY_SECONDS {
             self.seconds.pop_front();
         }
+
         let Some(second) = self.seconds.iter_mut().rev().find(|second| second.number == number) else {
             return;
         };

@@ -81,6 +81,7 @@ impl LogMemory {
         {
             self.start = first.log_id.index;
         }
+
         for entry in entries {
             let weight = entry_weight(entry);
             self.weight += weight;
@@ -96,6 +97,7 @@ impl LogMemory {
         while self.cache.back().is_some_and(|c| c.entry.log_id.index >= end) {
             self.weight -= self.cache.pop_back().map_or(0, |c| c.weight);
         }
+
         if end < self.end() {
             self.last = last.max(self.purged);
         }
@@ -106,6 +108,7 @@ impl LogMemory {
         while self.cache.front().is_some_and(|c| c.entry.log_id.index <= through.index) {
             self.weight -= self.cache.pop_front().map_or(0, |c| c.weight);
         }
+
         self.purged = Some(through);
         self.start = through.index + 1;
         if self.last.is_none_or(|last| last.index <= through.index) {
@@ -147,6 +150,7 @@ impl LogMemory {
     pub(super) fn read(&self, range: Range<u64>, max_bytes: usize) -> Vec<RaftEntry> {
         let first = self.first_cached();
         let skip = usize::try_from(range.start.saturating_sub(first)).unwrap_or(usize::MAX);
+
         let mut bytes = 0;
         let fits = |cached: &&CachedEntry| {
             let started = bytes > 0;

@@ -111,6 +111,7 @@ impl LogStore {
             if memory.last.is_none_or(|last| last >= covered || last.index < covered.index) {
                 return Ok(());
             }
+
             let purged = memory.purged;
             memory.truncate_after(purged);
             let from = memory.end();
@@ -118,6 +119,7 @@ impl LogStore {
             memory.purge(covered);
             self.enqueue_with_waiter(&mut memory, LogChange::PurgeThrough(covered))
         };
+
         wait.await.unwrap_or_else(|_| Err(closed_error()))
     }
 
@@ -197,16 +199,20 @@ impl LogStore {
                 }
                 (range, memory.first_cached(), memory.truncations)
             };
+
+            // The lock is not held while the disk is read, so appends continue.
             let wanted = range.start..range.end.min(first_cached);
             let disk = Arc::clone(&self.disk);
             let disk_range = wanted.clone();
             let read = crate::env::blocking::run(move || disk.read(disk_range, max_bytes)).await;
             let result = read.unwrap_or_else(|e| Err(io::Error::other(e.to_string())));
+
             let memory = self.memory();
             if memory.truncations != truncations || memory.start() > range.start {
                 // The log changed during the read, so the result may be inconsistent.
                 continue;
             }
+
             let result = result.and_then(|entries| ensure_contiguous(entries, wanted.start));
             if let Err(e) = &result {
                 self.fatal.report(format!("the log could not be read: {e}"));
@@ -230,15 +236,18 @@ impl LogStore {
 }
 
 fn ensure_contiguous(entries: Vec<RaftEntry>, start: u64) -> io::Result<Vec<RaftEntry>> {
-    let indexes = entries.iter().map(|entry| entry.log_id.index);
-    let gap =
-        (start..).zip(indexes).find(|(expected, actual)| expected != actual).map(|(expected, _)| expected);
-    match gap.or(entries.is_empty().then_some(start)) {
-        None => Ok(entries),
-        Some(missing) => {
-            Err(io::Error::new(io::ErrorKind::InvalidData, format!("log entry {missing} is missing")))
+    let missing =
+        |index: u64| Err(io::Error::new(io::ErrorKind::InvalidData, format!("log entry {index} is missing")));
+    if entries.is_empty() {
+        return missing(start);
+    }
+
+    for (expected, entry) in (start..).zip(&entries) {
+        if entry.log_id.index != expected {
+            return missing(expected);
         }
     }
+    Ok(entries)
 }
 
 fn closed_error() -> io::Error {
@@ -289,6 +298,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             let rest = last.log_id.index + 1..range.end;
             Ok(Some((chunk, (log, rest))))
         });
+
         chunks.flat_map(|chunk| {
             stream::iter(match chunk {
                 Ok(entries) => entries.into_iter().map(Ok).collect::<Vec<_>>(),
@@ -322,6 +332,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             self.enqueue_with_waiter(&mut memory, LogChange::Vote((*vote).into()))
         };
+
+        // The vote must be durable before this returns, or a restarted replica could vote differently in this term.
         wait.await.unwrap_or_else(|_| Err(closed_error()))
     }
 
@@ -355,6 +367,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if mutants::on(Mutant::ForgetTruncate) {
             return Ok(());
         }
+
         self.enqueue(&mut memory, LogChange::TruncateFrom(from), Completion::Ignore);
         Ok(())
     }

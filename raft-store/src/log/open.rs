@@ -48,41 +48,31 @@ fn open_for_node(
 ) -> Result<LogStore, OpenError> {
     let file = dir.join(LOG_FILE);
     let guard_file = dir.join(GUARD_FILE);
-    let guard = GuardFile::read(&guard_file).map_err(|e| match e {
-        GuardError::NewerFormat(version) => {
-            let reason =
-                format!("it has format version {version}, but this build reads up to {FORMAT_VERSION}");
-            OpenError::Foreign { file: guard_file.clone(), reason }
+    let guard = read_guard(&guard_file)?;
+
+    if !has_content(&file)? {
+        // The guard file is created only after the log is complete, so even an empty one proves that a log existed.
+        if guard_file.try_exists().map_err(|e| io_error(&guard_file, e))? {
+            let text = match guard {
+                Some(guard) => format!("although {} commits were acknowledged", guard.serial),
+                None => "although its guard file exists".to_owned(),
+            };
+            return Err(corrupt_error(&file, format!("it is missing or empty, {text}")));
         }
-        GuardError::Corrupt(corruption) => corrupt_error(&guard_file, corruption.0),
-        GuardError::Io(e) => io_error(&guard_file, e),
-    })?;
-    let present = match std::fs::metadata(&file) {
-        Ok(metadata) => metadata.len() > 0,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-        // A log that counts as absent is replaced by an empty one.
-        Err(error) => return Err(io_error(&file, error)),
-    };
-    // The guard file is created only after the log is complete, so even an empty one proves that a log existed.
-    if !present && guard_file.try_exists().map_err(|e| io_error(&guard_file, e))? {
-        let text = match guard {
-            Some(guard) => format!("although {} commits were acknowledged", guard.serial),
-            None => "although its guard file exists".to_owned(),
+
+        let Some(node_id) = node_id else {
+            return Err(OpenError::Foreign { file, reason: "there is no log".to_owned() });
         };
-        return Err(corrupt_error(&file, format!("it is missing or empty, {text}")));
-    }
-    if !present && node_id.is_none() {
-        return Err(OpenError::Foreign { file, reason: "there is no log".to_owned() });
-    }
-    if let (false, Some(node_id)) = (present, node_id) {
         create_log_file(dir, &file, node_id)?;
     }
+
     let disk = open_disk(dir, &file)?;
     let mut recovered = disk.recover(CACHE_BYTES).map_err(|corruption| corrupt_error(&file, corruption.0))?;
     check_guard(&recovered, guard).map_err(|mismatch| {
         let culprit = if guard.is_some() { &file } else { &guard_file };
         corrupt_error(culprit, mismatch.to_string())
     })?;
+
     let owner = recovered.identity.as_ref().map(|identity| identity.node_id);
     match (owner, node_id) {
         (Some(owner), Some(node_id)) if owner != node_id => {
@@ -99,10 +89,34 @@ fn open_for_node(
             sync_dir(dir).map_err(|e| io_error(dir, e))?;
         }
     }
+
+    // This overwrites the guard, so it comes after every check: the evidence of lost commits must survive a rejected
+    // start.
     let guard = GuardFile::open(&guard_file, recovered.tail).map_err(|e| io_error(&guard_file, e))?;
     let disk = Arc::new(disk.with_guard(guard).with_faults(faults));
     let name = format!("log-{}", node_id.or(owner).unwrap_or_default());
     LogStore::start(disk, recovered, name, fatal).map_err(|e| io_error(&file, e))
+}
+
+fn read_guard(file: &Path) -> Result<Option<LogTail>, OpenError> {
+    GuardFile::read(file).map_err(|e| match e {
+        GuardError::NewerFormat(version) => {
+            let reason =
+                format!("it has format version {version}, but this build reads up to {FORMAT_VERSION}");
+            OpenError::Foreign { file: file.to_owned(), reason }
+        }
+        GuardError::Corrupt(corruption) => corrupt_error(file, corruption.0),
+        GuardError::Io(e) => io_error(file, e),
+    })
+}
+
+fn has_content(file: &Path) -> Result<bool, OpenError> {
+    match std::fs::metadata(file) {
+        Ok(metadata) => Ok(metadata.len() > 0),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        // A log that counts as absent is replaced by an empty one.
+        Err(error) => Err(io_error(file, error)),
+    }
 }
 
 fn open_disk(dir: &Path, file: &Path) -> Result<RedbDisk, OpenError> {
@@ -120,11 +134,13 @@ fn create_log_file(dir: &Path, file: &Path, node_id: NodeId) -> Result<(), OpenE
     if let Err(RedbOpenError::InUse) = RedbDisk::open(&temp_path) {
         return Err(OpenError::InUse { dir: dir.to_owned() });
     }
+
     let error = |e| io_error(&temp_path, e);
     std::fs::remove_file(&temp_path).map_err(error)?;
     let disk = open_disk(dir, &temp_path)?;
     write_first_commit(&disk, node_id).map_err(error)?;
     disk.close();
+
     std::fs::rename(&temp_path, file).map_err(error)?;
     sync_dir(dir).map_err(|e| io_error(dir, e))
 }
@@ -157,6 +173,7 @@ pub(super) fn check_guard(recovered: &RecoveredLog, guard: Option<LogTail>) -> R
         }
         return Ok(());
     };
+
     if tail.serial < guard.serial {
         return Err(GuardMismatch::MissingCommits { last: tail.serial, acknowledged: guard.serial });
     }

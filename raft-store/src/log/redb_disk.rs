@@ -76,6 +76,7 @@ impl RedbDisk {
     ) -> Result<RedbDisk, RedbOpenError> {
         let mut builder = Builder::new();
         builder.set_cache_size(PAGE_CACHE_BYTES).set_check_integrity_on_open(true);
+
         let opened = catch_unwind(AssertUnwindSafe(|| open(&builder)));
         let database = match opened {
             Ok(Ok(database)) => database,
@@ -89,6 +90,7 @@ impl RedbDisk {
                 return Err(RedbOpenError::Corrupt(Corruption(text)));
             }
         };
+
         let database = RwLock::new(Some(database));
         Ok(RedbDisk {
             database,
@@ -141,6 +143,7 @@ impl RedbDisk {
             let mut scan = Scan { last: purged, ..Scan::default() };
             let txn = db.begin_read()?;
             let Some(table) = if_exists(txn.open_table(ENTRIES))? else { return Ok(scan) };
+
             for item in table.iter()? {
                 let (key, value) = item?;
                 if let Err(error) = scan.add_entry(key.value(), value.value(), recent_bytes) {
@@ -148,7 +151,9 @@ impl RedbDisk {
                     return Ok(scan);
                 }
             }
-            let (counted, stored) = (scan.count, table.len()?);
+
+            let counted = scan.count;
+            let stored = table.len()?;
             if counted != stored {
                 scan.corruption = Some(ScanError::WrongCount { counted, stored });
             }
@@ -195,10 +200,12 @@ impl Scan {
         } else if index != 0 {
             return Err(ScanError::MissingStart { index });
         }
+
         self.last = Some(id);
         self.count += 1;
         self.weight += codec::entry_weight(&entry);
         self.recent.push_back(entry);
+
         while self.weight > recent_bytes
             && let Some(oldest) = self.recent.pop_front()
         {
@@ -224,6 +231,7 @@ impl LogDisk for RedbDisk {
             };
             parsed.map_err(|e| Corruption(format!("record {key}: {e}")))?;
         }
+
         let scan = self.scan(recovered.purged, recent_bytes).map_err(unreadable)?;
         if let Some(error) = scan.corruption {
             return Err(Corruption(error.to_string()));
@@ -237,6 +245,7 @@ impl LogDisk for RedbDisk {
                 name(recovered.tail.last)
             )));
         }
+
         recovered.recent = scan.recent.into();
         Ok(recovered)
     }
@@ -244,6 +253,7 @@ impl LogDisk for RedbDisk {
     fn commit(&self, commit: &Commit) -> io::Result<()> {
         let _timer = self.latency.start_timer();
         self.faults.before_sync()?;
+
         self.run(|db| {
             let txn = db.begin_write()?;
             {
@@ -253,6 +263,7 @@ impl LogDisk for RedbDisk {
                     meta.insert(key, codec::seal(key, &body).as_slice())?;
                     Ok(())
                 };
+
                 for change in &commit.changes {
                     match change {
                         LogChange::Append(list) => {
@@ -276,6 +287,8 @@ impl LogDisk for RedbDisk {
             txn.commit()?;
             Ok(())
         })?;
+
+        // The guard follows the commit: at the next start, a guard that is ahead of the log means lost commits.
         self.guard.as_ref().map_or(Ok(()), |guard| guard.write(commit.tail))
     }
 
@@ -284,6 +297,7 @@ impl LogDisk for RedbDisk {
             let txn = db.begin_read()?;
             let mut out = Vec::new();
             let Some(table) = if_exists(txn.open_table(ENTRIES))? else { return Ok(out) };
+
             let mut bytes = 0;
             for item in table.range(range)? {
                 let (key, value) = item?;
@@ -295,6 +309,7 @@ impl LogDisk for RedbDisk {
             }
             Ok(out)
         })?;
+
         raw.iter()
             .map(|(index, bytes)| {
                 codec::decode_entry(*index, bytes).map_err(|e| {

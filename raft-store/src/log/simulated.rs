@@ -50,6 +50,7 @@ pub(crate) fn start(
     let (jobs, queue) = tokio::sync::mpsc::unbounded_channel();
     let log_disk: Arc<dyn LogDisk> = Arc::<dyn SimulatedDisk>::clone(&disk);
     let writer = LogWriter::new(Arc::clone(&log_disk), Arc::clone(&memory), tail, fatal.clone());
+
     let running = tokio::runtime::Handle::current().spawn(run(writer, disk, queue));
     // The task stops with the store or the runtime.
     drop(running);
@@ -66,6 +67,7 @@ async fn run(mut writer: LogWriter, disk: Arc<dyn SimulatedDisk>, mut jobs: Unbo
             Ok(None) => return,
             Err(_) => {}
         }
+
         while close.is_none() && !batch.is_empty() && batch.len() < MAX_CHANGES {
             match jobs.try_recv() {
                 Ok(WriterJob::Write(request)) => batch.push(request),
@@ -73,6 +75,7 @@ async fn run(mut writer: LogWriter, disk: Arc<dyn SimulatedDisk>, mut jobs: Unbo
                 Err(_) => break,
             }
         }
+
         if let Some(committed) = writer.commit_batch(batch) {
             if mutants::on(Mutant::TellBeforeSync) {
                 writer.acknowledge(committed);
@@ -84,6 +87,7 @@ async fn run(mut writer: LogWriter, disk: Arc<dyn SimulatedDisk>, mut jobs: Unbo
                 writer.acknowledge(committed);
             }
         }
+
         if let Some(reply) = close {
             disk.close();
             // The caller may have stopped waiting.

@@ -120,6 +120,8 @@ impl LogWriter {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
             }
+
+            // Group commit: the requests that are already queued share one fsync.
             let mut bytes = batch.iter().map(weight).sum::<usize>();
             while close.is_none() && !batch.is_empty() && batch.len() < MAX_CHANGES && bytes < MAX_BYTES {
                 match jobs.try_recv() {
@@ -131,8 +133,11 @@ impl LogWriter {
                     Err(TryRecvError::Empty | TryRecvError::Disconnected) => break,
                 }
             }
+
             self.write(batch);
         }
+
+        // An empty batch writes the commit index, if that is still pending.
         self.write(Vec::new());
         self.disk.close();
         if let Some(reply) = close {
@@ -154,6 +159,7 @@ impl LogWriter {
         if batch.is_empty() && committed.is_none() {
             return None;
         }
+
         let serial = batch.last().map(|r| r.serial);
         let mut changes = Vec::with_capacity(batch.len() + 1);
         let mut completions = Vec::with_capacity(batch.len());
@@ -162,6 +168,7 @@ impl LogWriter {
             completions.push(request.completion);
         }
         changes.extend(committed.map(LogChange::Committed));
+
         let result = self.commit(Commit { changes, tail: LogTail { serial: self.tail.serial + 1, last } });
         Some(CommitOutcome { serial, completions, result })
     }
@@ -180,6 +187,7 @@ impl LogWriter {
         if let Some(error) = &self.failure {
             return Err(error.clone());
         }
+
         match self.disk.commit(&commit) {
             Ok(()) => {
                 self.tail = commit.tail;

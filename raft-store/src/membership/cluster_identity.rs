@@ -98,7 +98,8 @@ impl ClusterIdentity {
     pub(crate) fn joined_id(&self) -> Option<String> {
         let log = &self.shared.log;
         let created_here = log.identity().is_some_and(|identity| identity.created_here);
-        self.id().filter(|_| !(created_here && log.is_pristine()))
+        let id = self.id()?;
+        if created_here && log.is_pristine() { None } else { Some(id) }
     }
 
     /// Returns whether `secret` is the cluster secret.
@@ -115,7 +116,8 @@ impl ClusterIdentity {
     ) -> Option<PeerHeaders> {
         let cluster_id = self.id()?;
         let Shared { node_id, secret, levels, .. } = &*self.shared;
-        let (from, secret) = (*node_id, secret.clone());
+        let from = *node_id;
+        let secret = secret.clone();
         let level = Some(levels.own());
         Some(PeerHeaders {
             cluster_id,
@@ -153,18 +155,22 @@ impl ClusterIdentity {
         if headers.cluster_id.is_empty() {
             return Err(PeerRejection::IncompleteHeaders("no cluster ID"));
         }
+
         if let Some(here) = shared.id.load().as_ref() {
             validate_cluster_id(here, &headers.cluster_id)?;
             validate_sender(headers, view)?;
             shared.levels.reported(headers.from, headers.level);
             return Ok(());
         }
+
         // Adopt the cluster ID only after checking that the request is meant for this incarnation.
         validate_sender(headers, view)?;
         let _guard = shared.assign_lock.lock().await;
         if let Some(here) = shared.id.load().as_ref() {
+            // Another request has assigned the ID while this one waited for the lock.
             return validate_cluster_id(here, &headers.cluster_id);
         }
+
         self.assign_id(&headers.cluster_id, false)
             .await
             .map_err(|e| PeerRejection::Storage(e.to_string()))?;
@@ -182,6 +188,7 @@ impl ClusterIdentity {
         if let Some(cluster_id) = self.id() {
             return Ok(cluster_id);
         }
+
         let cluster_id = crate::env::rng::random_uuid();
         self.assign_id(&cluster_id, true).await.map_err(|e| BootstrapError::Failed(e.to_string()))?;
         Ok(cluster_id)
@@ -193,6 +200,8 @@ impl ClusterIdentity {
             cluster_id: Some(cluster_id.to_owned()),
             created_here,
         };
+
+        // The ID is durable before any request can see it, so a restarted replica cannot adopt a second cluster.
         self.shared.log.save_identity(identity).await?;
         self.shared.id.store(Some(Arc::new(cluster_id.to_owned())));
         Ok(())
@@ -224,10 +233,10 @@ fn validate_cluster_id(here: &str, theirs: &str) -> Result<(), PeerRejection> {
 
 /// Compares secrets in constant time, so that timing does not reveal how many bytes matched.
 fn secrets_match(presented: Option<&str>, expected: Option<&str>) -> bool {
-    let (presented, expected) =
-        (presented.unwrap_or_default().as_bytes(), expected.unwrap_or_default().as_bytes());
-    let differences = presented.iter().zip(expected).fold(0, |acc, (a, b)| acc | (a ^ b));
-    presented.len() == expected.len() && differences == 0
+    tepui_tls::constant_time_eq(
+        presented.unwrap_or_default().as_bytes(),
+        expected.unwrap_or_default().as_bytes(),
+    )
 }
 
 #[cfg(test)]

@@ -55,11 +55,13 @@ impl JoinHandler {
         if let Some(id) = request.node_id.filter(|id| self.view.is_removed(*id)) {
             return Err(MembershipError::Refused(format!("replica {id} was removed from the cluster")));
         }
+
         // A node ID is assigned before the store is first opened, so a replica that sends one is or was a member.
         let node_id = self
             .changer
             .add_learner(request.node_id, request.peer, Some(request.incarnation), HANDLER_TIMEOUT)
             .await?;
+
         let voter = |id| self.view.watch().borrow().list.get(&id).is_some_and(|member| member.voter);
         if request.vote && !voter(node_id) {
             match self.changer.promote(node_id, HANDLER_TIMEOUT).await {
@@ -69,6 +71,7 @@ impl JoinHandler {
                 Err(error) => return Err(error),
             }
         }
+
         let lag = self.changer.lag(node_id)?.unwrap_or(u64::MAX);
         Ok(JoinResponse::Member { node_id, cluster_id, voter: voter(node_id), lag })
     }
@@ -89,10 +92,12 @@ pub(crate) async fn claim_node_id(
     if let Some(id) = identity.node_id {
         return Ok(id);
     }
+
     let client = JoinClient::new(secret, tls);
     let request = JoinRequest { peer: me, incarnation: identity.incarnation, node_id: None, vote: false };
     let mut last = ContactError::NoneContacted.to_string();
     tracing::info!(?contacts, within_s = timeout.as_secs(), "requesting a node ID");
+
     let requesting = async {
         loop {
             match try_contacts(&client, contacts, &request).await {
@@ -103,7 +108,8 @@ pub(crate) async fn claim_node_id(
                 Ok(JoinResponse::Rejected(text)) => return Err(JoinError::Refused(text)),
                 Ok(other) => last = describe_response(&other),
                 Err(error) => {
-                    if std::mem::replace(&mut last, error.to_string()) != last {
+                    let previous = std::mem::replace(&mut last, error.to_string());
+                    if previous != last {
                         tracing::warn!(%error, "cannot join yet; each contact must be the peer port of a member");
                     }
                 }
@@ -111,6 +117,7 @@ pub(crate) async fn claim_node_id(
             tokio::time::sleep(RETRY_DELAY).await;
         }
     };
+
     let outcome = tokio::time::timeout(timeout, requesting).await;
     outcome.unwrap_or_else(|_| Err(JoinError::NoAnswer { within_s: timeout.as_secs(), last: last.clone() }))
 }
@@ -128,6 +135,7 @@ pub(crate) async fn join_until_member(
         JoinRequest { peer, incarnation: view.incarnation(), node_id: Some(node_id), vote: join.vote };
     let members = view.watch();
     let mut last_logged = String::new();
+
     loop {
         let mut contacts = join.contacts.clone();
         {
@@ -139,6 +147,7 @@ pub(crate) async fn join_until_member(
             }
             contacts.extend(members.list.values().map(|member| member.peer.peer_addr.clone()));
         }
+
         let text = match try_contacts(&client, &contacts, &request).await {
             Ok(JoinResponse::Rejected(text)) => {
                 fatal.report(format!("replica {node_id} failed to join the cluster: {text}"));
@@ -147,6 +156,7 @@ pub(crate) async fn join_until_member(
             Ok(response) => describe_response(&response),
             Err(error) => error.to_string(),
         };
+
         if text != last_logged {
             tracing::info!(node_id, %text, "waiting to join the cluster");
             last_logged = text;
@@ -176,6 +186,7 @@ async fn try_contacts(
         if let Ok(JoinResponse::NotLeading { leader: Some(leader) }) = &response {
             response = client.join(&leader.peer_addr, request, REQUEST_TIMEOUT).await;
         }
+
         match response {
             Ok(response @ (JoinResponse::Member { .. } | JoinResponse::Rejected(_))) => return Ok(response),
             Ok(other) => last = Ok(other),

@@ -39,6 +39,7 @@ impl NodeIdentity {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(OpenError::Io { what: file.display().to_string(), source }),
         };
+
         let identity = codec::unseal(CHECKSUM_SEED, &bytes).and_then(codec::from_bytes);
         identity.map(Some).map_err(|e| OpenError::Damaged { file, reason: e.to_string() })
     }
@@ -65,12 +66,14 @@ impl NodeIdentity {
             let reason = format!("it belongs to replica {stored_id}, not to {node_id}");
             return Err(OpenError::Foreign { file, reason });
         }
+
         let io_error = |source| OpenError::Io { what: dir.display().to_string(), source };
         for entry in fs::read_dir(dir).map_err(io_error)? {
             if entry.map_err(io_error)?.file_name().to_string_lossy().starts_with(LOG_FILE_PREFIX) {
                 return Ok(());
             }
         }
+
         let reason = format!("the log of replica {node_id} is missing, but the directory was used before");
         Err(OpenError::Damaged { file: dir.to_owned(), reason })
     }

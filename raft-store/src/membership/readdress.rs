@@ -32,6 +32,7 @@ impl PendingMoves {
         if !file.exists() {
             return Ok(None);
         }
+
         let io_error = |source| OpenError::Io { what: file.display().to_string(), source };
         let bytes = fs::read(&file).map_err(io_error)?;
         let moves = codec::unseal(CHECKSUM_SEED, &bytes).and_then(codec::from_bytes);
@@ -79,7 +80,9 @@ impl RaftStore {
             let known: Vec<_> = members.iter().map(|(id, (peer, _))| format!("{id} at {peer}")).collect();
             return Err(OpenError::Config(format!("{id} is not among the members: {}", known.join(", "))));
         }
-        let (mut moves, mut taken) = (BTreeMap::new(), BTreeSet::new());
+
+        let mut moves = BTreeMap::new();
+        let mut taken = BTreeSet::new();
         for (id, (old, _)) in members {
             let new = addresses.get(&id).unwrap_or(&old).clone();
             if !taken.insert(new.peer_addr.clone()) {
@@ -87,6 +90,7 @@ impl RaftStore {
             }
             moves.insert(id, (old, new));
         }
+
         let pending = PendingMoves { file: dir.join(MOVES_FILE), moves };
         pending
             .write()

@@ -49,11 +49,13 @@ impl MembershipReconciler {
                 self.check_own_membership().await;
                 tokio::time::sleep(LEADERLESS_CHECK_INTERVAL - RECONCILE_INTERVAL).await;
             }
+
             if self.are_moves_committed()
                 && let Some(moves) = self.view.replace_moves(None)
             {
                 moves.delete();
             }
+
             tokio::select! {
                 biased;
                 () = tokio::time::sleep(RECONCILE_INTERVAL) => {}

@@ -81,7 +81,8 @@ const MAX_REPORTED: usize = 64;
 impl MembershipView {
     pub(crate) fn new(node_id: NodeId, incarnation: Incarnation, fatal: FatalReporter) -> MembershipView {
         let members = watch::Sender::new(Members::default());
-        let (state, unbound) = (Mutex::default(), Notify::new());
+        let state = Mutex::default();
+        let unbound = Notify::new();
         MembershipView { shared: Arc::new(Shared { node_id, incarnation, fatal, members, state, unbound }) }
     }
 
@@ -112,10 +113,12 @@ impl MembershipView {
             newest: record::max_node_id(membership),
             bound: membership.nodes().all(|(_, record)| record.incarnation.is_some()),
         };
+
         let me = self.shared.node_id;
         if !next.list.is_empty() && !next.list.contains_key(&me) && me <= next.newest {
             self.expel(Expelled::Removed, "according to its own log");
         }
+
         self.shared.members.send_if_modified(|current| {
             let changed = *current != next;
             if changed {
@@ -189,6 +192,7 @@ impl MembershipView {
         if legacy && self.unreported(membership.nodes().map(|(id, _)| id)).next().is_some() {
             return BTreeMap::new();
         }
+
         let state = self.state();
         let unbound = membership.nodes().filter(|(_, record)| record.incarnation.is_none());
         unbound

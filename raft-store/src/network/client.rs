@@ -105,12 +105,16 @@ impl Network {
         let request =
             client.build_request(Lane::Control, path::READ, RequestBody::Buffered(Vec::new()), Some(timeout));
         let (head, bytes) = self.shared.transport.send(request?).await?.into_parts();
+
         let status = head.status;
-        let number = <[u8; 8]>::try_from(bytes.as_ref()).ok().filter(|_| status == StatusCode::OK);
-        number.map(u64::from_be_bytes).ok_or_else(|| {
-            let body = String::from_utf8_lossy(&bytes[..bytes.len().min(512)]).into_owned();
-            ReadIndexError::Response { status, body }
-        })
+        if status == StatusCode::OK
+            && let Ok(number) = <[u8; 8]>::try_from(bytes.as_ref())
+        {
+            return Ok(u64::from_be_bytes(number));
+        }
+
+        let body = String::from_utf8_lossy(&bytes[..bytes.len().min(512)]).into_owned();
+        Err(ReadIndexError::Response { status, body })
     }
 
     fn peer_client(&self, target: NodeId, record: &MemberRecord, lane: Lane) -> PeerClient {
@@ -203,6 +207,7 @@ impl PeerClient {
         let request = self.build_request(lane, path, RequestBody::Buffered(body), Some(timeout))?;
         let result = self.shared.transport.send(request).await;
         let response = result.map_err(|e| self.to_rpc_error(&e, action, timeout))?;
+
         let head = ResponseHead::from_response(&response);
         if head.status.is_success() {
             self.shared.cluster.levels().reported(self.target, head.level);
@@ -213,6 +218,7 @@ impl PeerClient {
         if action == RPCTypes::AppendEntries && head.status.is_success() {
             self.shared.gate.health().set_peer_unfit(self.target, head.status == StatusCode::ACCEPTED);
         }
+
         self.decode_response(&head, response.body())
     }
 
@@ -228,6 +234,7 @@ impl PeerClient {
         let Some(peer_headers) = cluster.build_headers(self.target, view.incarnation(), expected) else {
             return Err(Unreachable::from_string("this replica has not joined a cluster yet").into());
         };
+
         let headers = to_header_map(peer_headers).map_err(|e| Unreachable::new(&e))?;
         let peer = view.address(self.target).unwrap_or_else(|| self.record.peer.clone());
         Ok(PeerRequest { lane, to: peer.peer_addr, path, headers, body, timeout })
@@ -237,6 +244,7 @@ impl PeerClient {
         let text = || String::from_utf8_lossy(&bytes[..bytes.len().min(512)]).into_owned();
         let known =
             head.incarnation.is_none_or(|value| self.shared.view.record_incarnation(self.target, value));
+
         match head.status {
             StatusCode::OK | StatusCode::ACCEPTED if known => {
                 A::decode(bytes).map_err(|e| NetworkError::new(&e).into())
@@ -273,6 +281,7 @@ impl PeerClient {
         vote: Vote,
         file: &SnapshotFile,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        // The peer reports how much of this snapshot it has, so that an interrupted transfer resumes.
         let snapshot_id = SnapshotId::from_file(file).map_err(|e| Unreachable::new(&e))?;
         let progress_request = SnapshotProgressRequest { vote: vote.into(), snapshot_id }.encode();
         let received = self
@@ -284,11 +293,13 @@ impl PeerClient {
                 RPCTypes::InstallSnapshot,
             )
             .await?;
+
         let head =
             SnapshotHead { vote: vote.into(), snapshot_id, offset: received.0.min(snapshot_id.length) };
         let progress = Arc::new(AtomicU64::new(0));
         let body = RequestBody::Streamed(Box::pin(snapshot_body(&head, file, Arc::clone(&progress))));
         let request = self.build_request(Lane::Snapshots, path::SNAPSHOT, body, None)?;
+
         tokio::select! {
             biased;
             result = self.shared.transport.send(request) => {
@@ -297,7 +308,8 @@ impl PeerClient {
                 Ok(self.decode_response(&ResponseHead::from_response(&response), response.body())?)
             }
             () = await_stall(&progress) => {
-                let (id, target) = (self.shared.node_id, self.target);
+                let id = self.shared.node_id;
+                let target = self.target;
                 Err(Timeout { action: RPCTypes::InstallSnapshot, id, target, timeout: SNAPSHOT_STALL_TIMEOUT }.into())
             }
         }
@@ -312,6 +324,7 @@ fn to_header_map(peer_headers: PeerHeaders) -> Result<HeaderMap, InvalidHeaderVa
     headers.insert(header::FROM, from.into());
     headers.insert(header::TO, to.into());
     headers.insert(header::LEVEL, level.unwrap_or_default().into());
+
     for (name, value) in
         [(header::INCARNATION, incarnation), (header::EXPECTED_INCARNATION, expected_incarnation)]
     {
@@ -346,7 +359,8 @@ fn snapshot_body(
     progress: Arc<AtomicU64>,
 ) -> impl futures::Stream<Item = std::io::Result<Bytes>> + Send + use<> {
     let first = Bytes::from(head.encode());
-    let (start, state) = (tokio::time::Instant::now(), (file.raw_reader(head.offset), progress));
+    let start = tokio::time::Instant::now();
+    let state = (file.raw_reader(head.offset), progress);
     let chunks = futures::stream::try_unfold(state, move |(mut input, progress)| async move {
         let read = crate::env::blocking::run(move || {
             let mut chunk = vec![0; SNAPSHOT_CHUNK_BYTES];
@@ -358,10 +372,12 @@ fn snapshot_body(
         if chunk.is_empty() {
             return Ok(None);
         }
+
         let sent = progress.fetch_add(chunk.len() as u64, Ordering::Relaxed);
         tokio::time::sleep_until(start + transfer_time(sent, SNAPSHOT_RATE)).await;
         Ok(Some((Bytes::from(chunk), (input, progress))))
     });
+
     futures::StreamExt::chain(futures::stream::iter([Ok(first)]), chunks)
 }
 
@@ -384,6 +400,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if self.lane == Lane::Control && self.shared.gate.stepped_down(rpc.vote.leader_id.term) {
             return Err(Unreachable::from_string("not sent: this leader has stepped down").into());
         }
+
         let body = rpc.encode();
         let timeout = match self.lane {
             Lane::Control => option.soft_ttl(),

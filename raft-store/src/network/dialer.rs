@@ -73,6 +73,7 @@ impl Dialer {
         if self.tls.mode() != Mode::Mixed || request.url().scheme() == "http" {
             return client.execute(request).await;
         }
+
         let address = request.url().authority().to_owned();
         let known = lock(&self.protocols).get(&address).copied();
         // A streamed body cannot be sent twice, so it never probes a plain peer.
@@ -82,34 +83,39 @@ impl Dialer {
         {
             return client.execute(to_plain(request)).await;
         }
-        match (client.execute(request).await, copy) {
-            (Ok(response), _) => {
+
+        let error = match client.execute(request).await {
+            Ok(response) => {
                 lock(&self.protocols).insert(address, PeerProtocol::Tls);
-                Ok(response)
+                return Ok(response);
             }
-            (Err(error), Some(copy))
-                if error.is_connect()
-                    && !tepui_tls::is_certificate_error(&error)
-                    && !matches!(known, Some(PeerProtocol::Tls)) =>
-            {
-                let response = client.execute(to_plain(copy)).await?;
-                let mut protocols = lock(&self.protocols);
-                if response.status().is_success()
-                    && !matches!(protocols.get(&address), Some(PeerProtocol::Tls))
-                {
-                    protocols.insert(address, PeerProtocol::Plain { probed_at: Instant::now() });
-                }
-                Ok(response)
-            }
-            (Err(error), _) => Err(error),
+            Err(error) => error,
+        };
+
+        // Only a peer that has never shown a certificate may be asked in plain text.
+        let may_lack_tls = error.is_connect()
+            && !tepui_tls::is_certificate_error(&error)
+            && !matches!(known, Some(PeerProtocol::Tls));
+        let response = match copy {
+            Some(copy) if may_lack_tls => client.execute(to_plain(copy)).await?,
+            _ => return Err(error),
+        };
+
+        // Another request may have reached the peer over TLS meanwhile.
+        let mut protocols = lock(&self.protocols);
+        if response.status().is_success() && !matches!(protocols.get(&address), Some(PeerProtocol::Tls)) {
+            protocols.insert(address, PeerProtocol::Plain { probed_at: Instant::now() });
         }
+        Ok(response)
     }
 
     fn current_client(&self) -> reqwest::Result<Client> {
-        let (mut cached, generation) = (lock(&self.client), self.tls.generation());
+        let mut cached = lock(&self.client);
+        let generation = self.tls.generation();
         if let Some((_, client)) = cached.as_ref().filter(|(built_for, _)| *built_for == generation) {
             return Ok(client.clone());
         }
+
         // The timeout covers the handshake, which needs another round trip and the peer's process to run.
         let factor = if self.tls.has_certificate() { 3 } else { 1 };
         let timeouts = TimeoutPolicy::Connect(self.connect_timeout * factor);
@@ -123,6 +129,7 @@ impl Dialer {
             .http2_keep_alive_timeout(Duration::from_secs(2))
             .http2_keep_alive_while_idle(true)
             .build()?;
+
         *cached = Some((generation, client.clone()));
         Ok(client)
     }

@@ -129,10 +129,12 @@ impl JoinClient {
         if let Some(secret) = &self.secret {
             request = request.header(header::SECRET, secret);
         }
+
         let response = self.dialer.send(request).await.map_err(JoinClientError::Http)?;
         let status = response.status();
         let bytes = response.bytes().await.map_err(JoinClientError::Http)?;
         let bytes = &bytes[..bytes.len().min(MAX_RESPONSE_BYTES)];
+
         if !status.is_success() {
             return Err(JoinClientError::Status {
                 status,

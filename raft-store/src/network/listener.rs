@@ -65,6 +65,7 @@ async fn admit(State(admission): State<Arc<PeerAdmission>>, mut request: Request
             return (StatusCode::FORBIDDEN, reason).into_response();
         }
     }
+
     let length = request.body().size_hint().upper().unwrap_or(u64::MAX).min(MAX_BODY_BYTES as u64);
     // A request without the secret is rejected unread, and must not take budget from the peers meanwhile.
     let presented = request.headers().get(header::SECRET).map_or(&[][..], HeaderValue::as_bytes);
@@ -75,5 +76,6 @@ async fn admit(State(admission): State<Arc<PeerAdmission>>, mut request: Request
         return (StatusCode::SERVICE_UNAVAILABLE, "too many large peer requests are in progress")
             .into_response();
     };
+
     next.run(request).await
 }

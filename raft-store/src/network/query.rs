@@ -48,6 +48,7 @@ impl QueryClient {
         );
         let headers =
             headers.ok_or_else(|| AskError("this replica has not joined a cluster yet".to_owned()))?;
+
         let mut request = self
             .dialer
             .post(&peer.peer_addr, path::QUERY)
@@ -67,11 +68,13 @@ impl QueryClient {
         if let Some(secret) = headers.secret {
             request = request.header(header::SECRET, secret);
         }
+
         let response = self.dialer.send(request.body(query)).await.map_err(failed)?;
         let status = response.status();
         if status != reqwest::StatusCode::OK {
             return Err(AskError(format!("replica {target} responded with {status}")));
         }
+
         match response.content_length() {
             Some(bytes) if bytes > MAX_QUERY_BYTES as u64 => {
                 Err(AskError(format!("the response of {bytes} bytes is too large")))

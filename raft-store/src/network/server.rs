@@ -80,7 +80,8 @@ impl PeerServer {
         config: &Config,
         query_handler: QueryHandler,
     ) -> PeerServer {
-        let (view, rejected) = (join_handler.view.clone(), Mutex::new(BTreeSet::new()));
+        let view = join_handler.view.clone();
+        let rejected = Mutex::new(BTreeSet::new());
         let shared = Shared {
             raft,
             cluster,
@@ -105,6 +106,7 @@ impl PeerServer {
             response.headers_mut().insert(header::LEVEL, level.clone());
             std::future::ready(response)
         };
+
         Router::new()
             .route(path::APPEND, post(append))
             .route(path::VOTE, post(vote))
@@ -146,6 +148,7 @@ impl PeerServer {
                 .map(|()| peer_headers.from),
             Err(rejection) => Err(rejection),
         };
+
         checked.map_err(|rejection| {
             let from = header_value(headers, header::FROM).unwrap_or("unknown");
             let line = format!("{}: {rejection}", from.get(..20).unwrap_or(from));
@@ -153,6 +156,7 @@ impl PeerServer {
             if rejected.len() < MAX_LOGGED_REJECTIONS && rejected.insert(line) {
                 tracing::warn!(from, %rejection, "rejected a peer request");
             }
+
             let expelled = match rejection {
                 PeerRejection::Removed(_) => Some(Expelled::Removed),
                 PeerRejection::SenderIncarnation(_) => Some(Expelled::OtherFolder),
@@ -167,6 +171,7 @@ impl PeerServer {
         let from = self.authenticate(request.headers()).await?;
         let body = read_body(request, MAX_BODY_BYTES).await?;
         let message = M::decode(&body).map_err(bad_request)?;
+
         if message.sender() != from {
             return Err(bad_request(format!(
                 "replica {from} sent a message as replica {}",
@@ -180,8 +185,9 @@ impl PeerServer {
 /// Reads a body of up to `limit` bytes before its deadline.
 async fn read_body(request: Request, limit: usize) -> Result<Bytes, ErrorResponse> {
     let length = request.body().size_hint().lower().min(limit as u64);
-    let (mut chunks, mut body) =
-        (request.into_body().into_data_stream(), Vec::with_capacity(length as usize));
+    let mut chunks = request.into_body().into_data_stream();
+    let mut body = Vec::with_capacity(length as usize);
+
     let reading = async {
         while let Some(chunk) = chunks.next().await.transpose().map_err(bad_request)? {
             if body.len() + chunk.len() > limit {
@@ -191,6 +197,7 @@ async fn read_body(request: Request, limit: usize) -> Result<Bytes, ErrorRespons
         }
         Ok(Bytes::from(body))
     };
+
     tokio::time::timeout(BODY_TIMEOUT + Duration::from_secs(length / MIN_ENTRIES_RATE), reading)
         .await
         .map_err(|_| ErrorResponse::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time"))?
@@ -270,11 +277,13 @@ async fn append(
 ) -> Result<(StatusCode, Bytes), ErrorResponse> {
     let received = Instant::now();
     let message: AppendEntriesRequest<TypeConfig> = server.receive(request).await?;
+
     let health = server.shared.gate.health();
     if !message.entries.is_empty() && health.level() == DiskLevel::Exhausted {
         // The leader retries. Its heartbeats are still accepted meanwhile.
         return Err(unavailable(format!("the disk is full: {} bytes are free", health.free_bytes())));
     }
+
     let committed = message.leader_commit.map_or(0, |id| id.index);
     let response = server.shared.raft.append_entries(message).await.map_err(unavailable)?;
     if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
@@ -282,6 +291,7 @@ async fn append(
         let applied = server.shared.raft.metrics().borrow_watched().last_applied.map_or(0, |id| id.index);
         server.shared.staleness.record_commit_index(received, committed, applied);
     }
+
     let status = if health.is_unfit() { StatusCode::ACCEPTED } else { StatusCode::OK };
     Ok((status, response.encode().into()))
 }
@@ -298,10 +308,12 @@ async fn pre_vote(State(server): State<PeerServer>, request: Request) -> Handler
     let message: VoteRequest<TypeConfig> = server.receive(request).await?;
     let candidate_last = message.last_log_id;
     let mut response = server.shared.raft.pre_vote(message).await.map_err(unavailable)?;
+
     // Openraft does not renew a lease that the crash detector gave up, even if the leader turns out to be alive.
     if server.shared.gate.last_leader_contact().is_some_and(|at| at.elapsed() < server.shared.overdue) {
         response.vote_granted = false;
     }
+
     server.record_denied_vote(candidate_last, &response);
     Ok(response.encode().into())
 }
@@ -340,6 +352,7 @@ async fn hello(State(server): State<PeerServer>, request: Request) -> HandlerRes
     } else if !server.shared.cluster.is_valid_secret(header_value(headers, header::SECRET)) {
         return Err(ErrorResponse::new(StatusCode::FORBIDDEN, PeerRejection::WrongSecret));
     }
+
     let Shared { raft, cluster, .. } = &*server.shared;
     let hello = HelloResponse { node_id: *raft.node_id(), cluster_id: cluster.id() };
     Ok(hello.encode().into())
@@ -387,6 +400,7 @@ async fn install_snapshot(server: &PeerServer, vote: Vote, file: SnapshotFile) -
         // A leader cannot have a snapshot from a later term, and openraft assumes this without checking.
         return Err(bad_request("the snapshot is newer than the sender's vote"));
     }
+
     let meta = file.meta().map_err(bad_request)?;
     let snapshot = Snapshot { meta, snapshot: file };
     let response = server.shared.raft.install_full_snapshot(vote, snapshot).await.map_err(unavailable)?;

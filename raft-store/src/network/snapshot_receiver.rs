@@ -68,6 +68,7 @@ impl SnapshotReceiver {
         let Ok(mut partial) = self.partial.try_lock() else {
             return Err(unavailable("another snapshot is being received"));
         };
+
         let mut chunks = body.into_data_stream();
         let (head, first) = read_head(&mut chunks).await?;
         if head.vote.node != from {
@@ -77,6 +78,7 @@ impl SnapshotReceiver {
             let text = format!("snapshot larger than {MAX_SNAPSHOT_BYTES} bytes");
             return Err(ErrorResponse::new(StatusCode::PAYLOAD_TOO_LARGE, text));
         }
+
         let fits = |p: &PartialSnapshot| p.snapshot_id == head.snapshot_id && p.received_bytes == head.offset;
         if head.offset == 0 {
             if let Some(old) = partial.take() {
@@ -94,6 +96,7 @@ impl SnapshotReceiver {
                 format!("cannot resume the transfer at byte {}", head.offset),
             ));
         }
+
         let Some(current) = partial.as_mut() else { return Err(unavailable("no partial snapshot file")) };
         let floor = self.snapshots.floor();
         if let Err(error) = append_body(current, first, chunks, floor).await {
@@ -112,22 +115,29 @@ impl SnapshotReceiver {
                 current.received_bytes, head.snapshot_id.length
             )));
         }
+
         let Some(PartialSnapshot { path, .. }) = partial.take() else {
             return Err(unavailable("no partial snapshot file"));
         };
-        let (snapshots, complete_path) = (self.snapshots.clone(), path.clone());
+        let file = self.verify_complete(path).await?;
+
+        let index = file.header.last_index();
+        let bytes = head.snapshot_id.length;
+        tracing::info!(from, ?index, bytes, "received a snapshot of the state");
+        Ok((head.vote.into(), file))
+    }
+
+    async fn verify_complete(&self, path: PathBuf) -> Result<SnapshotFile, ErrorResponse> {
+        let snapshots = self.snapshots.clone();
         let checked = run_disk_io(move || {
-            let checked = snapshots.verify_received(&complete_path);
+            let checked = snapshots.verify_received(&path);
             if checked.is_err() {
                 // Resuming cannot fix a corrupt file, so the next attempt starts over.
-                drop(remove_file(&complete_path));
+                drop(remove_file(&path));
             }
             Ok(checked)
         });
-        let file = checked.await?.map_err(bad_request)?;
-        let (index, bytes) = (file.header.last_index(), head.snapshot_id.length);
-        tracing::info!(from, ?index, bytes, "received a snapshot of the state");
-        Ok((head.vote.into(), file))
+        checked.await?.map_err(bad_request)
     }
 }
 
@@ -137,6 +147,7 @@ impl SnapshotReceiver {
         if error.status != StatusCode::INSUFFICIENT_STORAGE {
             return;
         }
+
         let mut warned_at = lock(&self.last_warned_at);
         if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             *warned_at = Some(Instant::now());
@@ -180,6 +191,7 @@ async fn append_body(
         File::options().append(true).create(true).open(path)
     })
     .await?;
+
     let mut unsynced = 0;
     let mut pending = Some(first);
     while let Some(chunk) = pending {
@@ -187,6 +199,7 @@ async fn append_body(
         if partial.received_bytes + length > partial.snapshot_id.length {
             return Err(bad_request("the snapshot exceeds its declared length"));
         }
+
         unsynced += length;
         let sync = unsynced >= SYNC_INTERVAL_BYTES;
         let during = floor.clone();
@@ -199,12 +212,14 @@ async fn append_body(
             Ok(file)
         })
         .await?;
+
         partial.received_bytes += length;
         if sync {
             unsynced = 0;
         }
         pending = next_chunk(&mut chunks).await?;
     }
+
     run_disk_io(move || file.sync_all()).await
 }
 

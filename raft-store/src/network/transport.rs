@@ -83,6 +83,7 @@ impl Transport for HttpTransport {
             Lane::Control => &self.control,
             Lane::Snapshots => &self.snapshots,
         });
+
         Box::pin(async move {
             let request = dialer.post(&peer_request.to, peer_request.path);
             let mut request = request.map_err(|e| to_transport_error(&e))?.headers(peer_request.headers);
@@ -93,10 +94,13 @@ impl Transport for HttpTransport {
                 RequestBody::Buffered(bytes) => request.body(bytes),
                 RequestBody::Streamed(chunks) => request.body(reqwest::Body::wrap_stream(chunks)),
             };
+
             let response = dialer.send(request).await.map_err(|e| to_transport_error(&e))?;
-            let (status, headers) = (response.status(), response.headers().clone());
+            let status = response.status();
+            let headers = response.headers().clone();
             let mut buffered = Response::new(response.bytes().await.map_err(|e| to_transport_error(&e))?);
-            (*buffered.status_mut(), *buffered.headers_mut()) = (status, headers);
+            *buffered.status_mut() = status;
+            *buffered.headers_mut() = headers;
             Ok(buffered)
         })
     }
@@ -112,6 +116,7 @@ fn to_transport_error(e: &reqwest::Error) -> TransportError {
         }
         return TransportError::Unreachable(format_error_chain(e));
     }
+
     if e.is_timeout() {
         return TransportError::TimedOut;
     }

@@ -91,6 +91,7 @@ impl Message for AppendEntriesRequest<TypeConfig> {
             committed: to_id_record(self.leader_commit.as_ref()),
             entries: u32::try_from(self.entries.len()).unwrap_or(u32::MAX),
         });
+
         for entry in &self.entries {
             let bytes = codec::encode_entry(entry);
             out.extend_from_slice(&entry.log_id.index.to_le_bytes());
@@ -106,23 +107,30 @@ impl Message for AppendEntriesRequest<TypeConfig> {
         if head.entries > MAX_ENTRIES {
             return Err(CodecError::Malformed(format!("more than {MAX_ENTRIES} entries")));
         }
+
         let mut membership_bytes = 0;
         for _ in 0..head.entries {
             let (index, after) = rest.split_first_chunk::<8>().ok_or(CodecError::Truncated)?;
             let (length, after) = after.split_first_chunk::<4>().ok_or(CodecError::Truncated)?;
             let length = u32::from_le_bytes(*length) as usize;
             let (entry, after) = after.split_at_checked(length).ok_or(CodecError::Truncated)?;
-            membership_bytes += if codec::is_membership_entry(entry) { length } else { 0 };
+
+            if codec::is_membership_entry(entry) {
+                membership_bytes += length;
+            }
             if membership_bytes > MAX_MEMBERSHIP_BYTES {
                 return Err(CodecError::Malformed("the membership entries are too large".to_owned()));
             }
+
             entries.push(codec::decode_entry(u64::from_le_bytes(*index), entry)?);
             rest = after;
         }
+
         if !rest.is_empty() {
             return Err(CodecError::Malformed(format!("{} trailing bytes", rest.len())));
         }
         check_order(to_log_id(head.previous), &entries)?;
+
         Ok(AppendEntriesRequest {
             vote: head.vote.into(),
             prev_log_id: to_log_id(head.previous),
@@ -368,6 +376,7 @@ impl Message for SnapshotHead {
             [1] => true,
             _ => return Err(CodecError::Malformed("invalid vote flag".to_owned())),
         };
+
         let mut number = || {
             let (bytes, after) = rest.split_first_chunk::<8>().ok_or(CodecError::Truncated)?;
             rest = after;
@@ -375,9 +384,11 @@ impl Message for SnapshotHead {
         };
         let vote = VoteRecord { term: number()?, node: number()?, committed };
         let last = LogIdRecord { term: number()?, node: number()?, index: number()? };
-        let (length, offset) = (number()?, number()?);
+        let length = number()?;
+        let offset = number()?;
         let checksum = <[u8; 4]>::try_from(rest)
             .map_err(|_| CodecError::Malformed("invalid header length".to_owned()))?;
+
         let snapshot_id = SnapshotId { last, length, checksum: u32::from_le_bytes(checksum) };
         Ok(SnapshotHead { vote, snapshot_id, offset })
     }

@@ -105,9 +105,12 @@ impl Clients {
         let request_number = self.request_numbers[number as usize];
         let deadline = now + CLIENT_TIMEOUT_MS;
         let outcomes = Arc::clone(&self.outcomes);
+
         if client.retry.is_none() && (self.rng.percent(10) || self.read_only_replica == Some(replica)) {
             client.pending = Some(PendingRequest { command: None, floor, replica, deadline });
-            let (store, lead, state) = (process.store.clone(), lead.clone(), Arc::clone(&process.state));
+            let store = process.store.clone();
+            let lead = lead.clone();
+            let state = Arc::clone(&process.state);
             process.spawn(async move {
                 let outcome = match store.read_barrier(&lead).await {
                     Ok(barrier) => read(&state, barrier),
@@ -117,6 +120,7 @@ impl Clients {
             });
             return;
         }
+
         self.attempts += 1;
         let mut command = match client.retry.take() {
             Some(retry) => retry,
@@ -135,6 +139,7 @@ impl Clients {
         command.attempt = self.attempts;
         command.term = lead.term;
         client.pending = Some(PendingRequest { command: Some(command), floor, replica, deadline });
+
         let proposed = process.store.propose(lead, command.encode());
         process.spawn(async move {
             let outcome = match tokio::time::timeout(Duration::from_millis(CLIENT_TIMEOUT_MS), proposed).await
@@ -167,6 +172,7 @@ impl Clients {
             }
         }
         outcomes.sort_by_key(|(number, request_number, _)| (*number, *request_number));
+
         let mut completions = Vec::new();
         for (number, request_number, outcome) in outcomes {
             let Some(client) = self.all.get_mut(number as usize) else { continue };
@@ -174,6 +180,7 @@ impl Clients {
                 continue;
             }
             let Some(pending) = client.pending.take() else { continue };
+
             let (low, high) = match &outcome {
                 Outcome::Done(_) | Outcome::Read(..) => (0, 20),
                 Outcome::Rejected(_) => (1, 30),
@@ -185,6 +192,7 @@ impl Clients {
                 Outcome::Unknown if self.rng.percent(50) => pending.command,
                 _ => None,
             };
+
             completions.push(Completion {
                 client: number,
                 command: pending.command,

@@ -46,6 +46,7 @@ impl DiskContents {
             }
             last = Some(id);
         }
+
         if last != self.tail.last {
             return Err(Corruption(format!(
                 "it ends with {last:?} but should end with {:?}",
@@ -202,6 +203,7 @@ impl LogDisk for SimDisk {
         }
         let contents = &state.visible;
         contents.check()?;
+
         let mut recent = Vec::new();
         let mut weight = 0;
         for (index, bytes) in contents.entries.iter().rev() {
@@ -213,6 +215,7 @@ impl LogDisk for SimDisk {
             recent.push(entry);
         }
         recent.reverse();
+
         Ok(RecoveredLog {
             identity: contents.identity.clone(),
             vote: contents.vote,
@@ -228,9 +231,11 @@ impl LogDisk for SimDisk {
         if state.faults.full {
             return Err(io::ErrorKind::StorageFull.into());
         }
+
         state.commits += 1;
         state.record_attempts(commit);
         state.visible.apply(commit);
+
         if std::mem::take(&mut state.faults.error) {
             state.failed = true;
             return Err(io::Error::other("the sync failed"));

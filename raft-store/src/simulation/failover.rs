@@ -20,6 +20,7 @@ fn kill_leaders(seed: u64, count: usize, low_space_id: u64, free_bytes: u64) -> 
     let mut world = World::new(seed, Settings { replicas: Some(3), ..Settings::default() });
     world.bootstrap()?;
     world.set_free_bytes(low_space_id, Some(free_bytes));
+
     let mut times = Vec::new();
     while times.len() < count {
         let since = world.now;
@@ -37,10 +38,12 @@ fn kill_leaders(seed: u64, count: usize, low_space_id: u64, free_bytes: u64) -> 
                 ));
             }
         };
+
         // Kill at a random point relative to the messages in flight.
         for _ in 0..world.rng.between(0, 50) {
             world.step()?;
         }
+
         let killed = world.now;
         world.crash(leader, DOWNTIME_MS);
         while world.last_ack_at <= killed {

@@ -72,6 +72,7 @@ pub(super) fn draw_fault(rng: &mut Rng, targets: &FaultTargets) -> Option<(Fault
     let other = rng.choose(&targets.up)?;
     let short = rng.between(20, 400);
     let long = rng.between(200, 4_000);
+
     let fault = match rng.between(0, 103) {
         0..=15 => (Fault::Crash(target), long),
         16..=18 => (Fault::CrashAll, short),

@@ -88,6 +88,7 @@ impl InvariantChecker {
             return self.fail(format!("replica {replica} applied entry {index} after {before:?}"));
         }
         self.applied.insert(replica, (generation, Some(index)));
+
         let from = before.map_or(0, |before| before + 1);
         if let Some((missed, _)) = self.canonical.range(from..index).next() {
             return self.fail(format!("replica {replica} applied entry {index} but not entry {missed}"));
@@ -99,6 +100,7 @@ impl InvariantChecker {
             );
             return self.fail(text);
         }
+
         match self.canonical.get(&index) {
             Some(expected) if expected.command != *command => {
                 let text = format!(
@@ -143,6 +145,7 @@ impl InvariantChecker {
         let Some(before) = self.last_applied(replica, generation) else {
             return self.fail(format!("replica {replica} installed a snapshot after it crashed"));
         };
+
         if let Some(earlier) = self.last_installed.insert(replica, last_index)
             && earlier >= last_index
         {
@@ -157,6 +160,7 @@ impl InvariantChecker {
             );
             return self.fail(text);
         }
+
         let newest = self.canonical.range(..=last_index).next_back();
         if newest.map(|(index, _)| *index) != last_command {
             let text = format!(
@@ -171,6 +175,7 @@ impl InvariantChecker {
             );
             return self.fail(text);
         }
+
         self.applied.insert(replica, (generation, last_command));
     }
 
@@ -185,6 +190,7 @@ impl InvariantChecker {
         if floor.is_some_and(|floor| floor >= index) {
             self.fail(format!("entry {index} was proposed after entry {floor:?} had been acknowledged"));
         }
+
         match self.canonical.get(&index) {
             None => self.fail(format!("entry {index} was acknowledged, but no replica applied it")),
             Some(expected) if expected.command != *command => {
@@ -201,6 +207,7 @@ impl InvariantChecker {
             }
             Some(_) => {}
         }
+
         self.highest_acknowledged = self.highest_acknowledged.max(Some(index));
     }
 
@@ -270,6 +277,7 @@ impl InvariantChecker {
                 break;
             }
         }
+
         if let Some(index) = mismatch {
             self.fail(format!("entry {index} has a different result on replay"));
         }

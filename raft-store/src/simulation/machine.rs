@@ -67,6 +67,7 @@ impl State {
         {
             return *response;
         }
+
         let response = match command.operation {
             Operation::Set { register, value } => self.registers.insert(register, value).unwrap_or(0),
             Operation::Add { counter, amount } => {
@@ -118,6 +119,7 @@ impl StateMachine for SimStateMachine {
                 responses.push(Bytes::new());
                 continue;
             };
+
             let response = state.apply(entry.index, &command);
             checker.applied(self.replica, self.generation, entry.index, &command, response, state.hash());
             responses.push(Bytes::copy_from_slice(&response.to_le_bytes()));
@@ -137,6 +139,7 @@ impl StateMachine for SimStateMachine {
         let mut bytes = Vec::new();
         input.read_to_end(&mut bytes)?;
         let state: State = codec::from_bytes(&bytes)?;
+
         lock(&self.checker).on_installed(
             self.replica,
             self.generation,

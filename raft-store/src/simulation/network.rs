@@ -75,9 +75,11 @@ impl Transport for Socket {
                     all.into()
                 }
             };
+
             let packet = Packet { to: request.to, path: request.path, headers: request.headers, body };
             let (reply, response) = oneshot::channel();
             lock(&outbox).push(Outgoing::Request { packet, reply });
+
             let response =
                 async { response.await.unwrap_or(Err(TransportError::ConnectionLost("reset".to_owned()))) };
             match request.timeout {
@@ -226,6 +228,7 @@ impl Network {
         self.hosts.remove(&replica);
         self.calls.retain(|_, call| call.from != replica);
         self.last_contact.retain(|(sender, _), _| *sender != replica);
+
         // Its callers get a connection reset, unless the return path is partitioned.
         let cut = self.faults.cut.clone();
         let reset = |call: &Call| call.handler == Some(replica) && !cut.contains(&(replica, call.from));
@@ -267,6 +270,7 @@ impl Network {
             .values()
             .map(|host| (host.replica, host.generation, Arc::clone(&host.outbox)))
             .collect();
+
         for (from, generation, outbox) in outboxes {
             for out in std::mem::take(&mut *lock(&outbox)) {
                 match out {
@@ -287,6 +291,7 @@ impl Network {
                 }
             }
         }
+
         self.calls.retain(|_, call| call.reply.as_ref().is_none_or(|reply| !reply.is_closed()));
     }
 
@@ -304,6 +309,7 @@ impl Network {
         self.calls.insert(call, Call { from, generation, sent_at: now, handler: None, reply: Some(reply) });
         let to = self.addresses.get(&packet.to).copied().unwrap_or(0);
         trace.record(now, packet.path, &[from, to, fnv1a(0, &packet.body)]);
+
         if self.partitions_refuse && self.faults.cut.contains(&(from, to)) {
             return self.schedule(now, 1, Event::Refused { call });
         }
@@ -347,7 +353,9 @@ impl Network {
             }
             Event::Response { call, by, response } => {
                 let Some(pending) = self.calls.get_mut(&call) else { return };
-                let (from, generation, sent_at) = (pending.from, pending.generation, pending.sent_at);
+                let from = pending.from;
+                let generation = pending.generation;
+                let sent_at = pending.sent_at;
                 let Some(host) = self.hosts.get_mut(&from).filter(|host| host.generation == generation)
                 else {
                     return;
@@ -356,6 +364,7 @@ impl Network {
                     host.held.push(Event::Response { call, by, response });
                     return;
                 }
+
                 if let Some(reply) = pending.reply.take() {
                     if response.status().is_success() {
                         let newest = self.last_contact.entry((from, by)).or_insert(sent_at);

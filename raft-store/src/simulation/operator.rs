@@ -59,11 +59,13 @@ impl World {
         let Some(leader) = self.leading().keys().next().copied() else { return };
         let id = self.next_id;
         self.next_id += 1;
-        let (dir, retention) = (self.dir.0.join(id.to_string()), LogRetention::for_seed(self.report.seed));
+        let dir = self.dir.0.join(id.to_string());
+        let retention = LogRetention::for_seed(self.report.seed);
         self.replicas.insert(id, Replica::new(id, dir, self.rng.next_u64(), retention));
         if let Err(text) = self.start(id) {
             return lock(&self.checker).fail(text);
         }
+
         self.spawn_action(leader, move |store, stats| async move {
             if store.add_member(id, peer(id), Duration::from_millis(ACTION_TIMEOUT_MS)).await.is_ok() {
                 lock(&stats).member_changes += 1;
@@ -87,6 +89,7 @@ impl World {
         let Some(leader) = self.leading().keys().next().copied() else { return };
         let candidates: Vec<u64> = self.voters.iter().copied().filter(|id| *id != leader).collect();
         let Some(id) = self.rng.choose(&candidates) else { return };
+
         self.removal_requested.insert(id);
         self.spawn_action(leader, move |store, stats| async move {
             if store.remove_member(id, Duration::from_millis(ACTION_TIMEOUT_MS)).await.is_ok() {

@@ -65,18 +65,22 @@ impl Environment for SimEnvironment {
         config: &Config,
         fatal: FatalReporter,
     ) -> BoxFuture<'static, Result<(LogStore, Incarnation), OpenError>> {
-        let (disk, node_id, dir) = (self.disk.clone(), config.node_id, config.dir.clone());
+        let disk = self.disk.clone();
+        let node_id = config.node_id;
+        let dir = config.dir.clone();
         Box::pin(async move {
             let corrupt = |corruption: simulated::Corruption| OpenError::Damaged {
                 file: dir.clone(),
                 reason: corruption.0,
             };
+
             node_identity::create_data_dir(&dir)?;
             let mut recovered = disk.recover(CACHE_BYTES).map_err(corrupt)?;
             if recovered.identity.is_none() {
                 recovered = simulated::write_first_commit(&disk, node_id)
                     .map_err(|source| OpenError::Io { what: "simulated disk".to_owned(), source })?;
             }
+
             let log = simulated::start(Arc::new(disk), recovered, CACHE_BYTES, fatal);
             Ok((log, NodeIdentity::assign_node_id(&dir, node_id)?))
         })
@@ -177,11 +181,13 @@ impl Replica {
             .start_paused(true)
             .build()
             .map_err(|source| OpenError::Io { what: "runtime".to_owned(), source })?;
+
         let machine = SimStateMachine::new(self.id, generation, Arc::clone(checker));
         let state = machine.shared();
         self.write_control_file()?;
         let env = SimEnvironment { disk: self.disk.clone(), socket: Arc::new(socket) };
         let store = runtime.block_on(RaftStore::open_in(&env, self.config(), machine))?;
+
         self.process = Some(Process { store, state, runtime });
         self.paused_ms = 0;
         self.paused = false;
@@ -229,6 +235,7 @@ impl Replica {
             self.paused_ms += 1;
             return;
         }
+
         let paused_ms = std::mem::take(&mut self.paused_ms);
         if let Some(process) = &self.process {
             process.runtime.block_on(async {
@@ -248,6 +255,7 @@ impl Replica {
             drop(process.store);
             self.disk.crash();
         }
+
         self.paused = false;
         self.lead = None;
         self.no_quorum_since = None;

@@ -96,6 +96,7 @@ fn submit_late_command(world: &mut World, leader: u64) -> Result<(), String> {
     let operation = Operation::Add { counter: 0, amount: 1 };
     let command = Command { client: u32::MAX, sequence: 1, attempt: u64::MAX, term, operation };
     lock(&world.checker).rejected(command.attempt, None);
+
     let process = world
         .replicas
         .get(&leader)

@@ -91,6 +91,7 @@ impl World {
         let replicas = (1..=count)
             .map(|id| (id, Replica::new(id, dir.0.join(id.to_string()), rng.next_u64(), retention)))
             .collect();
+
         World {
             now: 0,
             trace: Trace::new(),
@@ -117,14 +118,17 @@ impl World {
 
     pub(super) fn run(mut self) -> Result<Report, Violation> {
         let result = self.run_phases();
+
         self.report.simulated_ms = self.now;
         self.report.trace = self.trace.hash();
         self.report.messages = self.network.delivered;
         self.report.commits = self.replicas.values().map(|r| r.disk.commits()).sum();
         self.report.installs = lock(&self.checker).installs;
         let operator = lock(&self.operator);
-        (self.report.hand_overs, self.report.member_changes) = (operator.transfers, operator.member_changes);
+        self.report.hand_overs = operator.transfers;
+        self.report.member_changes = operator.member_changes;
         drop(operator);
+
         match result {
             Ok(()) => Ok(self.report),
             Err(what) => {
@@ -140,10 +144,10 @@ impl World {
         for id in &ids {
             self.start(*id)?;
         }
+
         let members = ids.iter().map(|id| (*id, peer(*id))).collect();
-        let store = self.replicas.get(&1).and_then(|r| r.process.as_ref()).map(|p| p.store.clone());
-        if let (Some(store), Some(process)) = (store, self.replicas.get(&1).and_then(|r| r.process.as_ref()))
-        {
+        if let Some(process) = self.replicas.get(&1).and_then(|r| r.process.as_ref()) {
+            let store = process.store.clone();
             process.spawn(async move { drop(store.bootstrap(members).await) });
         }
         Ok(())
@@ -155,6 +159,7 @@ impl World {
             self.schedule_faults();
             self.step()?;
         }
+
         self.heal();
         let healed = self.now;
         while !self.is_healthy() {
@@ -168,6 +173,7 @@ impl World {
             self.step()?;
         }
         self.report.recovered_ms = self.now - healed;
+
         self.compare_logs()?;
         lock(&self.checker).replay();
         self.check_violation()
@@ -187,6 +193,7 @@ impl World {
             replica.step();
         }
         self.network.collect(self.now, &mut self.trace);
+
         self.check_outcomes();
         self.check_replicas()?;
         self.check_violation()
@@ -199,6 +206,7 @@ impl World {
         let generation = replica.next_generation();
         lock(&self.checker).on_start(id, generation);
         let socket = self.network.connect(id, generation, &peer(id).peer_addr);
+
         match replica.start(generation, socket, &self.checker) {
             Ok(()) if replica.disk.is_corrupt() => Err(format!("replica {id} started on a corrupt disk")),
             Ok(()) => {
@@ -232,6 +240,7 @@ impl World {
         if replica.process.is_none() {
             return;
         }
+
         self.trace.record(self.now, "crashed", &[id]);
         replica.crash();
         replica.down_until = Some(self.now + down_ms);
@@ -253,6 +262,7 @@ impl World {
         if idle.is_empty() {
             return;
         }
+
         let leading: Vec<(u64, Lead)> = self.leading().into_iter().collect();
         let floor = lock(&self.checker).highest_acknowledged;
         for client in idle {
@@ -269,6 +279,7 @@ impl World {
         let mut checker = lock(&self.checker);
         for completion in self.clients.take_completions(self.now) {
             let attempt = completion.command.map_or(0, |command| command.attempt);
+
             match (completion.outcome, completion.command) {
                 (Outcome::Done(applied), Some(command)) => {
                     let bytes = applied.answer.first_chunk::<8>().copied().unwrap_or_default();
@@ -309,6 +320,7 @@ impl World {
         for replica in self.replicas.values_mut() {
             let Some(process) = &replica.process else { continue };
             let _clock = process.enter();
+
             let lead = leading.get(&replica.id);
             if let Some(lead) = lead
                 && replica.lead != Some(lead.serial)
@@ -318,10 +330,12 @@ impl World {
                 self.report.leads += 1;
             }
             replica.lead = lead.map(|lead| lead.serial);
+
             self.ever_members.extend(process.store.members().borrow().list.keys());
             if let Some(text) = process.store.fatal().borrow().clone() {
                 ended.push((replica.id, text));
             }
+
             if lead.is_some() && !replica.paused {
                 let status = process.store.status();
                 let voters: Vec<u64> =
@@ -343,20 +357,30 @@ impl World {
             } else {
                 replica.no_quorum_since = None;
             }
+
             if lead.is_some() {
                 let status = process.store.status();
                 self.voters = status.members.iter().filter(|(_, (_, v))| *v).map(|(id, _)| *id).collect();
             }
         }
+
+        self.handle_fatal_errors(ended)?;
+        self.check_progress()
+    }
+
+    /// Stops the replicas that reported a fatal error. Fails unless a removal or an injected fault explains it.
+    fn handle_fatal_errors(&mut self, ended: Vec<(u64, String)>) -> Result<(), String> {
         for (id, text) in ended {
             if self.may_be_expelled(id) && text.contains("was removed from its cluster") {
                 // Expected: its peers reported the removal.
                 self.crash(id, 0);
                 if let Some(replica) = self.replicas.get_mut(&id) {
-                    (replica.down_until, replica.start_error) = (None, Some(text));
+                    replica.down_until = None;
+                    replica.start_error = Some(text);
                 }
                 continue;
             }
+
             let expected = self
                 .active
                 .iter()
@@ -364,10 +388,11 @@ impl World {
             if !expected {
                 return Err(format!("replica {id} hit a fatal error: {text}"));
             }
+
             let down = self.rng.between(200, 1_500);
             self.crash(id, down);
         }
-        self.check_progress()
+        Ok(())
     }
 
     fn is_fault_free(&self) -> bool {
@@ -395,6 +420,7 @@ impl World {
             self.fault_free_since = None;
             return Ok(());
         }
+
         let since = *self.fault_free_since.get_or_insert(self.now);
         let quiet = self.now - since.max(self.last_ack_at);
         if quiet > STALL_TIMEOUT_MS && self.clients.pending_writes() > 0 {
@@ -414,6 +440,7 @@ impl World {
         for fault in expired {
             self.end_fault(fault);
         }
+
         if self.now < self.next_fault_at {
             return;
         }
@@ -422,6 +449,7 @@ impl World {
         if self.rng.percent(4) {
             self.next_fault_at += 4_000;
         }
+
         let up: Vec<u64> = self.replicas.values().filter(|r| r.process.is_some()).map(|r| r.id).collect();
         let targets = FaultTargets {
             leader: self.leading().keys().next().copied(),
@@ -439,6 +467,7 @@ impl World {
         self.trace.record(self.now, &text, &[]);
         self.history.push(text);
         self.report.faults += 1;
+
         let others: Vec<u64> = self.replicas.keys().copied().collect();
         let cut = &mut self.network.faults.cut;
         match fault {
@@ -472,6 +501,7 @@ impl World {
             Fault::Remove => self.remove_member(),
             Fault::Snapshot(id) => self.trigger_snapshot(id),
         }
+
         if duration_ms > 0 {
             self.active.push(ActiveFault { fault, until: self.now + duration_ms });
         }
@@ -522,6 +552,7 @@ impl World {
             self.end_fault(active.fault);
         }
         self.history.push(format!("{} ms: all faults end", self.now));
+
         let ids: Vec<u64> = self.replicas.keys().copied().collect();
         for id in ids {
             self.pause(id, false);
@@ -592,6 +623,7 @@ impl World {
                 )
             }
         };
+
         let all: Vec<String> = self.replicas.values().map(describe).collect();
         format!("last {:?}; {}", checker.last_index(), all.join("; "))
     }

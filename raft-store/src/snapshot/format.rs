@@ -84,10 +84,12 @@ impl<W: Write> SnapshotWriter<W> {
             None => (FORMAT_VERSION, codec::to_bytes(header)),
         };
         let length = u32::try_from(header.len()).map_err(|_| io::Error::other("header too long"))?;
+
         let mut head = MAGIC.to_vec();
         head.push(format);
         head.extend_from_slice(&length.to_le_bytes());
         head.extend_from_slice(&header);
+
         let sum = crc32c::crc32c(&head);
         out.write_all(&head)?;
         out.write_all(&sum.to_le_bytes())?;
@@ -96,6 +98,7 @@ impl<W: Write> SnapshotWriter<W> {
 
     pub(super) fn finish(mut self) -> io::Result<W> {
         self.write_block()?;
+
         let body = self.body_bytes.to_le_bytes();
         self.out.write_all(&0u32.to_le_bytes())?;
         self.out.write_all(&body)?;
@@ -109,11 +112,13 @@ impl<W: Write> SnapshotWriter<W> {
         if self.block.is_empty() {
             return Ok(());
         }
+
         let sum = crc32c::crc32c(&self.block).to_le_bytes();
         let length = u32::try_from(self.block.len()).map_err(|_| io::Error::other("block too long"))?;
         self.out.write_all(&length.to_le_bytes())?;
         self.out.write_all(&sum)?;
         self.out.write_all(&self.block)?;
+
         self.body_bytes += u64::from(length);
         self.checksum = crc32c::crc32c_append(self.checksum, &sum);
         self.block.clear();
@@ -163,6 +168,7 @@ impl<R: Read> SnapshotReader<R> {
         if length > MAX_HEADER_BYTES {
             return Err(invalid_data(format!("header of {length} bytes is too large")));
         }
+
         head.resize(13 + length as usize, 0);
         fill(&mut input, &mut head[13..], "header")?;
         let mut stored = [0; 4];
@@ -171,6 +177,7 @@ impl<R: Read> SnapshotReader<R> {
         if u32::from_le_bytes(stored) != sum {
             return Err(invalid_data("checksum of the header does not match"));
         }
+
         let header = match version {
             LEGACY_FORMAT_VERSION => codec::from_bytes::<LegacyHeader>(&head[13..]).map(SnapshotHeader::from),
             _ => codec::from_bytes(&head[13..]),
@@ -194,6 +201,7 @@ impl<R: Read> SnapshotReader<R> {
         if length as usize > BLOCK_BYTES {
             return Err(invalid_data(format!("oversized block of {length} bytes at byte {at} of the body")));
         }
+
         let mut sum = [0; 4];
         fill(&mut self.input, &mut sum, "block")?;
         self.block.resize(length as usize, 0);
@@ -205,6 +213,7 @@ impl<R: Read> SnapshotReader<R> {
                 "checksum of the block at byte {at} of the body does not match"
             )));
         }
+
         self.checksum = crc32c::crc32c_append(self.checksum, &sum);
         self.body_bytes += u64::from(length);
         Ok(())
@@ -213,6 +222,7 @@ impl<R: Read> SnapshotReader<R> {
     fn read_trailer(&mut self) -> io::Result<()> {
         let mut trailer = [0; 20];
         fill(&mut self.input, &mut trailer, "trailer")?;
+
         let body = u64::from_le_bytes(*trailer.first_chunk().unwrap_or(&[0; 8]));
         if body != self.body_bytes {
             return Err(invalid_data(format!("the body has {} bytes instead of {body}", self.body_bytes)));
@@ -226,6 +236,7 @@ impl<R: Read> SnapshotReader<R> {
         if self.input.read(&mut [0])? != 0 {
             return Err(invalid_data("unexpected data after the end marker"));
         }
+
         self.block.clear();
         self.used = 0;
         self.ended = true;

@@ -148,6 +148,7 @@ impl SnapshotStore {
     pub(crate) fn open_with_floor(dir: &Path, floor: SpaceFloor) -> Result<SnapshotStore, OpenError> {
         let io_error = |source| OpenError::Io { what: dir.display().to_string(), source };
         fs::create_dir_all(dir).map_err(io_error)?;
+
         let mut newest: Option<PathBuf> = None;
         for entry in fs::read_dir(dir).map_err(io_error)? {
             let path = entry.map_err(io_error)?.path();
@@ -157,10 +158,12 @@ impl SnapshotStore {
                 _ => {}
             }
         }
+
         let current = match newest {
             None => None,
             Some(path) => Some(Self::verify_at_start(&path)?),
         };
+
         let shared = Shared {
             dir: dir.to_owned(),
             current: Mutex::new(current),
@@ -219,6 +222,7 @@ impl SnapshotStore {
     ) -> io::Result<Result<SnapshotFile, SnapshotFile>> {
         // Assume about the size of the previous snapshot.
         let estimated_bytes = self.current().map_or(Ok(0), |last| last.bytes())?;
+
         self.shared.is_writing.store(true, Ordering::SeqCst);
         let written =
             match self.shared.floor.check_for(estimated_bytes).and_then(|()| self.write(header, frozen)) {
@@ -255,6 +259,7 @@ impl SnapshotStore {
             let throttled = writer.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?;
             throttled.finish()
         });
+
         let persisted = written.and_then(|()| self.persist(SnapshotFile::verify(&path)?));
         if persisted.is_err() {
             // If this fails, the file is removed at the next start.
@@ -279,16 +284,20 @@ impl SnapshotStore {
             fs::copy(&file.path, &source)?;
             File::open(&source)?.sync_all()?;
         }
+
         let _guard = lock(&self.shared.dir_lock);
         fs::rename(&source, &path)?;
         sync_dir(&self.shared.dir)?;
         let file = SnapshotFile { path, ..file };
+
         // Do not hold this lock during disk I/O: openraft takes it on the threads that send heartbeats.
         let mut current = lock(&self.shared.current);
         if current.as_ref().is_none_or(|c| c.header.last_index() <= file.header.last_index()) {
             *current = Some(file.clone());
         }
         drop(current);
+
+        // Older snapshots are deleted only now that the name of this one is durable.
         self.prune()?;
         Ok(file)
     }
@@ -301,6 +310,7 @@ impl SnapshotStore {
                 all.push(path);
             }
         }
+
         all.sort();
         let excess = all.len().saturating_sub(RETAINED_SNAPSHOTS);
         all.iter().take(excess).try_for_each(fs::remove_file)

@@ -47,6 +47,7 @@ impl ThrottledWriter {
     fn sync_and_throttle(&mut self) -> io::Result<()> {
         self.file.sync_data()?;
         self.synced = self.written;
+
         self.floor.check_for(SYNC_INTERVAL_BYTES)?;
         self.operations.ensure_open()?;
         if let Some(delay) = min_write_time(self.written).checked_sub(self.started_at.elapsed()) {
@@ -67,6 +68,7 @@ impl Write for ThrottledWriter {
             usize::try_from(SYNC_INTERVAL_BYTES - (self.written - self.synced)).unwrap_or(usize::MAX);
         let taken = self.file.write(bytes.get(..remaining).unwrap_or(bytes))?;
         self.written += taken as u64;
+
         if self.written - self.synced >= SYNC_INTERVAL_BYTES {
             self.sync_and_throttle()?;
         }
