@@ -52,8 +52,10 @@ pub(crate) fn format_rfc3339_ms(ms: i64) -> String {
 
 /// Appends the text of `format_rfc3339_ms` to `out`.
 pub(crate) fn write_rfc3339_ms(ms: i64, out: &mut String) {
-    let (days, in_day) = (ms.div_euclid(86_400_000), ms.rem_euclid(86_400_000));
+    let days = ms.div_euclid(86_400_000);
+    let in_day = ms.rem_euclid(86_400_000);
     let (year, month, day) = civil_of_days(days);
+
     let mut number = itoa::Buffer::new();
     if year >= 1000 {
         out.push_str(number.format(year));
@@ -61,6 +63,7 @@ pub(crate) fn write_rfc3339_ms(ms: i64, out: &mut String) {
         // Writing to a String cannot fail.
         let _ = write!(out, "{year:04}");
     }
+
     let mut rest = *b"-00-00T00:00:00";
     let parts = [month, day, in_day / 3_600_000, in_day / 60_000 % 60, in_day / 1000 % 60];
     for (digits, part) in rest.chunks_exact_mut(3).zip(parts) {
@@ -69,6 +72,7 @@ pub(crate) fn write_rfc3339_ms(ms: i64, out: &mut String) {
         digits[2] += part % 10;
     }
     out.push_str(str::from_utf8(&rest).unwrap_or_default());
+
     let milli = (in_day % 1000).unsigned_abs();
     if milli != 0 {
         out.push('.');
@@ -83,14 +87,19 @@ fn parse_date_time(text: &str) -> Option<(i64, &str)> {
     if bytes.len() < 16 || bytes[4] != b'-' || bytes[7] != b'-' || !matches!(bytes[10], b'T' | b't' | b' ') {
         return None;
     }
-    let (year, month, day) =
-        (parse_digits(bytes, 0, 4)?, parse_digits(bytes, 5, 2)?, parse_digits(bytes, 8, 2)?);
+
+    let year = parse_digits(bytes, 0, 4)?;
+    let month = parse_digits(bytes, 5, 2)?;
+    let day = parse_digits(bytes, 8, 2)?;
     if bytes[13] != b':' {
         return None;
     }
-    let (hour, minute) = (parse_digits(bytes, 11, 2)?, parse_digits(bytes, 14, 2)?);
+    let hour = parse_digits(bytes, 11, 2)?;
+    let minute = parse_digits(bytes, 14, 2)?;
+
     let mut end = 16;
-    let (mut second, mut milli) = (0, 0);
+    let mut second = 0;
+    let mut milli = 0;
     if bytes.get(end) == Some(&b':') {
         second = parse_digits(bytes, end + 1, 2)?;
         end += 3;
@@ -106,6 +115,7 @@ fn parse_date_time(text: &str) -> Option<(i64, &str)> {
             end += 1 + digits;
         }
     }
+
     if hour > 23 || minute > 59 || second > 60 {
         return None;
     }
@@ -119,6 +129,7 @@ fn parse_offset(text: &str) -> Option<i32> {
     if bytes.len() != 6 || bytes[3] != b':' {
         return None;
     }
+
     let minutes = parse_digits(bytes, 1, 2)? * 60 + parse_digits(bytes, 4, 2)?;
     let minutes = i32::try_from(minutes).ok().filter(|m| *m < 24 * 60)?;
     match bytes[0] {

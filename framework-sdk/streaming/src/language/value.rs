@@ -240,6 +240,7 @@ fn write_decimal(value: i128, out: &mut String) {
     if value < 0 {
         out.push('-');
     }
+
     let magnitude = value.unsigned_abs();
     let one = DECIMAL_ONE.unsigned_abs();
     let mut digits = itoa::Buffer::new();
@@ -248,6 +249,7 @@ fn write_decimal(value: i128, out: &mut String) {
         Ok(whole) => digits.format(whole),
         Err(_) => digits.format(magnitude / one),
     });
+
     if !magnitude.is_multiple_of(one) {
         // The leading 1 preserves the fraction's leading zeros.
         let padded = u64::try_from(one + magnitude % one).unwrap_or_default();

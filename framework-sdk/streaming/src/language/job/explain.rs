@@ -25,6 +25,7 @@ impl Job {
         let mut add = |part, text| steps.push(Step { part, text });
         add("source", describe_source(&self.source));
         add("columns", describe_columns(&self.source.columns));
+
         if let Some(event_time) = &self.source.event_time {
             let delay = DurationStyle::Exact.format(event_time.watermark_delay);
             let is_finite_files = self.source.finite && matches!(self.source.input, Input::Files(_));
@@ -35,46 +36,16 @@ impl Job {
             };
             add("event time", format!("column {}, {watermark}", event_time.column));
         }
+
         for (index, operator) in self.operators.iter().enumerate() {
-            match operator {
-                Operator::Filter(_) => add("filter", self.operator_text(index, "filter")),
-                Operator::Map(column, _) => {
-                    let text = self.operator_text(index, "map");
-                    add("map", format!("{text} as {} {}", column.name, column.kind));
-                }
-                Operator::Split(split) => {
-                    let part = match &split.separator {
-                        Some(separator) => format!("part between `{separator}`"),
-                        None => "word".to_owned(),
-                    };
-                    add("split", format!("a record for each {part} of {}, as {}", split.column, split.into));
-                }
-                Operator::Call(call) => {
-                    let returned = describe_columns(&call.columns);
-                    add("call", format!("user-defined function {}, returns {returned}", call.function));
-                }
-                Operator::Project(projections) => {
-                    let name = |p: &Projection| match p.input == p.output.name {
-                        true => format!("{} {}", p.input, p.output.kind),
-                        false => format!("{} as {} {}", p.input, p.output.name, p.output.kind),
-                    };
-                    add("project", projections.iter().map(name).collect::<Vec<_>>().join(", "));
-                }
-                Operator::Join(join) => {
-                    let (table, only) = (&join.table, join.missing == Missing::Drop);
-                    let only = if only { "; rows without a match are dropped" } else { "" };
-                    let path = table.path.display();
-                    add(
-                        "join",
-                        format!("{} of {path} by {}{only}", describe_columns(&table.columns), join.on.name),
-                    );
-                }
-            }
+            let (part, text) = self.describe_operator(index, operator);
+            add(part, text);
         }
         if let Some(Deduplicate { keys, within_ms }) = &self.deduplicate {
             let within = within_ms.map(|ms| format!(" within {}", format_millis(ms))).unwrap_or_default();
             add("deduplicate", format!("the first record of each {}{within}", keys.join(", ")));
         }
+
         if let Some(aggregate) = &self.aggregate {
             add("window", describe_window(aggregate));
             let values: Vec<String> = aggregate.values.iter().map(describe_value).collect();
@@ -89,13 +60,16 @@ impl Job {
                 add("top", format!("{} per window, largest {by} first", top.groups));
             }
         }
+
         add("sink", describe_sink(&self.sink));
         if self.checkpoint.is_in_cluster() {
             add("state", "in the cluster, on a majority of the masters".to_owned());
         } else {
             add("state", self.checkpoint.path.display().to_string());
         }
+
         let interval = DurationStyle::Exact.format(self.batch.interval);
+
         let grows = !self.has_max_records() && self.can_grow_batches();
         let backlog = match (self.has_batch_interval(), grows) {
             (true, false) => "",
@@ -110,9 +84,49 @@ impl Job {
                 self.batch.max_records, self.slots
             ),
         );
+
         let Executors { count, cpus, mem_mib } = self.executors;
         add("executors", format!("{count}, each with {cpus} cpus and {mem_mib} MiB, in role {}", self.role));
         steps
+    }
+
+    /// Returns the name and the description of the operator at `index`.
+    fn describe_operator(&self, index: usize, operator: &Operator) -> (&'static str, String) {
+        match operator {
+            Operator::Filter(_) => ("filter", self.operator_text(index, "filter")),
+            Operator::Map(column, _) => {
+                let text = self.operator_text(index, "map");
+                ("map", format!("{text} as {} {}", column.name, column.kind))
+            }
+            Operator::Split(split) => {
+                let part = match &split.separator {
+                    Some(separator) => format!("part between `{separator}`"),
+                    None => "word".to_owned(),
+                };
+                ("split", format!("a record for each {part} of {}, as {}", split.column, split.into))
+            }
+            Operator::Call(call) => {
+                let returned = describe_columns(&call.columns);
+                ("call", format!("user-defined function {}, returns {returned}", call.function))
+            }
+            Operator::Project(projections) => {
+                let describe = |Projection { input, output }: &Projection| {
+                    if *input == output.name {
+                        format!("{input} {}", output.kind)
+                    } else {
+                        format!("{input} as {} {}", output.name, output.kind)
+                    }
+                };
+                ("project", projections.iter().map(describe).collect::<Vec<_>>().join(", "))
+            }
+            Operator::Join(join) => {
+                let columns = describe_columns(&join.table.columns);
+                let path = join.table.path.display();
+                let unmatched =
+                    if join.missing == Missing::Drop { "; rows without a match are dropped" } else { "" };
+                ("join", format!("{columns} of {path} by {}{unmatched}", join.on.name))
+            }
+        }
     }
 
     /// Returns an operator's expression as written in the job file.
@@ -155,6 +169,7 @@ fn describe_source(source: &Source) -> String {
             format!("{format} lines received over {protocol} at {}, persisted on {disks}", receiver.listen)
         }
     };
+
     if source.finite {
         text.push_str("; finite");
     }
@@ -162,11 +177,13 @@ fn describe_source(source: &Source) -> String {
 }
 
 fn describe_generator(generator: &Generator) -> String {
-    let (rate, partitions) = (generator.records_per_second, generator.partitions);
+    let rate = generator.records_per_second;
+    let partitions = generator.partitions;
     let mut text = match generator.nexmark_seed {
         Some(_) => format!("generated NEXMark auction events, {rate} per second"),
         None => format!("generated records, {rate} per second in each of {partitions} partitions"),
     };
+
     if !generator.paced {
         text.push_str(" in event time, unthrottled");
     }
@@ -188,6 +205,7 @@ fn describe_window(aggregate: &Aggregate) -> String {
         0 => String::new(),
         offset_ms => format!(", shifted by {}", time(offset_ms)),
     };
+
     match aggregate.window {
         Window::Tumbling { size_ms, offset_ms } => format!("{}{}", time(size_ms), shift(offset_ms)),
         Window::Hopping { size_ms, every_ms, offset_ms } => {

@@ -168,7 +168,8 @@ impl Expr {
             }
             Self::TermIsNull(term) => Some(term.evaluate(row)?.is_null()),
             Self::In { value, list } => {
-                let (value, mut unknown) = (value.evaluate(row)?, false);
+                let value = value.evaluate(row)?;
+                let mut unknown = false;
                 for item in list {
                     match Operator::Equal.apply(&value, &*item.evaluate(row)?) {
                         Some(true) => return Ok(Some(true)),

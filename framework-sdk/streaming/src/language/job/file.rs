@@ -19,6 +19,7 @@ pub fn read_job_text(path: &Path) -> io::Result<String> {
     if File::open(path)?.take(MAX_FILE_BYTES).read_to_end(&mut bytes)? as u64 == MAX_FILE_BYTES {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "it is too large for a job file"));
     }
+
     // TOML starts with an ASCII character, and has no NUL.
     let (encoding, mark_bytes) = Encoding::for_bom(&bytes).unwrap_or(match bytes[..] {
         [0, _, ..] => (UTF_16BE, 0),
@@ -31,6 +32,7 @@ pub fn read_job_text(path: &Path) -> io::Result<String> {
         let message = format!("line {line} is not {} text; save the job file as UTF-8", encoding.name());
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
+
     let text = if text.contains('\n') { text.into_owned() } else { text.replace('\r', "\n") };
     match describe_typography(&text) {
         Some(message) => Err(io::Error::new(io::ErrorKind::InvalidData, message)),

@@ -98,6 +98,7 @@ impl Job {
             .map(|(key, path)| (key, toml::Value::String(base.join(path).display().to_string())))
             .collect();
         let changes: Vec<_> = changes.iter().map(|(key, value)| (key.as_str(), value.clone())).collect();
+
         let mut job = Self::from_toml_str(&edit(&self.text, &changes)?)?;
         job.checkpoint.local_dir = base.join(&self.checkpoint.local_dir);
         Ok(Self { functions: self.functions.clone(), ..job })
@@ -135,7 +136,9 @@ impl Job {
     /// Returns the columns that reach the sink or the aggregation, in order.
     pub fn pipeline_columns(&self) -> Vec<Column> {
         let mut columns = self.source.columns.clone();
-        self.operators.iter().for_each(|operator| operator.apply_schema(&mut columns));
+        for operator in &self.operators {
+            operator.apply_schema(&mut columns);
+        }
         columns
     }
 

@@ -75,7 +75,8 @@ pub(super) fn differences(left: &Job, right: &Job) -> Vec<&'static str> {
     let parts = |job: &Job| -> serde_json::Value {
         serde_json::from_slice(&serialize(job, OnBadRecord::Fail)).unwrap_or_default()
     };
-    let (left, right) = (parts(left), parts(right));
+    let left = parts(left);
+    let right = parts(right);
     KEYS.iter().filter(|(part, _)| left.get(part) != right.get(part)).map(|(_, key)| *key).collect()
 }
 
@@ -108,6 +109,7 @@ fn serialize(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
         Some(Window::Running { expire_after_ms }) => (None, expire_after_ms),
         window => (window, None),
     };
+
     let topology = Topology {
         format: FORMAT,
         generator: match source.input {

@@ -73,6 +73,7 @@ impl<'a> Binder<'a> {
         if self.depth > MAX_DEPTH {
             return Err(invalid(format!("an expression is nested deeper than {MAX_DEPTH} levels")));
         }
+
         match expr {
             Expr::Nested(inner) | Expr::UnaryOp { op: UnaryOperator::Plus, expr: inner } => self.bind(inner),
             Expr::Identifier(ident) => self.bind_name(&normalize(ident)),
@@ -120,7 +121,9 @@ impl<'a> Binder<'a> {
                 Ok(value.negate_if(matches!(expr, Expr::IsNotTrue(_) | Expr::IsFalse(_))))
             }
             Expr::Between { expr, negated, low, high } => {
-                let (tested, low, high) = (self.bind(expr)?, self.bind(low)?, self.bind(high)?);
+                let tested = self.bind(expr)?;
+                let low = self.bind(low)?;
+                let high = self.bind(high)?;
                 let test = if tested.operands.is_empty() {
                     Scalar::new(
                         Node::And,
@@ -196,13 +199,15 @@ impl<'a> Binder<'a> {
             operands.push(&**right);
             expr = left;
         }
+
         operands.push(expr);
         self.bind_node(node, operands.into_iter().rev())
     }
 
     fn expand_list(self, test: &Scalar) -> Option<Scalar> {
         let (tested, list) = test.operands.split_first().filter(|(tested, _)| tested.operands.is_empty())?;
-        let (mut comparisons, mut bytes) = (Vec::new(), 0);
+        let mut comparisons = Vec::new();
+        let mut bytes = 0;
         for value in list {
             let comparison = compare(tested.clone(), "==", value.clone()).ok()?;
             bytes += comparison.render_value(&self.input.fields).ok()?.len();
@@ -232,6 +237,7 @@ impl<'a> Binder<'a> {
         {
             return Ok(Node::Timestamp(to_utc_timestamp(text)).into());
         }
+
         let to = read_type(data_type)?;
         if to == Type::Time
             && !matches!(data_type, DataType::Timestamp(Some(3), _))
@@ -241,6 +247,7 @@ impl<'a> Binder<'a> {
                 "the unit is ambiguous; use TIMESTAMP(3) for milliseconds, or to_timestamp(…) for seconds";
             return Err(unsupported(format!("CAST AS {data_type}"), reason));
         }
+
         let is_32_bit = matches!(data_type, DataType::Int(_) | DataType::Integer(_) | DataType::Int4(_));
         Ok(Scalar::new(if is_try { Node::TryCast(to) } else { Node::Cast { to, is_32_bit } }, vec![operand]))
     }
@@ -262,6 +269,7 @@ impl<'a> Binder<'a> {
         if matches!(function.args, FunctionArguments::None) {
             return self.bind_name(&name);
         }
+
         let list = read_arguments(function)?;
         let is_distinct = matches!(list.duplicate_treatment, Some(DuplicateTreatment::Distinct));
         let counts_rows = name == "count" && !is_distinct;
@@ -274,6 +282,7 @@ impl<'a> Binder<'a> {
             _ => Err(unsupported(function, "expected expressions as arguments, without names")),
         });
         let arguments = arguments.collect::<Result<Vec<_>, _>>()?;
+
         if let Some(name) = AGGREGATES.into_iter().find(|known| *known == name) {
             return self.bind_aggregate(function, name, is_distinct, &arguments);
         }
@@ -286,6 +295,7 @@ impl<'a> Binder<'a> {
         if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') {
             return Err(unsupported(name, "unknown function"));
         }
+
         let window = window::FUNCTIONS.into_iter().find(|known| *known == name);
         Ok(Scalar::new(window.map_or(Node::Function(name), Node::Window), arguments))
     }
@@ -303,6 +313,7 @@ impl<'a> Binder<'a> {
             _ => return Err(unsupported(function, "only count takes DISTINCT")),
         };
         let [argument] = arguments else { return Err(unsupported(function, "expected one argument")) };
+
         let operands = match &function.filter {
             // Every aggregate skips nulls.
             Some(filter) => vec![Scalar::new(
@@ -383,6 +394,7 @@ fn compare(left: Scalar, symbol: &'static str, right: Scalar) -> Result<Scalar, 
     if left.node == Node::Null || right.node == Node::Null {
         return Err(unsupported("NULL", "a comparison with NULL is never true; use IS NULL"));
     }
+
     if left.is_literal() && right.as_field().is_some() {
         let mirrored = match symbol {
             "<" => ">",
@@ -393,6 +405,7 @@ fn compare(left: Scalar, symbol: &'static str, right: Scalar) -> Result<Scalar, 
         };
         return compare(right, mirrored, left);
     }
+
     let literal = match (&left.node, &right.node) {
         (Node::Field(_), Node::Number(number)) => to_plain_number(number).map(Node::Number),
         (Node::Field(_), Node::Timestamp(text)) => Some(Node::Text(text.clone())),

@@ -68,6 +68,7 @@ impl<'a> Planner<'a> {
         if name != STREAM {
             return Err(invalid(self.describe_unknown_table(name)));
         }
+
         let source = &self.inputs.source;
         let mut relation = Relation::default();
         for column in &source.columns {
@@ -94,25 +95,27 @@ impl<'a> Planner<'a> {
     ) -> Result<Relation, JobError> {
         let usage =
             || unsupported(function, "call a user-defined function as FROM words(source) AS t(word TEXT, …)");
-        let (
-            Some(TableAlias { name, columns, at: None, explicit: _ }),
-            [FunctionArg::Unnamed(FunctionArgExpr::Expr(input))],
-            None,
-        ) = (alias.filter(|alias| !alias.columns.is_empty()), arguments.args.as_slice(), &arguments.settings)
-        else {
+        let Some(TableAlias { name, columns, at: None, explicit: _ }) = alias else { return Err(usage()) };
+        let [FunctionArg::Unnamed(FunctionArgExpr::Expr(input))] = arguments.args.as_slice() else {
             return Err(usage());
         };
+        if columns.is_empty() || arguments.settings.is_some() {
+            return Err(usage());
+        }
+
         let mut relation = match input {
             Expr::Identifier(table) => self.plan_named_table(&normalize(table))?,
             Expr::Subquery(query) => self.plan_subquery(query)?,
             _ => return Err(usage()),
         };
-        let (table, mut types) = (normalize(name), Table::new());
+
+        let table = normalize(name);
+        let mut types = Table::new();
         relation.fields.clear();
         relation.columns.clear();
         for column in columns {
-            let (name, kind) =
-                (normalize(&column.name), read_type(column.data_type.as_ref().ok_or_else(usage)?)?);
+            let name = normalize(&column.name);
+            let kind = read_type(column.data_type.as_ref().ok_or_else(usage)?)?;
             if types.insert(name.clone(), kind.to_string().into()).is_some() {
                 return Err(unsupported(name, "two columns have this name"));
             }
@@ -120,6 +123,7 @@ impl<'a> Planner<'a> {
             relation.columns.push(Column { name, kind });
         }
         relation.columns.sort_by(|left, right| left.name.cmp(&right.name));
+
         relation.push_operator(build_table([("call", function.into()), ("columns", types.into())]))?;
         Ok(relation)
     }
@@ -130,6 +134,7 @@ impl<'a> Planner<'a> {
         let TableFactor::Table { name, alias, args: None, .. } = table else {
             return Err(unsupported("JOIN", format!("expected a table from `tables`; {STREAM_JOIN_HINT}")));
         };
+
         let name = normalize_object(name)?;
         if name == STREAM || self.find_named_query(&name).is_some() {
             return Err(unsupported(
@@ -140,6 +145,7 @@ impl<'a> Planner<'a> {
         let Some(lookup) = self.inputs.tables.iter().find(|table| table.name == name) else {
             return Err(invalid(format!("{}; {STREAM_JOIN_HINT}", self.describe_unknown_table(&name))));
         };
+
         match alias {
             None => Ok((lookup, name)),
             Some(alias) if alias.columns.is_empty() && alias.at.is_none() => {
@@ -166,6 +172,7 @@ impl<'a> Planner<'a> {
                 format!("the stream already has a column `{}`; rename it in a subquery", column.name);
             return Err(unsupported(part, reason));
         }
+
         let first = relation.fields.len();
         let listed_key = lookup.columns.iter().position(|column| column.name == lookup.key);
         if listed_key.is_none() {
@@ -176,11 +183,13 @@ impl<'a> Planner<'a> {
             });
         }
         relation.fields.extend(lookup.columns.iter().map(|column| Field::new(Some(&table), &column.name)));
+
         let key = first + listed_key.unwrap_or(0);
         let Some(value) = bind_constraint(relation, constraint, first, key, is_inner)? else {
             let reason = format!("the only supported condition is ON <stream column> = {}", lookup.key);
             return Err(unsupported(part, reason));
         };
+
         let on = match value.as_field() {
             Some(index) => relation.fields[index].clone(),
             None => {
@@ -196,12 +205,14 @@ impl<'a> Planner<'a> {
                 Field::new(None, &name)
             }
         };
+
         relation.push_operator(build_table([
             ("join", lookup.name.as_str().into()),
             ("on", on.job_column()?.into()),
             ("missing", if is_inner { "drop" } else { "null" }.into()),
         ]))?;
         relation.columns.extend(lookup.columns.iter().cloned());
+
         // In an inner join, the table's key always equals the stream column that it was joined on.
         if is_inner && listed_key.is_none() {
             relation.fields[key].column = on.column;
@@ -241,10 +252,12 @@ fn bind_constraint(
         }
         JoinConstraint::None => return Ok(None),
     };
+
     let name = relation.fields[key].name.clone();
     if shared != [name.as_str()] || !stream.iter().any(|field| field.name == name) {
         return Ok(None);
     }
+
     // As in release 0.1.0, `*` has the shared column at the position of the table whose name sorts first.
     let yields = |field: &Field| {
         is_inner && field.name == name && !field.is_hidden && field.table > relation.fields[key].table
@@ -293,6 +306,7 @@ pub(super) fn apply_alias(mut relation: Relation, alias: Option<&TableAlias>) ->
         let reason = format!("expected {} column names, found {}", relation.fields.len(), columns.len());
         return Err(unsupported(name, reason));
     }
+
     let mut items: Vec<Item> = Vec::new();
     for (index, field) in relation.fields.iter().enumerate() {
         let mut item = relation.select_field(index);
@@ -309,6 +323,7 @@ pub(super) fn apply_alias(mut relation: Relation, alias: Option<&TableAlias>) ->
         }
         items.push(item);
     }
+
     if !columns.is_empty() || items.iter().zip(&relation.fields).any(|(item, field)| item.name != field.name)
     {
         relation.select(&items)?;

@@ -30,15 +30,18 @@ pub(super) fn plan(select: &Select, items: &[Item], mut relation: Relation) -> R
     if !matches!(select.distinct, None | Some(Distinct::All)) {
         return Err(unsupported("DISTINCT", "cannot be combined with GROUP BY; move it to a subquery"));
     }
+
     let grouping = Grouping::bind(&select.group_by, items, &relation)?;
     let (keys, aggregates) = grouping.partition(items)?;
     let mut inputs = keys.to_vec();
     let values = aggregates.iter().map(|item| translate_aggregate(item, &relation, &mut inputs));
     let values = values.collect::<Result<Vec<_>, _>>()?;
+
     let names: Vec<&str> = keys.iter().map(|key| key.name.as_str()).collect();
     let mut section = build_table([("keys", names.into()), ("values", values.into())]);
     section
         .extend(grouping.expire_after.map(|length| ("expire_after".to_owned(), length.to_string().into())));
+
     let outputs = [grouping.list_bounds().as_slice(), keys, aggregates].concat();
     let binder = Binder::new(&relation, items);
     if let Some(condition) = &select.having {
@@ -55,6 +58,7 @@ pub(super) fn plan(select: &Select, items: &[Item], mut relation: Relation) -> R
     if inputs.iter().any(|item| item.value.as_call("unnest").is_some()) {
         return Err(unsupported("unnest", "cannot be combined with GROUP BY; move it to a subquery"));
     }
+
     // A job deduplicates after its operators. Computing the inputs first gives the same rows if the keys are kept.
     let mut distinct = relation.distinct.take();
     for key in distinct.iter_mut().flat_map(|distinct| &mut distinct.keys) {
@@ -63,6 +67,7 @@ pub(super) fn plan(select: &Select, items: &[Item], mut relation: Relation) -> R
     }
     relation.provide(&inputs)?;
     relation.distinct = distinct;
+
     relation.aggregation = build_table([("aggregate", section.into())]);
     relation.aggregation.extend(grouping.window.map(|(_, section)| ("window".to_owned(), section.into())));
     Ok(relation)
@@ -77,6 +82,7 @@ impl Grouping {
             }
             return Ok(grouping);
         };
+
         for expr in exprs {
             grouping.add(Binder::new(input, items).bind_group_key(expr)?, input)?;
             if grouping.keys.last().is_some_and(|key| items.iter().all(|item| item.value != *key)) {
@@ -127,6 +133,7 @@ impl Grouping {
                 items = &items[1..];
             }
         }
+
         let is_aggregate = |item: &Item| matches!(item.value.node, Node::Aggregate(_));
         let first_aggregate = items.iter().position(is_aggregate).unwrap_or(items.len());
         for (index, item) in items.iter().enumerate().filter(|(_, item)| !is_aggregate(item)) {
@@ -143,6 +150,7 @@ impl Grouping {
             };
             return Err(unsupported(&item.name, reason));
         }
+
         if first_aggregate == items.len() {
             return Err(unsupported("GROUP BY", "select at least one aggregate, or use DISTINCT"));
         }
@@ -161,6 +169,7 @@ fn translate_aggregate(item: &Item, relation: &Relation, inputs: &mut Vec<Item>)
             format!("a stream cannot be sorted; {function} goes by event time"),
         ));
     }
+
     let mut entry = build_table([("function", function.into()), ("as", item.name.as_str().into())]);
     if let Some(argument) = item.value.operands.first() {
         entry.insert("column".to_owned(), add_input(argument, &item.name, relation, inputs).into());
@@ -177,6 +186,7 @@ fn add_input(value: &Scalar, name: &str, relation: &Relation, inputs: &mut Vec<I
     if let Some(existing) = inputs.iter().find(is_same) {
         return existing.name.clone();
     }
+
     let name = projected.map_or(name, |(column, _)| column);
     let name = make_unique(name, |name| inputs.iter().any(|item| item.name == name));
     inputs.push(Item { name: name.clone(), value: value.clone() });
@@ -211,6 +221,7 @@ fn translate_top(
         let form = "row_number() OVER (PARTITION BY window_start ORDER BY <selected column> DESC) <= n";
         unsupported("QUALIFY", format!("requires a window in GROUP BY, and the form {form}"))
     };
+
     let Expr::BinaryOp { left, op, right } = strip_parentheses(condition) else { return Err(usage()) };
     let (partition, order) = read_row_number(left).ok_or_else(usage)?;
     let Node::Number(limit) = binder.bind(right)?.node else { return Err(usage()) };
@@ -219,6 +230,7 @@ fn translate_top(
         (BinaryOperator::Lt, Ok(limit)) => limit.saturating_sub(1),
         _ => return Err(usage()),
     };
+
     // A number in `OVER` is a constant, not a position.
     let bind = |expr: &Expr| {
         if matches!(strip_parentheses(expr), Expr::Value(_)) {
@@ -232,6 +244,7 @@ fn translate_top(
             return Err(usage());
         }
     }
+
     let order = bind(order)?;
     let by = outputs.iter().find(|item| item.value == order).ok_or_else(usage)?;
     Ok(build_table([("by", by.name.as_str().into()), ("n", count.into())]))
@@ -245,6 +258,7 @@ fn read_row_number(expr: &Expr) -> Option<(&[Expr], &Expr)> {
         return None;
     };
     let [OrderByExpr { expr: key, options, with_fill: None }] = order_by.as_slice() else { return None };
+
     let is_supported = normalize_object(&function.name).ok()? == "row_number"
         && read_arguments(function).ok()?.args.is_empty()
         && function.filter.is_none()

@@ -43,10 +43,12 @@ impl Interval {
 
     /// Parses amounts with units, such as `1 day 1.5h`. The default unit is the second.
     fn parse(text: &str) -> Option<Self> {
-        let (mut months, mut ns) = (0_i128, 0_i128);
+        let mut months = 0_i128;
+        let mut ns = 0_i128;
         let text = text.to_lowercase();
         let mut words = text.split_whitespace().peekable();
         words.peek()?;
+
         while let Some(word) = words.next() {
             let (amount, unit) = match word.find(char::is_alphabetic) {
                 Some(index) => word.split_at(index),
@@ -55,6 +57,7 @@ impl Interval {
             let (whole, fraction) = amount.split_once('.').unwrap_or((amount, ""));
             let scale = 10_i128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
             let mut scaled: i128 = format!("{whole}{fraction}").parse().ok()?;
+
             let unit_ns = match unit {
                 "y" | "yr" | "yrs" | "year" | "years" | "mon" | "mons" | "month" | "months" => {
                     scaled = scaled.checked_mul(if unit.starts_with('y') { 12 } else { 1 })?;
@@ -77,6 +80,7 @@ impl Interval {
             };
             ns = ns.checked_add(scaled.checked_mul(unit_ns)? / scale)?;
         }
+
         match (months, ns) {
             (0, _) if ns % MILLISECOND_NS == 0 => {
                 i64::try_from(ns / MILLISECOND_NS).ok().map(Self::Milliseconds)
@@ -146,6 +150,7 @@ pub(super) fn to_plain_number(number: &str) -> Option<String> {
     if places > MAX_EXACT_EXPONENT {
         return None;
     }
+
     if exponent >= 0 {
         return Some(format!("{digits}{}", "0".repeat(places)));
     }

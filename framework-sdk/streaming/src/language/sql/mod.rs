@@ -57,7 +57,9 @@ pub fn job(text: &str) -> Result<Job, JobError> {
     if let Some(key) = GENERATED_KEYS.into_iter().find(|key| description.contains_key(*key)) {
         return Err(JobError::single(key, "cannot be combined with `sql`, from which it is generated"));
     }
+
     description.extend(statement::translate(&sql, &Inputs::from_toml_str(text)?)?);
+
     // TOML allows no other control character in a comment.
     let to_comment =
         |line: &str| format!("# {}\n", line.replace(|c: char| c.is_ascii_control() && c != '\t', " "));

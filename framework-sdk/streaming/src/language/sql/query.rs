@@ -96,6 +96,7 @@ impl<'a> Planner<'a> {
         if order_by.is_some() && level == Level::Outermost {
             return Err(unsupported("ORDER BY", format!("a stream cannot be sorted; {TOP_HINT}")));
         }
+
         if let Some(with) = with {
             self.declare_named_queries(with)?;
         }
@@ -118,6 +119,7 @@ impl<'a> Planner<'a> {
                 SetExpr::Insert(_) | SetExpr::Update(_) | SetExpr::Delete(_) | SetExpr::Merge(_)
             );
             reject_clauses(&[("WITH … FROM", from.is_some()), ("WITH that modifies data", modifies_data)])?;
+
             let name = normalize(&alias.name);
             if self.named_queries[first..].iter().any(|(known, _)| *known == name) {
                 return Err(unsupported(format!("WITH {name}"), "this name is defined twice"));
@@ -140,6 +142,7 @@ impl<'a> Planner<'a> {
             let text = Binder::new(&relation, &[]).bind(condition)?.render_predicate(&relation.fields)?;
             relation.push_operator(build_table([("filter", text.into())]))?;
         }
+
         let items = bind_select_list(&select.projection, &relation)?;
         let has_group_by = !matches!(&select.group_by, GroupByExpr::Expressions(keys, _) if keys.is_empty());
         if has_group_by || items.iter().any(|item| item.value.has_aggregate()) {
@@ -151,12 +154,14 @@ impl<'a> Planner<'a> {
             }
             return grouping::plan(select, &items, relation);
         }
+
         if select.having.is_some() {
             return Err(unsupported("HAVING", "requires GROUP BY; filter records with WHERE"));
         }
         if select.qualify.is_some() {
             return Err(unsupported("QUALIFY", "requires GROUP BY; remove duplicates with DISTINCT ON (…)"));
         }
+
         relation.has_order_by |= order_by.is_some();
         let distinct = self.plan_distinct(select.distinct.as_ref(), &items, &relation)?;
         match order_by {
@@ -187,7 +192,9 @@ impl<'a> Planner<'a> {
                 "a stream cannot be sorted; DISTINCT keeps the first record of the input",
             ));
         }
-        let (mut keys, mut within) = (Vec::new(), None);
+
+        let mut keys = Vec::new();
+        let mut within = None;
         for expr in exprs {
             let key = Binder::new(input, items).bind_sort_key(expr)?;
             match (key.as_call("within"), items.iter().find(|item| item.value == key)) {
@@ -199,6 +206,7 @@ impl<'a> Planner<'a> {
                 (None, None) => return Err(unsupported(expr, "every DISTINCT ON key must be selected")),
             }
         }
+
         if within.is_none() && !self.inputs.source.finite {
             let reason =
                 "an unbounded stream requires a time limit: DISTINCT ON (key, within(INTERVAL '1 hour'))";
@@ -287,6 +295,7 @@ fn bind_select_list(list: &[SelectItem], input: &Relation) -> Result<Vec<Item>, 
             return Err(unsupported("SELECT", "too many columns"));
         }
     }
+
     // SQL would pair their elements, whereas two operators would multiply them.
     if items.iter().filter(|item| item.value.as_call("unnest").is_some()).count() > 1 {
         return Err(unsupported("unnest", "only one is allowed per SELECT; move the others to subqueries"));
@@ -319,6 +328,7 @@ fn select_with_sort_keys(
     let OrderBy { kind: OrderByKind::Expressions(keys), interpolate: None } = order_by else {
         return Err(unsupported(order_by, "a stream cannot be sorted"));
     };
+
     let selected = items.len();
     for key in keys {
         let mut pending = vec![Binder::new(relation, &items[..selected]).bind_sort_key(&key.expr)?];
@@ -330,6 +340,7 @@ fn select_with_sort_keys(
             }
         }
     }
+
     relation.select(&items)?;
     let items: Vec<Item> = (0..selected).map(|index| relation.select_field(index)).collect();
     relation.select(&items)

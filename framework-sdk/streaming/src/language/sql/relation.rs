@@ -125,6 +125,7 @@ impl Relation {
         };
         let mut matches = (0..self.fields.len()).filter(|index| is_match(&self.fields[*index]));
         let written = table.map_or_else(|| name.to_owned(), |table| format!("{table}.{name}"));
+
         match (matches.next(), matches.next()) {
             (Some(index), None) => Ok(index),
             (Some(_), Some(_)) => {
@@ -141,6 +142,7 @@ impl Relation {
         if let Some(field) = self.fields.iter().find(|field| field.name.eq_ignore_ascii_case(written)) {
             return format!("write \"{}\", in double quotes", field.name);
         }
+
         let names = self.fields.iter().take(MAX_LISTED_FIELDS).map(|field| match &field.table {
             Some(table) if with_tables => format!("{table}.{}", field.name),
             _ => field.name.clone(),
@@ -191,6 +193,7 @@ impl Relation {
             ("map", value.render_value(&self.fields)?.into()),
             ("as", name.into()),
         ]))?;
+
         match self.columns.iter_mut().find(|column| column.name == name) {
             Some(column) => column.kind = kind,
             None => self.columns.push(Column { name: name.to_owned(), kind }),
@@ -210,6 +213,7 @@ impl Relation {
             let mut seen = BTreeSet::new();
             names.retain(|name| seen.insert(*name));
         }
+
         let is_in_place = projections.iter().all(Projection::is_plain)
             && self.columns.iter().map(|column| column.name.as_str()).eq(names)
             // Release 0.1.0 projects whenever the key of a lookup table is not selected.
@@ -217,6 +221,7 @@ impl Relation {
         if !is_in_place {
             self.push_project(&projections)?;
         }
+
         self.fields = items.iter().map(|item| self.derive_field(item)).collect();
         Ok(())
     }
@@ -235,7 +240,9 @@ impl Relation {
             field.is_event_time = input.is_event_time;
             field.casts_as_milliseconds = input.casts_as_milliseconds;
             // Outside a subquery without an alias, a column still belongs to its table.
-            field.table = input.table.clone().filter(|_| input.name == item.name);
+            if input.name == item.name {
+                field.table.clone_from(&input.table);
+            }
         }
         field
     }
@@ -248,6 +255,7 @@ impl Relation {
                 projections.push(Projection { input: input.to_owned(), name: name.clone(), cast });
                 continue;
             }
+
             let is_needed = |column: &str| {
                 projections.iter().any(|projection| projection.input == column)
                     || items[index + 1..].iter().any(|item| self.reads_column(&item.value, column))
@@ -286,19 +294,25 @@ impl Relation {
     }
 
     fn push_project(&mut self, projections: &[Projection]) -> Result<(), JobError> {
-        let (mut entries, mut columns) = (Vec::new(), Vec::<Column>::new());
+        let mut entries = Vec::new();
+        let mut columns = Vec::<Column>::new();
         for Projection { input, name, cast } in projections {
             if columns.iter().any(|column| column.name == *name) {
                 return Err(unsupported(name, "two columns have this name; rename one with AS"));
             }
+
             let mut entry = build_table([("column", input.as_str().into())]);
-            entry.extend((name != input).then(|| ("as".to_owned(), name.as_str().into())));
+            if name != input {
+                entry.insert("as".to_owned(), name.as_str().into());
+            }
             entry.extend(cast.map(|cast| ("cast".to_owned(), cast.to_string().into())));
             entries.push(Value::Table(entry));
+
             let input = self.columns.iter().find(|column| column.name == *input);
             columns
                 .extend(input.map(|input| Column { name: name.clone(), kind: cast.unwrap_or(input.kind) }));
         }
+
         self.columns = columns;
         self.push_operator(build_table([("project", entries.into())]))
     }

@@ -143,13 +143,15 @@ impl Scalar {
     }
 
     fn render_operand(&self, index: usize, fields: &[Field]) -> Result<String, JobError> {
-        let (operand, precedence) = (&self.operands[index], self.precedence());
+        let operand = &self.operands[index];
+        let precedence = self.precedence();
         // Compared with a column, `true` and `false` are literals even if a column has that name.
         if let (Node::Infix(_, Precedence::Test), Node::Field(_), Node::Bool(value)) =
             (&self.node, &self.operands[0].node, &operand.node)
         {
             return Ok(value.to_string());
         }
+
         let context = match precedence {
             _ if matches!(self.node, Node::Or | Node::And | Node::Not) => {
                 return operand.render_condition(precedence, fields);
@@ -167,6 +169,7 @@ impl Scalar {
     fn render(&self, context: Precedence, fields: &[Field]) -> Result<String, JobError> {
         let parts = (0..self.operands.len()).map(|index| self.render_operand(index, fields));
         let parts = parts.collect::<Result<Vec<_>, _>>()?;
+
         let text = match &self.node {
             Node::Field(index) => render_name(fields[*index].job_column()?),
             Node::Null => render_constant("null", fields)?,
@@ -204,6 +207,7 @@ impl Scalar {
                 ));
             }
         };
+
         Ok(if self.precedence() < context { format!("({text})") } else { text })
     }
 }

@@ -46,6 +46,7 @@ pub(super) fn translate(sql: &str, inputs: &Inputs) -> Result<Table, JobError> {
         [Statement::Query(query)] => Planner::new(inputs)?.plan_statement(query),
         _ => Err(invalid("expected one SELECT")),
     };
+
     thread::scope(|scope| {
         let builder = thread::Builder::new().name("sql-planner".to_owned()).stack_size(STACK_BYTES);
         let planner = builder
@@ -59,6 +60,7 @@ fn parse(sql: &str) -> Result<Vec<Statement>, JobError> {
     if sql.trim().len() > MAX_STATEMENT_BYTES {
         return Err(invalid(format!("the statement is longer than {MAX_STATEMENT_BYTES} bytes")));
     }
+
     let dialect = PostgreSqlDialect {};
     let tokens = Tokenizer::new(&dialect, sql)
         .tokenize_with_location()
@@ -69,6 +71,7 @@ fn parse(sql: &str) -> Result<Vec<Statement>, JobError> {
         )));
     }
     check_backtracking_depth(&tokens)?;
+
     let mut parser =
         Parser::new(&dialect).with_recursion_limit(MAX_NESTING).with_tokens_with_locations(tokens);
     parser.parse_statements().map_err(|error| match error {
@@ -80,16 +83,19 @@ fn parse(sql: &str) -> Result<Vec<Statement>, JobError> {
 }
 
 fn check_backtracking_depth(tokens: &[TokenWithSpan]) -> Result<(), JobError> {
-    let (mut depths, mut follows_function) = (Vec::new(), false);
+    let mut depths = Vec::new();
+    let mut follows_function = false;
     for TokenWithSpan { token, .. } in tokens {
         match token {
             Token::Whitespace(_) => continue,
             Token::LParen => {
-                depths.push(depths.last().copied().unwrap_or(0_usize) + usize::from(follows_function))
+                let outer = depths.last().copied().unwrap_or(0_usize);
+                depths.push(if follows_function { outer + 1 } else { outer });
             }
             Token::RParen => _ = depths.pop(),
             _ => {}
         }
+
         if depths.last().is_some_and(|depth| *depth > MAX_BACKTRACKING_DEPTH) {
             return Err(invalid(format!(
                 "calls such as CAST and TRIM are nested deeper than {MAX_BACKTRACKING_DEPTH} levels"

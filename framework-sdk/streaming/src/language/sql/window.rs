@@ -28,16 +28,19 @@ pub(super) fn translate(function: &str, arguments: &[Scalar], fields: &[Field]) 
         ("session", [time, gap]) => (time, vec![("session_gap", gap)], &[][..]),
         _ => return Err(usage()),
     };
+
     let mut section = Table::new();
     for (key, length) in &lengths {
         section.insert((*key).to_owned(), read_length(function, length)?.to_string().into());
     }
+
     if !time.as_field().is_some_and(|index| fields[index].is_event_time)
         && !matches!(time.as_call("event_time"), Some([]))
     {
         let reason = "the window's time column must be the one in `source.event_time`, or event_time()";
         return Err(unsupported(time.render_value(fields)?, reason));
     }
+
     for option in options {
         let (key, value) = match (&option.node, &lengths[0].1.node) {
             (Node::Interval(offset), _) => ("offset", offset.to_string()),

@@ -79,6 +79,7 @@ impl TimeParser {
                 (TimeFormat::Pattern, None)
             }
         };
+
         let zone = (format == TimeFormat::DateTimeUtc).then(Zone::utc);
         Ok(Self { name: name.to_owned(), zone, format, epoch_scale })
     }
@@ -116,7 +117,11 @@ impl TimeParser {
 
     /// Returns another epoch format in which the number that was read as `ms` would be a recent date.
     pub(crate) fn suggest_other_unit(&self, ms: i64) -> Option<&'static str> {
-        let scale = self.epoch_scale.filter(|_| !RECENT_MS.contains(&(ms as f64)))?;
+        if RECENT_MS.contains(&(ms as f64)) {
+            return None;
+        }
+
+        let scale = self.epoch_scale?;
         infer_epoch_format(ms as f64 / 10f64.powi(scale)).filter(|name| *name != self.name)
     }
 }
@@ -149,10 +154,12 @@ fn parse_with_pattern(text: &str, pattern: &str, zone: Option<&Zone>) -> Option<
             (fields, offset_ms.or(pattern.ends_with('Z').then_some(0)))
         }
     };
+
     let milli = i64::from(fields.subsec_nanosecond().unwrap_or(0) / 1_000_000);
     if let Some(instant) = fields.timestamp() {
         return Some(instant.as_second() * 1000 + if text.starts_with('-') { -milli } else { milli });
     }
+
     let (year, month, day) = match (fields.year(), fields.month(), fields.day(), fields.day_of_year()) {
         (Some(year), Some(month), None, None) => (year, month, 1),
         _ => fields.to_date().ok().map(|date| (date.year(), date.month(), date.day()))?,
@@ -161,6 +168,7 @@ fn parse_with_pattern(text: &str, pattern: &str, zone: Option<&Zone>) -> Option<
     if year < 1000 && !text.contains(&format!("{year:04}")) {
         return None;
     }
+
     let time = fields.to_time().ok()?;
     let seconds = (i64::from(time.hour()) * 60 + i64::from(time.minute())) * 60 + i64::from(time.second());
     let local = days_of_civil(year.into(), month.into(), day.into())? * DAY_MS + seconds * 1000 + milli;

@@ -39,6 +39,7 @@ fn parse_other_spelling(text: &str, zone: Option<&Zone>) -> Option<i64> {
         cursor.expect(&['T', 't', ' ', ':'])?;
         local += cursor.read_time_of_day()?;
     }
+
     match cursor.0 {
         "" => Some(zone?.to_utc_ms(local)),
         offset => Some(local - parse_offset_ms(offset)?),
@@ -51,12 +52,14 @@ pub(super) fn parse_offset_ms(text: &str) -> Option<i64> {
     if ["z", "utc", "gmt"].iter().any(|word| cursor.skip_word(word)) && matches!(cursor.0, "" | "[UTC]") {
         return Some(0);
     }
+
     let sign = if cursor.0.starts_with('-') { -1 } else { 1 };
     cursor.expect(&['+', '-'])?;
     let (hours, minutes) = match cursor.read_number(4, 4) {
         Some(both) => (both / 100, both % 100),
         None => (cursor.read_number(2, 2)?, if cursor.skip(&[':']) { cursor.read_number(2, 2)? } else { 0 }),
     };
+
     let name = cursor.0.trim_start();
     let is_abbreviation = (3..=5).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_uppercase());
     let is_enclosed = name.starts_with(['[', '(']) && name.ends_with([']', ')']);
@@ -76,11 +79,15 @@ impl Cursor<'_> {
             self.expect(&['-', '/', '.'])?;
             return days_of_civil(year, month, self.read_number(1, 2)?);
         }
+
         if let Some(date) = self.read_number(8, 8) {
             // Eight digits alone could be any number.
-            return days_of_civil(date / 10_000, date / 100 % 100, date % 100)
-                .filter(|_| self.0.starts_with('T'));
+            if !self.0.starts_with('T') {
+                return None;
+            }
+            return days_of_civil(date / 10_000, date / 100 % 100, date % 100);
         }
+
         if self.read_name(&WEEKDAYS).is_some() {
             self.skip(&[',']);
             self.0 = self.0.trim_start();
@@ -111,6 +118,7 @@ impl Cursor<'_> {
                 if self.skip(&[':']) { Some(self.read_number(2, 2)?) } else { None },
             )
         };
+
         let mut milli = 0;
         if second.is_some() && self.skip(&['.', ',']) {
             let (digits, rest) = Some(split_digits(self.0)).filter(|(digits, _)| !digits.is_empty())?;
@@ -118,10 +126,15 @@ impl Cursor<'_> {
                 digits.bytes().zip([100, 10, 1]).map(|(digit, unit)| i64::from(digit - b'0') * unit).sum();
             self.0 = rest;
         }
+
         self.0 = self.0.trim_start();
         if let Some((_, start)) = [("am", 0), ("pm", 12)].into_iter().find(|(word, _)| self.skip_word(word)) {
-            hour = (1..=12).contains(&hour).then_some(start + hour % 12)?;
+            if !(1..=12).contains(&hour) {
+                return None;
+            }
+            hour = start + hour % 12;
         }
+
         let second = second.unwrap_or(0);
         (hour < 24 && minute < 60 && second <= 60)
             .then_some(((hour * 60 + minute) * 60 + second) * 1000 + milli)

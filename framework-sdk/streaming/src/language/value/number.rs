@@ -22,9 +22,11 @@ impl ScaledNumber {
         if whole.is_empty() && fraction.is_empty() {
             return None;
         }
+
         // The number of digits still to come before the point of the result.
         let mut remaining = i64::try_from(whole.len()).ok()? + i64::from(exponent) + i64::from(scale);
-        let (mut magnitude, mut is_exact) = (0u64, true);
+        let mut magnitude = 0u64;
+        let mut is_exact = true;
         for digit in whole.bytes().chain(fraction.bytes()) {
             if remaining > 0 {
                 magnitude = magnitude.checked_mul(10)?.checked_add(u64::from(digit - b'0'))?;
@@ -36,6 +38,7 @@ impl ScaledNumber {
         if remaining > 0 && magnitude != 0 {
             magnitude = magnitude.checked_mul(10u64.checked_pow(u32::try_from(remaining).ok()?)?)?;
         }
+
         let magnitude = i128::from(magnitude);
         Some(Self { value: if is_negative { -magnitude } else { magnitude }, is_negative, is_exact })
     }
@@ -81,6 +84,7 @@ impl Separators {
             length += part.len();
             Some(())
         };
+
         let text = text.trim();
         let (first, mut rest) = split_digits(text.strip_prefix(['-', '+']).unwrap_or(text));
         push(&text[..text.len() - rest.len()])?;
@@ -91,6 +95,7 @@ impl Separators {
             push(group)?;
             rest = after;
         }
+
         if self.decimal_comma {
             if rest.contains('.') {
                 return None;

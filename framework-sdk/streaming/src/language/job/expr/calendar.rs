@@ -83,8 +83,10 @@ impl TimePart {
     /// Returns the field of `ms`, or `None` if it is out of range.
     pub(super) fn extract(self, ms: i64, zone: &Zone) -> Option<i64> {
         let local = zone.to_local_ms(ms);
-        let (days, seconds) = (local.div_euclid(DAY_MS), local.rem_euclid(DAY_MS) / 1000);
+        let days = local.div_euclid(DAY_MS);
+        let seconds = local.rem_euclid(DAY_MS) / 1000;
         let (year, month, day) = civil_of_days(days);
+
         Some(match self {
             Self::Year => year,
             Self::Quarter => (month + 2) / 3,

@@ -66,9 +66,12 @@ impl ScalarFunction {
             Self::Concat { skips_nulls } => return concat(values, *skips_nulls).map(Cow::Owned),
             _ => {}
         }
+
         let Some(first) = values.next().transpose()? else { return Ok(null) };
-        let (second, third) = (values.next().transpose()?, values.next().transpose()?);
+        let second = values.next().transpose()?;
+        let third = values.next().transpose()?;
         let rest = [second.as_deref(), third.as_deref()];
+
         if matches!(self, Self::NullIf) {
             let is_equal = rest[0].and_then(|other| Operator::Equal.apply(&first, other)) == Some(true);
             return Ok(if is_equal { null } else { first });
@@ -76,6 +79,7 @@ impl ScalarFunction {
         if first.is_null() || rest.into_iter().flatten().any(Value::is_null) {
             return Ok(null);
         }
+
         Ok(Cow::Owned(match (self, &*first) {
             (&Self::Cast { from, to }, value) => value.cast(to).ok_or(EvalError::Cast { from, to })?,
             (Self::TryCast(to), value) => value.cast(*to).unwrap_or(Value::Null),
@@ -147,7 +151,9 @@ impl ScalarFunction {
                 _ => round_float(float, digits),
             });
         }
-        let (millionths, one) = (number.millionths()?, value::scale_of(Type::Decimal));
+
+        let millionths = number.millionths()?;
+        let one = value::scale_of(Type::Decimal);
         let result = match self {
             Self::Abs => millionths.checked_abs()?,
             Self::Floor => millionths.checked_sub(millionths.rem_euclid(one))?,
@@ -159,6 +165,7 @@ impl ScalarFunction {
                 value::divide_rounded(millionths, unit)?.checked_mul(unit)?
             }
         };
+
         match number {
             Value::Int(_) => i64::try_from(result / one).ok().map(Value::Int),
             _ => (result.checked_abs()? < DECIMAL_LIMIT).then_some(Value::Decimal(result)),
@@ -241,6 +248,7 @@ impl TextPattern {
         let mut regex = String::from(if ignores_case { "(?si)^" } else { "(?s)^" });
         // The result is in the topology hash, so it must not depend on what the `regex` crate chooses to escape.
         let literal = |c: char| c.escape_unicode();
+
         let mut chars = pattern.chars();
         while let Some(c) = chars.next() {
             match c {

@@ -66,6 +66,7 @@ pub(super) fn lex(text: &str) -> Result<Vec<Token>, ParseError> {
                 .find_map(|symbol| Some((Token::Symbol(symbol), rest.strip_prefix(symbol)?)))
                 .ok_or_else(|| ParseError(format!("unexpected character `{first}`")))?,
         };
+
         tokens.push(token);
         rest = after.trim_start();
     }

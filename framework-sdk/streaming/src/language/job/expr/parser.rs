@@ -70,6 +70,7 @@ fn parse<T>(
     if text.len() > MAX_TEXT_BYTES {
         return Err(ParseError(format!("expression is longer than {MAX_TEXT_BYTES} bytes")));
     }
+
     let tokens = lex(text)?;
     let mut parser = Parser {
         tokens: &tokens,
@@ -80,6 +81,7 @@ fn parse<T>(
         has_constant_test: false,
         misquoted_test: None,
     };
+
     let parsed = rule(&mut parser).map_err(|error| match parser.find_misquoted_column(&tokens) {
         Some(hint) if !error.0.contains(&hint) => ParseError(format!("{error}; {hint}")),
         _ => error,
@@ -164,6 +166,7 @@ impl<'a> Parser<'a> {
         if !self.is_ahead(0, &[word]) {
             return Ok(first);
         }
+
         let mut parts = vec![self.require_predicate(first)?];
         while self.take(word) {
             let part = operand(self)?;
@@ -179,6 +182,7 @@ impl<'a> Parser<'a> {
             let inner = self.unary(depth + 1)?;
             return Ok(TypedTerm::predicate(negate_if(true, self.require_predicate(inner)?)));
         }
+
         let start = self.position;
         let left = self.concat(depth)?;
         let test = match self.peek(0) {
@@ -192,6 +196,7 @@ impl<'a> Parser<'a> {
             }
             _ => return Ok(left),
         };
+
         self.note_constant_test(start);
         Ok(TypedTerm::predicate(test))
     }
@@ -201,6 +206,7 @@ impl<'a> Parser<'a> {
         if self.last_column >= Some(start) {
             return;
         }
+
         self.has_constant_test = true;
         let hint = match &self.tokens[start..self.position] {
             [left, _, right] if left == right => None,
@@ -230,6 +236,7 @@ impl<'a> Parser<'a> {
         if !self.take("null") {
             return Err(ParseError(format!("expected `null` after `{before} is`")));
         }
+
         Ok(match left.term {
             Term::Column(column) => Expr::IsNull { column, negated },
             term => negate_if(negated, Expr::TermIsNull(term)),
@@ -246,6 +253,7 @@ impl<'a> Parser<'a> {
             let value = terms.remove(0).term;
             return Ok(Expr::In { value, list: terms.into_iter().map(|typed| typed.term).collect() });
         }
+
         if self.take("between") {
             let low = self.concat(depth)?;
             self.expect("and")?;
@@ -254,6 +262,7 @@ impl<'a> Parser<'a> {
             let [value, low, high] = terms.map(|typed| typed.term);
             return Ok(Expr::Between { value, low, high });
         }
+
         let ignores_case = self.take("ilike");
         if !ignores_case && !self.take("like") {
             return Err(self.report_expected("`in`, `between` or `like`"));
@@ -261,6 +270,7 @@ impl<'a> Parser<'a> {
         if let Some(kind) = left.kind.filter(|kind| *kind != Type::Text) {
             return Err(ParseError(format!("`like` needs text, not {kind}; use `cast(… as text)`")));
         }
+
         let pattern = self.expect_text("a pattern in quotes")?;
         let escape = self.take("escape").then(|| {
             let escape = self.expect_text("a character in quotes")?;
@@ -278,6 +288,7 @@ impl<'a> Parser<'a> {
         {
             return Ok(Expr::Compare { column, operator, literal });
         }
+
         if self.is_ahead(0, &["null"])
             && self.peek(0).is_some_and(|word| self.find_column(word.as_str()).is_none())
         {
@@ -285,6 +296,7 @@ impl<'a> Parser<'a> {
                 "a comparison with null is never true; use `is null` or `is not null`".to_owned(),
             ));
         }
+
         let mut terms = [left, self.concat(depth)?];
         unify(&mut terms, "compared")?;
         let [left, right] = terms.map(|typed| typed.term);
@@ -293,17 +305,21 @@ impl<'a> Parser<'a> {
 
     /// Parses the right side of a comparison if it is a single literal of the type of `column`.
     fn lone_literal(&mut self, column: &Column, operator: Operator) -> ParseResult<Option<Value>> {
-        let (start, kind) = (self.position, column.kind);
+        let start = self.position;
+        let kind = column.kind;
         let token = match self.take_number() {
             Some(number) => Token::Number(number),
             None => self.next("a value")?.clone(),
         };
+
         let invalid = || {
-            let (text, name) = (token.as_str(), &column.name);
+            let text = token.as_str();
+            let name = &column.name;
             let is_quoted = matches!(token, Token::Text(..)) && kind.parse(text).is_some();
             let hint = if is_quoted { "; write it without quotes" } else { "" };
             ParseError(format!("`{text}` is not a valid value for column `{name}` of type {kind}{hint}"))
         };
+
         let is_equality = matches!(operator, Operator::Equal | Operator::NotEqual);
         let literal = match (&token, kind) {
             _ if self.is_ahead(0, &["+", "-", "*", "/", "%", "||"]) => None,
@@ -314,6 +330,7 @@ impl<'a> Parser<'a> {
             | (Token::Text(text, _), Type::Text | Type::Time) => kind.parse(text),
             _ => return Err(invalid()),
         };
+
         if literal.is_none() {
             self.position = start;
         }

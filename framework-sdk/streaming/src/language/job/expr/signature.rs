@@ -41,6 +41,7 @@ pub(super) fn resolve(name: &str, arguments: Vec<TypedTerm>) -> Result<TypedTerm
         Some(name) => Zone::from_name(name)
             .ok_or_else(|| ParseError(format!("unknown time zone `{name}`, {}", Zone::EXPECTED))),
     };
+
     let (function, kind) = match name {
         "lower" => (F::Lower, text),
         "upper" => (F::Upper, text),
@@ -103,7 +104,9 @@ fn check_arguments(
     if arguments.len() < required || (arguments.len() > parameters.len() && !signature.contains('…')) {
         return Err(mismatch(format!("the number of arguments is {}", arguments.len())));
     }
-    let (mut values, mut literals) = (Vec::new(), Vec::new());
+
+    let mut values = Vec::new();
+    let mut literals = Vec::new();
     for (mut argument, number) in arguments.into_iter().zip(1usize..) {
         let parameter = parameters.get(number - 1).map_or("value", |p| p.trim_end_matches(['[', ']']));
         if parameter.starts_with('\'') {
@@ -112,6 +115,7 @@ fn check_arguments(
                 .push(literal.ok_or_else(|| mismatch(format!("argument {number} is not a text literal")))?);
             continue;
         }
+
         if parameter == "time" {
             argument.coerce_to_time()?;
         }

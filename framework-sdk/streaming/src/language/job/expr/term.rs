@@ -69,7 +69,8 @@ impl Term {
             Self::Column(index) => Cow::Borrowed(row.get(*index).unwrap_or(&Value::Null)),
             Self::Literal(value) => Cow::Borrowed(value),
             Self::Compute { function, left, right } => {
-                let (left, right) = (left.evaluate(row)?, right.evaluate(row)?);
+                let left = left.evaluate(row)?;
+                let right = right.evaluate(row)?;
                 Cow::Owned(function.apply(&left, &right)?)
             }
             Self::Predicate(expr) => Cow::Owned(expr.evaluate(row)?.map_or(Value::Null, Value::Bool)),

@@ -51,7 +51,8 @@ impl TypedTerm {
 
     /// Returns the predicate that this term is true, or `None` if it is not a bool.
     pub(super) fn into_predicate(self) -> Option<Expr> {
-        let (operator, literal) = (Operator::Equal, Value::Bool(true));
+        let operator = Operator::Equal;
+        let literal = Value::Bool(true);
         self.fits(Type::Bool).then(|| match self.term {
             Term::Predicate(expr) => *expr,
             Term::Column(column) => Expr::Compare { column, operator, literal },

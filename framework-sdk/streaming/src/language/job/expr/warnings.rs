@@ -26,6 +26,7 @@ impl Job {
                 warnings.extend(find(text, columns).iter().map(|warning| format!("{path}.{key}: {warning}")));
             }
         };
+
         let mut columns = self.source.columns.clone();
         for (index, operator) in self.operators.iter().enumerate() {
             let section = file.get("operators").and_then(|operators| operators.get(index));
@@ -34,6 +35,7 @@ impl Job {
             }
             operator.apply_schema(&mut columns);
         }
+
         check(file.get("aggregate"), "aggregate", "having", &self.output_columns());
         warnings
     }

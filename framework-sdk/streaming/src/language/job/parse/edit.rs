@@ -11,6 +11,7 @@ use crate::language::job::error::JobError;
 pub fn edit(text: &str, changes: &[(&str, Value)]) -> Result<String, JobError> {
     let mut root: Table = toml::from_str(text)
         .map_err(|error| JobError::single("", error.to_string().trim_end().to_owned()))?;
+
     for (key, value) in changes {
         let mut table = &mut root;
         let mut parts: Vec<&str> = key.split('.').collect();
@@ -24,6 +25,7 @@ pub fn edit(text: &str, changes: &[(&str, Value)]) -> Result<String, JobError> {
         }
         table.insert(last.to_owned(), value.clone());
     }
+
     toml::to_string(&root).map_err(|error| JobError::single("", error.to_string()))
 }
 

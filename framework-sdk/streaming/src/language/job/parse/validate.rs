@@ -37,6 +37,7 @@ pub(crate) fn parse_job(text: &str) -> Result<Job, JobError> {
     if text.len() > MAX_TEXT_BYTES {
         return Err(JobError::single("", format!("the job file is larger than {MAX_TEXT_BYTES} bytes")));
     }
+
     let table: Table =
         toml::from_str(text).map_err(|e| JobError::single("", e.to_string().trim_end().to_owned()))?;
     if table.contains_key("sql") {
@@ -48,6 +49,7 @@ pub(crate) fn parse_job(text: &str) -> Result<Job, JobError> {
             format!("a job has exactly one [source]: {STREAM_JOIN_HINT}"),
         ));
     }
+
     let mut problems = Vec::new();
     let job = read_job(Section::root(table, &mut problems), text);
     if problems.is_empty() && job.has_ambiguous_sink() {
@@ -65,6 +67,7 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
             "must be 1 to 63 characters from a-z, 0-9 and `-`, and start and end with a letter or digit",
         );
     }
+
     let role = root.optional_text("role").unwrap_or_else(|| "*".to_owned());
     if role.is_empty() || role.len() > 255 || role.contains(char::is_whitespace) {
         root.report("role", "must not be empty, longer than 255 bytes or contain whitespace");
@@ -72,6 +75,7 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
     let user = root.has("user").then(|| root.text("user"));
     let secrets = read_secrets(&mut root);
     let slots = root.integer("slots", 4, 1, MAX_SLOTS);
+
     let source = root.section("source", read_source);
     let mut columns = source.columns.clone();
     let tables = root.named_sections("tables", MAX_TABLES, join::read_table);
@@ -80,13 +84,16 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
         operator.apply_schema(&mut columns);
         Some(operator)
     });
+
     let deduplicate = root
         .has("deduplicate")
         .then(|| root.section("deduplicate", |s| Deduplicate::read(s, &columns, source.finite)));
     let aggregate = aggregate::read_aggregate(&mut root, &columns, source.event_time.is_some());
+
     let checkpoint = root.section("checkpoint", |s| Checkpoint::read(s, &name));
     let output = output_columns(columns, aggregate.as_ref());
     let sink = root.section("sink", |s| read_sink(s, &output, &checkpoint.path));
+
     let (has_batch_interval, has_max_records, batch) =
         root.section("batch", |s| (s.has("interval_ms"), s.has("max_records"), read_batch(s)));
     let executors = root.section("executors", |s| Executors {
@@ -102,12 +109,14 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
             format!("must be at least {}, the value of `source.copies`", receiver.copies),
         );
     }
+
     let driver_max_mem_mib = root.section("driver", |s| s.mebibytes("max_mem", 4096, 16, 1 << 22));
     let back_pressure = root.section("backpressure", |s| read_back_pressure(s, &batch));
     let supervision = root.section("supervision", restart::read_one_for_one);
     let binary = call::read_binary(&mut root);
     let artifacts = JobArtifact::read_all(&mut root);
     root.finish();
+
     Job {
         name,
         role,
@@ -188,7 +197,8 @@ fn read_operator(section: &mut Section<'_>, columns: &[Column], tables: &[Lookup
             }
         }
         ["map"] => {
-            let (text, name) = (section.text("map"), section.text("as"));
+            let text = section.text("map");
+            let name = section.text("as");
             match parser::parse_term(&text, columns) {
                 Ok((term, kind)) => return Some(Operator::Map(Column { name, kind }, term)),
                 Err(_) if text.is_empty() => {}
@@ -205,6 +215,7 @@ fn read_operator(section: &mut Section<'_>, columns: &[Column], tables: &[Lookup
             if projections.is_empty() {
                 section.report("project", "must list at least one column");
             }
+
             let mut names = BTreeSet::new();
             for projection in &projections {
                 if !names.insert(projection.output.name.clone()) {
@@ -230,6 +241,7 @@ fn read_projection(section: &mut Section<'_>, columns: &[Column]) -> Projection 
     let input = section.text("column");
     let name = section.optional_text("as").unwrap_or_else(|| input.clone());
     let cast = read_column_type(section, "cast");
+
     let found = columns.iter().find(|c| c.name == input);
     if found.is_none() && !input.is_empty() {
         section.report("column", format!("unknown column `{input}`{}", expr::available_columns(columns)));
@@ -237,6 +249,7 @@ fn read_projection(section: &mut Section<'_>, columns: &[Column]) -> Projection 
     if name.is_empty() {
         section.report("as", "must not be empty");
     }
+
     let kind = cast.or(found.map(|c| c.kind)).unwrap_or(Type::Text);
     Projection { input, output: Column { name, kind } }
 }

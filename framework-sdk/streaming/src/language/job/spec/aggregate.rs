@@ -69,6 +69,7 @@ pub(crate) fn read_aggregate(
     if has_window && !has_event_time {
         root.report("source.event_time", "missing: windows need an event-time column");
     }
+
     let window = has_window.then(|| root.section("window", read_window));
     Some(root.section("aggregate", |s| {
         let expire_after_ms = s.duration("expire_after", MIN_WINDOW, MAX_WINDOW).map(millis);
@@ -78,12 +79,14 @@ pub(crate) fn read_aggregate(
                 "cannot be combined with [window]: a window's state is dropped when it closes",
             );
         }
+
         let (window, zone) = window.unwrap_or((Window::Running { expire_after_ms }, None));
         let keys = read_keys(s, columns, MAX_KEYS).unwrap_or_default();
         let values = s.sections("values", MAX_AGGREGATES, |s| read_aggregate_value(s, columns));
         if values.is_empty() {
             s.report("values", "must list at least one value");
         }
+
         let all = Aggregate { window, zone, keys, values, selection: Selection::default() };
         let output = output_columns(columns.to_vec(), Some(&all));
         let mut names = BTreeSet::new();
@@ -121,6 +124,7 @@ fn read_aggregate_value(section: &mut Section<'_>, columns: &[Column]) -> Aggreg
         ],
         None,
     );
+
     let name = section.text("as");
     let column_name = section.optional_text("column");
     let column = column_name.as_ref().and_then(|name| columns.iter().find(|c| c.name == *name)).cloned();
@@ -133,6 +137,7 @@ fn read_aggregate_value(section: &mut Section<'_>, columns: &[Column]) -> Aggreg
         }
         _ => {}
     }
+
     let kind = column.as_ref().map_or(Type::Int, |c| c.kind);
     if matches!(function, AggregateFunction::Sum | AggregateFunction::Avg)
         && column.is_some()
@@ -143,6 +148,7 @@ fn read_aggregate_value(section: &mut Section<'_>, columns: &[Column]) -> Aggreg
             format!("`sum` and `avg` need a numeric column, not {kind}; cast it with `project`"),
         );
     }
+
     let output = match function {
         AggregateFunction::Count | AggregateFunction::CountDistinct => Type::Int,
         AggregateFunction::Avg if kind != Type::Float => Type::Decimal,

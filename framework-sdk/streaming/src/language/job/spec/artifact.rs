@@ -37,7 +37,8 @@ impl JobArtifact {
     }
 
     fn read(section: &mut Section<'_>) -> Option<Self> {
-        let (name, executable) = (section.text("name"), section.boolean("executable", false));
+        let name = section.text("name");
+        let executable = section.boolean("executable", false);
         let paths = section.texts("paths", MAX_PATHS).into_iter().flatten().map(PathBuf::from).collect();
         let id = ArtifactId::parse(&section.text("sha256"));
         if id.is_none() {
@@ -82,6 +83,7 @@ impl Job {
         let mut changes: Vec<_> = changes.iter().map(|(key, value)| (key.as_str(), value.clone())).collect();
         // Makes room for the longer paths within the size limit of a job.
         changes.push(("artifacts", Value::Array(Vec::new())));
+
         let redirected = Self::from_toml_str(&edit(&self.text, &changes)?)?;
         Ok(Self { text: self.text, functions: self.functions, artifacts: self.artifacts, ..redirected })
     }

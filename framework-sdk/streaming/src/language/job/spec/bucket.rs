@@ -148,11 +148,16 @@ fn read_endpoint(section: &mut Section<'_>) -> Option<Url> {
 impl BucketConfig {
     /// Returns the local paths in these settings, each with its job file key.
     pub(crate) fn paths(&self) -> Vec<(&'static str, &Path)> {
-        let files = [
-            (self.used_as.credentials_key(), self.credentials_file.as_deref().filter(|_| !self.has_secret)),
-            (self.used_as.ca_key(), self.ca_file.as_deref()),
-        ];
-        files.into_iter().filter_map(|(key, file)| Some((key, file?))).collect()
+        let mut paths = Vec::new();
+        if !self.has_secret
+            && let Some(file) = self.credentials_file.as_deref()
+        {
+            paths.push((self.used_as.credentials_key(), file));
+        }
+        if let Some(file) = self.ca_file.as_deref() {
+            paths.push((self.used_as.ca_key(), file));
+        }
+        paths
     }
 }
 

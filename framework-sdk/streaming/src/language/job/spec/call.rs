@@ -26,6 +26,7 @@ impl Call {
                 .map(|name| Column { kind: read_column_type(s, &name).unwrap_or(Type::Text), name })
                 .collect()
         });
+
         if columns.is_empty() || columns.len() > MAX_COLUMNS {
             let message = format!("must list 1 to {MAX_COLUMNS} columns, such as {{ word = \"text\" }}");
             section.report("columns", message);
@@ -70,6 +71,7 @@ impl Job {
             }
             operator.apply_schema(&mut columns);
         }
+
         if problems.is_empty() { Ok(()) } else { Err(JobError { problems }) }
     }
 }

@@ -29,6 +29,7 @@ impl Deduplicate {
                 "missing: unless the source is finite, set how long to remember a key, such as \"1h\"",
             );
         }
+
         Self {
             keys: keys.unwrap_or_else(|| columns.iter().map(|column| column.name.clone()).collect()),
             within_ms: section.duration("within", MIN_WINDOW, MAX_WINDOW).map(millis),

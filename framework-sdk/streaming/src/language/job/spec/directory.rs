@@ -146,6 +146,7 @@ pub(crate) fn read_directory(section: &mut Section<'_>) -> Directory {
     let formats = FileFormat::ALL.map(|format| (format.name(), Some(format)));
     let implied = section.has("pattern").then_some(FileFormat::Lines);
     let format = section.choice("format", &formats, Some(implied));
+
     let compressions = [
         ("auto", Compression::Auto),
         ("none", Compression::None),
@@ -153,6 +154,7 @@ pub(crate) fn read_directory(section: &mut Section<'_>) -> Directory {
         ("zstd", Compression::Zstd),
     ];
     let compression = section.choice("compression", &compressions, Some(Compression::Auto));
+
     if let Some(format) = format {
         reject_keys_of_other_formats(section, format);
     }
@@ -163,6 +165,7 @@ pub(crate) fn read_directory(section: &mut Section<'_>) -> Directory {
             None
         }
     });
+
     Directory {
         path,
         compression,
@@ -193,12 +196,14 @@ pub(crate) fn read_dialect(section: &mut Section<'_>) -> Dialect {
     let quote = if section.has("quote") { read_character(section, "quote") } else { Some(b'"') };
     // A doubled quote is always understood.
     let escape = read_character(section, "escape").filter(|escape| Some(*escape) != quote);
+
     if delimiter.is_some() && [quote, escape].contains(&delimiter) {
         section.report("delimiter", "must differ from `quote` and `escape`");
     }
     if escape.is_some() && quote.is_none() {
         section.report("escape", "applies within quotes, so `quote` must not be empty");
     }
+
     Dialect {
         delimiter,
         quote,

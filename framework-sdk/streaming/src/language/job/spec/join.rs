@@ -49,12 +49,14 @@ pub(crate) fn read_table(name: &str, section: &mut Section<'_>) -> LookupTable {
     let path = read_path(section, "path");
     let key = section.text("key");
     let null_values = section.texts("null_values", 16).unwrap_or_else(|| vec![String::new()]);
-    let (dialect, mut notation) = (read_dialect(section), Notation::read(section));
+    let dialect = read_dialect(section);
+    let mut notation = Notation::read(section);
     let columns = section.sections("columns", MAX_COLUMNS, |s| {
         let column = Column { name: s.text("name"), kind: read_column_type(s, "type").unwrap_or(Type::Text) };
         notation.read_column(s, &column);
         column
     });
+
     if columns.is_empty() {
         section.report("columns", "must list at least one column");
     }
@@ -62,6 +64,7 @@ pub(crate) fn read_table(name: &str, section: &mut Section<'_>) -> LookupTable {
     for column in columns.iter().filter(|column| !names.insert(&column.name)) {
         section.report("columns", format!("column `{}` is declared twice", column.name));
     }
+
     LookupTable { name: name.to_owned(), path, key, columns, null_values, dialect, notation }
 }
 
@@ -75,6 +78,7 @@ pub(crate) fn read_join(
     if table.is_none() && !name.is_empty() {
         section.report("join", format!("unknown table; declare it in [tables.{name}] ({STREAM_JOIN_HINT})"));
     }
+
     let on = section.optional_text("on").or_else(|| Some(table?.key.clone())).unwrap_or_default();
     let missing =
         section.choice("missing", &[("null", Missing::Null), ("drop", Missing::Drop)], Some(Missing::Null));
@@ -83,6 +87,7 @@ pub(crate) fn read_join(
         section.report("on", format!("unknown column `{on}`{}", expr::available_columns(columns)));
         return None;
     };
+
     for column in &table.columns {
         if columns.iter().any(|existing| existing.name == column.name) {
             section

@@ -95,11 +95,13 @@ impl KafkaCluster {
         if !brokers.is_empty() && !brokers.split(',').all(is_address) {
             section.report("brokers", "expected `host:port`, or a comma-separated list of them");
         }
+
         let ca_file = section.has("ca_file").then(|| read_path(section, "ca_file"));
         let tls = section.boolean("tls", ca_file.is_some());
         if ca_file.is_some() && !tls {
             section.report("ca_file", "cannot be combined with `tls = false`");
         }
+
         let login = section.has("user").then(|| KafkaLogin {
             mechanism: section.choice(
                 "mechanism",

@@ -63,6 +63,7 @@ impl Receiver {
             }
             SocketAddr::from(([127, 0, 0, 1], 0))
         });
+
         let wal = read_path(section, "wal");
         let formats = [("json", MessageFormat::Json), ("csv", MessageFormat::Csv)];
         let gaps = [("fail", OnGap::Fail), ("skip", OnGap::Skip)];
@@ -70,6 +71,7 @@ impl Receiver {
             Protocol::Http => (section.boolean("numbered", false), read_secret_path(section, "token")),
             Protocol::Tcp => (false, None),
         };
+
         Self {
             protocol,
             listen,

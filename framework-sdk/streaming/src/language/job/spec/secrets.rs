@@ -84,6 +84,7 @@ impl Job {
         if changes.is_empty() {
             return Ok(self);
         }
+
         let job = Self::from_toml_str(&edit(&self.text, &changes)?)?;
         Ok(Self { functions: self.functions, ..job })
     }
@@ -91,6 +92,7 @@ impl Job {
     /// Gives the command of a driver or an executor the job's user and secrets. Idempotent.
     pub(crate) fn apply_identity(&self, command: &mut v1::CommandInfo) {
         command.user = self.user.clone().or(command.user.take());
+
         let source = match &self.source.input {
             Input::Kafka(topic) => kafka_password(&topic.cluster),
             _ => None,
@@ -106,6 +108,7 @@ impl Job {
             _ => Vec::new(),
         };
         let credentials = self.credentials_files();
+
         let names = source
             .into_iter()
             .chain(sink)
@@ -113,6 +116,7 @@ impl Job {
             .chain(credentials.iter().map(PathBuf::as_path))
             .filter_map(secret_name);
         let passwords = names.map(|name| format!("{name},file={SECRETS_DIR}/{name}"));
+
         for variable in self.secrets.iter().cloned().chain(passwords).flat_map(|text| parse_binding(&text)) {
             let variables = &mut command.environment.get_or_insert_default().variables;
             if !variables.contains(&variable) {

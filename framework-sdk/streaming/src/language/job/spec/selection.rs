@@ -34,6 +34,7 @@ impl Selection {
             let parsed = Expr::parse(&text, output);
             parsed.map_err(|error| section.report("having", error.to_string())).ok()
         });
+
         let top = section.has("top").then(|| {
             if matches!(window, Window::Session { .. }) {
                 section
@@ -42,6 +43,7 @@ impl Selection {
             if matches!(window, Window::Running { .. }) {
                 section.report("top", "needs a [window]: it ranks the groups of a window when that closes");
             }
+
             section.section("top", |s| {
                 let groups = s.integer("n", 1, 1, MAX_TOP);
                 let name = s.text("by");
@@ -52,6 +54,7 @@ impl Selection {
                 Some(Top { groups: usize::try_from(groups).unwrap_or(usize::MAX), by: by? })
             })
         });
+
         Self { having: having.flatten(), top: top.flatten() }
     }
 
@@ -82,6 +85,7 @@ impl<F: FnMut(&[Value])> RowSelector<'_, F> {
             (self.emit)(row);
             return Ok(());
         };
+
         // The first column is the window start.
         if self.best.first().is_some_and(|best| best.first() != row.first()) {
             self.flush();
@@ -99,7 +103,9 @@ impl<F: FnMut(&[Value])> RowSelector<'_, F> {
 
     fn flush(&mut self) {
         self.rank();
-        self.best.drain(..).for_each(|row| (self.emit)(&row));
+        for row in self.best.drain(..) {
+            (self.emit)(&row);
+        }
     }
 
     fn rank(&mut self) {

@@ -221,6 +221,7 @@ pub(crate) fn read_sink(section: &mut Section<'_>, columns: &[Column], checkpoin
                 .then(|| section.bytes("max_message_bytes", 1 << 20, 1 << 10, 1 << 30)),
         })),
     };
+
     Sink {
         path: checkpoint.join("output"),
         format: if matches!(target, SinkTarget::Postgres(_)) { SinkFormat::Copy } else { SinkFormat::Jsonl },
@@ -248,10 +249,12 @@ fn read_files(section: &mut Section<'_>, columns: &[Column]) -> Sink {
             format!("`lines` writes one column, but the output has {count}; select one with `project`"),
         );
     }
+
     let codecs =
         [("none", SinkCompression::None), ("gzip", SinkCompression::Gzip), ("zstd", SinkCompression::Zstd)];
     let default = if format == SinkFormat::Parquet { SinkCompression::Zstd } else { SinkCompression::None };
     let compression = section.choice("compression", &codecs, Some(default));
+
     let escape_formulas = section.boolean("escape_formulas", false);
     if escape_formulas && !matches!(format, SinkFormat::Csv | SinkFormat::Tsv) {
         section.report("escape_formulas", "applies only to the formats `csv` and `tsv`");
@@ -265,6 +268,7 @@ fn read_postgres(section: &mut Section<'_>, columns: &[Column]) -> PostgresTable
     let mut server = parse_postgres_url(section, &url, password_file.as_deref());
     let (ssl_mode, ca_file) = read_tls(section, parameters);
     server.ssl_mode(ssl_mode.attempts().0);
+
     let table: Vec<String> = section.text("table").split('.').map(str::to_owned).collect();
     if table.len() > 2 || table.iter().any(|name| name.contains('\0') || (table.len() > 1 && name.is_empty()))
     {
@@ -273,6 +277,7 @@ fn read_postgres(section: &mut Section<'_>, columns: &[Column]) -> PostgresTable
     if matches!(table.last().map(String::as_str), Some("tepui_stream_rows" | "tepui_stream_commit")) {
         section.report("table", "this name is reserved for an internal table of the sink");
     }
+
     let mut names = table.iter().chain(columns.iter().map(|column| &column.name));
     let overlong_name = names.find(|name| name.len() > MAX_IDENTIFIER_BYTES).cloned();
     let key = read_key(section, columns);
@@ -308,6 +313,7 @@ fn parse_postgres_url(
     if text.is_empty() {
         return tokio_postgres::Config::new();
     }
+
     let server = match tokio_postgres::Config::from_str(text) {
         Ok(server) => server,
         Err(error) => {
@@ -325,6 +331,7 @@ fn parse_postgres_url(
             return tokio_postgres::Config::new();
         }
     };
+
     // Require these in the URL: libpq's defaults come from the environment, which differs between agents.
     for (missing, part) in [
         (server.get_hosts().is_empty() && server.get_hostaddrs().is_empty(), "host"),
@@ -335,7 +342,9 @@ fn parse_postgres_url(
             section.report("url", format!("does not specify a {part}"));
         }
     }
-    if let Some(path) = password_file.filter(|_| server.get_password().is_some()) {
+    if let Some(path) = password_file
+        && server.get_password().is_some()
+    {
         section.report(
             sink_password_key(path).trim_start_matches("sink."),
             "cannot be combined with a password in `url`",

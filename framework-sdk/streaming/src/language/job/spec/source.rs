@@ -156,6 +156,7 @@ pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
         SourceKind::Kafka => Input::Kafka(Box::new(KafkaTopic::read(section))),
         SourceKind::Received(protocol) => Input::Received(Box::new(Receiver::read(section, protocol))),
     };
+
     let finite = section.boolean("finite", false);
     if let Input::Kafka(topic) = &input
         && finite
@@ -166,6 +167,7 @@ pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
     if finite && matches!(input, Input::Received(_)) {
         section.report("finite", "not supported for http and tcp sources, which are unbounded");
     }
+
     // CSV can only express null as an empty field.
     let default_nulls = if matches!(input, Input::Files(_)) { vec![String::new()] } else { Vec::new() };
     let null_values = section.texts("null_values", 16).unwrap_or(default_nulls);
@@ -174,6 +176,7 @@ pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
         &[("fail", OnBadRecord::Fail), ("skip", OnBadRecord::Skip), ("dead_letter", OnBadRecord::DeadLetter)],
         Some(OnBadRecord::Fail),
     );
+
     let mut notation = Notation::read(section);
     let columns = read_columns(section, &mut input, &mut notation);
     if let Input::Files(dir) = &input {
@@ -194,6 +197,7 @@ fn read_columns(section: &mut Section<'_>, input: &mut Input, notation: &mut Not
         if !name.is_empty() && !names.insert(name.clone()) {
             s.report("name", format!("column `{name}` is declared twice"));
         }
+
         if let Input::Kafka(topic) = input {
             let parts = [
                 ("value", (Taken::Value, None)),
@@ -209,10 +213,12 @@ fn read_columns(section: &mut Section<'_>, input: &mut Input, notation: &mut Not
             kind = fixed.or(kind);
             topic.taken.push(part);
         }
+
         let column = Column { name, kind: kind.unwrap_or(Type::Text) };
         notation.read_column(s, &column);
         column
     });
+
     if let Input::Received(receiver) = input {
         receiver.taken = vec![Taken::Value; columns.len()];
     }
@@ -258,6 +264,7 @@ fn read_event_time(section: &mut Section<'_>, columns: &[Column], notation: &mut
     let format = notation.read_time_keys(section, &column);
     let has_watermark_delay = section.has("watermark_delay");
     let watermark_delay = section.duration("watermark_delay", Duration::ZERO, DAY * 366).unwrap_or_default();
+
     match columns.iter().find(|c| c.name == column) {
         None if column.is_empty() => {}
         None => {
@@ -281,6 +288,7 @@ fn read_event_time(section: &mut Section<'_>, columns: &[Column], notation: &mut
             }
         }
     }
+
     let max_ahead = section.duration("max_ahead", Duration::ZERO, DAY * 36_600).unwrap_or(DAY);
     let idle_timeout = section.duration("idle_timeout", Duration::from_millis(1), DAY * 366);
     let on_late = section.choice(

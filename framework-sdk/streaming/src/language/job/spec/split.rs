@@ -20,6 +20,7 @@ impl Split {
         let column = section.text("column");
         let into = if section.has("into") { section.text("into") } else { column.clone() };
         let separator = section.has("separator").then(|| section.text("separator"));
+
         match columns.iter().find(|existing| existing.name == column) {
             Some(found) if found.kind != Type::Text => {
                 section.report("column", format!("column `{column}` is {}, not text", found.kind));

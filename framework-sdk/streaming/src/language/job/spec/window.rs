@@ -45,6 +45,7 @@ pub(super) fn read_window(section: &mut Section<'_>) -> (Window, Option<Zone>) {
     if section.has("session_gap") {
         return (read_session(section), None);
     }
+
     if !section.has("size") {
         section.report("size", "missing: set `size`, or `session_gap` for session windows");
     }
@@ -54,6 +55,7 @@ pub(super) fn read_window(section: &mut Section<'_>) -> (Window, Option<Zone>) {
     if let Some(size) = section.months("size", MAX_WINDOW_MONTHS) {
         return (read_months(section, size), zone);
     }
+
     let size = section.duration("size", MIN_WINDOW, MAX_WINDOW).unwrap_or(DAY);
     let every = section.duration("every", MIN_WINDOW, size).unwrap_or(size);
     let offset_ms = section.signed_duration_ms("offset", every).unwrap_or_default();
@@ -65,7 +67,10 @@ pub(super) fn read_window(section: &mut Section<'_>) -> (Window, Option<Zone>) {
         );
         section.report("every", message);
     }
-    let (size_ms, every_ms, day_ms) = (millis(size), millis(every), millis(DAY));
+
+    let size_ms = millis(size);
+    let every_ms = millis(every);
+    let day_ms = millis(DAY);
     let window = if zone.is_some() {
         if size_ms % day_ms != 0 || every_ms % day_ms != 0 {
             section.report(
@@ -94,6 +99,7 @@ fn read_session(section: &mut Section<'_>) -> Window {
             section.report(key, "cannot be combined with `session_gap`");
         }
     }
+
     let gap = section.duration("session_gap", MIN_WINDOW, MAX_WINDOW).unwrap_or(DAY);
     Window::Session { session_gap_ms: millis(gap) }
 }

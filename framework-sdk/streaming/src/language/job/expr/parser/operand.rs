@@ -28,6 +28,7 @@ impl Parser<'_> {
         while self.take("||") {
             parts.push(self.sum(depth)?);
         }
+
         if parts.len() == 1 {
             return Ok(parts.remove(0));
         }
@@ -82,6 +83,7 @@ impl Parser<'_> {
         if let Some(number) = self.take_number() {
             return TypedTerm::number(&number);
         }
+
         match self.next("a column")? {
             Token::Symbol("(") => {
                 let inner = self.or(depth + 1)?;
@@ -126,6 +128,7 @@ impl Parser<'_> {
                 available_columns(self.columns)
             )));
         };
+
         self.last_column = Some(self.position - 1);
         Ok(TypedTerm { term: Term::Column(index), kind: Some(self.columns[index].kind) })
     }
@@ -179,6 +182,7 @@ impl Parser<'_> {
             self.note_constant_test(start);
             self.expect("when")?;
         }
+
         let mut results = Vec::new();
         while results.is_empty() || self.take("when") {
             compared.push(self.or(depth)?);
@@ -187,6 +191,7 @@ impl Parser<'_> {
         }
         results.push(if self.take("else") { self.or(depth)? } else { TypedTerm::NULL });
         self.expect("end")?;
+
         unify(&mut compared, "compared")?;
         let (mut results, kind) = widen(results)?;
         let operand = Box::new(compared.remove(0).term);
@@ -209,11 +214,12 @@ impl Parser<'_> {
         self.count_operation()?;
         let [left_type, right_type] = [left.kind, right.kind].map(|kind| kind.unwrap_or(Type::Int));
         let kind = Arithmetic::result_type(left_type, right_type);
-        let (Some(function), Some(_)) = (Arithmetic::from_symbol(symbol), kind) else {
+        let Some((function, _)) = Arithmetic::from_symbol(symbol).zip(kind) else {
             return Err(ParseError(format!(
                 "`{symbol}` needs numeric operands, not {left_type} and {right_type}"
             )));
         };
+
         Ok(TypedTerm {
             term: Term::Compute { function, left: Box::new(left.term), right: Box::new(right.term) },
             kind,

@@ -71,6 +71,7 @@ pub(super) fn split_tls_parameters(text: &str) -> (String, TlsParameters) {
         pairs.retain(|pair| !decode_pair(pair).is_some_and(|(name, value)| found.accept(&name, value)));
         return (format!("{credentials}{location}?{}", pairs.join("&")), found);
     }
+
     let [pair, escape] = [r"(?s)([^\s=]+)\s*=\s*(?:'((?:\\.|[^'\\])*)'|((?:\\.|[^\s\\])+))", r"(?s)\\(.)"]
         .map(|pattern| Regex::new(pattern).expect("the literal is a valid pattern"));
     let rest = pair.replace_all(text, |captures: &Captures<'_>| {
@@ -102,12 +103,14 @@ pub(super) fn read_tls(section: &mut Section<'_>, url: TlsParameters) -> (SslMod
             SslMode::Prefer
         }
     };
+
     let mut ca_file = section.has("ca_file").then(|| read_path(section, "ca_file"));
     let tls = section.has("tls").then(|| section.boolean("tls", true));
     let root = url.root_certificate.as_deref();
     if mode != SslMode::VerifyCa && (ca_file.is_some() || tls == Some(true) || root == Some("system")) {
         mode = SslMode::VerifyFull;
     }
+
     match root {
         Some(_) if ca_file.is_some() => {
             section.report("ca_file", "cannot be combined with `sslrootcert` in `url`")
@@ -124,6 +127,7 @@ pub(super) fn read_tls(section: &mut Section<'_>, url: TlsParameters) -> (SslMod
             }
         }
     }
+
     if mode == SslMode::VerifyCa && ca_file.is_none() {
         section.report("ca_file", "missing: `sslmode=verify-ca` needs the certificate of the CA");
     }

@@ -35,6 +35,7 @@ impl Notation {
             section
                 .report("thousands_separator", "is also the decimal separator; change it or `decimal_comma`");
         }
+
         Self {
             separators: Separators { decimal_comma, thousands },
             trusts_epoch_unit: !section.boolean("check_epoch_unit", true),
@@ -66,6 +67,7 @@ impl Notation {
             Some(Err(error)) => section.report("format", error.to_string()),
             _ => {}
         }
+
         for zone in zones.into_iter().flatten() {
             let first = parser.zone.get_or_insert_with(|| zone.clone()).name();
             if first != zone.name() {
