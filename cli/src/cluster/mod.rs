@@ -148,44 +148,12 @@ impl LocalCluster {
 
         let mut ports = PortReservations::default();
         let addresses = ports.reserve_for_masters(&options.dir, options.masters)?;
-        let placement = |index: usize| options.placements.get(index).cloned().unwrap_or_default();
-        let mut gateways = options.peer_gateways.iter();
-        let members: Vec<String> = addresses
-            .iter()
-            .zip(0..)
-            .map(|((api, peer), index)| {
-                let peer = gateways.next().unwrap_or(peer);
-                format!("{}={}:{peer}/{api}", index + 1, placement(index).advertised)
-            })
-            .collect();
-
-        let masters: Vec<Node> = addresses
-            .iter()
-            .zip(1..)
-            .map(|((api, peer), id)| {
-                let mut node = Node::new(&options, "master", id, *api, &secret, placement(id - 1));
-                node.peer_port = Some(*peer);
-                node.arguments.extend(["--peer-port".to_owned(), peer.to_string()]);
-                let host = placement(id - 1).advertised.to_string();
-                let first = placement(0).advertised;
-                let membership: &[&str] = match (options.secure, id) {
-                    (false, _) => &["--node-id", &id.to_string(), "--masters", &members.join(",")],
-                    (true, 1) => &["--hostname", &host, "--secure"],
-                    (true, _) => &["--hostname", &host, "--join", &format!("{first}:{}", addresses[0].0)],
-                };
-                node.arguments.extend(membership.iter().map(|word| (*word).to_owned()));
-                if id == 1 {
-                    node.arguments.push("--bootstrap".to_owned());
-                }
-                node.arguments.extend(options.master_args.iter().cloned());
-                node
-            })
-            .collect();
+        let masters = build_masters(&options, &addresses, &secret);
 
         let list = masters.iter().map(|node| node.address.clone()).collect::<Vec<_>>().join(",");
         let mut agents = Vec::new();
         for id in 1..=options.agents {
-            let placement = placement(options.masters + id - 1);
+            let placement = get_placement(&options, options.masters + id - 1);
             let mut node = Node::new(&options, "agent", id, ports.reserve_any()?, &secret, placement);
             let common = (options.resources.clone(), Vec::new());
             let (resources, extra) = options.agent_variants.get(id - 1).unwrap_or(&common);
@@ -453,6 +421,44 @@ impl Drop for LocalCluster {
             self.stop_all();
         }
     }
+}
+
+/// Returns the placement of a server. The masters come first, then the agents.
+fn get_placement(options: &Options, index: usize) -> Placement {
+    options.placements.get(index).cloned().unwrap_or_default()
+}
+
+/// Builds the command line of each master from its API port and peer port.
+fn build_masters(options: &Options, ports: &[(u16, u16)], secret: &Path) -> Vec<Node> {
+    let mut members = Vec::new();
+    for (index, (api, peer)) in ports.iter().enumerate() {
+        let peer = options.peer_gateways.get(index).unwrap_or(peer);
+        members.push(format!("{}={}:{peer}/{api}", index + 1, get_placement(options, index).advertised));
+    }
+
+    let first_host = get_placement(options, 0).advertised;
+    let mut masters = Vec::new();
+    for (index, (api, peer)) in ports.iter().enumerate() {
+        let id = index + 1;
+        let mut node = Node::new(options, "master", id, *api, secret, get_placement(options, index));
+        node.peer_port = Some(*peer);
+        node.arguments.extend(["--peer-port".to_owned(), peer.to_string()]);
+
+        let host = node.placement.advertised.to_string();
+        let membership: &[&str] = match (options.secure, id) {
+            (false, _) => &["--node-id", &id.to_string(), "--masters", &members.join(",")],
+            (true, 1) => &["--hostname", &host, "--secure"],
+            (true, _) => &["--hostname", &host, "--join", &format!("{first_host}:{}", ports[0].0)],
+        };
+        node.arguments.extend(membership.iter().map(|word| (*word).to_owned()));
+        if id == 1 {
+            node.arguments.push("--bootstrap".to_owned());
+        }
+
+        node.arguments.extend(options.master_args.iter().cloned());
+        masters.push(node);
+    }
+    masters
 }
 
 impl Node {

@@ -60,9 +60,12 @@ impl Reload {
 
     /// Reports a change of the cluster secret, which all servers must make together.
     pub(crate) fn check_secret(&mut self, path: Option<&Path>, in_use: Option<&str>) {
-        let result = read_secret(path).and_then(|secret| match secret.as_deref() == in_use {
-            true => Ok(()),
-            false => bail!("a new cluster secret requires a restart"),
+        let result = read_secret(path).and_then(|secret| {
+            if secret.as_deref() == in_use {
+                Ok(())
+            } else {
+                bail!("a new cluster secret requires a restart")
+            }
         });
         self.check("--secret-file", result);
     }

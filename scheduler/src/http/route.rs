@@ -277,9 +277,10 @@ pub fn route_paths() -> Vec<&'static str> {
 /// Finds the route for `path`; `None` means 404. A leading process name (`/master/state`) is ignored.
 pub(crate) fn find(path: &str) -> Option<Route> {
     // Parentheses in a process name may be percent-encoded.
-    let path = match path.contains('%') {
-        true => Cow::from(path.replace("%28", "(").replace("%29", ")")),
-        false => Cow::from(path),
+    let path = if path.contains('%') {
+        Cow::from(path.replace("%28", "(").replace("%29", ")"))
+    } else {
+        Cow::from(path)
     };
     let path = trimmed(&path);
     let path = match path.strip_prefix("master") {

@@ -158,9 +158,10 @@ fn authenticate(
         return Ok(());
     }
 
-    let reason = match has_unknown_token {
-        true => "the credentials are unknown, revoked or expired",
-        false => "authentication is required",
+    let reason = if has_unknown_token {
+        "the credentials are unknown, revoked or expired"
+    } else {
+        "authentication is required"
     };
     caller.record(app, Verdict::Deny, request.uri().path(), reason);
     Err(realm.challenge(reason))

@@ -42,7 +42,8 @@ impl Caller {
     }
 
     pub(super) fn identify(&mut self, identity: Identity, proof: Proof) {
-        (self.viewer.identity, self.proof) = (identity, proof);
+        self.viewer.identity = identity;
+        self.proof = proof;
     }
 
     /// Returns the authenticated user. A driver has none.

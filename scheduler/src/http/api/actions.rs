@@ -210,9 +210,10 @@ impl ActionExecutor<'_> {
             sleep(COMMIT_POLL_INTERVAL).await;
         }
 
-        Ok(match registry.agents.get(&row.agent).is_some_and(|agent| registry.is_agent_connected(agent)) {
-            true => format!("killing task {id}"),
-            false => format!("task {id} will be killed when its agent reconnects"),
+        Ok(if registry.agents.get(&row.agent).is_some_and(|agent| registry.is_agent_connected(agent)) {
+            format!("killing task {id}")
+        } else {
+            format!("task {id} will be killed when its agent reconnects")
         })
     }
 

@@ -101,9 +101,10 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
         outcomes.sort_by_key(|outcome| outcome.index);
     }
 
-    let mut response = match outcomes.is_empty() {
-        true => empty(StatusCode::ACCEPTED),
-        false => respond::message(media, &Answer { outcomes }),
+    let mut response = if outcomes.is_empty() {
+        empty(StatusCode::ACCEPTED)
+    } else {
+        respond::message(media, &Answer { outcomes })
     };
     if let Some((name, value)) = rate_limited.as_ref().and_then(HttpError::header) {
         response.headers_mut().insert(name, value.clone());
@@ -127,9 +128,10 @@ fn split_records(body: &[u8]) -> Result<Vec<Bytes>, HttpError> {
     }
     decoder.finish().map_err(malformed)?;
 
-    match records.is_empty() {
-        true => Err(HttpError::bad_request("expecting a record for each call, but the body is empty")),
-        false => Ok(records),
+    if records.is_empty() {
+        Err(HttpError::bad_request("expecting a record for each call, but the body is empty"))
+    } else {
+        Ok(records)
     }
 }
 

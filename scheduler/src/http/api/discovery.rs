@@ -181,6 +181,7 @@ impl Catalog<'_> {
                         item["host"] = json!(host);
                         item["port"] = json!(port);
                     }
+
                     write!(out, "{}{item}", std::mem::replace(&mut separator, ","))?;
                 }
             }
@@ -207,6 +208,7 @@ impl Catalog<'_> {
                             .map(|(host, port, _)| format!("http://{}", join_address(host, *port)));
                         json!({"loadBalancer": {"servers": Value::from_iter(urls.map(|url| json!({"url": url})))}})
                     };
+
                     // YAML limits the length of a key.
                     if name.len() < 1000 {
                         write!(out, "{}\"{name}\":{entry}", std::mem::replace(&mut separator, ","))?;

@@ -133,9 +133,10 @@ where
             cache.update(row, &parts.resources);
 
             text.clear();
-            let written = match encoded.needs_redaction() {
-                true => write_redacted(row, &cache.json, &mut text),
-                false => parts.write(row.state(), &cache.json, &mut text),
+            let written = if encoded.needs_redaction() {
+                write_redacted(row, &cache.json, &mut text)
+            } else {
+                parts.write(row.state(), &cache.json, &mut text)
             };
             written.map_err(S::Error::custom)?;
             list.serialize_element(&Written(&text))?;

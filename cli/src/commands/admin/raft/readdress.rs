@@ -47,9 +47,12 @@ pub(crate) async fn run(args: ReaddressArgs) -> anyhow::Result<ExitCode> {
     let members: Vec<_> =
         moves.iter().map(|(id, (from, to))| json!({ "node_id": id, "from": from, "to": to })).collect();
     output::print(args.output, &json!({ "members": members }), || {
-        let lines = moves.iter().map(|(id, (from, to))| match from == to {
-            true => format!("master {id} stays at {to}\n"),
-            false => format!("master {id} moves from {from} to {to}\n"),
+        let lines = moves.iter().map(|(id, (from, to))| {
+            if from == to {
+                format!("master {id} stays at {to}\n")
+            } else {
+                format!("master {id} moves from {from} to {to}\n")
+            }
         });
         lines.collect::<String>()
             + "Repeat this on every master, start them, and update the agents' --masters.\n"

@@ -53,6 +53,9 @@ pub(super) fn list(scope: &Scope) -> ViewResult {
 fn to_row(scope: &Scope, report: &Report<'_>, driver: &DriverRecord) -> Value {
     let to_optional = |text: &str| (!text.is_empty()).then(|| to_display_text(text));
     let framework = scope.get_framework(&driver.framework_id.as_str().into());
+    let webui_url =
+        if driver.has_ended() { None } else { framework.and_then(|record| get_webui_url(record)) };
+
     json!({
         "name": driver.name(),
         "state": driver.state().as_str_name(),
@@ -67,18 +70,20 @@ fn to_row(scope: &Scope, report: &Report<'_>, driver: &DriverRecord) -> Value {
         "hostname": scope.get_hostname(&driver.agent_id),
         "message": report.waiting_reason("driver", driver.name(), None).or_else(|| to_optional(&driver.message)),
         "next_launch_in_ms": drivers::next_launch_in_ms(&scope.registry, driver),
-        "webui_url": framework.filter(|_| !driver.has_ended()).and_then(|record| get_webui_url(record)),
+        "webui_url": webui_url,
     })
 }
 
 pub(super) fn describe(scope: &Scope) -> ViewResult {
     let driver = find(scope, "driver")?;
     let spec = driver.spec.to_redacted().unwrap_or_default();
-    let command =
-        spec.command.as_ref().map(|command| match command.shell() || command.arguments.is_empty() {
-            true => to_display_text(command.value()),
-            false => to_display_text(&command.arguments.join(" ")),
-        });
+    let command = spec.command.as_ref().map(|command| {
+        if command.shell() || command.arguments.is_empty() {
+            to_display_text(command.value())
+        } else {
+            to_display_text(&command.arguments.join(" "))
+        }
+    });
 
     let attempts = driver.attempts.iter().map(|attempt| {
         let agent_id = attempt.agent_id.as_ref().map(|id| id.value());
