@@ -57,6 +57,7 @@ impl Accumulator {
         if value.is_some_and(Value::is_null) {
             return Ok(());
         }
+
         let addend = match value {
             Some(Value::Int(v)) => i128::from(*v),
             Some(Value::Decimal(v)) => *v,
@@ -72,7 +73,11 @@ impl Accumulator {
             Self::Min(min) => update_min(min, value),
             Self::Max(max) => update_max(max, value),
             Self::Floats(sum) => sum.add(value.and_then(Value::to_f64).unwrap_or_default())?,
-            Self::Distinct(values) => value.into_iter().for_each(|value| insert_distinct(values, value)),
+            Self::Distinct(values) => {
+                if let Some(value) = value {
+                    insert_distinct(values, value);
+                }
+            }
             Self::First(first) if first.as_ref().is_none_or(|first| time_ms < first.0) => {
                 assign_timed(first, time_ms, value)
             }
@@ -96,7 +101,11 @@ impl Accumulator {
             (Self::Min(a), Self::Min(b)) => update_min(a, Some(b)),
             (Self::Max(a), Self::Max(b)) => update_max(a, Some(b)),
             (Self::Floats(a), Self::Floats(b)) => a.merge(b)?,
-            (Self::Distinct(a), Self::Distinct(b)) => b.iter().for_each(|value| insert_distinct(a, value)),
+            (Self::Distinct(a), Self::Distinct(b)) => {
+                for value in b.iter() {
+                    insert_distinct(a, value);
+                }
+            }
             (a @ Self::First(_), Self::First(b)) | (a @ Self::Last(_), Self::Last(b)) => {
                 if let Some((time_ms, value)) = b.as_deref() {
                     a.add(Some(value), *time_ms)?;

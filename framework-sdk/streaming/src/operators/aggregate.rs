@@ -72,6 +72,7 @@ impl Aggregator {
         let index_of = |name: &str| {
             columns.iter().position(|c: &Column| c.name == name).expect("validated with the job")
         };
+
         let keys = spec.keys.iter().map(|key| index_of(key)).collect();
         let inputs = spec.values.iter().map(|v| v.column.as_ref().map(|c| index_of(&c.name))).collect();
         Some(Self { windows: Windows::new(&spec), spec, keys, inputs })
@@ -124,7 +125,8 @@ impl Aggregator {
         event_ms: i64,
         watermark_ms: Option<i64>,
     ) -> Result<Observed, Overflow> {
-        let (keys, inputs) = (&self.keys, &self.inputs);
+        let keys = &self.keys;
+        let inputs = &self.inputs;
         let is_added = match &self.windows {
             Windows::Fixed(windows) => {
                 let is_open = |start: &i64| watermark_ms.is_none_or(|at| windows.end(*start) > at);
@@ -172,10 +174,13 @@ impl Aggregator {
     ) -> Result<(), Overflow> {
         let bounds = if self.is_running() { 0 } else { 2 };
         row.resize(bounds + self.keys.len() + self.inputs.len(), Value::Null);
+
         // The end of a calendar window is costly, so it is computed once per window.
         if bounds > 0 && (self.has_sessions() || row[0] != Value::Time(group.start_ms)) {
-            (row[0], row[1]) = (Value::Time(group.start_ms), Value::Time(self.end_of(group.last_ms)));
+            row[0] = Value::Time(group.start_ms);
+            row[1] = Value::Time(self.end_of(group.last_ms));
         }
+
         let (keys, values) = row[bounds..].split_at_mut(self.keys.len());
         group.unpack_key(keys);
         for (position, (value, spec)) in values.iter_mut().zip(&self.spec.values).enumerate() {

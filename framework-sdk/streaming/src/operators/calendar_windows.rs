@@ -31,6 +31,7 @@ impl CalendarWindows {
         // A window is open if it includes the period of the watermark or a later one.
         let period = self.period_of(event_ms);
         let required = watermark_ms.filter(|at| *at > event_ms).map_or(period, |at| self.period_of(at));
+
         let mut previous = None;
         std::iter::successors(Some(self.align(period)), |first| Some(first - self.every))
             .take_while(move |first| first + self.size > required)
@@ -61,11 +62,14 @@ impl CalendarWindows {
                 (year - 1970) * 12 + month - 1
             }
         };
+
         // Around a change of the clock, it can show a time of the adjacent period.
         if time_ms < self.start_of(period) {
             period - 1
+        } else if time_ms >= self.start_of(period + 1) {
+            period + 1
         } else {
-            period + i64::from(time_ms >= self.start_of(period + 1))
+            period
         }
     }
 

@@ -26,7 +26,8 @@ pub(crate) struct Deduplicator {
 impl Deduplicator {
     /// Returns `None` for a job without deduplication.
     pub(super) fn new(job: &Job) -> Option<Self> {
-        let (spec, columns) = (job.deduplicate.as_ref()?, job.pipeline_columns());
+        let spec = job.deduplicate.as_ref()?;
+        let columns = job.pipeline_columns();
         let keys = spec.keys.iter().map(|key| index_of(&columns, key)).collect();
         Some(Self { keys, within_ms: spec.within_ms, has_event_time: job.source.event_time.is_some() })
     }

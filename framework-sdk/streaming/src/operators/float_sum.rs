@@ -72,7 +72,8 @@ impl FloatSum {
 
     /// Returns the sum times `sign` in base 2^16, least significant digit first, or `None` if that is negative.
     fn digits(&self, sign: i128) -> Option<[u16; DIGITS]> {
-        let (mut digits, mut carry) = ([0; DIGITS], 0);
+        let mut digits = [0; DIGITS];
+        let mut carry = 0;
         let mut limbs = self.limbs.iter().peekable();
         for (index, digit) in digits.iter_mut().enumerate() {
             carry += limbs.next_if(|limb| usize::from(limb.0) == index).map_or(0, |limb| limb.1 * sign);
@@ -86,7 +87,8 @@ impl FloatSum {
 /// Returns `digits · 2^-1074 / divisor`, rounded to the nearest float, ties to even.
 fn round_quotient(digits: &[u16], divisor: u64) -> f64 {
     let divisor = u128::from(divisor);
-    let (mut quotient, mut remainder) = (0u128, 0u128);
+    let mut quotient = 0u128;
+    let mut remainder = 0u128;
     // Long division, until the quotient has more bits than a float.
     let mut unread = digits.iter().rposition(|digit| *digit != 0).map_or(0, |top| top + 1);
     while unread > 0 && quotient >> 64 == 0 {
@@ -95,13 +97,15 @@ fn round_quotient(digits: &[u16], divisor: u64) -> f64 {
         quotient = (quotient << LIMB_BITS) | (remainder / divisor);
         remainder %= divisor;
     }
+
     let excess_bits = (u128::BITS - quotient.leading_zeros()).saturating_sub(FRACTION_BITS + 1);
     let significand = quotient >> excess_bits;
     // The part that is cut off is `rest / unit` of the last place, plus the unread digits.
-    let (rest, unit) =
-        ((quotient - (significand << excess_bits)) * divisor + remainder, divisor << excess_bits);
+    let rest = (quotient - (significand << excess_bits)) * divisor + remainder;
+    let unit = divisor << excess_bits;
     let breaks_tie = significand & 1 == 1 || digits[..unread].iter().any(|digit| *digit != 0);
     let rounds_up = 2 * rest > unit || (2 * rest == unit && breaks_tie);
+
     // The significand's leading bit, and a carry from rounding, add to the exponent field.
     let scale = unread as u128 * u128::from(LIMB_BITS) + u128::from(excess_bits);
     let bits = (scale << FRACTION_BITS) + significand + u128::from(rounds_up);

@@ -94,6 +94,7 @@ impl<T: LookupRows> Pipeline<T> {
             }
             operator.apply_schema(&mut columns);
         }
+
         Self { steps }
     }
 
@@ -151,6 +152,7 @@ fn run_steps(
                 let Value::Text(text) = std::mem::replace(&mut row[*column], Value::Null) else {
                     return Ok(());
                 };
+
                 let bytes = row.iter().map(memory_bytes).sum::<usize>();
                 let part = |part: &str| -> Result<(), Box<OperatorError>> {
                     let left = bytes_left.checked_sub(bytes + part.len());
@@ -159,6 +161,7 @@ fn run_steps(
                     row[*column] = Value::Text(part.to_owned());
                     run_steps(&steps[index + 1..], &mut row, rows, bytes_left)
                 };
+
                 return match separator {
                     Some(separator) => {
                         text.split(separator.as_str()).filter(|text| !text.is_empty()).try_for_each(part)
@@ -170,6 +173,7 @@ fn run_steps(
                 let output = (function.call)(columns, std::mem::take(row), &call.columns);
                 let output =
                     output.map_err(|error| OperatorError::Call { function: call.function.clone(), error })?;
+
                 return output.into_iter().try_for_each(|mut row| -> Result<(), Box<OperatorError>> {
                     let left = bytes_left.checked_sub(row.iter().map(memory_bytes).sum::<usize>());
                     *bytes_left =
@@ -191,6 +195,7 @@ fn run_steps(
             },
         }
     }
+
     rows.push(std::mem::take(row));
     Ok(())
 }

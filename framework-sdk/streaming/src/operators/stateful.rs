@@ -30,7 +30,9 @@ impl StatefulOperators {
             None if job.has_timed_state() => Clock::BatchTime,
             None => Clock::Unused,
         };
-        let (deduplicator, aggregator) = (Deduplicator::new(job), Aggregator::new(job));
+
+        let deduplicator = Deduplicator::new(job);
+        let aggregator = Aggregator::new(job);
         (deduplicator.is_some() || aggregator.is_some()).then_some(Self { deduplicator, aggregator, clock })
     }
 

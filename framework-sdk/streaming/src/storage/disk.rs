@@ -83,6 +83,7 @@ impl Disk {
             Err(error) if may_lack_links(&error) => error,
             linked => return linked,
         };
+
         // exFAT, for example, has no hard links but supports this rename.
         let renamed = if self.rename_noreplace {
             renameat2(AT_FDCWD, from, AT_FDCWD, to, RenameFlags::RENAME_NOREPLACE)
@@ -129,6 +130,7 @@ impl Disk {
         if dir.is_dir() {
             return Ok(());
         }
+
         fs::create_dir_all(dir).map_err(FileFault::io("create directory", dir))?;
         if let Some(parent) = dir.parent() {
             self.sync_dir(parent)?;

@@ -41,6 +41,7 @@ pub(crate) fn read_and_verify(
     file.take(reference.bytes.saturating_add(1))
         .read_to_end(&mut content)
         .map_err(FileFault::io("read", &path))?;
+
     if content.len() as u64 != reference.bytes {
         return Err(FileFault::corrupt(
             &path,

@@ -36,6 +36,7 @@ impl JobKey {
         if let Some(cluster) = location.cluster() {
             return Self::parse(&cluster.read_secret(&location.path)?, &location.path);
         }
+
         let path = location.path.join(KEY_FILE);
         let text = io::read_to_string(location.open(KEY_FILE)?).map_err(FileFault::io("read", &path))?;
         let Some((format, key)) = text.trim_end().split_once(' ') else {

@@ -27,6 +27,7 @@ pub(crate) fn older_prefixes(batch: u64, generation: u64) -> Vec<String> {
     if (100_000..1_000_000).contains(&generation) || generation >= 9_000_000 {
         return Vec::new();
     }
+
     let mut prefixes = Vec::new();
     for (position, digit) in digits.char_indices() {
         prefixes.extend(

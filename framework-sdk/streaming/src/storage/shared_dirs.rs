@@ -104,6 +104,7 @@ pub(crate) fn find_foreign_dir(job: &Job, register: &RegisterSummary) -> Option<
     let is_unchanged = |dir: &SharedDir| {
         register.paths.is_empty() || register.paths.get(dir.key()).is_some_and(|path| path == dir.path(job))
     };
+
     list_shared(job).into_iter().filter(is_unchanged).find(|dir| {
         let Some(location) = dir.sentinel_dir(job) else {
             return !register.finished && is_missing(dir.path(job));
@@ -143,6 +144,7 @@ pub(crate) fn claim_owner(job: &Job) -> Result<String, FileFault> {
     if job.checkpoint.is_in_cluster() {
         return Ok(job.name.clone());
     }
+
     let location = job.checkpoint.location();
     Disk::DURABLE.write_if_absent(&location, OWNER_FILE, format!("{}\n", job.name).as_bytes())?;
     let name = std::io::read_to_string(location.open(OWNER_FILE)?);
@@ -175,6 +177,7 @@ fn find_used_dir_among(
         (job.staging_dir(), is_batch_file),
         (job.output_dir(), |name| name.starts_with("batch=")),
     ];
+
     // A store in the cluster belongs to one register.
     for (dir, is_used) in dirs.into_iter().filter(|(dir, _)| dir.cluster().is_none() && is_selected(dir)) {
         let names = match dir.list() {

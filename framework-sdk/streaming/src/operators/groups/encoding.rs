@@ -72,6 +72,7 @@ pub(super) fn write_value(value: &Value, out: &mut Vec<u8>) {
             return out.extend(v.get().to_le_bytes());
         }
     };
+
     out.push(tag);
     write_signed(number, out);
 }
@@ -150,7 +151,8 @@ impl<'a> Reader<'a> {
 
     #[inline(always)]
     fn read_varint(&mut self) -> Option<u128> {
-        let (mut number, mut shift) = (0, 0);
+        let mut number = 0;
+        let mut shift = 0;
         while shift < 63 {
             let byte = self.read_byte()?;
             number |= u64::from(byte & 0x7f) << shift;

@@ -52,7 +52,8 @@ impl GroupLayout {
     pub(crate) fn new(keys: usize, accumulators: Vec<Accumulator>, has_sessions: bool) -> Self {
         let mut layout = Self { keys, has_sessions, ..Self::default() };
         for accumulator in accumulators {
-            let (mut encoded, at) = (Vec::new(), layout.inline_bytes);
+            let mut encoded = Vec::new();
+            let at = layout.inline_bytes;
             write_external(&accumulator, &mut encoded);
             let (cell, bytes) = match accumulator {
                 Accumulator::Count(_) => (Cell::Count(at), COUNT_BYTES),
@@ -63,6 +64,7 @@ impl GroupLayout {
                     (Cell::External(layout.external.len() - 1), 0)
                 }
             };
+
             layout.cells.push((encoded[0], cell));
             layout.inline_bytes += bytes;
         }
@@ -118,8 +120,8 @@ impl GroupLayout {
                     add_count(inline, at + SUM_BYTES, reader.read_unsigned().ok_or(Overflow)?)?;
                 }
                 Cell::External(index) => {
-                    let other;
-                    (other, reader.0) = postcard::take_from_bytes(tagged).map_err(|_| Overflow)?;
+                    let (other, rest) = postcard::take_from_bytes(tagged).map_err(|_| Overflow)?;
+                    reader.0 = rest;
                     external[index].merge(&other)?;
                 }
             }
@@ -148,13 +150,15 @@ impl GroupLayout {
 
     #[inline]
     pub(super) fn write_group(&self, group: &Group<'_>, out: &mut Vec<u8>) {
-        let extra = u64::from(self.has_sessions);
+        // A session stores its start as one more key, and its last time as one more accumulator.
+        let extra = if self.has_sessions { 1 } else { 0 };
         write_signed(if self.has_sessions { 0 } else { group.start_ms.into() }, out);
         write_unsigned(self.keys as u64 + extra, out);
         out.extend_from_slice(group.key);
         if self.has_sessions {
             write_value(&Value::Time(group.start_ms), out);
         }
+
         write_unsigned(self.cells.len() as u64 + extra, out);
         self.write_accumulators(group, out);
         if self.has_sessions {
@@ -184,7 +188,9 @@ impl GroupLayout {
     /// Takes a group from the front of `bytes`. Returns `None` if it is invalid or has another layout.
     #[inline]
     pub(crate) fn read_group<'a>(&self, bytes: &mut &'a [u8]) -> Option<StoredGroup<'a>> {
-        let (mut reader, extra) = (Reader(bytes), usize::from(self.has_sessions));
+        let mut reader = Reader(bytes);
+        let extra = if self.has_sessions { 1 } else { 0 };
+
         let window_start = reader.read_i64()?;
         reader.require(self.keys + extra)?;
         let before = reader;
@@ -193,6 +199,7 @@ impl GroupLayout {
         }
         let key = reader.since(before);
         let start_ms = if self.has_sessions { reader.read_time()? } else { window_start };
+
         reader.require(self.cells.len() + extra)?;
         let before = reader;
         for (tag, cell) in &self.cells {
@@ -205,11 +212,13 @@ impl GroupLayout {
             }
         }
         let accumulators = reader.since(before);
+
         let mut last_ms = start_ms;
         if self.has_sessions {
             reader.require(MAX_TAG.into())?;
             last_ms = reader.read_time()?;
         }
+
         *bytes = reader.0;
         Some(StoredGroup { start_ms, last_ms, key, accumulators })
     }

@@ -107,16 +107,19 @@ impl GroupTable {
         row: &[Value],
         time_ms: i64,
     ) -> Result<bool, Overflow> {
-        let (mut key, mut is_added) = (std::mem::take(&mut self.row_key), false);
+        let mut key = std::mem::take(&mut self.row_key);
+        let mut is_added = false;
         key.clear();
         for index in keys {
             encoding::write_value(&row[*index], &mut key);
         }
+
         for start_ms in starts {
             let id = self.find_or_insert(self.hash(start_ms, &key), start_ms, start_ms, &key)?;
             self.layout.add(self.records.cells(id), inputs, row, time_ms)?;
             is_added = true;
         }
+
         self.row_key = key;
         Ok(is_added)
     }
@@ -124,7 +127,8 @@ impl GroupTable {
     /// Merges groups whose records come later in the input. With `tracks_updates`, call [`Self::take_updated`] before
     /// the next [`Self::remove`].
     pub(crate) fn merge(&mut self, groups: &[StoredGroup<'_>], tracks_updates: bool) -> Result<(), Overflow> {
-        let (mut hashes, mut candidates) = ([0; PREFETCH_GROUPS], [None; PREFETCH_GROUPS]);
+        let mut hashes = [0; PREFETCH_GROUPS];
+        let mut candidates = [None; PREFETCH_GROUPS];
         for groups in groups.chunks(PREFETCH_GROUPS) {
             for (hash, group) in hashes.iter_mut().zip(groups) {
                 *hash = self.hash(group.start_ms, group.key);
@@ -133,6 +137,7 @@ impl GroupTable {
                 *candidate = self.windows.find(*hash, |_| true).copied();
             }
             self.records.prefetch(candidates.iter().flatten().copied());
+
             for (hash, group) in hashes.iter().zip(groups) {
                 let id = self.find_or_insert(*hash, group.start_ms, group.last_ms, group.key)?;
                 self.layout.merge(self.records.cells(id), group.accumulators)?;
@@ -162,9 +167,14 @@ impl GroupTable {
         let mut ids = std::mem::take(&mut self.updated);
         // A session that was merged into another is represented by that one.
         ids.retain(|id| self.records.has_status(*id, Status::Updated));
-        ids.iter().for_each(|id| self.records.set_status(*id, Status::Open));
+        for id in &ids {
+            self.records.set_status(*id, Status::Open);
+        }
+
         if self.layout.has_sessions {
-            ids.iter_mut().for_each(|id| *id = self.find_latest_session(*id));
+            for id in &mut ids {
+                *id = self.find_latest_session(*id);
+            }
             ids.sort_unstable();
             ids.dedup();
         }
@@ -200,12 +210,16 @@ impl GroupTable {
         if open == 0 {
             *self = Self::new(std::mem::take(&mut self.layout), self.session_gap_ms);
         } else if open < (self.removed + ids.len()) * MIN_OPEN_PER_REMOVED {
-            ids.iter().for_each(|id| self.records.set_status(*id, Status::Removed));
+            for id in ids {
+                self.records.set_status(*id, Status::Removed);
+            }
             self.records.compact();
             self.removed = 0;
             self.rebuild_index(open);
         } else {
-            ids.iter().for_each(|id| self.remove_one(*id));
+            for id in ids {
+                self.remove_one(*id);
+            }
         }
     }
 
@@ -216,6 +230,7 @@ impl GroupTable {
         if let Ok(entry) = self.windows.find_entry(hash, |found| *found == id) {
             entry.remove();
         }
+
         self.records.cells(id).external.fill(Accumulator::Count(0));
         self.records.set_status(id, Status::Removed);
         self.removed += 1;
@@ -266,10 +281,12 @@ impl GroupTable {
     /// Reindexes the `open` records. Unlike a rehash, this frees the old index first and reads records sequentially.
     #[cold]
     fn rebuild_index(&mut self, open: usize) {
-        (self.windows, self.sessions) = Default::default();
+        self.windows = HashTable::new();
+        self.sessions.clear();
         if !self.layout.has_sessions {
             self.windows = HashTable::with_capacity(open + open / 4);
         }
+
         for id in self.records.ids() {
             let (start_ms, key) = self.records.identity(id);
             let hash = self.hash(start_ms, key);

@@ -27,6 +27,7 @@ impl GroupTable {
         };
         let mut entries: Vec<(Prefix, GroupId)> = ids.iter().map(with_prefix).collect();
         entries.sort_unstable_by_key(|entry| entry.0);
+
         for tied in entries.chunk_by_mut(|a, b| a.0 == b.0).filter(|tied| tied.len() > 1) {
             // Each prefix is replaced by where the rest of its key is in `keys`.
             keys.clear();
@@ -38,7 +39,10 @@ impl GroupTable {
             }
             tied.sort_unstable_by_key(|((start, end, _), _)| &keys[*start as usize..*end as usize]);
         }
-        ids.iter_mut().zip(entries).for_each(|(id, entry)| *id = entry.1);
+
+        for (id, (_, sorted)) in ids.iter_mut().zip(entries) {
+            *id = sorted;
+        }
     }
 
     fn write_normalized(&self, id: GroupId, out: &mut Vec<u8>) {
@@ -47,6 +51,7 @@ impl GroupTable {
         if !self.layout.has_sessions {
             out.extend(normalize(start_ms));
         }
+
         let mut reader = Reader(key);
         while let (Some(tag), Some(value)) = (reader.0.first(), reader.read_value()) {
             out.push(*tag);
@@ -66,6 +71,7 @@ impl GroupTable {
                 }
             }
         }
+
         if self.layout.has_sessions {
             out.extend(normalize(start_ms));
         }
@@ -82,6 +88,7 @@ pub(crate) fn merge_sorted<'a>(
         table.write_normalized(ids[0], &mut key);
         heads.push(Reverse((key, run, 0)));
     }
+
     std::iter::from_fn(move || {
         let mut head = heads.peek_mut()?;
         let Reverse((key, run, position)) = &mut *head;
@@ -90,6 +97,7 @@ pub(crate) fn merge_sorted<'a>(
         if *position % PREFETCH_GROUPS == 0 {
             table.records.prefetch(rest.iter().take(PREFETCH_GROUPS).copied());
         }
+
         *position += 1;
         key.clear();
         match rest.first() {

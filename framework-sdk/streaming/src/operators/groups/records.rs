@@ -97,6 +97,7 @@ impl Records {
         let page = &mut self.pages[id.page as usize];
         page.bytes.resize(id.offset as usize + self.key_at, 0);
         page.bytes.extend_from_slice(key);
+
         let length = u32::try_from(key.len()).expect("a row is far smaller than 4 GiB");
         store(&mut page.bytes, id.offset as usize, length.to_ne_bytes());
         self.set_times(id, start_ms, last_ms);
@@ -177,8 +178,8 @@ impl Records {
         for mut page in std::mem::take(&mut self.pages) {
             let mut rest = page.bytes.as_slice();
             while !rest.is_empty() {
-                let record;
-                (record, rest) = rest.split_at(self.length_of(rest));
+                let (record, after) = rest.split_at(self.length_of(rest));
+                rest = after;
                 if record[STATUS_AT] != Status::Removed as u8 {
                     let id = self.reserve(record.len());
                     self.pages[id.page as usize].bytes.extend_from_slice(record);
@@ -221,7 +222,8 @@ impl Records {
     #[inline]
     fn push_external(&mut self, id: GroupId, accumulators: impl Iterator<Item = Accumulator>) {
         if self.external > 0 {
-            let (page, at) = (&mut self.pages[id.page as usize], self.last_at + size_of::<i64>());
+            let page = &mut self.pages[id.page as usize];
+            let at = self.last_at + size_of::<i64>();
             store(&mut page.bytes, id.offset as usize + at, (page.external.len() as u32).to_ne_bytes());
             page.external.extend(accumulators);
         }

@@ -43,6 +43,7 @@ impl GroupTable {
         let Some(mut id) = find_overlapping(self, last_ms.saturating_add(reach_ms)) else {
             return Ok(self.insert(hash, start_ms, last_ms, key));
         };
+
         let last_ms = last_ms.max(self.records.get(id).last_ms);
         let mut indexed_ms = self.records.get(id).start_ms;
         while indexed_ms > start_ms {
@@ -51,13 +52,15 @@ impl GroupTable {
                 self.layout.write_accumulators(&self.records.get(id), &mut accumulators);
                 self.layout.merge(self.records.cells(earlier), &accumulators)?;
                 self.remove_one(id);
-                (id, indexed_ms) = (earlier, self.records.get(earlier).start_ms);
+                id = earlier;
+                indexed_ms = self.records.get(earlier).start_ms;
             } else {
                 self.sessions.remove(&SessionEntry::new(hash, indexed_ms, id));
                 self.sessions.insert(SessionEntry::new(hash, start_ms, id));
                 indexed_ms = start_ms;
             }
         }
+
         self.records.set_times(id, indexed_ms, last_ms);
         Ok(id)
     }

@@ -24,6 +24,7 @@ pub(crate) fn map<T: Send, R: Send>(
     let mut results: Vec<Option<R>> = (0..items.len()).map(|_| None).collect();
     let queue = Mutex::new(items.zip(&mut results));
     let next = move || lock(&queue).next();
+
     run_on_threads(threads, &move || {
         while let Some((item, result)) = next() {
             *result = Some(work(item));

@@ -125,6 +125,7 @@ impl Bucket {
             if hex_sha256(&content) != sha256 {
                 return Ok(CopyOutcome::SourceCorrupt);
             }
+
             let is_new = create(&client, &target, content).await?;
             Ok(if is_new { CopyOutcome::Copied } else { CopyOutcome::TargetExists })
         })
@@ -176,13 +177,17 @@ impl Bucket {
             // Files are published concurrently, so their names would make the status change all the time.
             BucketUse::Sink => (StallReason::Sink, format!("s3://{}: ", self.config.bucket)),
         };
-        stalls.inspect(|stalls| stalls.begin(stall_reason));
+        if let Some(stalls) = stalls {
+            stalls.begin(stall_reason);
+        }
 
         loop {
             let reason = match self.client().and_then(|client| block_on(request.clone()(client, key.clone())))
             {
                 Ok(response) => {
-                    stalls.inspect(|stalls| stalls.set(stall_reason, None));
+                    if let Some(stalls) = stalls {
+                        stalls.set(stall_reason, None);
+                    }
                     return Ok(response);
                 }
                 Err(error) => error.explain(self.config.used_as.section()),

@@ -43,6 +43,7 @@ impl Backend for Directory {
             disk.sync_file(&file)?;
             disk.link_new(&temp_path, path)
         };
+
         match (write(), remove_if_present(&temp_path)) {
             (Err(error), _) if error.kind() != io::ErrorKind::AlreadyExists => {
                 Err(FileFault::io("write", path)(error))

@@ -69,6 +69,7 @@ impl<'a> StateReader<'a> {
             FORMAT_WITH_SEEN_KEYS => true,
             found => return Err(StateError::UnknownFormat { name: name.to_owned(), found }),
         };
+
         let (groups_left, rest) = postcard::take_from_bytes(body).map_err(|error| unreadable(name, error))?;
         Ok(Self { name, rest, has_seen_keys, groups_left })
     }

@@ -68,9 +68,11 @@ impl StateRefs {
             let by_size = count * uncovered.iter().map(|file| file.bytes).sum::<u64>() / max_bytes;
             by_number.max(by_age).max(by_size)
         };
+
         let mut behind: Vec<_> =
             self.shards.iter().enumerate().filter(|(_, shard)| shard.covers < self.deltas.len()).collect();
         behind.sort_by_key(|(_, shard)| (shard.covers, shard.batch));
+
         let min_lag = self.shards.iter().map(lag).min().unwrap_or_default();
         let due = (0..).zip(behind).filter(|(rank, (_, shard))| *rank < min_lag || lag(shard) >= count);
         due.map(|(_, (index, _))| index).collect()
@@ -80,7 +82,9 @@ impl StateRefs {
     pub(super) fn trim(&mut self) {
         let covered = self.shards.iter().map(|shard| shard.covers).min().unwrap_or_default();
         self.deltas.drain(..covered.min(self.deltas.len()));
-        self.shards.iter_mut().for_each(|shard| shard.covers -= covered);
+        for shard in &mut self.shards {
+            shard.covers -= covered;
+        }
     }
 
     fn bases(&self) -> impl Iterator<Item = &FileRef> {

@@ -39,6 +39,7 @@ pub(super) fn read_rows(
     let content = read_verified(dir, reference)?;
     let unreadable = |detail: String| StateError::Unreadable { name: reference.name.clone(), detail };
     let mut rest = content.strip_prefix(MAGIC).ok_or_else(|| unreadable("wrong magic number".to_owned()))?;
+
     while !rest.is_empty() {
         let ((time_ms, row), after) = postcard::take_from_bytes::<(i64, Vec<Value>)>(rest)
             .map_err(|error| unreadable(error.to_string()))?;

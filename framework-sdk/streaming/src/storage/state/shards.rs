@@ -90,8 +90,11 @@ impl ShardedState {
         if delta.seen.is_empty() {
             return Ok(());
         }
-        let (groups, name) = (delta.groups.unwrap_or_default(), names::unique(batch, generation, "delta"));
+
+        let groups = delta.groups.unwrap_or_default();
+        let name = names::unique(batch, generation, "delta");
         let reference = file::write_with_seen(disk, &self.dir, &name, &groups, &delta.seen)?;
+
         drop((groups, delta.seen));
         self.add(&reference)
     }

@@ -125,12 +125,14 @@ impl BucketConfig {
         if let Some(url) = &endpoint {
             builder = builder.with_endpoint(url.as_str());
         }
+
         if self.instance_role != Some(true)
             && let Some(keys) = self.find_keys(environment)?
         {
             builder = builder.with_access_key_id(keys.id).with_secret_access_key(keys.secret);
             return Ok(keys.token.into_iter().fold(builder, AmazonS3Builder::with_token));
         }
+
         // The region is part of the default host name, so that name is checked too.
         let endpoint = endpoint.or_else(|| Url::parse(&amazon_endpoint(region)).ok());
         if !self.instance_role.unwrap_or_else(|| endpoint.as_ref().is_some_and(is_amazon_s3)) {
@@ -161,6 +163,7 @@ impl BucketConfig {
             let origin = if self.has_secret { "credentials_secret" } else { self.used_as.credentials_key() };
             return read_keys(origin, path, "default").map(Some);
         }
+
         let get = |name: &str| environment.get(name).cloned();
         let is_valid = |text: &str| !text.contains(char::is_control);
         match (get("AWS_ACCESS_KEY_ID"), get("AWS_SECRET_ACCESS_KEY"), get("AWS_SESSION_TOKEN")) {
@@ -173,6 +176,7 @@ impl BucketConfig {
                 return Err(ConfigError::Invalid { origin, expected: "both, each on one line" });
             }
         }
+
         let profile = get("AWS_PROFILE");
         let (origin, path) = match (get("AWS_SHARED_CREDENTIALS_FILE"), &profile) {
             (Some(path), _) => ("AWS_SHARED_CREDENTIALS_FILE", path),
@@ -204,6 +208,7 @@ fn read_keys(origin: &'static str, path: &Path, profile: &str) -> Result<AccessK
         };
         find_credential(&text, profile, name).map(str::to_owned).ok_or_else(missing)
     };
+
     Ok(AccessKeys {
         id: get("aws_access_key_id")?,
         secret: get("aws_secret_access_key")?,
@@ -235,6 +240,7 @@ fn configure_role(
             builder = builder.with_config(key, value);
         }
     }
+
     let has = |key| builder.get_config_value(&key).is_some();
     if (has(Key::WebIdentityTokenFile) && has(Key::RoleArn))
         || has(Key::ContainerCredentialsRelativeUri)
@@ -242,6 +248,7 @@ fn configure_role(
     {
         return Ok(builder);
     }
+
     if is_true(environment, "AWS_EC2_METADATA_DISABLED") {
         return Err(ConfigError::NoCredentials(used_as.section(), "unset AWS_EC2_METADATA_DISABLED"));
     }

@@ -163,6 +163,7 @@ impl ClusterStorage {
             }
             waits.insert(path.to_owned(), error.to_string());
         }
+
         if let Some(stalls) = self.stalls.get() {
             stalls.set(StallReason::Cluster, waits.values().next().map(String::as_str));
         }
