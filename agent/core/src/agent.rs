@@ -123,6 +123,7 @@ impl Agent {
     pub fn new(config: Config, recovered: State) -> Self {
         let ids = IdGenerator::new(config.seed);
         let history = History::new(&config);
+
         let tasks: BTreeMap<TaskKey, Task> = recovered
             .tasks
             .into_iter()
@@ -143,11 +144,13 @@ impl Agent {
                 (key, task)
             })
             .collect();
+
         let executors: BTreeMap<ExecutorKey, Executor> = recovered
             .executors
             .into_iter()
             .map(|(key, record)| (key.clone(), Executor::recovered(key, record)))
             .collect();
+
         // A framework is recorded just before its first task, so the task's record may be missing.
         let mut frameworks = recovered.frameworks;
         let executor_frameworks = executors.keys().map(|key| &key.framework_id);
@@ -160,6 +163,7 @@ impl Agent {
                 ..Default::default()
             });
         }
+
         Self {
             config,
             agent_id: recovered.agent_id,
@@ -198,6 +202,7 @@ impl Agent {
         if self.shutdown.as_ref().is_some_and(|shutdown| shutdown.done) {
             return;
         }
+
         let turn = &mut Turn { now, effects };
         match input {
             Input::Recovered { processes, executors } => self.on_recovered(turn, processes, executors),
@@ -235,6 +240,7 @@ impl Agent {
             }
             Input::Tick => {}
         }
+
         self.fire_timers(turn);
         self.finish_shutdown_if_idle(turn);
         if let Some(mono_ms) = self.timers.announce(now.mono_ms) {
@@ -260,6 +266,8 @@ impl Agent {
             return;
         }
         self.durable_record = self.durable_record.max(id);
+
+        // Run the actions that waited for these records, in the order in which they were deferred.
         let mut accepted = false;
         while self.deferred.front().is_some_and(|(record, _)| *record <= id) {
             match self.deferred.pop_front() {
@@ -286,6 +294,7 @@ impl Agent {
                 None => break,
             }
         }
+
         if accepted {
             self.send_accepted(turn);
         }

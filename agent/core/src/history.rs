@@ -90,12 +90,14 @@ impl History {
         let number = self.next_number();
         self.bytes += task_bytes(&task);
         self.tasks.insert(number, task);
+
         let run = self.runs.entry(key.clone()).or_default();
         run.tasks.push_back(number);
         let evicted = if run.tasks.len() > self.limits.tasks { run.tasks.pop_front() } else { None };
         if let Some(number) = evicted {
             self.drop_task(number);
         }
+
         if !executor_running {
             self.finish_run(&key);
         }
@@ -116,12 +118,15 @@ impl History {
     pub(crate) fn add_framework(&mut self, info: v1::FrameworkInfo, is_active: impl Fn(&str) -> bool) {
         self.frameworks.retain(|known| known.id != info.id);
         self.frameworks.push_back(info);
+
         while self.frameworks.len() > self.limits.frameworks {
             let oldest = self.frameworks.pop_front().and_then(|info| info.id?.value);
             if let Some(id) = oldest.filter(|id| !is_active(id)) {
                 let run_keys: Vec<RunKey> =
                     self.runs.keys().filter(|(framework, _)| *framework == id).cloned().collect();
-                run_keys.iter().for_each(|key| self.drop_run(key));
+                for key in &run_keys {
+                    self.drop_run(key);
+                }
                 self.finished_runs.remove(&id);
             }
         }
@@ -137,6 +142,7 @@ impl History {
         run.finished = true;
         let finished = self.finished_runs.entry(key.0.clone()).or_default();
         finished.push_back(key.1.clone());
+
         let evicted = if finished.len() > self.limits.executors { finished.pop_front() } else { None };
         if let Some(container) = evicted {
             self.drop_run(&(key.0.clone(), container));
@@ -173,6 +179,8 @@ impl History {
             let oldest = task.min(executor);
             let dropped = if oldest == task { self.drop_task(oldest) } else { self.drop_executor(oldest) };
             let Some(key) = dropped else { return };
+
+            // Remove the entry from its run, and the run once it is empty.
             let Some(run) = self.runs.get_mut(&key) else { continue };
             run.tasks.retain(|number| *number != oldest);
             run.executor = run.executor.filter(|number| *number != oldest);
@@ -199,9 +207,11 @@ impl History {
         assert_eq!(self.bytes, bytes, "history byte count is wrong");
         assert!(self.bytes <= self.limits.bytes, "history exceeds its size limit");
         assert!(self.frameworks.len() <= self.limits.frameworks, "too many completed frameworks");
+
         let entries: usize =
             self.runs.values().map(|run| run.tasks.len() + usize::from(run.executor.is_some())).sum();
         assert_eq!(entries, self.tasks.len() + self.executors.len(), "orphaned history entries");
+
         for ((framework, container), run) in &self.runs {
             assert!(run.tasks.len() <= self.limits.tasks, "too many completed tasks for {container}");
             assert!(
@@ -216,6 +226,7 @@ impl History {
                 "framework {framework} of {container} is unknown"
             );
         }
+
         for (framework, finished) in &self.finished_runs {
             assert!(finished.len() <= self.limits.executors, "too many completed executors for {framework}");
             let known = |container: &String| self.runs.contains_key(&(framework.clone(), container.clone()));

@@ -13,10 +13,12 @@ impl IdGenerator {
         for (word, chunk) in state.iter_mut().zip(seed.chunks_exact(8)) {
             *word = chunk.iter().fold(0, |word, byte| (word << 8) | u64::from(*byte));
         }
+
         // The all-zero state is a fixed point of the generator.
         if state == [0; 4] {
             state = [1, 2, 3, 4];
         }
+
         let mut ids = Self { state };
         // Seeds with few set bits need some rounds before the output looks random.
         for _ in 0..16 {

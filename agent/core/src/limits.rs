@@ -67,10 +67,12 @@ impl ResourceLimits {
         // The master has validated the resources.
         let all = Resources::from_proto(resources).unwrap_or_default();
         let sandbox = all.filter(|identity| identity.name() == "disk" && identity.disk().is_none());
+
         let limit = |name: &str| limits.get(name).map(|limit| limit.value.unwrap_or_default());
         let milli = |limit: f64| Millis::from_f64(limit).map_or(UNLIMITED, non_negative);
         let mem_bytes = mib_to_bytes(all.scalar("mem"));
         let mem_limit = limit("mem").map(|limit| Millis::from_f64(limit).map_or(UNLIMITED, mib_to_bytes));
+
         Self {
             cpus_milli: non_negative(all.scalar("cpus")),
             cpus_limit_milli: limit("cpus").map(milli),
@@ -86,6 +88,7 @@ impl ResourceLimits {
         let limit = |part: Self| part.cpus_limit_milli.unwrap_or(part.cpus_milli);
         let limited = self.cpus_limit_milli.or(other.cpus_limit_milli).is_some();
         let disk = [self.disk_bytes, other.disk_bytes].into_iter().flatten();
+
         Self {
             cpus_milli: self.cpus_milli.saturating_add(other.cpus_milli),
             cpus_limit_milli: limited.then(|| limit(self).saturating_add(limit(other))),

@@ -68,14 +68,17 @@ impl Agent {
             turn.warn("ignored master link: task recovery has not finished");
             return;
         }
+
         self.on_link_down();
         if self.shutdown.is_some() {
             // The master would offer this agent, only to lose it once its tasks have terminated.
             return;
         }
+
         self.ensure_volumes_exist(turn);
         self.link.state = LinkState::Registering;
         self.timers.set(Timer::Link, turn.now.mono_ms.saturating_add(self.config.register_timeout_ms));
+
         let call = if self.can_reregister() {
             Call { attach: Some(self.build_reregistration()), ..self.call(call::Type::Attach) }
         } else {
@@ -86,7 +89,9 @@ impl Agent {
 
     pub(crate) fn on_link_down(&mut self) {
         self.link.state = LinkState::Down;
-        self.tasks.values_mut().for_each(|task| task.outbox.interrupt());
+        for task in self.tasks.values_mut() {
+            task.outbox.interrupt();
+        }
         self.reconciliations.clear();
         self.timers
             .cancel_all(|timer| matches!(timer, Timer::Link | Timer::Retry(_) | Timer::ReconcileRetry(_)));
@@ -115,6 +120,7 @@ impl Agent {
             self.drop_link(turn, "master has a stale epoch");
             return;
         }
+
         match event.r#type() {
             event::Type::Registered => self.on_registered(turn, &event),
             event::Type::TellAll => self.on_full_state_request(turn),
@@ -178,6 +184,7 @@ impl Agent {
         let registered = event.registered.clone().unwrap_or_default();
         let agent_id = registered.agent_id.as_ref().and_then(|id| id.value.clone()).unwrap_or_default();
         let cluster_id = registered.cluster_id().to_owned();
+
         if agent_id.is_empty() {
             self.drop_link(turn, "REGISTERED has no agent id");
             return;
@@ -197,6 +204,8 @@ impl Agent {
             self.drop_link(turn, reason);
             return;
         }
+
+        // The epoch is adopted only now, because that of another cluster would lock out this cluster's masters.
         self.raise_epoch(turn, event.epoch());
         let agent_info = Some(stable_info(&self.config.agent_info));
         if self.agent_id != agent_id || self.cluster_id != cluster_id || self.registered_info != agent_info {
@@ -212,6 +221,7 @@ impl Agent {
             let record = Registered { agent_id: agent_id.clone(), cluster_id, agent_info };
             self.checkpoint(turn, Kind::Registered(Box::new(record)));
         }
+
         let interval_ms =
             registered.ping_interval_ms.filter(|ms| *ms > 0).unwrap_or(DEFAULT_PING_INTERVAL_MS);
         let timeouts = registered.ping_timeouts.filter(|count| *count > 0).unwrap_or(DEFAULT_PING_TIMEOUTS);
@@ -224,8 +234,10 @@ impl Agent {
         self.reset_link_timeout(turn);
         turn.log(LogEvent::Registered { agent_id, epoch: self.epoch });
         self.update_masters(turn, registered.masters);
+
         // Send messages before updates and exits, after which a scheduler may ignore the executor.
         self.send_unsent_messages(turn);
+
         let waiting = self.tasks.iter().filter(|(_, task)| !task.outbox.is_empty() || task.waits_for_master);
         let keys: Vec<_> = waiting.map(|(key, _)| key.clone()).collect();
         for key in keys {

@@ -65,6 +65,7 @@ impl ReconfigurationPolicy {
         if *before == current {
             return Ok(());
         }
+
         match self {
             Self::Equal => check_hostname(before, &current)
                 .and_then(|()| check_resources(before, &current, |before, current| before == current))
@@ -73,11 +74,13 @@ impl ReconfigurationPolicy {
             Self::Additive => {
                 check_hostname(before, &current)?;
                 check_resources(before, &current, |before, current| current.covers(before))?;
+
                 let removed =
                     before.attributes.iter().find(|attribute| !current.attributes.contains(attribute));
                 if let Some(removed) = removed {
                     return Err(ReconfigurationError::Attribute { name: removed.name().to_owned() });
                 }
+
                 match &before.domain {
                     Some(_) if before.domain != current.domain => Err(ReconfigurationError::Domain),
                     _ => Ok(()),
@@ -103,6 +106,7 @@ fn check_reservations(state: &State, current: &v1::AgentInfo) -> Result<(), Reco
     if names.is_empty() {
         return Ok(());
     }
+
     let names = names.into_iter().map(str::to_owned).collect();
     Err(ReconfigurationError::Reservations { names, current: base })
 }
@@ -113,7 +117,8 @@ pub(crate) fn stable_info(info: &v1::AgentInfo) -> v1::AgentInfo {
 }
 
 fn check_hostname(before: &v1::AgentInfo, current: &v1::AgentInfo) -> Result<(), ReconfigurationError> {
-    let (before, current) = (before.hostname(), current.hostname());
+    let before = before.hostname();
+    let current = current.hostname();
     if before == current {
         return Ok(());
     }
@@ -125,8 +130,8 @@ fn check_resources(
     current: &v1::AgentInfo,
     is_allowed: impl Fn(&Resources, &Resources) -> bool,
 ) -> Result<(), ReconfigurationError> {
-    let (before, current) =
-        (Resources::from_proto(&before.resources)?, Resources::from_proto(&current.resources)?);
+    let before = Resources::from_proto(&before.resources)?;
+    let current = Resources::from_proto(&current.resources)?;
     if is_allowed(&before, &current) {
         Ok(())
     } else {

@@ -48,28 +48,35 @@ impl Agent {
     }
 
     pub(crate) fn on_update_resources(&mut self, turn: &mut Turn<'_>, update: event::UpdateResources) {
-        let (version, current) = (update.version(), self.resources.version);
+        let version = update.version();
+        let current = self.resources.version;
         if version <= current {
             // A duplicate. Its volumes are already destroyed, whether or not its record is durable.
             self.send_resources_accepted(turn, current);
             return;
         }
+
         let destroyed = update.destroyed.iter().filter(|volume| volume.version() > current);
         let destroyed: BTreeSet<VolumeName> = destroyed
             .filter_map(|volume| valid_volume_name(volume.role(), volume.persistence_id()))
             .collect();
         let before = volumes(&self.resources.dynamic);
         let after = volumes(&update.resources);
+
+        // A volume that is no longer listed, but was not destroyed, keeps its data as an orphan.
         let mut orphaned = volumes(&self.resources.orphaned);
         orphaned.extend(before.iter().map(|(name, volume)| (name.clone(), volume.clone())));
         orphaned.retain(|name, _| !after.contains_key(name) && !destroyed.contains(name));
+
         let new = |name: &&VolumeName| !before.contains_key(*name) || destroyed.contains(*name);
         let create: Vec<VolumeName> = after.keys().filter(new).cloned().collect();
+
         if !orphaned.is_empty() {
             let names: Vec<String> =
                 orphaned.keys().map(|name| format!("{}/{}", name.role, name.id)).collect();
             turn.log(LogEvent::VolumesOrphaned { names: names.join(", ") });
         }
+
         if !destroyed.is_empty() || !create.is_empty() {
             // This precedes the record: if the agent stops in between, the master resends the update and the agent
             // repeats the work. A new volume has no data by then, because a launch starts only once its own, later
@@ -77,6 +84,7 @@ impl Agent {
             // which the agent removes at startup.
             turn.push(Effect::Volumes { destroy: destroyed.into_iter().collect(), create });
         }
+
         turn.log(LogEvent::Resources { version });
         self.resources =
             Resources { version, dynamic: update.resources, orphaned: orphaned.into_values().collect() };

@@ -30,11 +30,13 @@ impl Agent {
             turn.warn(format!("task {key} is already terminal; ignored {}", details.state.as_str_name()));
             return;
         }
+
         let state = details.state;
         let mut status =
             build_task_status(&self.agent_id, &self.config, &self.networks, task, details, turn.now);
         status.uuid = Some(self.ids.uuid());
         turn.log(LogEvent::TaskState { task: key.clone(), state });
+
         if state.is_terminal() {
             task.phase = Phase::Done;
             let executor = task.executor.clone();
@@ -44,11 +46,14 @@ impl Agent {
                 self.resize_executor(turn, &executor);
             }
         }
+
         let Some(task) = self.tasks.get_mut(key) else { return };
         if task.abandoned && !state.is_terminal() {
             task.outbox.replace_latest(status);
             return;
         }
+
+        // The update is sent only once it is durable, so the master never sees a state that a restart would forget.
         let updated = Updated { framework_id: key.framework_id.clone(), status: Some(status.clone()) };
         let record = self.checkpoint(turn, Kind::Updated(Box::new(updated)));
         self.defer_until_durable(record, DeferredAction::Updated { task: key.clone() });
@@ -62,6 +67,7 @@ impl Agent {
     pub(crate) fn send_next_update(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
         let Some(task) = self.tasks.get_mut(key) else { return };
         let latest = task.outbox.durable_state(self.durable_record);
+
         if task.abandoned {
             if self.link.state == LinkState::Registering {
                 // The pending registration may list the task, so send its terminal update right after it.
@@ -73,6 +79,7 @@ impl Agent {
             }
             return;
         }
+
         if self.link.state != LinkState::Up {
             return;
         }
@@ -81,6 +88,7 @@ impl Agent {
         else {
             return;
         };
+
         let status = status.clone();
         self.schedule_retry(turn, Timer::Retry(key.clone()), delay_ms);
         self.send_update(turn, key, status, latest);
@@ -110,6 +118,7 @@ impl Agent {
             let Some(status) = &update.status else { continue };
             let key = TaskKey::from_ids(update.framework_id.as_ref(), status.task_id.as_ref());
             let Some(key) = key else { continue };
+
             let task_delay = self.tasks.get(&key).and_then(|task| task.outbox.retry_delay_for(status.uuid()));
             let reconcile_delay =
                 self.reconciliations.get(&key).and_then(|outbox| outbox.retry_delay_for(status.uuid()));
@@ -141,14 +150,17 @@ impl Agent {
             turn.warn("ignored acknowledgement without a framework id or a task id");
             return;
         };
+
         let uuid = acknowledge.uuid.unwrap_or_default();
         let Some(task) = self.tasks.get_mut(&key) else {
             self.acknowledge_reconciliation(&key, &uuid);
             return;
         };
+
         // Resent updates cause duplicate acknowledgements. Only the one for the oldest update counts.
         let Some(status) = task.outbox.acknowledge(&uuid) else { return };
         self.timers.cancel(&Timer::Retry(key.clone()));
+
         let acknowledged =
             Acknowledged { framework_id: key.framework_id.clone(), task_id: key.task_id.clone(), uuid };
         let record = self.checkpoint(turn, Kind::Acknowledged(acknowledged));
@@ -166,12 +178,14 @@ impl Agent {
         let Some(task) = self.tasks.remove(key) else { return };
         self.timers.cancel(&Timer::Retry(key.clone()));
         self.timers.cancel(&Timer::MaxCompletion(key.clone()));
+
         let forgotten = Forgotten { framework_id: key.framework_id.clone(), task_id: key.task_id.clone() };
         self.checkpoint(turn, Kind::Forgotten(forgotten));
         if task.executor.is_none() {
             self.networks.remove(&task.container_id);
             turn.push(Effect::Forgotten { task: key.clone(), container_id: task.container_id.clone() });
         }
+
         let executor = task.executor.as_ref().and_then(|key| self.executors.get(key));
         let executor_running = executor.is_some_and(|executor| executor.container_id == task.container_id);
         let mut info = task.info;
@@ -180,6 +194,7 @@ impl Agent {
         if let Some(executor) = &mut info.executor {
             executor.data = None;
         }
+
         let completed = CompletedTask {
             key: task.key,
             info,

@@ -80,7 +80,11 @@ impl State {
                 }
             }
             Kind::Accepted(accepted) => self.accept(accepted),
-            Kind::AcceptedGroup(group) => group.accepted.iter().for_each(|accepted| self.accept(accepted)),
+            Kind::AcceptedGroup(group) => {
+                for accepted in &group.accepted {
+                    self.accept(accepted);
+                }
+            }
             Kind::Executor(launched) => self.launch_executor(launched),
             Kind::ExecutorExited(exited) => self.remove_executor(exited),
             Kind::Moved(moved) => {
@@ -136,6 +140,7 @@ impl State {
                 agent_info: self.registered_info.clone(),
             })));
         }
+
         kinds.push(Kind::Epoch(self.epoch));
         kinds.push(Kind::LaunchSeq(self.accepted_launch_seq));
         if self.resources != Resources::default() {
@@ -147,8 +152,11 @@ impl State {
         if !self.masters.is_empty() {
             kinds.push(Kind::Masters(Masters { addresses: self.masters.clone() }));
         }
+
         kinds.extend(self.frameworks.values().map(|info| Kind::Framework(Box::new(info.clone()))));
         kinds.extend(self.executors.iter().map(|(key, executor)| executor.launch_record(key)));
+
+        // `Abandoned` marks every task of its framework that precedes it, so the other tasks come after it.
         let abandoned = || self.tasks.iter().filter(|(_, task)| task.abandoned);
         kinds.extend(abandoned().map(|(key, task)| task.accepted_record(key)));
         let frameworks: BTreeSet<&String> = abandoned().map(|(key, _)| &key.framework_id).collect();
@@ -159,6 +167,8 @@ impl State {
                 .filter(|(_, task)| !task.abandoned)
                 .map(|(key, task)| task.accepted_record(key)),
         );
+
+        // Updates come last, because `Abandoned` also clears those that precede it.
         kinds.extend(self.tasks.iter().flat_map(|(key, task)| task.update_records(key)));
         kinds.extend(self.tasks.iter().filter_map(|(key, task)| task.seen(key)));
         kinds.into_iter().map(Record::new).collect()
@@ -237,7 +247,8 @@ impl TaskRecord {
     }
 
     fn seen(&self, key: &TaskKey) -> Option<Kind> {
-        let (framework_id, task_id) = (key.framework_id.clone(), key.task_id.clone());
+        let framework_id = key.framework_id.clone();
+        let task_id = key.task_id.clone();
         let uuids: Vec<Bytes> = self.seen.iter().cloned().collect();
         (!uuids.is_empty()).then_some(Kind::SeenUpdates(SeenUpdates { framework_id, task_id, uuids }))
     }

@@ -53,6 +53,7 @@ impl CapabilityOptions {
         if info.capability_info.is_some() && info.effective_capabilities.is_some() {
             return Err("set only one of capability_info and effective_capabilities");
         }
+
         let effective = info.effective_capabilities.as_ref().or(info.capability_info.as_ref());
         let effective = effective.map(mask).transpose()?;
         let bounding = info.bounding_capabilities.as_ref().map(mask).transpose()?;
@@ -60,6 +61,7 @@ impl CapabilityOptions {
         if bounding.is_some_and(|bounding| added & !bounding != 0) {
             return Err("the effective capabilities must be among the bounding capabilities");
         }
+
         Ok(match is_docker {
             // mesos-compose sends `cap_add` this way.
             true => Self { base: bounding, added, dropped: 0, ambient: 0 },
@@ -74,6 +76,7 @@ impl CapabilityOptions {
             self.base = Some(if adds || self.base == Some(u64::MAX) { u64::MAX } else { 0 });
             return Ok(());
         }
+
         let capability = Capability::from_str_name(name.strip_prefix("CAP_").unwrap_or(&name));
         let set = if adds { &mut self.added } else { &mut self.dropped };
         *set |= capability.and_then(bit).ok_or("expected ALL or one capability, such as NET_ADMIN")?;

@@ -88,6 +88,7 @@ impl ContainerOptions {
         if is_docker != container.docker.is_some() {
             return Err(UnsupportedFeature::Invalid("'docker' must be set for type DOCKER, and only for it"));
         }
+
         let mut options = Self {
             is_docker,
             image: parse_image(container)?,
@@ -100,12 +101,15 @@ impl ContainerOptions {
         if let Some(info) = &container.linux_info {
             options.apply_linux_info(info).map_err(UnsupportedFeature::LinuxSettings)?;
         }
+
+        // Docker's parameters are applied last, so they override the fields above.
         for parameter in container.docker.iter().flat_map(|docker| &docker.parameters) {
             let key = parameter.key();
             let invalid =
                 |reason| UnsupportedFeature::Parameter { key: key.chars().take(64).collect(), reason };
             options.apply_parameter(key, parameter.value()).map_err(invalid)?;
         }
+
         if options.hostname.as_ref().is_some_and(|name| name.len() > 64 || name.contains(char::is_control)) {
             return Err(UnsupportedFeature::Invalid("a hostname has at most 64 bytes of printable text"));
         }
@@ -125,6 +129,7 @@ impl ContainerOptions {
             }
             self.seccomp_unconfined = seccomp.unconfined();
         }
+
         self.shm_bytes = info.shm_size.map(|megabytes| u64::from(megabytes) << 20);
         self.private_ipc = match (info.ipc_mode(), self.image.is_some()) {
             (_, false) if self.shm_bytes.is_some() => return Err("shm_size needs an image"),
@@ -149,10 +154,13 @@ fn parse_image(container: &v1::ContainerInfo) -> Result<Option<ImageOptions>, Un
             credential: docker.credential.clone(),
         });
     }
+
     let Some(docker) = &container.docker else { return Ok(options) };
     if docker.image().is_empty() {
         return Err(UnsupportedFeature::Invalid("'docker.image' is empty"));
     }
-    let (name, force_pull) = (docker.image().to_owned(), docker.force_pull_image());
+
+    let name = docker.image().to_owned();
+    let force_pull = docker.force_pull_image();
     Ok(Some(ImageOptions { name, force_pull, ..options.unwrap_or_default() }))
 }

@@ -57,10 +57,12 @@ impl NetworkOptions {
         // As in Mesos, an unnamed network is the host network.
         let named: Vec<_> =
             container.network_infos.iter().filter(|info| info.name.is_some()).cloned().collect();
+
         let mut ports = Vec::new();
         for port in container.docker.iter().flat_map(|docker| &docker.port_mappings) {
             ports.push(PortMapping::new(port.host_port(), port.container_port(), port.protocol(), None)?);
         }
+
         let mode = match (container.docker.as_ref().map(|docker| docker.network()), named.as_slice()) {
             (Some(Network::Host), _) | (None, []) => NetworkMode::Host,
             (Some(Network::Bridge), _) => NetworkMode::Bridge,
@@ -69,9 +71,10 @@ impl NetworkOptions {
             (Some(Network::User), [network]) => NetworkMode::from_docker(network.clone()),
             _ => NetworkMode::Named(named.clone()),
         };
+
         for network in &named {
             for port in &network.port_mappings {
-                let name = network.name.clone().filter(|_| matches!(mode, NetworkMode::Named(_)));
+                let name = if matches!(mode, NetworkMode::Named(_)) { network.name.clone() } else { None };
                 ports.push(PortMapping::new(port.host_port(), port.container_port(), port.protocol(), name)?);
             }
         }
@@ -91,6 +94,7 @@ impl PortMapping {
         if !matches!(protocol.as_str(), "tcp" | "udp" | "sctp") {
             return Err("the protocol of a port mapping must be tcp, udp or sctp");
         }
+
         Ok(Self { host_port: port(host)?, container_port: port(container)?, protocol, network })
     }
 }

@@ -16,6 +16,7 @@ impl ContainerOptions {
         if value.contains('\0') {
             return Err("the value contains a NUL byte");
         }
+
         match (key, value) {
             ("entrypoint", _) => self.entrypoint = Some(value.to_owned()),
             ("env", _) => self.environment.push(parse_pair(value)?),
@@ -46,6 +47,7 @@ impl ContainerOptions {
             ("shm-size", _) => {
                 self.shm_bytes = Some(parse_size(value).ok_or("expected a size such as 256m")?)
             }
+
             ("read-only", _) => self.read_only_root = parse_bool(value)?,
             ("volume", _) => self.volumes.push(volumes::parse_volume(value)?),
             ("volume-driver", _) => volumes::check_driver(value)?,
@@ -65,6 +67,7 @@ impl ContainerOptions {
                 let (name, address) = value.split_once(['=', ':']).ok_or("expected NAME:ADDRESS")?;
                 self.network.extra_hosts.push((parse_word(name)?, parse_address(address)?));
             }
+
             // Every container has an init process, is removed after it exits, and logs to its sandbox.
             ("init" | "rm", _) => parse_bool(value).map(drop)?,
             ("label" | "log-opt", _) | ("log-driver", "json-file" | "local" | "none") => {}
@@ -131,6 +134,7 @@ fn parse_ulimit(value: &str) -> Option<RLimit> {
     let kind = r_limit::Type::from_str_name(&format!("RLMT_{}", name.to_ascii_uppercase()))?;
     let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
     let parse = |text: &str| if text == "-1" { Some(u64::MAX) } else { text.parse().ok() };
-    let (soft, hard) = (parse(soft)?, parse(hard)?);
+    let soft = parse(soft)?;
+    let hard = parse(hard)?;
     (soft <= hard).then(|| RLimit { r#type: Some(kind.into()), soft: Some(soft), hard: Some(hard) })
 }

@@ -39,9 +39,11 @@ pub(super) fn parse_all(container: &v1::ContainerInfo) -> Result<Vec<v1::Volume>
             (None, Some(name)) if default_driver.is_some() => (name.as_str(), default_driver),
             (None, _) => return Ok(volume.clone()),
         };
+
         check_driver(driver.unwrap_or_default())?;
         docker_volume(name, volume.container_path(), volume.mode())
     };
+
     let parse = |volume: &v1::Volume| {
         let path = volume.container_path().to_owned();
         normalize(volume).map_err(|reason| UnsupportedFeature::Volume { path, reason })
@@ -60,12 +62,14 @@ fn docker_volume(source: &str, at: &str, mode: Mode) -> Result<v1::Volume, &'sta
     if source.starts_with('/') {
         return Ok(v1::Volume { host_path: Some(source.to_owned()), ..volume });
     }
+
     let is_name = source.len() <= 255
         && source.starts_with(|first: char| first.is_ascii_alphanumeric())
         && source.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
     if !is_name {
         return Err("the source must be an absolute path or a name of the form [a-zA-Z0-9][a-zA-Z0-9_.-]*");
     }
+
     let docker_volume = Some(DockerVolume { name: Some(source.to_owned()), ..Default::default() });
     let source = Source { r#type: Some(Type::DockerVolume.into()), docker_volume, ..Default::default() };
     Ok(v1::Volume { source: Some(source), ..volume })
@@ -83,7 +87,9 @@ pub(super) fn parse_volume(value: &str) -> Result<v1::Volume, &'static str> {
 
 pub(super) fn parse_tmpfs(value: &str) -> Result<TmpfsOptions, &'static str> {
     let (path, options) = value.split_once(':').unwrap_or((value, "rw"));
-    let (mut data, mut executable) = (Vec::new(), false);
+
+    let mut data = Vec::new();
+    let mut executable = false;
     for option in options.split(',') {
         match option.split_once('=') {
             Some(("size" | "mode" | "uid" | "gid" | "nr_inodes", _)) => data.push(option),
@@ -92,6 +98,7 @@ pub(super) fn parse_tmpfs(value: &str) -> Result<TmpfsOptions, &'static str> {
             _ => return Err("the supported options are size, mode, uid, gid, nr_inodes, exec and noexec"),
         }
     }
+
     Ok(TmpfsOptions { path: parse_path(path)?, data: data.join(","), executable })
 }
 
@@ -104,6 +111,7 @@ pub(super) fn parse_device(value: &str) -> Result<DeviceOptions, &'static str> {
     if !host.starts_with("/dev/") {
         return Err("the device must be below /dev");
     }
+
     Ok(DeviceOptions { host_path: parse_path(host)?, container_path: parse_path(at)? })
 }
 

@@ -23,8 +23,10 @@ impl Agent {
         key: &ExecutorKey,
         mut status: v1::TaskStatus,
     ) {
-        let (Some(task_id), Some(uuid)) = (status.task_id.clone(), status.uuid.clone()) else { return };
+        let Some(task_id) = status.task_id.clone() else { return };
+        let Some(uuid) = status.uuid.clone() else { return };
         let Some(executor) = self.executors.get(key) else { return };
+
         let task_key = TaskKey::new(key.framework_id.clone(), task_id.value());
         let task = self.tasks.get_mut(&task_key).filter(|task| task.executor.as_ref() == Some(key));
         let Some(task) = task.filter(|task| matches!(task.phase, Phase::Running | Phase::Done)) else {
@@ -32,7 +34,9 @@ impl Agent {
             self.send_acknowledged(turn, key, task_id, uuid);
             return;
         };
+
         if task.has_seen(&uuid) {
+            // Until the first copy is durable, its deferred acknowledgement also covers this one.
             if task.outbox.is_durable(&uuid, self.durable_record) {
                 self.send_acknowledged(turn, key, task_id, uuid);
             }
@@ -48,6 +52,8 @@ impl Agent {
             turn.log(update_rejected(key, &status));
             return;
         }
+
+        // Fill in what the executor left out, and overwrite what only the agent may say.
         task.pid = executor.pid;
         let defaults = build_container_status(&self.config, &self.networks, task);
         let reported = status.container_status.get_or_insert_default();
@@ -60,22 +66,28 @@ impl Agent {
         if reported.network_infos.is_empty() {
             reported.network_infos = defaults.network_infos;
         }
+
         status.source = Some(Source::Executor.into());
         status.agent_id = Some(v1::AgentId { value: Some(self.agent_id.clone()) });
         status.executor_id = Some(key.wire_executor_id());
         #[expect(clippy::cast_precision_loss, reason = "milliseconds since 1970 fit in 53 bits")]
         status.timestamp.get_or_insert(turn.now.wall_ms as f64 / 1000.0);
+
         task.mark_seen(uuid.clone());
         let state = status.state();
         turn.log(LogEvent::TaskState { task: task_key.clone(), state });
         if state.is_terminal() {
             task.phase = Phase::Done;
         }
+
+        // The master expects only the terminal update of a removed framework's task.
         if task.abandoned && !state.is_terminal() {
             task.outbox.replace_latest(status);
             self.send_acknowledged(turn, key, task_id, uuid);
             return;
         }
+
+        // The executor does not resend an acknowledged update, so the acknowledgement waits for the disk.
         let updated = Updated { framework_id: key.framework_id.clone(), status: Some(status.clone()) };
         let record = self.checkpoint(turn, Kind::Updated(Box::new(updated)));
         self.defer_until_durable(record, DeferredAction::Updated { task: task_key.clone() });
@@ -86,6 +98,7 @@ impl Agent {
         if let Some(task) = self.tasks.get_mut(&task_key) {
             task.outbox.push(status, record);
         }
+
         if state.is_terminal() {
             self.resize_executor(turn, key);
         }
@@ -145,6 +158,7 @@ impl Agent {
         };
         let keys: Vec<TaskKey> =
             self.tasks.values().filter(|task| is_affected(task)).map(|task| task.key.clone()).collect();
+
         for key in keys {
             let message = if key == *task_key {
                 "killed before it was delivered to its executor"

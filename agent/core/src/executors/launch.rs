@@ -27,8 +27,10 @@ pub(crate) struct NewTask {
 impl Agent {
     /// Handles the launch of a task group, which is accepted atomically. Its launch sequences are consecutive.
     pub(crate) fn on_run_group(&mut self, turn: &mut Turn<'_>, run: event::RunTask) {
-        let (framework, group) = (run.framework.unwrap_or_default(), run.task_group.unwrap_or_default());
+        let framework = run.framework.unwrap_or_default();
+        let group = run.task_group.unwrap_or_default();
         let first = run.launch_seq.unwrap_or(0);
+
         let mut new = Vec::new();
         for (launch_seq, info) in (first..).zip(group.tasks) {
             let Some(key) = TaskKey::from_ids(framework.id.as_ref(), info.task_id.as_ref()) else {
@@ -38,6 +40,7 @@ impl Agent {
             new.push(NewTask { key, info, launch_seq, group: Some(first) });
         }
         let Some(last) = new.last().map(|task| task.launch_seq) else { return };
+
         if first <= self.highest_launch_seq {
             turn.log(LogEvent::DuplicateLaunch { launch_seq: first, accepted: self.highest_launch_seq });
             if last <= self.accepted_launch_seq {
@@ -54,16 +57,20 @@ impl Agent {
             }
             return;
         }
+
         let is_active =
             |task: &NewTask| self.tasks.get(&task.key).is_some_and(|old| old.phase != task::Phase::Done);
         if let Some(task) = new.iter().find(|task| is_active(task)) {
             turn.warn(format!("ignored task group launch {first}: task {} is still active", task.key));
             return;
         }
+
+        // A rejected group is recorded too: its launch sequences are used up, and its updates need tasks.
         let rejection = self.group_rejection(&new).or_else(|| self.assign_gpus(&mut new));
         let keys: Vec<TaskKey> = new.iter().map(|task| task.key.clone()).collect();
         let executor = new.iter().find_map(|task| ExecutorKey::of_task(&task.key.framework_id, &task.info));
         self.accept(turn, framework, new, rejection.is_none());
+
         if let Some(rejection) = rejection {
             for key in keys {
                 turn.log(LogEvent::TaskRejected { task: key.clone(), message: rejection.message.clone() });
@@ -100,6 +107,7 @@ impl Agent {
         if self.tasks.len() >= self.config.max_tasks {
             return Some(Rejection::failed("the agent has too many tasks"));
         }
+
         let executor = ExecutorKey::of_task(&key.framework_id, info)?;
         let terminating =
             self.executors.get(&executor).is_some_and(|executor| executor.shutdown_cause.is_some());
@@ -123,6 +131,7 @@ impl Agent {
         if let Some(executor) = self.executors.get(key) {
             return executor.container_id.clone();
         }
+
         let container_id = self.ids.uuid_text();
         let executor_info = info.executor.clone().unwrap_or_default();
         let launched = ExecutorLaunched {
@@ -132,6 +141,7 @@ impl Agent {
         };
         self.checkpoint(turn, Kind::Executor(Box::new(launched)));
         turn.log(LogEvent::ExecutorState { executor: key.clone(), change: "accepted" });
+
         let executor = Executor {
             key: key.clone(),
             info: executor_info,
@@ -162,6 +172,7 @@ impl Agent {
             );
             return;
         };
+
         match executor.phase {
             Phase::Accepting => {
                 let limits = self.executor_limits(executor);
@@ -189,6 +200,7 @@ impl Agent {
             turn.warn(format!("unexpected start of executor {key}, which is not launching"));
             return;
         };
+
         executor.pid = Some(pid);
         if executor.phase != Phase::Launching {
             // The executor subscribed before its launch was reported. An earlier kill may have found no process.
@@ -198,6 +210,7 @@ impl Agent {
             }
             return;
         }
+
         executor.phase = Phase::Registering;
         turn.log(LogEvent::ExecutorState { executor: key.clone(), change: "started" });
         if executor.shutdown_cause.is_some() {
@@ -205,6 +218,7 @@ impl Agent {
             turn.push(Effect::KillExecutor { executor: key.clone(), grace_ms });
             return;
         }
+
         let at_ms = turn.now.mono_ms.saturating_add(self.config.executor_registration_timeout_ms);
         self.timers.set(Timer::ExecutorRegistration(key.clone()), at_ms);
     }
@@ -217,6 +231,7 @@ impl Agent {
             Phase::Recovering => ShutdownCause::ReregistrationTimeout,
             Phase::Accepting | Phase::Launching | Phase::Running => return,
         });
+
         turn.log(LogEvent::ExecutorState { executor: key.clone(), change: "did not subscribe in time" });
         turn.push(Effect::KillExecutor { executor: key.clone(), grace_ms: 0 });
     }
@@ -238,17 +253,20 @@ impl Agent {
                 self.forget(turn, &task.key);
             }
         }
+
         let Some(framework_id) = new.first().map(|task| task.key.framework_id.clone()) else { return };
+        // The framework and the executors are recorded before the tasks that refer to them.
         if self.frameworks.get(&framework_id) != Some(&framework) {
             self.checkpoint(turn, Kind::Framework(Box::new(framework.clone())));
             self.frameworks.insert(framework_id, framework);
         }
+
         let mut tasks = Vec::new();
         for mut new in new {
             let executor = ExecutorKey::of_task(&new.key.framework_id, &new.info);
-            let container_id = match executor.as_ref().filter(|_| valid) {
-                Some(executor) => self.ensure_executor(turn, executor, &new.info),
-                None => self.ids.uuid_text(),
+            let container_id = match &executor {
+                Some(executor) if valid => self.ensure_executor(turn, executor, &new.info),
+                _ => self.ids.uuid_text(),
             };
             if let Some(executor) = &mut new.info.executor {
                 // The data may be large, so it is stored only once, with the executor.
@@ -256,6 +274,7 @@ impl Agent {
             }
             tasks.push((new, executor, container_id));
         }
+
         let accepted: Vec<Accepted> = tasks
             .iter()
             .map(|(new, _, container_id)| Accepted {
@@ -270,6 +289,8 @@ impl Agent {
             Err(accepted) => Kind::AcceptedGroup(AcceptedGroup { accepted }),
         };
         let record = self.checkpoint(turn, kind);
+
+        // A task starts only once its record is durable, so a restarted agent knows every task that may run.
         for (new, executor, container_id) in tasks {
             let NewTask { key, info, launch_seq, group } = new;
             self.highest_launch_seq = launch_seq;

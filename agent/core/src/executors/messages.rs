@@ -61,6 +61,7 @@ impl Agent {
             self.unsent_messages.push(turn, key, data);
             return;
         }
+
         let message = link_call::Message {
             framework_id: Some(key.wire_framework_id()),
             executor_id: Some(key.wire_executor_id()),
@@ -84,6 +85,7 @@ impl Agent {
                 .get(key)
                 .is_some_and(|executor| executor.connection.is_some() && executor.shutdown_cause.is_none())
         };
+
         match key.filter(is_connected) {
             Some(key) => {
                 let message = event::Message { data: message.data };

@@ -45,6 +45,7 @@ impl Agent {
             self.forget_executor(turn, key);
             return;
         }
+
         match process {
             Some(RecoveredProcess::Running { pid, .. }) => self.await_executor(turn, key, pid),
             Some(RecoveredProcess::Exited(exit)) => {
@@ -77,10 +78,12 @@ impl Agent {
                 task.pid = Some(pid);
             }
         }
+
         if self.tasks_of_executor(key).any(|task| task.abandoned && task.phase != task::Phase::Done) {
             self.shut_down_executor(turn, key, ShutdownCause::FrameworkRemoved);
             return;
         }
+
         let at_ms = turn.now.mono_ms.saturating_add(self.config.executor_reregistration_timeout_ms);
         self.timers.set(Timer::ExecutorRegistration(key.clone()), at_ms);
     }

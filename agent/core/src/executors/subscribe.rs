@@ -31,6 +31,7 @@ impl Agent {
             turn.push(Effect::CloseExecutor { connection });
             return;
         }
+
         if let Some(old) = executor.connection.replace(connection) {
             turn.push(Effect::CloseExecutor { connection: old });
         }
@@ -38,12 +39,15 @@ impl Agent {
             self.send_to_executor(turn, key, new_event(event::Type::Shutdown));
             return;
         }
+
         turn.log(LogEvent::ExecutorState { executor: key.clone(), change: "subscribed" });
         executor.phase = Phase::Running;
         self.timers.cancel(&Timer::ExecutorRegistration(key.clone()));
         let at_ms = turn.now.mono_ms.saturating_add(self.config.executor_heartbeat_ms);
         self.timers.set(Timer::ExecutorHeartbeat(key.clone()), at_ms);
         self.send_subscribed(turn, key);
+
+        // Updates come first: a task that has one did reach the executor, and must not be dropped below.
         for update in subscribe.unacknowledged_updates {
             if let Some(status) = update.status {
                 self.on_executor_update(turn, key, status);
@@ -51,6 +55,7 @@ impl Agent {
         }
         let known = subscribe.unacknowledged_tasks.into_iter().filter_map(|task| task.task_id?.value);
         self.drop_undelivered(turn, key, &known.collect());
+
         self.deliver(turn, key);
         self.resend_kills(turn, key);
         self.shut_down_if_unused(turn, key);
@@ -66,6 +71,7 @@ impl Agent {
             agent_info: Some(agent_info),
             container_id: Some(v1::ContainerId { value: Some(executor.container_id.clone()), parent: None }),
         };
+
         let event = Event { subscribed: Some(subscribed), ..new_event(event::Type::Subscribed) };
         self.send_to_executor(turn, key, event);
     }
@@ -80,6 +86,7 @@ impl Agent {
             .filter(|task| !known.contains(&task.key.task_id))
             .map(|task| task.key.clone())
             .collect();
+
         for task in lost {
             let rejection = self.undelivered_rejection(&task, "the task did not reach its executor");
             self.report(
@@ -101,8 +108,11 @@ impl Agent {
             return;
         };
         let info = executor.info.clone();
+
         // Grow the container before the executor receives the tasks.
         self.resize_executor(turn, key);
+
+        // Collect the queued tasks by launch. A group is keyed by the sequence number of its first task.
         let mut waiting: BTreeMap<u64, Vec<TaskKey>> = BTreeMap::new();
         let mut groups = BTreeSet::new();
         // A task group is queued one task at a time within one turn. Deliver it only when it is complete.
@@ -118,10 +128,12 @@ impl Agent {
             groups.extend(task.group);
             waiting.entry(task.group.unwrap_or(task.launch_seq)).or_default().push(task.key.clone());
         }
+
         for (first, keys) in waiting {
             if !self.ensure_volumes_exposed(turn, key, &keys) {
                 continue;
             }
+
             let tasks: Vec<v1::TaskInfo> =
                 keys.iter().filter_map(|task| self.mark_delivered(task, &info)).collect();
             if groups.contains(&first) {
@@ -155,6 +167,7 @@ impl Agent {
             .filter(|task| task.phase == task::Phase::Running)
             .filter_map(|task| Some((task.key.clone(), task.pending_kill?)))
             .collect();
+
         for (task, policy) in kills {
             self.send_kill(turn, key, &task, policy);
         }
@@ -178,6 +191,7 @@ impl Agent {
         else {
             return;
         };
+
         executor.connection = None;
         self.timers.cancel(&Timer::ExecutorHeartbeat(key.clone()));
         turn.log(LogEvent::ExecutorState { executor: key.clone(), change: "disconnected" });

@@ -55,9 +55,11 @@ impl Agent {
         else {
             return;
         };
+
         executor.shutdown_cause = Some(cause);
         turn.log(LogEvent::ExecutorState { executor: key.clone(), change: "is being shut down" });
         self.timers.cancel(&Timer::ExecutorRegistration(key.clone()));
+
         let grace_ms = executor.grace_ms(&self.config);
         match (executor.phase, executor.connection) {
             (Phase::Accepting, _) => {
@@ -123,6 +125,7 @@ impl Agent {
             self.timers.cancel(&timer(key.clone()));
         }
         turn.log(LogEvent::ExecutorState { executor: key.clone(), change: "terminated" });
+
         let mut tasks: Vec<(u64, TaskKey)> = self
             .tasks_of_executor(key)
             .filter(|task| task.phase != task::Phase::Done)
@@ -136,9 +139,12 @@ impl Agent {
                 self.report(turn, &task, details);
             }
         }
+
         if let Some(connection) = executor.connection {
             turn.push(Effect::CloseExecutor { connection });
         }
+
+        // The exit is recorded after the tasks' terminal updates, and reported once all of them are durable.
         let exited = ExecutorExited {
             framework_id: key.framework_id.clone(),
             executor_id: key.executor_id.clone(),
@@ -152,6 +158,7 @@ impl Agent {
             record,
             DeferredAction::ExecutorExited { executor: key.clone(), container_id, status },
         );
+
         self.history.add_executor(CompletedExecutor {
             key: key.clone(),
             info: v1::ExecutorInfo { data: None, ..executor.info },
@@ -163,6 +170,7 @@ impl Agent {
 
     fn terminal_status(&self, executor: &Executor, task: &Task, termination: &Termination) -> StatusDetails {
         use v1::TaskState as State;
+
         let message = match termination {
             Termination::Exited(Exit::Status { status, .. } | Exit::Limited { status, .. }) => {
                 describe_exit("executor", *status)
@@ -182,6 +190,7 @@ impl Agent {
         if let Termination::Exited(Exit::Limited { exceeded, .. }) = termination {
             return StatusDetails::limit_exceeded(*exceeded);
         }
+
         let lost = |reason: Reason, aware_state: State, message: String| {
             let aware = self.has_capability(&task.key, v1::framework_info::capability::Type::PartitionAware);
             StatusDetails::agent(if aware { aware_state } else { State::TaskLost }, reason, message)
@@ -219,10 +228,12 @@ impl Agent {
             executor_id: Some(key.wire_executor_id()),
             status: Some(status),
         };
+
         if self.link.state == LinkState::Up {
             self.send_exited(turn, exited);
             return;
         }
+
         while self.unsent_exits.len() >= MAX_UNSENT_EXITS {
             self.unsent_exits.pop_front();
         }

@@ -43,6 +43,7 @@ pub fn validate_call(call: &Call) -> Result<(), InvalidCall> {
     if call.executor_id.as_ref().is_none_or(|id| id.value().is_empty()) {
         return Err(InvalidCall::MissingField("executor_id"));
     }
+
     match call.r#type() {
         Type::Unknown => Err(InvalidCall::MissingField("type")),
         Type::Heartbeat => Ok(()),
@@ -75,10 +76,12 @@ fn validate_status(call: &Call, status: Option<&v1::TaskStatus>) -> Result<(), I
     if bytes > MAX_STATUS_BYTES {
         return Err(InvalidCall::TooLarge { field: "update.status", bytes, max_bytes: MAX_STATUS_BYTES });
     }
+
     let uuid = status.uuid.as_ref().ok_or(InvalidCall::MissingField("uuid"))?;
     if uuid.len() != UUID_BYTES {
         return Err(InvalidCall::InvalidUuid { bytes: uuid.len() });
     }
+
     if status.task_id.as_ref().is_none_or(|id| id.value().is_empty()) {
         return Err(InvalidCall::MissingField("task_id"));
     }
@@ -90,6 +93,7 @@ fn validate_status(call: &Call, status: Option<&v1::TaskStatus>) -> Result<(), I
             in_status: executor_id.value().to_owned(),
         });
     }
+
     if status.source.is_none() || status.source() != Source::Executor {
         return Err(InvalidCall::WrongSource);
     }

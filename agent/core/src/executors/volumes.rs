@@ -31,6 +31,7 @@ impl Agent {
         if launch_tasks().any(|task| task.volumes == VolumeState::Requested) {
             return false;
         }
+
         let Some(executor) = self.executors.get(key) else { return false };
         let others = self
             .tasks_of_executor(key)
@@ -51,6 +52,7 @@ impl Agent {
                 .cloned()
                 .collect(),
         };
+
         for task in tasks {
             if let Some(task) = self.tasks.get_mut(task) {
                 task.volumes = VolumeState::Requested;
@@ -88,6 +90,7 @@ impl Agent {
                 }
             }
         }
+
         self.deliver(turn, key);
         if failure.is_some() {
             self.shut_down_if_unused(turn, key);

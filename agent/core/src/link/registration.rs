@@ -31,6 +31,7 @@ pub(crate) fn task_entries<'a>(tasks: impl Iterator<Item = &'a Task>, durable: u
                 unacknowledged: task.outbox.head(durable).map(without_data),
                 latest_status: task.outbox.latest_durable(durable).map(without_data),
             };
+
             match budget.checked_sub(entry.encoded_len()) {
                 Some(left) => {
                     budget = left;
@@ -75,6 +76,7 @@ fn strip_details(entry: AgentTask) -> AgentTask {
         kill_policy: task.kill_policy,
         ..Default::default()
     };
+
     AgentTask {
         task: entry.task.map(task),
         unacknowledged: entry.unacknowledged.map(short),

@@ -41,6 +41,7 @@ impl Operations {
     /// Inserts or replaces an operation. Returns `false` if it does not fit.
     fn insert(&mut self, key: Key, operation: v1::Operation) -> bool {
         self.remove(&key);
+
         let bytes = operation.encoded_len();
         let fits = self.bytes + bytes <= MAX_OPERATIONS_BYTES;
         if fits {
@@ -67,6 +68,7 @@ impl Agent {
         if drain == self.drain {
             return;
         }
+
         if drain.config.is_some() != self.drain.config.is_some() {
             turn.log(LogEvent::Drain { draining: drain.config.is_some() });
         }
@@ -83,13 +85,17 @@ impl Agent {
             let id = name.operation_id.and_then(|id| id.value).unwrap_or_default();
             self.operations.remove(&(framework_id, id));
         }
+
         let mut omitted = 0_usize;
         for operation in update.operations {
             let framework_id = operation.framework_id.as_ref().map_or("", |id| id.value()).to_owned();
             let id = operation.info.as_ref().and_then(|info| info.id.as_ref()).map_or("", |id| id.value());
             let key = (framework_id, id.to_owned());
-            omitted += usize::from(!self.operations.insert(key, operation));
+            if !self.operations.insert(key, operation) {
+                omitted += 1;
+            }
         }
+
         if omitted > 0 {
             turn.warn(format!("{omitted} operations are not shown: size limit reached"));
         }

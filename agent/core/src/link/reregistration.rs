@@ -43,6 +43,7 @@ impl Agent {
             info: &info,
             resources_version: self.resources.version,
         });
+
         let durable = self.durable_record;
         for (key, task) in self.tasks.iter().filter(|(_, task)| task.record <= durable) {
             digest.task(TaskFacts {
@@ -53,6 +54,7 @@ impl Agent {
                 uuid: task.outbox.latest_durable(durable).map(|status| status.uuid()).unwrap_or_default(),
             });
         }
+
         for key in self.executors.keys() {
             digest.executor(&key.framework_id, &key.executor_id);
         }
@@ -65,6 +67,7 @@ impl Agent {
             turn.warn("received TELL_ALL outside a registration");
             return;
         }
+
         // Do not adopt the epoch yet: only REGISTERED identifies the master's cluster.
         self.link.needs_full_state = true;
         self.timers.set(Timer::Link, turn.now.mono_ms.saturating_add(self.config.register_timeout_ms));
@@ -79,6 +82,7 @@ impl Agent {
         if masters.is_empty() || masters == self.masters {
             return;
         }
+
         self.masters.clone_from(&masters);
         self.checkpoint(turn, Kind::Masters(Masters { addresses: masters.clone() }));
         turn.log(LogEvent::Masters { addresses: masters.join(",") });

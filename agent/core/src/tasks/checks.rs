@@ -108,6 +108,7 @@ impl CheckState {
         if self.check_status.is_none() {
             self.check_status = self.check.as_ref().map(|check| check_status(check, None));
         }
+
         let check = self.check.as_ref().map(|check| (ProbeKind::Check, milliseconds(check.delay_seconds())));
         let health = self.health_check.as_ref();
         let health = health.map(|check| (ProbeKind::Health, milliseconds(check.delay_seconds())));
@@ -146,6 +147,7 @@ impl CheckState {
                 (interval, self.record_health(result, now_ms))
             }
         };
+
         let mut delay_ms = milliseconds(interval.unwrap_or_default()).max(1);
         if kind == ProbeKind::Health && self.is_waiting_for_port(result) {
             delay_ms = delay_ms.min((now_ms.saturating_sub(self.since_ms) / 4).max(MIN_STARTUP_INTERVAL_MS));
@@ -177,15 +179,19 @@ impl CheckState {
         let check = self.health_check.as_ref()?;
         let verdict =
             CheckVerdict { reason: Reason::TaskHealthCheckStatusUpdated, message: None, kill: false };
+
         let Some(failure) = failure_message(check, result) else {
             let changed = self.healthy != Some(true) || self.failures > 0;
-            (self.healthy, self.failures) = (Some(true), 0);
+            self.healthy = Some(true);
+            self.failures = 0;
             return changed.then_some(verdict);
         };
+
         let grace_end_ms = self.since_ms.saturating_add(milliseconds(check.grace_period_seconds()));
         if self.healthy.is_none() && now_ms < grace_end_ms {
             return None;
         }
+
         self.healthy = Some(false);
         self.failures = self.failures.saturating_add(1);
         Some(CheckVerdict {
@@ -215,6 +221,7 @@ impl Agent {
         let Some(task) = self.tasks.get(key).filter(|task| should_probe(task)) else { return };
         // The master has validated that the check has a method.
         let Some((method, timeout_ms)) = task.checks.probe_method(kind) else { return };
+
         let container_id = task.container_id.clone();
         turn.push(Effect::Probe(Box::new(Probe {
             task: key.clone(),
@@ -236,8 +243,10 @@ impl Agent {
         // The task may have terminated in the meantime, and a new task may have reused its ID.
         let is_current = |task: &&mut Task| should_probe(task) && task.container_id == container_id;
         let Some(task) = self.tasks.get_mut(key).filter(is_current) else { return };
+
         let (delay_ms, verdict) = task.checks.record_result(kind, result, turn.now.mono_ms);
         self.timers.set(Timer::Probe(kind, key.clone()), turn.now.mono_ms.saturating_add(delay_ms));
+
         let Some(CheckVerdict { reason, message, kill }) = verdict else { return };
         let details = StatusDetails::executor(v1::TaskState::TaskRunning).with_reason(Some(reason));
         self.report(turn, key, StatusDetails { message, ..details });
@@ -280,6 +289,7 @@ fn health_check_method(check: &v1::HealthCheck) -> Option<CheckKind> {
 fn check_status(check: &v1::CheckInfo, result: Option<&CheckResult>) -> v1::CheckStatusInfo {
     use v1::check_info::Type;
     use v1::check_status_info::{Command, Http, Tcp};
+
     let none = v1::CheckStatusInfo::default();
     if check.command.is_some() {
         let exit_code = match result {

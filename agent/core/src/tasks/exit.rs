@@ -19,6 +19,7 @@ impl Agent {
             turn.warn(format!("unexpected exit of task {key}, which is not running"));
             return;
         }
+
         if let Exit::Status { status, .. } | Exit::Limited { status, .. } = exit {
             task.wait_status = Some(status);
         }
@@ -42,6 +43,7 @@ pub fn terminal_status(exit: &Exit, kill: Option<KillReason>) -> v1::TaskStatus 
 
 fn exit_details(exit: &Exit, kill: Option<KillReason>) -> StatusDetails {
     use v1::TaskState as State;
+
     let (status, message, kill) = match exit {
         Exit::Status { status, kill_requested } => (
             Some(*status),

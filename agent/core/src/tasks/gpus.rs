@@ -27,6 +27,7 @@ impl Agent {
             if count == 0 || info.command.is_none() || device_list(info).is_some() {
                 continue;
             }
+
             let active = self.tasks.values().filter(|task| task.phase != Phase::Done).map(|task| &task.info);
             let used: Vec<&str> =
                 active.chain(new.iter().map(|task| &task.info)).flat_map(held_devices).collect();
@@ -37,7 +38,9 @@ impl Agent {
                     format!("the task needs {count} of the agent's GPUs, but {} are free", free.len());
                 return Some(Rejection::failed(message));
             }
-            let (name, value) = (Some(GPU_VARIABLE.to_owned()), Some(free.join(",")));
+
+            let name = Some(GPU_VARIABLE.to_owned());
+            let value = Some(free.join(","));
             let environment =
                 new[index].info.command.get_or_insert_default().environment.get_or_insert_default();
             environment.variables.push(v1::environment::Variable { name, value, ..Default::default() });

@@ -27,12 +27,14 @@ impl Agent {
             turn.warn("ignored kill without a framework id or a task id");
             return;
         };
+
         let requested_ms = grace_ms(kill.kill_policy.as_ref());
         let default_ms = || self.tasks.get(&key).map(|task| task.grace_ms(&self.config));
         let grace_ms = match kill.max_grace_ms {
             Some(max_ms) => requested_ms.or_else(default_ms).map(|grace_ms| grace_ms.min(max_ms)),
             None => requested_ms,
         };
+
         match self.tasks.get(&key).and_then(|task| task.executor.clone()) {
             Some(executor) => {
                 let limited = kill.max_grace_ms.and(grace_ms).map(kill_policy);
@@ -49,6 +51,7 @@ impl Agent {
             self.shut_down_executor(turn, &key, ShutdownCause::Requested);
             return;
         }
+
         let task_id = shutdown.executor_id.map(|id| v1::TaskId { value: id.value });
         let Some(key) = TaskKey::from_ids(shutdown.framework_id.as_ref(), task_id.as_ref()) else {
             turn.warn("ignored executor shutdown without a framework id or an executor id");
@@ -66,21 +69,22 @@ impl Agent {
     ) {
         let framework_id = framework_id.and_then(|id| id.value.clone()).unwrap_or_default();
         let tasks = self.tasks.iter().filter(|(key, _)| key.framework_id == framework_id);
-        let mut keys: Vec<(bool, TaskKey)> =
-            tasks.map(|(key, task)| (task.phase != Phase::Done, key.clone())).collect();
+        let mut keys: Vec<TaskKey> = tasks.map(|(key, _)| key.clone()).collect();
         let executors: Vec<ExecutorKey> =
             self.executors.keys().filter(|key| key.framework_id == framework_id).cloned().collect();
         if keys.is_empty() {
             self.shut_down_executors(turn, executors, ShutdownCause::FrameworkRemoved);
             return;
         }
+
         // Handle terminated tasks first, because killing the others writes more records.
-        keys.sort();
+        keys.sort_by_key(|key| self.tasks[key].phase != Phase::Done);
         let record = self.checkpoint(turn, Kind::Abandoned(framework_id));
-        for (_, key) in keys {
+        for key in keys {
             let Some(task) = self.tasks.get_mut(&key) else { continue };
             task.abandoned = true;
             self.timers.cancel(&Timer::Retry(key.clone()));
+
             if task.phase == Phase::Done {
                 // The master may have seen only earlier updates, and accounts for the task until it gets the terminal
                 // one.
@@ -94,6 +98,7 @@ impl Agent {
                 self.kill(turn, &key, None, KillReason::FrameworkRemoved);
             }
         }
+
         self.shut_down_executors(turn, executors, ShutdownCause::FrameworkRemoved);
     }
 
@@ -112,8 +117,10 @@ impl Agent {
         if self.shutdown.is_some() {
             return;
         }
+
         let message = message.unwrap_or_else(|| "the master requested a shutdown".to_owned());
         self.shutdown = Some(ShutdownState { message, done: false });
+
         let mut longest_ms = 0;
         let keys: Vec<TaskKey> = self.tasks.keys().cloned().collect();
         for key in keys {
@@ -122,6 +129,7 @@ impl Agent {
             }
             self.kill(turn, &key, None, KillReason::AgentShutdown);
         }
+
         longest_ms = self
             .executors
             .values()
@@ -129,6 +137,8 @@ impl Agent {
             .fold(longest_ms, u64::max);
         let executors: Vec<ExecutorKey> = self.executors.keys().cloned().collect();
         self.shut_down_executors(turn, executors, ShutdownCause::AgentShutdown);
+
+        // The agent gives up on its processes after the longest grace period and a margin.
         let wait_ms = longest_ms.saturating_add(self.config.shutdown_margin_ms);
         self.timers.set(Timer::Shutdown, turn.now.mono_ms.saturating_add(wait_ms));
     }
@@ -165,6 +175,7 @@ impl Agent {
         };
         let grace_ms = grace_ms.unwrap_or_else(|| task.grace_ms(&self.config));
         let force_at_ms = turn.now.mono_ms.saturating_add(grace_ms);
+
         match task.phase {
             Phase::Done => {}
             Phase::Accepting | Phase::Queued => {
@@ -185,12 +196,16 @@ impl Agent {
             Phase::Launching | Phase::Running | Phase::Recovering if task.executor.is_some() => {}
             Phase::Launching | Phase::Running | Phase::Recovering => {
                 let first = task.kill.is_none();
+                // A repeated kill can only bring the deadline forward, and keeps the first reason.
                 if task.kill.is_some_and(|kill| kill.force_at_ms <= force_at_ms) {
                     return;
                 }
+
                 let kill_reason = task.kill.map_or(kill_reason, |kill| kill.reason);
                 task.kill = Some(Kill { force_at_ms, reason: kill_reason });
-                let (phase, container_id) = (task.phase, task.container_id.clone());
+                let phase = task.phase;
+                let container_id = task.container_id.clone();
+
                 self.stop_probes(key);
                 if first && self.supports_task_killing(key) {
                     self.report(turn, key, StatusDetails::executor(v1::TaskState::TaskKilling));

@@ -19,12 +19,15 @@ impl Agent {
             self.on_run_group(turn, run);
             return;
         }
-        let (framework, info) = (run.framework.unwrap_or_default(), run.task.unwrap_or_default());
+
+        let framework = run.framework.unwrap_or_default();
+        let info = run.task.unwrap_or_default();
         let launch_seq = run.launch_seq.unwrap_or(0);
         let Some(key) = TaskKey::from_ids(framework.id.as_ref(), info.task_id.as_ref()) else {
             turn.warn("ignored launch without a framework id or a task id");
             return;
         };
+
         if launch_seq <= self.highest_launch_seq && !mutant!("launch-taken-twice") {
             turn.log(LogEvent::DuplicateLaunch { launch_seq, accepted: self.highest_launch_seq });
             if launch_seq <= self.accepted_launch_seq {
@@ -40,11 +43,14 @@ impl Agent {
             turn.warn(format!("ignored launch {launch_seq}: task {key} is still active"));
             return;
         }
+
+        // A rejected task is recorded too: its launch sequence is used up, and its update needs a task.
         let rejection = self.task_rejection(&key, &info, false);
         let executor = ExecutorKey::of_task(&key.framework_id, &info);
         let mut new = vec![NewTask { key: key.clone(), info, launch_seq, group: None }];
         let rejection = rejection.or_else(|| self.assign_gpus(&mut new));
         self.accept(turn, framework, new, rejection.is_none());
+
         if let Some(rejection) = rejection {
             turn.log(LogEvent::TaskRejected { task: key.clone(), message: rejection.message.clone() });
             self.report(
@@ -67,6 +73,7 @@ impl Agent {
             self.queue_task(turn, key, &executor);
             return;
         }
+
         task.phase = Phase::Launching;
         let was_starting = task.outbox.latest_state() == v1::TaskState::TaskStarting;
         let launch = Launch {
@@ -79,6 +86,7 @@ impl Agent {
             grace_ms: task.grace_ms(&self.config),
             limits: task.limits,
         };
+
         // A previous agent run that stopped during the launch may already have reported TASK_STARTING.
         if !was_starting {
             self.report(turn, key, StatusDetails::executor(v1::TaskState::TaskStarting));
@@ -104,13 +112,16 @@ impl Agent {
             turn.warn(format!("unexpected start of task {key}, which is not launching"));
             return;
         };
+
         task.phase = Phase::Running;
         task.pid = Some(pid);
+
         if let Some(kill) = task.kill {
             let grace_ms = kill.force_at_ms.saturating_sub(turn.now.mono_ms);
             turn.push(Effect::Kill { task: key.clone(), grace_ms });
             return;
         }
+
         if let Some(limit_ms) = max_completion_ms(&task.info) {
             self.timers.set(Timer::MaxCompletion(key.clone()), turn.now.mono_ms.saturating_add(limit_ms));
         }
@@ -123,6 +134,7 @@ impl Agent {
             turn.warn(format!("unexpected launch failure of task {key}, which is not launching: {message}"));
             return;
         };
+
         let details = if task.kill.is_some() {
             StatusDetails::agent(v1::TaskState::TaskKilled, Reason::TaskKilledDuringLaunch, message)
         } else {

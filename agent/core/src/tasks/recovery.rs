@@ -32,13 +32,16 @@ impl Agent {
             return;
         }
         self.ready = true;
-        let mut found: BTreeMap<TaskKey, RecoveredProcess> = processes.into_iter().collect();
+
+        // Executors come first: they settle their tasks, so a task that is still recovering below has lost its own.
         let mut executor_processes: BTreeMap<ExecutorKey, RecoveredProcess> = executors.into_iter().collect();
         let executors: Vec<ExecutorKey> = self.executors.keys().cloned().collect();
         for key in executors {
             let found = executor_processes.remove(&key);
             self.recover_executor(turn, &key, found);
         }
+
+        let mut found: BTreeMap<TaskKey, RecoveredProcess> = processes.into_iter().collect();
         let keys: Vec<TaskKey> = self.tasks.keys().cloned().collect();
         for key in keys {
             if !self.is_checkpointing(&key.framework_id) {
@@ -46,6 +49,7 @@ impl Agent {
                 self.forget(turn, &key);
                 continue;
             }
+
             let Some(task) = self.tasks.get(&key) else { continue };
             match task.phase {
                 // The executor terminated, and the agent stopped before it could report the task as terminal.
@@ -130,16 +134,21 @@ impl Agent {
     /// shim may still appear for the old one, where it finds that it must not start the task.
     fn move_to_new_container(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
         let container_id = self.ids.uuid_text();
-        let (framework_id, task_id) = (key.framework_id.clone(), key.task_id.clone());
+        let framework_id = key.framework_id.clone();
+        let task_id = key.task_id.clone();
         let record = self.checkpoint(
             turn,
             Kind::Moved(Moved { framework_id, task_id, container_id: container_id.clone() }),
         );
+
         let Some(task) = self.tasks.get_mut(key) else { return };
-        (task.phase, task.record, task.waits_for_master) = (Phase::Accepting, record, true);
+        task.phase = Phase::Accepting;
+        task.record = record;
+        task.waits_for_master = true;
         let former = std::mem::replace(&mut task.container_id, container_id);
         let launch_seq = task.launch_seq;
         self.defer_until_durable(record, DeferredAction::Accepted { task: key.clone(), launch_seq });
+
         self.networks.remove(&former);
         turn.push(Effect::Forgotten { task: key.clone(), container_id: former });
     }
@@ -155,19 +164,21 @@ impl Agent {
         task.phase = Phase::Running;
         task.pid = Some(pid);
         let limit_ms = max_completion_ms(&task.info);
+
         // Compute the time since TASK_KILLING was reported.
         let killed_s = task.outbox.latest().and_then(|status| status.timestamp).unwrap_or_default();
         let dying_ms = turn.now.wall_ms.saturating_sub(milliseconds(killed_s));
         if let Some(kill) = &mut task.kill {
-            if limit_ms
-                .is_some_and(|limit_ms| limit_ms <= (ran_ms + RECOVERY_SLACK_MS).saturating_sub(dying_ms))
-            {
+            // The reason is not stored. A kill that began once the time limit was reached is attributed to it.
+            let ran_until_kill_ms = (ran_ms + RECOVERY_SLACK_MS).saturating_sub(dying_ms);
+            if limit_ms.is_some_and(|limit_ms| limit_ms <= ran_until_kill_ms) {
                 kill.reason = KillReason::MaxCompletionTime;
             }
             let grace_ms = kill.force_at_ms.saturating_sub(turn.now.mono_ms);
             turn.push(Effect::Kill { task: key.clone(), grace_ms });
             return;
         }
+
         if let Some(limit_ms) = limit_ms {
             let at_ms = turn.now.mono_ms.saturating_add(limit_ms.saturating_sub(ran_ms));
             self.timers.set(Timer::MaxCompletion(key.clone()), at_ms);

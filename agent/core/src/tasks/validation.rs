@@ -48,10 +48,12 @@ pub(crate) fn validate_task(
             return Err(Rejection::error(format!("{label} is not a valid directory name: {id:?}")));
         }
     }
+
     let target_agent = info.agent_id.as_ref().and_then(|id| id.value.as_deref()).unwrap_or_default();
     if !target_agent.is_empty() && target_agent != agent_id {
         return Err(Rejection::error(format!("task is meant for another agent: {target_agent}")));
     }
+
     match &info.executor {
         Some(_) if info.command.is_some() && !grouped => {
             Err(Rejection::error("task has both a command and an executor"))
@@ -67,6 +69,7 @@ fn validate_executor(executor: &v1::ExecutorInfo, has_namespaces: bool) -> Resul
     if !is_valid_id(executor_id) {
         return Err(Rejection::error(format!("executor id is not a valid directory name: {executor_id:?}")));
     }
+
     if executor.r#type() == v1::executor_info::Type::Default {
         // The agent provides the default executor.
         let builtin = v1::CommandInfo { value: Some("executor".to_owned()), ..Default::default() };
@@ -83,16 +86,19 @@ fn validate_command(
     let Some(command) = command else {
         return Err(Rejection::error("no command specified"));
     };
+
     let options = ContainerOptions::parse(container).map_err(|error| Rejection::failed(error.to_string()))?;
     let image = options.image;
     // An image has a default command.
     if command.value().is_empty() && (command.shell() || image.is_none()) {
         return Err(Rejection::error("command is empty"));
     }
+
     let Some(container) = container else { return Ok(()) };
     if container.linux_info.as_ref().is_some_and(|info| info.share_pid_namespace == Some(true)) {
         return Err(Rejection::failed("sharing the agent's PID namespace is not supported yet"));
     }
+
     let has_mounts = !container.volumes.iter().all(tepui_proto::secret::is_secret_volume);
     if !has_namespaces && (image.is_some() || has_mounts || container.hostname.is_some()) {
         let reason = "container images, volumes and hostnames need an agent that runs as root and can mount";

@@ -76,7 +76,8 @@ impl Outbox {
 
     /// Returns the current retry delay if the update with this UUID is in flight.
     pub(crate) fn retry_delay_for(&self, uuid: &[u8]) -> Option<u64> {
-        self.retry_delay_ms.filter(|_| self.queue.front().is_some_and(|head| head.status.uuid() == uuid))
+        let head = self.queue.front()?;
+        if head.status.uuid() == uuid { self.retry_delay_ms } else { None }
     }
 
     /// Holds back the oldest update until this record is durable.
@@ -96,6 +97,7 @@ impl Outbox {
         if self.queue.front().is_none_or(|head| head.status.uuid() != uuid) {
             return None;
         }
+
         self.retry_delay_ms = None;
         self.last_removed = self.queue.pop_front().map(|head| head.status);
         if self.queue.is_empty() {

@@ -27,6 +27,7 @@ impl Agent {
             turn.warn(format!("too many tasks to reconcile, {key} must wait for the next registration"));
             return;
         }
+
         let details = if reconcile.launch_seq.is_some_and(|seq| seq > self.highest_launch_seq) {
             StatusDetails::agent(
                 v1::TaskState::TaskDropped,
@@ -42,6 +43,7 @@ impl Agent {
         };
         let mut status = build_status(&self.agent_id, &key, details, turn.now);
         status.uuid = Some(self.ids.uuid());
+
         let mut outbox = Outbox::default();
         outbox.push(status, 0);
         if let Some((status, delay_ms)) = outbox.start(self.durable_record, self.config.update_retry_min_ms) {

@@ -38,7 +38,8 @@ impl StatusDetails {
 
     /// A state change decided by the agent (SOURCE_AGENT).
     pub(crate) fn agent(state: v1::TaskState, reason: Reason, message: impl Into<String>) -> Self {
-        let (reason, message) = (Some(reason), Some(message.into()));
+        let reason = Some(reason);
+        let message = Some(message.into());
         Self {
             state,
             source: Source::Agent,
@@ -52,6 +53,7 @@ impl StatusDetails {
     /// A failure caused by a container exceeding a limit.
     pub(crate) fn limit_exceeded(exceeded: ExceededLimit) -> Self {
         const MIB: f64 = 1_048_576.0;
+
         let (name, label, reason, cause) = match exceeded.resource {
             LimitedResource::Memory => {
                 ("mem", "memory", Reason::ContainerLimitationMemory, Cause::MemoryLimit)
@@ -59,17 +61,22 @@ impl StatusDetails {
             LimitedResource::Disk => ("disk", "disk", Reason::ContainerLimitationDisk, Cause::DiskLimit),
             LimitedResource::Port(port) => return Self::port_violation(port),
         };
+
         #[expect(
             clippy::cast_precision_loss,
             reason = "used in messages and in resources with three decimals"
         )]
-        let (used, allowed) = (exceeded.used_bytes as f64 / MIB, exceeded.allowed_bytes as f64 / MIB);
+        let to_mib = |bytes: u64| bytes as f64 / MIB;
+        let used = to_mib(exceeded.used_bytes);
+        let allowed = to_mib(exceeded.allowed_bytes);
+
         let resource = v1::Resource {
             name: Some(name.to_owned()),
             r#type: Some(v1::value::Type::Scalar.into()),
             scalar: Some(v1::value::Scalar { value: Some((used * 1000.0).round() / 1000.0) }),
             ..Default::default()
         };
+
         let message = format!("{label} limit exceeded: used {used:.1} MB, limit {allowed:.1} MB");
         let limitation = Some(v1::TaskResourceLimitation { resources: vec![resource] });
         let outcome = TaskOutcome {
@@ -89,6 +96,7 @@ impl StatusDetails {
             ranges: Some(v1::value::Ranges { range: vec![range] }),
             ..Default::default()
         };
+
         let limitation = Some(v1::TaskResourceLimitation { resources: vec![resource] });
         let message = format!("container listened on port {port}, which is not allocated to its task");
         Self { limitation, ..Self::agent(v1::TaskState::TaskFailed, Reason::ContainerLimitation, message) }
