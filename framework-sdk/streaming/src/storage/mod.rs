@@ -1,17 +1,21 @@
-//! Storage of a job's files: written once, referenced by length and SHA-256, and verified on read.
+//! Layer 3, storage: everything that a job keeps. Files are written once, referenced by length and SHA-256, and
+//! verified on read.
 //!
 //! ```text
-//! location.rs      a path and its backend; what the rest of the crate uses
-//! disk.rs          durable writes
-//! file_ref.rs      references and verified reads
-//! input_file.rs    partial reads of a source's files
-//! backend.rs       the interface of the backends:
-//!   directory.rs     a file system
-//!   bucket.rs        S3
-//!   cluster/         the masters
-//! read_ahead.rs    concurrent reads
-//! names.rs         unique names, and the removal of orphans
-//! shared_dirs.rs   checks that the job's processes see the same directories
+//! backends/          where files go: a directory, an S3 bucket, or the masters
+//! location.rs        a path and its backend; job_locations.rs resolves those of a job
+//! disk.rs            durable writes
+//! file_ref.rs        references and verified reads; read_ahead.rs reads concurrently
+//! input_file.rs      partial reads of a source's files
+//! names.rs           unique names, and the removal of orphans
+//! shared_dirs.rs     checks that the job's processes see the same directories
+//!
+//! register/          the job's document in the masters' log
+//! position.rs        how far the source has been read; file_index.rs has the details for files
+//! state/             the files of the keyed state
+//! wal/               the write-ahead logs of receivers
+//! job_key.rs         the secret that the job's processes share
+//! stall.rs           what the stream is waiting for
 //! ```
 
 pub(crate) mod backends;

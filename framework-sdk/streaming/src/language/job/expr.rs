@@ -4,11 +4,11 @@
 //! Evaluation runs left to right and short-circuits. Only value expressions can fail; see `expr/term.rs`.
 
 mod calendar;
-mod function;
 #[cfg(test)]
 mod language_tests;
 mod lexer;
 pub(crate) mod parser;
+mod scalar_functions;
 mod signature;
 pub(super) mod term;
 mod typed;
@@ -67,7 +67,7 @@ pub(crate) enum EvalError {
     Cast { from: Type, to: Type },
     #[error("a value does not match the format of `to_timestamp`")]
     Timestamp,
-    #[error("a text result is longer than {} bytes", function::MAX_RESULT_BYTES)]
+    #[error("a text result is longer than {} bytes", scalar_functions::MAX_RESULT_BYTES)]
     TextTooLong,
 }
 

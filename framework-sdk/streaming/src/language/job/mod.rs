@@ -17,29 +17,29 @@
 //!   bucket.rs, shared_client.rs         the keys of a path in S3; the client that clones of a job share
 //! expr/        predicates, value expressions and their parser
 //! file.rs      the text of a job file, in any Unicode encoding
-//! functions.rs the registry of user-defined functions
 //! topology.rs  the hash of the settings that committed state depends on
 //! explain.rs   the human-readable plan
 //! error.rs     validation errors
+//!
+//! user_functions.rs  the registry of user-defined functions
 //! ```
 
 mod error;
 mod explain;
 pub(crate) mod expr;
 mod file;
-mod functions;
 mod parse;
 mod spec;
 #[cfg(test)]
 mod tests;
 mod topology;
+mod user_functions;
 
 pub use error::{JobError, Problem};
 pub use explain::Step;
 pub use expr::Expr;
 pub use expr::term::{Term, Uncomputable};
 pub use file::read_job_text;
-pub(crate) use functions::{CallError, CallResult, Function, FunctionRegistry};
 pub use parse::edit::edit;
 pub use parse::inputs::Inputs;
 pub(crate) use parse::validate::{MAX_BATCH_RECORDS, MAX_COLUMNS};
@@ -71,6 +71,7 @@ pub use spec::{
     Aggregate, AggregateFunction, AggregateValue, BackPressure, Batch, CalendarUnit, Deduplicate, Executors,
     Job, Operator, Projection, Window,
 };
+pub(crate) use user_functions::{CallError, CallResult, Function, FunctionRegistry};
 
 /// Ends the error message for a job that tries to join two streams.
 pub(crate) const STREAM_JOIN_HINT: &str =

@@ -1,4 +1,4 @@
-//! The interface that every kind of storage implements.
+//! Storage backends: one module for each kind of storage, and the interface that they implement.
 
 pub(crate) mod bucket;
 pub(crate) mod cluster;

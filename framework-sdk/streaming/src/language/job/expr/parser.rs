@@ -18,8 +18,8 @@
 
 mod operand;
 
-use super::function::{ScalarFunction, TextPattern};
 use super::lexer::{Token, lex, quote_name};
+use super::scalar_functions::{ScalarFunction, TextPattern};
 use super::term::Term;
 use super::typed::{TypedTerm, unify};
 use super::{Expr, Operator};

@@ -3,8 +3,8 @@
 //! Patterns, units and zones must be literals, so that they are validated with the job and compiled once.
 
 use super::calendar::{TimePart, TimeUnit};
-use super::function::{ScalarFunction, TextPattern};
 use super::parser::ParseError;
+use super::scalar_functions::{ScalarFunction, TextPattern};
 use super::term::Term;
 use super::typed::{TypedTerm, unify, widen};
 use crate::language::job::parse::section::suggest_name;

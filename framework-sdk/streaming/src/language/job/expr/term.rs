@@ -14,7 +14,7 @@ use std::borrow::Cow;
 
 use serde::Serialize;
 
-use super::function::ScalarFunction;
+use super::scalar_functions::ScalarFunction;
 use super::{EvalError, Expr, Operator};
 use crate::language::value::{self, DECIMAL_LIMIT, Type, Value};
 

@@ -1,7 +1,7 @@
 //! Type checking of expressions: terms with their types, and the implicit conversions between them.
 
-use super::function::ScalarFunction;
 use super::parser::ParseError;
+use super::scalar_functions::ScalarFunction;
 use super::term::{Arithmetic, Term};
 use super::{Expr, Operator};
 use crate::language::time::{self, Zone};

@@ -1,8 +1,8 @@
 //! The grammar rules for operands: arithmetic, literals, columns, function calls and `case`.
 
 use super::{ParseError, ParseResult, Parser, check_depth};
-use crate::language::job::expr::function::ScalarFunction;
 use crate::language::job::expr::lexer::Token;
+use crate::language::job::expr::scalar_functions::ScalarFunction;
 use crate::language::job::expr::term::{Arithmetic, Term};
 use crate::language::job::expr::typed::{TypedTerm, unify, widen};
 use crate::language::job::expr::{available_columns, signature};
