@@ -69,6 +69,7 @@ impl<'a> Section<'a> {
                 Table::new()
             }
         };
+
         let mut section = Section {
             path: self.full_key(key),
             table,
@@ -96,6 +97,7 @@ impl<'a> Section<'a> {
             for name in names.iter().filter(|name| !is_valid(name)) {
                 section.report("", format!("invalid name `{name}`: must not be empty or contain dots"));
             }
+
             names.iter().take(limit).map(|name| section.section(name, |s| read(name, s))).collect()
         })
     }
@@ -118,6 +120,7 @@ impl<'a> Section<'a> {
         if items.len() > limit {
             self.report(key, format!("has {} entries, at most {limit} are allowed", items.len()));
         }
+
         let mut results = Vec::new();
         for (index, item) in items.into_iter().take(limit).enumerate() {
             let path = format!("{}[{index}]", self.full_key(key));
@@ -126,6 +129,7 @@ impl<'a> Section<'a> {
                 self.problems.push(Problem { key: path, message });
                 continue;
             };
+
             let mut section =
                 Section { path, table, known_keys: RefCell::default(), problems: self.problems };
             results.push(read(&mut section));
@@ -165,6 +169,7 @@ impl<'a> Section<'a> {
             }
             return fallback;
         }
+
         let Some(text) = self.optional_text(key) else { return fallback };
         match choices.iter().find(|(name, _)| *name == text) {
             Some((_, value)) => *value,
@@ -195,6 +200,7 @@ impl<'a> Section<'a> {
                 return default;
             }
         };
+
         match value {
             Some(value) if (min..=max).contains(&value) => value,
             _ => {
@@ -215,6 +221,7 @@ impl<'a> Section<'a> {
                 return default;
             }
         };
+
         if value >= min && value <= max {
             return value;
         }
@@ -239,6 +246,7 @@ impl<'a> Section<'a> {
                 }
             };
         }
+
         self.integer(key, default, min, max)
     }
 
@@ -247,6 +255,7 @@ impl<'a> Section<'a> {
         let Some(Value::String(text)) = self.table.get(key) else {
             return self.integer(key, default, min, max);
         };
+
         let parsed = tepui_proto::size::parse_mib(text).map(|mib| mib.ceil() as u64);
         self.take(key);
         match parsed {
@@ -315,6 +324,7 @@ impl<'a> Section<'a> {
         if items.len() > limit {
             self.report(key, format!("has {} entries, at most {limit} are allowed", items.len()));
         }
+
         let mut texts = Vec::new();
         for (index, item) in items.into_iter().take(limit).enumerate() {
             match item {
@@ -344,6 +354,7 @@ pub fn suggest_name<'n>(name: &str, known: impl Iterator<Item = &'n str> + Clone
     if known.clone().any(|other| other == name) {
         return String::new();
     }
+
     let name = name.to_lowercase();
     let extends =
         |long: &str, short: &str| short.len() >= 4 && (long.starts_with(short) || long.ends_with(short));

@@ -4,7 +4,11 @@ use std::time::Duration;
 
 /// Parses an unsigned duration in the syntax of flags. Jobs store milliseconds, so a finer duration is invalid.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    let duration = tepui_proto::duration::parse_human(text).ok().filter(|_| !text.contains(['+', '-']))?;
+    if text.contains(['+', '-']) {
+        return None;
+    }
+
+    let duration = tepui_proto::duration::parse_human(text).ok()?;
     duration.subsec_nanos().is_multiple_of(1_000_000).then_some(duration)
 }
 
@@ -28,12 +32,14 @@ pub fn parse_months(text: &str) -> Option<u64> {
 
 /// Sums one or more whole numbers, each multiplied by the size of the unit that follows it.
 fn sum_quantities(text: &str, unit_size: impl Fn(&str) -> Option<u64>) -> Option<u64> {
-    let (mut rest, mut total) = (text.trim(), 0u64);
+    let mut rest = text.trim();
+    let mut total = 0u64;
     loop {
         let (number, after) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
         let (unit, after) = after.split_at(after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len()));
         let size = unit_size(&unit.trim().to_ascii_lowercase())?;
         total = total.checked_add(number.parse::<u64>().ok()?.checked_mul(size)?)?;
+
         if after.is_empty() {
             return Some(total);
         }
