@@ -104,10 +104,12 @@ pub(crate) fn mount_of(resource: &Resource) -> io::Result<Option<VolumeMount>> {
     if resource.disk.as_ref().is_none_or(|disk| disk.persistence.is_none()) {
         return Ok(None);
     }
+
     let name =
         volume_of(resource).ok_or_else(|| invalid_input("a volume's role or id is not valid".to_owned()))?;
     let volume = resource.disk.as_ref().and_then(|disk| disk.volume.as_ref());
     let container_path = volume.map(|volume| volume.container_path()).unwrap_or_default();
+
     let mut path = PathBuf::new();
     for part in Path::new(container_path).components() {
         match part {
@@ -119,6 +121,7 @@ pub(crate) fn mount_of(resource: &Resource) -> io::Result<Option<VolumeMount>> {
             }
         }
     }
+
     if path.as_os_str().is_empty() {
         let reason =
             format!("container_path '{container_path}' of volume '{}' is not inside the sandbox", name.id);
@@ -142,6 +145,7 @@ pub(crate) fn expose(
         .filter_map(|resource| mount_of(resource).ok().flatten())
         .map(|mount| mount.path)
         .collect();
+
     for resource in requested {
         if let Some(mount) = mount_of(resource)? {
             create(layout, &mount.name)?;
@@ -159,6 +163,7 @@ fn link(layout: &Layout, mount: &VolumeMount, in_use: bool, sandbox: &Path) -> i
         Err(Errno::EEXIST) => {}
         created => return Ok(created?),
     }
+
     match readlinkat(&dir, name) {
         Ok(target) if Path::new(&target) == volume => Ok(()),
         Ok(target) if !in_use && Path::new(&target).starts_with(layout.volumes()) => {

@@ -51,22 +51,30 @@ const PARENT_WATCH_STACK_BYTES: usize = 128 << 10;
 /// Runs the shim and returns its exit code. `dir` must be absolute, because the working directory changes. `id` is
 /// the zygote's request ID; without one, the shim has its own pipe to the agent.
 pub(super) fn run(dir: &Path, id: Option<u64>) -> i32 {
-    let (mut dir, mut state, mut listener) = (dir.to_owned(), None, None);
+    let mut dir = dir.to_owned();
+    let mut state = None;
+    let mut listener = None;
     loop {
         let status = match run_container(&dir, id, &mut state) {
             Ok(status) => status,
             Err(code) => return code,
         };
+
         // The agent finalizes nested containers only after this shim has exited.
         if has_nested(&dir) || std::env::set_current_dir("/").is_err() {
             return OK;
         }
+
         listener = listener.or_else(|| ReuseListener::listen(&dir).ok());
-        let (Some(listener), Some(state)) = (&mut listener, &mut state) else { return OK };
-        match send_status(id, &format!("waits {status}")).then(|| listener.wait(&state.signals)).flatten() {
-            Some(next_dir) => (dir, state.started.earlier) = (next_dir, Some(processes::usage_so_far())),
-            None => return OK,
+        let Some(listener) = &mut listener else { return OK };
+        let Some(state) = &mut state else { return OK };
+        if !send_status(id, &format!("waits {status}")) {
+            return OK;
         }
+
+        let Some(next_dir) = listener.wait(&state.signals) else { return OK };
+        dir = next_dir;
+        state.started.earlier = Some(processes::usage_so_far());
     }
 }
 
@@ -83,9 +91,11 @@ impl ShimState {
             descriptors::set_cloexec_on_all()?;
             command::restore_default_signals()?;
         }
+
         // Fails only for a process group leader, which is already separate from the agent.
         let _already_leader = setsid();
         prctl::set_child_subreaper(true)?;
+
         let pid = std::process::id().cast_signed();
         let start_time = processes::stat(pid).map(|stat| stat.start_time).unwrap_or_default();
         // Block signals before the `started` record is written: a reader may signal at once, and that must not kill the
@@ -103,11 +113,13 @@ fn run_container(dir: &Path, id: Option<u64>, state: &mut Option<ShimState>) -> 
     if has_started || records::read_exit(dir).map_err(|_| FAILED)?.is_some() {
         return Err(ALREADY_CLAIMED);
     }
+
     let (exit, reusable) = run_command(dir, &lock, id, state).unwrap_or_else(|error| {
         let message = error.to_string();
         send_status(id, &format!("failed {}", message.replace('\n', " ")));
         (ExitRecord::NotStarted { message, abandoned: false }, false)
     });
+
     loop {
         match (records::write_reserved_exit(dir, &lock, &exit), &exit) {
             (Ok(()), ExitRecord::Ended { status, kill_requested: false, exceeded: None }) if reusable => {
@@ -134,25 +146,33 @@ fn run_command(
     let mut spec = records::read_spec(dir)?;
     let secret_links = crate::secrets::store::expose(dir, &mut spec)?;
     records::reserve_exit(lock)?;
+
     let ShimState { started, signals } = match state {
         Some(state) => state,
         None => state.insert(ShimState::new(id)?),
     };
     records::write_started(dir, *started)?;
+
     // Must happen before other threads exist.
     let mut stdio = streams::open(dir, &spec)?;
-    secret_links.iter().try_for_each(|link| spec.confinement.as_user(|| link.create()))?;
+    for link in &secret_links {
+        spec.confinement.as_user(|| link.create())?;
+    }
     let drain = stdio.master.take().map(TerminalMaster::serve).transpose()?;
     if let Some(parent_dir) = &spec.parent_dir {
         exit_with_parent(started.pid, dir, parent_dir)?;
     }
+
     let (pid, mut status_pipe) = command::start(&spec, stdio)?;
     let start = Instant::now();
     send_status(id, &format!("started {pid} {}", started.start_time));
+
     let mut waiter =
-        CommandWaiter { dir, spec: &spec, pid, sigkill_at: None, sigkill_sent: false, deferred_signal: None };
+        CommandWaiter { dir, spec: &spec, pid, kill: KillState::NotRequested, deferred_signal: None };
     let (status, childless) = waiter.wait(signals, status_pipe.as_ref().and_then(StatusPipe::exit_notifier));
-    let (kill_requested, exceeded) = (waiter.sigkill_at.is_some(), waiter.exceeded_limit());
+    let kill_requested = waiter.kill != KillState::NotRequested;
+    let exceeded = waiter.exceeded_limit();
+
     // Scanning all processes of the host is only worthwhile if some were left behind.
     if !childless {
         kill_descendants(&spec, pid);
@@ -165,11 +185,13 @@ fn run_command(
         kill_cgroup(&spec);
     }
     let is_clean = childless && (is_empty || cgroups.pids.is_none());
+
     if let Some(drain) = drain {
         drain.wait();
     }
     // With a PID namespace, its init process reaped the command.
     let status = status_pipe.as_mut().and_then(StatusPipe::status).unwrap_or(status);
+
     // Do this before writing the exit record, after which the agent may forget the task and garbage-collect its
     // sandbox. The working directory is the sandbox.
     reset_age(Path::new("."));
@@ -191,7 +213,8 @@ fn block_signals() -> io::Result<SignalFd> {
 /// Starts a thread that makes this shim kill its command, without a grace period, when the parent container terminates.
 /// Signals must already be blocked.
 fn exit_with_parent(shim_pid: i32, dir: &Path, parent_dir: &str) -> io::Result<()> {
-    let (dir, parent_dir) = (dir.to_owned(), PathBuf::from(parent_dir));
+    let dir = dir.to_owned();
+    let parent_dir = PathBuf::from(parent_dir);
     let watch = move || {
         // An error means that the lock file, and so the parent, is gone.
         let _exited = records::wait_for_unlock(&parent_dir);
@@ -201,14 +224,24 @@ fn exit_with_parent(shim_pid: i32, dir: &Path, parent_dir: &str) -> io::Result<(
     thread::Builder::new().stack_size(PARENT_WATCH_STACK_BYTES).spawn(watch).map(drop)
 }
 
+/// Progress of a requested kill.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KillState {
+    NotRequested,
+    /// The stop signal has been sent.
+    GracePeriod {
+        sigkill_at: Instant,
+    },
+    /// The grace period has expired, or an OOM kill has ended it.
+    Forced,
+}
+
 /// State of waiting for the command and killing it.
 struct CommandWaiter<'a> {
     dir: &'a Path,
     spec: &'a ContainerSpec,
     pid: Pid,
-    /// Deadline for SIGKILL; set when a kill is requested.
-    sigkill_at: Option<Instant>,
-    sigkill_sent: bool,
+    kill: KillState,
     /// A stop signal that only the command has received. Other processes get it when the command exits.
     deferred_signal: Option<Signal>,
 }
@@ -221,7 +254,8 @@ impl CommandWaiter<'_> {
     /// `exit_notifier` becomes readable when a command below an init process has exited.
     fn wait(&mut self, signals: &SignalFd, mut exit_notifier: Option<BorrowedFd<'_>>) -> (i32, bool) {
         let spec = self.spec;
-        let (mut status, mut childless) = (None, false);
+        let mut status = None;
+        let mut childless = false;
         let input = io::stdin();
         let mut watches_stdin = spec.ends_with_agent;
         let mut oom = spec
@@ -230,6 +264,7 @@ impl CommandWaiter<'_> {
             .memory
             .as_ref()
             .and_then(|cgroup| OomWatcher::new(cgroup, Instant::now()));
+
         loop {
             let mut ready = vec![PollFd::new(signals, PollFlags::IN)];
             ready.extend(exit_notifier.map(|notifier| PollFd::from_borrowed_fd(notifier, PollFlags::IN)));
@@ -239,6 +274,7 @@ impl CommandWaiter<'_> {
                 // Any data on stdin is meant for another process; only the hangup matters here.
                 ready.push(PollFd::new(&input, PollFlags::empty()));
             }
+
             let due = oom
                 .as_ref()
                 .and_then(OomWatcher::next_poll_at)
@@ -252,29 +288,40 @@ impl CommandWaiter<'_> {
                 // `poll` should not fail. If it does, the pause keeps this loop from spinning.
                 Err(_) => thread::sleep(Duration::from_millis(10)),
             }
+
             if watches_stdin && ready.last().is_some_and(|input| !input.revents().is_empty()) {
                 watches_stdin = false;
                 self.terminate();
             }
-            let exited_below_init = exit_notifier.take_if(|_| !ready[1].revents().is_empty()).is_some();
+            let exited_below_init = exit_notifier.is_some() && !ready[1].revents().is_empty();
+            if exited_below_init {
+                exit_notifier = None;
+            }
             drop(ready);
+
             // Signals are read lowest number first, so SIGTERM precedes SIGCHLD and such an exit counts as killed.
             let info = signals.read_signal().ok().flatten();
             match info.and_then(|info| Signal::try_from(info.ssi_signo.cast_signed()).ok()) {
                 Some(Signal::SIGCHLD) => {
-                    let reaped = reap(self.pid);
-                    (status, childless) = (status.or(reaped.0), reaped.1);
+                    let (reaped_status, has_no_children) = reap(self.pid);
+                    status = status.or(reaped_status);
+                    childless = has_no_children;
                 }
                 Some(Signal::SIGTERM | Signal::SIGINT) => self.terminate(),
                 Some(_) | None => {}
             }
-            if let Some(signal) = self.deferred_signal.take_if(|_| exited_below_init || status.is_some()) {
+            let has_exited = exited_below_init || status.is_some();
+            if has_exited && let Some(signal) = self.deferred_signal.take() {
                 self.signal_all(signal);
             }
+
             let now = Instant::now();
             let must_kill = self.sigkill_deadline().is_some_and(|due| due <= now)
                 || oom.as_mut().is_some_and(|oom| oom.poll(now));
-            self.sigkill_sent |= must_kill && self.sigkill_at.is_some();
+            if must_kill && self.kill != KillState::NotRequested {
+                self.kill = KillState::Forced;
+            }
+
             let in_grace_period = self.sigkill_deadline().is_some();
             match status {
                 Some(status) if childless || !in_grace_period => return (status, childless),
@@ -294,34 +341,45 @@ impl CommandWaiter<'_> {
             Ok(Some(kill)) => kill.grace_ms,
             Ok(None) | Err(_) => self.spec.grace_ms,
         };
+
         let grace = Duration::from_millis(grace_ms);
         // A deadline that overflows the clock would never be reached.
         let Some(sigkill_at) = Instant::now().checked_add(grace) else { return };
-        if self.sigkill_at.is_some_and(|current| current <= sigkill_at) {
-            return;
-        }
-        if self.sigkill_at.replace(sigkill_at).is_none() {
-            let stop_signal = self.spec.stop_signal.and_then(|number| Signal::try_from(number).ok());
-            let signal = stop_signal.unwrap_or(Signal::SIGTERM);
-            match self.find_main_process() {
-                Some(pid) => {
-                    processes::signal(pid, signal);
-                    self.deferred_signal = Some(signal);
-                }
-                None => self.signal_all(signal),
+
+        match &mut self.kill {
+            KillState::NotRequested => {
+                self.kill = KillState::GracePeriod { sigkill_at };
+                self.send_stop_signal();
             }
+            KillState::GracePeriod { sigkill_at: current } => *current = sigkill_at.min(*current),
+            KillState::Forced => {}
+        }
+    }
+
+    fn send_stop_signal(&mut self) {
+        let stop_signal = self.spec.stop_signal.and_then(|number| Signal::try_from(number).ok());
+        let signal = stop_signal.unwrap_or(Signal::SIGTERM);
+
+        match self.find_main_process() {
+            Some(pid) => {
+                processes::signal(pid, signal);
+                self.deferred_signal = Some(signal);
+            }
+            None => self.signal_all(signal),
         }
     }
 
     /// Returns the command of a Docker container, which expects to stop its own workers. A shell forwards no signals.
     fn find_main_process(&self) -> Option<i32> {
-        let (spec, pid) = (self.spec, self.pid.as_raw());
+        let spec = self.spec;
+        let pid = self.pid.as_raw();
         if !spec.confinement.clean_environment || spec.parent_dir.is_some() || spec.program == "/bin/sh" {
             return None;
         }
         if !spec.namespaces.as_ref()?.pid_namespace {
             return Some(pid);
         }
+
         // The command is the init process' oldest child.
         let children = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).ok()?;
         children.split_whitespace().next()?.parse().ok()
@@ -329,13 +387,20 @@ impl CommandWaiter<'_> {
 
     /// Returns the deadline for SIGKILL, if it is still pending.
     fn sigkill_deadline(&self) -> Option<Instant> {
-        self.sigkill_at.filter(|_| !self.sigkill_sent)
+        match self.kill {
+            KillState::GracePeriod { sigkill_at } => Some(sigkill_at),
+            KillState::NotRequested | KillState::Forced => None,
+        }
     }
 
     /// Returns the limit that the command exceeded, as detected by the agent or the kernel.
     fn exceeded_limit(&self) -> Option<ExceededLimitRecord> {
         // The agent writes it into the kill record before sending SIGTERM.
-        let reported = self.sigkill_at.and_then(|_| records::read_kill(self.dir).ok()??.exceeded);
+        let reported = if self.kill == KillState::NotRequested {
+            None
+        } else {
+            records::read_kill(self.dir).ok().flatten().and_then(|kill| kill.exceeded)
+        };
         reported.or_else(|| self.spec.confinement.cgroups.memory.as_ref().and_then(oom::read_exceeded_limit))
     }
 
@@ -343,6 +408,7 @@ impl CommandWaiter<'_> {
         if signal == Signal::SIGKILL && kill_cgroup(self.spec) {
             return;
         }
+
         let _gone = killpg(self.pid, signal);
         // Processes that left the process group are still descendants of the shim.
         for pid in processes::descendants(std::process::id().cast_signed()) {
@@ -379,6 +445,7 @@ pub(crate) fn kill_cgroup(spec: &ContainerSpec) -> bool {
     if cgroups.unified.as_ref().is_some_and(|dir| write(dir, "cgroup.kill", "1")) {
         return true;
     }
+
     let pids_dir = cgroups.pids.as_ref().filter(|dir| read_number(Path::new(dir), "pids.current") != Some(0));
     if let Some(dir) = pids_dir {
         // Prevent forks while the processes are being listed.
@@ -410,6 +477,7 @@ fn kill_descendants(spec: &ContainerSpec, group: Pid) {
         for pid in &remaining {
             processes::signal(*pid, Signal::SIGKILL);
         }
+
         let (_, childless) = reap(group);
         if childless || Instant::now() > deadline {
             return;

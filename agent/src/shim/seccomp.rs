@@ -118,6 +118,7 @@ pub(super) fn compile(capabilities: CapabilitySet) -> Result<Vec<BpfProgram>, Ba
         any_of(index, MaskedEq(libc::S_IFMT.into()), &[0, libc::S_IFREG, libc::S_IFIFO, libc::S_IFSOCK])
     };
     let other_than = |family: i32| condition(0, Ne, family.cast_unsigned());
+
     let mut allowed = BTreeMap::from([
         (libc::SYS_clone, any_of(0, MaskedEq(NAMESPACE_FLAGS), &[0])?),
         (libc::SYS_personality, any_of(0, Eq, &PERSONALITIES)?),
@@ -129,6 +130,7 @@ pub(super) fn compile(capabilities: CapabilitySet) -> Result<Vec<BpfProgram>, Ba
         #[cfg(target_arch = "x86_64")]
         (libc::SYS_mknod, no_device(1)?),
     ]);
+
     let common = [
         FILE_CALLS,
         MEMORY_CALLS,
@@ -141,9 +143,11 @@ pub(super) fn compile(capabilities: CapabilitySet) -> Result<Vec<BpfProgram>, Ba
     let granted = CAPABILITY_CALLS.iter().filter(|(needed, _)| capabilities.contains(*needed));
     let calls = common.into_iter().chain(granted.map(|(_, calls)| *calls)).flatten();
     allowed.extend(calls.map(|call| (*call, Vec::new())));
+
     // A filter cannot read the flags of `clone3`, so programs must fall back to `clone`.
     let absent = NEWER_CALLS.chain([libc::SYS_clone3]).filter(|call| !allowed.contains_key(call));
     let absent = absent.map(|call| (call, Vec::new())).collect();
+
     let fail = |errno: i32| SeccompAction::Errno(errno.cast_unsigned());
     let architecture = std::env::consts::ARCH.try_into()?;
     Ok(vec![

@@ -36,6 +36,7 @@ pub(super) fn open(dir: &Path, spec: &ContainerSpec) -> io::Result<StdioFiles> {
             "failed to enter the sandbox, which must be inside the top-level container's sandbox: {error}"
         ))
     })?;
+
     // A container with an image can create symlinks in its sandboxes, and the shim would resolve them on the host. None
     // of them may lead outside.
     let in_image = spec.namespaces.as_ref().is_some_and(|namespaces| namespaces.root.is_some());
@@ -48,6 +49,7 @@ pub(super) fn open(dir: &Path, spec: &ContainerSpec) -> io::Result<StdioFiles> {
             Ok([open("stdout")?, open("stderr")?])
         })
     };
+
     match &spec.streams {
         None => {
             let [output, errors] = files()?;

@@ -86,6 +86,7 @@ impl<'a> TerminalFrame<'a> {
                 (RESIZE_FRAME, [size.rows.to_le_bytes(), size.columns.to_le_bytes()].concat())
             }
         };
+
         let length = u16::try_from(body.len()).unwrap_or(u16::MAX);
         let mut frame = vec![kind];
         frame.extend(length.to_le_bytes());
@@ -155,6 +156,7 @@ impl TerminalMaster {
             copy_output(terminal, output);
             drop(done_sender);
         };
+
         thread::Builder::new().stack_size(STACK_BYTES).spawn(copy)?;
         thread::Builder::new().stack_size(STACK_BYTES).spawn(move || forward_input(pipe, input))?;
         Ok(OutputDrain { done, command_end })
@@ -185,13 +187,15 @@ fn copy_output(mut terminal: File, mut output: File) {
 }
 
 fn forward_input(mut pipe: File, mut terminal: File) {
-    let (mut buffer, mut chunk) = (Vec::new(), vec![0; CHUNK_BYTES]);
+    let mut buffer = Vec::new();
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         match pipe.read(&mut chunk) {
             Ok(count @ 1..) => buffer.extend_from_slice(&chunk[..count]),
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             Ok(0) | Err(_) => return,
         }
+
         while let Some((frame, length)) = TerminalFrame::decode(&buffer) {
             let result = match frame {
                 Some(TerminalFrame::Input(data)) => terminal.write_all(data),

@@ -65,6 +65,7 @@ pub(super) fn unpack(path: &Path, format: &ArchiveFormat, dir: &Path) -> io::Res
                 Compression::None => *compression,
                 detected => detected,
             };
+
             let mut archive = tar::Archive::new(compression.decode(file, MAX_WINDOW_LOG)?);
             archive.set_preserve_permissions(true);
             archive.unpack(dir)?;

@@ -46,6 +46,7 @@ pub(super) fn start(spec: &ContainerSpec, streams: &StdioFiles) -> io::Result<Pi
     let program = CString::new(spec.program.as_str())?;
     let argv = [spec.name.as_ref().unwrap_or(&spec.program)].into_iter().chain(&spec.arguments);
     let arguments = argv.map(|argument| CString::new(argument.as_str())).collect::<Result<Vec<_>, _>>()?;
+
     // A later variable overrides an earlier one of the same name.
     let requested: BTreeMap<&[u8], &[u8]> =
         spec.environment.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())).collect();
@@ -56,6 +57,7 @@ pub(super) fn start(spec: &ContainerSpec, streams: &StdioFiles) -> io::Result<Pi
     let inherited = inherited.filter(|(name, _)| !hidden.iter().any(|other| name == other.as_str()));
     let environment = pointers(inherited.map(|(_, entry)| entry).chain(&variables));
     let arguments = pointers(arguments.iter());
+
     let failure = AtomicI32::new(0);
     let exec = || -> io::Result<()> {
         dup2_stdin(&streams.input)?;
@@ -74,12 +76,14 @@ pub(super) fn start(spec: &ContainerSpec, streams: &StdioFiles) -> io::Result<Pi
         failure.store(errno.unwrap_or(libc::EINVAL), Ordering::Relaxed);
         1
     };
+
     let mut stack = vec![0; STACK_BYTES + size_of_val(arguments.as_slice())];
     let flags = CloneFlags::CLONE_VM | CloneFlags::CLONE_VFORK;
     // SAFETY: this process has no signal handlers and one thread, which is suspended until the child execs or exits.
     // The child has its own stack, only makes system calls with prepared data, does not allocate, and writes no memory
     // but `failure` and `errno`. Once it changes its user, the kernel lets only root inspect that memory.
     let pid = unsafe { clone(Box::new(child), &mut stack, flags, Some(libc::SIGCHLD)) }?;
+
     match failure.load(Ordering::Relaxed) {
         0 => Ok(pid),
         errno => {

@@ -43,10 +43,12 @@ pub(super) fn open_checked(path: &str) -> nix::Result<OwnedFd> {
     while let Some(parent) = top.rsplit_once('/').and_then(|(dir, _)| dir.strip_suffix("/containers")) {
         top = parent;
     }
+
     let dir = open_dir(path)?;
     if top == path || top.is_empty() {
         return Ok(dir);
     }
+
     let identify = |dir: &OwnedFd| fstat(dir).map(|stat| (stat.st_dev, stat.st_ino));
     let top = identify(&open_dir(top)?)?;
     let mut ancestor = openat(&dir, ".", FLAGS, Mode::empty())?;

@@ -58,6 +58,7 @@ pub(super) fn run() -> i32 {
 fn serve() -> io::Result<Option<ForkRequest>> {
     // Signals to the agent's process group must not reach the shims, which outlive it.
     let _already_leader = setsid();
+
     // Done once here for all shims.
     descriptors::set_cloexec_on_all()?;
     command::restore_default_signals()?;
@@ -65,10 +66,12 @@ fn serve() -> io::Result<Option<ForkRequest>> {
     std::hint::black_box(crc32c::crc32c(NAME.as_bytes()));
     let name = std::ffi::CString::new(NAME)?;
     prctl::set_name(&name)?;
+
     let mut sigchld = SigSet::empty();
     sigchld.add(Signal::SIGCHLD);
     sigchld.thread_block()?;
     let signals = SignalFd::with_flags(&sigchld, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+
     let mut buffer = Vec::new();
     let mut children: BTreeMap<i32, u64> = BTreeMap::new();
     loop {
@@ -78,6 +81,7 @@ fn serve() -> io::Result<Option<ForkRequest>> {
             Err(rustix::io::Errno::INTR) => continue,
             result => result?,
         };
+
         let [input_ready, signal_ready] = ready.map(|fd| !fd.revents().is_empty());
         if signal_ready {
             while signals.read_signal()?.is_some() {}
@@ -86,6 +90,7 @@ fn serve() -> io::Result<Option<ForkRequest>> {
         if !input_ready {
             continue;
         }
+
         let mut chunk = [0; 4096];
         // Read unbuffered: a child must not inherit part of another request in the stdin buffer.
         let count = rustix::io::read(&input, &mut chunk)?;
@@ -93,12 +98,14 @@ fn serve() -> io::Result<Option<ForkRequest>> {
             return Ok(None);
         }
         buffer.extend_from_slice(&chunk[..count]);
+
         while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = buffer.drain(..=end).collect();
             if line == PING {
                 write_line(PONG)?;
                 continue;
             }
+
             let request: ForkRequest = serde_json::from_slice(&line)?;
             let id = request.id;
             match fork_shim() {
