@@ -70,14 +70,17 @@ impl DriverEnvironment {
     pub fn from_lookup(lookup: impl Fn(&str) -> Option<String>) -> Result<Self, EnvironmentError> {
         let get =
             |name| lookup(name).filter(|value| !value.is_empty()).ok_or(EnvironmentError::Missing(name));
+
         let masters = parse_masters(&get(MASTERS)?);
         if masters.is_empty() {
             return Err(EnvironmentError::Malformed(MASTERS, get(MASTERS)?, "a list of host:port"));
         }
+
         let generation = get(DRIVER_GENERATION)?;
         let generation = generation
             .parse()
             .map_err(|_| EnvironmentError::Malformed(DRIVER_GENERATION, generation, "a number"))?;
+
         Ok(DriverEnvironment {
             masters,
             name: get(DRIVER_NAME)?,

@@ -58,6 +58,7 @@ impl<M: WireMessage> EventStream<M> {
             if let Some(record) = self.decoder.next_record()? {
                 return Ok(Some(wire::decode(self.encoding, &record)?));
             }
+
             match self.response.chunk().await {
                 Ok(Some(chunk)) => self.decoder.push(&chunk),
                 Ok(None) => {

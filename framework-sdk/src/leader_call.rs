@@ -199,6 +199,7 @@ impl LeaderCaller {
                     error
                 }
             };
+
             let wait = backoff.next(rand::random()).max(min_delay);
             if Instant::now() + wait >= deadline {
                 return Err(if uncertain {
@@ -207,6 +208,7 @@ impl LeaderCaller {
                     CallError::Unreachable(error)
                 });
             }
+
             debug!(%error, wait_ms = wait.as_millis(), "retrying the request");
             tokio::time::sleep(wait).await;
         }
@@ -220,6 +222,7 @@ impl LeaderCaller {
             Ok(address) => address,
             Err(error) => return error.into_attempt(),
         };
+
         for _ in 0..=MAX_REDIRECTS {
             let sending = Box::pin(self.transport.send(&address, &request));
             let sent = match repeat {
@@ -233,11 +236,13 @@ impl LeaderCaller {
                 Ok(response) => response,
                 Err(error) => return self.on_transport_error(&address, error),
             };
+
             match self.classify(&address, response) {
                 ResponseKind::Redirect(leader) => address = leader,
                 ResponseKind::Done(attempt) => return attempt,
             }
         }
+
         self.detector.failed(&address);
         Attempt::Retry("too many redirects between the masters".to_owned())
     }
@@ -258,6 +263,7 @@ impl LeaderCaller {
             Ok(address) => address,
             Err(error) => return error.into_attempt(),
         };
+
         for _ in 0..=MAX_REDIRECTS {
             let opening = Box::pin(self.transport.open(&address, request));
             let response = match self.detector.abandon_if_replaced(&self.transport, &address, opening).await {
@@ -269,6 +275,7 @@ impl LeaderCaller {
                 Ok(Opened::Answer(response)) => response,
                 Err(error) => return self.on_transport_error(&address, error),
             };
+
             match self.classify(&address, response) {
                 ResponseKind::Redirect(leader) => address = leader,
                 ResponseKind::Done(Attempt::Succeeded(response))
@@ -283,6 +290,7 @@ impl LeaderCaller {
                 ResponseKind::Done(Attempt::Unknown(error)) => return Attempt::Unknown(error),
             }
         }
+
         self.detector.failed(&address);
         Attempt::Retry("too many redirects between the masters".to_owned())
     }

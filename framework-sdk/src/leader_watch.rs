@@ -45,9 +45,11 @@ pub(crate) struct LeaderWatcher {
 
 impl LeaderWatcher {
     pub(crate) fn new(transport: &Transport, masters: Vec<String>) -> Self {
-        let (streams, addresses) = (SelectAll::new(), BTreeSet::new());
-        let mut watcher = Self { transport: transport.clone(), streams, addresses };
-        masters.into_iter().for_each(|master| watcher.add(master));
+        let mut watcher =
+            Self { transport: transport.clone(), streams: SelectAll::new(), addresses: BTreeSet::new() };
+        for master in masters {
+            watcher.add(master);
+        }
         watcher
     }
 
@@ -110,6 +112,7 @@ impl MasterStream {
                 Ok(Opened::Answer(_)) | Err(_) => return self.disconnect(),
             }
         }
+
         let Some(stream) = &mut self.stream else { return WatchEvent::Disconnected };
         match tokio::time::timeout(READ_TIMEOUT, stream.next()).await {
             Ok(Ok(Some(update))) => {

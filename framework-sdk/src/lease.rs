@@ -58,7 +58,8 @@ pub struct Lease {
 impl Lease {
     /// Creates a lease from the driver's name, generation and token.
     pub fn new(client: Client, name: &str, generation: u64, token: &str) -> Self {
-        let (name, token) = (name.to_owned(), token.to_owned());
+        let name = name.to_owned();
+        let token = token.to_owned();
         Lease {
             client,
             name,
@@ -102,6 +103,7 @@ impl Lease {
         if Instant::now() >= self.lost_at(renewed_at) {
             return Err(LeaseLost::Expired { unrenewed_ms: milliseconds(renewed_at.elapsed()) });
         }
+
         self.renewed_at = Some(renewed_at);
         Ok(self)
     }
@@ -115,6 +117,7 @@ impl Lease {
                 Ok(sent_at) => sent_at,
                 Err(lost) => return lost,
             };
+
             let interval = self.renewal_interval.min(self.max_silence() / RENEWALS_PER_SUSPICION_TIMEOUT);
             tokio::time::sleep_until(self.lost_at(renewed_at).min(Instant::now() + interval)).await;
         }
@@ -139,6 +142,7 @@ impl Lease {
             if sent_at >= expires_at {
                 return Err(LeaseLost::Expired { unrenewed_ms: milliseconds(renewed_at.elapsed()) });
             }
+
             let call = renew_lease(&self.name, self.generation);
             // A new attempt resets all backoffs, which could otherwise outlast the suspicion timeout. But a leader
             // that is found again and again is only slow, and gets the full time to respond.
@@ -148,6 +152,7 @@ impl Lease {
                 self.renewal_interval.min(self.max_silence())
             };
             let deadline = expires_at.min(sent_at + attempt_timeout);
+
             let renewal = self.client.tepui_with(&call, Some(&self.token), deadline);
             match tokio::time::timeout_at(expires_at, renewal).await {
                 Ok(Ok(response)) => {
@@ -155,6 +160,7 @@ impl Lease {
                     if renewed.valid == Some(false) {
                         return Err(LeaseLost::Replaced { generation: renewed.generation() });
                     }
+
                     if let Some(lease_ms) = renewed.lease_ms.filter(|lease_ms| *lease_ms > 0) {
                         self.duration = Duration::from_millis(lease_ms);
                         self.renewal_interval = self.renewal_interval.min(self.duration / 3);
@@ -164,6 +170,7 @@ impl Lease {
                             renewed.suspicion_ms.filter(|ms| *ms > 0).map(Duration::from_millis),
                         );
                     }
+
                     debug!(generation = self.generation, "lease renewed");
                     return Ok(sent_at);
                 }

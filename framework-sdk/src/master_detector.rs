@@ -129,6 +129,7 @@ impl MasterDetector {
         if let Some(leader) = self.leader() {
             return Ok(leader);
         }
+
         let lost = self.state(|state| state.failed.is_some());
         match lost {
             true => self.wait_for_leader(transport).await,
@@ -145,6 +146,7 @@ impl MasterDetector {
             let Ok((master, event)) = tokio::time::timeout_at(deadline, watcher.next()).await else {
                 return Err(NoLeader { asked: self.masters().join(","), reason });
             };
+
             match event {
                 WatchEvent::Update(update) if update.serving() => {
                     debug!(%master, epoch = update.epoch(), "a master reports being the leader");
@@ -154,7 +156,9 @@ impl MasterDetector {
                 }
                 // A standby's report is not authoritative, but the master that it names is worth watching too.
                 WatchEvent::Update(update) => {
-                    update.leader.into_iter().for_each(|leader| watcher.add(leader))
+                    if let Some(leader) = update.leader {
+                        watcher.add(leader);
+                    }
                 }
                 WatchEvent::Disconnected => reason = format!("{master} is unreachable"),
                 WatchEvent::Unsupported => return self.query_staggered(transport).await,
@@ -167,6 +171,7 @@ impl MasterDetector {
         let first = self.state(|state| state.first);
         let stale = self.state(|state| state.failed.clone());
         let stale = stale.filter(|(_, at)| at.elapsed() < STALE_LEADER_WINDOW).map(|(address, _)| address);
+
         let mut waiting = round_robin(&masters, first);
         let mut queries = FuturesUnordered::new();
         let mut reason = String::from("the list of masters is empty");
@@ -180,6 +185,7 @@ impl MasterDetector {
                 queries.extend(waiting.next().map(|master| query_leader(transport, master)));
                 continue;
             };
+
             match completed {
                 Some((master, Ok(leader))) if Some(&leader) == stale.as_ref() && leader != master => {
                     reason = format!("{master} still redirects to {leader}, which is not responding");
@@ -202,6 +208,7 @@ impl MasterDetector {
                 None => {}
             }
         }
+
         // A client that has found a leader before is configured correctly, and keeps retrying.
         let is_final = mismatches.len() == masters.len() && self.state(|state| state.failed.is_none());
         if let Some((master, mismatch)) = mismatches.pop() {
@@ -221,6 +228,7 @@ impl MasterDetector {
         });
         let masters = self.masters();
         let other = round_robin(&masters, offset).find(|master| *master != leader)?;
+
         let (_, reported) = query_leader(transport, other).await;
         let reported = reported.ok().filter(|reported| reported != leader)?;
         let (_, confirmed) = query_leader(transport, &reported).await;
@@ -278,6 +286,7 @@ impl MasterDetector {
         let mut watcher = LeaderWatcher::new(transport, watched.clone());
         let mut epoch = None;
         let mut last_named = BTreeMap::new();
+
         loop {
             let (master, event) = watcher.next().await;
             let WatchEvent::Update(update) = event else { continue };
@@ -291,6 +300,7 @@ impl MasterDetector {
                 watcher.add(named);
                 continue;
             }
+
             self.learn(&update.masters);
             if master == leader {
                 epoch = epoch.max(Some(update.epoch()));
@@ -300,6 +310,7 @@ impl MasterDetector {
             } else if epoch.is_some_and(|epoch| update.epoch() > epoch) {
                 return master;
             }
+
             let current = self.masters();
             if current != watched {
                 // Stop watching masters that have been removed.

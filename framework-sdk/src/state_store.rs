@@ -78,7 +78,8 @@ pub struct RegisterClient {
 impl RegisterClient {
     /// Creates a client from the driver's name, generation and token.
     pub fn new(client: Client, scope: &str, generation: u64, token: &str) -> Self {
-        let (scope, token) = (scope.to_owned(), token.to_owned());
+        let scope = scope.to_owned();
+        let token = token.to_owned();
         RegisterClient { client, scope, generation, token, retry_timeout: DEFAULT_RETRY_TIMEOUT }
     }
 
@@ -179,6 +180,7 @@ impl RegisterClient {
             }
             response => response?,
         };
+
         let cas = response.state_cas.ok_or(OperatorError::Incomplete("state_cas"))?;
         match CasResult::try_from(cas.result.unwrap_or_default()) {
             Ok(CasResult::Ok) => Ok(Cas::Ok(cas.version.unwrap_or_default())),

@@ -197,6 +197,7 @@ impl Transport {
             .pool_idle_timeout(Duration::from_secs(30))
             .build()
             .map_err(|error| SetupError(error.into()))?;
+
         let principal = std::env::var(PRINCIPAL).ok().filter(|principal| !principal.is_empty());
         let authorization = match (config.token(), principal) {
             (Some(token), _) => to_sensitive(&format!("Bearer {token}")),
@@ -280,6 +281,7 @@ impl Transport {
             // GET URLs are not cached: they are rarer, and their queries vary.
             None => self.client.get(format!("{}://{address}{path}", self.scheme())),
         };
+
         // In a scheduler call, a driver's token also claims its framework, so only the caller may add it.
         let has_token = [DRIVER_TOKEN, REGISTER_TOKEN].iter().any(|name| request.headers.contains_key(*name));
         let builder = self.authenticate(builder, !has_token && !path.ends_with("/scheduler"));
@@ -304,7 +306,11 @@ impl Transport {
 
     fn classify(&self, address: &str, error: &reqwest::Error) -> TransportError {
         use rustls::{CertificateError, Error};
-        let problem = match find_tls_error(error).filter(|_| error.is_connect()) {
+        if !error.is_connect() {
+            return classify(address, error);
+        }
+
+        let problem = match find_tls_error(error) {
             Some(Error::InvalidCertificate(CertificateError::Other(rejection))) => rejection.to_string(),
             Some(error @ Error::InvalidCertificate(_)) => error.to_string(),
             Some(Error::InvalidMessage(_)) => {
@@ -312,6 +318,7 @@ impl Transport {
             }
             _ => return classify(address, error),
         };
+
         let origin =
             self.config.origin.as_ref().map(|origin| format!(" (using {origin})")).unwrap_or_default();
         TransportError::NotSent {
@@ -375,6 +382,7 @@ async fn read_response(address: &str, mut response: reqwest::Response) -> Result
     if let Some(warning) = header(HeaderName::from_static(WARNING)) {
         tracing::warn!(address, warning, "the master accepted a call, but all or part of it has no effect");
     }
+
     let mut body = BytesMut::new();
     while let Some(chunk) = response.chunk().await.map_err(|error| classify(address, &error))? {
         if body.len() + chunk.len() > MAX_BODY_BYTES {
@@ -387,7 +395,8 @@ async fn read_response(address: &str, mut response: reqwest::Response) -> Result
 }
 
 fn classify(address: &str, error: &reqwest::Error) -> TransportError {
-    let (address, reason) = (address.to_owned(), root_cause(error));
+    let address = address.to_owned();
+    let reason = root_cause(error);
     if error.is_connect() || error.is_builder() {
         TransportError::NotSent { address, reason }
     } else {

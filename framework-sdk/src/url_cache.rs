@@ -32,6 +32,7 @@ impl UrlCache {
         if let Some(entry) = entries.iter().find(|entry| entry.path == path && entry.address == address) {
             return Ok(entry.url.clone());
         }
+
         let url = Url::parse(&format!("{scheme}://{address}{path}"))?;
         if entries.len() == CAPACITY {
             entries.clear();

@@ -47,6 +47,7 @@ impl LocalFile {
         if !metadata.is_file() {
             return Err(ArtifactError::NotRegularFile(path));
         }
+
         File::open(&path).map_err(unreadable)?;
         check_names([name])?;
         Ok(Self { path, name: name.to_owned(), executable: metadata.permissions().mode() & 0o111 != 0 })
@@ -57,9 +58,9 @@ impl LocalFile {
     /// # Errors
     /// As [`Self::named`].
     pub fn parse(text: &str) -> Result<Self, ArtifactError> {
-        match text.rsplit_once('#').filter(|_| !Path::new(text).exists()) {
-            Some((path, name)) => Self::named(path, name),
-            None => Self::new(text),
+        match text.rsplit_once('#') {
+            Some((path, name)) if !Path::new(text).exists() => Self::named(path, name),
+            _ => Self::new(text),
         }
     }
 
@@ -79,8 +80,11 @@ impl LocalFile {
 }
 
 fn hash_file(path: &Path) -> io::Result<(ArtifactId, u64)> {
-    let (mut file, mut chunk) = (File::open(path)?, vec![0; CHUNK_BYTES]);
-    let (mut hasher, mut bytes) = (ArtifactHasher::default(), 0);
+    let mut file = File::open(path)?;
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut hasher = ArtifactHasher::default();
+    let mut bytes = 0;
+
     loop {
         let length = file.read(&mut chunk)?;
         if length == 0 {
@@ -96,7 +100,8 @@ fn hash_file(path: &Path) -> io::Result<(ArtifactId, u64)> {
 /// # Errors
 /// Returns the first name that is invalid or conflicts with another.
 pub fn check_names<'a>(names: impl IntoIterator<Item = &'a str>) -> Result<(), ArtifactError> {
-    let (mut files, mut dirs) = (BTreeSet::new(), BTreeSet::new());
+    let mut files = BTreeSet::new();
+    let mut dirs = BTreeSet::new();
     for name in names {
         let parents = name.match_indices('/').map(|(end, _)| &name[..end]);
         let reason = if name.split('/').any(|part| matches!(part, "" | "." | "..")) {

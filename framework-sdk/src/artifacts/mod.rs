@@ -55,17 +55,21 @@ pub fn upload<'a>(
 ) -> BoxFuture<'a, Result<Vec<Uri>, ArtifactError>> {
     Box::pin(async move {
         check_names(files.iter().map(|file| file.name.as_str()))?;
-        let (start, mut stored) = (Instant::now(), Vec::new());
+
+        let start = Instant::now();
+        let mut stored = Vec::new();
         for file in files {
             let (id, bytes) = file.hash().await?;
             transfer::store(client, id, &file.name, Some((file, bytes))).await?;
             stored.push((file, id, bytes));
         }
+
         if start.elapsed() > RENEW_AFTER {
             for &(file, id, bytes) in &stored {
                 transfer::store(client, id, &file.name, Some((file, bytes))).await?;
             }
         }
+
         Ok(stored.into_iter().map(|(file, id, _)| id.to_uri(&file.name, file.executable)).collect())
     })
 }

@@ -39,13 +39,17 @@ pub(super) async fn store(
 ) -> Result<(), ArtifactError> {
     // The response names all masters, of which the caller may know only one.
     client.get_master().await?;
-    let (detector, transport) = (client.caller().detector(), client.caller().transport());
-    let (mut masters, leader) = (detector.masters(), detector.leader());
+    let detector = client.caller().detector();
+    let transport = client.caller().transport();
+    let mut masters = detector.masters();
+    let leader = detector.leader();
     masters.sort_by_key(|master| Some(master) != leader.as_ref());
+
     let not_stored = |reason| ArtifactError::NotStored { name: name.to_owned(), reason };
     let mut deadline = None;
     loop {
-        let (mut rejections, mut unreachable) = (BTreeMap::new(), Vec::new());
+        let mut rejections = BTreeMap::new();
+        let mut unreachable = Vec::new();
         for master in &masters {
             match store_at(transport, master, id, content).await? {
                 Ok(response) if response.status == 200 => return Ok(()),
@@ -66,6 +70,7 @@ pub(super) async fn store(
                 Err(error) => unreachable.push(error.to_string()),
             }
         }
+
         let is_final =
             unreachable.is_empty() && rejections.keys().all(|status| matches!(status, 404 | 410 | 413 | 507));
         // The time for retries starts after the first round, however long its transfers took.
@@ -90,12 +95,14 @@ async fn store_at(
     let query = content.map(|(_, bytes)| format!("?bytes={bytes}")).unwrap_or_default();
     let confirm = Request::post(id.to_path() + &query, MediaType::Json, Bytes::new());
     let confirm = confirm.answer_within(RESPONSE_TIMEOUT);
+
     let mut deadline = None;
     loop {
         let mut response = transport.send(master, &confirm).await;
         if let (Ok(Answer { status: 410, .. }), Some(content)) = (&response, content) {
             response = send_content(transport, master, id, content).await?;
         }
+
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + PENDING_TIMEOUT);
         if !matches!(response, Ok(Answer { status: 202 | 429, .. })) || Instant::now() >= deadline {
             return Ok(response);
@@ -115,11 +122,13 @@ async fn send_content(
     if input.metadata().await.map_err(unreadable)?.len() != bytes {
         return Err(unreadable(std::io::Error::other("its size changed during the upload")));
     }
+
     let progress = Arc::new(Notify::new());
     let reporter = progress.clone();
     let chunks = ReaderStream::with_capacity(input.take(bytes), CHUNK_BYTES);
     let body = reqwest::Body::wrap_stream(chunks.inspect(move |_| reporter.notify_one()));
     let stalled = async { while timeout(STALL_TIMEOUT, progress.notified()).await.is_ok() {} };
+
     let path = id.to_path();
     Ok(tokio::select! {
         response = transport.put(master, &path, bytes, body) => response,

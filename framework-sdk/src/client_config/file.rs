@@ -71,11 +71,14 @@ impl ClientFile {
         if tepui_tls::JoinToken::parse(&text).is_ok() {
             return Err(invalid("it holds only a token; pass it to `tepui context add --token-file`".into()));
         }
+
         let table: Table = text.parse().map_err(|error: toml::de::Error| {
             let before = text.bytes().take(error.span().map_or(0, |span| span.start));
             invalid(format!("line {}: {}", 1 + before.filter(|byte| *byte == b'\n').count(), error.message()))
         })?;
-        let (mut file, mut contexts) = (Self::default(), Table::new());
+
+        let mut file = Self::default();
+        let mut contexts = Table::new();
         for (key, value) in table {
             match (key.as_str(), value) {
                 ("current", Value::String(name)) => file.current = Some(name),
@@ -87,6 +90,7 @@ impl ClientFile {
                 }
             }
         }
+
         for (name, value) in contexts {
             let context =
                 value.as_table().filter(|table| table.len() == 3).and_then(ClientContext::from_table);
@@ -99,14 +103,17 @@ impl ClientFile {
 
     /// Replaces the file atomically, with mode 0600. A symbolic link is followed.
     pub fn write(&self, path: &Path) -> Result<()> {
-        let (mut file, mut contexts) = (Table::new(), Table::new());
+        let mut file = Table::new();
+        let mut contexts = Table::new();
         for (name, ClientContext { masters, ca_cert, token }) in self.contexts.clone() {
             let fields = [("masters", masters.into()), ("ca_cert", ca_cert.into()), ("token", token.into())];
             let fields = fields.into_iter().map(|(key, value)| (key.to_owned(), value));
             contexts.insert(name, Value::Table(fields.collect()));
         }
+
         file.extend(self.current.clone().map(|name| ("current".to_owned(), Value::String(name))));
         file.insert("contexts".to_owned(), Value::Table(contexts));
+
         let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         tepui_tls::write_private(&path, file.to_string().as_bytes())
             .map_err(|error| ClientConfigError::Io(error.to_string()))

@@ -51,15 +51,21 @@ impl ContextSelector<'_> {
     pub(super) fn select(&self, variable: Variables<'_>, use_default_file: bool) -> Result<ClientConfig> {
         let has_flag =
             self.client_file.is_some() || self.context.is_some_and(|name| name != Self::NO_CONTEXT);
-        let masters = self.masters.map(str::to_owned).or_else(|| variable(MASTERS).filter(|_| !has_flag));
+        let masters = match self.masters {
+            Some(list) => Some(list.to_owned()),
+            None if has_flag => None,
+            None => variable(MASTERS),
+        };
         let requires_tls = masters.as_ref().is_some_and(|list| list.contains("https://"));
         let masters = masters.map(|list| parse_masters(&list.replace("https://", "")));
+
         let context = self.find_context(variable, masters.as_deref(), use_default_file)?;
         let masters = masters.or_else(|| context.as_ref().map(ClientConfig::masters));
         let config = match context {
             Some(config) if has_flag || variable(TOKEN).is_none() => config,
             _ => from_variables(variable)?,
         };
+
         if requires_tls && !config.is_tls() {
             let reason = "no context lists this https address; see `tepui context add --help`";
             return Err(ClientConfigError::NoContext(reason.to_owned()));
@@ -72,11 +78,13 @@ impl ContextSelector<'_> {
         {
             return Ok(path);
         }
+
         let missing = |reason| ClientConfigError::NoContext(format!("{reason}; set {CLIENT_FILE}"));
         // A task inherits the agent's home directory, and must not act as the operator who owns it.
         if TASK_VARIABLES.iter().any(|name| variable(name).is_some()) {
             return Err(missing("a task has no default client file"));
         }
+
         let dir = variable("XDG_CONFIG_HOME").map(PathBuf::from).filter(|dir| dir.is_absolute());
         let dir = dir.or_else(|| Some(PathBuf::from(variable("HOME")?).join(".config")));
         Ok(dir
@@ -98,6 +106,7 @@ impl ContextSelector<'_> {
         if name.as_deref() == Some(Self::NO_CONTEXT) || !(is_explicit || has_default) {
             return Ok(None);
         }
+
         let path = path?;
         let file = match ClientFile::read(&path) {
             Err(error) if !is_explicit && masters.is_some() => {
@@ -106,14 +115,17 @@ impl ContextSelector<'_> {
             }
             file => file?,
         };
+
         let name = match (name, masters) {
             (None, Some(masters)) => find_by_address(&file, masters)?,
             (name, _) => name,
         };
-        let name = name.or(file.current.clone().filter(|_| is_explicit || masters.is_none()));
+        let may_use_current = is_explicit || masters.is_none();
+        let name = if name.is_none() && may_use_current { file.current.clone() } else { name };
         if name.is_none() && !is_explicit {
             return Ok(None);
         }
+
         let config = file.context(name.as_deref())?.config();
         let context = format!("context {:?}", name.unwrap_or_default());
         let origin = Some(format!("{context} of {}", path.display()));
@@ -148,6 +160,7 @@ fn from_variables(variable: Variables<'_>) -> Result<ClientConfig> {
         let tokens = [(transport::DRIVER_TOKEN, DRIVER_TOKEN), (transport::REGISTER_TOKEN, REGISTER_TOKEN)];
         config.workload_token = tokens.into_iter().find_map(|(header, name)| Some((header, variable(name)?)));
     }
+
     if let Some(token) = variable(TOKEN) {
         config = config.with_token(&token).map_err(|error| invalid(TOKEN, error))?;
         config.origin.get_or_insert_with(|| TOKEN.to_owned());

@@ -87,6 +87,7 @@ impl Driver {
             agent: environment.agent.clone(),
             authorization: environment.token.as_ref().map(|token| format!("Bearer {token}")),
         };
+
         let driver = Driver {
             session: Session::new(&environment),
             link,
@@ -113,6 +114,7 @@ impl Driver {
         while self.result.is_none() {
             self.step().await;
         }
+
         for event in std::mem::take(&mut self.outbox) {
             // The executor may have dropped its receiver.
             if self.events.send(event).await.is_err() {
@@ -126,6 +128,7 @@ impl Driver {
         let is_reading = self.outbox.len() < MAX_BUFFERED_EVENTS;
         let wants_commands = self.session.wants_commands();
         let wake_at = self.session.wake_at_ms().map(|at_ms| self.started_at + Duration::from_millis(at_ms));
+
         tokio::select! {
             opened = poll_option(&mut self.opening) => {
                 self.opening = None;

@@ -64,6 +64,7 @@ impl ExecutorEnvironment {
             Some(text) => duration::parse(&text)
                 .map_err(|_| EnvironmentError::Malformed(name, text, "a duration such as 5secs")),
         };
+
         Ok(ExecutorEnvironment {
             framework_id: get(FRAMEWORK_ID)?,
             executor_id: get(EXECUTOR_ID)?,

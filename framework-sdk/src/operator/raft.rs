@@ -45,7 +45,8 @@ impl Client {
 
     /// Changes the addresses of a master. Both are `host:port`.
     pub async fn raft_move(&self, node_id: u64, peer: &str, api: &str) -> Result<(), OperatorError> {
-        let (peer_addr, api_addr) = (Some(peer.to_owned()), Some(api.to_owned()));
+        let peer_addr = Some(peer.to_owned());
+        let api_addr = Some(api.to_owned());
         let raft_move = Some(call::RaftMove { node_id: Some(node_id), peer_addr, api_addr });
         self.send_raft_change(&Call { raft_move, ..new_call(Type::RaftMove) }).await.map(drop)
     }

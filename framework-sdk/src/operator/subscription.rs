@@ -23,7 +23,8 @@ pub struct Subscription {
 
 impl Subscription {
     pub(super) fn new(events: EventStream<Event>, caller: LeaderCaller, address: String) -> Self {
-        let (watcher, leader) = (caller.clone(), address.clone());
+        let watcher = caller.clone();
+        let leader = address.clone();
         let successor =
             async move { watcher.detector().wait_for_successor(watcher.transport(), &leader, None).await }
                 .boxed();
@@ -44,6 +45,7 @@ impl Subscription {
         if self.ended {
             return Ok(None);
         }
+
         let event = tokio::select! {
             biased;
             event = self.events.next() => event,
@@ -53,6 +55,7 @@ impl Subscription {
                 Ok(None)
             }
         };
+
         if !matches!(event, Ok(Some(_))) {
             self.ended = true;
             self.successor = None;

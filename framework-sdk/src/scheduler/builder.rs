@@ -106,6 +106,7 @@ impl DriverBuilder {
         if self.masters.is_empty() {
             return Err(BuildError::NoMasters);
         }
+
         let transport = match self.transport {
             Some(transport) => transport,
             None => Transport::new()?,
@@ -113,6 +114,7 @@ impl DriverBuilder {
         let session = Session::new(self.session, self.seed.unwrap_or_else(rand::random));
         let (command_sender, commands) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let (event_sender, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
+
         let driver = Driver::new(
             session,
             transport,

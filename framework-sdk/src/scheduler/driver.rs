@@ -128,6 +128,7 @@ impl Driver {
         while self.result.is_none() {
             self.step().await;
         }
+
         for event in std::mem::take(&mut self.outbox) {
             // The framework may have dropped its receiver.
             if self.events.send(event).await.is_err() {
@@ -141,6 +142,7 @@ impl Driver {
         let is_reading = self.outbox.len() < MAX_BUFFERED_EVENTS;
         let wants_commands = self.session.wants_commands();
         let wake_at = self.session.wake_at_ms().map(|at_ms| self.started_at + Duration::from_millis(at_ms));
+
         tokio::select! {
             opened = poll_option(&mut self.opening) => {
                 self.opening = None;
@@ -177,11 +179,14 @@ impl Driver {
             OpenResult::Stream { address, stream_id, stream } => {
                 self.link.detector.confirmed(&address);
                 info!(master = %address, "subscription opened");
+
                 self.max_batch_calls = Arc::default();
-                let (link, leader, max_batch_calls) =
-                    (self.link.clone(), address.clone(), self.max_batch_calls.clone());
+                let link = self.link.clone();
+                let leader = address.clone();
+                let max_batch_calls = self.max_batch_calls.clone();
                 self.successor =
                     Some(async move { link.wait_for_successor(&leader, &max_batch_calls).await }.boxed());
+
                 self.stream = Some((address, stream));
                 self.handle(Input::Opened { stream_id });
             }
@@ -215,6 +220,7 @@ impl Driver {
                 break;
             }
         }
+
         if was_full && self.outbox.len() < MAX_BUFFERED_EVENTS {
             let now_ms = self.now_ms();
             self.session.reset_heartbeat_timer(now_ms);
@@ -261,6 +267,7 @@ impl Driver {
                     Event::CallFailed(failed) => debug!(?failed, "call failed or its outcome is unknown"),
                     _ => {}
                 }
+
                 if !self.abandoned {
                     self.outbox.push_back(event);
                 }

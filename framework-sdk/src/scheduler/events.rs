@@ -35,8 +35,11 @@ impl Events {
             }
             self.pending_ack = None;
         }
+
         let event = self.events.recv().await?;
-        if let (Event::Update(status), false) = (&event, self.manual) {
+        if !self.manual
+            && let Event::Update(status) = &event
+        {
             self.pending_ack = Command::acknowledge(status);
         }
         Some(event)

@@ -89,11 +89,13 @@ impl Link {
         let request = request.header(STREAM_OPTIONS_HEADER, "typed, coalesced");
         // Masters of 0.2.0 select the wording by this name.
         let request = request.header("user-agent", concat!("tepui-sdk/", env!("CARGO_PKG_VERSION")));
+
         let failed = |reason: String| OpenResult::Failed { reason, fatal: false };
         let mut address = match self.detector.locate(&self.transport).await {
             Ok(address) => address,
             Err(error) => return OpenResult::Failed { reason: error.to_string(), fatal: error.is_final() },
         };
+
         for _ in 0..=MAX_REDIRECTS {
             let opening = Box::pin(self.transport.open(&address, &request));
             let response = match self.detector.abandon_if_replaced(&self.transport, &address, opening).await {
@@ -104,11 +106,13 @@ impl Link {
                     return failed(error.to_string());
                 }
             };
+
             match response.location.as_deref().and_then(redirect_target) {
                 Some(leader) if response.status == 307 => address = leader.to_owned(),
                 _ => return self.on_open_rejected(&address, &response),
             }
         }
+
         self.detector.failed(&address);
         failed("too many redirects between the masters".to_owned())
     }
@@ -145,6 +149,7 @@ impl Link {
                 }
             }
         };
+
         // A new leader announces itself immediately. Polling is the fallback for when that stream is unavailable.
         tokio::select! {
             other = polled => other,
@@ -185,8 +190,10 @@ impl Link {
         let record = |(_, call): &(u64, Box<Call>)| wire::encode_record::<Call>(self.media_type, call);
         let records: Vec<Bytes> = calls.iter().map(record).collect();
         let mut results = vec![CallAnswer::Accepted; calls.len()];
+
         // Calls before `first` have their final outcome.
-        let (mut first, mut retries) = (0, 0);
+        let mut first = 0;
+        let mut retries = 0;
         loop {
             let body: Vec<u8> = records[first..].concat();
             let request = self.request(BATCH_PATH, body.into()).header(STREAM_ID, stream_id);
@@ -200,6 +207,7 @@ impl Link {
                     return Some(results);
                 }
             };
+
             let batch = match response.status {
                 200 => wire::decode::<BatchResponse>(self.media_type, &response.body)
                     .map_err(|error| CallAnswer::Unknown { reason: error.to_string() }),
@@ -213,6 +221,7 @@ impl Link {
                     return Some(results);
                 }
             };
+
             let mut limited_at = None;
             for outcome in batch.outcomes {
                 let index = first.saturating_add(outcome.index() as usize);
@@ -233,6 +242,7 @@ impl Link {
                 }
                 *response = classify_status(status, reason);
             }
+
             // The master processed nothing from the first rate-limited call on.
             let Some(limited_at) = limited_at else { return Some(results) };
             (first, retries) = next_retry(first, retries, limited_at);
@@ -274,6 +284,7 @@ impl Link {
     async fn call(&self, address: &str, stream_id: &str, call: &Call) -> (CallAnswer, Option<ErrorClass>) {
         let request = self.request(PATH, wire::encode(self.media_type, call));
         let request = request.header(STREAM_ID, stream_id).answer_within(CALL_TIMEOUT);
+
         let mut retries = 0;
         loop {
             match self.transport.send_classified(address, &request).await {

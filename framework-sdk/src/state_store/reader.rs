@@ -85,6 +85,7 @@ impl RegisterReader {
                 timeout_ms: u64::try_from(wait.as_micros().div_ceil(1_000)).ok(),
             });
             let call = Call { state_wait, ..new_call(call::Type::StateWait) };
+
             let entry = parse_entry(key, self.send(&call, wait).await?)?;
             if entry.version != known_version || wait == remaining {
                 return Ok(entry);
@@ -106,6 +107,7 @@ impl RegisterReader {
             let call = Call { state_list, ..new_call(call::Type::StateList) };
             let response = self.send(&call, Duration::ZERO).await?;
             let list = response.state_list.ok_or(OperatorError::Incomplete("state_list"))?;
+
             let entries = list.registers.into_iter().map(|register| RegisterEntry {
                 version: register.version(),
                 generation: register.generation(),

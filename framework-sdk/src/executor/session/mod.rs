@@ -163,7 +163,8 @@ impl Session {
     /// Returns the deadline of a stopping driver. There is none while the agent is disconnected: only this executor
     /// knows how its last tasks terminated, so it waits as if they were still running.
     fn stop_deadline_ms(&self) -> Option<u64> {
-        self.stop_by_ms.filter(|_| self.link == LinkState::Subscribed || !self.was_subscribed)
+        let has_lost_agent = self.was_subscribed && self.link != LinkState::Subscribed;
+        if has_lost_agent { None } else { self.stop_by_ms }
     }
 
     fn recovery_deadline_ms(&self) -> Option<u64> {
@@ -176,6 +177,7 @@ impl Session {
         if self.ended {
             return actions;
         }
+
         match input {
             Input::Tick => {}
             Input::Opened => self.link = LinkState::Open,
@@ -188,6 +190,7 @@ impl Session {
             Input::CallCompleted { .. } => {}
             Input::Command(command) => self.on_command(now_ms, command),
         }
+
         self.advance(now_ms, &mut actions);
         actions
     }
@@ -196,6 +199,7 @@ impl Session {
         if self.ended {
             return;
         }
+
         if self.stop_by_ms.is_some() {
             let is_done = self.updates.is_empty() && self.queue.is_empty();
             if is_done || self.stop_deadline_ms().is_some_and(|until_ms| now_ms >= until_ms) {
@@ -208,6 +212,7 @@ impl Session {
             self.end(Err(SessionError::RecoveryTimeout), actions);
             return;
         }
+
         match self.link {
             LinkState::Waiting(at_ms) if now_ms >= at_ms => {
                 self.link = LinkState::Opening;
@@ -252,6 +257,7 @@ impl Session {
                 status.source = Some(v1::task_status::Source::Executor as i32);
                 status.executor_id = Some(v1::ExecutorId { value: Some(self.executor_id.clone()) });
                 self.updates.push_back((*status).clone());
+
                 // While backing off, the update needs no call: the next SUBSCRIBE includes it.
                 if !matches!(self.link, LinkState::Waiting(_)) {
                     let update = call::Update { status: Some(*status) };
@@ -275,6 +281,7 @@ impl Session {
                 self.disconnected_at_ms = None;
                 self.backoff.reset();
                 self.stop_by_ms = self.stop_by_ms.map(|_| now_ms.saturating_add(STOP_TIMEOUT_MS));
+
                 let again = std::mem::replace(&mut self.was_subscribed, true);
                 actions.push(Action::Deliver(Event::Subscribed { info: Box::new(info), again }));
             }
@@ -351,11 +358,13 @@ impl Session {
         self.epoch += 1;
         self.queue.clear();
         self.sending = false;
+
         if self.was_subscribed && !self.checkpoint {
             actions.push(Action::Deliver(Event::Shutdown));
             self.end(Err(SessionError::AgentLost { reason: reason.to_owned() }), actions);
             return;
         }
+
         let delay_ms = u64::try_from(self.backoff.next(random).as_millis()).unwrap_or(u64::MAX);
         self.link = LinkState::Waiting(now_ms.saturating_add(delay_ms));
     }

@@ -100,6 +100,7 @@ impl CallQueue {
         let waiting = self.acknowledgements.len();
         let limit = if waiting >= max_calls { MAX_ACK_REQUESTS } else { 1 };
         let acknowledges = waiting > 0 && self.ack_requests.len() < limit;
+
         let calls: VecDeque<Box<Call>> = if acknowledges {
             self.acknowledgements.drain(..waiting.min(max_calls)).collect()
         } else if self.ordered_request.is_none() {
@@ -108,6 +109,7 @@ impl CallQueue {
         } else {
             return None;
         };
+
         let calls: Vec<_> =
             calls.into_iter().map(|call| (self.mark_in_flight(&call, subscription), call)).collect();
         let last = calls.last()?.0;
@@ -125,6 +127,7 @@ impl CallQueue {
         if alone || max_calls == 1 || self.queue.len() < 2 {
             return self.queue.len().min(1);
         }
+
         let mut bytes = 0;
         let fitting = self.queue.iter().take(max_calls).take_while(|call| {
             bytes += length::<Call>(call);
@@ -137,6 +140,7 @@ impl CallQueue {
     fn mark_in_flight(&mut self, call: &Call, subscription: u64) -> u64 {
         let token = self.next_token;
         self.next_token += 1;
+
         let kind = kind_of(call);
         let in_flight = InFlightCall {
             kind,
@@ -168,6 +172,7 @@ impl CallQueue {
         self.ack_requests.clear();
         // Agents retry their updates, which triggers these acknowledgements again.
         self.acknowledgements.clear();
+
         let mut failed = Vec::new();
         self.queue.retain(|call| {
             let kind = kind_of(call);

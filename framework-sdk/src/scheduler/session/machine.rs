@@ -93,6 +93,7 @@ impl Session {
         if self.phase == Phase::Ended {
             return actions;
         }
+
         match input {
             Input::Tick => {}
             Input::Opened { stream_id } => self.on_opened(now_ms, stream_id),
@@ -104,8 +105,10 @@ impl Session {
             Input::Answered { answers } => self.on_outcomes(now_ms, answers, &mut actions),
             Input::Command(command) => self.on_command(command, &mut actions),
         }
+
         self.on_timers(now_ms, &mut actions);
         self.send_queued(&mut actions);
+
         let is_subscribed = matches!(self.phase, Phase::Subscribed { .. });
         if self.abandoned && !self.tearing_down && !(is_subscribed && self.queue.is_busy()) {
             self.end(Ok(()), &mut actions);
@@ -196,6 +199,7 @@ impl Session {
         if reconcile_at_ms.is_none_or(|reconcile_at_ms| reconcile_at_ms > now_ms) {
             return;
         }
+
         if self.tasks.is_reconciling() {
             if !self.tasks.is_mid_round() {
                 self.reconcile_wait_ms = (self.reconcile_wait_ms * 2).min(self.config.reconcile_max_ms);
@@ -217,6 +221,7 @@ impl Session {
         if let Phase::Subscribed { last_event_ms, .. } = &mut self.phase {
             *last_event_ms = now_ms;
         }
+
         let kind = event.r#type.and_then(|kind| EventType::try_from(kind).ok()).unwrap_or(EventType::Unknown);
         let deliver = match kind {
             EventType::Subscribed => {
@@ -263,6 +268,7 @@ impl Session {
         };
         let framework_id = subscribed.framework_id.unwrap_or_default();
         self.config.framework.id = Some(framework_id.clone());
+
         self.reconcile_wait_ms = self.config.reconcile_initial_ms;
         self.tasks.reconcile_all();
         let mut reconciles = self.tasks.next_reconcile_calls();
@@ -271,6 +277,7 @@ impl Session {
         }
         let reconcile_at_ms = self.tasks.next_reconcile_ms(now_ms, self.reconcile_wait_ms);
         self.queue.push_front(reconciles.into_iter().map(Box::new));
+
         let again = self.subscription > 0;
         self.subscription += 1;
         let stream_id = stream_id.clone();
@@ -281,6 +288,7 @@ impl Session {
             last_event_ms: now_ms,
             reconcile_at_ms,
         };
+
         let master = subscribed.master_info.map(Box::new);
         actions.push(Action::Deliver(Event::Subscribed { framework_id, master, again }));
     }
@@ -340,6 +348,7 @@ impl Session {
             Type::Decline if !is_subscribed => return,
             _ => {}
         }
+
         self.queue.push(call);
     }
 
@@ -360,6 +369,7 @@ impl Session {
                 if now_ms.saturating_sub(*since_ms) >= BACKOFF_RESET_MS {
                     self.backoff.reset();
                 }
+
                 actions.push(Action::Close);
                 for failed in self.queue.on_disconnected(reason) {
                     let launched: Vec<_> = failed.task_ids.iter().map(|id| (id.clone(), None)).collect();
@@ -372,6 +382,7 @@ impl Session {
             Phase::Opening => {}
             Phase::Waiting { .. } | Phase::Ended => return,
         }
+
         let wait_ms = self.backoff.next(self.rng.random()).as_millis();
         let until_ms = now_ms.saturating_add(u64::try_from(wait_ms).unwrap_or(u64::MAX));
         self.phase = Phase::Waiting { until_ms };
@@ -390,6 +401,7 @@ impl Session {
         if self.phase == Phase::Ended {
             return;
         }
+
         if matches!(self.phase, Phase::AwaitingSubscribed { .. } | Phase::Subscribed { .. }) {
             actions.push(Action::Close);
         }

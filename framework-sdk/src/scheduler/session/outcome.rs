@@ -52,6 +52,7 @@ impl Session {
         let sent = self.queue.complete(token)?;
         let is_current =
             sent.subscription == self.subscription && matches!(self.phase, Phase::Subscribed { .. });
+
         // The subscription is dropped first, so that the framework gets `Disconnected` before `CallFailed`, and calls
         // that are requeued below are not discarded.
         let (outcome, lost) = match result {
@@ -77,7 +78,8 @@ impl Session {
             CallAnswer::NotSent { reason } => (Outcome::NotSent { reason: reason.clone() }, Some(reason)),
             CallAnswer::Unknown { reason } => (Outcome::Unknown { reason: reason.clone() }, Some(reason)),
         };
-        if let (Some(reason), true) = (lost, is_current) {
+
+        if is_current && let Some(reason) = lost {
             self.on_disconnected(now_ms, &reason, actions);
         }
         self.on_failed(token, sent, is_current, outcome, actions)
@@ -103,6 +105,7 @@ impl Session {
             }
             _ => {}
         }
+
         if !matches!(outcome, Outcome::Unknown { .. }) {
             self.tasks.forget_launches(&sent.launched);
         }
@@ -111,6 +114,7 @@ impl Session {
             self.queue
                 .push(Box::new(calls::decline(sent.offer_ids, Some(Filters { refuse_seconds: Some(0.0) }))));
         }
+
         let failed = CallFailed { call: sent.kind, task_ids: sent.task_ids, outcome };
         actions.push(Action::Deliver(Event::CallFailed(failed)));
         None

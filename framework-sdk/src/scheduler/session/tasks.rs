@@ -82,10 +82,12 @@ impl TaskTracker {
                     .map_or(UpdateAction::Drop, UpdateAction::AcknowledgeAgain);
             }
         }
+
         let task_id = status.task_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
         let was_reconciling = self.reconciling.remove(&task_id);
         let before = self.known.get(&task_id).and_then(|known| known.state);
         let state = status.state.and_then(|state| v1::TaskState::try_from(state).ok());
+
         let is_terminal =
             state.is_some_and(|state| state.is_terminal() || state == v1::TaskState::TaskUnknown);
         if is_terminal {
@@ -95,15 +97,13 @@ impl TaskTracker {
             known.state = state;
             known.agent_id = status.agent_id.clone().or(known.agent_id.take());
         }
+
         let is_reconciliation = status.reason == Some(v1::task_status::Reason::Reconciliation as i32);
-        if was_reconciling
-            && is_reconciliation
-            && status.uuid.is_none()
-            && before.is_some()
-            && before == state
-        {
+        let is_unchanged = before.is_some() && before == state;
+        if was_reconciling && is_reconciliation && status.uuid.is_none() && is_unchanged {
             return UpdateAction::Drop;
         }
+
         self.processing.extend(status.uuid.clone());
         UpdateAction::Deliver
     }
@@ -114,6 +114,7 @@ impl TaskTracker {
         if self.acknowledged.insert(uuid.clone()) {
             self.acknowledged_order.push_back(uuid.clone());
         }
+
         if self.acknowledged_order.len() > MAX_ACKNOWLEDGED
             && let Some(oldest) = self.acknowledged_order.pop_front()
         {
@@ -159,6 +160,7 @@ impl TaskTracker {
         let mut remaining = self.reconciling.range((from, Bound::Unbounded));
         let part: Vec<&String> = remaining.by_ref().take(MAX_TASKS_PER_PART).collect();
         self.round_cursor = remaining.next().and(part.last().map(|last| (*last).clone()));
+
         let entries: Vec<_> = part
             .into_iter()
             .map(|task_id| reconcile::Task {
