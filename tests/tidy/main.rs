@@ -113,3 +113,15 @@ fn every_java_file_documents_its_type() {
         undocumented.join("\n")
     );
 }
+
+#[test]
+fn only_the_test_kit_reports_a_skip() {
+    const SKIP_PREFIX: &str = "\"skipped:";
+    let prints_a_skip = |line: &str| line.contains("ln!(") && line.contains(SKIP_PREFIX);
+    let offenders: Vec<PathBuf> = files("rs")
+        .into_iter()
+        .filter(|(_, text)| text.lines().any(prints_a_skip))
+        .map(|(path, _)| path)
+        .collect();
+    assert!(offenders.is_empty(), "call `tepui_testkit::require`, which counts the skip: {offenders:?}");
+}
