@@ -110,8 +110,9 @@ impl Isolation {
     pub fn set_isolators(&mut self, isolators: &str) -> Result<(), Error> {
         self.cgroup_mode = Self::parse_cgroup_mode(isolators)?;
         let has = |requested: &str| isolators.split(',').any(|name| name.trim() == requested);
-        (self.private_tmp, self.pid_namespace, self.enforce_ports) =
-            (has(FILESYSTEM_ISOLATOR), has(PID_ISOLATOR), has(PORTS_ISOLATOR));
+        self.private_tmp = has(FILESYSTEM_ISOLATOR);
+        self.pid_namespace = has(PID_ISOLATOR);
+        self.enforce_ports = has(PORTS_ISOLATOR);
         Ok(())
     }
 

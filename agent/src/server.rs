@@ -415,10 +415,13 @@ fn write_endpoint(layout: &Layout, advertised: SocketAddr, bound: SocketAddr) ->
         format!("{{\"api\":\"{advertised}\",\"listen\":\"{bound}\",\"pid\":{}}}\n", std::process::id());
     AtomicWrite::new(&layout.endpoint())
         .write(endpoint.as_bytes())
-        .or_else(|error| match is_disk_full(&error) {
-            // Overwriting the old file in place needs no free space.
-            true => std::fs::write(layout.endpoint(), &endpoint),
-            false => Err(error),
+        .or_else(|error| {
+            if is_disk_full(&error) {
+                // Overwriting the old file in place needs no free space.
+                std::fs::write(layout.endpoint(), &endpoint)
+            } else {
+                Err(error)
+            }
         })
         .map_err(Error::file("write", &layout.endpoint()))
 }

@@ -131,10 +131,7 @@ impl MasterDetector {
         }
 
         let lost = self.state(|state| state.failed.is_some());
-        match lost {
-            true => self.wait_for_leader(transport).await,
-            false => self.query_staggered(transport).await,
-        }
+        if lost { self.wait_for_leader(transport).await } else { self.query_staggered(transport).await }
     }
 
     /// Waits until a master reports that it is the leader.

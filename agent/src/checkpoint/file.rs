@@ -123,7 +123,10 @@ impl JournalFile {
     /// Replaces the file with a compacted one.
     fn rewrite(&mut self) -> std::io::Result<()> {
         let (file, bytes) = write_compacted(&self.path, &self.state)?;
-        (self.file, self.bytes, self.compacted_bytes, self.reserved) = (file, bytes, bytes, 0);
+        self.file = file;
+        self.bytes = bytes;
+        self.compacted_bytes = bytes;
+        self.reserved = 0;
         self.needs_rewrite = false;
         Ok(())
     }

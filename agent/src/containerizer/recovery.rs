@@ -127,10 +127,8 @@ fn record_boot_id(layout: &Layout, rebooted: bool) -> io::Result<()> {
 
 /// Writes a container's exit record. If the disk is full, removes the spec instead, which also prevents a later start.
 fn write_exit_record(dir: &Path, exit: &ExitRecord) -> io::Result<()> {
-    records::write_exit(dir, exit).or_else(|error| match is_disk_full(&error) {
-        true => records::remove_spec(dir),
-        false => Err(error),
-    })
+    records::write_exit(dir, exit)
+        .or_else(|error| if is_disk_full(&error) { records::remove_spec(dir) } else { Err(error) })
 }
 
 fn recover_container(
@@ -230,10 +228,11 @@ fn kill_orphans(layout: &Layout, state: &State, rebooted: bool) -> io::Result<()
         if !rebooted {
             cleanup::finalize_nested(&dir);
         }
-        match network_dir(&dir).exists() {
+        if network_dir(&dir).exists() {
             // The containerizer removes the rest once it has released the network.
-            true => records::remove_spec(&dir)?,
-            false => records::remove(&dir)?,
+            records::remove_spec(&dir)?
+        } else {
+            records::remove(&dir)?
         }
     }
     Ok(())

@@ -126,9 +126,10 @@ fn framework(framework: &FrameworkSnapshot) -> Value {
         .capabilities
         .iter()
         .any(|capability| capability.r#type() == v1::framework_info::capability::Type::MultiRole);
-    match is_multi_role {
-        true => add_field(&mut object, "roles", Some(json!(info.roles))),
-        false => add_field(&mut object, "role", Some(json!(info.role()))),
+    if is_multi_role {
+        add_field(&mut object, "roles", Some(json!(info.roles)))
+    } else {
+        add_field(&mut object, "role", Some(json!(info.role())))
     }
     object
 }

@@ -205,11 +205,10 @@ impl Security {
         let Config { ip, isolation, .. } = &self.config;
         let mode = self.mode();
         if !ip.is_loopback() && mode != Mode::Strict && !self.is_joining() {
-            let exposure = match self.state.load().policy.readwrite {
-                true => "credentials and task data may cross the network unencrypted",
-                false => {
-                    "unless the masters require credentials, anyone who reaches it can run commands in tasks"
-                }
+            let exposure = if self.state.load().policy.readwrite {
+                "credentials and task data may cross the network unencrypted"
+            } else {
+                "unless the masters require credentials, anyone who reaches it can run commands in tasks"
             };
             tracing::warn!(%ip, %mode, "listening on a non-loopback address: {exposure}; see `tepui security --help`");
         }

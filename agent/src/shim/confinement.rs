@@ -55,10 +55,11 @@ impl Confinement {
             let unknown = || io::Error::other(format!("unknown rlimit type {}", limit.kind));
             Ok((rlimit_resource(limit.kind).ok_or_else(unknown)?, limit.soft, limit.hard))
         };
-        let seccomp_filters = match self.seccomp {
-            true => seccomp::compile(CapabilitySet::from_bits_retain(!self.dropped_capabilities))
-                .map_err(|error| io::Error::other(format!("failed to build the seccomp filter: {error}")))?,
-            false => Vec::new(),
+        let seccomp_filters = if self.seccomp {
+            seccomp::compile(CapabilitySet::from_bits_retain(!self.dropped_capabilities))
+                .map_err(|error| io::Error::other(format!("failed to build the seccomp filter: {error}")))?
+        } else {
+            Vec::new()
         };
 
         Ok(PreparedConfinement {
@@ -161,11 +162,10 @@ impl PreparedConfinement {
         }
 
         if let Some(ambient) = self.ambient_capabilities {
-            let permitted = match geteuid().is_root() {
-                true => {
-                    capabilities(None)?.permitted - CapabilitySet::from_bits_retain(self.dropped_capabilities)
-                }
-                false => ambient,
+            let permitted = if geteuid().is_root() {
+                capabilities(None)?.permitted - CapabilitySet::from_bits_retain(self.dropped_capabilities)
+            } else {
+                ambient
             };
             set_capabilities(None, CapabilitySets { effective: permitted, permitted, inheritable: ambient })?;
             for capability in ambient.iter() {

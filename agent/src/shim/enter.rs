@@ -48,9 +48,10 @@ fn enter(dir: &Path) -> io::Result<std::convert::Infallible> {
 
     let working_dir = spec.namespaces.as_ref().map_or(&spec.sandbox, |namespaces| &namespaces.working_dir);
     // Do this before dropping privileges: the task's user may not be allowed to traverse the path.
-    let has_entered = match spec.has_image() {
-        true => super::working_dir::enter_if_in_image(working_dir),
-        false => super::working_dir::enter(working_dir).map(|()| true)?,
+    let has_entered = if spec.has_image() {
+        super::working_dir::enter_if_in_image(working_dir)
+    } else {
+        super::working_dir::enter(working_dir).map(|()| true)?
     };
     confinement.apply()?;
     if !has_entered {

@@ -15,9 +15,10 @@ pub(super) struct CgroupsIsolator(pub(super) Cgroups);
 impl Isolator for CgroupsIsolator {
     fn prepare(&self, _: &Layout, request: &LaunchRequest, spec: &mut ContainerSpec) -> io::Result<()> {
         let paths = &mut spec.confinement.cgroups;
-        *paths = match request.reuses_isolation {
-            true => self.0.paths(&request.container_id),
-            false => self.0.create(&request.container_id, &request.limits)?,
+        *paths = if request.reuses_isolation {
+            self.0.paths(&request.container_id)
+        } else {
+            self.0.create(&request.container_id, &request.limits)?
         };
 
         if let Some(max_pids) = request.options()?.pids_limit {

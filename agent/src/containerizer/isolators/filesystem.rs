@@ -115,9 +115,10 @@ impl FilesystemIsolator {
             local_volumes::open(layout, request, role.transpose()?, local.name(), at, user)?
         } else if may_create && host_path.is_absolute() && !host_path.exists() {
             // A directory in place of a socket would keep the socket's server from starting.
-            let path = match host_path.extension().is_some_and(|extension| extension == "sock") {
-                true => layout.container(&request.container_id).join(ROOTFS_DIR).join("empty"),
-                false => host_path.to_owned(),
+            let path = if host_path.extension().is_some_and(|extension| extension == "sock") {
+                layout.container(&request.container_id).join(ROOTFS_DIR).join("empty")
+            } else {
+                host_path.to_owned()
             };
             fs::create_dir_all(&path)?;
             path

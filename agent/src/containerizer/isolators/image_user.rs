@@ -70,9 +70,10 @@ fn entries(text: &str) -> impl Iterator<Item = [&str; 6]> {
 
 /// A number is always an ID, so that an image cannot give it another meaning.
 fn find<'a>(text: &'a str, name: &str) -> Option<[&'a str; 6]> {
-    match name.bytes().all(|byte| byte.is_ascii_digit()) {
-        true => parse_id(name).and_then(|id| entries(text).find(|entry| parse_id(entry[2]) == Some(id))),
-        false => entries(text).find(|entry| entry[0] == name),
+    if name.bytes().all(|byte| byte.is_ascii_digit()) {
+        parse_id(name).and_then(|id| entries(text).find(|entry| parse_id(entry[2]) == Some(id)))
+    } else {
+        entries(text).find(|entry| entry[0] == name)
     }
 }
 

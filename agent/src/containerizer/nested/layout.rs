@@ -153,9 +153,10 @@ fn build_spec(
     }
 
     let in_session = streams.as_ref().is_some_and(StdioMode::is_session);
-    let sandbox = match in_session {
-        true => parent_spec.sandbox.clone(),
-        false => nested_sandbox(&parent_spec, request.id.leaf()),
+    let sandbox = if in_session {
+        parent_spec.sandbox.clone()
+    } else {
+        nested_sandbox(&parent_spec, request.id.leaf())
     };
     // Use the absolute path as the parent container sees it, since its working directory may be elsewhere.
     let sandbox_path = container_path(&parent_spec, &sandbox);

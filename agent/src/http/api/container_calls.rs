@@ -163,10 +163,13 @@ pub(crate) async fn launch(
     let request = validate_launch(app, container_id, command, container, limits).await?;
     let id = request.id.clone();
     let containers = app.nested()?;
-    let is_new = containers.launch(request).await.map_err(|reason| match app.stop.is_cancelled() {
-        // The restarted agent handles the retry.
-        true => error::stopping(),
-        false => HttpError::bad_request(reason.to_string()),
+    let is_new = containers.launch(request).await.map_err(|reason| {
+        if app.stop.is_cancelled() {
+            // The restarted agent handles the retry.
+            error::stopping()
+        } else {
+            HttpError::bad_request(reason.to_string())
+        }
     })?;
 
     tracing::info!(container = %id, is_new, "an operator launched a nested container");
@@ -243,10 +246,7 @@ pub(crate) async fn kill(
     if !id.is_nested() {
         return containers::kill(app, &id, signal).await;
     }
-    match app.nested()?.signal(&id, signal).await {
-        true => Ok(empty(StatusCode::OK)),
-        false => Err(not_found(&id)),
-    }
+    if app.nested()?.signal(&id, signal).await { Ok(empty(StatusCode::OK)) } else { Err(not_found(&id)) }
 }
 
 pub(crate) async fn remove(
@@ -257,15 +257,17 @@ pub(crate) async fn remove(
     let running = |reason| HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, reason);
     if !id.is_nested() {
         // The sandbox of a top-level container is left to garbage collection.
-        return match is_running(app, &id).await? {
-            true => Err(running(format!("container '{id}' has not terminated yet"))),
-            false => Ok(empty(StatusCode::OK)),
+        return if is_running(app, &id).await? {
+            Err(running(format!("container '{id}' has not terminated yet")))
+        } else {
+            Ok(empty(StatusCode::OK))
         };
     }
 
-    match app.nested()?.remove(&id).await.map_err(|error| running(error.to_string()))? {
-        true => Ok(empty(StatusCode::OK)),
-        false => Err(not_found(&id)),
+    if app.nested()?.remove(&id).await.map_err(|error| running(error.to_string()))? {
+        Ok(empty(StatusCode::OK))
+    } else {
+        Err(not_found(&id))
     }
 }
 

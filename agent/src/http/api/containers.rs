@@ -262,13 +262,14 @@ pub(crate) fn find_group_task<'a>(agent: &'a Agent, id: &ContainerIdPath) -> Opt
 fn find(agent: &Agent, id: &ContainerIdPath) -> Option<ContainerState> {
     if id.is_nested() {
         let task = find_group_task(agent, id)?;
-        return Some(match task.state.is_terminal() {
-            true => ContainerState::Terminated {
+        return Some(if task.state.is_terminal() {
+            ContainerState::Terminated {
                 status: None,
                 latest: Box::new(task.latest.cloned().unwrap_or_default()),
-            },
+            }
+        } else {
             // The agent only knows the executor's process.
-            false => ContainerState::Running { shim_pid: None },
+            ContainerState::Running { shim_pid: None }
         });
     }
 
@@ -286,9 +287,10 @@ fn find(agent: &Agent, id: &ContainerIdPath) -> Option<ContainerState> {
         latest: Box::new(latest.cloned().unwrap_or_default()),
     };
     if let Some(task) = agent.tasks().find(|task| task.container_id == container_id) {
-        return Some(match task.state.is_terminal() {
-            true => ended(task.wait_status, task.latest),
-            false => ContainerState::Running { shim_pid: task.pid.filter(|pid| *pid > 1) },
+        return Some(if task.state.is_terminal() {
+            ended(task.wait_status, task.latest)
+        } else {
+            ContainerState::Running { shim_pid: task.pid.filter(|pid| *pid > 1) }
         });
     }
     let done = agent.completed_tasks().find(|task| task.container_id == container_id)?;

@@ -117,10 +117,12 @@ pub(crate) fn open(target: &ConfinedPath, kind: FileKind) -> Result<OpenedFile, 
     // A task may have replaced a part of the path since the checks above, so repeat them on the open file.
     let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
     let path = path.map_err(|error| to_http_error(target, &error))?;
-    match () {
-        () if !path.starts_with(&root) => Err(not_found(target)),
-        () if !has_kind(&metadata) => Err(wrong_kind()),
-        () => Ok(OpenedFile { file, path, metadata }),
+    if !path.starts_with(&root) {
+        Err(not_found(target))
+    } else if !has_kind(&metadata) {
+        Err(wrong_kind())
+    } else {
+        Ok(OpenedFile { file, path, metadata })
     }
 }
 

@@ -57,10 +57,12 @@ impl<'a> SnapshotBuilder<'a> {
 
     fn add_live_executor(&mut self, view: &ExecutorView<'a>) {
         let mut executor = self.custom_executor(view.key, view.info, view.container_id);
-        executor.phase = match () {
-            () if view.terminating => ExecutorPhase::Terminating,
-            () if view.registering => ExecutorPhase::Registering,
-            () => ExecutorPhase::Running,
+        executor.phase = if view.terminating {
+            ExecutorPhase::Terminating
+        } else if view.registering {
+            ExecutorPhase::Registering
+        } else {
+            ExecutorPhase::Running
         };
         executor.pid = view.pid.filter(|pid| *pid > 1);
 
@@ -74,19 +76,24 @@ impl<'a> SnapshotBuilder<'a> {
     }
 
     fn add_task(&mut self, view: &TaskView<'a>) {
-        let stage = match () {
-            () if view.queued => TaskStage::Queued,
-            () if view.state.is_terminal() => TaskStage::Terminated,
-            () => TaskStage::Launched,
+        let stage = if view.queued {
+            TaskStage::Queued
+        } else if view.state.is_terminal() {
+            TaskStage::Terminated
+        } else {
+            TaskStage::Launched
         };
         let task = self.render_task(view.key, view.info, view.state, view.latest);
 
         let Some(key) = view.executor else {
-            let phase = match () {
-                () if view.state.is_terminal() && !view.live => ExecutorPhase::Terminated,
-                () if view.state == v1::TaskState::TaskKilling => ExecutorPhase::Terminating,
-                () if view.pid.is_none() => ExecutorPhase::Registering,
-                () => ExecutorPhase::Running,
+            let phase = if view.state.is_terminal() && !view.live {
+                ExecutorPhase::Terminated
+            } else if view.state == v1::TaskState::TaskKilling {
+                ExecutorPhase::Terminating
+            } else if view.pid.is_none() {
+                ExecutorPhase::Registering
+            } else {
+                ExecutorPhase::Running
             };
 
             let mut executor = self.command_executor(view.key, view.info, view.container_id);

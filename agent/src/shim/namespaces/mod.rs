@@ -254,9 +254,10 @@ impl NamespaceSetup {
             self.report(index, step.execute())?;
         }
 
-        let has_entered = match self.has_image {
-            true => working_dir::enter_if_in_image(dir),
-            false => self.report(self.steps.len(), working_dir::enter(dir)).map(|()| true)?,
+        let has_entered = if self.has_image {
+            working_dir::enter_if_in_image(dir)
+        } else {
+            self.report(self.steps.len(), working_dir::enter(dir)).map(|()| true)?
         };
 
         if self.pid_namespace {

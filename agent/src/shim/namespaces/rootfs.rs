@@ -254,9 +254,10 @@ fn create_in_root(root: &OwnedFd, path: &[u8], is_dir: bool) -> nix::Result<Owne
     let mut end = 0;
     for name in path.split(|byte| *byte == b'/').skip(1) {
         end += 1 + name.len();
-        let created = match is_dir || end < path.len() {
-            true => mkdirat(&current, name, Mode::from_bits_truncate(0o755)),
-            false => mknodat(&current, name, SFlag::S_IFREG, Mode::from_bits_truncate(0o644), 0),
+        let created = if is_dir || end < path.len() {
+            mkdirat(&current, name, Mode::from_bits_truncate(0o755))
+        } else {
+            mknodat(&current, name, SFlag::S_IFREG, Mode::from_bits_truncate(0o644), 0)
         };
         current = open_in_root(root, &path[..end]).map_err(|error| created.err().unwrap_or(error))?;
     }

@@ -82,7 +82,9 @@ impl CallQueue {
 
     /// Puts calls at the front of the queue, in the given order.
     pub(super) fn push_front(&mut self, calls: impl DoubleEndedIterator<Item = Box<Call>>) {
-        calls.rev().for_each(|call| self.queue.push_front(call));
+        for call in calls.rev() {
+            self.queue.push_front(call);
+        }
     }
 
     pub(super) fn is_full(&self) -> bool {

@@ -132,9 +132,11 @@ impl TaskTracker {
     pub(super) fn on_framework_reconcile(&mut self, call: &Call) {
         match call.reconcile.as_ref().map(|reconcile| reconcile.tasks.as_slice()) {
             None | Some([]) => self.reconciling.clear(),
-            Some(tasks) => tasks.iter().filter_map(|task| task.task_id.as_ref()).for_each(|task_id| {
-                self.reconciling.remove(task_id.value());
-            }),
+            Some(tasks) => {
+                for task_id in tasks.iter().filter_map(|task| task.task_id.as_ref()) {
+                    self.reconciling.remove(task_id.value());
+                }
+            }
         }
     }
 
