@@ -33,6 +33,7 @@ impl Job {
     pub(crate) fn start_run(&mut self, now_ms: u64, scheduled_at_ms: Option<u64>) {
         let active: Vec<u64> = self.active_runs().map(|run| run.status.run).collect();
         self.drop_tables(|run| !active.contains(&run));
+
         let run = self.record.runs.last().map_or(1, |last| last.status.run + 1);
         let table = IndexTable::new(self.spec().count);
         let status = RunStatus {
@@ -45,9 +46,12 @@ impl Job {
             finished_at_ms: None,
         };
         self.tables.insert(run, table);
-        let (version, released) = (self.record.version, self.spec().after.is_empty());
+
+        let version = self.record.version;
+        let released = self.spec().after.is_empty();
         let runs = &mut self.edit().runs;
-        if let Some(oldest) = runs.iter().position(|run| !run.is_active()).filter(|_| runs.len() >= MAX_RUNS)
+        if runs.len() >= MAX_RUNS
+            && let Some(oldest) = runs.iter().position(|run| !run.is_active())
         {
             runs.remove(oldest);
         }
@@ -83,8 +87,12 @@ impl Job {
     pub(crate) fn advance_batch(&mut self, context: &mut Context, deadlines: &mut Deadlines) -> u32 {
         self.finish_runs(context.now_ms);
         self.trigger_runs(context, deadlines);
+
         let backoffs = self.tables.values_mut().filter_map(|table| table.expire_backoffs(context.now_ms));
-        backoffs.for_each(|at_ms| deadlines.add(at_ms));
+        for at_ms in backoffs {
+            deadlines.add(at_ms);
+        }
+
         let reason = self.active_runs().find_map(|run| self.count_startable(run).err());
         self.blocked_reason = reason.map(str::to_owned).or(self.blocked_reason.take());
         self.next_startable_run().map_or(0, |(_, tasks)| tasks)
@@ -99,14 +107,17 @@ impl Job {
 
     /// Returns how many tasks of a run can start, or why its waiting tasks cannot.
     fn count_startable(&self, run: &RunRecord) -> Result<u32, &'static str> {
-        let (spec, table) = (&self.specs[&run.version], &self.tables[&run.status.run]);
+        let spec = &self.specs[&run.version];
+        let table = &self.tables[&run.status.run];
         let Counts { active, waiting, .. } = table.counts();
         let room = spec.max_parallel.unwrap_or(u32::MAX).saturating_sub(active);
+        let needed_at_once = if spec.gang { waiting } else { 1 };
+
         if !run.released || run.canceled || run.aborted || waiting == 0 {
             Ok(0)
         } else if spec.gang && active > 0 {
             Err("the gang restarts when all its tasks have stopped")
-        } else if table.startable() < if spec.gang { waiting } else { 1 } {
+        } else if table.startable() < needed_at_once {
             Err("backing off before a retry")
         } else if room == 0 {
             Err("max_parallel is reached")
@@ -129,14 +140,17 @@ impl Job {
                 _ if run.aborted || gang_failed || counts.waiting == 0 => JobState::Failed,
                 _ => continue,
             };
+
             run.status.counts = Counts { waiting: 0, ..counts };
             run.status.failed_indexes = table.describe_failed();
             run.status.finished_at_ms = Some(now_ms);
             self.unsaved.insert(RecordId::State);
+            // Only the latest run can be rerun, and only if it did not succeed. Any other no longer needs its table.
             if run.status.state == JobState::Succeeded || Some(run.status.run) != latest {
                 obsolete.push(run.status.run);
             }
         }
+
         self.drop_tables(|run| obsolete.contains(&run));
     }
 
@@ -147,6 +161,7 @@ impl Job {
         outcome: TaskOutcome,
     ) {
         let spec = &self.specs[&task.version];
+        // The result of an index is `SUCCEEDED`, `FAILED`, or the number of failures of one that runs again.
         let (result, delay_ms) = match outcome {
             TaskOutcome::Succeeded => (SUCCEEDED, 0),
             _ if outcome == TaskOutcome::NotStarted || task.stop == Some(StopCause::Unwanted) => {
@@ -155,10 +170,12 @@ impl Job {
             _ if u32::from(task.failures) >= spec.retries => (FAILED, 0),
             _ => (task.failures + 1, backoff_ms(spec.restart, task.failures)),
         };
+
         if let Some(table) = self.tables.get_mut(&task.run) {
             table.end_attempt(task.index, result, context.now_ms.saturating_add(delay_ms));
             self.unsaved.insert(RecordId::Indexes { run: task.run, page: task.index / INDEXES_PER_PAGE });
         }
+
         self.demand.renewed |= spec.max_per_agent.is_some();
         if spec.gang && result != SUCCEEDED && task.stop.is_none() {
             self.stop_tasks(context, StopCause::Gang, &|other| other.run == task.run);
@@ -176,6 +193,7 @@ impl Job {
         let Some(table) = self.tables.get_mut(&run.status.run) else {
             return conflict("every index succeeded");
         };
+
         let count = table.counts().desired;
         if let Some(index) = selected.iter().find(|index| **index >= count || table.get(**index) == SUCCEEDED)
         {
@@ -187,15 +205,22 @@ impl Job {
         if self.specs[&run.version].gang && !selected.is_empty() {
             return conflict("a gang starts as a whole; omit the indexes");
         }
+
+        // An index with no failures runs again. Unfinished ones that are not selected count as failed.
         for index in 0..count {
             if table.get(index) != SUCCEEDED {
                 table.set(index, if selected.is_empty() { 0 } else { FAILED });
             }
         }
-        selected.iter().for_each(|index| table.set(*index, 0));
+        for index in selected {
+            table.set(*index, 0);
+        }
         table.rewind();
         self.unsaved.extend(table.pages().map(|page| RecordId::Indexes { run: run.status.run, page }));
-        (run.canceled, run.aborted, run.status.finished_at_ms) = (false, false, None);
+
+        run.canceled = false;
+        run.aborted = false;
+        run.status.finished_at_ms = None;
         run.status.started_at_ms = now_ms;
         // A stopped schedule stays stopped.
         self.edit().stopped &= self.spec().schedule.is_some();

@@ -47,7 +47,9 @@ impl JobScheduler {
                 let job = self.jobs.get(spec.name.as_str()).map_or(&new, |job| job);
                 Ok(Response::Plan(job.plan(&spec, self.context.now_ms)))
             }
+
             Command::Run { spec } => {
+                // A repeated request is not validated again, because it may conflict with its own effect.
                 if self.find_request(&spec.name, key).is_none() {
                     self.validate_spec(&spec)?;
                     let name = JobName::from(spec.name.as_str());
@@ -85,10 +87,12 @@ impl JobScheduler {
         if let Some(applied) = self.find_request(name, key) {
             return Ok(Response::Applied(applied));
         }
+
         let job = self.jobs.get_mut(name).ok_or_else(|| not_found(name))?;
         let changed = change(job, &mut self.context)?;
         let run = job.record.runs.last().filter(|run| run.is_active()).map(|run| run.status.run);
         let applied = Applied { version: job.record.version, run, changed };
+
         if let Some(key) = key {
             push_bounded(&mut job.edit().requests, (key, applied), MAX_REMEMBERED_REQUESTS);
         }
@@ -104,23 +108,22 @@ impl JobScheduler {
             ));
         }
         self.validate_dependencies(spec).map_err(Rejection::Invalid)?;
+
         let job = self.jobs.get(spec.name.as_str());
         let layout = |spec: &JobSpec| {
             Vec::from_iter(
                 spec.task.persistent_volumes.iter().map(|volume| (volume.path.clone(), volume.size_mb)),
             )
         };
+        let has_run =
+            |job: &Job| !job.pins.is_empty() || !job.tasks.is_empty() || job.record.stable_version.is_some();
+
         let problem = match job.map(|job| (job, job.spec())) {
             Some((job, _)) if job.record.purge => return Err(being_purged(&spec.name)),
             Some((_, old)) if (old.kind, old.per_agent) != (spec.kind, spec.per_agent) => {
                 "its kind and per_agent cannot change; purge it first, or use another name"
             }
-            Some((job, old))
-                if layout(old) != layout(spec)
-                    && (!job.pins.is_empty()
-                        || !job.tasks.is_empty()
-                        || job.record.stable_version.is_some()) =>
-            {
+            Some((job, old)) if layout(old) != layout(spec) && has_run(job) => {
                 "its persistent volumes cannot change; use another name, or purge it, which deletes their data"
             }
             Some((job, old))
@@ -148,6 +151,7 @@ impl JobScheduler {
                     "after: there is no batch job '{dependency}' in this role; run it first"
                 ));
             }
+
             let mut pending = vec![dependency];
             while let Some(name) = pending.pop() {
                 if *name == spec.name {
@@ -155,7 +159,9 @@ impl JobScheduler {
                         "after: job '{dependency}' depends on '{name}', which makes a cycle"
                     ));
                 }
-                if let Some(other) = self.spec(name).filter(|_| visited.insert(name)) {
+                if let Some(other) = self.spec(name)
+                    && visited.insert(name)
+                {
                     pending.extend(&other.after);
                 }
             }
@@ -166,12 +172,15 @@ impl JobScheduler {
 
 /// Each method returns whether it changed the job.
 impl Job {
+    /// Makes `spec` current, and starts a run if it is an unscheduled batch job. Returns whether anything changed.
     fn submit(&mut self, context: &mut Context, spec: &JobSpec) -> bool {
-        let (old, now_ms) = (self.specs.get(&self.record.version), context.now_ms);
+        let old = self.specs.get(&self.record.version);
+        let now_ms = context.now_ms;
         let is_new = old.is_none_or(|old| **old != *spec);
         let reschedules = self.record.stopped || old.is_none_or(|old| old.schedule != spec.schedule);
         let retries = self.record.failed_version == Some(self.record.version);
         let changed = is_new || retries || self.record.stopped || self.record.count != spec.count;
+
         if changed {
             let mut version = self.record.version;
             if is_new {
@@ -183,13 +192,16 @@ impl Job {
                 // Charged at once, because many commands can share a commit.
                 context.store.account(&RecordId::Spec { version }.key(&self.name), Some(spec.encode().len()));
             }
-            (self.record.stopped, self.record.count) = (false, spec.count);
+
+            self.record.stopped = false;
+            self.record.count = spec.count;
             self.switch_version(now_ms, version);
             self.log(now_ms, &format!("version {version} was submitted"));
         }
         if reschedules {
             self.schedule_after(now_ms);
         }
+
         let starts =
             spec.kind == JobKind::Batch && spec.schedule.is_none() && self.active_runs().count() == 0;
         if starts {
@@ -205,7 +217,8 @@ impl Job {
         if changed {
             self.edit().stopped = true;
             self.edit().purge |= purge;
-            (self.next_run_at_ms, self.endpoints_changed) = (None, true);
+            self.next_run_at_ms = None;
+            self.endpoints_changed = true;
             self.cancel_runs(context);
             self.log(context.now_ms, "stopped");
         }
@@ -232,6 +245,7 @@ impl Job {
         if count > MAX_SERVICE_COUNT {
             return Err(Rejection::Invalid(format!("a service has at most {MAX_SERVICE_COUNT} instances")));
         }
+
         let before = std::mem::replace(&mut self.edit().count, count);
         self.edit().stable_count = count;
         if before != count {
@@ -242,7 +256,8 @@ impl Job {
 
     fn roll_back(&mut self, now_ms: u64) -> Result<bool, Rejection> {
         self.require_running_service()?;
-        let (record, current) = (&self.record, self.record.version);
+        let record = &self.record;
+        let current = self.record.version;
         let Some(target) =
             record.stable_version.filter(|stable| *stable != current).or(record.previous_version)
         else {
@@ -251,6 +266,7 @@ impl Job {
                 self.name
             )));
         };
+
         // A rollback restores a count that the update lowered, and never removes instances.
         if self.specs[&target].count > self.spec().count {
             self.edit().count = self.specs[&target].count.max(self.record.count);

@@ -34,7 +34,9 @@ impl IndexTable {
     }
 
     pub(crate) fn counts(&self) -> Counts {
-        let (active, succeeded, failed) = (self.active.len() as u32, self.succeeded, self.failed);
+        let active = self.active.len() as u32;
+        let succeeded = self.succeeded;
+        let failed = self.failed;
         let waiting = self.count - active - succeeded - failed;
         Counts { desired: self.count, waiting, active, succeeded, failed, ..Counts::default() }
     }
@@ -98,12 +100,15 @@ impl IndexTable {
         if self.failed == 0 {
             return String::new();
         }
+
         let failed = (0..).zip(&self.results).filter(|(_, result)| **result == FAILED);
         let ranges = Ranges::new(failed.map(|(index, _)| (index, index)));
         let format =
             |(low, high): (u64, u64)| if low == high { low.to_string() } else { format!("{low}-{high}") };
         let mut parts: Vec<String> = ranges.iter().take(MAX_LISTED_RANGES).map(format).collect();
-        parts.extend((ranges.iter().len() > MAX_LISTED_RANGES).then(|| "...".to_owned()));
+        if ranges.iter().len() > MAX_LISTED_RANGES {
+            parts.push("...".to_owned());
+        }
         parts.join(",")
     }
 

@@ -77,6 +77,7 @@ impl Job {
         } else {
             self.advance_batch(context, &mut deadlines)
         };
+
         self.update_demand(context, tasks, &mut deadlines);
         context.set_timer(&self.name, None, &mut self.timer_ms, deadlines.next_ms);
     }
@@ -93,11 +94,19 @@ impl Job {
             self.unsaved.extend(self.specs.keys().map(|&version| RecordId::Spec { version }));
             self.drop_tables(|_| true);
         }
+
         let unsaved = std::mem::take(&mut self.unsaved);
         let records = unsaved.into_iter().map(|id| (id.key(&self.name), self.encode_record(id)));
         let (puts, deletes): (Vec<_>, Vec<_>) = records.partition(|(_, value)| value.is_some());
-        let endpoints = std::mem::take(&mut self.endpoints_changed).then(|| self.encode_endpoints(store));
-        endpoints.into_iter().flatten().chain(puts).chain(deletes.into_iter().rev()).collect()
+
+        let mut changes = Vec::new();
+        if std::mem::take(&mut self.endpoints_changed) {
+            changes = self.encode_endpoints(store);
+        }
+        // A record refers only to records with lower IDs, so it is written after them and deleted before them.
+        changes.extend(puts);
+        changes.extend(deletes.into_iter().rev());
+        changes
     }
 
     fn drop_unused_versions(&mut self) {
@@ -110,6 +119,7 @@ impl Job {
         used.extend(
             record.runs.iter().filter(|run| self.tables.contains_key(&run.status.run)).map(|run| run.version),
         );
+
         let unused = self.specs.extract_if(.., |version, _| !used.contains(version));
         self.unsaved.extend(unused.map(|(version, _)| RecordId::Spec { version }));
     }
@@ -136,6 +146,7 @@ impl Job {
     fn encode_endpoints(&self, store: &RecordStore) -> Vec<Change> {
         let listed: Vec<_> =
             self.tasks.values().filter(|task| task.is_listed()).map(|task| &task.record).collect();
+
         // During a rollout, instances may have ports that the current version lacks.
         let versions: BTreeSet<u64> = listed.iter().map(|task| task.version).collect();
         let mut ports: Vec<ServicePort> = Vec::new();
@@ -146,6 +157,7 @@ impl Job {
                 }
             }
         }
+
         let mut instances = listed.iter().map(|task| {
             let named = || self.specs[&task.version].task.ports.iter().zip(&task.ports);
             let number = |port: &ServicePort| {
@@ -153,15 +165,22 @@ impl Job {
             };
             Instance::new(&format_task_id(&self.name, task), &task.host, ports.iter().map(number).collect())
         });
+
         let is_published = self.is_service() && !ports.is_empty() && !self.record.stopped;
-        let pages = (0..).map_while(|page| {
+        let mut changes = Vec::new();
+        for page in 0.. {
             let key = format!("{}{}.{page}", discovery::KEY_PREFIX, self.name);
             let instances: Vec<_> = instances.by_ref().take(INSTANCES_PER_PAGE).collect();
-            let exists = is_published && (page == 0 || !instances.is_empty());
-            let value = exists.then(|| Service::new(&self.name, ports.clone(), instances).to_bytes());
-            (exists || store.contains(&key)).then_some((key, value))
-        });
-        pages.collect()
+            if is_published && (page == 0 || !instances.is_empty()) {
+                changes.push((key, Some(Service::new(&self.name, ports.clone(), instances).to_bytes())));
+            } else if store.contains(&key) {
+                // The page is left over from a longer list.
+                changes.push((key, None));
+            } else {
+                break;
+            }
+        }
+        changes
     }
 }
 

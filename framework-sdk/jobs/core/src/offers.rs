@@ -73,18 +73,22 @@ impl OfferPool {
 
     pub(crate) fn insert(&mut self, context: &mut Context, offer: v1::Offer) {
         if self.agents.is_empty() {
-            (self.opened_at_ms, self.release_at_ms) = (context.now_ms, context.now_ms + HOLD_MS);
+            self.opened_at_ms = context.now_ms;
+            self.release_at_ms = context.now_ms + HOLD_MS;
         }
         self.generation += 1;
+
         let agent = offer.agent_id.as_ref().map_or("", v1::AgentId::value);
         let held = self.agents.entry(agent.to_owned()).or_default();
         held.unavailable = is_imminent(offer.unavailability, context.now_ms);
         if !held.unavailable {
             context.draining.remove(agent);
         }
+
         held.attributes = offer_attributes(&offer);
         held.free += &Resources::from_proto(&offer.resources).unwrap_or_default();
-        (held.generation, held.claim) = (self.generation, None);
+        held.generation = self.generation;
+        held.claim = None;
         held.host = offer.hostname.unwrap_or_default();
         held.ids.extend(offer.id);
     }
@@ -93,7 +97,9 @@ impl OfferPool {
     pub(crate) fn rescind(&mut self, context: &mut Context, id: &v1::OfferId) {
         for (_, mut offer) in self.agents.extract_if(.., |_, offer| offer.ids.contains(id)) {
             offer.ids.retain(|other| other != id);
-            context.outbox.effects.extend((!offer.ids.is_empty()).then(|| calls::decline(offer.ids, 0.0)));
+            if !offer.ids.is_empty() {
+                context.outbox.effects.push(calls::decline(offer.ids, 0.0));
+            }
         }
     }
 
@@ -123,25 +129,33 @@ impl OfferPool {
 
     /// Declines, revives and suppresses.
     pub(crate) fn control_flow(&mut self, context: &mut Context, wants_offers: bool, tasks_wait: bool) {
-        let (now_ms, effects) = (context.now_ms, &mut context.outbox.effects);
+        let now_ms = context.now_ms;
+        let effects = &mut context.outbox.effects;
         let mut deadlines = Deadlines::new(now_ms);
+
         // The wall clock may have been set back.
         self.revived_at_ms = self.revived_at_ms.min(now_ms);
         self.release_at_ms = self.release_at_ms.min(now_ms + HOLD_MS);
+
         if !self.agents.is_empty() && deadlines.is_due(self.release_at_ms) {
             let ids = std::mem::take(&mut self.agents).into_values().flat_map(|offer| offer.ids).collect();
             effects.push(calls::decline(ids, if tasks_wait { REFUSE_SECONDS } else { IDLE_REFUSE_SECONDS }));
         }
+
         self.idle_at_ms = (!wants_offers).then(|| self.idle_at_ms.unwrap_or(now_ms));
         if let Some(idle_at_ms) = self.idle_at_ms {
             if !self.suppressed && deadlines.has_elapsed(idle_at_ms, SUPPRESS_DELAY_MS) {
                 effects.push(calls::suppress());
-                (self.suppressed, self.needs_revive) = (true, true);
+                self.suppressed = true;
+                self.needs_revive = true;
             }
         } else if self.needs_revive && deadlines.has_elapsed(self.revived_at_ms, REVIVE_INTERVAL_MS) {
             effects.push(calls::revive());
-            (self.suppressed, self.needs_revive, self.revived_at_ms) = (false, false, now_ms);
+            self.suppressed = false;
+            self.needs_revive = false;
+            self.revived_at_ms = now_ms;
         }
+
         self.deadline_ms = deadlines.next_ms;
     }
 }
@@ -175,6 +189,7 @@ pub(crate) fn select_resources(
         let mut sources: Vec<_> =
             usable(free, name).filter(|(_, amount)| matches!(amount, Amount::Scalar(_))).collect();
         sources.sort_by_key(|(identity, _)| identity.reservations().is_empty());
+
         let mut missing = needed;
         for (identity, amount) in sources {
             let part = amount.total().min(missing);
@@ -185,11 +200,15 @@ pub(crate) fn select_resources(
             return Err(format!("not enough {name} (a task needs {needed})"));
         }
     }
+
     let mut ports = Vec::new();
     for (identity, amount) in usable(free, "ports") {
-        let (Amount::Ranges(ranges), missing @ 1..) = (amount, task.ports.len() - ports.len()) else {
-            continue;
-        };
+        let Amount::Ranges(ranges) = amount else { continue };
+        let missing = task.ports.len() - ports.len();
+        if missing == 0 {
+            break;
+        }
+
         let mut taken: Vec<u16> =
             ranges.numbers().map_while(|port| port.try_into().ok()).take(PORT_CYCLE.into()).collect();
         taken.sort_by_key(|port| port.wrapping_sub(next_port) % PORT_CYCLE);
@@ -200,5 +219,6 @@ pub(crate) fn select_resources(
         );
         ports.extend(taken);
     }
+
     if ports.len() < task.ports.len() { Err("not enough ports".to_owned()) } else { Ok((selected, ports)) }
 }

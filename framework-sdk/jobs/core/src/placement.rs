@@ -40,6 +40,15 @@ pub(crate) struct Claim {
     binds_peers: bool,
 }
 
+impl Claim {
+    /// Returns whether the job at this position in the queue must leave the offer alone.
+    fn binds(&self, key: &QueueKey) -> bool {
+        let (Reverse(owner_priority), ..) = self.owner;
+        let (Reverse(priority), ..) = *key;
+        owner_priority > priority || (self.binds_peers && self.owner < *key)
+    }
+}
+
 /// What a job needs from offers.
 #[derive(Default)]
 pub(crate) struct Demand {
@@ -84,7 +93,11 @@ struct Planner<'a> {
 fn find_domains(spec: &JobSpec, agent: &str, offer: &AgentOffer) -> Vec<u64> {
     let value = |name| attribute_value(name, &offer.host, &offer.attributes).unwrap_or_default();
     let named = spec.spread.iter().map(|name| hash(&format!("{name}={}", value(name))));
-    named.chain((spec.kind == JobKind::Service || !spec.spread.is_empty()).then(|| hash(agent))).collect()
+    let mut domains: Vec<u64> = named.collect();
+    if spec.kind == JobKind::Service || !spec.spread.is_empty() {
+        domains.push(hash(agent));
+    }
+    domains
 }
 
 fn check_constraints(spec: &JobSpec, offer: &AgentOffer) -> Result<(), String> {
@@ -98,7 +111,8 @@ fn check_constraints(spec: &JobSpec, offer: &AgentOffer) -> Result<(), String> {
 
 impl<'a> Planner<'a> {
     fn new(job: &'a Job, spec: &'a JobSpec, context: &'a Context, pool: &'a OfferPool) -> Self {
-        let (mut tasks_by_agent, mut tasks_by_domain) = (BTreeMap::new(), BTreeMap::new());
+        let mut tasks_by_agent = BTreeMap::new();
+        let mut tasks_by_domain = BTreeMap::new();
         if job.is_service() || !spec.spread.is_empty() || spec.max_per_agent.is_some() {
             for task in job.tasks.values().map(|task| &task.record) {
                 *tasks_by_agent.entry(task.agent.as_str()).or_default() += 1;
@@ -107,16 +121,32 @@ impl<'a> Planner<'a> {
                     && (!job.is_service() || task.version == job.record.version)
                     && !context.is_draining(&task.agent)
                 {
-                    task.domains.iter().for_each(|domain| *tasks_by_domain.entry(*domain).or_default() += 1);
+                    for domain in &task.domains {
+                        *tasks_by_domain.entry(*domain).or_default() += 1;
+                    }
                 }
             }
         }
-        let (remaining, assignments, rejections) = Default::default();
-        Self { job, spec, context, pool, remaining, tasks_by_agent, tasks_by_domain, assignments, rejections }
+
+        Self {
+            job,
+            spec,
+            context,
+            pool,
+            remaining: BTreeMap::new(),
+            tasks_by_agent,
+            tasks_by_domain,
+            assignments: Vec::new(),
+            rejections: BTreeMap::new(),
+        }
     }
 
+    /// Makes up to `limit` assignments.
     fn plan(&mut self, limit: usize) {
-        let (job, pool) = (self.job, self.pool);
+        let job = self.job;
+        let pool = self.pool;
+
+        // A pinned instance has only one agent to try.
         let mut unpinned = Vec::new();
         for index in &job.service.wanted {
             match job.pins.get(index) {
@@ -125,23 +155,42 @@ impl<'a> Planner<'a> {
                 None => unpinned.push(Some(*index)),
             }
         }
+
+        // Offers that did not fit before are skipped, except by a gang, which needs all of them at once.
         let seen = if self.spec.gang { 0 } else { job.demand.seen_generation };
         let agents =
             pool.agents.iter().filter(|(_, offer)| offer.generation > seen).map(|(agent, _)| agent.as_str());
+
         if self.spec.per_agent {
-            let covered: BTreeSet<&str> = job.pins.values().map(|pin| pin.agent.as_str()).collect();
-            let mut indexes = (0..).filter(|index| !job.pins.contains_key(index));
-            let mut index = indexes.next();
-            for agent in agents.filter(|agent| !covered.contains(agent)) {
-                if self.assignments.len() < limit && self.assign(agent, index) {
-                    index = indexes.next();
-                }
+            self.assign_to_each(agents, limit);
+        } else if job.is_service() {
+            self.assign_by_score(agents, unpinned, limit);
+        } else {
+            self.assign_by_score(agents, vec![None; limit.min(job.demand.tasks as usize)], limit);
+        }
+    }
+
+    /// Gives each agent that has no instance the lowest unused index.
+    fn assign_to_each(&mut self, agents: impl Iterator<Item = &'a str>, limit: usize) {
+        let job = self.job;
+        let covered: BTreeSet<&str> = job.pins.values().map(|pin| pin.agent.as_str()).collect();
+
+        let mut indexes = (0..).filter(|index| !job.pins.contains_key(index));
+        let mut index = indexes.next();
+        for agent in agents.filter(|agent| !covered.contains(agent)) {
+            if self.assignments.len() < limit && self.assign(agent, index) {
+                index = indexes.next();
             }
-            return;
         }
-        if !job.is_service() {
-            unpinned = vec![None; limit.min(job.demand.tasks as usize)];
-        }
+    }
+
+    /// Gives each task the agent whose domains have the fewest tasks. An agent that rejects one is not tried again.
+    fn assign_by_score(
+        &mut self,
+        agents: impl Iterator<Item = &'a str>,
+        unpinned: Vec<Option<u32>>,
+        limit: usize,
+    ) {
         // Scores only rise, so a stale one is corrected when it reaches the top.
         let mut candidates: BinaryHeap<_> = agents.map(|agent| Reverse((self.score(agent), agent))).collect();
         for index in unpinned.into_iter().take(limit - self.assignments.len()) {
@@ -164,13 +213,17 @@ impl<'a> Planner<'a> {
 
     fn assign(&mut self, agent: &'a str, index: Option<u32>) -> bool {
         let Some(offer) = self.pool.agents.get(agent) else { return false };
-        self.try_assign(agent, offer, index)
-            .map_err(|reason| self.rejections.insert(reason, &offer.host))
-            .is_ok()
+        let Err(reason) = self.try_assign(agent, offer, index) else { return true };
+        self.rejections.insert(reason, &offer.host);
+        false
     }
 
+    /// Assigns one task to an agent, or returns why the agent does not suit it.
     fn try_assign(&mut self, agent: &'a str, offer: &AgentOffer, index: Option<u32>) -> Result<(), String> {
-        let (job, spec, config) = (self.job, self.spec, &self.context.config);
+        let job = self.job;
+        let spec = self.spec;
+        let config = &self.context.config;
+
         check_constraints(spec, offer)?;
         if self.context.is_draining(agent) {
             return Err("the agent is draining".to_owned());
@@ -181,35 +234,47 @@ impl<'a> Planner<'a> {
         {
             return Err("max_per_agent is reached".to_owned());
         }
-        if let Some((Claim { owner, binds_peers }, key)) = offer.claim.as_ref().zip(job.demand.key.as_ref())
-            && (owner.0 < key.0 || (*binds_peers && owner < key))
+
+        if let Some(claim) = &offer.claim
+            && job.demand.key.as_ref().is_some_and(|key| claim.binds(key))
         {
-            return Err(format!("job '{}' is ahead in the queue", owner.2));
+            let (.., owner) = &claim.owner;
+            return Err(format!("job '{owner}' is ahead in the queue"));
         }
+
         let launch = self.context.record.last_launch + self.assignments.len() as u64;
         let free = self.remaining.get(agent).unwrap_or(&offer.free);
         let last_port = self.assignments.last().and_then(|last| last.ports.last());
         let next_port = last_port.map_or(self.context.next_port, |port| port.wrapping_add(1));
         let (mut resources, ports) = select_resources(&spec.task, free, next_port)?;
         let mut free = free.saturating_sub(&resources);
-        let (mut volume_id, mut operations) = (None, Vec::new());
-        if let Some(index) = index.filter(|_| !spec.task.persistent_volumes.is_empty()) {
+
+        let mut volume_id = None;
+        let mut operations = Vec::new();
+        if let Some(index) = index
+            && !spec.task.persistent_volumes.is_empty()
+        {
             let pin = job.pins.get(&index);
             // Volume IDs are unique within a role, which principals share.
             let owner = hash(config.principal.as_deref().unwrap_or_default());
             let id = pin.and_then(|pin| pin.volume_id.clone());
             let id = id.unwrap_or_else(|| format!("{}.{index}.{launch}.{owner:016x}", job.name));
+
             let may_create = pin.is_none_or(|pin| !pin.created);
             let problem = if may_create {
                 "not enough unreserved disk for the volumes"
             } else {
                 "a volume is not offered"
             };
-            let taken = take_volumes(&mut free, config, &spec.task.persistent_volumes, &id, may_create)
-                .ok_or(problem)?;
-            resources += &taken.0;
-            (volume_id, operations) = (Some(id), taken.1);
+            let (volumes, creations) =
+                take_volumes(&mut free, config, &spec.task.persistent_volumes, &id, may_create)
+                    .ok_or(problem)?;
+            resources += &volumes;
+            volume_id = Some(id);
+            operations = creations;
         }
+
+        // The plan changes only now that nothing can fail.
         self.remaining.insert(agent.to_owned(), free);
         *self.tasks_by_agent.entry(agent).or_default() += 1;
         for domain in find_domains(spec, agent, offer) {
@@ -232,12 +297,17 @@ impl Job {
         self.next_startable_run().map_or(self.record.version, |(run, _)| run.version)
     }
 
+    /// Records that `tasks` can start, and with that the job's place in the queue and whether it needs fresh offers.
     pub(crate) fn update_demand(&mut self, context: &Context, tasks: u32, deadlines: &mut Deadlines) {
-        let (spec, now_ms) = (&self.specs[&self.version_to_place()], context.now_ms);
+        let spec = &self.specs[&self.version_to_place()];
+        let now_ms = context.now_ms;
+        // A purge needs an offer for each pin, to destroy its volumes.
         let tasks = if self.record.purge && self.tasks.is_empty() { self.pins.len() as u32 } else { tasks };
         let age = self.next_startable_run().map_or(0, |(run, _)| run.status.started_at_ms);
         let wants_offers = tasks > 0 || (spec.per_agent && !self.record.stopped);
         let key = wants_offers.then(|| (Reverse(spec.priority), age, self.name.clone()));
+
+        // A new demand may fit offers that were declined, and so may a further instance that is bound to an agent.
         let demand = &mut self.demand;
         if demand.tasks == 0 || key != demand.key {
             demand.renewed |= tasks > 0 || key != demand.key;
@@ -245,22 +315,30 @@ impl Job {
                 if spec.spread.is_empty() || spec.per_agent { 0 } else { now_ms + GATHER_MS };
         }
         demand.renewed |= tasks > demand.tasks && !self.pins.is_empty();
+
         if tasks > 0 {
+            // This only arms the timer for the end of the gathering.
             deadlines.is_due(demand.gathered_at_ms);
             if spec.gang && (demand.renewed || deadlines.has_elapsed(demand.renewed_at_ms, GANG_INTERVAL_MS))
             {
-                (demand.renewed, demand.renewed_at_ms) = (true, now_ms);
+                demand.renewed = true;
+                demand.renewed_at_ms = now_ms;
                 deadlines.add(now_ms + GANG_INTERVAL_MS);
             }
         }
+
         if key != demand.key {
             demand.rejections.clear();
         }
-        (demand.tasks, demand.key) = (tasks, key);
+        demand.tasks = tasks;
+        demand.key = key;
     }
 
     pub(crate) fn describe_demand(&self) -> Option<JobDemand> {
-        self.demand.key.as_ref().filter(|_| !self.record.purge)?;
+        if self.demand.key.is_none() || self.record.purge {
+            return None;
+        }
+
         let spec = &self.specs[&self.version_to_place()];
         let pin = self.service.wanted.iter().find_map(|index| self.pins.get(index));
         Some(JobDemand {
@@ -277,9 +355,12 @@ impl Job {
         if self.demand.tasks == 0 && (self.demand.key.is_none() || !self.pins.is_empty()) {
             return None;
         }
-        if let Some(pin) = self.pins.values().next().filter(|_| self.record.purge) {
+        if self.record.purge
+            && let Some(pin) = self.pins.values().next()
+        {
             return Some(format!("waiting for an offer from {} to destroy a volume", pin.host));
         }
+
         let pinned = self.service.wanted.iter().find_map(|index| self.pins.get_key_value(index));
         if let Some((index, PinRecord { agent, host, .. })) = pinned.filter(|(_, pin)| pin.agent_unknown) {
             return Some(format!(
@@ -288,11 +369,13 @@ impl Job {
                 self.name
             ));
         }
+
         let mut reasons =
             Vec::from_iter(pinned.map(|(index, pin)| format!("instance {index} must run on {}", pin.host)));
         if self.specs[&self.version_to_place()].gang {
             reasons.push(format!("the gang needs room for {} tasks at once", self.demand.tasks));
         }
+
         let is_recent = |at_ms: u64| self.demand.tasks == 0 || at_ms + REJECTION_TTL_MS > now_ms;
         let general = reasons.len();
         reasons.extend(
@@ -319,16 +402,23 @@ impl Job {
             self.release_volumes(pool);
             return 0;
         }
-        let (version, now_ms) = (self.version_to_place(), context.now_ms);
+
+        let version = self.version_to_place();
+        let now_ms = context.now_ms;
+        // While a job with `spread` waits for more offers to choose from, it only claims them.
         if now_ms < self.demand.gathered_at_ms {
             self.claim_offers(context, pool, version);
             return 0;
         }
+
         self.unpin_excluded_agents(pool);
-        let (spec, wanted) = (&self.specs[&version], self.demand.tasks as usize);
+        let spec = &self.specs[&version];
+        let wanted = self.demand.tasks as usize;
         let mut planner = Planner::new(self, spec, context, pool);
         planner.plan(if spec.gang { wanted } else { limit });
         let Planner { mut assignments, mut remaining, rejections, .. } = planner;
+
+        // Keep a few recent rejections for the job's status.
         let rejections: Vec<_> =
             rejections.into_iter().map(|(reason, host)| (reason, (host.to_owned(), now_ms))).collect();
         let known = &mut self.demand.rejections;
@@ -337,15 +427,20 @@ impl Job {
         while known.len() > MAX_REJECTIONS {
             known.pop_first();
         }
+
         if spec.gang && assignments.len() < wanted {
-            (assignments, remaining) = Default::default();
+            assignments.clear();
+            remaining.clear();
         }
         for (agent, free) in remaining {
             pool.agents.entry(agent).and_modify(|offer| offer.free = free);
         }
+
         let placed = assignments.len();
         self.launch(context, pool, version, assignments);
         self.demand.tasks = self.demand.tasks.saturating_sub(placed as u32);
+
+        // The limit was not the obstacle, so these offers have nothing more for this job.
         if placed < limit {
             self.demand.seen_generation = pool.generation;
             self.claim_offers(context, pool, version);
@@ -372,45 +467,65 @@ impl Job {
     /// Claims the offers on which the waiting tasks will fit once this scheduler's batch tasks have ended. A job that
     /// would not fit even then blocks no other.
     fn claim_offers(&mut self, context: &Context, pool: &mut OfferPool, version: u64) {
-        let Some(key) = self.demand.key.as_ref().filter(|_| self.demand.tasks > 0) else { return };
+        let Some(key) = &self.demand.key else { return };
+        let wanted = self.demand.tasks;
+        if wanted == 0 {
+            return;
+        }
+
+        let spec = &self.specs[&version];
+        let is_gathering = context.now_ms < self.demand.gathered_at_ms;
+        let none = Resources::new();
+        let count = |free: &Resources, used: &Resources| {
+            count_fitting(&spec.task, free, used).min(spec.max_per_agent.unwrap_or(wanted))
+        };
         // Present if every waiting instance is bound to an agent.
         let pinned: Option<BTreeSet<&String>> =
             self.service.wanted.iter().map(|index| Some(&self.pins.get(index)?.agent)).collect();
         let pinned = pinned.filter(|agents| !agents.is_empty());
-        let (spec, none, wanted) = (&self.specs[&version], Resources::new(), self.demand.tasks);
-        let count = |free: &Resources, used: &Resources| {
-            count_fitting(&spec.task, free, used).min(spec.max_per_agent.unwrap_or(wanted))
-        };
-        let (mut now, mut later, mut suitable) = (0, 0, Vec::new());
+
+        // Count how many tasks fit now, and how many after the batch tasks. A gang also counts on agents that are too
+        // full to make an offer.
+        let mut room_now = 0;
+        let mut room_later = 0;
         if spec.gang {
             let full = context.batch_usage.iter().filter(|(agent, _)| !pool.agents.contains_key(*agent));
-            later = full.map(|(_, used)| count(&none, used)).sum();
+            room_later = full.map(|(_, used)| count(&none, used)).sum();
         }
-        let is_gathering = context.now_ms < self.demand.gathered_at_ms;
-        for (agent, offer) in
-            pool.agents.iter_mut().filter(|(_, offer)| check_constraints(spec, offer).is_ok())
-        {
-            if pinned.as_ref().is_some_and(|agents| !agents.contains(agent)) {
+
+        let mut suitable = Vec::new();
+        for (agent, offer) in &mut pool.agents {
+            let is_pinned_elsewhere = pinned.as_ref().is_some_and(|agents| !agents.contains(agent));
+            if is_pinned_elsewhere || check_constraints(spec, offer).is_err() {
                 continue;
             }
-            let fitting =
-                [&none, context.batch_usage.get(agent).unwrap_or(&none)].map(|used| count(&offer.free, used));
-            now = fitting[0].saturating_add(now);
-            later = fitting[1].saturating_add(later);
+
+            let fit_now = count(&offer.free, &none);
+            let fit_later = count(&offer.free, context.batch_usage.get(agent).unwrap_or(&none));
+            room_now = fit_now.saturating_add(room_now);
+            room_later = fit_later.saturating_add(room_later);
             // An offer with enough scalars was rejected for a reason that waiting does not remove.
-            if fitting[1] > 0 && (fitting[0] == 0 || spec.gang || is_gathering) {
+            if fit_later > 0 && (fit_now == 0 || spec.gang || is_gathering) {
                 suitable.push(offer);
             }
         }
-        if !spec.gang || (later >= wanted && (now < wanted || is_gathering)) {
-            for offer in suitable.into_iter().take(if spec.gang { usize::MAX } else { wanted as usize }) {
-                self.demand.has_claimed = true;
-                let binds_peers = spec.gang || spec.kind == JobKind::Service;
-                offer.claim.get_or_insert_with(|| Claim { owner: key.clone(), binds_peers });
-            }
+
+        // A gang claims all suitable offers or none. Another job claims one for each waiting task.
+        let waiting_helps = room_later >= wanted && (room_now < wanted || is_gathering);
+        if !spec.gang {
+            suitable.truncate(wanted as usize);
+        } else if !waiting_helps {
+            return;
+        }
+
+        let binds_peers = spec.gang || spec.kind == JobKind::Service;
+        for offer in suitable {
+            self.demand.has_claimed = true;
+            offer.claim.get_or_insert_with(|| Claim { owner: key.clone(), binds_peers });
         }
     }
 
+    /// Turns assignments into tasks: records each one, and adds it to its agent's offer, which is accepted later.
     fn launch(
         &mut self,
         context: &mut Context,
@@ -419,24 +534,23 @@ impl Job {
         assignments: Vec<Assignment>,
     ) {
         let status = self.next_startable_run().map(|(run, _)| &run.status);
-        let (run, scheduled_at_ms) =
-            status.map_or((version, None), |status| (status.run, status.scheduled_at_ms));
+        // A service has no runs, and uses its version in their place.
+        let run = status.map_or(version, |status| status.run);
+        let scheduled_at_ms = status.and_then(|status| status.scheduled_at_ms);
         let count = status.map_or(self.record.count, |status| status.counts.desired);
-        let mut hosts = vec![""; if self.specs[&version].gang { count as usize } else { 0 }];
-        let indexed = assignments.into_iter().filter_map(|assignment| {
-            let index = assignment.index.or_else(|| self.tables.get_mut(&run)?.start_next())?;
-            if let Some(host) = hosts.get_mut(index as usize) {
-                *host = &pool.agents[&assignment.agent].host;
-            }
-            Some((index, assignment))
-        });
-        let indexed: Vec<_> = indexed.collect();
-        let gang_hosts = hosts.join(",");
+
+        let indexed = self.assign_indexes(run, assignments);
+        let gang_size = if self.specs[&version].gang { count } else { 0 };
+        let gang_hosts = list_gang_hosts(pool, &indexed, gang_size);
+
         for (index, Assignment { agent, resources, ports, volume_id, operations, .. }) in indexed {
-            let (spec, Some(offer)) = (&self.specs[&version], pool.agents.get_mut(&agent)) else { continue };
+            let spec = &self.specs[&version];
+            let Some(offer) = pool.agents.get_mut(&agent) else { continue };
+
             context.record.last_launch += 1;
             context.next_port = ports.last().map_or(context.next_port, |port| port.wrapping_add(1));
-            let (launch, host) = (context.record.last_launch, offer.host.clone());
+            let launch = context.record.last_launch;
+            let host = offer.host.clone();
             let restarts = self.service.backoffs.remove(&index).map_or(0, |(failures, _)| failures);
             let failures = self.tables.get(&run).map_or(restarts, |table| table.get(index));
             let domains = find_domains(spec, &agent, offer);
@@ -452,6 +566,7 @@ impl Job {
                 domains,
                 ..Default::default()
             };
+
             let details = TaskLaunch {
                 task_id: &format_task_id(&self.name, &task),
                 agent_id: &task.agent,
@@ -466,27 +581,55 @@ impl Job {
                 gang_hosts: &gang_hosts,
                 resources: resources.to_proto(),
             };
-            let mut info = task_info::build(spec, details);
-            if spec.kind == JobKind::Service && !spec.task.labels.contains_key(NOTICE_LABEL) {
-                let label = v1::Label {
-                    key: Some(NOTICE_LABEL.to_owned()),
-                    value: Some(DRAIN_NOTICE_MS.to_string()),
-                };
-                info.labels.get_or_insert_default().labels.push(label);
-            }
             offer.operations.extend(operations);
-            offer.tasks.push(info);
+            offer.tasks.push(build_task(spec, details));
+
             if crate::service::is_pinned(spec) && !self.pins.contains_key(&index) {
-                let (agent, host) = (task.agent.clone(), task.host.clone());
+                let agent = task.agent.clone();
+                let host = task.host.clone();
                 self.set_pin(
                     index,
                     Some(PinRecord { agent, host, volume_id, created: false, agent_unknown: false }),
                 );
             }
             self.pins.entry(index).and_modify(|pin| pin.agent_unknown = false);
+
             context.unconfirmed.insert(launch, context.now_ms + RETRY_INTERVAL_MS);
             self.insert_task(context, task);
             self.mark_task(launch);
         }
     }
+
+    /// Pairs each assignment with its index. A service's has one already, and a batch run's takes the next that waits.
+    fn assign_indexes(&mut self, run: u64, assignments: Vec<Assignment>) -> Vec<(u32, Assignment)> {
+        let mut indexed = Vec::new();
+        for assignment in assignments {
+            if let Some(index) = assignment.index.or_else(|| self.tables.get_mut(&run)?.start_next()) {
+                indexed.push((index, assignment));
+            }
+        }
+        indexed
+    }
+}
+
+/// Returns the host of each index of a gang, separated by commas.
+fn list_gang_hosts(pool: &OfferPool, indexed: &[(u32, Assignment)], gang_size: u32) -> String {
+    let mut hosts = vec![""; gang_size as usize];
+    for (index, assignment) in indexed {
+        if let Some(host) = hosts.get_mut(*index as usize) {
+            *host = &pool.agents[&assignment.agent].host;
+        }
+    }
+    hosts.join(",")
+}
+
+/// Builds a task. That of a service asks for notice of a drain, so that it can be moved first.
+fn build_task(spec: &JobSpec, details: TaskLaunch<'_>) -> v1::TaskInfo {
+    let mut info = task_info::build(spec, details);
+    if spec.kind == JobKind::Service && !spec.task.labels.contains_key(NOTICE_LABEL) {
+        let label =
+            v1::Label { key: Some(NOTICE_LABEL.to_owned()), value: Some(DRAIN_NOTICE_MS.to_string()) };
+        info.labels.get_or_insert_default().labels.push(label);
+    }
+    info
 }

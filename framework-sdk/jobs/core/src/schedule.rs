@@ -81,26 +81,21 @@ impl Schedule {
     }
 
     pub(crate) fn validate(&self) -> Result<(), SpecError> {
-        let (key, message) = if self.find_zone().is_none() {
-            (
-                "time_zone",
-                format!("unknown time zone `{}`, expected a name such as \"Europe/Berlin\"", self.time_zone),
-            )
-        } else if let Err(error) = self.parse_cron() {
-            let error = error.to_string();
-            (
-                "cron",
-                format!(
-                    "{}; expected minute, hour, day, month and weekday, such as \"30 2 * * *\"",
-                    error.trim_end_matches('.')
-                ),
-            )
-        } else if self.next_after(0).is_none() {
-            ("cron", "no date matches; check the day and the month".to_owned())
-        } else {
-            return Ok(());
-        };
-        Err(SpecError { key: format!("schedule.{key}"), message })
+        let invalid = |key: &str, message: String| Err(SpecError { key: format!("schedule.{key}"), message });
+
+        if self.find_zone().is_none() {
+            let message =
+                format!("unknown time zone `{}`, expected a name such as \"Europe/Berlin\"", self.time_zone);
+            return invalid("time_zone", message);
+        }
+        if let Err(error) = self.parse_cron() {
+            let expected = "expected minute, hour, day, month and weekday, such as \"30 2 * * *\"";
+            return invalid("cron", format!("{}; {expected}", error.to_string().trim_end_matches('.')));
+        }
+        if self.next_after(0).is_none() {
+            return invalid("cron", "no date matches; check the day and the month".to_owned());
+        }
+        Ok(())
     }
 
     fn parse_cron(&self) -> Result<Cron, croner::errors::CronError> {

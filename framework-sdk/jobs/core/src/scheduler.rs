@@ -62,7 +62,8 @@ impl JobScheduler {
         let next_port = hash(&format!("{config:?}{now_ms}")) as u16;
         let mut context = Context { config, now_ms, next_port, ..Context::default() };
         let jobs = crate::storage::recovery::load_jobs(&mut context, records)?;
-        let (changed, saved_record) = (jobs.keys().cloned().collect(), context.record.clone());
+        let changed = jobs.keys().cloned().collect();
+        let saved_record = context.record.clone();
         Ok(Self { context, jobs, changed, saved_record, ..Self::default() })
     }
 
@@ -77,10 +78,15 @@ impl JobScheduler {
         match input {
             Input::Subscribed => {
                 self.context.subscribed_at_ms = Some(now_ms);
-                self.context.draining.values_mut().for_each(|until_ms| *until_ms = now_ms + DRAIN_TTL_MS);
+                for until_ms in self.context.draining.values_mut() {
+                    *until_ms = now_ms + DRAIN_TTL_MS;
+                }
                 self.pool.reset();
+
                 self.reconcile_at_ms = now_ms;
-                self.jobs.values_mut().for_each(|job| job.reconcile_tasks(&mut self.context));
+                for job in self.jobs.values_mut() {
+                    job.reconcile_tasks(&mut self.context);
+                }
                 self.changed.extend(self.jobs.keys().cloned());
             }
             Input::Disconnected => {
@@ -88,14 +94,18 @@ impl JobScheduler {
                 self.pool.reset();
             }
             Input::Offers(offers) => {
-                offers.into_iter().for_each(|offer| self.pool.insert(&mut self.context, offer));
+                for offer in offers {
+                    self.pool.insert(&mut self.context, offer);
+                }
                 self.needs_placement = true;
             }
             Input::Rescind(id) => self.pool.rescind(&mut self.context, &id),
             Input::InverseOffers(offers) => self.on_inverse_offers(offers),
             Input::Update(status) => self.on_update(status),
             Input::CallFailed { call: call::Type::Accept, task_ids, refusal } => {
-                task_ids.iter().for_each(|id| self.on_launch_failed(id.value(), refusal.as_deref()));
+                for id in &task_ids {
+                    self.on_launch_failed(id.value(), refusal.as_deref());
+                }
             }
             // Kills and reconciliations are repeated until they have an effect.
             Input::CallFailed { call, .. } => self.pool.needs_revive |= call == call::Type::Revive,
@@ -125,17 +135,23 @@ impl JobScheduler {
 
     /// Returns when to poll again if no input arrives.
     pub fn next_deadline_ms(&self) -> Option<u64> {
-        self.context.subscribed_at_ms.filter(|_| self.committing.is_none())?;
+        if self.context.subscribed_at_ms.is_none() || self.committing.is_some() {
+            return None;
+        }
+
         let has_work = (self.needs_placement && !self.is_throttled) || !self.changed.is_empty();
-        let resume_ms = self.context.unconfirmed.values().next().copied().filter(|_| self.is_throttled);
+        let resume_ms =
+            if self.is_throttled { self.context.unconfirmed.values().next().copied() } else { None };
         let timer_ms = self.context.timers.first().map(|(at_ms, ..)| *at_ms);
         let deadlines = [has_work.then_some(self.context.now_ms), timer_ms, resume_ms, self.pool.deadline_ms];
         deadlines.into_iter().flatten().chain([self.reconcile_at_ms]).min()
     }
 
     fn on_update(&mut self, status: Box<v1::TaskStatus>) {
-        let (id, state) = (status.task_id.as_ref().map_or("", v1::TaskId::value), status.state());
+        let id = status.task_id.as_ref().map_or("", v1::TaskId::value);
+        let state = status.state();
         let (name, index, launch) = parse_task_id(id).unwrap_or_default();
+
         if let Some(job) =
             self.jobs.get_mut(name).filter(|job| launch == PROBE_LAUNCH || job.tasks.contains_key(&launch))
         {
@@ -150,8 +166,9 @@ impl JobScheduler {
                 call::reconcile::Task { task_id: status.task_id.clone(), agent_id: status.agent_id.clone() };
             self.context.outbox.effects.push(calls::kill(task));
         }
+
         if status.uuid.is_some() {
-            // Reconciliation can repeat any state but an acknowledged terminal one.
+            // Reconciliation can repeat any state but an acknowledged terminal one, which must be committed first.
             let effects =
                 if state.is_terminal() { &mut self.context.outbox.effects } else { &mut self.ready };
             effects.push(Effect::Acknowledge(status));
@@ -161,6 +178,7 @@ impl JobScheduler {
     fn on_launch_failed(&mut self, id: &str, refusal: Option<&str>) {
         let (name, _, launch) = parse_task_id(id).unwrap_or_default();
         let Some(job) = self.jobs.get_mut(name) else { return };
+
         if let Some(message) = refusal {
             job.end_task(&mut self.context, launch, TaskOutcome::Failed, message);
         } else if let Some(task) = job.tasks.get_mut(&launch) {
@@ -179,6 +197,7 @@ impl JobScheduler {
             self.changed
                 .extend(instances.take_while(|(other, ..)| other == agent).map(|(_, job, _)| job.clone()));
         }
+
         let ids = offers.into_iter().filter_map(|offer| offer.id).collect();
         context.outbox.effects.push(calls::accept_inverse_offers(ids, INVERSE_REFUSE_SECONDS));
     }
@@ -202,8 +221,11 @@ impl JobScheduler {
                 blocked.extend(self.dependents.remove(&name).unwrap_or_default());
                 blocked.insert(name);
             }
+
             // Last, so that a run sees a dependency's run that was scheduled for the same time.
-            blocked.iter().for_each(|name| self.check_dependencies(name));
+            for name in &blocked {
+                self.check_dependencies(name);
+            }
         }
     }
 
@@ -212,6 +234,7 @@ impl JobScheduler {
         let before = job.demand.key.clone();
         job.advance(&mut self.context);
         let renewed = std::mem::take(&mut job.demand.renewed);
+
         if let Some(before) = before.filter(|before| Some(before) != job.demand.key.as_ref()) {
             self.queue.remove(&before);
             // What was declined under its claims is of use to the jobs behind it.
@@ -219,6 +242,7 @@ impl JobScheduler {
                 self.pool.release_claimed(&mut self.context);
             }
         }
+
         if let Some(key) = &job.demand.key {
             self.queue.insert(key.clone());
             if renewed {
@@ -236,8 +260,10 @@ impl JobScheduler {
         let Some(position) = job.record.runs.iter().position(|run| run.is_active() && !run.released) else {
             return;
         };
+
         let run = &job.record.runs[position];
-        let (mut awaited, mut failed) = (None, None);
+        let mut awaited = None;
+        let mut failed = None;
         for dependency in &job.specs[&run.version].after {
             let other = self.jobs.get(dependency.as_str());
             match other.map_or(JobState::Failed, |other| other.result_for(run.status.started_at_ms)) {
@@ -252,6 +278,7 @@ impl JobScheduler {
                 }
             }
         }
+
         let Some(job) = self.jobs.get_mut(name) else { return };
         if let Some(message) = failed {
             job.edit().runs[position].aborted = true;
@@ -271,6 +298,7 @@ impl JobScheduler {
         while let Some(oldest) = unconfirmed.first_entry().filter(|oldest| oldest.get() <= now_ms) {
             oldest.remove();
         }
+
         let budget = MAX_UNCONFIRMED_LAUNCHES.saturating_sub(unconfirmed.len());
         // Offers may have been declined during the pause.
         self.pool.needs_revive |= self.is_throttled && budget > 0;
@@ -284,6 +312,7 @@ impl JobScheduler {
             let is_full = self.context.store.used_percent() >= LAUNCH_LIMIT_PERCENT;
             let mut limit = if is_full { 0 } else { budget };
             for (.., name) in &self.queue {
+                // A purge launches nothing, so it needs no budget.
                 let Some(job) = self.jobs.get_mut(name).filter(|job| limit > 0 || job.record.purge) else {
                     continue;
                 };
@@ -293,10 +322,13 @@ impl JobScheduler {
                     self.changed.insert(name.clone());
                 }
             }
+
+            // If the budget ran out, the remaining offers have not been tried.
             self.needs_placement = limit == 0 && !is_full;
             self.pool.accept_used(&mut self.context);
             self.advance_jobs();
         }
+
         let tasks_wait = self.queue.iter().any(|(.., name)| self.jobs[name].demand.tasks > 0);
         self.pool.control_flow(&mut self.context, !self.queue.is_empty(), tasks_wait);
     }
@@ -307,6 +339,7 @@ impl JobScheduler {
             self.reconcile_at_ms = context.now_ms + RECONCILE_INTERVAL_MS;
             context.outbox.effects.push(calls::reconcile(Vec::new()));
         }
+
         context.draining.retain(|_, until_ms| *until_ms > context.now_ms);
         for tasks in std::mem::take(&mut context.to_reconcile).chunks(MAX_TASKS_PER_RECONCILE) {
             context.outbox.effects.push(calls::reconcile(tasks.to_vec()));
@@ -328,12 +361,16 @@ impl JobScheduler {
                 self.changed.insert(name);
             }
         }
+
         // First, so that no stored task has a launch number that a successor would assign again.
         if self.saved_record != context.record {
             self.saved_record.clone_from(&context.record);
             context.store.enqueue(vec![(SCHEDULER_KEY.to_owned(), Some(encode(&context.record)))]);
         }
-        changes.into_iter().for_each(|changes| context.store.enqueue(changes));
+        for job_changes in changes {
+            context.store.enqueue(job_changes);
+        }
+
         self.committing = Some(std::mem::take(&mut context.outbox));
         self.continue_commit();
     }
@@ -342,6 +379,8 @@ impl JobScheduler {
         if let Some(write) = self.context.store.pop_write() {
             return self.ready.push(Effect::Write(write));
         }
+
+        // Everything is stored, so a successor would know of these effects.
         let outbox = self.committing.take().unwrap_or_default();
         self.ready.extend(outbox.effects);
         for (name, launch) in outbox.unlisted {

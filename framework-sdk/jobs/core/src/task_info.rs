@@ -54,12 +54,14 @@ pub fn build(spec: &JobSpec, launch: TaskLaunch<'_>) -> v1::TaskInfo {
         container: (*task.container_ports.get(name).unwrap_or(host)).into(),
     });
     let ports: Vec<_> = ports.collect();
+
     let labels = task
         .labels
         .iter()
         .map(|(key, value)| v1::Label { key: Some(key.clone()), value: Some(value.clone()) });
     let duration =
         |ms: u64| v1::DurationInfo { nanoseconds: Some(ms.saturating_mul(1_000_000).cast_signed()) };
+
     v1::TaskInfo {
         name: Some(spec.name.clone()),
         task_id: Some(v1::TaskId { value: Some(launch.task_id.to_owned()) }),
@@ -94,6 +96,7 @@ fn build_environment(spec: &JobSpec, launch: &TaskLaunch<'_>, ports: &[PortBindi
         spec.schedule.as_ref().zip(launch.scheduled_at_ms).map(|(schedule, ms)| schedule.format_time(ms)),
         spec.gang.then(|| launch.gang_hosts.to_owned()),
     ];
+
     let task = &spec.task;
     let mut values = task.env.clone();
     values.extend(
@@ -102,6 +105,7 @@ fn build_environment(spec: &JobSpec, launch: &TaskLaunch<'_>, ports: &[PortBindi
             .zip(reserved)
             .filter_map(|(name, value)| Some((name.to_owned(), value?))),
     );
+
     for (index, port) in ports.iter().enumerate() {
         let name = port_variable(port.name);
         values.insert(format!("HOST_{name}"), port.host.to_string());
@@ -110,6 +114,7 @@ fn build_environment(spec: &JobSpec, launch: &TaskLaunch<'_>, ports: &[PortBindi
         values.entry(format!("PORT{index}")).or_insert_with(|| port.host.to_string());
         values.entry("PORT".to_owned()).or_insert_with(|| port.container.to_string());
     }
+
     let registry = task.image_secret.as_ref().map(|name| format!("{name},env=TEPUI_REGISTRY_AUTH"));
     let secrets =
         task.secrets.iter().chain(&registry).filter_map(|binding| secret::parse_binding(binding).ok());
@@ -153,10 +158,12 @@ fn build_container(task: &TaskTemplate, ports: &[PortBinding<'_>]) -> Option<v1:
         .iter()
         .filter_map(|volume| Some(mount(&volume.path, volume.mount.as_ref()?, false)));
     let mut container = v1::ContainerInfo { volumes: host.chain(persistent).collect(), ..Default::default() };
+
     if task.image.is_none() {
         container.r#type = Some(container_info::Type::Mesos.into());
         return (!container.volumes.is_empty()).then_some(container);
     }
+
     let network = match task.network.as_deref() {
         None => docker_info::Network::Host,
         Some("bridge") => docker_info::Network::Bridge,
@@ -168,11 +175,13 @@ fn build_container(task: &TaskTemplate, ports: &[PortBinding<'_>]) -> Option<v1:
             docker_info::Network::User
         }
     };
-    let mappings = ports.iter().filter(|_| task.network.is_some()).map(|port| docker_info::PortMapping {
+    let mapped_ports = if task.network.is_some() { ports } else { &[] };
+    let mappings = mapped_ports.iter().map(|port| docker_info::PortMapping {
         host_port: Some(port.host),
         container_port: Some(port.container),
         protocol: Some("tcp".to_owned()),
     });
+
     container.r#type = Some(container_info::Type::Docker.into());
     container.docker = Some(container_info::DockerInfo {
         image: task.image.clone(),
@@ -194,6 +203,7 @@ fn build_health_check(health: &HealthCheck, ports: &[PortBinding<'_>]) -> v1::He
         consecutive_failures: Some(health.failures),
         ..Default::default()
     };
+
     let port = ports.iter().find(|port| health.port.as_ref().is_none_or(|name| name == port.name));
     let port = Some(port.map_or(0, |port| port.container));
     let kind = if health.command.is_some() {

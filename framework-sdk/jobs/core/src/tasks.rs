@@ -88,7 +88,9 @@ impl Job {
             *context.batch_usage.entry(record.agent.clone()).or_default() +=
                 &Resources::from_scalars(spec.task.scalars());
         }
-        let (launch, unlisted_at_ms) = (record.launch, record.stop.map(|_| context.now_ms));
+
+        let launch = record.launch;
+        let unlisted_at_ms = record.stop.map(|_| context.now_ms);
         let reconcile_at_ms = context.now_ms + RETRY_INTERVAL_MS;
         self.tasks
             .insert(launch, Box::new(Task { record, unlisted_at_ms, reconcile_at_ms, ..Task::default() }));
@@ -112,14 +114,19 @@ impl Job {
             let message = status.message.as_deref().unwrap_or(status.state().as_str_name());
             return self.end_task(context, launch, outcome, message);
         }
-        let (now_ms, state, was_listed) = (context.now_ms, status.state(), task.is_listed());
+
+        let now_ms = context.now_ms;
+        let state = status.state();
+        let was_listed = task.is_listed();
         let spec = &self.specs[&task.record.version];
+
         task.confirmed = true;
         task.reconcile_at_ms = now_ms + RETRY_INTERVAL_MS;
         task.unreachable_at_ms = state.is_unreachable().then(|| task.unreachable_at_ms.unwrap_or(now_ms));
         if status.reason() != Reason::Reconciliation {
             task.message = truncate(status.message(), MAX_MESSAGE_BYTES).into_owned();
         }
+
         let record = &mut task.record;
         let before = (record.delivered, record.running_at_ms, record.healthy_at_ms);
         // A launch that is only proposed is also reported as staging.
@@ -127,11 +134,16 @@ impl Job {
         if record.delivered {
             context.unconfirmed.remove(&launch);
         }
+
         let is_running = state == TaskState::TaskRunning;
-        record.running_at_ms = record.running_at_ms.or(is_running.then_some(now_ms));
+        if is_running {
+            record.running_at_ms.get_or_insert(now_ms);
+        }
+        // An update without a verdict keeps the previous one. A task without a health check always passes.
         let passes = status.healthy.unwrap_or(spec.task.health.is_none() || record.healthy_at_ms.is_some());
         let is_healthy = spec.kind == JobKind::Service && is_running && passes;
         record.healthy_at_ms = is_healthy.then(|| record.healthy_at_ms.unwrap_or(now_ms));
+
         let changed = before != (record.delivered, record.running_at_ms, record.healthy_at_ms);
         let index = record.index;
         self.endpoints_changed |= was_listed != task.is_listed();
@@ -156,27 +168,32 @@ impl Job {
 
     /// Acts on the deadlines of a task that have passed, and arms its timer for the next.
     pub(crate) fn check_task(&mut self, context: &mut Context, launch: u64) {
-        let (Some(task), Some(subscribed_at_ms)) = (self.tasks.get_mut(&launch), context.subscribed_at_ms)
-        else {
-            return;
-        };
+        let Some(task) = self.tasks.get_mut(&launch) else { return };
+        let Some(subscribed_at_ms) = context.subscribed_at_ms else { return };
         let spec = &self.specs[&task.record.version];
         let mut deadlines = Deadlines::new(context.now_ms);
         let reference =
             || calls::task_reference(format_task_id(&self.name, &task.record), &task.record.agent);
-        if let Some(since_ms) = task.unreachable_at_ms.filter(|_| task.confirmed)
+
+        // Give up a task that has been unreachable for `lost_after`.
+        if task.confirmed
+            && let Some(since_ms) = task.unreachable_at_ms
             && deadlines.has_elapsed(since_ms, spec.lost_after_ms)
         {
             // The masters deliver the kill if the agent returns.
             context.outbox.effects.push(calls::kill(reference()));
             return self.end_task(context, launch, TaskOutcome::Lost, "its agent is unreachable");
         }
+
+        // Ask the masters about a task whose state is in doubt.
         let is_uncertain = !task.confirmed || !task.record.delivered || task.unreachable_at_ms.is_some();
         if is_uncertain && deadlines.is_due(task.reconcile_at_ms) {
             context.to_reconcile.push(reference());
             task.reconcile_at_ms = context.now_ms + RETRY_INTERVAL_MS;
             deadlines.add(task.reconcile_at_ms);
         }
+
+        // Kill a stopping task once proxies have had time to drop it, and repeat the kill until it ends.
         // The delay restarts with a subscription, because proxies may not have reached the masters either.
         let may_serve = spec.kind == JobKind::Service
             && task.record.running_at_ms.is_some()
@@ -190,6 +207,7 @@ impl Job {
             task.kill_at_ms = context.now_ms + RETRY_INTERVAL_MS;
             deadlines.add(task.kill_at_ms);
         }
+
         context.set_timer(&self.name, Some(launch), &mut task.timer_ms, deadlines.next_ms);
     }
 
@@ -206,14 +224,18 @@ impl Job {
         self.mark_task(launch);
         self.endpoints_changed |= task.is_listed();
         self.remember_task(&task, outcome, message);
-        let (record, spec) = (&task.record, &self.specs[&task.record.version]);
+
+        let record = &task.record;
+        let spec = &self.specs[&task.record.version];
         if spec.kind == JobKind::Service {
             context.instances.remove(&(record.agent.clone(), self.name.clone(), launch));
             self.on_instance_ended(context, record, outcome);
         } else {
             let usage = context.batch_usage.remove(&record.agent).unwrap_or_default();
             let usage = usage.saturating_sub(&Resources::from_scalars(spec.task.scalars()));
-            context.batch_usage.extend((!usage.is_empty()).then(|| (record.agent.clone(), usage)));
+            if !usage.is_empty() {
+                context.batch_usage.insert(record.agent.clone(), usage);
+            }
             self.on_attempt_ended(context, record, outcome);
         }
     }
@@ -228,6 +250,7 @@ impl Job {
             (TaskOutcome::Lost, None) => ("lost", message),
         };
         let summary = self.summarize_task(&task.record, state, &truncate(message, MAX_MESSAGE_BYTES));
+
         let history = &mut self.edit().terminated;
         if history.len() >= MAX_TERMINATED_TASKS {
             // Half of the history is kept for failures, which many successes would otherwise displace.

@@ -29,12 +29,14 @@ impl Job {
             false if self.next_run_at_ms.is_some() => JobState::Scheduled,
             false => state,
         };
+
         let waiting_reason =
             self.explain_demand(context.now_ms).map(|reason| match context.subscribed_at_ms {
                 None => "the job driver is connecting to the masters".to_owned(),
                 _ if context.store.used_percent() >= LAUNCH_LIMIT_PERCENT => STORE_FULL.to_owned(),
                 _ => reason,
             });
+
         JobSummary {
             name: self.name.to_string(),
             kind: self.spec().kind.as_str().to_owned(),
@@ -48,7 +50,8 @@ impl Job {
     }
 
     fn service_progress(&self) -> (JobState, Counts) {
-        let (version, desired) = (self.record.version, self.desired_indexes());
+        let version = self.record.version;
+        let desired = self.desired_indexes();
         let live = || self.tasks.values().filter(|task| task.record.stop.is_none());
         let occupied: BTreeSet<u32> = live().map(|task| task.record.index).collect();
         let updated = live().filter(|task| task.is_listed() && task.record.version == version);
@@ -60,6 +63,7 @@ impl Job {
             updated: updated.map(|task| task.record.index).collect::<BTreeSet<_>>().len() as u32,
             ..Counts::default()
         };
+
         let is_unproven =
             !desired.is_empty() && self.record.stable_version.is_some_and(|stable| stable != version);
         let state = if is_unproven || live().any(|task| task.record.version != version) {
@@ -79,11 +83,19 @@ impl Job {
     }
 
     fn run_progress(&self, run: &RunRecord) -> (JobState, Counts) {
-        match self.tables.get(&run.status.run).filter(|_| run.is_active()).map(|table| table.counts()) {
-            None => (run.status.state, run.status.counts),
-            Some(counts) if run.canceled => (JobState::Stopping, counts),
-            Some(counts) => (if counts.active > 0 { JobState::Running } else { JobState::Pending }, counts),
-        }
+        let counts = match self.tables.get(&run.status.run) {
+            Some(table) if run.is_active() => table.counts(),
+            _ => return (run.status.state, run.status.counts),
+        };
+
+        let state = if run.canceled {
+            JobState::Stopping
+        } else if counts.active > 0 {
+            JobState::Running
+        } else {
+            JobState::Pending
+        };
+        (state, counts)
     }
 
     pub(crate) fn summarize_task(&self, task: &TaskRecord, state: &str, message: &str) -> TaskSummary {
@@ -112,6 +124,7 @@ impl Job {
             };
             self.summarize_task(&task.record, state, &task.message)
         });
+
         let endpoints =
             self.tasks.values().filter(|task| task.is_listed()).map(|task| &task.record).flat_map(|task| {
                 let ports = self.specs[&task.version].task.ports.iter().zip(&task.ports);
@@ -122,6 +135,7 @@ impl Job {
                     index: task.index,
                 })
             });
+
         let runs = self.record.runs.iter().map(|run| {
             let (state, counts) = self.run_progress(run);
             let failed = self.tables.get(&run.status.run).map(|table| table.describe_failed());
@@ -132,6 +146,7 @@ impl Job {
                 ..run.status
             }
         });
+
         JobStatus {
             summary: self.summarize(context),
             failed_version: self.record.failed_version,
@@ -152,17 +167,25 @@ impl Job {
             next_run_at_ms: spec.schedule.as_ref().and_then(|schedule| schedule.next_after(now_ms)),
             ..Plan::default()
         };
+
         if spec.kind == JobKind::Batch {
             plan.start =
                 if spec.schedule.is_none() && self.active_runs().count() == 0 { spec.count } else { 0 };
             return plan;
         }
-        let (mut occupied, mut matching) = (BTreeSet::new(), BTreeSet::new());
+
+        let mut occupied = BTreeSet::new();
+        let mut matching = BTreeSet::new();
         for task in self.tasks.values().map(|task| &task.record).filter(|task| task.stop.is_none()) {
             let is_kept = (spec.per_agent || task.index < spec.count) && occupied.insert(task.index);
-            plan.stop += u32::from(!is_kept);
-            matching.extend((self.specs[&task.version].task == spec.task).then_some(task.index));
+            if !is_kept {
+                plan.stop += 1;
+            }
+            if self.specs[&task.version].task == spec.task {
+                matching.insert(task.index);
+            }
         }
+
         plan.replace = occupied.difference(&matching).count() as u32;
         plan.start = if spec.per_agent { 0 } else { spec.count - occupied.len() as u32 };
         plan

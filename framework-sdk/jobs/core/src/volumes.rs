@@ -44,7 +44,9 @@ pub(crate) fn take_volumes(
         principal: config.principal.as_deref().map(Into::into),
         labels: vec![(RESERVATION_LABEL.to_owned(), Some(id.to_owned()))],
     };
-    let (mut taken, mut operations) = (Resources::new(), Vec::new());
+
+    let mut taken = Resources::new();
+    let mut operations = Vec::new();
     for (number, volume) in volumes.iter().enumerate() {
         // Found by its ID, because a principal may have adopted the driver since it was created.
         let persistence_id = format!("{id}.{number}");
@@ -56,6 +58,10 @@ pub(crate) fn take_volumes(
             taken += &existing;
             continue;
         }
+        if !may_create {
+            return None;
+        }
+
         let disk = Resources::from_scalars([("disk", Millis(i64::from(volume.size_mb) * 1000))])
             .allocate(&config.role);
         let reserved = disk.reserve(&reservation);
@@ -73,8 +79,10 @@ pub(crate) fn take_volumes(
             source: None,
         }));
         taken += &Resources::from_proto(&wire).ok()?;
+
+        // An earlier attempt may have reserved the disk without creating the volume.
         let is_reserved = free.contains(&reserved);
-        *free = free.checked_sub(if is_reserved { &reserved } else { &disk }).filter(|_| may_create)?;
+        *free = free.checked_sub(if is_reserved { &reserved } else { &disk })?;
         if !is_reserved {
             let reserve = Some(operation::Reserve { resources: reserved.to_proto(), ..Default::default() });
             operations.push(Operation { reserve, ..calls::operation(operation::Type::Reserve) });
@@ -89,6 +97,7 @@ pub(crate) fn take_volumes(
 fn destroy_volumes(offer: &mut AgentOffer, id: &str) -> bool {
     let owned = offer.free.filter(|identity| reserved_volume_id(identity) == Some(id));
     offer.free = offer.free.saturating_sub(&owned);
+
     for resource in owned.to_proto() {
         let unreserve = Some(operation::Unreserve { resources: vec![without_volume(&resource)] });
         if resource.disk.is_some() {
@@ -120,7 +129,9 @@ impl Job {
     pub(crate) fn check_pins(&mut self, context: &mut Context, deadlines: &mut Deadlines) {
         let occupied: BTreeSet<u32> = self.tasks.values().map(|task| task.record.index).collect();
         let desired = self.desired_indexes();
-        let (mut obsolete, mut probes) = (Vec::new(), Vec::new());
+
+        let mut obsolete = Vec::new();
+        let mut probes = Vec::new();
         for (&index, pin) in self.pins.iter().filter(|(index, _)| !occupied.contains(index)) {
             if pin.volume_id.is_none() && (self.record.stopped || context.is_draining(&pin.agent)) {
                 obsolete.push(index);
@@ -132,7 +143,10 @@ impl Job {
                 probes.push(calls::task_reference(id, &pin.agent));
             }
         }
-        obsolete.into_iter().for_each(|index| self.set_pin(index, None));
+
+        for index in obsolete {
+            self.set_pin(index, None);
+        }
         if !probes.is_empty()
             && context.subscribed_at_ms.is_some()
             && deadlines.is_due(self.service.check_pins_at_ms)
@@ -150,6 +164,7 @@ impl Job {
             return;
         };
         pin.agent_unknown = status.state() == TaskState::TaskUnknown;
+
         let pin = &self.pins[&index];
         // An agent that is down for maintenance is unknown, and returns with its volumes.
         let is_lost = match status.state() {
@@ -158,6 +173,7 @@ impl Job {
             TaskState::TaskUnreachable => pin.volume_id.is_none(),
             _ => false,
         };
+
         if is_lost {
             if pin.volume_id.is_some() {
                 self.log(
@@ -179,6 +195,7 @@ impl Job {
                 self.name
             )));
         };
+
         self.log(now_ms, &format!("instance {index} abandoned its volumes on {}", pin.host));
         self.set_pin(index, None);
         self.demand.renewed = true;

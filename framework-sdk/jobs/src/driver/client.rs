@@ -76,6 +76,7 @@ impl JobClient {
         owner: Option<&str>,
     ) -> Result<Self, JobClientError> {
         let mut this = Self::identify(client, role, owner).await?;
+
         // A driver from before the cluster was secured keeps its name when a principal adopts it.
         let anonymous = job_driver::derive_name(None, &this.role);
         if this.owner.is_some()
@@ -128,6 +129,7 @@ impl JobClient {
             Command::Run { spec } | Command::Plan { spec } => Some(&**spec),
             _ => None,
         };
+        // Every retry carries the same key, by which the driver recognizes a command that it has applied.
         let body =
             CommandRequest { key: uuid::Uuid::new_v4().simple().to_string(), command: command.clone() };
         let request = call::SendRequest {
@@ -136,7 +138,9 @@ impl JobClient {
             read_only: Some(command.is_read_only()),
             sample_tasks: job.map(build_sample_task).into_iter().collect(),
         };
-        let (deadline, mut has_submitted) = (Instant::now() + COMMAND_TIMEOUT, false);
+
+        let deadline = Instant::now() + COMMAND_TIMEOUT;
+        let mut has_submitted = false;
         let mut last_reason = String::new();
         while Instant::now() < deadline {
             let reason = match Box::pin(self.client.send_request(request.clone())).await {
@@ -149,6 +153,7 @@ impl JobClient {
                 Err(OperatorError::Call(CallError::Refused { status: 404, .. })) if job.is_none() => {
                     return Ok(None);
                 }
+                // The driver does not exist or has ended. Only its owner submits it, once.
                 Err(OperatorError::Call(CallError::Refused { status: 404 | 409, .. })) if !has_submitted => {
                     if self.owner != self.identity.principal {
                         return Err(JobClientError::NotRunning(self.name.clone()));
@@ -163,6 +168,7 @@ impl JobClient {
                 }
                 Err(error) => describe_if_transient(error)?,
             };
+
             if reason != last_reason {
                 tracing::warn!(driver = self.name, reason, "waiting for the job driver");
                 last_reason = reason;
@@ -198,6 +204,7 @@ impl JobClient {
         let Ok(Some(driver)) = self.find_driver(&self.name).await else {
             return "its state is unknown".to_owned();
         };
+
         let [(_, cpus), (_, mem)] = DRIVER_RESOURCES;
         match (driver.state().as_str_name().trim_start_matches("DRIVER_"), driver.message()) {
             ("QUEUED", "") => format!("it waits for an agent with {cpus} CPUs and {mem} MiB free"),
@@ -212,12 +219,14 @@ impl JobClient {
         let previous = self.find_driver(&self.name).await?.and_then(|driver| driver.spec?.command?.user);
         let user = self.identity.unix_users.first().cloned().or(previous);
         let fallback = job.and_then(|job| job.task.user.clone());
+
         let mut result = self.client.submit_driver(self.build_spec(user)).await;
         if fallback.is_some()
             && matches!(result, Err(OperatorError::Call(CallError::Refused { status: 403, .. })))
         {
             result = self.client.submit_driver(self.build_spec(fallback)).await;
         }
+
         // Another client may have been faster.
         let is_conflict = matches!(result, Err(OperatorError::Call(CallError::Refused { status: 409, .. })));
         if is_conflict && self.find_driver(&self.name).await?.is_some() { Ok(()) } else { result.map(drop) }

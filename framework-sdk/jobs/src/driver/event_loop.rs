@@ -50,10 +50,14 @@ impl EventLoop {
         registers: &RegisterClient,
         receiver: &RequestReceiver,
     ) -> anyhow::Result<()> {
-        let (mut writing, mut calling, mut responding) =
-            (Fuse::terminated(), Fuse::terminated(), Fuse::terminated());
+        // At most one request of each kind is in flight, which keeps writes, calls and responses in order.
+        let mut writing = Fuse::terminated();
+        let mut calling = Fuse::terminated();
+        let mut responding = Fuse::terminated();
         let mut receiving = receive(receiver).boxed();
-        let (mut sequence, mut calls) = (0, Vec::new());
+        let mut sequence = 0;
+        let mut calls = Vec::new();
+
         loop {
             for effect in self.scheduler.poll(unix_time_ms()) {
                 match effect {
@@ -69,12 +73,14 @@ impl EventLoop {
                 calls.len() <= MAX_QUEUED_CALLS,
                 "more than {MAX_QUEUED_CALLS} calls wait for the leader"
             );
+
             if calling.is_terminated() && !calls.is_empty() {
                 calling = send_calls(handle, take(&mut calls)).boxed().fuse();
             }
             if responding.is_terminated() && !self.responses.is_empty() {
                 responding = send_responses(receiver, take(&mut self.responses)).boxed().fuse();
             }
+
             let sleep_ms = self
                 .scheduler
                 .next_deadline_ms()
@@ -94,7 +100,9 @@ impl EventLoop {
                     }
                 }
                 requests = &mut receiving, if self.requests.len() + self.responses.len() < MAX_OPEN_REQUESTS => {
-                    requests.into_iter().for_each(|request| self.on_request(request));
+                    for request in requests {
+                        self.on_request(request);
+                    }
                     receiving = receive(receiver).boxed();
                 }
                 result = &mut calling => result?,
@@ -127,6 +135,7 @@ impl EventLoop {
             | Event::Message(_)
             | Event::Failure(_) => return Ok(()),
         };
+
         self.scheduler.handle(unix_time_ms(), input);
         Ok(())
     }
@@ -141,6 +150,7 @@ impl EventLoop {
                 self.respond(id, &rejection);
             }
         }
+
         match result.context("write the registers")? {
             Cas::Ok(_) => self.scheduler.handle(unix_time_ms(), Input::Written),
             Cas::Fenced { generation } => bail!("this driver was replaced by generation {generation}"),
@@ -153,6 +163,7 @@ impl EventLoop {
         self.last_request += 1;
         let id = self.last_request;
         self.requests.insert(id, request.id.clone());
+
         let reason = match serde_json::from_slice(request.body()) {
             Ok(CommandRequest { key, command }) if command.is_read_only() || !request.read_only() => {
                 return self

@@ -30,6 +30,7 @@ pub async fn run() -> anyhow::Result<()> {
     let environment = DriverEnvironment::from_env()?;
     let client = Client::new(environment.masters.clone())?;
     let lease = Lease::new(client.clone(), &environment.name, environment.generation, &environment.token);
+
     let replaced = async {
         loop {
             match lease.clone().keep().await {
@@ -38,6 +39,7 @@ pub async fn run() -> anyhow::Result<()> {
             }
         }
     };
+
     tokio::select! {
         lost = Box::pin(replaced) => Err(lost.into()),
         result = Box::pin(serve(&environment, &client)) => result,
@@ -50,6 +52,7 @@ async fn serve(environment: &DriverEnvironment, client: &Client) -> anyhow::Resu
         RegisterClient::new(client.clone(), name, *generation, token).retry_timeout(REGISTER_TIMEOUT);
     let entries = registers.list("").await.context("read the registers")?;
     let spec = read_spec(environment, client).await.context("read the driver's spec")?;
+
     let config = Config { role: spec.role().to_owned(), principal: spec.principal };
     let framework = v1::FrameworkInfo {
         id: Some(environment.framework_id()),
@@ -57,9 +60,11 @@ async fn serve(environment: &DriverEnvironment, client: &Client) -> anyhow::Resu
         user: Some(spec.command.and_then(|command| command.user).unwrap_or_default()),
         ..framework_info(&config)
     };
+
     tracing::info!(registers = entries.len(), generation, "recovering the jobs");
     let records = entries.into_iter().map(|entry| (entry.key, entry.value.unwrap_or_default())).collect();
     let scheduler = JobScheduler::recover(config, records, unix_time_ms()).context("recover the jobs")?;
+
     let (driver, handle, events) = Driver::builder(framework)
         .masters(environment.masters.clone())
         .transport(client.caller().transport().clone())
@@ -67,6 +72,7 @@ async fn serve(environment: &DriverEnvironment, client: &Client) -> anyhow::Resu
         .manual_acknowledgements()
         .build()?;
     let receiver = RequestReceiver::new(client.clone(), name, token);
+
     tokio::select! {
         result = Box::pin(driver.run()) => result.context("stay subscribed"),
         result = Box::pin(EventLoop::new(scheduler).run(events, &handle, &registers, &receiver)) => result,

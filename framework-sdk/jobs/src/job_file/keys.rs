@@ -38,16 +38,19 @@ const RESOURCE_SYNONYMS: [(&str, &[&str]); 4] = [
 pub(super) fn read_job(root: &mut Section<'_>) -> JobSpec {
     reject_synonyms(root, &KEY_SYNONYMS);
     let default = JobSpec::new("", JobKind::Service, "");
+
     let kind = root.choice("kind", &[("service", JobKind::Service), ("batch", JobKind::Batch)], None);
     for key in ["update", "shutdown_delay"] {
         if kind == JobKind::Batch && root.has(key) {
             root.report(key, "needs kind = \"service\"");
         }
     }
+
     let per_agent = root.boolean("per_agent", false);
     if per_agent && root.has("count") {
         root.report("count", "`per_agent` determines the count; remove one of the two");
     }
+
     JobSpec {
         name: root.text("name"),
         kind,
@@ -93,6 +96,7 @@ fn read_task(root: &mut Section<'_>, mut resources: BTreeMap<String, f64>) -> Ta
     if root.peek("ports").and_then(|ports| ports.get(0)).is_some_and(Value::is_integer) {
         root.reject("ports", "ports are assigned dynamically; write [\"http\"] and listen on $PORT_HTTP");
     }
+
     root.section("resources", |section| {
         reject_synonyms(section, &RESOURCE_SYNONYMS);
         for name in section.unread_keys() {
@@ -102,6 +106,7 @@ fn read_task(root: &mut Section<'_>, mut resources: BTreeMap<String, f64>) -> Ta
             resources.insert(name, amount);
         }
     });
+
     let mut constraints = Vec::new();
     for (index, text) in read_list(root, "constraints").iter().enumerate() {
         match Constraint::parse(text) {
@@ -109,6 +114,7 @@ fn read_task(root: &mut Section<'_>, mut resources: BTreeMap<String, f64>) -> Ta
             Err(error) => root.report(&format!("constraints[{index}]"), error.to_string()),
         }
     }
+
     TaskTemplate {
         command: root.optional_text("command"),
         args: root.texts("args", MAX_ENTRIES).unwrap_or_default(),
@@ -149,6 +155,7 @@ fn read_fetch(root: &mut Section<'_>) -> Vec<FetchUri> {
         let plain = |uri| FetchUri { uri, extract: true, executable: false, cache: false, output_file: None };
         return read_list(root, "fetch").into_iter().map(plain).collect();
     }
+
     root.sections("fetch", MAX_ENTRIES, |section| FetchUri {
         uri: section.text("uri"),
         extract: section.boolean("extract", true),
@@ -180,6 +187,7 @@ fn read_schedule(section: &mut Section<'_>) -> Schedule {
         ("allow", OverlapPolicy::Allow),
     ];
     let missed = [("skip", MissedPolicy::Skip), ("latest", MissedPolicy::Latest), ("all", MissedPolicy::All)];
+
     let default = Schedule::new("");
     Schedule {
         cron: section.text("cron"),

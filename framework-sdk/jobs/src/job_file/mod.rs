@@ -32,6 +32,7 @@ impl JobFile {
         let text = &text.replace("\r\n", "\n");
         let line_at = |offset: usize| text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
         let reject = |line, message: &str| JobFileError(vec![(line, Problem::new(String::new(), message))]);
+
         if text.trim_start().starts_with('{') {
             return Err(reject(
                 None,
@@ -41,6 +42,7 @@ impl JobFile {
         let table = text
             .parse::<toml::Table>()
             .map_err(|error| reject(error.span().map(|span| line_at(span.start)), error.message()))?;
+
         let mut problems = Vec::new();
         let mut root = Section::root(table, &mut problems);
         let file = Self { spec: keys::read_job(&mut root), role: root.optional_text("role") };
@@ -48,6 +50,7 @@ impl JobFile {
             root.report("role", error.to_string());
         }
         root.finish();
+
         // A value that could not be read has its default, which would break further rules.
         if problems.is_empty() {
             problems.extend(
@@ -57,6 +60,8 @@ impl JobFile {
         if problems.is_empty() {
             return Ok(file);
         }
+
+        // Give each problem the line of its key or, if that is missing, of the nearest parent.
         let mut offsets = BTreeMap::new();
         if let Ok(document) = DeTable::parse(text) {
             collect_offsets("", &DeValue::Table(document.into_inner()), &mut offsets);
@@ -80,6 +85,7 @@ fn collect_offsets(path: &str, value: &DeValue<'_>, offsets: &mut BTreeMap<Strin
     let entries = entries.map(|(key, value)| (format!("{path}{dot}{}", key.get_ref()), key.span(), value));
     let items = value.as_array().into_iter().flatten().enumerate();
     let items = items.map(|(index, item)| (format!("{path}[{index}]"), item.span(), item));
+
     for (path, span, child) in entries.chain(items) {
         collect_offsets(&path, child.get_ref(), offsets);
         offsets.insert(path, span.start);

@@ -10,12 +10,16 @@ impl AppConverter {
         self.app.take("/container/type");
         self.copy("image", "/container/docker/image");
         self.copy("force_pull", "/container/docker/forcePullImage");
+
         for pointer in self.app.list("/container/docker/parameters") {
             let message = format!("not converted: Docker parameter {}", self.app.get(&pointer)["key"]);
             self.app.reject(&pointer, &message);
         }
-        let (mut volumes, mut persistent) = (Vec::new(), Vec::new());
+
+        let mut volumes = Vec::new();
+        let mut persistent = Vec::new();
         let mut pointers = self.app.list("/container/volumes");
+        // Persistent volumes come first, because a later entry may name one as the source of a mount.
         pointers.sort_by_key(|pointer| self.app.get(pointer)["persistent"].is_null());
         for pointer in pointers {
             let at = |field: &str| format!("{pointer}/{field}");
@@ -25,6 +29,7 @@ impl AppConverter {
                 &[("path", "containerPath"), ("host_path", "hostPath"), ("size", "persistent/size")],
             );
             let path = volume.get("path").and_then(Value::as_str).unwrap_or_default();
+
             if let Some(secret) = self.app.take_text(&at("secret")) {
                 self.secrets.push((secret, format!("file={path}")));
             } else if volume.contains_key("size") {
@@ -43,6 +48,7 @@ impl AppConverter {
                 volumes.push(volume);
             }
         }
+
         self.set("volumes", volumes.into());
         self.set("persistent_volumes", persistent.into());
     }
@@ -55,6 +61,7 @@ impl AppConverter {
             .or_else(|| self.app.take_text("/container/docker/network"));
         let name =
             self.app.take_text("/networks/0/name").or_else(|| self.app.take_text("/ipAddress/networkName"));
+
         let network = match (mode.as_deref(), &name) {
             (_, Some(name)) => name.as_str(),
             (None | Some("host" | "HOST"), _) => return false,
@@ -83,7 +90,9 @@ impl AppConverter {
             // Marathon assigns one port by default.
             None => vec!["/portDefinitions/0".to_owned()],
         };
-        let (mut names, mut container_ports) = (Vec::new(), Table::new());
+
+        let mut names = Vec::new();
+        let mut container_ports = Table::new();
         for (index, pointer) in pointers.iter().enumerate() {
             let at = |field: &str| format!("{pointer}/{field}");
             if has_network && self.app.get(&at("protocol")) == "udp" {
@@ -91,11 +100,13 @@ impl AppConverter {
                 names.push(None);
                 continue;
             }
+
             self.app.take_if(&at("protocol"), &json!("tcp"));
             let name = self.app.take_text(&at("name")).map_or(format!("port{index}"), |name| to_name(&name));
             if let Some(port) = self.app.take_number(&at("containerPort")).filter(|port| *port != 0.0) {
                 container_ports.insert(name.clone(), (port as i64).into());
             }
+
             for fixed in [at("port"), at("hostPort"), at("servicePort"), pointer.clone()] {
                 if let Some(port) = self.app.take_number(&fixed).filter(|port| *port != 0.0) {
                     self.app.warn(
@@ -106,6 +117,7 @@ impl AppConverter {
             }
             names.push(Some(name));
         }
+
         self.set("ports", names.iter().flatten().cloned().collect::<Vec<_>>().into());
         self.set("container_ports", container_ports.into());
         names

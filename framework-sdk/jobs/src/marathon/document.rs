@@ -89,6 +89,7 @@ impl AppDocument {
                 _ => self.warn(&pointer, "not converted"),
             }
         }
+
         self.warnings.sort();
         self.warnings.dedup();
         self.warnings

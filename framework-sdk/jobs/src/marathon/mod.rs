@@ -52,8 +52,12 @@ pub fn import(text: &str) -> Result<ImportedApp, ImportError> {
     let mut json: Json = serde_json::from_str(text)?;
     let json = json.get_mut("app").map(Json::take).unwrap_or(json);
     let is_app = ["apps", "groups", "containers"].iter().all(|key| json.get(key).is_none());
+    if !is_app {
+        return Err(ImportError::NotAnApp);
+    }
+
     let mut converter = AppConverter { app: AppDocument::new(json), keys: Vec::new(), secrets: Vec::new() };
-    let id = converter.app.take_text("/id").filter(|_| is_app).ok_or(ImportError::NotAnApp)?;
+    let id = converter.app.take_text("/id").ok_or(ImportError::NotAnApp)?;
     converter.convert_command(&id);
     converter.convert_container();
     let ports = converter.convert_ports();
@@ -61,6 +65,7 @@ pub fn import(text: &str) -> Result<ImportedApp, ImportError> {
     converter.convert_environment();
     converter.convert_constraints();
     converter.convert_policies();
+
     let warnings = converter.app.into_warnings();
     let comments = warnings.iter().map(|warning| format!("# {}\n", escape_control(warning)));
     let keys = converter.keys.iter().map(|(key, value)| format!("{key} = {value}\n"));
@@ -102,6 +107,7 @@ impl AppConverter {
                 );
             }
         }
+
         self.set("name", to_name(id).into());
         self.set("kind", "service".into());
         for (key, pointer) in [
@@ -114,9 +120,11 @@ impl AppConverter {
         ] {
             self.copy(key, pointer);
         }
+
         let mut resources = Table::from_iter([("cpus".to_owned(), 1.into()), ("mem".to_owned(), 128.into())]);
         resources.extend(self.app.take_table("", &["cpus", "mem", "disk", "gpus"].map(|name| (name, name))));
         self.set("resources", resources.into());
+
         let fields = [
             ("uri", "uri"),
             ("extract", "extract"),
@@ -145,6 +153,7 @@ impl AppConverter {
             }
         }
         self.set("env", env.into());
+
         let mut bindings = Vec::new();
         for (secret, target) in &self.secrets {
             let name = to_name(self.app.get("/secrets")[secret]["source"].as_str().unwrap_or(secret));
@@ -163,17 +172,21 @@ impl AppConverter {
         if !self.app.get("/healthChecks/0").is_object() {
             return;
         }
+
         let mut health = Table::new();
         let protocol = self.app.take_text(&at("protocol")).unwrap_or_else(|| "HTTP".to_owned());
         if protocol == "COMMAND" {
             health = self.app.take_table(&at("command"), &[("command", "value")]);
         } else {
             let index = self.app.take_number(&at("portIndex")).unwrap_or(0.0) as usize;
-            let Some(Some(port)) = ports.get(index).filter(|_| self.app.get(&at("port")).is_null()) else {
+            let has_fixed_port = !self.app.get(&at("port")).is_null();
+            let port = if has_fixed_port { None } else { ports.get(index) };
+            let Some(Some(port)) = port else {
                 return self
                     .app
                     .reject("/healthChecks/0", "not converted: a check needs one of the job's `ports`");
             };
+
             health.insert("port".to_owned(), port.as_str().into());
             match protocol.trim_start_matches("MESOS_") {
                 "HTTP" => {
@@ -184,6 +197,7 @@ impl AppConverter {
                 _ => self.app.warn(&at("protocol"), "replaced by a TCP check"),
             }
         }
+
         for (key, field, default) in [
             ("grace_period", "gracePeriodSeconds", 300.0),
             ("interval", "intervalSeconds", 60.0),
@@ -200,7 +214,9 @@ impl AppConverter {
     }
 
     fn convert_constraints(&mut self) {
-        let (mut constraints, mut spread, mut limits) = (Vec::new(), Vec::new(), Vec::new());
+        let mut constraints = Vec::new();
+        let mut spread = Vec::new();
+        let mut limits = Vec::new();
         for pointer in self.app.list("/constraints") {
             let parts = self.app.take(&pointer);
             let field = parts[0].as_str().unwrap_or_default().trim_start_matches('@');
@@ -209,6 +225,7 @@ impl AppConverter {
             } else {
                 parts[2].as_str().and_then(|text| text.parse::<u32>().ok())
             };
+
             match (parts[1].as_str().unwrap_or_default(), parts[2].as_str().filter(|value| !value.is_empty()))
             {
                 ("CLUSTER" | "IS", Some(value)) => constraints.push(format!("{field} == '{value}'")),
@@ -222,6 +239,7 @@ impl AppConverter {
                 _ => self.app.warn(&pointer, &format!("not converted: {parts}")),
             }
         }
+
         self.set("constraints", constraints.into());
         self.set("spread", spread.into());
         self.keys.extend(limits.into_iter().min().map(|limit| ("max_per_agent", limit.into())));
@@ -237,6 +255,7 @@ impl AppConverter {
             self.keys
                 .extend(self.app.take_number(pointer).map(|seconds| (key, to_duration(seconds.max(min)))));
         }
+
         self.app.reject(
             "/upgradeStrategy",
             "not converted: instances are replaced `update.max_parallel` at a time",

@@ -46,7 +46,9 @@ impl Constraint {
             .into_iter()
             .find(|operator| rest.starts_with(operator))
             .ok_or(ConstraintError::Syntax)?;
-        let (attribute, value) = (attribute.trim(), rest[operator.len()..].trim());
+
+        let attribute = attribute.trim();
+        let value = rest[operator.len()..].trim();
         let quoted = ['\'', '"'].into_iter().find_map(|quote| {
             value.strip_prefix(quote)?.strip_suffix(quote).filter(|inner| !inner.contains(['\'', '"']))
         });
@@ -54,6 +56,7 @@ impl Constraint {
             return Err(ConstraintError::Syntax);
         }
         let value = quoted.unwrap_or(value);
+
         if operator.starts_with(['<', '>']) && !value.parse().is_ok_and(f64::is_finite) {
             return Err(ConstraintError::Number(operator));
         }
@@ -63,6 +66,7 @@ impl Constraint {
         let regex = regex.transpose().map_err(|error| {
             ConstraintError::Regex(error.to_string().rsplit("error: ").next().unwrap_or_default().to_owned())
         })?;
+
         Ok(Self {
             attribute: attribute.to_owned(),
             operator: operator.to_owned(),
@@ -85,6 +89,7 @@ impl Constraint {
                 _ => value == self.value || order.is_some_and(Ordering::is_eq),
             }
         });
+
         found != self.operator.starts_with('!')
     }
 }
@@ -148,6 +153,7 @@ pub fn offer_attributes(offer: &v1::Offer) -> Vec<v1::Attribute> {
         text: Some(v1::value::Text { value: Some(value.to_owned()) }),
         ..Default::default()
     };
+
     let mut attributes = offer.attributes.clone();
     if let Some(domain) = offer.domain.as_ref().and_then(|domain| domain.fault_domain.as_ref()) {
         attributes.extend(domain.region.as_ref().map(|region| text("region", region.name())));

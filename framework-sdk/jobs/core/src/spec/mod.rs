@@ -267,7 +267,7 @@ fn flatten(prefix: &str, table: toml::Table, values: &mut BTreeMap<String, toml:
             toml::Value::Table(inner) if key == "task" => flatten(prefix, inner, values),
             toml::Value::Table(inner) => flatten(&format!("{prefix}{key}."), inner, values),
             value => {
-                let name = key.strip_suffix("_ms").filter(|_| value.is_integer()).unwrap_or(&key);
+                let name = if value.is_integer() { key.strip_suffix("_ms").unwrap_or(&key) } else { &key };
                 values.insert(format!("{prefix}{name}"), value);
             }
         }

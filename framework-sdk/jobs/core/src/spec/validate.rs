@@ -42,8 +42,11 @@ impl JobSpec {
         validator.check_job(self);
         validator.check_durations(self);
         validator.check_command(&self.task);
+        validator.check_variables(&self.task);
+        validator.check_fetch(&self.task);
         validator.check_resources(&self.task);
         validator.check_ports(self);
+
         if self.encode().len() > MAX_SPEC_BYTES {
             validator.require(
                 false,
@@ -69,15 +72,19 @@ impl Validator {
     }
 
     fn check_job(&mut self, job: &JobSpec) {
-        let (task, is_service) = (&job.task, job.kind == JobKind::Service);
+        let task = &job.task;
+        let is_service = job.kind == JobKind::Service;
         self.require(is_name(&job.name), "name", NAME_RULE);
+
         let max_count = if is_service || job.gang { MAX_SERVICE_COUNT } else { MAX_BATCH_COUNT };
-        self.check_range("count", job.count, u32::from(!is_service), max_count);
+        let min_count = if is_service { 0 } else { 1 };
+        self.check_range("count", job.count, min_count, max_count);
         self.check_range("priority", job.priority, 0, 100);
         self.check_range("retries", job.retries, 0, 100);
         self.check_range("max_parallel", job.max_parallel.unwrap_or(1), 1, MAX_BATCH_COUNT);
         self.check_range("max_per_agent", job.max_per_agent.unwrap_or(1), 1, MAX_BATCH_COUNT);
         self.check_range("update.max_parallel", job.update.max_parallel, 1, MAX_SERVICE_COUNT);
+
         let starts_together = job.max_parallel.is_none_or(|max| max >= job.count);
         self.require(
             !job.gang || starts_together,
@@ -86,20 +93,18 @@ impl Validator {
         );
         self.require(job.after.iter().all(|name| is_name(name)), "after", NAME_RULE);
         self.require(!job.after.contains(&job.name), "after", "a job cannot wait for itself");
+
         for (key, length, max) in [
             ("after", job.after.len(), 64),
             ("spread", job.spread.len(), 4),
             ("constraints", task.constraints.len(), 16),
             ("ports", task.ports.len(), 16),
             ("persistent_volumes", task.persistent_volumes.len(), 8),
-            (
-                "secrets",
-                task.secrets.len() + usize::from(task.image_secret.is_some()),
-                secret::MAX_PER_CONTAINER,
-            ),
+            ("secrets", task.secrets.iter().chain(&task.image_secret).count(), secret::MAX_PER_CONTAINER),
         ] {
             self.require(length <= max, key, &format!("has {length} entries, at most {max} are allowed"));
         }
+
         for (key, is_set, kind) in [
             ("per_agent", job.per_agent, JobKind::Service),
             ("routes", !job.routes.is_empty(), JobKind::Service),
@@ -114,11 +119,13 @@ impl Validator {
         ] {
             self.require(!is_set || job.kind == kind, key, &format!("needs kind = \"{}\"", kind.as_str()));
         }
+
         self.0.extend(job.schedule.as_ref().and_then(|schedule| schedule.validate().err()));
     }
 
     fn check_durations(&mut self, job: &JobSpec) {
-        let (task, update) = (&job.task, &job.update);
+        let task = &job.task;
+        let update = &job.update;
         let health = task.health.clone().unwrap_or_default();
         let deadline_ms = job.schedule.as_ref().and_then(|schedule| schedule.starting_deadline_ms);
         for (key, value, min) in [
@@ -138,6 +145,7 @@ impl Validator {
             let holds = value.is_none_or(|value| (min..=MAX_DURATION_MS).contains(&value));
             self.require(holds, key, &format!("must be between {min}ms and 366d"));
         }
+
         self.require(
             update.min_healthy_time_ms < update.healthy_deadline_ms,
             "update",
@@ -157,6 +165,7 @@ impl Validator {
             "args",
             "`command` is a whole shell command; set only one of the two",
         );
+
         for (key, text) in [
             ("command", &task.command),
             ("image", &task.image),
@@ -166,6 +175,7 @@ impl Validator {
             let holds = text.as_ref().is_none_or(|text| !text.trim().is_empty() && !text.contains('\0'));
             self.require(holds, key, "must not be empty or contain NUL");
         }
+
         for (key, is_set) in [
             ("force_pull", task.force_pull),
             ("image_secret", task.image_secret.is_some()),
@@ -176,6 +186,10 @@ impl Validator {
         if let Some(Err(error)) = task.image_secret.as_deref().map(secret::validate_name) {
             self.require(false, "image_secret", &error.to_string());
         }
+    }
+
+    /// Checks that ports, `env` and secrets set no variable twice, and none that Tepui sets.
+    fn check_variables(&mut self, task: &TaskTemplate) {
         let mut variables: BTreeSet<String> = RESERVED_VARIABLES.map(str::to_owned).into();
         // The agent assigns no GPUs to a task that names its own, so all tasks would share the same ones.
         if task.scalars().any(|(name, _)| name == "gpus") {
@@ -186,6 +200,7 @@ impl Validator {
             variables.insert(format!("HOST_{name}"));
             self.require(variables.insert(name), &format!("ports[{index}]"), "another port has this name");
         }
+
         for (name, value) in &task.env {
             let key = format!("env.{name}");
             self.require(
@@ -195,6 +210,7 @@ impl Validator {
             );
             self.require(variables.insert(name.clone()), &key, "Tepui sets this variable; use another name");
         }
+
         for (index, binding) in task.secrets.iter().enumerate() {
             let key = format!("secrets[{index}]");
             match secret::parse_binding(binding) {
@@ -206,6 +222,9 @@ impl Validator {
                 Err(error) => self.require(false, &key, &error.to_string()),
             }
         }
+    }
+
+    fn check_fetch(&mut self, task: &TaskTemplate) {
         for (index, file) in task.fetch.iter().enumerate() {
             self.require(
                 file.uri.contains(':') || file.uri.starts_with('/'),
@@ -240,6 +259,7 @@ impl Validator {
             self.require(name != "gpus" || amount.fract() == 0.0, &key, "must be a whole number");
         }
         self.require(task.scalars().next().is_some(), "resources", "a task needs some resources");
+
         let mut paths = BTreeSet::new();
         for (index, volume) in task.volumes.iter().enumerate() {
             self.require(
@@ -253,6 +273,7 @@ impl Validator {
                 "expected an absolute path",
             );
         }
+
         for (index, volume) in task.persistent_volumes.iter().enumerate() {
             let key = |name| format!("persistent_volumes[{index}].{name}");
             let is_file_name = secret::is_file_path(&volume.path) && !volume.path.contains('/');
@@ -284,6 +305,7 @@ impl Validator {
             "ports",
             "the network `none` has no ports",
         );
+
         self.require(
             task.container_ports.is_empty() || task.network.is_some(),
             "container_ports",
@@ -294,6 +316,7 @@ impl Validator {
             self.require(task.ports.contains(name), &key, &unknown);
             self.check_range(&key, (*number).into(), 1, u16::MAX.into());
         }
+
         self.require(
             job.routes.values().map(String::len).sum::<usize>() <= MAX_ROUTES_BYTES,
             "routes",
@@ -308,6 +331,7 @@ impl Validator {
             );
             self.require(task.ports.contains(name), &format!("routes.{name}"), &unknown);
         }
+
         let Some(health) = &task.health else { return };
         self.check_range("health.failures", health.failures, 1, 1000);
         self.require(

@@ -34,6 +34,7 @@ pub(crate) fn load_jobs(
             });
         }
     }
+
     let mut jobs = BTreeMap::new();
     for (name, records) in by_job {
         let mut job = Box::new(Job { name: name.clone(), ..Job::default() });
@@ -41,6 +42,7 @@ pub(crate) fn load_jobs(
             job.load_record(context, id, &value)
                 .map_err(|reason| RecordError { key: id.key(&name), reason })?;
         }
+
         // Specs alone are the rest of a purge.
         if job.specs.contains_key(&job.record.version) {
             job.schedule_after(0);
@@ -67,20 +69,36 @@ impl Job {
             },
             RecordId::Pins { .. } => self.pins.extend(decode::<Vec<(u32, PinRecord)>>(value)?),
             RecordId::Tasks { .. } => {
-                for mut task in decode::<Vec<TaskRecord>>(value)? {
-                    let canceled =
-                        self.active_runs().find(|run| run.status.run == task.run).map(|run| run.canceled);
-                    task.stop = task.stop.or((canceled == Some(true)).then_some(StopCause::Unwanted));
-                    let table = canceled.and(self.tables.get_mut(&task.run));
-                    if table.is_some_and(|table| table.adopt(task.index, task.failures)) || self.is_service()
-                    {
-                        self.require_version(task.version)?;
-                        self.insert_task(context, task);
-                    } else {
-                        self.unsaved.insert(id);
-                    }
+                for task in decode::<Vec<TaskRecord>>(value)? {
+                    self.load_task(context, id, task)?;
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Tracks a stored task, unless its batch run no longer expects it. Its page is then rewritten without it.
+    fn load_task(
+        &mut self,
+        context: &mut Context,
+        page: RecordId,
+        mut task: TaskRecord,
+    ) -> Result<(), String> {
+        let mut is_adopted = false;
+        let active_run = self.active_runs().find(|run| run.status.run == task.run);
+        if let Some(run) = active_run {
+            if run.canceled {
+                task.stop.get_or_insert(StopCause::Unwanted);
+            }
+            is_adopted =
+                self.tables.get_mut(&task.run).is_some_and(|table| table.adopt(task.index, task.failures));
+        }
+
+        if is_adopted || self.is_service() {
+            self.require_version(task.version)?;
+            self.insert_task(context, task);
+        } else {
+            self.unsaved.insert(page);
         }
         Ok(())
     }
@@ -93,6 +111,7 @@ impl Job {
         {
             self.require_version(version)?;
         }
+
         let latest = record.runs.last().filter(|run| run.status.state != JobState::Succeeded);
         for run in record.runs.iter().filter(|run| run.is_active()).chain(latest) {
             self.require_version(run.version)?;

@@ -51,6 +51,7 @@ impl RecordStore {
         if !changes.is_empty() {
             self.make_room(changes.len(), changes.iter().map(size).sum());
         }
+
         for change in changes {
             self.make_room(1, size(&change));
             self.last_write_bytes += size(&change);
