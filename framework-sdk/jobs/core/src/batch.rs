@@ -2,14 +2,14 @@
 //!
 //! A success is final. Every attempt that may have run counts against `retries`, whether it failed or was lost.
 
-use tepui_jobs_status::{Counts, JobState, RunStatus};
+use tepui_jobs_status::{Counts, JobState, RunStatus, WaitingCause};
 
 use crate::command::Rejection;
 use crate::context::{Context, Deadlines};
 use crate::indexes::{FAILED, INDEXES_PER_PAGE, IndexTable, SUCCEEDED};
-use crate::job::{Job, backoff_ms};
+use crate::job::{Job, WaitingReason, backoff_ms};
 use crate::storage::records::{RecordId, RunRecord, StopCause, TaskRecord};
-use crate::tasks::TaskOutcome;
+use crate::tasks::TaskEnd;
 
 /// Runs that a job remembers, including the active ones.
 pub(crate) const MAX_RUNS: usize = 16;
@@ -66,7 +66,9 @@ impl Job {
 
     pub(crate) fn cancel_runs(&mut self, context: &mut Context) {
         if self.active_runs().any(|run| !run.canceled) {
-            self.edit().runs.iter_mut().filter(|run| run.is_active()).for_each(|run| run.canceled = true);
+            for run in self.edit().runs.iter_mut().filter(|run| run.is_active()) {
+                run.canceled = true;
+            }
             self.stop_tasks(context, StopCause::Unwanted, &|_| true);
         }
     }
@@ -94,7 +96,7 @@ impl Job {
         }
 
         let reason = self.active_runs().find_map(|run| self.count_startable(run).err());
-        self.blocked_reason = reason.map(str::to_owned).or(self.blocked_reason.take());
+        self.blocked_reason = reason.or(self.blocked_reason.take());
         self.next_startable_run().map_or(0, |(_, tasks)| tasks)
     }
 
@@ -106,7 +108,7 @@ impl Job {
     }
 
     /// Returns how many tasks of a run can start, or why its waiting tasks cannot.
-    fn count_startable(&self, run: &RunRecord) -> Result<u32, &'static str> {
+    fn count_startable(&self, run: &RunRecord) -> Result<u32, WaitingReason> {
         let spec = &self.specs[&run.version];
         let table = &self.tables[&run.status.run];
         let Counts { active, waiting, .. } = table.counts();
@@ -116,11 +118,11 @@ impl Job {
         if !run.released || run.canceled || run.aborted || waiting == 0 {
             Ok(0)
         } else if spec.gang && active > 0 {
-            Err("the gang restarts when all its tasks have stopped")
+            Err(WaitingReason::other("the gang restarts when all its tasks have stopped"))
         } else if table.startable() < needed_at_once {
-            Err("backing off before a retry")
+            Err(WaitingReason::new(WaitingCause::Backoff, "backing off before a retry"))
         } else if room == 0 {
-            Err("max_parallel is reached")
+            Err(WaitingReason::other("max_parallel is reached"))
         } else {
             Ok(table.startable().min(room))
         }
@@ -154,17 +156,12 @@ impl Job {
         self.drop_tables(|run| obsolete.contains(&run));
     }
 
-    pub(crate) fn on_attempt_ended(
-        &mut self,
-        context: &mut Context,
-        task: &TaskRecord,
-        outcome: TaskOutcome,
-    ) {
+    pub(crate) fn on_attempt_ended(&mut self, context: &mut Context, task: &TaskRecord, outcome: TaskEnd) {
         let spec = &self.specs[&task.version];
         // The result of an index is `SUCCEEDED`, `FAILED`, or the number of failures of one that runs again.
         let (result, delay_ms) = match outcome {
-            TaskOutcome::Succeeded => (SUCCEEDED, 0),
-            _ if outcome == TaskOutcome::NotStarted || task.stop == Some(StopCause::Unwanted) => {
+            TaskEnd::Succeeded => (SUCCEEDED, 0),
+            _ if outcome == TaskEnd::NotStarted || task.stop == Some(StopCause::Unwanted) => {
                 (task.failures, 0)
             }
             _ if u32::from(task.failures) >= spec.retries => (FAILED, 0),

@@ -1,9 +1,10 @@
 //! One job in memory: its records, what is derived from them, and which of them are unsaved.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use tepui_jobs_status::JobEvent;
+use tepui_jobs_status::{JobEvent, WaitingCause};
 use tepui_proto::discovery::{self, Instance, Service, ServicePort};
 use tepui_proto::text::truncate;
 
@@ -37,11 +38,28 @@ pub(crate) struct Job {
     pub(crate) service: ServiceState,
     pub(crate) demand: Demand,
     /// Why tasks wait, if not for an offer.
-    pub(crate) blocked_reason: Option<String>,
+    pub(crate) blocked_reason: Option<WaitingReason>,
     pub(crate) next_run_at_ms: Option<u64>,
     pub(crate) unsaved: BTreeSet<RecordId>,
     pub(crate) endpoints_changed: bool,
     pub(crate) timer_ms: Option<u64>,
+}
+
+/// Why tasks wait: the cause for programs, and the text for people.
+#[derive(Clone)]
+pub(crate) struct WaitingReason {
+    pub(crate) cause: WaitingCause,
+    pub(crate) text: Cow<'static, str>,
+}
+
+impl WaitingReason {
+    pub(crate) fn new(cause: WaitingCause, text: impl Into<Cow<'static, str>>) -> Self {
+        Self { cause, text: text.into() }
+    }
+
+    pub(crate) fn other(text: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(WaitingCause::Other, text)
+    }
 }
 
 impl Job {

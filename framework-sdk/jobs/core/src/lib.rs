@@ -37,4 +37,5 @@ pub use scheduler::JobScheduler;
 pub use storage::records::{RECORD_PREFIX, RecordError};
 pub use tepui_jobs_status::{
     Counts, Endpoint, JobDemand, JobEvent, JobState, JobStatus, JobSummary, Plan, RunStatus, TaskSummary,
+    WaitingCause,
 };

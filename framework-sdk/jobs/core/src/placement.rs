@@ -5,13 +5,13 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-use tepui_jobs_status::JobDemand;
+use tepui_jobs_status::{JobDemand, WaitingCause};
 use tepui_proto::drain::NOTICE_LABEL;
 use tepui_proto::resources::Resources;
 use tepui_proto::v1;
 
 use crate::context::{Context, Deadlines, JobName};
-use crate::job::Job;
+use crate::job::{Job, WaitingReason};
 use crate::offers::{AgentOffer, OfferPool, count_fitting, select_resources};
 use crate::spec::{JobKind, JobSpec, attribute_value};
 use crate::storage::records::{PinRecord, TaskRecord, hash};
@@ -351,23 +351,25 @@ impl Job {
     }
 
     /// Returns why no offer has met the demand.
-    pub(crate) fn explain_demand(&self, now_ms: u64) -> Option<String> {
+    pub(crate) fn explain_demand(&self, now_ms: u64) -> Option<WaitingReason> {
         if self.demand.tasks == 0 && (self.demand.key.is_none() || !self.pins.is_empty()) {
             return None;
         }
         if self.record.purge
             && let Some(pin) = self.pins.values().next()
         {
-            return Some(format!("waiting for an offer from {} to destroy a volume", pin.host));
+            let text = format!("waiting for an offer from {} to destroy a volume", pin.host);
+            return Some(WaitingReason::other(text));
         }
 
         let pinned = self.service.wanted.iter().find_map(|index| self.pins.get_key_value(index));
         if let Some((index, PinRecord { agent, host, .. })) = pinned.filter(|(_, pin)| pin.agent_unknown) {
-            return Some(format!(
+            let text = format!(
                 "instance {index} has its volumes on {host}, whose agent {agent} was removed; \
                  if it will not return, run `tepui job abandon-volumes {} {index}`",
                 self.name
-            ));
+            );
+            return Some(WaitingReason::other(text));
         }
 
         let mut reasons =
@@ -385,12 +387,12 @@ impl Job {
                 .filter(|(_, (_, at_ms))| is_recent(*at_ms))
                 .map(|(reason, (host, _))| format!("{reason}, for example on {host}")),
         );
-        if reasons.len() == general {
-            reasons.push(
-                "no offers: the agents are full or unavailable, or the role is at its quota".to_owned(),
-            );
+        if reasons.len() > general {
+            return Some(WaitingReason::other(reasons.join("; ")));
         }
-        Some(reasons.join("; "))
+
+        reasons.push("no offers: the agents are full or unavailable, or the role is at its quota".to_owned());
+        Some(WaitingReason::new(WaitingCause::NoOffers, reasons.join("; ")))
     }
 
     /// Launches up to `limit` tasks, or a whole gang. Returns how many.

@@ -12,13 +12,13 @@ use tepui_proto::v1::scheduler::call;
 use crate::calls;
 use crate::context::{Context, JobName, Outbox};
 use crate::io::{Config, Effect, Input};
-use crate::job::Job;
+use crate::job::{Job, WaitingReason};
 use crate::offers::{OfferPool, is_imminent};
 use crate::placement::QueueKey;
 use crate::spec::JobSpec;
 use crate::storage::records::{RecordError, SCHEDULER_KEY, SchedulerRecord, encode, hash, push_bounded};
 use crate::storage::store::LAUNCH_LIMIT_PERCENT;
-use crate::tasks::{TaskOutcome, parse_task_id};
+use crate::tasks::{TaskEnd, parse_task_id};
 use crate::volumes::PROBE_LAUNCH;
 
 /// Keeps a large array from overloading the leader. A gang may exceed it.
@@ -180,7 +180,7 @@ impl JobScheduler {
         let Some(job) = self.jobs.get_mut(name) else { return };
 
         if let Some(message) = refusal {
-            job.end_task(&mut self.context, launch, TaskOutcome::Failed, message);
+            job.end_task(&mut self.context, launch, TaskEnd::Failed, message);
         } else if let Some(task) = job.tasks.get_mut(&launch) {
             task.reconcile_at_ms = self.context.now_ms;
             job.check_task(&mut self.context, launch);
@@ -284,7 +284,7 @@ impl JobScheduler {
             job.edit().runs[position].aborted = true;
             job.log(self.context.now_ms, &message);
         } else if awaited.is_some() {
-            job.blocked_reason = awaited;
+            job.blocked_reason = awaited.map(WaitingReason::other);
             return;
         } else {
             job.edit().runs[position].released = true;

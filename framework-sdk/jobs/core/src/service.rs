@@ -5,11 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tepui_jobs_status::WaitingCause;
+
 use crate::context::{Context, Deadlines};
-use crate::job::{Job, backoff_ms};
+use crate::job::{Job, WaitingReason, backoff_ms};
 use crate::spec::JobSpec;
 use crate::storage::records::{StopCause, TaskRecord};
-use crate::tasks::{Task, TaskOutcome};
+use crate::tasks::{Task, TaskEnd};
 
 /// Failures of a new version's tasks that fail its rollout.
 const MAX_ROLLOUT_FAILURES: u32 = 3;
@@ -24,6 +26,8 @@ pub(crate) struct ServiceState {
     /// Consecutive failures and the end of the backoff, by index.
     pub(crate) backoffs: BTreeMap<u32, (u16, u64)>,
     progress: RolloutProgress,
+    /// The event that reported the failure of the latest rollout.
+    pub(crate) rollout_failure: Option<String>,
     pub(crate) check_pins_at_ms: u64,
 }
 
@@ -141,6 +145,7 @@ impl Job {
         }
         record.stable_count = record.count;
         record.failed_version = None;
+        self.service.rollout_failure = None;
     }
 
     /// Returns how many tasks can start now.
@@ -162,7 +167,8 @@ impl Job {
             self.service.backoffs.get(index).is_none_or(|(_, end_ms)| deadlines.is_due(*end_ms))
         });
         if step.start.len() < missing {
-            self.blocked_reason = Some(format!("backing off before a restart: {}", self.last_failure()));
+            let text = format!("backing off before a restart: {}", self.last_failure());
+            self.blocked_reason = Some(WaitingReason::new(WaitingCause::Backoff, text));
         }
 
         self.service.wanted = step.start;
@@ -305,7 +311,8 @@ impl Job {
             return false;
         }
 
-        let waiting = self.explain_demand(now_ms).map(|reason| format!(" ({reason})")).unwrap_or_default();
+        let waiting =
+            self.explain_demand(now_ms).map(|reason| format!(" ({})", reason.text)).unwrap_or_default();
         self.fail_rollout(now_ms, &format!("an instance was not healthy within healthy_deadline{waiting}"))
     }
 
@@ -323,6 +330,7 @@ impl Job {
         let action =
             target.map(|stable| format!(" and was rolled back to version {stable}")).unwrap_or_default();
         self.log(now_ms, &format!("version {version} failed{action}: {reason}"));
+        self.service.rollout_failure = self.record.events.back().map(|event| event.message.clone());
         target.is_some()
     }
 
@@ -340,11 +348,11 @@ impl Job {
         failure.map_or("a task failed", |task| &task.message)
     }
 
-    pub(crate) fn on_instance_ended(&mut self, context: &Context, task: &TaskRecord, outcome: TaskOutcome) {
+    pub(crate) fn on_instance_ended(&mut self, context: &Context, task: &TaskRecord, outcome: TaskEnd) {
         self.demand.renewed = true;
         self.service.check_pins_at_ms = 0;
 
-        let exited = matches!(outcome, TaskOutcome::Succeeded | TaskOutcome::Failed);
+        let exited = matches!(outcome, TaskEnd::Succeeded | TaskEnd::Failed);
         if !exited || task.stop.is_some() || task.version != self.record.version {
             return;
         }

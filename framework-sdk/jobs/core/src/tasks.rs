@@ -1,5 +1,6 @@
 //! Task life cycle, common to services and batch jobs: status updates, reconciliation and kills.
 
+use tepui_proto::outcome::{Cause, TaskOutcome};
 use tepui_proto::resources::Resources;
 use tepui_proto::text::truncate;
 use tepui_proto::v1::task_status::Reason;
@@ -16,8 +17,6 @@ pub(crate) const RETRY_INTERVAL_MS: u64 = 15_000;
 /// Time that implicit reconciliation gets after a subscription, before tasks are reconciled by ID.
 const RECONCILE_DELAY_MS: u64 = 2_000;
 const MAX_TERMINATED_TASKS: usize = 20;
-/// The masters' message for a task that is not in the registry. State and reason do not distinguish it from a lost one.
-const UNKNOWN_TASK_MESSAGE: &str = "reconciliation: the task is unknown";
 
 #[derive(Default)]
 pub(crate) struct Task {
@@ -39,8 +38,8 @@ impl Task {
     }
 }
 
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum TaskOutcome {
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum TaskEnd {
     Succeeded,
     Failed,
     /// The cluster ended or lost the task. It may have run.
@@ -59,17 +58,19 @@ pub(crate) fn parse_task_id(id: &str) -> Option<(&str, u32, u64)> {
     Some((parts.next()?, parts.nth(1)?.parse().ok()?, parts.next()?.parse().ok()?))
 }
 
-fn classify(task: &TaskRecord, status: &TaskStatus) -> Option<TaskOutcome> {
+fn classify(task: &TaskRecord, status: &TaskStatus) -> Option<TaskEnd> {
     Some(match status.state() {
-        TaskState::TaskFinished => TaskOutcome::Succeeded,
-        TaskState::TaskDropped if task.running_at_ms.is_none() => TaskOutcome::NotStarted,
+        TaskState::TaskFinished => TaskEnd::Succeeded,
+        TaskState::TaskDropped if task.running_at_ms.is_none() => TaskEnd::NotStarted,
         // The masters commit a launch before they send it, and keep the task until its end is acknowledged.
-        TaskState::TaskGone if !task.delivered && status.message() == UNKNOWN_TASK_MESSAGE => {
-            TaskOutcome::NotStarted
+        TaskState::TaskGone
+            if !task.delivered && TaskOutcome::of_status(status).cause() == Cause::NotInRegistry =>
+        {
+            TaskEnd::NotStarted
         }
-        TaskState::TaskKilled if status.reason() == Reason::AgentDraining => TaskOutcome::Lost,
-        TaskState::TaskFailed | TaskState::TaskError | TaskState::TaskKilled => TaskOutcome::Failed,
-        state if state.is_terminal() || state == TaskState::TaskUnknown => TaskOutcome::Lost,
+        TaskState::TaskKilled if status.reason() == Reason::AgentDraining => TaskEnd::Lost,
+        TaskState::TaskFailed | TaskState::TaskError | TaskState::TaskKilled => TaskEnd::Failed,
+        state if state.is_terminal() || state == TaskState::TaskUnknown => TaskEnd::Lost,
         _ => return None,
     })
 }
@@ -182,7 +183,7 @@ impl Job {
         {
             // The masters deliver the kill if the agent returns.
             context.outbox.effects.push(calls::kill(reference()));
-            return self.end_task(context, launch, TaskOutcome::Lost, "its agent is unreachable");
+            return self.end_task(context, launch, TaskEnd::Lost, "its agent is unreachable");
         }
 
         // Ask the masters about a task whose state is in doubt.
@@ -211,13 +212,7 @@ impl Job {
         context.set_timer(&self.name, Some(launch), &mut task.timer_ms, deadlines.next_ms);
     }
 
-    pub(crate) fn end_task(
-        &mut self,
-        context: &mut Context,
-        launch: u64,
-        outcome: TaskOutcome,
-        message: &str,
-    ) {
+    pub(crate) fn end_task(&mut self, context: &mut Context, launch: u64, outcome: TaskEnd, message: &str) {
         let Some(mut task) = self.tasks.remove(&launch) else { return };
         context.unconfirmed.remove(&launch);
         context.set_timer(&self.name, Some(launch), &mut task.timer_ms, None);
@@ -240,14 +235,14 @@ impl Job {
         }
     }
 
-    fn remember_task(&mut self, task: &Task, outcome: TaskOutcome, message: &str) {
+    fn remember_task(&mut self, task: &Task, outcome: TaskEnd, message: &str) {
         let (state, message) = match (outcome, task.record.stop) {
-            (TaskOutcome::NotStarted, _) => return,
-            (TaskOutcome::Succeeded, _) => ("succeeded", message),
+            (TaskEnd::NotStarted, _) => return,
+            (TaskEnd::Succeeded, _) => ("succeeded", message),
             (_, Some(StopCause::Gang)) => ("stopped", "another task of its gang failed"),
             (_, Some(StopCause::Unwanted)) => ("stopped", message),
-            (TaskOutcome::Failed, None) => ("failed", message),
-            (TaskOutcome::Lost, None) => ("lost", message),
+            (TaskEnd::Failed, None) => ("failed", message),
+            (TaskEnd::Lost, None) => ("lost", message),
         };
         let summary = self.summarize_task(&task.record, state, &truncate(message, MAX_MESSAGE_BYTES));
 
@@ -259,5 +254,29 @@ impl Job {
             history.remove(evicted.unwrap_or(0));
         }
         history.push_back(summary);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_launch_is_recognized_by_its_cause_or_by_an_older_masters_message() {
+        let released = "reconciliation: the task is unknown";
+        for (cause, message, expected) in [
+            (Some(Cause::NotInRegistry), "reworded", TaskEnd::NotStarted),
+            (Some(Cause::LatestState), released, TaskEnd::Lost),
+            (None, released, TaskEnd::NotStarted),
+            (None, "the agent no longer has the task", TaskEnd::Lost),
+        ] {
+            let status = TaskStatus {
+                state: Some(TaskState::TaskGone.into()),
+                message: Some(message.to_owned()),
+                tepui_outcome: cause.map(|cause| Box::new(TaskOutcome::new(cause))),
+                ..Default::default()
+            };
+            assert_eq!(classify(&TaskRecord::default(), &status), Some(expected), "{cause:?}: {message}");
+        }
     }
 }

@@ -5,7 +5,7 @@
 
 use crate::batch::MAX_RUNS;
 use crate::context::{Context, Deadlines};
-use crate::job::Job;
+use crate::job::{Job, WaitingReason};
 use crate::schedule::{MissedPolicy, OverlapPolicy, Schedule};
 use crate::storage::store::LAUNCH_LIMIT_PERCENT;
 use crate::tasks::RETRY_INTERVAL_MS;
@@ -38,7 +38,7 @@ impl Job {
             && let Some(schedule) = self.spec().schedule.clone()
         {
             if context.store.used_percent() >= LAUNCH_LIMIT_PERCENT {
-                self.blocked_reason = Some(crate::placement::STORE_FULL.to_owned());
+                self.blocked_reason = Some(WaitingReason::other(crate::placement::STORE_FULL));
                 return deadlines.add(context.now_ms + RETRY_INTERVAL_MS);
             }
             queued = !self.trigger_run(context, &schedule, due_ms);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tepui_jobs_status::{Counts, Endpoint, JobState, JobStatus, JobSummary, Plan, RunStatus, TaskSummary};
 
 use crate::context::Context;
-use crate::job::Job;
+use crate::job::{Job, WaitingReason};
 use crate::placement::STORE_FULL;
 use crate::spec::{JobKind, JobSpec};
 use crate::storage::records::{RunRecord, TaskRecord};
@@ -32,10 +32,11 @@ impl Job {
 
         let waiting_reason =
             self.explain_demand(context.now_ms).map(|reason| match context.subscribed_at_ms {
-                None => "the job driver is connecting to the masters".to_owned(),
-                _ if context.store.used_percent() >= LAUNCH_LIMIT_PERCENT => STORE_FULL.to_owned(),
+                None => WaitingReason::other("the job driver is connecting to the masters"),
+                _ if context.store.used_percent() >= LAUNCH_LIMIT_PERCENT => WaitingReason::other(STORE_FULL),
                 _ => reason,
             });
+        let waiting_reason = waiting_reason.or_else(|| self.blocked_reason.clone());
 
         JobSummary {
             name: self.name.to_string(),
@@ -43,7 +44,8 @@ impl Job {
             version: self.record.version,
             state,
             counts,
-            waiting_reason: waiting_reason.or_else(|| self.blocked_reason.clone()),
+            waiting_cause: waiting_reason.as_ref().map(|reason| reason.cause),
+            waiting_reason: waiting_reason.map(|reason| reason.text.into_owned()),
             next_run_at_ms: self.next_run_at_ms,
             demand: self.describe_demand(),
         }
@@ -150,6 +152,7 @@ impl Job {
         JobStatus {
             summary: self.summarize(context),
             failed_version: self.record.failed_version,
+            rollout_failure: self.service.rollout_failure.clone(),
             runs: runs.collect(),
             tasks: terminated.chain(active.take(MAX_LISTED_ITEMS)).collect(),
             endpoints: endpoints.take(MAX_LISTED_ITEMS).collect(),

@@ -7,4 +7,5 @@ mod views;
 
 pub use views::{
     Counts, Endpoint, JobDemand, JobEvent, JobState, JobStatus, JobSummary, Plan, RunStatus, TaskSummary,
+    WaitingCause,
 };

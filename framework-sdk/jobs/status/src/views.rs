@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use tepui_proto::legacy_text;
 
 /// State of a job or of one run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,10 +54,40 @@ pub struct JobSummary {
     pub counts: Counts,
     /// Why tasks wait.
     pub waiting_reason: Option<String>,
+    /// Absent from a driver of 0.2.0, so read it with [`Self::waiting`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting_cause: Option<WaitingCause>,
     pub next_run_at_ms: Option<u64>,
     /// Present while the job wants offers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub demand: Option<JobDemand>,
+}
+
+impl JobSummary {
+    /// Returns why tasks wait, as a cause and as text.
+    pub fn waiting(&self) -> Option<(WaitingCause, &str)> {
+        let reason = self.waiting_reason.as_deref()?;
+        let cause = match self.waiting_cause {
+            Some(cause) => cause,
+            None if legacy_text::is_backoff(reason) => WaitingCause::Backoff,
+            None if legacy_text::is_lack_of_offers(reason) => WaitingCause::NoOffers,
+            None => WaitingCause::Other,
+        };
+        Some((cause, reason))
+    }
+}
+
+/// Why the tasks of a job wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WaitingCause {
+    /// A restart or a retry is delayed.
+    Backoff,
+    /// No offer has arrived recently.
+    NoOffers,
+    /// Anything else, such as offers that do not fit.
+    #[serde(other)]
+    Other,
 }
 
 /// What a job needs for its next task. The leader compares it with quotas and with agents that make no offers.
@@ -77,6 +108,9 @@ pub struct JobStatus {
     pub summary: JobSummary,
     /// The version whose rollout failed, until the next change.
     pub failed_version: Option<u64>,
+    /// Why it failed. After a restart of the driver, only the events have that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollout_failure: Option<String>,
     /// Recent runs, oldest first.
     pub runs: Vec<RunStatus>,
     /// Recently terminated tasks, oldest first, then active ones. Both are bounded.
@@ -143,4 +177,32 @@ pub struct Plan {
     pub replace: u32,
     pub stop: u32,
     pub next_run_at_ms: Option<u64>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_text_of_a_waiting_reason_counts_only_without_a_typed_cause() {
+        for (waiting_cause, reason, expected) in [
+            (Some(WaitingCause::Backoff), "reworded", WaitingCause::Backoff),
+            (Some(WaitingCause::Other), "constraint `a == 'no offers'` is not met", WaitingCause::Other),
+            (None, "backing off before a retry", WaitingCause::Backoff),
+            (None, "instance 0 must run on h; no offers: the agents are full", WaitingCause::NoOffers),
+        ] {
+            let summary = JobSummary {
+                name: "web".to_owned(),
+                kind: "service".to_owned(),
+                version: 1,
+                state: JobState::Pending,
+                counts: Counts::default(),
+                waiting_reason: Some(reason.to_owned()),
+                waiting_cause,
+                next_run_at_ms: None,
+                demand: None,
+            };
+            assert_eq!(summary.waiting(), Some((expected, reason)));
+        }
+    }
 }

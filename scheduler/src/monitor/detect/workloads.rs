@@ -1,6 +1,6 @@
 //! Problems of drivers, streams, jobs and frameworks.
 
-use tepui_jobs_status::JobSummary;
+use tepui_jobs_status::{JobSummary, WaitingCause};
 use tepui_proto::resources::{Millis, Resources};
 use tepui_proto::stream_status::StallCause;
 use tepui_proto::tepui::operator::DriverState;
@@ -222,8 +222,8 @@ impl Detector<'_> {
 
         let cause = cause.or_else(|| {
             // A service on each agent wants offers even while it only backs off, which is another problem.
-            let reason = job.waiting_reason.as_ref().filter(|reason| !reason.starts_with("backing off"))?;
-            Some(if reason.contains("no offers") {
+            let (waits_for, reason) = job.waiting().filter(|(cause, _)| *cause != WaitingCause::Backoff)?;
+            Some(if waits_for == WaitingCause::NoOffers {
                 let command = format!("tepui explain {}", quote(framework.as_str()));
                 Cause::new("it gets no offers", "Check whether another framework holds them.", &command)
             } else {

@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 use tepui_jobs_core::{Counts, JobState, JobStatus, TaskSummary};
+use tepui_proto::legacy_text;
 use tepui_proto::text::escape_control;
 
 use super::target::JobHandle;
@@ -113,11 +114,13 @@ fn find_result(status: &JobStatus, goal: WaitGoal) -> Option<(bool, String)> {
         (WaitGoal::Version(version), state)
             if status.failed_version == Some(version) || state == JobState::Failed =>
         {
-            let cause =
-                status.events.iter().rfind(|event| event.message.contains(&format!("version {version} ")));
+            let cause = status.rollout_failure.as_ref().or_else(|| {
+                let mut messages = status.events.iter().map(|event| &event.message);
+                messages.rfind(|message| legacy_text::mentions_version(message, version))
+            });
             format!(
                 "{}\nsee `tepui job status {name}` and `tepui job logs {name} --all`",
-                cause.map_or(last_event, |event| &event.message)
+                cause.map_or(last_event, String::as_str)
             )
         }
         (WaitGoal::Version(version), _) if summary.version != version => {
