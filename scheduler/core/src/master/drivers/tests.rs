@@ -15,6 +15,7 @@ use crate::testing::{AgentPeer, FrameworkPeer, Harness, driver_spec, framework_i
 mod calls;
 mod exclusive;
 mod failover;
+mod outcomes;
 mod ownership;
 mod runs;
 mod suspicion;
