@@ -5,3 +5,4 @@ mod dashboard;
 mod invalid_input;
 mod rate_limits;
 mod standby_reads;
+mod typed_fields;
