@@ -79,8 +79,14 @@ fn packages_depend_only_on_what_they_may() {
 
 /// Returns every package that `cargo build -p PACKAGE` compiles, each with its features.
 fn resolved_features(package: &str) -> BTreeSet<String> {
+    list_packages(&["--package", package, "--edges=normal,build"])
+}
+
+/// Returns the packages that `cargo tree` prints for a selection, each with its features.
+fn list_packages(selection: &[&str]) -> BTreeSet<String> {
     let output = tepui_tests::cargo::command("tree")
-        .args(["--package", package, "--edges=normal,build", "--prefix=none", "--format={p} {f}"])
+        .args(selection)
+        .args(["--prefix=none", "--format={p} {f}"])
         .output()
         .expect("run cargo tree");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -103,6 +109,19 @@ fn the_benchmarks_link_the_libraries_of_the_release_build() {
     let with_test_code: Vec<&String> =
         product.iter().filter(|line| line.split([' ', ',']).any(is_test_feature)).collect();
     assert!(with_test_code.is_empty(), "the product has test features: {with_test_code:#?}");
+}
+
+#[test]
+fn the_tests_reuse_the_build_of_cargo_tepui() {
+    let dev_build = resolved_features("tepui-dev-build");
+    let tests = list_packages(&["--workspace"]);
+    assert!(dev_build.len() > 100, "{dev_build:?}");
+
+    let rebuilt: Vec<&String> = dev_build.difference(&tests).collect();
+    assert!(
+        rebuilt.is_empty(),
+        "the tests enable more features of these; add them in cli/dev-build: {rebuilt:#?}"
+    );
 }
 
 /// `cargo deb` reports a missing file only after the release build, and does not check the systemd units.

@@ -34,6 +34,7 @@ fn observe_end(fixture: &mut Fixture, generation: u64, state: DriverState, count
         next_launch_ms: 500,
         backoff_ms: 400,
         counted,
+        ..Default::default()
     }))
 }
 
