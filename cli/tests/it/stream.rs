@@ -1,7 +1,8 @@
 //! Tests of the streaming commands that need no cluster: `stream init`, `stream run` and `submit --check`.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, ErrorKind};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -198,4 +199,18 @@ fn a_commands_flag_is_not_silently_ignored_for_a_stream() {
     dir.run("stream submit --check job.toml", 0, "a is a valid job");
     dir.run("stream submit --check job.toml --role etl", 2, "unexpected argument '--role'");
     dir.run("submit --check job.toml --role etl", 0, "--role has no effect on a stream");
+}
+
+#[test]
+fn checking_a_command_contacts_no_master() {
+    let master = TcpListener::bind("127.0.0.1:0").unwrap();
+    master.set_nonblocking(true).unwrap();
+    let check = format!("submit --check --masters {}", master.local_addr().unwrap());
+    let dir = JobDir::new(JOB, "");
+
+    dir.run(&format!("{check} -- true"), 0, "nothing was submitted");
+    dir.run(&format!("{check} --replace --file job.toml -- true"), 0, "nothing was submitted");
+    dir.run(&format!("{check} --file missing.sh -- true"), 1, "missing.sh");
+
+    assert_eq!(master.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
 }

@@ -63,6 +63,7 @@ pub struct SubmitArgs {
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct SubmitFlags {
     /// Validate the stream against a sample of its input files and print its delivery guarantee, without submitting it.
+    /// For a command, check only the flags and files.
     #[arg(long, requires = "job")]
     pub(super) check: bool,
     /// If a driver with this name is active, restart it with the new file or command.
@@ -156,6 +157,10 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
 
     let local_files = files::parse_all(&args.flags.file)?;
     let mut spec = command_spec(&args)?;
+    if args.flags.check {
+        output::print_status(&format!("checked the flags of driver {}; nothing was submitted", spec.name()));
+        return Ok(ExitCode::SUCCESS);
+    }
 
     let client = args.client.client()?;
     apply_defaults(&client, &mut spec).await?;
@@ -250,7 +255,7 @@ impl SubmitArgs {
             ("--max-registers", self.max_registers.is_some()),
             ("--retain-registers", self.retain_registers),
         ];
-        let stream_flags = [("--check", self.flags.check), ("--from", self.flags.from.is_some())];
+        let stream_flags = [("--from", self.flags.from.is_some())];
         let unused = if self.job.is_some() { &command_flags[..] } else { &stream_flags[..] };
         let kind = if self.job.is_some() { "stream" } else { "command" };
 
