@@ -203,7 +203,7 @@ impl Job {
             return conflict("a gang starts as a whole; omit the indexes");
         }
 
-        // An index with no failures runs again. Unfinished ones that are not selected count as failed.
+        // Resetting its failures to 0 makes an index run again. Unfinished ones outside a selection count as failed.
         for index in 0..count {
             if table.get(index) != SUCCEEDED {
                 table.set(index, if selected.is_empty() { 0 } else { FAILED });
