@@ -41,6 +41,9 @@ fn is_running(pid: i32) -> bool {
 impl BusyAgent {
     async fn start() -> Self {
         let master = Master::start().await;
+        // Like a real master. Sent one by one, the updates of a warm-up can take longer than a container stays pooled.
+        master.set_max_batch_calls(64);
+
         let agent = TestAgent::start(&master).await;
         master.registration(1).await;
         Self { master, agent, launches: 0, short_command: "echo short; exit 3", cgroups: Vec::new() }
