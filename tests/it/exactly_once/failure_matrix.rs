@@ -243,7 +243,9 @@ async fn each_stream_failure_has_its_documented_outcome() -> anyhow::Result<()> 
     }
 
     let dir = tempfile::tempdir()?;
-    let (test, root) = (&fixture::start_cluster().await?, dir.path());
+    let root = dir.path();
+    let test = &fixture::start_stable_cluster().await?;
+
     tokio::try_join!(
         Box::pin(a_stalled_executor_is_replaced(test, root)),
         Box::pin(a_commit_whose_response_is_lost_counts_once(test, root)),

@@ -8,7 +8,7 @@ use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use tepui::cluster::find_processes;
+use tepui::cluster::{Options, find_processes};
 use tepui_proto::tepui::operator::{Driver, DriverSpec};
 use tepui_sdk::environment::DRIVER_NAME;
 use tepui_sdk::operator::Client;
@@ -30,7 +30,15 @@ pub(crate) const EXECUTOR: &str = "stream-executor";
 
 /// Starts three masters and two agents with enough resources for many jobs.
 pub(crate) async fn start_cluster() -> anyhow::Result<TestCluster> {
-    let mut options = harness::options(TEPUI, 3, 2);
+    start_with_resources(harness::options(TEPUI, 3, 2)).await
+}
+
+/// Like [`start_cluster`], for a test that expects the leader to stay.
+pub(crate) async fn start_stable_cluster() -> anyhow::Result<TestCluster> {
+    start_with_resources(harness::stable_options(TEPUI, 3, 2)).await
+}
+
+async fn start_with_resources(mut options: Options) -> anyhow::Result<TestCluster> {
     options.resources = "cpus:16;mem:16384;disk:4096;ports:[31000-32000]".to_owned();
     harness::start(options).await
 }
@@ -100,7 +108,7 @@ impl SubmittedJob {
 
     /// Stops the job once all committed output is published, and returns the number of committed records.
     pub(crate) async fn stop(&self) -> anyhow::Result<u64> {
-        run_tepui(&self.masters, &["stream", "stop", &self.job.name]).await?;
+        run_tepui(&self.masters, &["stream", "stop", &self.job.name, "--timeout", "100secs"]).await?;
         Ok(self.register().await?.totals.records)
     }
 
