@@ -133,6 +133,9 @@ pub(crate) fn restarts_with_large_state(settings: &Settings) -> anyhow::Result<V
             records = cluster.wait_for_records("large", records + 1).await?.totals.records;
         }
         tokio::time::sleep(settings.phase_duration()).await;
+
+        // A job that has stalled has no restarts either, so it must commit once more.
+        records = cluster.wait_for_records("large", records).await?.totals.records;
         let updates = cluster.wait_for_records("large", records + 1).await?.totals.records - keys;
 
         let load = format!(
