@@ -4,7 +4,6 @@
 //! commits, so if one is gone, the register is read again and the files that it adds are copied.
 
 use std::fs;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -21,9 +20,6 @@ use crate::storage::register::{self, Committed, REGISTER_KEY, Register, StoreErr
 use crate::storage::{self, Disk, FileFault, FileRef, StorageLocation};
 
 const DISK: Disk = Disk::DURABLE;
-/// Mode of the directory, before the umask. It holds the job's data and credentials, so other users get no access. The
-/// group bits let a setgid parent or a default ACL admit the job's user, who needs that if there is no upload.
-const DIR_MODE: u32 = 0o770;
 /// Maximum number of attempts to open the state files before the job deletes them.
 const MAX_ATTEMPTS: u32 = 20;
 /// No attempt starts after this time. With an unreachable bucket, each one takes long.
@@ -209,15 +205,8 @@ impl PendingSavepoint {
         };
         let path = parent.join(format!(".{}-{}", name.to_string_lossy(), uuid::Uuid::new_v4().simple()));
 
-        fs::create_dir_all(parent).map_err(FileFault::io("create directory", parent))?;
-        fs::DirBuilder::new()
-            .mode(DIR_MODE)
-            .create(&path)
-            .map_err(FileFault::io("create directory", &path))?;
-
-        let pending = Self { path };
-        DISK.sync_dir(parent)?;
-        Ok(pending)
+        DISK.create_dir(&path)?;
+        Ok(Self { path })
     }
 
     /// Atomically renames the draft to its final name.

@@ -58,8 +58,7 @@ pub async fn attach_savepoint(
         ) => {
             let error = anyhow::Error::from(error);
             warnings.push(format!(
-                "every agent must be able to read {}, which was not uploaded: {error:#}; if the job runs as another \
-                 user, give that user access to the directory with chgrp or setfacl",
+                "every agent must be able to read {}, which was not uploaded: {error:#}",
                 dir.display()
             ));
         }

@@ -5,7 +5,6 @@ mod moves;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -306,18 +305,6 @@ async fn a_client_without_the_secret_of_a_bucket_checks_only_the_other_directori
         savepoint.check(&create_job("unused")).unwrap();
         assert!(matches!(savepoint.check(&create_job(used)), Err(SavepointError::Used(_))));
     }
-}
-
-#[tokio::test]
-async fn a_savepoint_is_closed_to_other_users() {
-    let fixture = Fixture::new();
-    fixture.run_to_savepoint().await;
-
-    let read_mode = |dir: PathBuf| fs::metadata(dir).unwrap().permissions().mode() & 0o777;
-    let usual = read_mode(fixture.dir.path().join("in"));
-    assert_eq!(read_mode(fixture.savepoint()), usual & 0o770);
-    assert_eq!(read_mode(fixture.dir.path().join("savepoints")), usual);
-    assert_eq!(read_mode(fixture.savepoint().join("state")), usual, "one chmod must be enough to share it");
 }
 
 #[tokio::test]
