@@ -85,3 +85,13 @@ pub fn client_builder(proxy: ProxyPolicy, tls: TlsPolicy<'_>, timeouts: TimeoutP
         TimeoutPolicy::ConnectAndTotal { connect, total } => builder.connect_timeout(connect).timeout(total),
     }
 }
+
+impl Tls {
+    /// Returns the builder of a client for `http` and `https` URLs that uses no proxy. Programs reach it through the
+    /// SDK's `ClientConfig::tls`.
+    #[deprecated(note = "use `tepui_tls::http::client_builder`")]
+    pub fn client_builder(&self, expect: Expect) -> ClientBuilder {
+        let tls = TlsPolicy::Cluster(self, expect, Alpn::Both);
+        client_builder(ProxyPolicy::Direct, tls, TimeoutPolicy::PerRequest)
+    }
+}
