@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use krafka::ProxyConfig;
+use socket2::{SockRef, TcpKeepalive};
 use tepui_std_ext::sync::lock;
 use tepui_tls::{MaybeTls, TrustRoots, constant_time_eq, is_certificate_error, random_token};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -28,6 +29,8 @@ use super::{CONNECT_TIMEOUT, KafkaFault};
 use crate::language::job::KafkaCluster;
 
 const MAX_CONNECTIONS: usize = 4096;
+/// As on the client's direct connections, so that a NAT gateway keeps an idle one.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 // Messages and address types of RFC 1928 and RFC 1929.
@@ -91,6 +94,7 @@ async fn connect_to_broker(ca_file: Option<PathBuf>, host: &str, port: u16) -> i
 
     let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await??;
     stream.set_nodelay(true)?;
+    SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME))?;
     roots.connect(stream, host).await
 }
 
