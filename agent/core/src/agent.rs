@@ -66,7 +66,7 @@ pub struct Agent {
     pub(crate) timers: Timers,
     pub(crate) ids: IdGenerator,
     /// Whether the processes of the checkpointed tasks have been recovered.
-    pub(crate) ready: bool,
+    pub(crate) has_recovered_processes: bool,
     pub(crate) shutdown: Option<ShutdownState>,
 }
 
@@ -76,13 +76,13 @@ pub(crate) enum DeferredAction {
         task: TaskKey,
         launch_seq: u64,
     },
-    Updated {
+    SendNextUpdate {
         task: TaskKey,
     },
     Resources {
         version: u64,
     },
-    ExecutorUpdate {
+    AcknowledgeToExecutor {
         executor: ExecutorKey,
         task_id: v1::TaskId,
         uuid: Bytes,
@@ -178,7 +178,7 @@ impl Agent {
             link: Link::default(),
             reports_accepted_calls: false,
             frameworks,
-            ready: tasks.is_empty() && executors.is_empty(),
+            has_recovered_processes: tasks.is_empty() && executors.is_empty(),
             tasks,
             executors,
             networks: BTreeMap::new(),
@@ -276,11 +276,11 @@ impl Agent {
                     self.accepted_launch_seq = self.accepted_launch_seq.max(launch_seq);
                     self.start_task(turn, &task);
                 }
-                Some((_, DeferredAction::Updated { task })) => self.send_next_update(turn, &task),
+                Some((_, DeferredAction::SendNextUpdate { task })) => self.send_next_update(turn, &task),
                 Some((_, DeferredAction::Resources { version })) => {
                     self.send_resources_accepted(turn, version)
                 }
-                Some((_, DeferredAction::ExecutorUpdate { executor, task_id, uuid })) => {
+                Some((_, DeferredAction::AcknowledgeToExecutor { executor, task_id, uuid })) => {
                     self.send_acknowledged(turn, &executor, task_id, uuid);
                 }
                 Some((_, DeferredAction::ExecutorExited { executor, container_id, status })) => {

@@ -40,7 +40,7 @@ impl Agent {
             }
             if let Some(executor) = &task.executor
                 && task.phase != Phase::Done
-                && self.ready
+                && self.has_recovered_processes
             {
                 let live = self.executors.get(executor);
                 assert!(live.is_some(), "task {key} waits for executor {executor}, which is gone");

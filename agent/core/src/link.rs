@@ -64,7 +64,7 @@ impl Default for Link {
 
 impl Agent {
     pub(crate) fn on_link_up(&mut self, turn: &mut Turn<'_>) {
-        if !self.ready {
+        if !self.has_recovered_processes {
             turn.warn("ignored master link: task recovery has not finished");
             return;
         }

@@ -56,7 +56,7 @@ impl Agent {
         // The update is sent only once it is durable, so the master never sees a state that a restart would forget.
         let updated = Updated { framework_id: key.framework_id.clone(), status: Some(status.clone()) };
         let record = self.checkpoint(turn, Kind::Updated(Box::new(updated)));
-        self.defer_until_durable(record, DeferredAction::Updated { task: key.clone() });
+        self.defer_until_durable(record, DeferredAction::SendNextUpdate { task: key.clone() });
         if let Some(task) = self.tasks.get_mut(key) {
             task.outbox.push(status, record);
         }
@@ -169,7 +169,7 @@ impl Agent {
         } else if let Some(task) = self.tasks.get_mut(&key) {
             // After a crash now, the agent would resend the acknowledged update, which must not follow the next one.
             task.outbox.hold(record);
-            self.defer_until_durable(record, DeferredAction::Updated { task: key });
+            self.defer_until_durable(record, DeferredAction::SendNextUpdate { task: key });
         }
     }
 

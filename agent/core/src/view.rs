@@ -180,7 +180,7 @@ impl Agent {
 
     /// Returns whether the checkpointed processes have been recovered, so that executor calls can be served.
     pub fn is_ready(&self) -> bool {
-        self.ready
+        self.has_recovered_processes
     }
 
     /// Returns the completed tasks, oldest first.

@@ -90,10 +90,10 @@ impl Agent {
         // The executor does not resend an acknowledged update, so the acknowledgement waits for the disk.
         let updated = Updated { framework_id: key.framework_id.clone(), status: Some(status.clone()) };
         let record = self.checkpoint(turn, Kind::Updated(Box::new(updated)));
-        self.defer_until_durable(record, DeferredAction::Updated { task: task_key.clone() });
+        self.defer_until_durable(record, DeferredAction::SendNextUpdate { task: task_key.clone() });
         self.defer_until_durable(
             record,
-            DeferredAction::ExecutorUpdate { executor: key.clone(), task_id, uuid },
+            DeferredAction::AcknowledgeToExecutor { executor: key.clone(), task_id, uuid },
         );
         if let Some(task) = self.tasks.get_mut(&task_key) {
             task.outbox.push(status, record);

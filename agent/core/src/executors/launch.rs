@@ -239,7 +239,7 @@ impl Agent {
 
 impl Agent {
     /// Accepts launches in a single record, so that a crash keeps either the whole task group or none of it. `valid` is
-    /// whether they passed validation and may be started.
+    /// whether they passed validation and may be started. Invalid tasks are recorded too; the caller must fail them.
     pub(crate) fn accept(
         &mut self,
         turn: &mut Turn<'_>,

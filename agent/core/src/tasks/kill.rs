@@ -92,7 +92,7 @@ impl Agent {
                 // After a crash now, the agent would resend the dropped updates, which must not follow the terminal
                 // one.
                 task.outbox.hold(record);
-                self.defer_until_durable(record, DeferredAction::Updated { task: key });
+                self.defer_until_durable(record, DeferredAction::SendNextUpdate { task: key });
             } else {
                 task.outbox.clear();
                 self.kill(turn, &key, None, KillReason::FrameworkRemoved);

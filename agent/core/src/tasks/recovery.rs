@@ -28,10 +28,10 @@ impl Agent {
         processes: Vec<(TaskKey, RecoveredProcess)>,
         executors: Vec<(ExecutorKey, RecoveredProcess)>,
     ) {
-        if self.ready {
+        if self.has_recovered_processes {
             return;
         }
-        self.ready = true;
+        self.has_recovered_processes = true;
 
         // Executors come first: they settle their tasks, so a task that is still recovering below has lost its own.
         let mut executor_processes: BTreeMap<ExecutorKey, RecoveredProcess> = executors.into_iter().collect();

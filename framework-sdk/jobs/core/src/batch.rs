@@ -45,7 +45,7 @@ impl Job {
             started_at_ms: now_ms,
             finished_at_ms: None,
         };
-        self.tables.insert(run, table);
+        self.index_tables.insert(run, table);
 
         let version = self.record.version;
         let released = self.spec().after.is_empty();
@@ -59,7 +59,7 @@ impl Job {
     }
 
     pub(crate) fn drop_tables(&mut self, should_drop: impl Fn(u64) -> bool) {
-        for (run, table) in self.tables.extract_if(.., |run, _| should_drop(*run)) {
+        for (run, table) in self.index_tables.extract_if(.., |run, _| should_drop(*run)) {
             self.unsaved.extend(table.pages().map(|page| RecordId::Indexes { run, page }));
         }
     }
@@ -90,7 +90,8 @@ impl Job {
         self.finish_runs(context.now_ms);
         self.trigger_runs(context, deadlines);
 
-        let backoffs = self.tables.values_mut().filter_map(|table| table.expire_backoffs(context.now_ms));
+        let backoffs =
+            self.index_tables.values_mut().filter_map(|table| table.expire_backoffs(context.now_ms));
         for at_ms in backoffs {
             deadlines.add(at_ms);
         }
@@ -110,7 +111,7 @@ impl Job {
     /// Returns how many tasks of a run can start, or why its waiting tasks cannot.
     fn count_startable(&self, run: &RunRecord) -> Result<u32, WaitingReason> {
         let spec = &self.specs[&run.version];
-        let table = &self.tables[&run.status.run];
+        let table = &self.index_tables[&run.status.run];
         let Counts { active, waiting, .. } = table.counts();
         let room = spec.max_parallel.unwrap_or(u32::MAX).saturating_sub(active);
         let needed_at_once = if spec.gang { waiting } else { 1 };
@@ -132,7 +133,7 @@ impl Job {
         let latest = self.record.runs.last().map(|run| run.status.run);
         let mut obsolete = Vec::new();
         for run in self.record.runs.iter_mut().filter(|run| run.is_active()) {
-            let table = &self.tables[&run.status.run];
+            let table = &self.index_tables[&run.status.run];
             let counts = table.counts();
             let gang_failed = self.specs[&run.version].gang && counts.failed > 0;
             run.status.state = match counts {
@@ -168,7 +169,7 @@ impl Job {
             _ => (task.failures + 1, backoff_ms(spec.restart, task.failures)),
         };
 
-        if let Some(table) = self.tables.get_mut(&task.run) {
+        if let Some(table) = self.index_tables.get_mut(&task.run) {
             table.end_attempt(task.index, result, context.now_ms.saturating_add(delay_ms));
             self.unsaved.insert(RecordId::Indexes { run: task.run, page: task.index / INDEXES_PER_PAGE });
         }
@@ -187,7 +188,7 @@ impl Job {
         if run.is_active() {
             return conflict("its latest run is in progress; wait for it or stop it");
         }
-        let Some(table) = self.tables.get_mut(&run.status.run) else {
+        let Some(table) = self.index_tables.get_mut(&run.status.run) else {
             return conflict("every index succeeded");
         };
 

@@ -32,7 +32,7 @@ pub(crate) struct Job {
     /// By launch number.
     pub(crate) tasks: BTreeMap<u64, Box<Task>>,
     /// By run, for the active runs and for the latest if it can be rerun.
-    pub(crate) tables: BTreeMap<u64, IndexTable>,
+    pub(crate) index_tables: BTreeMap<u64, IndexTable>,
     /// By index.
     pub(crate) pins: BTreeMap<u32, PinRecord>,
     pub(crate) service: ServiceState,
@@ -135,7 +135,11 @@ impl Job {
             used.extend(self.tasks.values().map(|task| task.record.version));
         }
         used.extend(
-            record.runs.iter().filter(|run| self.tables.contains_key(&run.status.run)).map(|run| run.version),
+            record
+                .runs
+                .iter()
+                .filter(|run| self.index_tables.contains_key(&run.status.run))
+                .map(|run| run.version),
         );
 
         let unused = self.specs.extract_if(.., |version, _| !used.contains(version));
@@ -147,7 +151,7 @@ impl Job {
             _ if self.is_purged() => None,
             RecordId::Spec { version } => Some(encode(&self.specs.get(&version)?.encode())),
             RecordId::State => Some(encode(&self.record)),
-            RecordId::Indexes { run, page } => Some(encode(&self.tables.get(&run)?.save_page(page)?)),
+            RecordId::Indexes { run, page } => Some(encode(&self.index_tables.get(&run)?.save_page(page)?)),
             RecordId::Pins { page } => {
                 let pins: Vec<_> =
                     self.pins.range(page * PINS_PER_PAGE..(page + 1) * PINS_PER_PAGE).collect();

@@ -36,16 +36,16 @@ pub(crate) type QueueKey = (Reverse<u32>, u64, JobName);
 /// Keeps later jobs off an offer, so that their small tasks do not starve a large task or a gang.
 pub(crate) struct Claim {
     owner: QueueKey,
-    /// The claim of a gang or a service also binds later jobs of the same priority.
-    binds_peers: bool,
+    /// The claim of a gang or a service also blocks later jobs of the same priority.
+    blocks_peers: bool,
 }
 
 impl Claim {
     /// Returns whether the job at this position in the queue must leave the offer alone.
-    fn binds(&self, key: &QueueKey) -> bool {
+    fn blocks(&self, key: &QueueKey) -> bool {
         let (Reverse(owner_priority), ..) = self.owner;
         let (Reverse(priority), ..) = *key;
-        owner_priority > priority || (self.binds_peers && self.owner < *key)
+        owner_priority > priority || (self.blocks_peers && self.owner < *key)
     }
 }
 
@@ -219,6 +219,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Assigns one task to an agent, or returns why the agent does not suit it.
+    /// `index` is `Some` for every service instance, pinned or not. A batch task gets its index at launch.
     fn try_assign(&mut self, agent: &'a str, offer: &AgentOffer, index: Option<u32>) -> Result<(), String> {
         let job = self.job;
         let spec = self.spec;
@@ -236,7 +237,7 @@ impl<'a> Planner<'a> {
         }
 
         if let Some(claim) = &offer.claim
-            && job.demand.key.as_ref().is_some_and(|key| claim.binds(key))
+            && job.demand.key.as_ref().is_some_and(|key| claim.blocks(key))
         {
             let (.., owner) = &claim.owner;
             return Err(format!("job '{owner}' is ahead in the queue"));
@@ -520,10 +521,10 @@ impl Job {
             return;
         }
 
-        let binds_peers = spec.gang || spec.kind == JobKind::Service;
+        let blocks_peers = spec.gang || spec.kind == JobKind::Service;
         for offer in suitable {
             self.demand.has_claimed = true;
-            offer.claim.get_or_insert_with(|| Claim { owner: key.clone(), binds_peers });
+            offer.claim.get_or_insert_with(|| Claim { owner: key.clone(), blocks_peers });
         }
     }
 
@@ -554,7 +555,7 @@ impl Job {
             let launch = context.record.last_launch;
             let host = offer.host.clone();
             let restarts = self.service.backoffs.remove(&index).map_or(0, |(failures, _)| failures);
-            let failures = self.tables.get(&run).map_or(restarts, |table| table.get(index));
+            let failures = self.index_tables.get(&run).map_or(restarts, |table| table.get(index));
             let domains = find_domains(spec, &agent, offer);
             let task = TaskRecord {
                 launch,
@@ -596,9 +597,10 @@ impl Job {
             }
             self.pins.entry(index).and_modify(|pin| pin.agent_unknown = false);
 
+            // This throttles further launches until the agent confirms or the time passes. It causes no resend.
             context.unconfirmed.insert(launch, context.now_ms + RETRY_INTERVAL_MS);
             self.insert_task(context, task);
-            self.mark_task(launch);
+            self.mark_task_unsaved(launch);
         }
     }
 
@@ -606,7 +608,7 @@ impl Job {
     fn assign_indexes(&mut self, run: u64, assignments: Vec<Assignment>) -> Vec<(u32, Assignment)> {
         let mut indexed = Vec::new();
         for assignment in assignments {
-            if let Some(index) = assignment.index.or_else(|| self.tables.get_mut(&run)?.start_next()) {
+            if let Some(index) = assignment.index.or_else(|| self.index_tables.get_mut(&run)?.start_next()) {
                 indexed.push((index, assignment));
             }
         }

@@ -129,7 +129,7 @@ impl Job {
             }
         }
         for launch in adopted {
-            self.mark_task(launch);
+            self.mark_task_unsaved(launch);
         }
 
         // A new count or policy has nothing to prove.

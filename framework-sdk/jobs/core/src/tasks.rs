@@ -76,7 +76,7 @@ fn classify(task: &TaskRecord, status: &TaskStatus) -> Option<TaskEnd> {
 }
 
 impl Job {
-    pub(crate) fn mark_task(&mut self, launch: u64) {
+    pub(crate) fn mark_task_unsaved(&mut self, launch: u64) {
         self.unsaved.insert(RecordId::Tasks { page: launch / TASKS_PER_PAGE });
     }
 
@@ -149,7 +149,7 @@ impl Job {
         let index = record.index;
         self.endpoints_changed |= was_listed != task.is_listed();
         if changed {
-            self.mark_task(launch);
+            self.mark_task_unsaved(launch);
         }
         if is_running {
             self.set_volumes_created(index, true);
@@ -164,7 +164,7 @@ impl Job {
         self.endpoints_changed |= task.is_listed();
         task.record.stop = Some(cause);
         context.outbox.unlisted.push((self.name.clone(), launch));
-        self.mark_task(launch);
+        self.mark_task_unsaved(launch);
     }
 
     /// Acts on the deadlines of a task that have passed, and arms its timer for the next.
@@ -216,7 +216,7 @@ impl Job {
         let Some(mut task) = self.tasks.remove(&launch) else { return };
         context.unconfirmed.remove(&launch);
         context.set_timer(&self.name, Some(launch), &mut task.timer_ms, None);
-        self.mark_task(launch);
+        self.mark_task_unsaved(launch);
         self.endpoints_changed |= task.is_listed();
         self.remember_task(&task, outcome, message);
 

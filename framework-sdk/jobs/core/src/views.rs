@@ -85,7 +85,7 @@ impl Job {
     }
 
     fn run_progress(&self, run: &RunRecord) -> (JobState, Counts) {
-        let counts = match self.tables.get(&run.status.run) {
+        let counts = match self.index_tables.get(&run.status.run) {
             Some(table) if run.is_active() => table.counts(),
             _ => return (run.status.state, run.status.counts),
         };
@@ -140,7 +140,7 @@ impl Job {
 
         let runs = self.record.runs.iter().map(|run| {
             let (state, counts) = self.run_progress(run);
-            let failed = self.tables.get(&run.status.run).map(|table| table.describe_failed());
+            let failed = self.index_tables.get(&run.status.run).map(|table| table.describe_failed());
             RunStatus {
                 state,
                 counts,

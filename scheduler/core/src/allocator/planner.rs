@@ -56,7 +56,7 @@ pub(super) struct Planner<'a> {
 pub(super) struct AgentSupply<'a> {
     pub(super) agent: &'a Agent,
     pub(super) remaining: Resources,
-    plain: bool,
+    is_unrestricted: bool,
     /// The agent is in a different region from the masters.
     remote: bool,
     filters: Option<&'a AgentFilters>,
@@ -120,7 +120,7 @@ impl Allocator {
         let Some(agent) = self.agents.get(agent).filter(|agent| agent.is_offerable()) else { return false };
         let mut supply = AgentSupply::new(self, agent);
         supply.remaining += offered;
-        supply.plain = false;
+        supply.is_unrestricted = false;
         Planner::new(self, 0).fits(&supply, demand)
     }
 }
@@ -130,7 +130,7 @@ impl<'a> AgentSupply<'a> {
         AgentSupply {
             agent,
             remaining: agent.free.clone(),
-            plain: agent.plain,
+            is_unrestricted: agent.is_unrestricted,
             remote: agent.is_remote(allocator.options.region.as_deref()),
             filters: allocator.filters.for_agent(agent.id.as_str()),
         }
@@ -142,7 +142,11 @@ impl<'a> AgentSupply<'a> {
     }
 
     fn eligible(&self, eligibility: Eligibility<'_>) -> Resources {
-        if self.plain { self.remaining.clone() } else { supply::eligible(&self.remaining, eligibility) }
+        if self.is_unrestricted {
+            self.remaining.clone()
+        } else {
+            supply::eligible(&self.remaining, eligibility)
+        }
     }
 }
 
@@ -200,7 +204,7 @@ impl<'a> Planner<'a> {
     /// Returns whether any framework could use the remaining resources. Avoids walking the roles for small leftovers.
     fn has_usable_resources(&self, supply: &AgentSupply<'_>) -> bool {
         !supply.remaining.is_empty()
-            && (!supply.plain
+            && (!supply.is_unrestricted
                 || self.ledger.has_own_minimums()
                 || self.allocator.minimum.is_met_by(&supply.remaining))
     }
@@ -369,8 +373,9 @@ impl<'a> Planner<'a> {
         }
 
         // Shared resources are never used up, so an offer of only those would repeat forever.
-        let only_shared =
-            |part: &Resources| !supply.plain && part.iter().all(|(identity, _)| identity.is_shared());
+        let only_shared = |part: &Resources| {
+            !supply.is_unrestricted && part.iter().all(|(identity, _)| identity.is_shared())
+        };
         if only_shared(&resources) || !properties.minimum.is_met_by(&resources) {
             return Err(NoOfferReason::TooSmall);
         }

@@ -37,7 +37,7 @@ pub(super) struct Agent {
     held: Resources,
     pub(super) free: Resources,
     /// `free` has no reserved, revocable or shared resources.
-    pub(super) plain: bool,
+    pub(super) is_unrestricted: bool,
     /// The part of `free` that can satisfy guarantees.
     headroom: Quantities,
     /// The reserved part of `total`, by top-level role.
@@ -126,7 +126,7 @@ impl Allocator {
                 holders: BTreeMap::new(),
                 held: Resources::new(),
                 free: Resources::new(),
-                plain: true,
+                is_unrestricted: true,
                 headroom: Quantities::default(),
                 reserved: Vec::new(),
                 attributes: Vec::new(),
@@ -149,6 +149,7 @@ impl Allocator {
             }
         }
 
+        // New reservations are added before the old are removed, so that a role that has both is not pruned.
         let reserved = supply::reservations(&total, &mut self.kinds);
         for (role, amounts) in &reserved {
             self.ledger.add_reserved(role, amounts);
@@ -450,7 +451,7 @@ impl Agent {
 
     fn recompute_free(&mut self, kinds: &ResourceKinds) {
         self.free = self.total.less(&self.held);
-        self.plain = supply::is_plain(&self.free);
+        self.is_unrestricted = supply::is_unrestricted(&self.free);
         self.headroom =
             if self.is_offerable() { supply::headroom(&self.free, kinds) } else { Quantities::default() };
     }

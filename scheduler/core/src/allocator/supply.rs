@@ -108,7 +108,7 @@ pub(crate) fn eligible(free: &Resources, target: Eligibility<'_>) -> Resources {
 }
 
 /// Returns whether no resource is reserved, revocable or shared, so that every framework is eligible for all of them.
-pub(crate) fn is_plain(resources: &Resources) -> bool {
+pub(crate) fn is_unrestricted(resources: &Resources) -> bool {
     resources.iter().all(|(identity, _)| {
         identity.reservations().is_empty() && !identity.is_revocable() && !identity.is_shared()
     })
@@ -286,6 +286,6 @@ mod tests {
             (cpus_for("a"), cpus_for("a/x"), cpus_for("b"), cpus_for("c")),
             (Millis(3_000), Millis(3_000), Millis(5_000), Millis(1_000))
         );
-        assert!(!is_plain(&free) && is_plain(&parse("cpus:1;ports:[1-2]")));
+        assert!(!is_unrestricted(&free) && is_unrestricted(&parse("cpus:1;ports:[1-2]")));
     }
 }

@@ -53,7 +53,7 @@ pub struct Reregistered {
     /// Tasks that are live in the registry but that the agent did not report: never delivered, or gone.
     pub missing: Vec<TaskKey>,
     /// Tasks that the agent reported but whose ID is in use on another agent. The reporting agent must kill them.
-    pub foreign: Vec<TaskKey>,
+    pub id_used_elsewhere: Vec<TaskKey>,
 }
 
 /// The reason why `apply` rejected an operation or one of its items.

@@ -82,7 +82,7 @@ impl Registry {
     }
 
     /// Returns the totals after writes to distinct keys. Only growth is rejected, so a full scope can always shrink.
-    pub(super) fn resize_scope(
+    pub(super) fn scope_after_writes(
         &self,
         driver: &DriverRecord,
         writes: &[(&str, Option<&Bytes>)],

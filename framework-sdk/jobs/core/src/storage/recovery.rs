@@ -63,7 +63,7 @@ impl Job {
             _ if !self.specs.contains_key(&self.record.version) => {
                 return Err("its job is missing".to_owned());
             }
-            RecordId::Indexes { run, page } => match self.tables.get_mut(&run) {
+            RecordId::Indexes { run, page } => match self.index_tables.get_mut(&run) {
                 Some(table) => table.load_page(page, decode(value)?)?,
                 None => _ = self.unsaved.insert(id),
             },
@@ -90,8 +90,10 @@ impl Job {
             if run.canceled {
                 task.stop.get_or_insert(StopCause::Unwanted);
             }
-            is_adopted =
-                self.tables.get_mut(&task.run).is_some_and(|table| table.adopt(task.index, task.failures));
+            is_adopted = self
+                .index_tables
+                .get_mut(&task.run)
+                .is_some_and(|table| table.adopt(task.index, task.failures));
         }
 
         if is_adopted || self.is_service() {
@@ -115,7 +117,7 @@ impl Job {
         let latest = record.runs.last().filter(|run| run.status.state != JobState::Succeeded);
         for run in record.runs.iter().filter(|run| run.is_active()).chain(latest) {
             self.require_version(run.version)?;
-            self.tables.insert(run.status.run, IndexTable::new(self.specs[&run.version].count));
+            self.index_tables.insert(run.status.run, IndexTable::new(self.specs[&run.version].count));
         }
         Ok(())
     }

@@ -6,9 +6,9 @@ use sqlparser::ast::{
     UnaryOperator,
 };
 
+use super::bound_expr::{Node, Precedence, Scalar};
 use super::literal::{Interval, read_string, read_type, to_plain_number, to_utc_timestamp};
 use super::relation::{Item, Relation};
-use super::scalar::{Node, Precedence, Scalar};
 use super::{invalid, unsupported, window};
 use crate::language::job::{JobError, STREAM_JOIN_HINT};
 use crate::language::value::Type;

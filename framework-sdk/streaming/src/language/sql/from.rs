@@ -7,10 +7,10 @@ use sqlparser::ast::{
 use toml::Table;
 
 use super::bind::{Binder, normalize, normalize_object};
+use super::bound_expr::{Node, Scalar};
 use super::literal::read_type;
 use super::query::Planner;
 use super::relation::{Field, Item, Relation, make_unique};
-use super::scalar::{Node, Scalar};
 use super::{build_table, invalid, reject_clauses, unsupported};
 use crate::language::job::{JobError, LookupTable, STREAM_JOIN_HINT};
 use crate::language::value::Column;

@@ -10,9 +10,9 @@ use sqlparser::ast::{
 use toml::{Table, Value};
 
 use super::bind::{Binder, normalize_object, read_arguments, strip_parentheses};
+use super::bound_expr::{Node, Scalar};
 use super::literal::Interval;
 use super::relation::{Field, Item, Relation, make_unique};
-use super::scalar::{Node, Scalar};
 use super::{build_table, unsupported, window};
 use crate::language::job::JobError;
 

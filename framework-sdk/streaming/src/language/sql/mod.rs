@@ -12,19 +12,19 @@
 //! window.rs      the window functions of GROUP BY
 //! relation.rs    the operators so far, and the columns in scope
 //! bind.rs        SQL expression → Scalar, with names resolved
-//! scalar.rs      Scalar → job file expression
+//! bound_expr.rs  Scalar → job file expression
 //! literal.rs     numbers, timestamps, intervals and type names
 //! ```
 //!
 //! The syntax tree is only borrowed. Using its `Clone`, `Debug` or `PartialEq` adds minutes to a release build.
 
 mod bind;
+mod bound_expr;
 mod from;
 mod grouping;
 mod literal;
 mod query;
 mod relation;
-mod scalar;
 mod statement;
 #[cfg(test)]
 mod tests;

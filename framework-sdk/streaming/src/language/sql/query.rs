@@ -9,9 +9,9 @@ use sqlparser::ast::{
 use toml::Table;
 
 use super::bind::{Binder, normalize, normalize_object};
+use super::bound_expr::Node;
 use super::from::{STREAM, apply_alias};
 use super::relation::{Deduplication, Item, Relation};
-use super::scalar::Node;
 use super::{build_table, grouping, reject_clauses, unsupported, window};
 use crate::language::job::{Inputs, JobError};
 

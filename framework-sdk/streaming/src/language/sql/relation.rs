@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use toml::{Table, Value};
 
+use super::bound_expr::{CONSTANTS, Node, Scalar};
 use super::literal::Interval;
-use super::scalar::{CONSTANTS, Node, Scalar};
 use super::{build_table, invalid, unsupported};
 use crate::language::job::JobError;
 use crate::language::job::expr::parser::parse_term;

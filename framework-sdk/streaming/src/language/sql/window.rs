@@ -2,9 +2,9 @@
 
 use toml::Table;
 
+use super::bound_expr::{Node, Scalar};
 use super::literal::Interval;
 use super::relation::Field;
-use super::scalar::{Node, Scalar};
 use super::unsupported;
 use crate::language::job::JobError;
 use crate::language::value::{Type, Value};

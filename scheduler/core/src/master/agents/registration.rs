@@ -299,7 +299,7 @@ impl Master {
 
         if let Some(session) = self.agents.get_mut(id).filter(|session| session.connection == connection) {
             session.difference.missing.extend(difference.missing);
-            session.difference.foreign.extend(difference.foreign);
+            session.difference.id_used_elsewhere.extend(difference.id_used_elsewhere);
         }
     }
 
@@ -390,7 +390,7 @@ impl Master {
         if let Outcome::Reregistered(mut difference) = outcome {
             self.send_display_state(id);
             difference.missing.extend(earlier_parts.missing);
-            difference.foreign.extend(earlier_parts.foreign);
+            difference.id_used_elsewhere.extend(earlier_parts.id_used_elsewhere);
             self.reconcile_agent_tasks(id, difference);
             self.kill_drained_tasks(id);
         }
@@ -482,7 +482,7 @@ impl Master {
             self.reconcile_missing_task(id, &record);
         }
 
-        for key in difference.foreign {
+        for key in difference.id_used_elsewhere {
             self.send_to_agent(id, kill_event(&key, None));
         }
 

@@ -47,7 +47,7 @@ pub(super) struct Decision {
     pub(super) next_launch_ms: u64,
     pub(super) backoff_ms: u64,
     /// Whether the run counts against the restart budget.
-    pub(super) counted: bool,
+    pub(super) uses_restart_budget: bool,
     pub(super) message: String,
     /// How the task terminated, unless it was stopped on request.
     pub(super) outcome: Option<TaskOutcome>,
@@ -65,7 +65,7 @@ pub(super) fn decide_next(driver: &DriverRecord, end: RunEnd, message: &str, now
         state,
         next_launch_ms: 0,
         backoff_ms: driver.backoff_ms,
-        counted: false,
+        uses_restart_budget: false,
         message,
         outcome,
         launch_denied: false,
@@ -87,12 +87,13 @@ pub(super) fn decide_next(driver: &DriverRecord, end: RunEnd, message: &str, now
         RunEnd::Task(TaskState::TaskError, _) => decide(DriverState::DriverFailed, message.to_owned()),
         RunEnd::Unreachable => decide(DriverState::DriverUnreachable, message.to_owned()),
         RunEnd::LeaseExpired { agent_connected } => {
-            let counted = agent_connected && policy != Policy::Never && driver.replace.is_none();
-            if counted && is_budget_exhausted(driver, &supervise, now_ms) {
+            // With its agent connected, the driver itself hung. Otherwise the agent or the network may be at fault.
+            let uses_restart_budget = agent_connected && policy != Policy::Never && driver.replace.is_none();
+            if uses_restart_budget && is_budget_exhausted(driver, &supervise, now_ms) {
                 let message = budget_exhausted_message(&supervise, message);
-                return Decision { counted, ..decide(DriverState::DriverFailed, message) };
+                return Decision { uses_restart_budget, ..decide(DriverState::DriverFailed, message) };
             }
-            Decision { counted, ..decide(DriverState::DriverUnreachable, message.to_owned()) }
+            Decision { uses_restart_budget, ..decide(DriverState::DriverUnreachable, message.to_owned()) }
         }
         RunEnd::Task(..) if policy == Policy::Never => decide(DriverState::DriverFailed, message.to_owned()),
         // The run was already counted, if applicable, when the driver became UNREACHABLE.
@@ -107,18 +108,18 @@ pub(super) fn decide_next(driver: &DriverRecord, end: RunEnd, message: &str, now
 
             if state == TaskState::TaskFailed && is_permanent_failure(driver, &outcome, now_ms) {
                 let message = format!("non-retryable exit code twice in a row: {message}");
-                return Decision { counted: true, ..decide(DriverState::DriverFailed, message) };
+                return Decision { uses_restart_budget: true, ..decide(DriverState::DriverFailed, message) };
             }
             if !lost && is_budget_exhausted(driver, &supervise, now_ms) {
                 let message = budget_exhausted_message(&supervise, message);
-                return Decision { counted: true, ..decide(DriverState::DriverFailed, message) };
+                return Decision { uses_restart_budget: true, ..decide(DriverState::DriverFailed, message) };
             }
 
             let backoff_ms = next_backoff_ms(driver, &supervise, now_ms);
             Decision {
                 next_launch_ms: now_ms.saturating_add(backoff_ms),
                 backoff_ms,
-                counted: !lost,
+                uses_restart_budget: !lost,
                 ..decide(DriverState::DriverBackoff, message.to_owned())
             }
         }
@@ -291,14 +292,14 @@ mod tests {
         let decision =
             decide_next(&driver, RunEnd::Task(TaskState::TaskFailed, TaskOutcome::default()), "exit 1", NOW);
         assert_eq!(
-            (decision.state, decision.counted),
+            (decision.state, decision.uses_restart_budget),
             (DriverState::DriverBackoff, true),
             "the third of three"
         );
         driver.failed_at_ms.push(NOW - 5);
         let decision =
             decide_next(&driver, RunEnd::Task(TaskState::TaskFailed, TaskOutcome::default()), "exit 1", NOW);
-        assert_eq!((decision.state, decision.counted), (DriverState::DriverFailed, true));
+        assert_eq!((decision.state, decision.uses_restart_budget), (DriverState::DriverFailed, true));
         assert_eq!(decision.message, "gave up after 3 restarts within 60000 ms: exit 1");
     }
 
@@ -360,10 +361,10 @@ mod tests {
         driver.failed_at_ms = vec![NOW - 3, NOW - 2, NOW - 1];
         for end in [TaskState::TaskLost, TaskState::TaskGone, TaskState::TaskDropped] {
             let decision = decide_next(&driver, RunEnd::Task(end, TaskOutcome::default()), "", NOW);
-            assert_eq!((decision.state, decision.counted), (DriverState::DriverQueued, false));
+            assert_eq!((decision.state, decision.uses_restart_budget), (DriverState::DriverQueued, false));
         }
         let decision = decide_next(&driver, RunEnd::LeaseExpired { agent_connected: false }, "", NOW);
-        assert_eq!((decision.state, decision.counted), (DriverState::DriverUnreachable, false));
+        assert_eq!((decision.state, decision.uses_restart_budget), (DriverState::DriverUnreachable, false));
     }
 
     #[test]
@@ -376,7 +377,7 @@ mod tests {
         let decision =
             decide_next(&staging, RunEnd::Task(TaskState::TaskDropped, TaskOutcome::default()), "", NOW);
         assert_eq!(
-            (decision.state, decision.counted, decision.backoff_ms),
+            (decision.state, decision.uses_restart_budget, decision.backoff_ms),
             (DriverState::DriverBackoff, false, 2_000)
         );
     }
@@ -386,18 +387,18 @@ mod tests {
         let mut driver = driver(Policy::OnFailure);
         let hang = RunEnd::LeaseExpired { agent_connected: true };
         let decision = decide_next(&driver, hang, "", NOW);
-        assert_eq!((decision.state, decision.counted), (DriverState::DriverUnreachable, true));
+        assert_eq!((decision.state, decision.uses_restart_budget), (DriverState::DriverUnreachable, true));
         driver.failed_at_ms = vec![NOW - 3, NOW - 2, NOW - 1];
         assert_eq!(decide_next(&driver, hang, "", NOW).state, DriverState::DriverFailed);
         // The hang is not counted for a driver that is about to be replaced.
         let replaced = DriverRecord { replace: Some(DriverKill::default()), ..driver.clone() };
         let decision = decide_next(&replaced, hang, "", NOW);
-        assert_eq!((decision.state, decision.counted), (DriverState::DriverUnreachable, false));
+        assert_eq!((decision.state, decision.uses_restart_budget), (DriverState::DriverUnreachable, false));
         // The subsequent kill ends the same run, which has already been counted.
         driver.set_state(DriverState::DriverUnreachable);
         let decision =
             decide_next(&driver, RunEnd::Task(TaskState::TaskKilled, TaskOutcome::default()), "", NOW);
-        assert_eq!((decision.state, decision.counted), (DriverState::DriverQueued, false));
+        assert_eq!((decision.state, decision.uses_restart_budget), (DriverState::DriverQueued, false));
         // A driver that finished in the meantime is FINISHED.
         assert_eq!(state(&driver, TaskState::TaskFinished), DriverState::DriverFinished);
     }

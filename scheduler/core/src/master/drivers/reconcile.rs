@@ -287,7 +287,7 @@ impl Supervisor {
             ended: ended.map(|state| state as i32),
             next_launch_ms: decision.next_launch_ms,
             backoff_ms: decision.backoff_ms,
-            counted: decision.counted,
+            counted: decision.uses_restart_budget,
             ..Default::default()
         };
         // An older master would drop these fields, and its registry would then differ.
@@ -429,7 +429,7 @@ fn running_decision(driver: &DriverRecord) -> Decision {
         state: DriverState::DriverRunning,
         next_launch_ms: 0,
         backoff_ms: driver.backoff_ms,
-        counted: false,
+        uses_restart_budget: false,
         message: String::new(),
         outcome: None,
         launch_denied: false,

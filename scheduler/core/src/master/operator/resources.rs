@@ -59,6 +59,7 @@ impl Master {
             self.rescind_offers_of_volumes(agent, operation);
         }
         let held: Resources = self.usage_on(agent).values().sum();
+        // Unlike a subtraction, `less` leaves shared resources available while they are in use.
         if !total.less(&held).contains(&consumed) && !mutant!("used-volume-destroyed") {
             return self.reject(
                 request,
@@ -70,6 +71,7 @@ impl Master {
         // Like a launch, the proposal holds its resources until it is applied, so that they are not offered.
         let role = consumed.iter().find_map(|(identity, _)| identity.reservation_role());
         let pending = PendingLaunch {
+            // An empty framework ID, here and in `Operate`, marks an operator's call.
             framework: FrameworkId::from(""),
             agent: agent.clone(),
             role: role.unwrap_or(tepui_proto::role::ANY).into(),

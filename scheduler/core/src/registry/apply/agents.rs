@@ -153,7 +153,7 @@ impl ApplyContext<'_> {
                     }
                     self.apply_task_report(&key, record.decode(), reported);
                 }
-                Some(_) => result.foreign.push(key),
+                Some(_) => result.id_used_elsewhere.push(key),
                 None => {
                     self.adopt_task(id, key.clone(), reported);
                     let owner = self.tables.frameworks.get(&key.framework);

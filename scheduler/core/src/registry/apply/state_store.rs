@@ -54,7 +54,7 @@ impl ApplyContext<'_> {
 
         // The limits are the last check, because recording the scope's new size is the first change.
         if driver.scope.is_some() || driver.max_registers().is_some() {
-            let scope = Some(self.tables.resize_scope(&driver, &[(&cas.key, Some(&cas.value))])?);
+            let scope = Some(self.tables.scope_after_writes(&driver, &[(&cas.key, Some(&cas.value))])?);
             self.put_driver(DriverRecord { scope, ..DriverRecord::clone(&driver) });
         } else if old.is_none() && self.tables.registers_of(&cas.scope).len() >= MAX_REGISTERS {
             return Err(RejectReason::TooMany);
@@ -121,7 +121,7 @@ impl ApplyContext<'_> {
         let version = highest + 1;
 
         // The size limits are the last check. Nothing after them fails, so the batch is atomic.
-        let mut scope = self.tables.resize_scope(&driver, &writes)?;
+        let mut scope = self.tables.scope_after_writes(&driver, &writes)?;
         scope.batch_generation = generation;
         scope.batch_sequence = batch.sequence;
         scope.batch_sha256 = hash;
@@ -175,7 +175,7 @@ impl ApplyContext<'_> {
 
         let mut driver = DriverRecord::clone(&driver);
         if driver.scope.is_some() {
-            driver.scope = Some(self.tables.resize_scope(&driver, &[(key, None)])?);
+            driver.scope = Some(self.tables.scope_after_writes(&driver, &[(key, None)])?);
         }
 
         self.tables.registers.remove(&RegisterKey { scope: scope.as_str().into(), key: key.as_str().into() });

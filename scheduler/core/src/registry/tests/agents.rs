@@ -64,7 +64,7 @@ fn reported_tasks_take_the_agents_state_and_unreported_ones_are_missing() {
     let tasks = vec![agent_task("f", "a", "t", TaskState::TaskFailed)];
     let difference = reregister(&mut fixture, registration("a", "cpus:4", 1, tasks));
     assert_eq!(difference.missing, [TaskKey::new("f", "u")]);
-    assert_eq!((difference.returned.len(), difference.foreign.len()), (0, 0));
+    assert_eq!((difference.returned.len(), difference.id_used_elsewhere.len()), (0, 0));
     assert_eq!(fixture.state("f", "t"), TaskState::TaskFailed);
     assert_eq!(fixture.charged("a"), "cpus:1");
     let waiting = fixture.registry.tasks.get(&TaskKey::new("f", "u")).unwrap();
@@ -142,7 +142,7 @@ fn a_task_id_that_runs_elsewhere_is_foreign() {
     fixture.agent("b", "cpus:4");
     let tasks = vec![agent_task("f", "b", "t", TaskState::TaskRunning)];
     let difference = reregister(&mut fixture, registration("b", "cpus:4", 1, tasks));
-    assert_eq!(difference.foreign, [TaskKey::new("f", "t")]);
+    assert_eq!(difference.id_used_elsewhere, [TaskKey::new("f", "t")]);
     assert_eq!(fixture.charged("b"), "");
 }
 
@@ -210,7 +210,7 @@ fn a_split_reregistration_equals_a_single_one() {
     {
         let Outcome::Reregistered(difference) = parts.apply(operation) else { panic!() };
         in_parts.returned.extend(difference.returned);
-        in_parts.foreign.extend(difference.foreign);
+        in_parts.id_used_elsewhere.extend(difference.id_used_elsewhere);
     }
     assert_eq!(in_parts, at_once);
     assert_eq!(in_parts.missing.len(), 1, "only the task that no part lists");

@@ -284,7 +284,7 @@ fn every_kind_of_write_counts_against_the_scopes_limits() {
     let scope = driver.scope.as_ref().unwrap();
     assert_eq!((scope.registers, scope.bytes), (99, registry.measure_scope("d").bytes));
     let fits = |registry: &Registry, bytes| {
-        registry.resize_scope(&driver, &[("y", Some(&vec![0; bytes].into()))]).is_ok()
+        registry.scope_after_writes(&driver, &[("y", Some(&vec![0; bytes].into()))]).is_ok()
     };
     assert!(fits(&registry, MAX_SCOPE_BYTES / 2) && !fits(&registry, MAX_SCOPE_BYTES));
     let mut others = (*driver).clone();
