@@ -20,7 +20,7 @@ async fn a_secure_cluster_repairs_its_copies_and_locks_out_a_stale_driver() -> a
         paths.push(fixture.wait_for_copy(master, "b1", &large).await?);
     }
     let copy = fs::read(&paths[0])?;
-    paths.iter().try_for_each(fs::remove_file)?;
+    fixture.with_masters_paused(|| paths.iter().try_for_each(fs::remove_file))?;
     assert_error!(executor.get(STATE, "b1").await, Corrupt);
 
     fs::write(&paths[0], copy)?;

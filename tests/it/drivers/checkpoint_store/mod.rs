@@ -101,6 +101,22 @@ impl Fixture {
         eventually("an intact copy", || ready(find())).await.with_context(|| self.test.cluster.log_tails())
     }
 
+    /// Runs `damage` while every master is paused, so that none repairs its copy from one that is not damaged yet.
+    fn with_masters_paused<T>(&self, damage: impl FnOnce() -> T) -> T {
+        let cluster = &self.test.cluster;
+        let masters = cluster.masters().len();
+        for master in 0..masters {
+            cluster.pause_master(master);
+        }
+
+        let result = damage();
+
+        for master in 0..masters {
+            cluster.resume_master(master);
+        }
+        result
+    }
+
     /// Waits until a master's response to a GET contains `expected`.
     async fn wait_for_page(&self, master: usize, path: &str, expected: &str) -> anyhow::Result<()> {
         let url = format!("http://{}{path}", self.test.cluster.masters()[master]);

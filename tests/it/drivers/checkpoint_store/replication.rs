@@ -64,7 +64,7 @@ async fn corrupt_copies_are_reported_kept_and_replaced() -> anyhow::Result<()> {
     for master in 0..3 {
         paths.push(fixture.wait_for_copy(master, "b1", &large).await?);
     }
-    paths.iter().try_for_each(|path| flip_last_byte(path))?;
+    fixture.with_masters_paused(|| paths.iter().try_for_each(|path| flip_last_byte(path)))?;
     assert_error!(driver.get(STATE, "b1").await, Corrupt);
     fixture.wait_for_page(0, "/metrics", "tepui_master_checkpoint_missing_files 1\n").await?;
 
