@@ -75,9 +75,11 @@ async fn a_full_store_makes_slots_wait_and_loses_nothing() {
 
     store.set_full(true);
     let make_room = async {
+        let deadline = std::time::Instant::now() + Duration::from_secs(120);
         while job.checkpoint.cluster().unwrap().find_delay()
             != Some(StoreDelay::Blocked("the store is full".into()))
         {
+            assert!(std::time::Instant::now() < deadline, "timed out waiting for a blocked write");
             tokio::task::yield_now().await;
         }
         store.set_full(false);
