@@ -191,5 +191,22 @@ async fn published_receivers_keep_unread_records_when_the_checkpoint_moves() -> 
             .wait_until("the record from before the move", |register| register.totals.records == number)
             .await?;
     }
+
+    // The count can match before the repeated request is read, so a new record follows it.
+    let last: u64 = if in_bucket.is_some() { 4 } else { 3 };
+    eventually("an acknowledgement", || Box::pin(send(last))).await?;
+    stream
+        .wait_until("the last record", |register| register.published && register.totals.records >= last)
+        .await?;
+
+    let mut numbers = Vec::new();
+    for file in tepui_streaming::local::published_files(&dir.path().join("out"))? {
+        let text = std::fs::read_to_string(file)?;
+        for row in text.lines().skip(1) {
+            numbers.push(row.rsplit(',').next().unwrap_or(row).parse::<u64>()?);
+        }
+    }
+    numbers.sort_unstable();
+    assert_eq!(numbers, (1..=last).collect::<Vec<u64>>());
     Ok(())
 }
