@@ -385,5 +385,16 @@ async fn membership_changes_are_atomic_across_leader_crashes() {
     expected.push("last".to_owned());
     // As in the loop, the leadership may still be changing.
     write_exactly_once(&cluster, "last").await;
+
+    // If the spare led the last round, it may have completed its own removal. Then it gets no more entries.
+    let is_removed = || !cluster.voters(1).contains(&leaving);
+    let has_caught_up = || cluster.applied(leaving).len() == expected.len();
+    wait_until("the spare to catch up or to be removed", || (has_caught_up() || is_removed()).then_some(()))
+        .await;
+    if is_removed() {
+        cluster.shutdown(leaving).await;
+        cluster.await_voters(&[1, 2, 3, 4, 5]).await;
+    }
+
     cluster.await_all_applied(&expected).await;
 }
