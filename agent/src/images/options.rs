@@ -123,7 +123,7 @@ impl PullOptions {
         let mut all = Vec::new();
         for path in &self.ca_files {
             let text = tepui_tls::read_text(path).map_err(|error| format_error_chain(&error))?;
-            let pem = text.split(['\r', '\n', '\u{feff}']).map(str::trim).collect::<Vec<_>>().join("\n");
+            let pem = tepui_tls::normalize_pem(&text);
             let certs: Vec<_> =
                 CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>().unwrap_or_default();
 

@@ -23,7 +23,7 @@ use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::{Certificate, TbsCertificate};
 
-use crate::{HANDSHAKE_TIMEOUT, MaybeTls};
+use crate::{HANDSHAKE_TIMEOUT, MaybeTls, normalize_pem};
 
 /// Installs `ring` as the crypto provider of this process, unless it has one.
 pub fn install_crypto() {
@@ -71,9 +71,9 @@ impl TrustRoots {
 
     /// Trusts only the certificates in a PEM file, which must contain at least one.
     pub fn read_file(path: &Path) -> io::Result<Self> {
-        let pem = std::fs::read(path)?;
+        let pem = normalize_pem(&String::from_utf8_lossy(&std::fs::read(path)?));
         let mut roots = Self::none();
-        for certificate in CertificateDer::pem_slice_iter(&pem) {
+        for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
             roots.add(certificate.map_err(io::Error::other)?)?;
         }
 
@@ -303,5 +303,15 @@ mod tests {
             let result = verify(&trusting(&ca, verification), &leaf, host, 2050);
             assert_eq!(result.is_ok(), is_accepted, "{verification:?}, {host}: {result:?}");
         }
+    }
+
+    #[test]
+    fn concatenated_files_from_windows_keep_every_certificate() {
+        let certificate = describe("ca", IsCa::NoCa).self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let pem = certificate.pem().trim().replace('\n', "\r\n");
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, format!("\u{feff}{pem}\r\n\u{feff}{pem}\u{feff}{pem}{pem}")).unwrap();
+
+        assert_eq!(TrustRoots::read_file(file.path()).unwrap().certificates.len(), 4);
     }
 }

@@ -57,7 +57,7 @@ pub(crate) fn trim(text: &str) -> &str {
 }
 
 /// Removes what editors and concatenation add to PEM text: indentation, byte order marks and joined boundaries.
-pub(crate) fn normalize_pem(text: &str) -> String {
-    let text = text.replace("----------", "-----\n-----");
+pub fn normalize_pem(text: &str) -> String {
+    let text = text.replace('\u{feff}', "").replace("----------", "-----\n-----");
     text.split(['\r', '\n']).map(trim).filter(|line| !line.is_empty()).flat_map(|line| [line, "\n"]).collect()
 }

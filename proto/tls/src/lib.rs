@@ -30,7 +30,7 @@ pub use certificate::{AGENT_NAME, CertificateInfo, HostKind, Identity, MASTER_NA
 pub use connect::{Alpn, Expect, find_tls_error, is_certificate_error};
 pub use error::{Result, TlsError};
 pub use external::{TrustRoots, Verification, install_crypto};
-pub use files::{create_private_dir, read_text, write_private};
+pub use files::{create_private_dir, normalize_pem, read_text, write_private};
 pub use key::{PrivateKey, PublicKey};
 pub use rustls;
 pub use sealing::SealingKey;

@@ -11,7 +11,7 @@ use krafka::admin::{
 use krafka::auth::{AuthConfig, TlsConfig};
 use krafka::error::{ErrorCode, KrafkaError};
 use krafka::{Kafka, ProtocolErrorKind};
-use tepui_tls::{install_crypto, is_certificate_error};
+use tepui_tls::{install_crypto, is_certificate_error, normalize_pem};
 
 use crate::language::job::{KafkaCluster, KafkaMechanism, load_password};
 
@@ -41,6 +41,7 @@ impl From<KrafkaError> for KafkaFault {
 pub(crate) async fn connect(cluster: &KafkaCluster, job: &str) -> Result<Kafka, KafkaFault> {
     install_crypto();
     let sasl = load_sasl(cluster).await?;
+    let security = Box::pin(add_tls(cluster, sasl.clone())).await?;
     let builder = |security: Option<AuthConfig>| {
         let builder = Kafka::builder(&cluster.brokers)
             .client_id(format!("tepui-{job}"))
@@ -53,7 +54,7 @@ pub(crate) async fn connect(cluster: &KafkaCluster, job: &str) -> Result<Kafka, 
     };
 
     // The client's own verifier accepts a subset of what ours does, and saves the hop through the tunnel.
-    let mut connected = builder(add_tls(cluster, sasl.clone())).connect().await;
+    let mut connected = builder(security).connect().await;
     if connected.as_ref().is_err_and(|error| is_certificate_error(error)) {
         let proxy = Box::pin(tunnel::open(cluster)).await?;
         connected = builder(sasl).proxy(proxy).connect().await;
@@ -63,23 +64,44 @@ pub(crate) async fn connect(cluster: &KafkaCluster, job: &str) -> Result<Kafka, 
         // Authentication errors are permanent only here, for a new client. An older one may have a rotated password and
         // is rebuilt.
         let rejected = matches!(error, KrafkaError::Auth { .. }) || error.is_fatal();
-        KafkaFault { transient: !rejected && !is_permanent(&error), message: error.to_string() }
+        KafkaFault {
+            transient: !rejected && !is_permanent(&error),
+            message: explain_connect_error(cluster, &error),
+        }
     })
 }
 
-fn add_tls(cluster: &KafkaCluster, sasl: Option<AuthConfig>) -> Option<AuthConfig> {
+fn explain_connect_error(cluster: &KafkaCluster, error: &KrafkaError) -> String {
+    match (error, &cluster.ca_file) {
+        // The client reads the start of a TLS alert as the length of a response.
+        (KrafkaError::Protocol { kind: ProtocolErrorKind::InvalidLength, .. }, _) if !cluster.tls => {
+            format!("{error}; if this port expects TLS, set `tls = true` or `ca_file`")
+        }
+        // The client gets only the contents of the file, so it cannot name it.
+        (KrafkaError::Config { .. }, Some(path)) => format!("{error} (`ca_file` is {})", path.display()),
+        _ => error.to_string(),
+    }
+}
+
+async fn add_tls(cluster: &KafkaCluster, sasl: Option<AuthConfig>) -> Result<Option<AuthConfig>, KafkaFault> {
     if !cluster.tls {
-        return sasl;
+        return Ok(sasl);
     }
 
     let tls = match &cluster.ca_file {
-        Some(path) => TlsConfig::new().with_ca_cert(path.display().to_string()),
+        Some(path) => {
+            let pem = tokio::fs::read(path).await.map_err(|error| KafkaFault {
+                message: format!("failed to read `ca_file` {}: {error}", path.display()),
+                transient: false,
+            })?;
+            TlsConfig::new().with_ca_cert_pem(normalize_pem(&String::from_utf8_lossy(&pem)))
+        }
         None => TlsConfig::new(),
     };
-    Some(match sasl {
+    Ok(Some(match sasl {
         Some(sasl) => sasl.with_tls(tls),
         None => AuthConfig::ssl(tls),
-    })
+    }))
 }
 
 async fn load_sasl(cluster: &KafkaCluster) -> Result<Option<AuthConfig>, KafkaFault> {
@@ -169,4 +191,18 @@ pub(crate) async fn list_offsets(
         return Err(KafkaFault { message, transient: true });
     }
     Ok(offsets)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invalid_response_length_suggests_tls_only_if_it_is_off() {
+        let error = KrafkaError::protocol_kind(ProtocolErrorKind::InvalidLength, "reworded".to_owned());
+        for tls in [false, true] {
+            let cluster = KafkaCluster { brokers: String::new(), tls, ca_file: None, login: None };
+            assert_eq!(explain_connect_error(&cluster, &error).contains("`tls = true`"), !tls);
+        }
+    }
 }

@@ -255,4 +255,23 @@ mod tests {
             assert_eq!(tunnel.read_destination(&mut accepted).await.ok(), expected);
         }
     }
+
+    #[tokio::test]
+    async fn a_ca_file_may_have_a_byte_order_mark_and_crlf() {
+        let pem = std::fs::read_to_string(certificate_path("ca.pem")).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, format!("\u{feff}{}", pem.replace('\n', "\r\n")).repeat(2)).unwrap();
+
+        let broker = FakeBroker::start_cluster(1).await.unwrap();
+        let front = TlsFront::start("server.pem", broker.bootstrap_servers().parse().unwrap()).await;
+        broker.with_state(|state| state.brokers[0].port = front.address.port().into());
+
+        let cluster = KafkaCluster {
+            brokers: front.address.to_string(),
+            tls: true,
+            ca_file: Some(file.path().into()),
+            login: None,
+        };
+        assert_eq!(connect(&cluster, "test").await.err().map(|fault| fault.message), None);
+    }
 }

@@ -57,6 +57,9 @@ impl BucketError {
             Some(StatusCode::NOT_FOUND) => format!("`{section}.path` and `{section}.endpoint`"),
             Some(StatusCode::MOVED_PERMANENTLY) => format!("`{section}.region`"),
             _ if matches!(self, Self::Protocol(_)) => format!("`{section}.endpoint`"),
+            _ if tepui_tls::is_certificate_error(self) => {
+                format!("that `{section}.ca_file` has the server's CA or certificate, valid for this host")
+            }
             _ => return message,
         };
         format!("{}; check {settings}", message.trim_end_matches('.'))

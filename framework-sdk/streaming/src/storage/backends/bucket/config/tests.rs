@@ -127,6 +127,10 @@ async fn an_endpoint_must_be_trusted_and_named_by_its_certificate() {
 
         let error = client.store.put(&"k".into(), "v".into()).await.err();
         assert_eq!(error.is_none(), is_accepted, "{presented}, {trusted:?}: {error:?}");
-        assert!(error.is_none_or(|error| tepui_tls::is_certificate_error(&error)));
+        if let Some(error) = error {
+            assert!(tepui_tls::is_certificate_error(&error));
+            let message = crate::storage::backends::bucket::error::BucketError::Store(error).explain("sink");
+            assert!(message.contains("`sink.ca_file`"), "{message}");
+        }
     }
 }
