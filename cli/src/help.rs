@@ -1,5 +1,9 @@
 //! Top-level help: lists the commands in groups by task, where clap would print a single list.
 
+use std::ffi::OsString;
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+
 /// The headings with their commands. Every visible command is in exactly one group.
 const GROUPS: [(&str, &[&str]); 9] = [
     ("Try it", &["demo", "local"]),
@@ -37,6 +41,21 @@ pub(crate) fn group_commands(tepui: clap::Command) -> clap::Command {
     template += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
 
     tepui.help_template(template)
+}
+
+/// Suggests `job stop` for `tepui stop`, and likewise for the other commands of jobs. clap would suggest `top`.
+pub(crate) fn suggest_job_command(mut error: clap::Error, arguments: &[OsString]) -> clap::Error {
+    if error.kind() != ErrorKind::InvalidSubcommand {
+        return error;
+    }
+    let Some(name) = arguments.get(1).and_then(|name| name.to_str()) else { return error };
+
+    let tepui = crate::command_line();
+    let is_job_command = tepui.find_subcommand("job").is_some_and(|job| job.find_subcommand(name).is_some());
+    if is_job_command && tepui.find_subcommand(name).is_none() {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String(format!("tepui job {name}")));
+    }
+    error
 }
 
 #[cfg(test)]

@@ -49,7 +49,9 @@ pub(crate) fn matches(arguments: &[OsString]) -> Result<ArgMatches, ParseError> 
             with_file(command, &file).map_err(ParseError::File)?
         }
     };
-    command.try_get_matches_from(arguments).map_err(ParseError::Usage)
+    command
+        .try_get_matches_from(arguments)
+        .map_err(|error| ParseError::Usage(crate::help::suggest_job_command(error, arguments)))
 }
 
 fn read(path: &PathBuf) -> anyhow::Result<toml::Table> {

@@ -55,6 +55,8 @@ async fn a_stream_is_updated_stopped_and_resumed_at_its_position() -> Result<()>
     assert_contains(&cluster.run("run stream.toml").await?, "restarting with the new file");
     assert_eq!(cluster.json("stop numbers --wait").await?["succeeded"], true);
     assert_eq!(cluster.json("stop numbers").await?["changed"], false);
+    assert_contains(&cluster.run("status").await?, "STOPPED");
+    assert_contains(&cluster.run("status numbers").await?, "`tepui job run FILE` resumes it");
 
     expect_exit(follower, 0).await?;
     let followed = fs::read_to_string(cluster.path("log"))?;

@@ -171,7 +171,7 @@ async fn listing_commands_print_json() {
 async fn exit_codes_distinguish_kinds_of_error() {
     let master = master().await;
     let good = master.address();
-    let cases: [(&str, &[&str], i32, &str); 13] = [
+    let cases: [(&str, &[&str], i32, &str); 15] = [
         (good, &["tasks"], 0, ""),
         (good, &["status", "flights"], 0, ""),
         (good, &["status", "gone"], 1, "driver \"gone\" not found"),
@@ -182,6 +182,8 @@ async fn exit_codes_distinguish_kinds_of_error() {
         (good, &["kill", "t-1"], 1, "too old"),
         (good, &["agents", "gone", "host-1"], 1, "use the full ID"),
         (good, &["logs", "nothing"], 1, ""),
+        (good, &["status", "gone"], 1, "tepui job status"),
+        (good, &["stop", "web"], 2, "tepui job stop"),
         (good, &["task"], 2, "unrecognized subcommand"),
         (good, &["tasks", "--timeout", "soon"], 2, "10secs"),
         (good, &["master", "--config", "/nonexistent"], 2, "/nonexistent"),

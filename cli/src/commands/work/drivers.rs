@@ -82,7 +82,10 @@ pub(crate) async fn render(client: &Client, name: Option<&str>, format: Format) 
 pub(crate) async fn fetch(client: &Client, name: Option<&str>, format: Format) -> anyhow::Result<DriverList> {
     let drivers = client.get_drivers(name).await.context("get the drivers")?;
     if let Some(name) = name {
-        anyhow::ensure!(!drivers.is_empty(), "driver {name:?} not found");
+        anyhow::ensure!(
+            !drivers.is_empty(),
+            "driver {name:?} not found; for a job, use `tepui job status NAME`"
+        );
     }
 
     let mut web_ui_urls = BTreeMap::new();

@@ -197,6 +197,13 @@ pub fn publish_only(spec: &mut DriverSpec) {
     spec.supervise.get_or_insert_default().policy = Some(supervise::Policy::OnFailure as i32);
 }
 
+/// Returns whether [`publish_only`] was applied to `spec`.
+pub fn is_publish_only(spec: &DriverSpec) -> bool {
+    spec.command
+        .as_ref()
+        .is_some_and(|command| environment::get(command, environment::PUBLISH_ONLY).is_some())
+}
+
 /// Sets the executor count in `spec`, changing nothing else, and returns the previous count.
 ///
 /// # Errors

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt;
+use tepui_sdk::leader_call::CallError;
 use tepui_sdk::operator::Client;
 
 use crate::commands::inspect::logs::merged::TaskLog;
@@ -109,10 +110,38 @@ impl<K> OpenLog<K> {
         if let Err(error) = &read
             && !self.has_failed
         {
-            print_status(&format!("failed to read the output of {}: {}", self.task_id, error.root_cause()));
+            print_status(&format!(
+                "failed to read the output of {}: {}",
+                self.task_id,
+                explain_read_error(error)
+            ));
         }
         self.has_failed = read.is_err();
 
         self.log.print_lines(&self.task_id, is_final)
+    }
+}
+
+/// The masters have just listed the task, so a read that they relay most likely fails because of the agent.
+fn explain_read_error(error: &anyhow::Error) -> String {
+    const CAUSE: &str = "no response from its agent through the masters; see `tepui agents`";
+    match error.downcast_ref::<CallError>() {
+        Some(CallError::Unknown(_)) => CAUSE.to_owned(),
+        Some(CallError::Unreachable(reason)) => format!("{CAUSE} ({reason})"),
+        _ => error.root_cause().to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_that_times_out_points_to_the_agent() {
+        let explain = |error: CallError| explain_read_error(&anyhow::Error::from(error).context("read"));
+
+        let timeout = explain(CallError::Unknown("no response from m:5050".to_owned()));
+        assert!(timeout.contains("its agent") && !timeout.contains("m:5050"), "{timeout}");
+        assert!(explain(CallError::Refused { status: 403, reason: "denied".to_owned() }).ends_with("denied"));
     }
 }

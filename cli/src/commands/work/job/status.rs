@@ -8,13 +8,13 @@ use serde_json::json;
 use tepui_jobs::driver::JobClient;
 use tepui_jobs_core::schedule::format_utc;
 use tepui_jobs_core::{Command, JobState, JobStatus, JobSummary, Response};
+use tepui_proto::stream_status::{StallNote, WAITING_KEY};
 use tepui_std_ext::duration::format_duration_ms;
 
 use super::stream;
 use super::target::{DriverArgs, JobHandle, UNEXPECTED_RESPONSE, describe_missing, ensure_one_role};
 use crate::api::{self, items, to_text};
 use crate::commands::inspect::status::describe_problems;
-use crate::commands::work::drivers;
 use crate::commands::work::stream::status as stream_status;
 use crate::output::{self, Format, Table};
 use crate::watch::WatchFlag;
@@ -112,16 +112,24 @@ async fn list(args: &DriverArgs) -> anyhow::Result<String> {
         }
     }
 
+    let client = args.client.client()?;
     for driver in &streams {
         let Some(spec) = &driver.spec else { continue };
+        let stall: StallNote = if driver.registers.iter().any(|register| register.key() == WAITING_KEY) {
+            Box::pin(stream_status::read_register(&client, spec.name(), WAITING_KEY)).await?
+        } else {
+            StallNote::default()
+        };
+
+        let (state, details) = stream_status::describe_state(driver, &stall);
         table.row([
             spec.name().to_owned(),
             spec.role().to_owned(),
             "stream".to_owned(),
             String::new(),
-            drivers::state_name(driver).to_owned(),
+            state.to_owned(),
             String::new(),
-            drivers::describe(driver).unwrap_or_default(),
+            details,
         ]);
     }
     output::render(args.client.output, &jobs, || table.render() + hint.trim_start())

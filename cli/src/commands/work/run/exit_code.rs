@@ -1,6 +1,7 @@
 //! Mapping from a task's terminal status to the exit code of `tepui run`.
 
 use tepui_proto::outcome::TaskOutcome;
+use tepui_sdk::v1::task_status::Reason;
 use tepui_sdk::v1::{TaskState, TaskStatus};
 
 /// Returns the exit code for a terminal status: the command's own, if the agent reported it.
@@ -12,6 +13,13 @@ pub(super) fn exit_code(status: &TaskStatus) -> u8 {
     let outcome = TaskOutcome::of_status(status);
     let code = outcome.exit_code.or_else(|| outcome.signal?.checked_add(128));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1).max(1)
+}
+
+/// Returns whether the command exited with an error by itself, so that its output can explain the failure.
+pub(super) fn is_own_failure(status: &TaskStatus) -> bool {
+    status.state() == TaskState::TaskFailed
+        && status.reason() != Reason::ContainerLaunchFailed
+        && TaskOutcome::of_status(status).exit_code.is_some()
 }
 
 /// Returns whether the task certainly never started, so that relaunching it cannot run it twice.
@@ -48,6 +56,20 @@ mod tests {
             let reworded =
                 TaskStatus { tepui_outcome, message: Some("exited with status 77".into()), ..status };
             assert_eq!(exit_code(&reworded), expected, "{state:?} {message}");
+        }
+    }
+
+    #[test]
+    fn an_exceeded_limit_is_not_the_commands_own_failure() {
+        for (message, expected) in [("command exited with status 1", true), ("memory limit exceeded", false)]
+        {
+            let status = TaskStatus {
+                state: Some(TaskState::TaskFailed as i32),
+                message: Some(message.to_owned()),
+                ..Default::default()
+            };
+            assert_eq!(is_own_failure(&status), expected, "{message}");
+            assert_eq!(exit_code(&status), 1, "{message}");
         }
     }
 }

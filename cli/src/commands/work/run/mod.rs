@@ -52,7 +52,8 @@ const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(5);
   tepui run --image python:3.13 -- python -V                run in a container image
   tepui run --image nginx -p 80                             run the image's own command and publish a port
 
-Exits with the task's exit code, or 128 + n if signal n terminated it. Ctrl-C kills the task and exits with 130.")]
+Exits with the task's exit code, or 128 + n if signal n terminated it. Exits with 1 if the task exceeded a
+limit, such as --mem, or was lost. Ctrl-C kills the task and exits with 130.")]
 pub struct RunArgs {
     /// CPUs to allocate to the task.
     #[arg(long, default_value_t = 0.5)]
@@ -91,7 +92,7 @@ pub struct RunArgs {
     /// from this host.
     #[arg(long, short)]
     tty: bool,
-    /// Do not print task status messages on standard error.
+    /// Do not print task status messages on standard error, except why a task was killed, lost or not started.
     #[arg(long, short)]
     quiet: bool,
     #[command(flatten)]

@@ -10,7 +10,7 @@ use tepui_sdk::v1::scheduler::call::Type;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::container::port_mappings;
-use super::exit_code::{exit_code, never_started};
+use super::exit_code::{exit_code, is_own_failure, never_started};
 use super::input::InputForwarder;
 use super::output::{CopyResult, OutputRelay};
 use super::spec::TaskSpec;
@@ -271,9 +271,9 @@ impl Runner {
             return Ok(INTERRUPTED);
         }
 
-        // A command that never started has no output that would explain its exit code.
-        let is_launch_failure = status.reason() == v1::task_status::Reason::ContainerLaunchFailed;
-        if status.state() != v1::TaskState::TaskFinished && (is_launch_failure || !self.is_quiet) {
+        // A command that never started or was killed has no output that would explain its exit code.
+        let is_silent = self.is_quiet && is_own_failure(status);
+        if status.state() != v1::TaskState::TaskFinished && !is_silent {
             print_status(&format!("{}: {}", status.state().as_str_name(), status.message()));
         }
         Ok(exit_code(status))

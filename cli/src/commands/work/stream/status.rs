@@ -10,11 +10,12 @@ use tepui_proto::restarts;
 use tepui_proto::stream_status::{HISTORY_KEY, LAGS_KEY, REGISTER_KEY, StallNote, WAITING_KEY};
 use tepui_sdk::leader_call::CallError;
 use tepui_sdk::operator::{Client, OperatorError};
-use tepui_sdk::tepui::operator::Driver;
+use tepui_sdk::tepui::operator::{Driver, DriverState};
 use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::duration::format_duration_ms;
 use tepui_streaming::infer::escape_controls;
 use tepui_streaming::receiver::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
+use tepui_streaming::submit::is_publish_only;
 
 use super::summary::{Backlog, StreamSummary};
 use crate::args::ClientArgs;
@@ -23,6 +24,7 @@ use crate::output::{self, Format, Table, quantity};
 use crate::watch::WatchFlag;
 
 pub(crate) const DEFAULT_BATCHES: usize = 15;
+const RESUME_HINT: &str = "`tepui job run FILE` resumes it";
 
 /// Flags of `tepui stream status`.
 #[derive(Clone, Debug, clap::Args)]
@@ -48,6 +50,8 @@ pub(super) struct StatusArgs {
 struct JobReport {
     name: String,
     state: &'static str,
+    #[serde(skip)]
+    is_stopped: bool,
     generation: u64,
     restarts: u32,
     /// Number of restarts among the last 50 launches, by how the previous launch ended.
@@ -121,6 +125,22 @@ pub(crate) async fn read_register<T: DeserializeOwned + Default>(
     Ok(serde_json::from_slice(found.value()).unwrap_or_default())
 }
 
+/// Returns the state and the details of a stream for the table of `tepui job status`.
+pub(crate) fn describe_state(driver: &Driver, stall: &StallNote) -> (&'static str, String) {
+    if is_stopped(driver) {
+        return ("STOPPED", RESUME_HINT.to_owned());
+    }
+
+    match stall.current_reason(driver.state(), driver.generation()) {
+        Some(reason) => ("STALLED", format!("waiting for {}", escape_controls(reason))),
+        None => (drivers::state_name(driver), drivers::describe(driver).unwrap_or_default()),
+    }
+}
+
+fn is_stopped(driver: &Driver) -> bool {
+    driver.state() == DriverState::DriverFinished && driver.spec.as_ref().is_some_and(is_publish_only)
+}
+
 async fn fetch_stream(client: &Client, driver: &Driver) -> anyhow::Result<JobReport> {
     let name = driver.spec.as_ref().map(|spec| spec.name().to_owned()).unwrap_or_default();
     let status = read_register(client, &name, REGISTER_KEY).await?;
@@ -128,6 +148,7 @@ async fn fetch_stream(client: &Client, driver: &Driver) -> anyhow::Result<JobRep
     let now_ms = unix_time_ms();
     Ok(JobReport {
         state: drivers::state_name(driver),
+        is_stopped: is_stopped(driver),
         generation: driver.generation(),
         restarts: driver.restarts(),
         restarts_by_cause: restarts::by_cause(&driver.attempts),
@@ -199,6 +220,9 @@ fn render_overview(streams: &[JobReport]) -> String {
 
     let mut text = table.render();
     for stream in streams {
+        if stream.is_stopped {
+            text.push_str(&format!("\n{} was stopped on request; {RESUME_HINT}\n", stream.name));
+        }
         if !stream.receivers.is_empty() {
             let urls: Vec<&str> = stream.receivers.iter().map(|receiver| receiver.url.as_str()).collect();
             text.push_str(&format!("\n{} receives at {}\n", stream.name, escape_controls(&urls.join(", "))));
@@ -268,4 +292,20 @@ fn render_batches(stream: &JobReport, count: usize) -> String {
         causes => format!("; restarted after {}", causes.join(", ")),
     };
     format!("\n{guarantee}; {state} KiB of state{restarts}\n\n{}", table.render())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stream_is_stalled_only_while_the_driver_that_said_so_runs() {
+        let stall: StallNote = serde_json::from_str(r#"{"generation":0,"for":"its sink"}"#).unwrap();
+        let driver = |state: DriverState| Driver { state: Some(state as i32), ..Default::default() };
+
+        let running = driver(DriverState::DriverRunning);
+        assert_eq!(describe_state(&running, &stall), ("STALLED", "waiting for its sink".to_owned()));
+        assert_eq!(describe_state(&running, &StallNote::default()).0, "RUNNING");
+        assert_eq!(describe_state(&driver(DriverState::DriverFinished), &stall).0, "FINISHED");
+    }
 }
