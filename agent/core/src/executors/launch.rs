@@ -240,6 +240,8 @@ impl Agent {
 impl Agent {
     /// Accepts launches in a single record, so that a crash keeps either the whole task group or none of it. `valid` is
     /// whether they passed validation and may be started. Invalid tasks are recorded too; the caller must fail them.
+    /// Here, `valid = false` only means that no executor is created or joined. It is the caller's terminal update that
+    /// keeps the tasks from starting once the record is durable.
     pub(crate) fn accept(
         &mut self,
         turn: &mut Turn<'_>,

@@ -326,7 +326,7 @@ impl Master {
     }
 
     /// Handles the outcome of a registration. `is_allocator_current` means that the allocator already has the agent's
-    /// resources and usage.
+    /// resources and usage, as prepared by the standby warm-up. Only `complete_reregistration` can pass `true`.
     fn complete_registration(
         &mut self,
         id: &AgentId,

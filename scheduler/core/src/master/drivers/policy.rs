@@ -106,6 +106,8 @@ pub(super) fn decide_next(driver: &DriverRecord, end: RunEnd, message: &str, now
                 return decide(DriverState::DriverQueued, message.to_owned());
             }
 
+            // A second non-retryable exit in a row is final only if this run was shorter than
+            // `UNRELATED_FAILURE_AFTER_MS`. The length of the first run does not matter.
             if state == TaskState::TaskFailed && is_permanent_failure(driver, &outcome, now_ms) {
                 let message = format!("non-retryable exit code twice in a row: {message}");
                 return Decision { uses_restart_budget: true, ..decide(DriverState::DriverFailed, message) };
