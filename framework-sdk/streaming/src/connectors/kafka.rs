@@ -74,12 +74,19 @@ pub(crate) async fn connect(cluster: &KafkaCluster, job: &str) -> Result<Kafka, 
 fn explain_connect_error(cluster: &KafkaCluster, error: &KrafkaError) -> String {
     match (error, &cluster.ca_file) {
         // The client reads the start of a TLS alert as the length of a response.
-        (KrafkaError::Protocol { kind: ProtocolErrorKind::InvalidLength, .. }, _) if !cluster.tls => {
+        _ if !cluster.tls && has_invalid_length(error) => {
             format!("{error}; if this port expects TLS, set `tls = true` or `ca_file`")
         }
         // The client gets only the contents of the file, so it cannot name it.
         (KrafkaError::Config { .. }, Some(path)) => format!("{error} (`ca_file` is {})", path.display()),
         _ => error.to_string(),
+    }
+}
+
+fn has_invalid_length(error: &(dyn std::error::Error + 'static)) -> bool {
+    match error.downcast_ref::<KrafkaError>() {
+        Some(KrafkaError::Protocol { kind: ProtocolErrorKind::InvalidLength, .. }) => true,
+        _ => error.source().is_some_and(has_invalid_length),
     }
 }
 
@@ -199,7 +206,12 @@ mod tests {
 
     #[test]
     fn an_invalid_response_length_suggests_tls_only_if_it_is_off() {
-        let error = KrafkaError::protocol_kind(ProtocolErrorKind::InvalidLength, "reworded".to_owned());
+        #[derive(Debug, thiserror::Error)]
+        #[error("no broker is reachable")]
+        struct NoBroker(#[source] KrafkaError);
+
+        let cause = KrafkaError::protocol_kind(ProtocolErrorKind::InvalidLength, "reworded".to_owned());
+        let error = KrafkaError::network(std::io::Error::other(NoBroker(cause)));
         for tls in [false, true] {
             let cluster = KafkaCluster { brokers: String::new(), tls, ca_file: None, login: None };
             assert_eq!(explain_connect_error(&cluster, &error).contains("`tls = true`"), !tls);
