@@ -10,13 +10,8 @@ use anyhow::Context;
 use tepui_testkit::{Prerequisite, require};
 use tepui_tests::chaos::{self, Direction, Fault, Settings, isolation};
 use tepui_tests::harness;
-use tokio::sync::Semaphore;
 
 use crate::TEPUI;
-
-/// Limit on concurrent campaigns. Unlike other tests, a campaign keeps its cluster under load and keeps launching tasks
-/// when the machine falls behind. Two cores can sustain two campaigns.
-static CAMPAIGN_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// Returns the settings of a three-master campaign that injects these faults in order.
 fn settings(faults: Vec<Fault>) -> Settings {
@@ -30,7 +25,7 @@ fn settings(faults: Vec<Fault>) -> Settings {
 
 /// Runs a campaign with these faults and asserts that nothing is lost.
 async fn run_without_losses(faults: Vec<Fault>) -> anyhow::Result<chaos::Report> {
-    let _permit = CAMPAIGN_PERMITS.acquire().await?;
+    let _core = crate::load::reserve_core().await?;
     let settings = settings(faults);
     let report = Box::pin(chaos::run(&settings, |_, _| Ok(()))).await?;
     assert!(report.losses.is_empty(), "{}", report.losses.join("\n"));
@@ -113,7 +108,7 @@ async fn nothing_is_lost_when_masters_are_replaced_and_the_leadership_moves() ->
 /// The fault that permanently broke Mesos with Chronos in 2015.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_scheduler_recovers_unattended_from_brief_interruptions_of_every_link() -> anyhow::Result<()> {
-    let _permit = CAMPAIGN_PERMITS.acquire().await?;
+    let _core = crate::load::reserve_core().await?;
     let settings = settings(Vec::new());
     let report = Box::pin(chaos::run_flapping(&settings, 1)).await?;
     assert!(report.losses.is_empty(), "{}", report.losses.join("\n"));
@@ -127,7 +122,7 @@ async fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
     if !isolation::require_support() {
         return Ok(());
     }
-    let _permit = CAMPAIGN_PERMITS.acquire().await?;
+    let _core = crate::load::reserve_core().await?;
     let mut campaign = Command::new(env!("CARGO_BIN_EXE_chaos"))
         .args(["--form", "full", "--no-stream", "--slow-timers"])
         .stdout(Stdio::piped())
@@ -163,7 +158,7 @@ async fn nothing_is_lost_with_a_network_namespace_for_each_server() -> anyhow::R
     if !isolation::require_support() {
         return Ok(());
     }
-    let _permit = CAMPAIGN_PERMITS.acquire().await?;
+    let _core = crate::load::reserve_core().await?;
     let output = Command::new(env!("CARGO_BIN_EXE_chaos"))
         .args(["--form", "full", "--no-stream", "--cycles", "6", "--seed", "2", "--slow-timers"])
         .output()?;
@@ -176,7 +171,7 @@ async fn nothing_is_lost_with_a_network_namespace_for_each_server() -> anyhow::R
 /// Hits every fail point once. `chaos --fail-points` does the same for any duration.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_killed_at_any_fail_point_loses_no_task_or_status_update() -> anyhow::Result<()> {
-    let _permit = CAMPAIGN_PERMITS.acquire().await?;
+    let _core = crate::load::reserve_core().await?;
     let cycles = tepui_agent::FAIL_POINTS.len() as u64;
     let settings = tepui_tests::points::Settings { executable: TEPUI.into(), cycles, seed: 1 };
     let report = Box::pin(tepui_tests::points::run(&settings)).await?;
@@ -192,7 +187,7 @@ async fn a_stream_counts_each_record_once_when_its_components_are_killed() -> an
         return Ok(());
     }
 
-    let _permit = CAMPAIGN_PERMITS.acquire().await?;
+    let _core = crate::load::reserve_core().await?;
     let (length, pause) = (Duration::from_secs(15), Duration::from_secs(2));
     let report = Box::pin(chaos::run_endurance(&settings(Vec::new()), length, pause, |_| {})).await?;
     assert!(report.is_clean() && !report.kills.is_empty(), "{report:?}");

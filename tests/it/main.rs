@@ -18,6 +18,7 @@ mod drivers;
 mod exactly_once;
 mod hosts;
 mod kafka;
+mod load;
 mod masters;
 mod pods;
 mod stored_files;

@@ -11,8 +11,8 @@ use std::{fs, io};
 
 const CPU_MOUNT: &str = "/sys/fs/cgroup/cpu";
 const TEST_CGROUP: &str = "tepui-tests";
-/// The weight of eight threads, which is about how many others are runnable during a test run.
-const TASK_SHARES: u32 = 8 * 1024;
+/// The weight of 16 threads, which is about how many others are runnable during a test run.
+const TASK_SHARES: u32 = 16 * 1024;
 
 /// Moves this process into a CPU cgroup for tests, in which tasks and servers have a similar weight. It must be called
 /// before an agent starts.

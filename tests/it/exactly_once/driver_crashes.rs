@@ -61,6 +61,7 @@ async fn driver_crashes_at_every_fail_point_lose_and_duplicate_nothing() -> anyh
         return Ok(());
     }
 
+    let _core = crate::load::reserve_core().await?;
     let test = harness::start(harness::options(TEPUI, 3, 2)).await?;
     let dir = tempfile::tempdir()?;
     let operator = test.operator()?;

@@ -242,6 +242,7 @@ async fn each_stream_failure_has_its_documented_outcome() -> anyhow::Result<()> 
         return Ok(());
     }
 
+    let _cores = crate::load::reserve_all_cores().await?;
     let dir = tempfile::tempdir()?;
     let root = dir.path();
     let test = &fixture::start_stable_cluster().await?;

@@ -128,6 +128,7 @@ async fn a_stream_resumes_after_all_masters_were_down_for_a_minute() -> anyhow::
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scaling_up_a_stream_keeps_its_existing_executors() -> anyhow::Result<()> {
+    let _core = crate::load::reserve_core().await?;
     let mut streaming = FlightsStream::start().await?;
     let before = streaming.wait_for_executors(2).await?;
     run_tepui(&streaming.test.cluster.masters(), &["stream", "scale", JOB, "3"]).await?;
@@ -139,6 +140,7 @@ async fn scaling_up_a_stream_keeps_its_existing_executors() -> anyhow::Result<()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_stream_driver_is_fenced_when_it_resumes() -> anyhow::Result<()> {
+    let _core = crate::load::reserve_core().await?;
     let mut streaming = FlightsStream::start().await?;
     let cluster = &streaming.test.cluster;
     let dir = cluster.dir().to_path_buf();

@@ -92,6 +92,7 @@ async fn wait_for_batches(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_records_count_once_despite_host_driver_and_leader_crashes() -> anyhow::Result<()> {
+    let _core = crate::load::reserve_core().await?;
     let mut test = harness::start(harness::options(TEPUI, 3, 3)).await?;
     let dir = tempfile::tempdir()?;
     let job = job(dir.path())?;

@@ -94,6 +94,7 @@ async fn recount(database: &Postgres) -> Visits {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clicks_are_counted_once_when_any_pipeline_component_crashes() -> anyhow::Result<()> {
+    let _core = crate::load::reserve_core().await?;
     let (Some(apache), Some(mut database)) = (Apache::start(), Postgres::start().await) else {
         return Ok(());
     };

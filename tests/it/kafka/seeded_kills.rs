@@ -164,6 +164,7 @@ async fn topic_and_table_have_each_record_once_despite_kills() -> anyhow::Result
         return Ok(());
     }
 
+    let _core = crate::load::reserve_core().await?;
     let dir = tempfile::tempdir()?;
     let mut test = fixture::start_cluster().await?;
     let (Some(apache), Some(database)) = (Apache::start(), Postgres::start().await) else { return Ok(()) };

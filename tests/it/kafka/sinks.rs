@@ -38,6 +38,7 @@ async fn a_replaced_driver_adds_nothing_to_topic_or_table() -> anyhow::Result<()
         return Ok(());
     }
 
+    let _core = crate::load::reserve_core().await?;
     let dir = tempfile::tempdir()?;
     let test = fixture::start_cluster().await?;
     let (Some(apache), Some(database)) = (Apache::start(), Postgres::start().await) else { return Ok(()) };
