@@ -15,6 +15,7 @@
 use std::borrow::Cow;
 use std::fs;
 use std::io::{self, Write};
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Mutex;
 
 use tepui_std_ext::sync::lock;
@@ -45,6 +46,10 @@ pub struct FileSink {
     compression: SinkCompression,
     disk: Disk,
 }
+
+// The released type has both traits. Its storage clients do not declare them, but a panic leaves at most a staged file.
+impl UnwindSafe for FileSink {}
+impl RefUnwindSafe for FileSink {}
 
 impl FileSink {
     pub fn new(job: &Job, disk: Disk) -> Self {

@@ -58,7 +58,7 @@ pub use spec::join::{Join, LookupTable, Missing};
 pub use spec::kafka::{
     Begin, KafkaCluster, KafkaLogin, KafkaMechanism, KafkaTopic, MessageFormat, OnGap, Taken,
 };
-pub use spec::receiver::{Protocol, Receiver};
+pub use spec::receiver::{Protocol, Receiver, TlsFiles};
 pub use spec::restart::{OnExhausted, RestartPolicy, Strategy};
 pub(crate) use spec::secrets::{load_password, sink_password_key};
 pub use spec::selection::{Selection, Top};

@@ -75,6 +75,8 @@ pub struct Job {
     pub(crate) artifacts: Vec<artifact::JobArtifact>,
     /// The user-defined functions that the job calls.
     pub(crate) functions: FunctionRegistry,
+    /// The client of the receivers' WALs, if the job has any.
+    pub(crate) wal_client: shared_client::SharedClient,
     /// The TOML source. It is passed to drivers and executors, which validate it again.
     pub(crate) text: String,
 }

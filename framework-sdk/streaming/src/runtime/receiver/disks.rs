@@ -23,7 +23,7 @@ pub(crate) async fn load_disks(
     disk: Disk,
 ) -> Result<(), EngineError> {
     let Input::Received(receiver) = &job.source.input else { return Ok(()) };
-    let client = WalClient::of(job, receiver);
+    let client = WalClient::of(job);
     let is_retired = |endpoint: &WalEndpoint| receiver.retired_agents.contains(&endpoint.agent);
 
     let stored = Roster::decode(&store.read_note(RECEIVERS_KEY).await?)?;
@@ -69,8 +69,8 @@ pub(crate) async fn load_disks(
 /// Returns the disks for the job's register, and so for its savepoints. If they would not fit, it returns none, and a
 /// restore needs the endpoint files.
 pub(crate) fn snapshot_disks(job: &Job) -> Result<Vec<WalEndpoint>, FileFault> {
-    let Input::Received(receiver) = &job.source.input else { return Ok(Vec::new()) };
-    let endpoints = WalClient::of(job, receiver).endpoints()?;
+    let Input::Received(_) = &job.source.input else { return Ok(Vec::new()) };
+    let endpoints = WalClient::of(job).endpoints()?;
 
     Ok(if endpoints.len() > MAX_DISKS { Vec::new() } else { strip_processes(job, endpoints) })
 }
@@ -95,8 +95,8 @@ fn strip_processes(job: &Job, endpoints: Vec<WalEndpoint>) -> Vec<WalEndpoint> {
 
 /// Returns a note for the job's status if a receiver has stopped for good.
 pub(crate) fn describe_stopped_receiver(job: &Job) -> Option<String> {
-    let Input::Received(receiver) = &job.source.input else { return None };
-    let client = WalClient::of(job, receiver);
+    let Input::Received(_) = &job.source.input else { return None };
+    let client = WalClient::of(job);
     let roster = client.roster().borrow();
 
     roster.disks.iter().find_map(|disk| {
@@ -115,7 +115,7 @@ impl DiskPlacement {
     /// Returns `None` for a job without receivers.
     pub(crate) fn of(job: &Job) -> Option<Self> {
         let Input::Received(receiver) = &job.source.input else { return None };
-        let client = WalClient::of(job, receiver);
+        let client = WalClient::of(job);
         let disks = client.endpoints().unwrap_or_else(|_| client.roster().borrow().disks.clone());
 
         Some(Self { disks, retired_agents: receiver.retired_agents.clone(), count: job.executors.count })

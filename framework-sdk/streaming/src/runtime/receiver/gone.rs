@@ -20,8 +20,8 @@ fn probe_id(agent: &str) -> v1::TaskId {
 
 /// Returns the tasks to reconcile: one for each unreachable disk.
 pub(crate) fn list_agent_probes(job: &Job) -> Vec<(v1::TaskId, Option<v1::AgentId>)> {
-    let Input::Received(receiver) = &job.source.input else { return Vec::new() };
-    let client = WalClient::of(job, receiver);
+    let Input::Received(_) = &job.source.input else { return Vec::new() };
+    let client = WalClient::of(job);
     let roster = client.roster().borrow();
 
     let mut probes = Vec::new();
@@ -42,13 +42,13 @@ pub(crate) fn is_agent_probe(status: &v1::TaskStatus) -> bool {
 
 /// Handles the response to a probe: retires the agent's disks if it is marked gone.
 pub(crate) fn on_agent_probe(job: &Job, status: &v1::TaskStatus) {
-    let Input::Received(receiver) = &job.source.input else { return };
+    let Input::Received(_) = &job.source.input else { return };
     let Some(agent) = status.agent_id.as_ref().map(v1::AgentId::value) else { return };
     if status.state() != v1::TaskState::TaskGoneByOperator {
         return;
     }
 
-    WalClient::of(job, receiver).roster().send_modify(|roster| {
+    WalClient::of(job).roster().send_modify(|roster| {
         // The disk may have returned under a new agent ID.
         if roster.disks.iter().all(|disk| disk.agent != agent) {
             return;
@@ -79,8 +79,8 @@ pub(super) fn remove_gone_files(client: &WalClient, stored: &Roster) -> Result<(
 
 /// Returns a note for the job's status if disks were retired, since the driver cannot know all that they held.
 pub(crate) fn describe_gone_agents(job: &Job) -> Option<String> {
-    let Input::Received(receiver) = &job.source.input else { return None };
-    let agents = WalClient::of(job, receiver).roster().borrow().gone_agents.join(", ");
+    let Input::Received(_) = &job.source.input else { return None };
+    let agents = WalClient::of(job).roster().borrow().gone_agents.join(", ");
 
     (!agents.is_empty()).then(|| {
         format!(

@@ -67,7 +67,7 @@ pub(crate) async fn run_receiver<F>(
 where
     F: Future<Output = Result<Vec<u8>, StoreError>>,
 {
-    let client = WalClient::of(job, receiver);
+    let client = WalClient::of(job);
     let key = loop {
         match client.load_key().await {
             Ok(key) => break key,

@@ -37,8 +37,8 @@ pub(crate) async fn run_registrar(
     store: &impl RegisterStore,
     own_ip: IpAddr,
 ) -> anyhow::Result<Infallible> {
-    let Input::Received(receiver) = &job.source.input else { return std::future::pending().await };
-    let client = WalClient::of(job, receiver);
+    let Input::Received(_) = &job.source.input else { return std::future::pending().await };
+    let client = WalClient::of(job);
 
     tokio::select! {
         result = serve_announcements(job, &client, own_ip), if client.files().is_none() => result,

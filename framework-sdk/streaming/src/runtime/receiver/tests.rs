@@ -84,10 +84,8 @@ impl Fixture {
     /// Returns the job as a new process has it, which shares no WAL client with the others.
     fn load_job(&self) -> Job {
         let job = Job::from_toml_str(self.job.as_toml()).unwrap();
-        if let Input::Received(receiver) = &job.source.input
-            && !self.has_endpoint_files
-        {
-            let client = receiver.wal_client.get_or_init(|| WalClient::new(&job, None));
+        if !self.has_endpoint_files {
+            let client = job.wal_client.get_or_init(|| WalClient::new(&job, None));
             assert!(client.files().is_none());
         }
         job

@@ -17,7 +17,7 @@ use super::endpoint::{EndpointFiles, WalEndpoint};
 use super::failure_detector::{CHECK_INTERVAL, Suspects, wait_for_silence};
 use super::roster::Roster;
 use crate::language::digest::hex_sha256;
-use crate::language::job::{Job, Receiver};
+use crate::language::job::Job;
 use crate::storage::job_key::JobKey;
 use crate::storage::{FileFault, StorageLocation};
 
@@ -77,8 +77,8 @@ struct ClientState {
 
 impl WalClient {
     /// Returns this process's client for the job.
-    pub(crate) fn of(job: &Job, receiver: &Receiver) -> Self {
-        receiver.wal_client.get_or_init(|| Self::new(job, EndpointFiles::of(job))).clone()
+    pub(crate) fn of(job: &Job) -> Self {
+        job.wal_client.get_or_init(|| Self::new(job, EndpointFiles::of(job))).clone()
     }
 
     pub(crate) fn new(job: &Job, files: Option<EndpointFiles>) -> Self {

@@ -58,7 +58,7 @@ impl WalEnumerator {
             job: job.clone(),
             on_gap: receiver.on_gap,
             copies: receiver.copies,
-            client: WalClient::of(job, receiver),
+            client: WalClient::of(job),
             under_replicated: GraceTimers::default(),
             missing: GraceTimers::default(),
             healthy_since: None,

@@ -34,7 +34,7 @@ pub(crate) struct WalRangeReader {
 
 impl WalRangeReader {
     pub(crate) fn new(job: &Job, receiver: &Receiver) -> Self {
-        Self { on_gap: receiver.on_gap, client: WalClient::of(job, receiver) }
+        Self { on_gap: receiver.on_gap, client: WalClient::of(job) }
     }
 
     /// Returns the records of `range`. Blocking: call it from a runtime's blocking thread.

@@ -139,6 +139,7 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
         binary,
         artifacts,
         functions: FunctionRegistry::default(),
+        wal_client: Default::default(),
         text: text.to_owned(),
     }
 }

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use super::kafka::{MessageFormat, OnGap, Taken};
 use super::restart::{RestartPolicy, read_restart_policy};
 use super::secrets::read_secret_path;
-use super::shared_client::SharedClient;
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::read_path;
 
@@ -34,17 +33,17 @@ pub struct Receiver {
     pub taken: Vec<Taken>,
     pub restarts: RestartPolicy,
     /// If set, senders must use TLS.
-    pub(crate) tls: Option<TlsFiles>,
+    pub tls: Option<TlsFiles>,
     /// Agents whose WALs the job no longer waits for.
-    pub(crate) retired_agents: Vec<String>,
-    pub(crate) wal_client: SharedClient,
+    pub retired_agents: Vec<String>,
 }
 
 /// The PEM files of a certificate chain and its key.
 #[derive(Clone, Debug)]
-pub(crate) struct TlsFiles {
-    pub(crate) cert: PathBuf,
-    pub(crate) key: PathBuf,
+#[non_exhaustive]
+pub struct TlsFiles {
+    pub cert: PathBuf,
+    pub key: PathBuf,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +85,6 @@ impl Receiver {
             restarts: section.section("supervision", read_restart_policy),
             tls: read_tls(section),
             retired_agents: section.texts("retired_agents", MAX_RETIRED_AGENTS).unwrap_or_default(),
-            wal_client: SharedClient::default(),
         }
     }
 

@@ -15,8 +15,8 @@ async fn only_the_current_driver_admits_and_admission_outlives_it() {
     let job = fixture.load_job();
     let stale = fixture.register.writer(fixture.register.next_generation());
     crate::runtime::receiver::load_disks(&job, &stale, 1, &[], Disk::VOLATILE).await.unwrap();
-    let Input::Received(receiver) = &job.source.input else { unreachable!("the job has a receiver source") };
-    let client = WalClient::of(&job, receiver);
+    let Input::Received(_) = &job.source.input else { unreachable!("the job has a receiver source") };
+    let client = WalClient::of(&job);
     let rejected = async {
         let is_published =
             async || stale.read_note(RECEIVERS_KEY).await.unwrap() == client.roster().borrow().encode();
