@@ -19,7 +19,11 @@ pub(super) struct Database {
 
 impl Database {
     pub(super) async fn start(site: &Arc<Site>) -> anyhow::Result<Self> {
-        let bin_dir = find_postgres_dir().context("PostgreSQL is not installed; see .ci/postgres")?;
+        // A directory on `PATH` may have links to the server's programs, but none to `psql`.
+        let found = find_postgres_dir().context("PostgreSQL is not installed; see .ci/postgres")?;
+        let server = found.join("postgres").canonicalize()?;
+        let bin_dir = server.parent().context("the server's directory")?.to_owned();
+
         let bin = bin_dir.display();
         let mut host = Host::boot(site, 11)?;
         host.run(&format!(
