@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwapOption;
-use tepui_proto::tepui::agent_link::DiskFault;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use tepui_proto::tepui::agent_link::disk_fault::Kind;
+use tepui_proto::tepui::agent_link::{DiskFault, VolumeAlert};
 use tokio::sync::{Notify, oneshot};
 
 use crate::layout::{Layout, is_disk_full};
@@ -35,7 +35,8 @@ pub(crate) struct DiskHealth {
     fault: ArcSwapOption<DiskFault>,
     /// Why the journal cannot be written.
     pub(crate) journal_fault: ArcSwapOption<DiskFault>,
-    /// Notified when a fault begins, ends or changes its kind.
+    volume_alerts: ArcSwap<Vec<VolumeAlert>>,
+    /// Notified when a fault or an alert begins, ends or changes its kind.
     pub(crate) changed: Notify,
     /// Notified when a launch fails, so that a fault is found before more tasks are lost to it.
     pub(crate) suspected: Notify,
@@ -44,6 +45,27 @@ pub(crate) struct DiskHealth {
 impl DiskHealth {
     pub(crate) fn fault(&self) -> Option<DiskFault> {
         self.fault.load().as_deref().cloned()
+    }
+
+    pub(crate) fn volume_alerts(&self) -> Vec<VolumeAlert> {
+        self.volume_alerts.load().to_vec()
+    }
+
+    /// Replaces the alerts. One that continues keeps its start.
+    pub(crate) fn set_volume_alerts(&self, mut alerts: Vec<VolumeAlert>) {
+        let before = self.volume_alerts.load_full();
+        let mut has_changed = alerts.len() != before.len();
+        for alert in &mut alerts {
+            match before.iter().find(|known| known.kind == alert.kind && known.path == alert.path) {
+                Some(known) => alert.since_wall_ms = known.since_wall_ms,
+                None => has_changed = true,
+            }
+        }
+
+        self.volume_alerts.store(Arc::new(alerts));
+        if has_changed {
+            self.changed.notify_one();
+        }
     }
 }
 

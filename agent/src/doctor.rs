@@ -72,6 +72,7 @@ pub fn check_host(work_dir: &Path) -> Vec<Finding> {
     ];
     findings.extend(check_cgroups(work_dir));
     findings.push(check_mounts());
+    findings.push(check_dns(work_dir));
     findings
 }
 
@@ -186,7 +187,9 @@ fn check_output_limits(work_dir: &Path) -> Finding {
 
 fn check_resources(work_dir: &Path) -> Finding {
     let parent = work_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
-    match resources::agent_resources(None, None, parent).map(|all| Resources::from_proto(&all)) {
+    match resources::agent_resources(None, None, parent, resources::find_foreign_disk_mb(work_dir))
+        .map(|all| Resources::from_proto(&all))
+    {
         Ok(Ok(resources)) => Finding::passed("offer", resources.to_string()),
         Ok(Err(error)) => Finding::degraded("offer", "nothing", error.to_string()),
         Err(error) => Finding::degraded("offer", "nothing", error.to_string()),
@@ -215,6 +218,19 @@ fn check_mounts() -> Finding {
     let advice = "images, host volumes, filesystem/linux and namespaces/pid are unavailable: \
                   they require root and CAP_SYS_ADMIN";
     Finding::degraded(name, "none", advice)
+}
+
+fn check_dns(work_dir: &Path) -> Finding {
+    let name = "service names";
+    match crate::dns::check_host(work_dir) {
+        Ok(()) => Finding::passed(name, "DNS on a loopback address"),
+        Err(error @ crate::dns::DnsError::NotPrivileged) => {
+            Finding::degraded(name, "none", format!("tasks cannot resolve SERVICE.ROLE.tepui: {error}"))
+        }
+        Err(error) => {
+            Finding::degraded(name, "limited", format!("some lookups of SERVICE.ROLE.tepui fail: {error}"))
+        }
+    }
 }
 
 /// Returns one finding per cgroup controller, naming the isolator that needs it.

@@ -22,6 +22,7 @@ pub(crate) fn flags(config: &Config, address: SocketAddr) -> Vec<(String, String
         ("recovery_timeout", DurationStyle::Flag.format(timers.recovery_timeout)),
         ("authenticate_http_executors", config.authenticate_http_executors.to_string()),
         ("bridge_subnet", config.network.bridge_subnet.clone()),
+        ("dns", config.network.serves_dns.to_string()),
         ("confine_tasks", config.isolation.confine_tasks.to_string()),
         ("image_pulls", config.pull.enabled.to_string()),
         ("gc_delay", DurationStyle::Flag.format(timers.gc_delay)),

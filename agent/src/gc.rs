@@ -162,6 +162,13 @@ pub(crate) fn sweep(
     SweepResult { removed: removed.into_inner(), failed: failed.into_inner() }
 }
 
+/// Lists all sandboxes lazily. Blocking.
+pub(crate) fn list_sandboxes(layout: &Layout) -> impl Iterator<Item = PathBuf> + use<> {
+    let frameworks = entries(&layout.sandboxes()).flat_map(|agent| entries(&agent.join("frameworks")));
+    let executors = frameworks.flat_map(|framework| entries(&framework.join("executors")));
+    executors.flat_map(|executor| crate::volumes::subdirs(&executor.join("runs")))
+}
+
 /// Removes a `runs` directory and its executor's directory if they are empty.
 fn prune(runs: &Path) {
     let latest = runs.join("latest");
@@ -195,7 +202,7 @@ fn last_modified(run: &Path) -> Option<SystemTime> {
 }
 
 /// Removes a sandbox. A non-root agent may first have to make directories writable that a task left read-only.
-fn remove(run: &Path) -> io::Result<()> {
+pub(crate) fn remove(run: &Path) -> io::Result<()> {
     match fs::remove_dir_all(run) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             let mut pending = vec![run.to_owned()];

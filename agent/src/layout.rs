@@ -5,7 +5,9 @@
 //!   endpoint.json                     the agent's address
 //!   meta/
 //!     format  lock  boot_id           format version of meta/; lock against a second agent; the host's boot ID
+//!     foreign_disk                    MiB of the file system that were in use at the first start
 //!     journal                         the checkpoint
+//!     dns_zone  dns_address           the last known DNS names; the DNS server's address
 //!     containers/<container>/         runtime directory shared with the shim: spec, lock, started, kill, exit, next
 //!   security/state.json               the masters' policy, the agent's keys and its certificate
 //!   slaves/<agent>/frameworks/<framework>/executors/<executor>/runs/
@@ -35,6 +37,10 @@ use crate::Error;
 
 /// Format version of everything under `meta`.
 const FORMAT_VERSION: u32 = 1;
+
+/// Paths in the work directory that are read before it is opened.
+pub(crate) const JOURNAL_PATH: &str = "meta/journal";
+pub(crate) const FOREIGN_DISK_PATH: &str = "meta/foreign_disk";
 
 /// How long to wait for the lock. A child that the previous agent had just forked holds it until exec, which takes only
 /// a moment.
@@ -83,7 +89,16 @@ impl Layout {
     }
 
     pub(crate) fn journal(&self) -> PathBuf {
-        self.meta().join("journal")
+        self.work_dir.join(JOURNAL_PATH)
+    }
+
+    pub(crate) fn dns_zone(&self) -> PathBuf {
+        self.meta().join("dns_zone")
+    }
+
+    /// Returns the file with the DNS server's address. It exists only if the first choice was taken.
+    pub(crate) fn dns_address(&self) -> PathBuf {
+        self.meta().join("dns_address")
     }
 
     pub(crate) fn boot_id(&self) -> PathBuf {

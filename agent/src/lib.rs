@@ -14,6 +14,7 @@ mod compression;
 mod config;
 mod containerizer;
 mod disk_health;
+mod dns;
 mod doctor;
 mod error;
 mod executor_tokens;

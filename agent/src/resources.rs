@@ -3,10 +3,13 @@
 use std::fs;
 use std::path::Path;
 
+use nix::sys::statvfs::statvfs;
 use tepui_proto::resources::{ReservationKind, Resources};
 use tepui_proto::v1;
+use tepui_std_ext::fs::AtomicWrite;
 
 use crate::Error;
+use crate::layout::{FOREIGN_DISK_PATH, JOURNAL_PATH, Layout};
 
 /// Default reserve for the host, in MB. A small host keeps half of its total instead.
 const MEM_RESERVE_MB: f64 = 1024.0;
@@ -14,7 +17,7 @@ const DISK_RESERVE_MB: f64 = 5.0 * 1024.0;
 const DEFAULT_PORTS: &str = "[31000-32000]";
 
 /// Returns the resources in `text`, plus the detected amounts of the standard resources that it omits, minus the host
-/// reserve.
+/// reserve. `foreign_disk_mb` of the disk belong to others.
 ///
 /// # Errors
 /// `text` or `host_reserve` is invalid.
@@ -22,6 +25,7 @@ pub(crate) fn agent_resources(
     text: Option<&str>,
     host_reserve: Option<&str>,
     work_dir: &Path,
+    foreign_disk_mb: u64,
 ) -> Result<Vec<v1::Resource>, Error> {
     let host_text = host_reserve.unwrap_or_default();
     let host = Resources::parse(host_text)
@@ -60,7 +64,11 @@ pub(crate) fn agent_resources(
     let detected = [
         ("cpus", available("cpus", cpus() as f64, 0.0).to_string()),
         ("mem", available("mem", mem_mb() as f64, MEM_RESERVE_MB).to_string()),
-        ("disk", available("disk", disk_mb(work_dir) as f64, DISK_RESERVE_MB).to_string()),
+        (
+            "disk",
+            available("disk", disk_mb(work_dir).saturating_sub(foreign_disk_mb) as f64, DISK_RESERVE_MB)
+                .to_string(),
+        ),
         ("ports", DEFAULT_PORTS.to_owned()),
     ];
     for (name, amount) in detected {
@@ -74,6 +82,39 @@ pub(crate) fn agent_resources(
         all.extend(resource.to_proto());
     }
     Ok(all)
+}
+
+/// Returns how much of the work directory's file system the agent cannot give to tasks: what was not available at its
+/// first start. A later measurement would count the tasks' own files, and change the resources under running tasks.
+pub(crate) fn find_foreign_disk_mb(work_dir: &Path) -> u64 {
+    if let Ok(text) = fs::read_to_string(work_dir.join(FOREIGN_DISK_PATH)) {
+        return text.trim().parse().unwrap_or(0);
+    }
+    // An earlier release has offered the whole disk.
+    if work_dir.join(JOURNAL_PATH).exists() {
+        return 0;
+    }
+
+    let Some(stat) = work_dir.ancestors().find_map(|path| statvfs(path).ok()) else { return 0 };
+    stat.blocks()
+        .saturating_sub(stat.blocks_available())
+        .saturating_mul(stat.fragment_size())
+        .div_ceil(1 << 20)
+}
+
+/// Stores the result of [`find_foreign_disk_mb`] at the first start.
+///
+/// # Errors
+/// It cannot be written.
+pub(crate) fn record_foreign_disk_mb(layout: &Layout, foreign_disk_mb: u64) -> Result<(), Error> {
+    if layout.journal().exists() {
+        return Ok(());
+    }
+
+    let path = layout.work_dir().join(FOREIGN_DISK_PATH);
+    AtomicWrite::new(&path)
+        .write(format!("{foreign_disk_mb}\n").as_bytes())
+        .map_err(Error::file("write", &path))
 }
 
 /// Returns oversubscribed CPUs as revocable resources. Memory is not oversubscribed, because it cannot be reclaimed
@@ -119,7 +160,7 @@ fn mem_mb() -> u64 {
 }
 
 fn disk_mb(work_dir: &Path) -> u64 {
-    let Ok(stat) = nix::sys::statvfs::statvfs(work_dir) else { return 0 };
+    let Ok(stat) = statvfs(work_dir) else { return 0 };
     stat.blocks().saturating_mul(stat.fragment_size()) / (1024 * 1024)
 }
 
@@ -129,7 +170,7 @@ mod tests {
 
     #[test]
     fn omitted_resources_are_detected() {
-        let all = agent_resources(Some("cpus:2;mem(web):1024;gpus:0"), None, Path::new("/")).unwrap();
+        let all = agent_resources(Some("cpus:2;mem(web):1024;gpus:0"), None, Path::new("/"), 0).unwrap();
         let names: Vec<&str> = all.iter().map(v1::Resource::name).collect();
         assert_eq!(names.iter().filter(|name| **name == "cpus").count(), 1);
         assert_eq!(names.iter().filter(|name| **name == "mem").count(), 1);
@@ -137,7 +178,7 @@ mod tests {
         let cpus = all.iter().find(|resource| resource.name() == "cpus").unwrap();
         assert_eq!(cpus.scalar.as_ref().unwrap().value(), 2.0);
         assert!(
-            agent_resources(Some("cpus"), None, Path::new("/")).unwrap_err().to_string().contains("cpus")
+            agent_resources(Some("cpus"), None, Path::new("/"), 0).unwrap_err().to_string().contains("cpus")
         );
     }
 
@@ -153,7 +194,7 @@ mod tests {
         assert_eq!(without_reserve(8192.0, 1024.0), 7168.0);
         assert_eq!(without_reserve(1001.0, 1024.0), 500.0);
         let given = |host: &str, name: &str| {
-            let all = agent_resources(None, Some(host), Path::new("/")).unwrap();
+            let all = agent_resources(None, Some(host), Path::new("/"), 0).unwrap();
             all.iter()
                 .find(|resource| resource.name() == name)
                 .map_or(0.0, |resource| resource.scalar.as_ref().unwrap().value())
@@ -162,8 +203,27 @@ mod tests {
         assert_eq!(given("mem:100", "mem"), mem_mb() as f64 - 100.0);
         assert_eq!(given("disk:100000000000", "disk"), 0.0);
         for (bad, expected) in [("ports:[1-2]", "'ports'"), ("cpus", "host reserve")] {
-            let error = agent_resources(None, Some(bad), Path::new("/")).unwrap_err().to_string();
+            let error = agent_resources(None, Some(bad), Path::new("/"), 0).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
+    }
+
+    #[test]
+    fn the_disk_that_others_use_is_measured_once_and_never_for_an_older_agent() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("data"), vec![1; 1 << 20]).unwrap();
+        assert!(find_foreign_disk_mb(&dir.path().join("new")) > 0);
+
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
+        record_foreign_disk_mb(&layout, 7).unwrap();
+        fs::write(layout.journal(), "").unwrap();
+        record_foreign_disk_mb(&layout, 8).unwrap();
+        assert_eq!(find_foreign_disk_mb(dir.path()), 7);
+
+        fs::remove_file(dir.path().join(FOREIGN_DISK_PATH)).unwrap();
+        assert_eq!(find_foreign_disk_mb(dir.path()), 0);
+
+        let offered = agent_resources(None, Some("disk:1"), dir.path(), disk_mb(dir.path()) - 6).unwrap();
+        assert_eq!(Resources::from_proto(&offered).unwrap().scalar("disk").to_f64(), 5.0);
     }
 }

@@ -13,6 +13,7 @@ use futures::future::BoxFuture;
 use rand::RngCore;
 use tepui_agent_core::checkpoint::State;
 use tepui_agent_core::{Agent, Input};
+use tepui_proto::resources::{Ranges, Resources};
 use tepui_proto::v1;
 use tepui_std_ext::fs::AtomicWrite;
 use tokio::net::TcpListener;
@@ -27,6 +28,7 @@ use crate::containerizer::{
     self, Cgroups, Containerizer, ContainerizerSettings, NestedContainers, Networks, RecoveredContainers,
 };
 use crate::disk_health::DiskMonitor;
+use crate::dns::{DNS_PORT, DnsService, ZoneSource};
 use crate::fetcher::Fetcher;
 use crate::fetcher::artifacts::ArtifactResolver;
 use crate::fetcher::cache::FetcherCache;
@@ -67,11 +69,14 @@ impl Server {
 
     async fn open(config: Config) -> Result<Self, Error> {
         fail_point::validate()?;
-        let resources = offered_resources(&config)?;
+        let foreign_disk_mb = resources::find_foreign_disk_mb(&config.work_dir);
+        let resources = offered_resources(&config, foreign_disk_mb)?;
         let attributes = resources::attributes(config.attributes.as_deref())?;
 
         let (layout, lock) = Layout::open(&config.work_dir)?;
         check_isolation(&config, &layout)?;
+        // Before the journal exists, which would make this look like the directory of an earlier release.
+        resources::record_foreign_disk_mb(&layout, foreign_disk_mb)?;
         let file = JournalFile::open(&layout.journal())?;
 
         addresses::check_masters(&config.masters, &file.state().masters)?;
@@ -115,10 +120,14 @@ impl Server {
         let app = startup.serve_http(listener, address);
         write_endpoint(&startup.layout, startup.advertised, address)?;
 
+        // Before recovery, because running tasks are waiting for it.
+        let dns = startup.start_dns(&info).await;
+
         let RecoveredContainers { processes, executors, adopted, networks: mut recovered } =
             startup.recover(file.state().clone()).await?;
-        let containers = startup.start_containerizer(&app)?;
+        let containers = startup.start_containerizer(&app, dns)?;
         containers.adopt(adopted);
+        containers.guard_volumes(startup.stats.disk.clone());
         recovered.push(Input::Recovered { processes, executors });
 
         startup.start_disk_monitor().await;
@@ -242,6 +251,22 @@ impl Startup {
         app
     }
 
+    async fn start_dns(&self, info: &v1::AgentInfo) -> Option<Arc<DnsService>> {
+        if !self.config.network.serves_dns {
+            return None;
+        }
+
+        let source = ZoneSource {
+            master: self.stats.watch_master(),
+            security: self.security.clone(),
+            secret: self.config.secret.clone(),
+        };
+        let ports = Resources::from_proto(&info.resources).unwrap_or_default().ports();
+        let offers_port = ports.contains(&Ranges::new([(DNS_PORT.into(), DNS_PORT.into())]));
+        DnsService::start(&self.layout, self.advertised.ip(), offers_port, source, &self.tracker, &self.stop)
+            .await
+    }
+
     /// Recovers the containers and volumes of the previous run.
     async fn recover(&self, state: State) -> Result<RecoveredContainers, Error> {
         let layout = self.layout.clone();
@@ -260,15 +285,25 @@ impl Startup {
     }
 
     /// Starts the containerizer and enables the nested container calls of the operator API.
-    fn start_containerizer(&self, app: &http::App) -> Result<Containerizer, Error> {
+    fn start_containerizer(
+        &self,
+        app: &http::App,
+        dns: Option<Arc<DnsService>>,
+    ) -> Result<Containerizer, Error> {
         let Self { config, layout, images, handle, tracker, stop, .. } = self;
         let secrets = SecretResolver::new(
             self.security.tls().clone(),
             config.masters.clone(),
             self.masters.subscribe(),
         );
-        let settings =
-            containerizer_settings(config, layout.clone(), self.advertised, self.security.clone(), secrets)?;
+        let settings = containerizer_settings(
+            config,
+            layout.clone(),
+            self.advertised,
+            self.security.clone(),
+            secrets,
+            dns,
+        )?;
 
         let cgroups = open_cgroups(config, layout)?;
         let has_cpu_cgroup = cgroups.as_ref().is_some_and(|opened| opened.controllers().contains(&"cpu"));
@@ -386,10 +421,14 @@ impl Startup {
 }
 
 /// Returns the configured or detected resources, including revocable CPUs.
-fn offered_resources(config: &Config) -> Result<Vec<v1::Resource>, Error> {
+fn offered_resources(config: &Config, foreign_disk_mb: u64) -> Result<Vec<v1::Resource>, Error> {
     let parent = config.work_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
-    let mut resources =
-        resources::agent_resources(config.resources.as_deref(), config.host_reserve.as_deref(), parent)?;
+    let mut resources = resources::agent_resources(
+        config.resources.as_deref(),
+        config.host_reserve.as_deref(),
+        parent,
+        foreign_disk_mb,
+    )?;
     if let Some(cpus) = config.oversubscribed_cpus {
         resources.extend(resources::oversubscribed(cpus)?);
     }
@@ -454,6 +493,7 @@ fn containerizer_settings(
     advertised: SocketAddr,
     security: Arc<Security>,
     secrets: SecretResolver,
+    dns: Option<Arc<DnsService>>,
 ) -> Result<ContainerizerSettings, Error> {
     Ok(ContainerizerSettings {
         layout,
@@ -463,6 +503,7 @@ fn containerizer_settings(
         timers: config.timers.clone(),
         security,
         secrets,
+        dns,
     })
 }
 

@@ -10,6 +10,7 @@ use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use nix::errno::Errno;
@@ -20,6 +21,7 @@ use tepui_agent_core::{VolumeName, volume_of};
 use tepui_proto::v1::Resource;
 
 use crate::layout::Layout;
+use crate::security::parent_dirs;
 
 /// Creates a volume's directory if it does not exist.
 ///
@@ -149,6 +151,8 @@ pub(crate) fn expose(
     for resource in requested {
         if let Some(mount) = mount_of(resource)? {
             create(layout, &mount.name)?;
+            // The sandbox of a running executor belongs to its user.
+            parent_dirs::admit_to_volume(&layout.volume(&mount.name), fs::symlink_metadata(sandbox)?.uid())?;
             link(layout, &mount, in_use.contains(&mount.path), sandbox)?;
         }
     }

@@ -120,7 +120,7 @@ groups:
           summary: "A framework with tasks is disconnected"
           runbook: docs/operations/troubleshooting.md#a-framework-gets-no-offers
       - alert: TepuiWorkWaiting
-        expr: max without (instance) (tepui_master_problems{kind=~"job_waiting|driver_waiting"}) > 0
+        expr: max without (instance) (tepui_master_problems{kind=~"job_waiting|driver_waiting|schedule_suspended"}) > 0
         for: 15m
         labels: { severity: warning }
         annotations:

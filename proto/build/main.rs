@@ -18,10 +18,11 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 
 /// Large, rarely set fields of very numerous messages. For example, a `Resource` would take 1,208 bytes with `disk`
 /// inline.
-const BOXED: [&str; 5] = [
+const BOXED: [&str; 6] = [
     ".tepui.agent_link.Event.run_task",
     ".mesos.v1.Resource.disk",
     ".mesos.v1.TaskStatus.container_status",
+    ".mesos.v1.TaskStatus.tepui_agents",
     ".mesos.v1.TaskStatus.tepui_outcome",
     ".mesos.v1.TaskStatus.tepui_preemption",
 ];

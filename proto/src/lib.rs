@@ -27,6 +27,7 @@ pub mod ids;
 pub mod legacy_text;
 pub mod outcome;
 pub mod payload;
+pub mod placement;
 pub mod redact;
 pub mod resources;
 pub mod role;
@@ -35,10 +36,12 @@ pub mod secret;
 pub mod sharing;
 pub mod size;
 pub mod state_digest;
+pub mod task_setup;
 mod task_state;
+pub mod template;
 pub mod text;
 
-pub use drivers::{discovery, fencing, final_exit, job_driver, registers, restarts, stream_status};
+pub use drivers::{discovery, dns, fencing, final_exit, job_driver, registers, restarts, stream_status};
 pub use encoding::{decoded_size, json, media_type, recordio, wire};
 pub use generated::{google, mesos, tepui};
 #[cfg(feature = "connections")]

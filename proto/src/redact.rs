@@ -252,6 +252,7 @@ impl Redact for v1::TaskStatus {
         // No credential, but views are served on Mesos' paths, which have only Mesos' fields.
         self.tepui_outcome = None;
         self.tepui_preemption = None;
+        self.tepui_agents = None;
     }
 }
 

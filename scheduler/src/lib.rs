@@ -18,6 +18,7 @@ mod backup;
 mod checkpoints;
 mod config;
 mod copy_check;
+mod dns;
 mod http;
 mod monitor;
 pub mod offline;

@@ -429,6 +429,7 @@ fn assemble(
         replica,
         operator_events: operator_handle,
         events: hub.clone(),
+        dns: Arc::default(),
         masters: updates_rx,
         leader_subscribers: Arc::new(Semaphore::new(limits.connections)),
         metrics: metrics.clone(),
@@ -477,6 +478,8 @@ fn assemble(
 
     tracker.spawn(Box::pin(crate::monitor::run(app.clone(), config.work_dir.clone())));
     tracker.spawn(announcer.run(stop.clone()));
+    let zone_feed = app.dns.clone().run(applied_state.clone(), role.clone());
+    tracker.spawn(stop.clone().run_until_cancelled_owned(zone_feed));
     tracker.spawn(operator_events.run(stop.clone()));
     tracker.spawn(
         TransitionCounter::new(applied_state.clone(), stats_feed, role.clone(), stats).run(stop.clone()),

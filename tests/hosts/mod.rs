@@ -1,5 +1,6 @@
 //! Streams on separate hosts that lose power, links and disks: a secure cluster as the deployment page builds it, a
-//! pipeline from HTTP to PostgreSQL, a seeded fault campaign, and recovery on a full cluster.
+//! pipeline from HTTP to PostgreSQL, a seeded fault campaign, recovery on a full cluster, and the programs of
+//! `examples/stack`.
 
 pub mod campaign;
 mod cluster;
@@ -9,6 +10,7 @@ pub mod full_cluster;
 mod pipeline;
 mod runner;
 mod sender;
+pub mod stack;
 
 pub use cluster::{HostCluster, StreamProgress};
 pub use pipeline::Pipeline;

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 use tepui_jobs::driver::JobClient;
 use tepui_jobs_core::spec::{JobKind, JobSpec};
-use tepui_jobs_core::{Command, JobState, JobStatus, Response};
+use tepui_jobs_core::{Command, JobState, JobStatus, Response, WaitingCause};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{DriverState, call};
 use tepui_tests::harness::{self, WAIT_TIMEOUT, eventually};
@@ -65,10 +65,16 @@ async fn jobs_and_commands_survive_the_leader_and_the_driver() -> Result<()> {
     let jobs = JobClient::connect(operator.clone(), None, None).await?;
     let driver = jobs.driver_name();
     assert!(jobs.send(&Command::List { after: None }).await?.is_none());
-    assert_eq!(operator.get_drivers(None).await?, []);
 
     let mut web = build_job("web", JobKind::Service, "exec sleep 1000");
     web.task.ports.push("http".to_owned());
+    let count_starts = async || match jobs.send(&Command::Plan { spec: Box::new(web.clone()) }).await? {
+        Some(Response::Plan(plan)) => Ok(plan.start),
+        other => bail!("unexpected response: {other:?}"),
+    };
+    assert_eq!(count_starts().await?, 1);
+    assert_eq!(operator.get_drivers(None).await?, []);
+
     let run = to_run(&web);
     tokio::try_join!(jobs.send(&run), jobs.send(&run))?;
     let find_endpoint = || async { jobs.endpoints("web", Some("http")).await.ok()?.pop() };
@@ -93,6 +99,16 @@ async fn jobs_and_commands_survive_the_leader_and_the_driver() -> Result<()> {
     })
     .await?;
     assert_eq!(get_status(&jobs, "array").await?.summary.counts.succeeded, 60);
+    let ended = get_status(&jobs, "web").await?;
+    assert_eq!(ended.summary.waiting_cause, Some(WaitingCause::DriverEnded));
+    assert_eq!((ended.summary.counts.healthy, ended.endpoints.len(), count_starts().await?), (0, 0, 1));
+    assert_eq!(
+        operator.get_drivers(None).await?[0].state(),
+        DriverState::DriverKilled,
+        "a read starts nothing"
+    );
+
+    jobs.send(&run).await?;
     assert_eq!(send_raw(&operator, driver, &to_run(&array), false).await?, response, "a retry starts no run");
     assert_ne!(eventually("a new endpoint", find_endpoint).await?.task_id, first.task_id);
     let mut indexes = fs::read_to_string(log)?.lines().map(str::parse).collect::<Result<Vec<u32>, _>>()?;

@@ -110,3 +110,32 @@ async fn a_persistent_volume_outlives_a_crash_and_a_stop_but_not_a_purge() -> Re
     assert_eq!(std::fs::read_to_string(cluster.path("seen"))?, "1\n2\n3\n1\n");
     cluster.expect_failure("status db", "job 'db' does not exist").await
 }
+
+#[tokio::test]
+async fn an_instance_keeps_its_ports_and_its_data_through_a_typo_and_a_larger_volume() -> Result<()> {
+    let cluster = JobCluster::start().await?;
+    let write = |mem: &str, size_mb: u32| {
+        let job = format!(
+            "name = 'db'\nkind = 'service'\nrole = 'storage'\nresources = {{ cpus = 0.1, mem = '{mem}' }}
+            persistent_volumes = [{{ path = 'data', size = {size_mb} }}]\nports = ['peer']\nfixed_ports = {{ sql = 5432 }}
+            command = 'echo $PORT_SQL $PORT_PEER >> data/starts; cp data/starts $DIR/seen; exec sleep 600'\n"
+        );
+        cluster.write("db.toml", &format!("{job}{NO_DELAYS}"))
+    };
+    write("32MiB", 8)?;
+    cluster.run("run db.toml --wait").await?;
+
+    write("32TiB", 8)?;
+    cluster.run("run db.toml").await?;
+    cluster.wait_for_output("status db", "not enough mem").await?;
+
+    write("48MiB", 16)?;
+    cluster.run("run db.toml --wait").await?;
+    cluster.wait_for_lines("seen", 2).await?;
+    let starts = cluster.read_sorted_lines("seen");
+    assert!(starts[0].starts_with("5432 ") && starts == [starts[0].clone(), starts[0].clone()], "{starts:?}");
+
+    write("48MiB", 8)?;
+    cluster.expect_failure("run db.toml", "cannot shrink to 8 MiB").await?;
+    cluster.run("stop db --purge --wait").await.map(drop)
+}

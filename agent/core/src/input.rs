@@ -100,6 +100,8 @@ pub struct ExceededLimit {
 pub enum LimitedResource {
     Memory,
     Disk,
+    /// Its files were about to take the free space that persistent volumes need.
+    VolumeSpace,
     /// It listened on this port, which is not allocated to its task. The byte counts are then meaningless.
     Port(u16),
 }

@@ -1,6 +1,7 @@
 //! Runs the command, HTTP and TCP probes of task checks and health checks. The core interprets the results.
 
 use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -18,14 +19,17 @@ use tokio_util::sync::CancellationToken;
 
 use super::launch::launcher::command_line;
 use super::network::namespace;
+use super::own_addresses::{ADDRESS_VARIABLES, OwnAddresses};
 use super::pidfd::PidFd;
 use crate::Error;
+use crate::runtime_dir::init_progress::InitProgress;
 use crate::shim::enter::EnterRequest;
 
 /// State shared by all probes.
 #[derive(Clone)]
 pub(crate) struct Checker {
     client: reqwest::Client,
+    addresses: OwnAddresses,
 }
 
 /// Process group of a check command; killed on drop.
@@ -45,7 +49,7 @@ impl Checker {
         // one would hide that the service has stopped listening.
         let client = client_builder(ProxyPolicy::Direct, TlsPolicy::Unverified, TimeoutPolicy::PerRequest)
             .pool_max_idle_per_host(0);
-        Ok(Self { client: client.build()? })
+        Ok(Self { client: client.build()?, addresses: OwnAddresses::default() })
     }
 
     /// Runs one probe within its timeout. `enter` builds the helper command that joins the container.
@@ -62,10 +66,15 @@ impl Checker {
                     let result = run_command(command, dir, enter()).await;
                     result.map_or_else(failed, |status| CheckResult::Exited(status.into_raw()))
                 }
+                CheckKind::InitSteps => read_init_step(dir),
                 _ if namespace::pin_path(dir).exists() => {
                     self.connect_inside(kind, dir).await.unwrap_or_else(failed)
                 }
-                _ => self.connect(kind).await,
+                _ => {
+                    let [ip, host] = ADDRESS_VARIABLES;
+                    self.connect(kind, [self.addresses.on_host(dir, ip), self.addresses.on_host(dir, host)])
+                        .await
+                }
             }
         };
 
@@ -75,17 +84,50 @@ impl Checker {
             .unwrap_or_else(|_| CheckResult::Failed { message: format!("no result within {timeout_ms} ms") })
     }
 
-    /// Runs an HTTP or TCP probe in the network namespace of the current thread.
-    async fn connect(&self, kind: &CheckKind) -> CheckResult {
+    /// Runs an HTTP or TCP probe in the network namespace of the current thread: on loopback and, if nothing listens
+    /// there, on each of the task's own addresses. These are looked up only as far as they are needed.
+    async fn connect<F: Future<Output = Vec<IpAddr>>, const N: usize>(
+        &self,
+        kind: &CheckKind,
+        own: [F; N],
+    ) -> CheckResult {
+        let ipv6 = matches!(kind, CheckKind::Http { ipv6: true, .. } | CheckKind::Tcp { ipv6: true, .. });
+        let loopback = if ipv6 { IpAddr::from(Ipv6Addr::LOCALHOST) } else { Ipv4Addr::LOCALHOST.into() };
+        let refusal = match self.connect_to(kind, loopback).await {
+            Ok(result) => return result,
+            Err(refusal) => refusal,
+        };
+
+        for addresses in own {
+            for address in addresses.await {
+                if address != loopback
+                    && let Ok(result) = self.connect_to(kind, address).await
+                {
+                    return result;
+                }
+            }
+        }
+        refusal
+    }
+
+    /// Returns the result as an error if no connection was established.
+    async fn connect_to(&self, kind: &CheckKind, ip: IpAddr) -> Result<CheckResult, CheckResult> {
+        let address = |port: u32| SocketAddr::new(ip, u16::try_from(port).unwrap_or_default());
         match kind {
-            CheckKind::Http { scheme, port, path, ipv6 } => {
-                self.check_http(scheme, *port, path, *ipv6).await.unwrap_or_else(failed)
+            CheckKind::Http { scheme, port, path, .. } => {
+                let slash = if path.starts_with('/') { "" } else { "/" };
+                let url = format!("{scheme}://{}{slash}{path}", address(*port));
+                match self.client.get(url).send().await {
+                    Ok(response) => Ok(CheckResult::HttpStatus(response.status().as_u16())),
+                    Err(error) if error.is_connect() => Err(failed(error)),
+                    Err(error) => Ok(failed(error)),
+                }
             }
-            CheckKind::Tcp { port, ipv6 } => {
-                let port = u16::try_from(*port).unwrap_or_default();
-                CheckResult::Connected(TcpStream::connect((loopback_host(*ipv6), port)).await.is_ok())
-            }
-            CheckKind::Command(_) => unreachable!("a command check opens no connection"),
+            CheckKind::Tcp { port, .. } => match TcpStream::connect(address(*port)).await {
+                Ok(_) => Ok(CheckResult::Connected(true)),
+                Err(_) => Err(CheckResult::Connected(false)),
+            },
+            CheckKind::Command(_) | CheckKind::InitSteps => unreachable!("this probe opens no connection"),
         }
     }
 
@@ -94,28 +136,16 @@ impl Checker {
     async fn connect_inside(&self, kind: &CheckKind, dir: &Path) -> io::Result<CheckResult> {
         let checker = self.clone();
         let kind = kind.clone();
+        let own = [std::future::ready(OwnAddresses::in_container(dir))];
         let cancel = CancellationToken::new();
         let _guard = cancel.clone().drop_guard();
 
         let probe = move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let result = runtime.block_on(cancel.run_until_cancelled(checker.connect(&kind)));
+            let result = runtime.block_on(cancel.run_until_cancelled(checker.connect(&kind, own)));
             result.ok_or_else(|| io::ErrorKind::Interrupted.into())
         };
         namespace::run_inside(dir, probe).await
-    }
-
-    async fn check_http(
-        &self,
-        scheme: &str,
-        port: u32,
-        path: &str,
-        ipv6: bool,
-    ) -> reqwest::Result<CheckResult> {
-        let host = if ipv6 { "[::1]" } else { "127.0.0.1" };
-        let slash = if path.starts_with('/') { "" } else { "/" };
-        let response = self.client.get(format!("{scheme}://{host}:{port}{slash}{path}")).send().await?;
-        Ok(CheckResult::HttpStatus(response.status().as_u16()))
     }
 }
 
@@ -123,8 +153,14 @@ fn failed(error: impl std::error::Error) -> CheckResult {
     CheckResult::Failed { message: crate::error::format_error_chain(&error) }
 }
 
-fn loopback_host(ipv6: bool) -> &'static str {
-    if ipv6 { "::1" } else { "127.0.0.1" }
+fn read_init_step(dir: &Path) -> CheckResult {
+    match InitProgress::read(dir) {
+        Ok(InitProgress::Running { step }) => CheckResult::InitStep(Some(step)),
+        Ok(InitProgress::Done) => CheckResult::InitStep(None),
+        // The container is about to exit.
+        Ok(_) => CheckResult::Failed { message: "the command was not started".to_owned() },
+        Err(error) => failed(error),
+    }
 }
 
 /// Runs a command in a container through the helper `enter`. Dropping the future kills the command's process group.

@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use tepui_agent_core::{ExceededLimit, Exit, LimitedResource};
 
+use super::isolators::ROOTFS_DIR;
+use super::monitor::disk;
 use crate::layout::reset_age;
 use crate::runtime::container_metrics::DESTROY_ERRORS;
-use crate::runtime_dir::nested::child_dirs;
+use crate::runtime_dir::nested::{child_dirs, with_descendants};
 use crate::runtime_dir::records::{self, ExitRecord, StartRecord};
 use crate::shim::{kill_cgroup, processes};
 
@@ -26,6 +28,21 @@ pub(crate) fn finalize(dir: &Path, container_id: &str, reason: &str) -> Exit {
     match ensure_exit_record(dir, container_id, reason) {
         Ok(record) => exit_of(record),
         Err(error) => Exit::Unknown { message: format!("{reason}; {error}") },
+    }
+}
+
+/// Deletes the files of a terminated container if it was killed because volumes need their space. Blocking.
+pub(super) fn free_space_for_volumes(dir: &Path) {
+    let exceeded = records::read_kill(dir).ok().flatten().and_then(|kill| kill.exceeded);
+    if !exceeded.is_some_and(|exceeded| exceeded.threatens_volumes) {
+        return;
+    }
+
+    for container in with_descendants(dir.to_owned()) {
+        let _has_no_image = std::fs::remove_dir_all(container.join(ROOTFS_DIR));
+    }
+    if let Ok(spec) = records::read_spec(dir) {
+        disk::clear_sandbox(Path::new(&spec.sandbox));
     }
 }
 
@@ -123,6 +140,7 @@ pub(super) fn exit_of(record: ExitRecord) -> Exit {
         ExitRecord::Ended { status, exceeded: Some(exceeded), .. } => {
             let resource = match exceeded.port {
                 Some(port) => LimitedResource::Port(port),
+                None if exceeded.threatens_volumes => LimitedResource::VolumeSpace,
                 None if exceeded.disk => LimitedResource::Disk,
                 None => LimitedResource::Memory,
             };

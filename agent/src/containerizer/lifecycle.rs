@@ -2,6 +2,7 @@
 
 mod monitors;
 mod start;
+mod volume_guard;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -13,10 +14,11 @@ use tepui_agent_core::{
 };
 use tepui_proto::redact::redact_text;
 use tepui_std_ext::sync::lock;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::volume_guard::VolumeGuard;
 use super::isolators::{self, Isolator};
 use super::launch::error::LaunchError;
 use super::launch::launcher;
@@ -30,6 +32,7 @@ use super::running::RunningContainer;
 use super::{Cgroups, checks, cleanup};
 use crate::Error;
 use crate::config::Timers;
+use crate::disk_health::DiskHealth;
 use crate::fail_point;
 use crate::fetcher::Fetcher;
 use crate::images::ImageStore;
@@ -61,6 +64,8 @@ pub(crate) struct ContainerizerSettings {
     pub(crate) timers: Timers,
     pub(crate) secrets: SecretResolver,
     pub(crate) security: Arc<Security>,
+    /// Absent if tasks resolve names as the host does.
+    pub(crate) dns: Option<Arc<crate::dns::DnsService>>,
 }
 
 /// Launches and kills containers.
@@ -86,6 +91,8 @@ struct Shared {
     checker: checks::Checker,
     zygote: Zygote,
     warm_pool: Mutex<WarmPool>,
+    /// Notified when volumes are created or destroyed.
+    volumes_changed: Notify,
 }
 
 impl Containerizer {
@@ -120,6 +127,7 @@ impl Containerizer {
             running: Mutex::default(),
             launching: Mutex::default(),
             warm_pool: Mutex::default(),
+            volumes_changed: Notify::new(),
             fetcher,
             images,
             networks,
@@ -130,6 +138,12 @@ impl Containerizer {
         shared.tracker.spawn(shared.clone().expire_pooled());
         shared.start_monitors(isolation);
         Ok(Self { shared })
+    }
+
+    /// Starts to keep the space of persistent volumes free, and to report threats to it in `health`.
+    pub(crate) fn guard_volumes(&self, health: Arc<DiskHealth>) {
+        let guard = Box::pin(VolumeGuard::new(self.shared.clone(), health).run());
+        self.shared.tracker.spawn(self.shared.stop.clone().run_until_cancelled_owned(guard));
     }
 
     /// Launches a command or an executor and reports the outcome to the event loop.
@@ -223,6 +237,7 @@ impl Containerizer {
             }
         }
 
+        self.shared.volumes_changed.notify_one();
         if !destroy.is_empty() {
             let layout = layout.clone();
             self.shared.tracker.spawn_blocking(move || volumes::empty_trash(&layout));
@@ -401,9 +416,12 @@ impl Shared {
     async fn finalize(self: Arc<Self>, owner: ContainerOwner, container_id: String, reason: String) {
         let dir = self.settings.layout.container(&container_id);
         let id = container_id.clone();
-        let Some(exit) = self.run_blocking(move || cleanup::finalize(&dir, &id, &reason)).await else {
-            return;
+        let finalize = move || {
+            let exit = cleanup::finalize(&dir, &id, &reason);
+            cleanup::free_space_for_volumes(&dir);
+            exit
         };
+        let Some(exit) = self.run_blocking(finalize).await else { return };
 
         // Checks would fail during the release.
         if let Some(running) = self.running().get(&owner) {

@@ -15,6 +15,7 @@ mod lifecycle;
 mod monitor;
 mod nested;
 mod network;
+mod own_addresses;
 mod pidfd;
 mod recovery;
 mod running;

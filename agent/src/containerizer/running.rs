@@ -107,6 +107,16 @@ impl RunningContainer {
             .collect()
     }
 
+    /// Returns the container's disk usage outside of volumes. Blocking.
+    pub(super) fn measure_disk(&self, spec: &ContainerSpec, deleted: &DeletedFiles) -> u64 {
+        // Changes to its image count too, as do those of its nested containers.
+        let rootfs_bytes =
+            with_descendants(self.dir.clone()).into_iter().map(|dir| disk::used_bytes(&dir.join(ROOTFS_DIR)));
+        let sandbox_bytes =
+            [disk::used_bytes(Path::new(&spec.sandbox)), deleted.used_bytes(self.started.pid, spec)];
+        rootfs_bytes.chain(sandbox_bytes).fold(0, u64::saturating_add)
+    }
+
     /// Kills the container if it exceeds its disk quota. Blocking.
     pub(super) fn enforce_disk_quota(
         &self,
@@ -116,17 +126,18 @@ impl RunningContainer {
     ) {
         let Some(allowed_bytes) = self.disk_bytes.or(spec.disk_bytes) else { return };
 
-        // Changes to its image count too, as do those of its nested containers.
-        let rootfs_bytes =
-            with_descendants(self.dir.clone()).into_iter().map(|dir| disk::used_bytes(&dir.join(ROOTFS_DIR)));
-        let sandbox_bytes =
-            [disk::used_bytes(Path::new(&spec.sandbox)), deleted.used_bytes(self.started.pid, spec)];
-        let used_bytes = rootfs_bytes.chain(sandbox_bytes).fold(0, u64::saturating_add);
+        let used_bytes = self.measure_disk(spec, deleted);
         let _only_statistics = records::write_disk_usage(&self.dir, used_bytes);
 
         if used_bytes > allowed_bytes {
             tracing::info!(%owner, used_bytes, allowed_bytes, "killing a container over its disk quota");
-            let exceeded = Some(ExceededLimitRecord { port: None, disk: true, used_bytes, allowed_bytes });
+            let exceeded = Some(ExceededLimitRecord {
+                port: None,
+                disk: true,
+                threatens_volumes: false,
+                used_bytes,
+                allowed_bytes,
+            });
             self.kill(owner, KillRecord { grace_ms: 0, exceeded });
         }
     }

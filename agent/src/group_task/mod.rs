@@ -441,10 +441,12 @@ impl GroupTask {
             confinement,
             disk_bytes: None,
             namespaces: None,
+            resolver_files: Vec::new(),
             streams: StdioMode::for_task(self.info.container.as_ref()),
             parent_dir: None,
             reuse_shim: false,
             stop_signal: None,
+            failure_hint: None,
         };
 
         records::write_spec(&self.runtime_dir, &spec)?;

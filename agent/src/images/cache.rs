@@ -3,7 +3,7 @@
 //! ```text
 //! <work_dir>/images/<key>/root, config, size    an image, renamed into place when complete
 //!                   blobs/<key>                 a verified layer, for other images that contain it
-//!                   grants/<key>                the image to which a name resolved for one set of credentials
+//!                   grants/<key>                the image and digest of a name, for one set of credentials
 //!                   draft-<uuid>/               being written or deleted
 //! ```
 
@@ -61,6 +61,13 @@ pub(super) struct ImageCache {
     updating: Mutex<()>,
 }
 
+/// The image to which a name resolved at its last pull.
+pub(super) struct GrantedImage {
+    pub(super) image: Image,
+    /// Digest of the index or manifest that had the name. Earlier releases did not store it.
+    pub(super) name_digest: Option<String>,
+}
+
 struct Entry {
     path: PathBuf,
     age: Duration,
@@ -87,15 +94,19 @@ impl ImageCache {
     }
 
     /// A torn grant names no image, so it only causes another request to the registry.
-    pub(super) fn open_granted(&self, grant: &str) -> Option<Image> {
+    pub(super) fn open_granted(&self, grant: &str) -> Option<GrantedImage> {
         let file = File::open(self.dir.join(GRANTS).join(grant)).ok()?;
         let _expires_early = file.set_modified(SystemTime::now());
-        self.open(&io::read_to_string(file).ok()?).ok()
+
+        let text = io::read_to_string(file).ok()?;
+        let mut lines = text.lines();
+        let image = self.open(lines.next()?).ok()?;
+        Some(GrantedImage { image, name_digest: lines.next().map(str::to_owned) })
     }
 
-    pub(super) fn grant(&self, grant: &str, key: &str) -> io::Result<()> {
+    pub(super) fn grant(&self, grant: &str, key: &str, name_digest: &str) -> io::Result<()> {
         fs::create_dir_all(self.dir.join(GRANTS))?;
-        fs::write(self.dir.join(GRANTS).join(grant), key)
+        fs::write(self.dir.join(GRANTS).join(grant), format!("{key}\n{name_digest}"))
     }
 
     pub(super) fn revoke(&self, grant: &str) -> io::Result<()> {
@@ -148,7 +159,8 @@ impl ImageCache {
         self.evict(unused, used_bytes, max_age.max(MIN_RETENTION));
 
         for (index, grant) in list(&self.dir.join(GRANTS)).into_iter().enumerate() {
-            let is_evicted = fs::read_to_string(&grant.path).is_ok_and(|key| !self.dir.join(key).exists());
+            let text = fs::read_to_string(&grant.path).unwrap_or_default();
+            let is_evicted = text.lines().next().is_some_and(|key| !self.dir.join(key).exists());
             if index >= MAX_GRANTS || is_evicted {
                 let _gone = fs::remove_file(grant.path);
             }

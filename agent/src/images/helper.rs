@@ -35,12 +35,16 @@ pub(super) struct HelperRequest {
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Job {
-    Resolve(RemoteImage),
+    /// With the digest that the name had at the last pull, if that image is still cached.
+    Resolve(RemoteImage, Option<String>),
     Download(RemoteImage, ResolvedImage),
-    Unpack { path: PathBuf, tag: String },
+    Unpack {
+        path: PathBuf,
+        tag: String,
+    },
 }
 
-/// Only [`Job::Resolve`] has a value. The others leave an image in the draft.
+/// Only [`Job::Resolve`] has a value, unless the digest is unchanged. The others leave an image in the draft.
 pub(super) type JobResult = Result<Option<ResolvedImage>, Failure>;
 
 #[derive(Serialize, Deserialize)]
@@ -73,7 +77,7 @@ fn run() -> JobResult {
         std::process::exit(1);
     });
 
-    let memory = if matches!(job, Job::Resolve(_)) { RESOLVE_MEMORY_BYTES } else { UNPACK_MEMORY_BYTES };
+    let memory = if matches!(job, Job::Resolve(..)) { RESOLVE_MEMORY_BYTES } else { UNPACK_MEMORY_BYTES };
     // A core dump would contain credentials.
     for (resource, limit) in [(Resource::RLIMIT_DATA, memory), (Resource::RLIMIT_CORE, 0)] {
         let _already_lower = setrlimit(resource, limit, limit);
@@ -86,7 +90,9 @@ fn run() -> JobResult {
     };
     let mut unpacker;
     let config = match job {
-        Job::Resolve(remote) => return runtime.block_on(RegistryClient::new(&remote).resolve()).map(Some),
+        Job::Resolve(remote, known_digest) => {
+            return runtime.block_on(RegistryClient::new(&remote).resolve(known_digest.as_deref()));
+        }
         Job::Download(remote, image) => {
             unpacker = create_unpacker()?;
             runtime.block_on(pull(&remote, &image, &draft, max_image_bytes, &mut unpacker))?

@@ -121,7 +121,7 @@ impl JobRunner {
         state: &watch::Sender<JobState>,
     ) -> JobResult {
         let (permits, name) = match &job {
-            Job::Resolve(remote) => (&self.resolve_permits, remote.reference.to_string()),
+            Job::Resolve(remote, _) => (&self.resolve_permits, remote.reference.to_string()),
             Job::Download(remote, _) => (&self.download_permits, remote.reference.to_string()),
             Job::Unpack { path, .. } => (&self.unpack_permits, path.display().to_string()),
         };
@@ -144,6 +144,7 @@ impl JobRunner {
         }
 
         let is_pulled = matches!(job, Job::Download(..));
+        let is_resolve = matches!(job, Job::Resolve(..));
         let started = Instant::now();
         let request = HelperRequest { job, draft: draft.to_owned(), max_image_bytes: self.max_image_bytes };
         let mut child =
@@ -153,8 +154,8 @@ impl JobRunner {
             () = state.closed() => cancelled(),
         };
         let _exited = child.kill().await;
-        if let Some(resolved) = result? {
-            return Ok(Some(resolved));
+        if is_resolve || result.is_err() {
+            return result;
         }
 
         let cache = self.cache.clone();

@@ -46,6 +46,8 @@ use crate::error::{Error, format_error_chain};
 use crate::layout::Layout;
 use crate::secrets::{OwnerIds, SecretResolver};
 
+const MAX_IMAGE_VOLUMES: usize = 64;
+
 /// Runtime configuration of an image: environment, command, user and working directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -57,9 +59,17 @@ pub(crate) struct RuntimeConfig {
     pub(crate) working_dir: Option<String>,
     pub(crate) user: Option<String>,
     pub(crate) stop_signal: Option<String>,
+    /// An object whose keys are paths. Any other value is ignored.
+    volumes: serde_json::Value,
 }
 
 impl RuntimeConfig {
+    /// Returns the paths of the image's `VOLUME` instructions.
+    pub(crate) fn volume_paths(&self) -> Vec<String> {
+        let paths = self.volumes.as_object().into_iter().flat_map(serde_json::Map::keys);
+        paths.take(MAX_IMAGE_VOLUMES).cloned().collect()
+    }
+
     /// Returns the image's environment variables.
     pub(crate) fn variables(&self) -> impl Iterator<Item = (String, String)> {
         let variables = self.env.iter().flatten().filter_map(|text| text.split_once('='));
@@ -94,6 +104,8 @@ struct Failure {
 enum FailureKind {
     Permanent,
     Transient,
+    /// Transient, and the registry has said when to try again.
+    Throttled(Duration),
     Denied,
 }
 
@@ -228,32 +240,42 @@ impl ImageStore {
         let reference = ImageReference::parse(&wanted.name, &self.options.default_host()?)?;
         let options = self.options.clone();
         let cache = self.cache.clone();
-        let force_pull = wanted.force_pull;
         let (mut remote, grant, cached) = run_blocking(move || {
             let remote = options.locate(reference, &credentials).map_err(io::Error::other)?;
             let grant = remote.grant_key();
-            let cached = if force_pull { None } else { cache.open_granted(&grant) };
+            let cached = cache.open_granted(&grant);
             Ok((remote, grant, cached))
         })
         .await?;
-        if let Some(image) = cached {
-            return Ok(image);
-        }
+        let cached = match cached {
+            Some(cached) if !wanted.force_pull => return Ok(cached.image),
+            cached => cached,
+        };
+
+        // Callers share the request only if they would take the same image for an unchanged one.
+        let known_digest = cached.as_ref().and_then(|cached| cached.name_digest.clone());
+        let job_key = hash_key(&[&grant, known_digest.as_deref().unwrap_or_default()]);
+        let job = Job::Resolve(remote.clone(), known_digest);
 
         let cache = self.cache.clone();
-        let resolved = match self.jobs.run(&grant, Job::Resolve(remote.clone()), progress).await {
-            Err(failure) if failure.kind == FailureKind::Denied => {
-                let _never_granted = run_blocking(move || cache.revoke(&grant)).await;
+        let resolved = match (self.jobs.run(&job_key, job, progress).await, cached) {
+            (Ok(Some(resolved)), _) => resolved,
+            (Ok(None), Some(unchanged)) => return Ok(unchanged.image),
+            (Ok(None), None) => return Err("the pull helper returned no manifest".to_owned().into()),
+            (Err(failure), _) => {
+                if failure.kind == FailureKind::Denied {
+                    let _never_granted = run_blocking(move || cache.revoke(&grant)).await;
+                }
                 return Err(failure);
             }
-            result => result?.ok_or_else(|| "the pull helper returned no manifest".to_owned())?,
         };
 
         // Anyone can serve a copy of a private manifest, so its digest alone must not select the tree.
         let key = hash_key(&[&remote.reference.registry, &remote.reference.repository, &resolved.digest]);
+        let name_digest = resolved.name_digest.clone();
         remote.endpoints.drain(..resolved.endpoint);
         let image = self.open_or_create(&key, Job::Download(remote, resolved), progress).await?;
-        if let Err(error) = run_blocking(move || cache.grant(&grant, &key)).await {
+        if let Err(error) = run_blocking(move || cache.grant(&grant, &key, &name_digest)).await {
             tracing::warn!(%error, "failed to record a pull; the next task will ask the registry again");
         }
         Ok(image)

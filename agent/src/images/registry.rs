@@ -5,7 +5,7 @@
 
 mod session;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,13 +13,16 @@ use futures::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 
 use self::session::RegistrySession;
-use super::FailureKind::{Denied, Permanent, Transient};
+use super::FailureKind::{Denied, Permanent, Throttled, Transient};
 use super::credentials::Login;
 use super::manifest::Descriptor;
 use super::reference::ImageReference;
 use super::{Failure, cache, helper};
 
+/// Counts only attempts in a row that made no progress.
 const MAX_ATTEMPTS: u32 = 5;
+/// A registry that asks for longer pauses in total is given up, because other pulls wait for this one.
+const MAX_THROTTLED_TIME: Duration = Duration::from_secs(300);
 
 /// An image name and the ways to reach it.
 #[derive(Clone, Serialize, Deserialize)]
@@ -64,6 +67,8 @@ pub(super) struct Endpoint {
 pub(super) struct ResolvedImage {
     /// Index of the endpoint that served it.
     pub(super) endpoint: usize,
+    /// Digest of the index or manifest that has the name.
+    pub(super) name_digest: String,
     pub(super) digest: String,
     pub(super) config: Descriptor,
     pub(super) layers: Vec<Descriptor>,
@@ -80,9 +85,10 @@ impl<'a> RegistryClient<'a> {
         Self { remote, session: RefCell::default() }
     }
 
-    pub(super) async fn resolve(&self) -> Result<ResolvedImage, Failure> {
+    /// Returns `None` if the name still has the known digest.
+    pub(super) async fn resolve(&self, known_digest: Option<&str>) -> Result<Option<ResolvedImage>, Failure> {
         let version = self.remote.reference.version.as_str();
-        self.retry(&|session| Box::pin(session.resolve(version))).await
+        self.retry(&|session| Box::pin(session.resolve(version, known_digest)), &Cell::new(0)).await
     }
 
     pub(super) async fn has_blob(&self, blob: &Descriptor) -> bool {
@@ -97,22 +103,33 @@ impl<'a> RegistryClient<'a> {
         path: &Path,
         on_progress: &dyn Fn(u64),
     ) -> Result<(), Failure> {
-        let result = self.retry(&|session| Box::pin(session.download(blob, path, on_progress))).await;
+        let largest_bytes = Cell::new(0);
+        let on_progress: &dyn Fn(u64) = &|bytes| {
+            largest_bytes.set(largest_bytes.get().max(bytes));
+            on_progress(bytes);
+        };
+
+        let result =
+            self.retry(&|session| Box::pin(session.download(blob, path, on_progress)), &largest_bytes).await;
         result.map_err(|failure| format!("blob {:.19}: {}", blob.digest, failure.message).into())
     }
 
-    /// Tries the endpoints in order, and after a growing delay again those whose failure may be temporary.
+    /// Tries the endpoints in order, and after a growing delay again those whose failure may be temporary. The count
+    /// of attempts starts again whenever `progress` has grown.
     async fn retry<'f, T>(
         &self,
         request: &dyn Fn(RegistrySession) -> LocalBoxFuture<'f, Result<T, Failure>>,
+        progress: &Cell<u64>,
     ) -> Result<T, Failure> {
         let endpoints = &self.remote.endpoints;
         let mut failures = vec![Failure { kind: Transient, message: String::new() }; endpoints.len()];
         let mut denials = vec![0; endpoints.len()];
         let mut pending: Vec<usize> = (0..endpoints.len()).collect();
         let mut attempt = 1;
+        let mut throttled = Duration::ZERO;
 
         loop {
+            let progress_before = progress.get();
             for &index in &pending {
                 failures[index] = match async { request(self.connect(index).await?).await }.await {
                     Ok(value) => return Ok(value),
@@ -121,11 +138,25 @@ impl<'a> RegistryClient<'a> {
                 if failures[index].kind == Denied {
                     denials[index] += 1;
                 }
+                if let Throttled(requested) = failures[index].kind {
+                    // No pull waits for a mirror.
+                    let is_mirror = index + 1 < endpoints.len();
+                    if is_mirror || throttled.saturating_add(requested) > MAX_THROTTLED_TIME {
+                        failures[index].kind = Permanent;
+                    } else {
+                        throttled += requested;
+                    }
+                }
                 self.session.take();
             }
 
             // The first denial may be due to an expired token.
             pending.retain(|&index| failures[index].kind != Permanent && denials[index] < 2);
+            if progress.get() > progress_before {
+                attempt = 1;
+                denials.fill(0);
+            }
+
             let messages: Vec<_> = endpoints.iter().zip(&failures).map(describe_failure).collect();
             let message = messages.join("; ");
             if pending.is_empty() || attempt == MAX_ATTEMPTS {
@@ -135,10 +166,16 @@ impl<'a> RegistryClient<'a> {
                 });
             }
 
-            if failures.iter().any(|failure| failure.kind == Transient) {
+            let backoff = self.remote.retry_delay * (1 << (attempt - 1));
+            let backoff = backoff.mul_f64(rand::random_range(0.75..1.25));
+            let delays = failures.iter().filter_map(|failure| match failure.kind {
+                Transient => Some(backoff),
+                Throttled(requested) => Some(backoff.max(requested)),
+                Permanent | Denied => None,
+            });
+            if let Some(delay) = delays.max() {
                 helper::report(format!("attempt {attempt} of {MAX_ATTEMPTS} failed: {message}"));
-                let delay = self.remote.retry_delay * (1 << (attempt - 1));
-                tokio::time::sleep(delay.mul_f64(rand::random_range(0.75..1.25))).await;
+                tokio::time::sleep(delay).await;
             }
             attempt += 1;
         }

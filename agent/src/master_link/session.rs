@@ -255,6 +255,7 @@ impl Session<'_> {
             }
 
             call.disk_fault = self.stats.disk.fault();
+            call.volume_alerts = self.stats.disk.volume_alerts();
             let body = Bytes::from(call.encode_to_vec());
             match self.post(address, Some(stream_id), body, self.timers.call_timeout).await {
                 Ok(response) if response.status() == StatusCode::ACCEPTED => {

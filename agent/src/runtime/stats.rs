@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwapOption;
 use tepui_agent_core::{Effect, Input, LogEvent};
 use tepui_proto::v1::TaskState;
 use tokio::sync::watch;
@@ -76,7 +75,7 @@ pub(crate) struct AgentStats {
     recovered: AtomicBool,
     recovery_ms: AtomicU64,
     started: Instant,
-    master: ArcSwapOption<String>,
+    master: watch::Sender<Option<Arc<String>>>,
     /// Incremented whenever a task or an executor changes state.
     changes: watch::Sender<u64>,
 }
@@ -89,7 +88,7 @@ impl AgentStats {
             recovered: AtomicBool::new(false),
             recovery_ms: AtomicU64::new(0),
             started: Instant::now(),
-            master: ArcSwapOption::empty(),
+            master: watch::Sender::new(None),
             changes: watch::Sender::new(0),
         })
     }
@@ -123,11 +122,15 @@ impl AgentStats {
 
     /// Sets the `host:port` of the master that accepted the registration, or `None` while there is none.
     pub(crate) fn set_master(&self, address: Option<String>) {
-        self.master.store(address.map(Arc::new));
+        self.master.send_replace(address.map(Arc::new));
     }
 
     pub(crate) fn master(&self) -> Option<Arc<String>> {
-        self.master.load_full()
+        self.master.borrow().clone()
+    }
+
+    pub(crate) fn watch_master(&self) -> watch::Receiver<Option<Arc<String>>> {
+        self.master.subscribe()
     }
 
     /// Returns a watch that fires on every state change of a task or an executor.

@@ -3,6 +3,7 @@
 //!
 //! Both processes use this module, so it imports nothing else from this package.
 
+pub(crate) mod init_progress;
 pub(crate) mod nested;
 pub(crate) mod records;
 pub(crate) mod spec;

@@ -35,6 +35,9 @@ pub(crate) struct ExceededLimitRecord {
     pub(crate) port: Option<u16>,
     /// `true` for disk, `false` for memory.
     pub(crate) disk: bool,
+    /// It was killed because persistent volumes need the space, whatever its own limit.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) threatens_volumes: bool,
     pub(crate) used_bytes: u64,
     pub(crate) allowed_bytes: u64,
 }
@@ -357,6 +360,7 @@ mod tests {
         put(EXIT, r#"{"format":1,"body":{"Ended":{"status":256,"kill_asked":false}}}"#);
         let spec = ContainerSpec {
             stop_signal: None,
+            failure_hint: None,
             container_id: "c".to_owned(),
             sandbox: "/s".to_owned(),
             program: "sh".to_owned(),
@@ -370,6 +374,7 @@ mod tests {
             namespaces: None,
             streams: None,
             parent_dir: None,
+            resolver_files: Vec::new(),
             reuse_shim: false,
         };
         assert_eq!(read_spec(dir).unwrap(), spec);

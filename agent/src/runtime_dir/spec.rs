@@ -38,6 +38,9 @@ pub(crate) struct ContainerSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "outer")]
     pub(crate) parent_dir: Option<String>,
+    /// Files that replace the host's for the shim and the command. A nested container has its parent's.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) resolver_files: Vec<ResolverFile>,
     /// The agent may have another command for the shim afterwards.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "stays")]
@@ -45,6 +48,9 @@ pub(crate) struct ContainerSpec {
     /// The signal that starts the grace period, if it is not SIGTERM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) stop_signal: Option<i32>,
+    /// A line to add to the standard error of a command that fails soon after its start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) failure_hint: Option<String>,
 }
 
 impl ContainerSpec {
@@ -58,10 +64,22 @@ impl ContainerSpec {
         self.namespaces.as_ref().is_some_and(|namespaces| namespaces.root.is_some())
     }
 
+    /// Returns whether the command starts as root in an image, where it may switch to any user.
+    pub(crate) fn starts_as_image_root(&self) -> bool {
+        self.has_image() && self.confinement.user.is_none()
+    }
+
     /// Returns the path of the pinned network namespace, unless the container is on the host's network.
     pub(crate) fn network_namespace(&self) -> Option<&str> {
         self.namespaces.as_ref()?.network.as_ref()?.namespace.as_deref()
     }
+}
+
+/// A file such as `/etc/resolv.conf`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ResolverFile {
+    pub(crate) at: String,
+    pub(crate) content: String,
 }
 
 /// The cgroup paths of a container.
@@ -125,6 +143,9 @@ pub(crate) struct Confinement {
     /// Whether the command inherits no variable of the shim's environment.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) clean_environment: bool,
+    /// Whether all users of the image can read the secret files, if the command starts as root.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) shares_secret_files: bool,
 }
 
 /// The user that a command runs as.
@@ -187,6 +208,9 @@ pub(crate) struct NamespaceSpec {
     pub(crate) shm_bytes: Option<u64>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) tmpfs: Vec<TmpfsMount>,
+    /// Directories to create if the image lacks them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) image_volumes: Vec<String>,
     /// Additional devices: the host path and the mount point.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) devices: Vec<(String, String)>,

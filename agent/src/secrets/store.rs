@@ -5,7 +5,7 @@
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
@@ -20,6 +20,8 @@ const DIR_PREFIX: &str = "/dev/shm/tepui-secrets-";
 const LINK: &str = "secrets";
 /// Where a container with an image has the files that its sandbox links to.
 const IMAGE_DIR: &str = "/mnt/mesos/secrets";
+/// The UID of user nobody.
+const OVERFLOW_UID: u32 = 65_534;
 const PLACEHOLDER: char = '\0';
 
 /// The values of a container's secrets.
@@ -60,15 +62,21 @@ impl ResolvedSecrets {
         symlink(&dir, runtime_dir.join(LINK))?;
         DirBuilder::new().mode(0o700).create(&dir)?;
 
+        let may_switch_user = spec.starts_as_image_root() && spec.confinement.shares_secret_files;
         for secret in &self.0 {
             let path = dir.join(&secret.id);
             File::options().write(true).create_new(true).mode(0o400).open(&path)?.write_all(&secret.value)?;
-            if secret.is_file {
+            if secret.is_file && may_switch_user {
+                // SSH refuses a readable key only if it belongs to its own user.
+                let _unmapped = chown(&path, Some(OVERFLOW_UID), None);
+                fs::set_permissions(&path, Permissions::from_mode(0o444))?;
+            } else if secret.is_file {
                 spec.confinement.chown(&path)?;
             }
         }
 
-        fs::set_permissions(&dir, Permissions::from_mode(0o711))
+        // The names of mounted files are public in `/proc`, so only the directory keeps the host's users out.
+        if may_switch_user { Ok(()) } else { fs::set_permissions(&dir, Permissions::from_mode(0o711)) }
     }
 }
 
@@ -141,6 +149,35 @@ pub(crate) fn expose(runtime_dir: &Path, spec: &mut ContainerSpec) -> io::Result
         }
     }
     Ok(links)
+}
+
+/// Returns the names of the variables that have placeholders.
+pub(crate) fn list_variables(spec: &ContainerSpec) -> Vec<String> {
+    let secrets = spec.environment.iter().filter(|(_, value)| value.starts_with(PLACEHOLDER));
+    secrets.map(|(name, _)| name.clone()).collect()
+}
+
+/// Stores a file that contains secrets with the container's values, and exposes it at `path`. Returns the target of the
+/// symlink that a path in the sandbox needs.
+pub(crate) fn add_file(
+    runtime_dir: &Path,
+    spec: &mut ContainerSpec,
+    path: &str,
+    content: &[u8],
+    mode: u32,
+) -> io::Result<Option<String>> {
+    let id = generate_id();
+    let mut file = find_dir(runtime_dir).ok_or_else(|| io::Error::other("its secrets are gone"))?.join(&id);
+    if spec.has_image() {
+        // Only the mount leads to the file, so its mode can admit the image's users without admitting the host's.
+        DirBuilder::new().mode(0o700).create(&file)?;
+        file.push("file");
+    }
+
+    File::options().write(true).create_new(true).mode(0o600).open(&file)?.write_all(content)?;
+    fs::set_permissions(&file, Permissions::from_mode(mode))?;
+    spec.confinement.chown(&file)?;
+    Ok(expose_file(spec, path, &file, &id)?.map(|link| link.target))
 }
 
 fn expose_file(

@@ -5,6 +5,7 @@
 
 mod client;
 mod enrollment;
+pub(crate) mod parent_dirs;
 pub(crate) mod sandboxes;
 mod state;
 

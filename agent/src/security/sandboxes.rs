@@ -16,7 +16,7 @@ use crate::layout::Layout;
 use crate::volumes::subdirs;
 
 const PRIVATE_MODE: u32 = 0o700;
-const TRAVERSABLE_MODE: u32 = 0o711;
+pub(super) const TRAVERSABLE_MODE: u32 = 0o711;
 /// Extended attribute with a sandbox's role. A task that changes it can only disclose its own files.
 const ROLE_ATTRIBUTE: &str = "user.tepui.role";
 
@@ -85,7 +85,7 @@ fn restrict(sandbox: &Path) -> io::Result<()> {
     if is_private(sandbox) { Ok(()) } else { make_private(sandbox) }
 }
 
-fn is_owned_by_root(dir: &Path) -> bool {
+pub(super) fn is_owned_by_root(dir: &Path) -> bool {
     fs::symlink_metadata(dir).is_ok_and(|metadata| metadata.uid() == 0)
 }
 
@@ -94,7 +94,7 @@ fn open_dir(dir: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(flags.bits()).open(dir)
 }
 
-fn set_mode(dir: &Path, mode: u32) -> io::Result<()> {
+pub(super) fn set_mode(dir: &Path, mode: u32) -> io::Result<()> {
     match open_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         opened => opened?.set_permissions(Permissions::from_mode(mode)),

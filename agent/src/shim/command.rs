@@ -15,6 +15,7 @@ use rustix::process::ioctl_tiocsctty;
 
 use super::confinement::PreparedConfinement;
 use super::namespaces::{self, OpenNamespaces, OutputRelay, StatusPipe};
+use super::setup::InitRunner;
 use super::streams::StdioFiles;
 use super::{script, vfork};
 use crate::runtime_dir::records;
@@ -76,21 +77,29 @@ impl NamespaceMode {
     }
 }
 
-/// Starts the command of a container. If it gets new namespaces, also returns the status pipe, on which the init
-/// process of its PID namespace (if it has one) reports the wait status.
+/// Starts the command of a container, or its first init step. If it gets new namespaces, also returns the status pipe,
+/// on which the init process of its PID namespace (if it has one) reports the wait status.
 ///
 /// # Errors
 /// The command was not started.
-pub(super) fn start(spec: &ContainerSpec, streams: StdioFiles) -> io::Result<(Pid, Option<StatusPipe>)> {
+pub(super) fn start(
+    spec: &ContainerSpec,
+    streams: StdioFiles,
+    init: Option<InitRunner>,
+) -> io::Result<(Pid, Option<StatusPipe>)> {
     // Tepui's allocator disables transparent huge pages for its process, and the command would inherit that.
     let _unsupported = nix::sys::prctl::set_thp_disable(false);
-    let started = spawn(spec, streams);
+    let started = spawn(spec, streams, init);
     let _unsupported = nix::sys::prctl::set_thp_disable(true);
     started
 }
 
-fn spawn(spec: &ContainerSpec, streams: StdioFiles) -> io::Result<(Pid, Option<StatusPipe>)> {
-    if vfork::is_supported(spec) {
+fn spawn(
+    spec: &ContainerSpec,
+    streams: StdioFiles,
+    init: Option<InitRunner>,
+) -> io::Result<(Pid, Option<StatusPipe>)> {
+    if init.is_none() && vfork::is_supported(spec) {
         let pid = vfork::start(spec, &streams)
             .map_err(|error| io::Error::new(error.kind(), describe_error(spec, &error)))?;
         return Ok((pid, None));
@@ -112,7 +121,7 @@ fn spawn(spec: &ContainerSpec, streams: StdioFiles) -> io::Result<(Pid, Option<S
     }
 
     let previous = mode.switch_pid_namespace()?;
-    let mut command = build_command(spec, streams, mode)?;
+    let mut command = build_command(spec, streams, mode, init)?;
     let started = command.spawn();
     namespaces::restore_pid_namespace(previous)?;
     // From here on, only the child holds the write end of the status pipe.
@@ -141,7 +150,12 @@ fn describe_error(spec: &ContainerSpec, error: &io::Error) -> String {
     message
 }
 
-fn build_command(spec: &ContainerSpec, streams: StdioFiles, mode: NamespaceMode) -> io::Result<Command> {
+fn build_command(
+    spec: &ContainerSpec,
+    streams: StdioFiles,
+    mode: NamespaceMode,
+    init: Option<InitRunner>,
+) -> io::Result<Command> {
     let mut command = Command::new(&spec.program);
     if let Some(name) = &spec.name {
         command.arg0(name);
@@ -166,7 +180,7 @@ fn build_command(spec: &ContainerSpec, streams: StdioFiles, mode: NamespaceMode)
 
     let dir = spec.namespaces.as_ref().map_or("", |namespaces| &namespaces.working_dir).to_owned();
     let reopens_stdin = spec.streams.is_none() && spec.has_image();
-    confine(&mut command, spec.confinement.prepare()?, streams.terminal, mode, dir, reopens_stdin);
+    confine(&mut command, spec.confinement.prepare()?, streams.terminal, mode, dir, reopens_stdin, init);
     Ok(command)
 }
 
@@ -188,6 +202,7 @@ fn confine(
     mode: NamespaceMode,
     dir: String,
     reopens_stdin: bool,
+    init: Option<InitRunner>,
 ) {
     let setup = move || {
         reset_signals()?;
@@ -200,6 +215,9 @@ fn confine(
         // Through the shim's descriptor, the container could change the owner and mode of the host's `/dev/null`.
         if reopens_stdin {
             dup2_stdin(open(c"/dev/null", OFlag::O_CLOEXEC | OFlag::O_NONBLOCK, Mode::empty())?)?;
+        }
+        if let Some(init) = &init {
+            init.run();
         }
         Ok(())
     };

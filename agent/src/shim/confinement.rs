@@ -125,6 +125,11 @@ impl Confinement {
 }
 
 impl PreparedConfinement {
+    /// Returns the UID to switch to, if any.
+    pub(super) fn uid(&self) -> Option<Uid> {
+        self.user.as_ref().map(|(uid, ..)| *uid)
+    }
+
     /// Applies the confinement. Makes only system calls, so it can run between fork and exec. Only for single-threaded
     /// processes.
     pub(super) fn apply(&self) -> io::Result<()> {

@@ -35,6 +35,7 @@ pub(super) fn run(dir: &Path) -> i32 {
 fn enter(dir: &Path) -> io::Result<std::convert::Infallible> {
     let mut spec = records::read_spec(dir)?;
     crate::secrets::store::expose(dir, &mut spec)?;
+    super::setup::take(&mut spec)?;
     let mut text = Vec::new();
     io::stdin().lock().read_to_end(&mut text)?;
     let request: EnterRequest = serde_json::from_slice(&text)?;
@@ -43,7 +44,8 @@ fn enter(dir: &Path) -> io::Result<std::convert::Infallible> {
     let confinement = spec.confinement.prepare()?;
     let joined = match &spec.namespaces {
         Some(namespaces) => Some(join(dir, namespaces)?),
-        None => None,
+        None if spec.resolver_files.is_empty() => None,
+        None => super::namespaces::ResolverNamespace::join(dir).map(|()| None)?,
     };
 
     let working_dir = spec.namespaces.as_ref().map_or(&spec.sandbox, |namespaces| &namespaces.working_dir);

@@ -24,6 +24,7 @@ pub(crate) mod reuse;
 mod run;
 mod script;
 mod seccomp;
+mod setup;
 pub(crate) mod streams;
 pub(crate) mod terminal;
 mod unpack;

@@ -115,7 +115,7 @@ pub(super) fn read_exceeded_limit(cgroup: &MemoryCgroup) -> Option<ExceededLimit
     let allowed_bytes = read_number(limited, limit).unwrap_or(u64::MAX);
     // Older kernels do not track the peak in cgroup v2.
     let used_bytes = read_number(limited, peak).unwrap_or(allowed_bytes);
-    Some(ExceededLimitRecord { port: None, disk: false, used_bytes, allowed_bytes })
+    Some(ExceededLimitRecord { port: None, disk: false, threatens_volumes: false, used_bytes, allowed_bytes })
 }
 
 #[cfg(test)]
@@ -134,7 +134,13 @@ mod tests {
         put("memory.events", "oom 1\noom_kill 2\n");
         assert_eq!(
             read_exceeded_limit(&cgroup(true)),
-            Some(ExceededLimitRecord { port: None, disk: false, used_bytes: 100, allowed_bytes: 100 })
+            Some(ExceededLimitRecord {
+                port: None,
+                disk: false,
+                threatens_volumes: false,
+                used_bytes: 100,
+                allowed_bytes: 100
+            })
         );
         // The same with sibling cgroups: the limit is set on the parent.
         let own = dir.path().join("own");
@@ -148,7 +154,13 @@ mod tests {
         put("memory.max_usage_in_bytes", "49\n");
         assert_eq!(
             read_exceeded_limit(&cgroup(false)),
-            Some(ExceededLimitRecord { port: None, disk: false, used_bytes: 49, allowed_bytes: 50 })
+            Some(ExceededLimitRecord {
+                port: None,
+                disk: false,
+                threatens_volumes: false,
+                used_bytes: 49,
+                allowed_bytes: 50
+            })
         );
     }
 

@@ -16,9 +16,10 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{WaitOptions, wait};
 
-use super::namespaces::StatusPipe;
+use super::namespaces::{ResolverNamespace, StatusPipe};
 use super::oom::{self, OomWatcher};
 use super::reuse::ReuseListener;
+use super::setup::{self, InitRunner};
 use super::terminal::TerminalMaster;
 use super::{command, descriptors, processes, streams};
 use crate::kernel_files::read_number;
@@ -82,6 +83,7 @@ pub(super) fn run(dir: &Path, id: Option<u64>) -> i32 {
 struct ShimState {
     started: StartRecord,
     signals: SignalFd,
+    resolver: Option<ResolverNamespace>,
 }
 
 impl ShimState {
@@ -100,7 +102,11 @@ impl ShimState {
         let start_time = processes::stat(pid).map(|stat| stat.start_time).unwrap_or_default();
         // Block signals before the `started` record is written: a reader may signal at once, and that must not kill the
         // shim.
-        Ok(Self { started: StartRecord { pid, start_time, earlier: None }, signals: block_signals()? })
+        Ok(Self {
+            started: StartRecord { pid, start_time, earlier: None },
+            signals: block_signals()?,
+            resolver: None,
+        })
     }
 }
 
@@ -114,7 +120,15 @@ fn run_container(dir: &Path, id: Option<u64>, state: &mut Option<ShimState>) -> 
         return Err(ALREADY_CLAIMED);
     }
 
-    let (exit, reusable) = run_command(dir, &lock, id, state).unwrap_or_else(|error| {
+    let spec = records::read_spec(dir);
+    let resolver = state.as_ref().and_then(|state| state.resolver.as_ref());
+    if spec.as_ref().is_ok_and(|spec| !ResolverNamespace::suits(resolver, spec)) {
+        // Nothing is recorded yet, so the agent starts a new shim.
+        return Err(OK);
+    }
+
+    let outcome = spec.and_then(|spec| run_command(dir, spec, &lock, id, state));
+    let (exit, reusable) = outcome.unwrap_or_else(|error| {
         let message = error.to_string();
         send_status(id, &format!("failed {}", message.replace('\n', " ")));
         (ExitRecord::NotStarted { message, abandoned: false }, false)
@@ -139,36 +153,61 @@ fn run_container(dir: &Path, id: Option<u64>, state: &mut Option<ShimState>) -> 
 /// and the command was short and left no processes. An error means that the command was not started.
 fn run_command(
     dir: &Path,
+    mut spec: ContainerSpec,
     lock: &File,
     id: Option<u64>,
     state: &mut Option<ShimState>,
 ) -> io::Result<(ExitRecord, bool)> {
-    let mut spec = records::read_spec(dir)?;
+    let secret_names = crate::secrets::store::list_variables(&spec);
     let secret_links = crate::secrets::store::expose(dir, &mut spec)?;
+    let task_setup = setup::take(&mut spec)?;
+    // Before the `started` record, after which an agent may ask for the progress.
+    let init = InitRunner::new(dir, &spec, &task_setup.init)?;
     records::reserve_exit(lock)?;
 
-    let ShimState { started, signals } = match state {
+    let ShimState { started, signals, resolver } = match state {
         Some(state) => state,
         None => state.insert(ShimState::new(id)?),
     };
+    // Before the `started` record, after which other processes may join the namespace.
+    let mut resolver_error = None;
+    if resolver.is_none() {
+        match ResolverNamespace::enter(dir, &spec) {
+            Ok(entered) => *resolver = entered,
+            Err(error) => resolver_error = Some(error),
+        }
+    }
     records::write_started(dir, *started)?;
 
     // Must happen before other threads exist.
     let mut stdio = streams::open(dir, &spec)?;
+    if let Some(error) = resolver_error {
+        // Most commands work without the names.
+        let _ignored = writeln!(stdio.errors, "tepui: the DNS names of services are unavailable: {error}");
+        spec.reuse_shim = false;
+    }
     for link in &secret_links {
         spec.confinement.as_user(|| link.create())?;
     }
+    let hint = streams::FailureHint::new(&spec, &stdio);
+    setup::write_files(dir, &mut spec, &task_setup.files, &secret_names)?;
     let drain = stdio.master.take().map(TerminalMaster::serve).transpose()?;
     if let Some(parent_dir) = &spec.parent_dir {
         exit_with_parent(started.pid, dir, parent_dir)?;
     }
 
-    let (pid, mut status_pipe) = command::start(&spec, stdio)?;
+    let (pid, mut status_pipe) = command::start(&spec, stdio, init)?;
     let start = Instant::now();
     send_status(id, &format!("started {pid} {}", started.start_time));
 
-    let mut waiter =
-        CommandWaiter { dir, spec: &spec, pid, kill: KillState::NotRequested, deferred_signal: None };
+    let mut waiter = CommandWaiter {
+        dir,
+        spec: &spec,
+        pid,
+        kill: KillState::NotRequested,
+        deferred_signal: None,
+        resolver: resolver.as_mut(),
+    };
     let (status, childless) = waiter.wait(signals, status_pipe.as_ref().and_then(StatusPipe::exit_notifier));
     let kill_requested = waiter.kill != KillState::NotRequested;
     let exceeded = waiter.exceeded_limit();
@@ -191,10 +230,23 @@ fn run_command(
     }
     // With a PID namespace, its init process reaped the command.
     let status = status_pipe.as_mut().and_then(StatusPipe::status).unwrap_or(status);
+    // This waits for the relays, so that the hint follows the command's output.
+    drop(status_pipe);
+    if !kill_requested && let Some(hint) = hint {
+        hint.print_if_failed(status, start.elapsed());
+    }
 
     // Do this before writing the exit record, after which the agent may forget the task and garbage-collect its
     // sandbox. The working directory is the sandbox.
     reset_age(Path::new("."));
+    if !task_setup.init.is_empty()
+        && !kill_requested
+        && exceeded.is_none()
+        && let Some(message) = setup::describe_failure(dir, &spec, &task_setup.init, status)
+    {
+        return Ok((ExitRecord::NotStarted { message, abandoned: false }, false));
+    }
+
     let reusable = spec.reuse_shim && is_clean && start.elapsed() < MAX_RUNTIME_FOR_REUSE;
     Ok((ExitRecord::Ended { status, kill_requested, exceeded }, reusable))
 }
@@ -244,6 +296,7 @@ struct CommandWaiter<'a> {
     kill: KillState,
     /// A stop signal that only the command has received. Other processes get it when the command exits.
     deferred_signal: Option<Signal>,
+    resolver: Option<&'a mut ResolverNamespace>,
 }
 
 impl CommandWaiter<'_> {
@@ -270,6 +323,9 @@ impl CommandWaiter<'_> {
             ready.extend(exit_notifier.map(|notifier| PollFd::from_borrowed_fd(notifier, PollFlags::IN)));
             let notifier = oom.as_ref().and_then(OomWatcher::notifier);
             ready.extend(notifier.map(|notifier| PollFd::from_borrowed_fd(notifier, PollFlags::IN)));
+            let first_table = ready.len();
+            ready.extend(self.resolver.iter().flat_map(|resolver| resolver.list_tables()));
+            let mount_tables = first_table..ready.len();
             if watches_stdin {
                 // Any data on stdin is meant for another process; only the hangup matters here.
                 ready.push(PollFd::new(&input, PollFlags::empty()));
@@ -280,6 +336,7 @@ impl CommandWaiter<'_> {
                 .and_then(OomWatcher::next_poll_at)
                 .into_iter()
                 .chain(self.sigkill_deadline())
+                .chain(self.resolver.as_ref().and_then(|resolver| resolver.retry_at()))
                 .min();
             let timeout = due.map(|due| due.saturating_duration_since(Instant::now()));
             let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
@@ -289,15 +346,22 @@ impl CommandWaiter<'_> {
                 Err(_) => thread::sleep(Duration::from_millis(10)),
             }
 
-            if watches_stdin && ready.last().is_some_and(|input| !input.revents().is_empty()) {
-                watches_stdin = false;
-                self.terminate();
-            }
+            let is_stdin_closed =
+                watches_stdin && ready.last().is_some_and(|input| !input.revents().is_empty());
+            let has_table_changed = ready[mount_tables].iter().any(|table| !table.revents().is_empty());
             let exited_below_init = exit_notifier.is_some() && !ready[1].revents().is_empty();
             if exited_below_init {
                 exit_notifier = None;
             }
             drop(ready);
+
+            if is_stdin_closed {
+                watches_stdin = false;
+                self.terminate();
+            }
+            if let Some(resolver) = &mut self.resolver {
+                resolver.maintain(self.dir, has_table_changed);
+            }
 
             // Signals are read lowest number first, so SIGTERM precedes SIGCHLD and such an exit counts as killed.
             let info = signals.read_signal().ok().flatten();

@@ -2,9 +2,10 @@
 //! interactive session.
 
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::time::Duration;
 
 use rustix::fs::{OFlags, fcntl_setfl};
 
@@ -23,6 +24,33 @@ pub(super) struct StdioFiles {
     pub(super) terminal: Option<File>,
     /// The master end of that terminal, if the shim holds it.
     pub(super) master: Option<TerminalMaster>,
+}
+
+/// A command that fails later than this had what it needs to start.
+const MAX_RUNTIME_FOR_HINT: Duration = Duration::from_secs(30);
+
+/// The spec's explanation of an early failure, with the command's standard error.
+pub(super) struct FailureHint {
+    text: String,
+    errors: File,
+}
+
+impl FailureHint {
+    pub(super) fn new(spec: &ContainerSpec, streams: &StdioFiles) -> Option<Self> {
+        // The reader of a terminal or a session waits until no process holds it open.
+        if spec.streams.is_some() {
+            return None;
+        }
+        Some(Self { text: spec.failure_hint.clone()?, errors: streams.errors.try_clone().ok()? })
+    }
+
+    /// Prints the hint if the command exited with an error soon after its start.
+    pub(super) fn print_if_failed(mut self, wait_status: i32, runtime: Duration) {
+        let has_failed = nix::libc::WIFEXITED(wait_status) && wait_status != 0;
+        if has_failed && runtime < MAX_RUNTIME_FOR_HINT {
+            let _only_a_hint = writeln!(self.errors, "tepui: {}", self.text);
+        }
+    }
 }
 
 /// Changes into the sandbox and opens the command's standard streams.

@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::StreamExt;
 use prost::Message;
+use tepui_proto::dns::zone::{self, ZoneUpdate};
 use tepui_proto::recordio;
 use tepui_proto::tepui::agent_link::{Call, Event, call, event};
 use tepui_proto::tepui::masters::News;
@@ -53,6 +54,8 @@ struct MasterState {
     reregistrations: Vec<call::Attach>,
     /// Master addresses to report at registration.
     masters: Vec<String>,
+    /// Without one, the master is of a release that has no DNS names.
+    zone: Option<ZoneUpdate>,
     /// Accept ATTACH without requesting the full state.
     accepts_digest: bool,
     /// Maximum number of calls per request; 0 announces no batching.
@@ -82,6 +85,7 @@ impl Master {
             leader_updates: None,
             reregistrations: Vec::new(),
             masters: Vec::new(),
+            zone: None,
             accepts_digest: false,
             max_batch_calls: 0,
             rejects: false,
@@ -140,6 +144,11 @@ impl Master {
 
     pub(crate) fn set_masters(&self, masters: Vec<String>) {
         self.state().masters = masters;
+    }
+
+    pub(crate) fn set_zone(&self, zone: ZoneUpdate) {
+        self.state().zone = Some(zone);
+        self.shared.changed.notify_waiters();
     }
 
     pub(crate) fn reject_agents(&self) {
@@ -301,6 +310,9 @@ async fn handle(State(shared): State<Arc<Shared>>, request: Request) -> Response
     if parts.uri.path() == "/tepui/v1/masters" {
         return leader_updates(&shared).await;
     }
+    if parts.uri.path() == zone::PATH {
+        return transfer_zone(&shared, parts.uri.query().unwrap_or_default()).await;
+    }
     assert_eq!(parts.uri.path(), "/tepui/v1/agent");
     let mut call = Call::decode(to_bytes(body, usize::MAX).await.unwrap()).unwrap();
     let more = std::mem::take(&mut call.more);
@@ -316,6 +328,19 @@ async fn handle(State(shared): State<Arc<Shared>>, request: Request) -> Response
     };
     shared.changed.notify_waiters();
     response
+}
+
+async fn transfer_zone(shared: &Shared, query: &str) -> Response {
+    loop {
+        let changed = shared.changed.notified();
+        let Some(zone) = lock(&shared.state).zone.clone() else {
+            return StatusCode::NOT_FOUND.into_response();
+        };
+        if query != format!("{}={}", zone::VERSION_PARAMETER, zone.version) {
+            return zone.encode_to_vec().into_response();
+        }
+        changed.await;
+    }
 }
 
 async fn leader_updates(shared: &Shared) -> Response {

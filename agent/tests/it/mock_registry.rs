@@ -10,7 +10,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
 use base64::prelude::*;
 use futures::{StreamExt, stream};
-use tepui_testkit::image::TestImage;
+use tepui_testkit::image::{TestImage, digest};
 use tepui_testkit::registry::LOGIN;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -21,6 +21,8 @@ pub(crate) const INTERNAL_TEXT: &str = "internal-text";
 #[derive(Clone)]
 pub(crate) enum Fault {
     Status(u16),
+    /// Status 429 with this `Retry-After`.
+    Throttle(&'static str),
     Body(Vec<u8>),
     Redirect(String),
     Endless,
@@ -38,6 +40,8 @@ pub(crate) struct MockState {
     requests: Vec<String>,
     token_generation: u32,
     pub(crate) realm: String,
+    /// Only repositories ask for credentials.
+    pub(crate) has_open_root: bool,
 }
 
 pub(crate) struct MockRegistry {
@@ -101,6 +105,9 @@ impl MockState {
             Some(Fault::Status(code)) => {
                 return (StatusCode::from_u16(code).unwrap(), INTERNAL_TEXT).into_response();
             }
+            Some(Fault::Throttle(delay)) => {
+                return (StatusCode::TOO_MANY_REQUESTS, [("retry-after", delay)]).into_response();
+            }
             Some(Fault::Body(data)) => return data.into_response(),
             Some(Fault::Redirect(url)) => return Redirect::temporary(&url).into_response(),
             Some(Fault::Endless) => {
@@ -119,10 +126,11 @@ impl MockState {
         let issue = |token: &str| format!(r#"{{"token": "{token}"}}"#).into_response();
         let token = auth.trim_start_matches("Bearer ");
         match path {
+            "/v2/" if self.has_open_root => StatusCode::OK.into_response(),
             "/token" if auth.is_empty() => issue(&guest),
             "/token" if auth == format!("Basic {}", BASE64_STANDARD.encode(LOGIN)) => issue(&member),
             _ if token == member || (token == guest && !path.starts_with("/v2/private/")) => content
-                .map(|data| (status, data))
+                .map(|data| (status, [("docker-content-digest", digest(&data))], data))
                 .ok_or((StatusCode::NOT_FOUND, INTERNAL_TEXT))
                 .into_response(),
             _ => {

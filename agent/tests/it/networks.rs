@@ -1,6 +1,7 @@
 //! Tests of container networks, with the standard CNI plugins. Each runs in its own network namespace.
 
 mod cleanup;
+mod dns;
 mod host;
 
 use std::fs;

@@ -15,12 +15,20 @@ pub struct Section<'a> {
     table: Table,
     /// The keys that readers asked for. An unknown key may be a misspelling of one.
     known_keys: RefCell<BTreeSet<String>>,
+    /// Follows "unknown key" if no known key is close.
+    unknown_key_hint: &'static str,
     problems: &'a mut Vec<Problem>,
 }
 
 impl<'a> Section<'a> {
     pub fn root(table: Table, problems: &'a mut Vec<Problem>) -> Self {
-        Self { path: String::new(), table, known_keys: RefCell::default(), problems }
+        Self { path: String::new(), table, known_keys: RefCell::default(), unknown_key_hint: "", problems }
+    }
+
+    /// Sets the remedy for an unknown key that resembles no other, in this table and those below it.
+    #[must_use]
+    pub fn with_unknown_key_hint(self, unknown_key_hint: &'static str) -> Self {
+        Self { unknown_key_hint, ..self }
     }
 
     /// Returns the full dotted path of `key`.
@@ -74,6 +82,7 @@ impl<'a> Section<'a> {
             path: self.full_key(key),
             table,
             known_keys: RefCell::default(),
+            unknown_key_hint: self.unknown_key_hint,
             problems: self.problems,
         };
         let result = read(&mut section);
@@ -130,8 +139,13 @@ impl<'a> Section<'a> {
                 continue;
             };
 
-            let mut section =
-                Section { path, table, known_keys: RefCell::default(), problems: self.problems };
+            let mut section = Section {
+                path,
+                table,
+                known_keys: RefCell::default(),
+                unknown_key_hint: self.unknown_key_hint,
+                problems: self.problems,
+            };
             results.push(read(&mut section));
             section.finish();
         }
@@ -342,7 +356,9 @@ impl<'a> Section<'a> {
     pub fn finish(self) {
         let known = self.known_keys.take();
         for key in self.table.keys() {
-            let message = format!("unknown key{}", suggest_name(key, known.iter().map(String::as_str)));
+            let suggestion = suggest_name(key, known.iter().map(String::as_str));
+            let remedy = if suggestion.is_empty() { self.unknown_key_hint } else { &suggestion };
+            let message = format!("unknown key{remedy}");
             let key = self.full_key(key);
             self.problems.push(Problem { key, message });
         }

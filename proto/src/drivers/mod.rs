@@ -1,6 +1,7 @@
 //! Conventions between supervised drivers and the masters: names, labels, exit codes and register contents.
 
 pub mod discovery;
+pub mod dns;
 pub mod fencing;
 pub mod final_exit;
 pub mod job_driver;

@@ -72,6 +72,8 @@ export interface Agent {
 export interface AgentDetail extends Agent, Detail {
   version?: string; registered_ms?: number; attributes: Record<string, string>;
   reservations: Holding[]; offers?: Holding[];
+  /** The instances of services that a drain waits for, and those of them that the client may view. */
+  service_count: number; service_tasks: { task_id: string; framework_id: string }[];
 }
 
 /** A reservation or an offer. */

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use tepui_proto::artifact::{ArtifactId, FRAMEWORK_LABEL};
-use tepui_proto::v1;
+use tepui_proto::artifact::{ArtifactId, FRAMEWORK_LABEL, URI_PREFIX};
+use tepui_proto::registers::QUEUED_REQUEST_PREFIX;
+use tepui_proto::{job_driver, v1};
 use tepui_scheduler_core::Registry;
 
 use super::ArtifactLimits;
@@ -38,8 +39,8 @@ pub(super) struct References {
     pub(super) current_at: Option<Instant>,
 }
 
-/// Returns the artifacts of active drivers, executors, framework labels, and tasks that have not reached their agent.
-/// The registry drops a task's command once the agent has it.
+/// Returns the artifacts of active drivers, jobs, executors, framework labels, and tasks that have not reached their
+/// agent. The registry drops a task's command once the agent has it.
 pub(crate) fn find_references(registry: &Registry) -> BTreeSet<ArtifactId> {
     let mut ids = BTreeSet::new();
     let mut add = |command: &v1::CommandInfo| {
@@ -62,7 +63,27 @@ pub(crate) fn find_references(registry: &Registry) -> BTreeSet<ArtifactId> {
         registry.frameworks.values().filter_map(|framework| framework.info.as_ref()?.labels.as_ref());
     let labels = labels.flat_map(|labels| &labels.labels).filter(|label| label.key() == FRAMEWORK_LABEL);
     ids.extend(labels.filter_map(|label| ArtifactId::from_uri(label.value())));
+
+    add_job_references(registry, &mut ids);
     ids
+}
+
+/// Adds the artifacts of every stored version of a job, and of every queued command, whatever the state of its driver.
+///
+/// Both formats hold a URI as a quoted string. Searching for that needs no record that an older driver would omit, or
+/// that could disagree with the job.
+fn add_job_references(registry: &Registry, ids: &mut BTreeSet<ArtifactId>) {
+    let drivers = registry.drivers.values().filter(|driver| job_driver::is_reserved(driver.name()));
+    let registers = drivers.flat_map(|driver| registry.scope_registers(driver.name(), ""));
+
+    for register in registers {
+        let is_version = register.key.starts_with("job.") && register.key.split('.').nth(2) == Some("spec");
+        if is_version || register.key.starts_with(QUEUED_REQUEST_PREFIX) {
+            let text = String::from_utf8_lossy(&register.value);
+            let strings = text.split('"').filter(|string| string.trim_start().starts_with(URI_PREFIX));
+            ids.extend(strings.filter_map(ArtifactId::from_uri));
+        }
+    }
 }
 
 /// Returns the copies to delete, least recently used first, each with the last use that the decision rests on.
@@ -100,7 +121,9 @@ mod tests {
     use std::sync::Arc;
 
     use tepui_proto::tepui::operator::{DriverSpec, DriverState};
-    use tepui_scheduler_core::registry::{DriverRecord, ExecutorRecord, FrameworkRecord, TaskRecord};
+    use tepui_scheduler_core::registry::{
+        DriverRecord, ExecutorRecord, FrameworkRecord, RegisterKey, RegisterRecord, TaskRecord,
+    };
 
     use super::*;
 
@@ -145,6 +168,32 @@ mod tests {
         assert_eq!(select(&copies, &[], Some(60), true), [1, 2, 0]);
         assert!(select(&copies, &[], Some(15), true).is_empty());
         assert_eq!(select(&[(0, 0); 7], &[], Some(60), false).len(), 2);
+    }
+
+    #[test]
+    fn versions_and_queued_commands_of_a_killed_job_driver_are_references() {
+        let mut registry = Registry::default();
+        for name in ["tepui-jobs", "other"] {
+            let spec = Some(DriverSpec { name: Some(name.to_owned()), ..Default::default() });
+            let driver = DriverRecord { spec, state: DriverState::DriverKilled as i32, ..Default::default() };
+            registry.drivers.insert(name.into(), Arc::new(driver));
+        }
+
+        let registers = [
+            ("tepui-jobs", "job.db.spec.1"),
+            ("tepui-jobs", "job.db.spec.2"),
+            ("tepui-jobs", "tepui.queued.1"),
+            ("tepui-jobs", "job.spec.state"),
+            ("other", "job.db.spec.1"),
+        ];
+        for (number, (scope, key)) in registers.into_iter().enumerate() {
+            let text = format!("uri = \"{}\"", id(number).to_uri("f", false).value());
+            let value = [&[1, 0xff], text.as_bytes()].concat().into();
+            let record =
+                RegisterRecord { scope: scope.to_owned(), key: key.to_owned(), value, ..Default::default() };
+            registry.registers.insert(RegisterKey { scope: scope.into(), key: key.into() }, Arc::new(record));
+        }
+        assert_eq!(find_references(&registry), (0..3).map(id).collect());
     }
 
     #[test]

@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 use crate::artifacts::ArtifactStore;
 use crate::checkpoints::CheckpointStore;
 use crate::config::{Authentication, Limits, ProcessInfo};
+use crate::dns::ZoneFeed;
 use crate::http::access::AuditLog;
 use crate::http::middleware::rate_limit::CallLimiter;
 use crate::http::response::chunked_body::ChunkedBodies;
@@ -38,6 +39,7 @@ pub(crate) struct App {
     pub(crate) checkpoints: Arc<CheckpointStore>,
     pub(crate) operator_events: operator_events::OperatorEventsHandle,
     pub(crate) events: Arc<EventHub>,
+    pub(crate) dns: Arc<ZoneFeed>,
     /// The current leader and member list.
     pub(crate) masters: watch::Receiver<Arc<EncodedLeaderUpdate>>,
     /// Limits the number of subscribers to `masters`.

@@ -75,6 +75,8 @@ pub(crate) enum Route {
     SecretRelease,
     /// The endpoints of services.
     Endpoints(DiscoveryFormat),
+    /// The DNS zone, for agents.
+    DnsZone,
 }
 
 impl Route {
@@ -116,6 +118,7 @@ impl Route {
             Route::AgentLink
             | Route::Artifacts
             | Route::SecretRelease
+            | Route::DnsZone
             | Route::Auth(AuthEndpoint::Session | AuthEndpoint::Review | AuthEndpoint::ArtifactToken)
             | Route::Masters
             | Route::Health
@@ -248,6 +251,7 @@ const TABLE: &Table<Route> = &[
     ("tepui/v1/auth/whoami", Tail::None, Route::Auth(AuthEndpoint::WhoAmI)),
     ("tepui/v1/backup", Tail::None, Route::Backup),
     ("tepui/v1/checkpoints", Tail::Any, Route::Checkpoints),
+    ("tepui/v1/dns", Tail::None, Route::DnsZone),
     ("tepui/v1/endpoints", Tail::None, Route::Endpoints(DiscoveryFormat::List)),
     ("tepui/v1/endpoints/prometheus", Tail::None, Route::Endpoints(DiscoveryFormat::Prometheus)),
     ("tepui/v1/endpoints/traefik", Tail::None, Route::Endpoints(DiscoveryFormat::Traefik)),

@@ -121,6 +121,7 @@ impl Analyzer {
             now_ms,
         ));
         found.extend(detect::find_problems(inputs));
+        found.extend(detect::dns::find_problems(registry, &app.dns.list_omitted()));
         found.extend(self.tasks.find_problems(inputs));
         found.extend(self.offers.find_problems(inputs));
 

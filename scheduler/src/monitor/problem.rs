@@ -43,12 +43,16 @@ kinds! {
     MASTER_DISK: "master_disk", Warning, 0, "a-masters-disk-is-full-or-slow";
     CHECKPOINT_COPIES: "checkpoint_copies", Warning, 10_000, "a-master-lacks-checkpoint-files";
     AGENT_DISCONNECTED: "agent_disconnected", Warning, 3_000, "an-agent-is-lost";
+    VOLUME_SPACE_SHORT: "volume_space_short", Warning, 0, "a-volume-lacks-space";
+    VOLUME_OVER_SIZE: "volume_over_size", Warning, 0, "a-volume-lacks-space";
+    DISK_WRITER_KILLED: "disk_writer_killed", Warning, 0, "a-volume-lacks-space";
     TASK_CRASH_LOOP: "task_crash_loop", Warning, 0, "a-task-or-driver-fails";
     TASK_UNHEALTHY: "task_unhealthy", Warning, 0, "a-task-is-unhealthy";
     DRIVER_FAILED: "driver_failed", Warning, 0, "a-task-or-driver-fails";
     DRIVER_UNRESPONSIVE: "driver_unresponsive", Warning, 15_000, "a-task-or-driver-fails";
     STREAM_WARNING: "stream_warning", Warning, 0, "a-stream-is-stalled-or-has-failed";
     ROUTE_REFUSED: "route_refused", Warning, 0, "a-route-is-not-served";
+    DNS_NAME_REFUSED: "dns_name_refused", Warning, 0, "a-service-has-no-dns-name";
     DRAIN_BLOCKED: "drain_blocked", Warning, 30_000, "a-drain-does-not-finish";
     FRAMEWORK_DISCONNECTED: "framework_disconnected", Warning, 30_000, "a-framework-gets-no-offers";
     GUARANTEE_UNMET: "guarantee_unmet", Warning, 0, "a-guarantee-is-not-met";
@@ -56,6 +60,7 @@ kinds! {
     CLAIM_HELD: "claim_held", Warning, 60_000, "a-claim-lasts";
     DRIVER_WAITING: "driver_waiting", Warning, 2_000, "a-job-or-driver-waits";
     JOB_WAITING: "job_waiting", Warning, 2_000, "a-job-or-driver-waits";
+    SCHEDULE_SUSPENDED: "schedule_suspended", Warning, 0, "a-schedule-is-suspended";
     FRAMEWORK_AT_QUOTA: "framework_at_quota", Warning, 5_000, "a-job-or-driver-waits";
     SERVICE_NAME_TAKEN: "service_name_taken", Info, 0, "a-route-is-not-served";
 }

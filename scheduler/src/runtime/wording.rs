@@ -84,6 +84,7 @@ impl Wording {
             }
             status.tepui_outcome = None;
             status.tepui_preemption = None;
+            status.tepui_agents = None;
         }
     }
 }

@@ -45,7 +45,7 @@ async fn work_that_waits_or_keeps_failing_is_explained() -> Result<()> {
     site.wait_until_healthy().await?;
 
     site.run(&format!("agents drain {}", tasks["items"][0]["agent_id"].as_str().unwrap())).await?;
-    site.wait_for_problem("drain_blocked", "It still has 1 task: a service waits").await?;
+    site.wait_for_problem("drain_blocked", ": a service waits").await?;
     site.run("job stop hog").await?;
     site.wait_until_healthy().await?;
     site.test.cluster.kill_agent(0);

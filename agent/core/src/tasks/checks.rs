@@ -6,7 +6,10 @@
 //! the first success after one, and kills its task after `consecutive_failures` failures. Failures are ignored during
 //! the grace period as long as the task has never been healthy. Unlike in Mesos, a health check without an initial
 //! delay probes more often during that time while nothing responds on its port.
+//!
+//! A task whose setup has `check_failures` uses its check for readiness: a success stands until that many failures.
 
+use tepui_proto::task_setup::{TaskSetup, is_check_passing};
 use tepui_proto::v1;
 use v1::task_status::Reason;
 
@@ -19,11 +22,13 @@ use crate::{Effect, TaskKey};
 /// Minimum time between the probes of a port that a starting task has not opened yet.
 const MIN_STARTUP_INTERVAL_MS: u64 = 50;
 
-/// Whether a probe belongs to a check or a health check.
+/// What a probe belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProbeKind {
     Check,
     Health,
+    /// The wait for the init steps.
+    Init,
 }
 
 /// One execution of a check or health check.
@@ -53,6 +58,8 @@ pub enum CheckKind {
         port: u32,
         ipv6: bool,
     },
+    /// Read the progress of the init steps.
+    InitSteps,
 }
 
 /// The raw result of a probe.
@@ -64,6 +71,8 @@ pub enum CheckResult {
     HttpStatus(u16),
     /// Whether the TCP connection was accepted.
     Connected(bool),
+    /// The index of the running init step, or `None` after the last.
+    InitStep(Option<u8>),
     /// The probe could not run or timed out.
     Failed { message: String },
 }
@@ -82,8 +91,12 @@ pub struct CheckVerdict {
 pub struct CheckState {
     check: Option<v1::CheckInfo>,
     health_check: Option<v1::HealthCheck>,
-    /// When the task started running or was recovered.
-    since_ms: u64,
+    /// When the task started its init steps or its command, or was recovered.
+    pub(super) since_ms: u64,
+    pub(super) init_steps: usize,
+    /// Consecutive failures of a readiness check, and how many of them end a success.
+    check_failures: u32,
+    max_check_failures: Option<u32>,
     /// Consecutive health check failures.
     failures: u32,
     healthy: Option<bool>,
@@ -93,7 +106,10 @@ pub struct CheckState {
 impl CheckState {
     /// Creates the initial state. A recovered task resumes from its latest update.
     pub fn new(info: &v1::TaskInfo, latest: Option<&v1::TaskStatus>) -> Self {
+        let setup = TaskSetup::of_task(info).unwrap_or_default();
         Self {
+            init_steps: setup.init.len(),
+            max_check_failures: setup.check_failures,
             check: info.check.clone(),
             health_check: info.health_check.clone(),
             healthy: latest.and_then(|status| status.healthy),
@@ -126,6 +142,7 @@ impl CheckState {
                 let check = self.health_check.as_ref()?;
                 (health_check_method(check)?, check.timeout_seconds())
             }
+            ProbeKind::Init => return Some((CheckKind::InitSteps, None)),
         };
         Some((method, Some(milliseconds(timeout)).filter(|timeout_ms| *timeout_ms > 0)))
     }
@@ -146,6 +163,7 @@ impl CheckState {
                 let interval = self.health_check.as_ref().map(v1::HealthCheck::interval_seconds);
                 (interval, self.record_health(result, now_ms))
             }
+            ProbeKind::Init => (None, None),
         };
 
         let mut delay_ms = milliseconds(interval.unwrap_or_default()).max(1);
@@ -170,9 +188,21 @@ impl CheckState {
 
     fn record_check(&mut self, result: &CheckResult) -> Option<CheckVerdict> {
         let status = check_status(self.check.as_ref()?, Some(result));
+        let mut message = None;
+        if let Some(max_failures) = self.max_check_failures {
+            let passes = is_check_passing(&status);
+            self.check_failures = if passes { 0 } else { self.check_failures.saturating_add(1) };
+
+            let has_passed = self.check_status.as_ref().is_some_and(is_check_passing);
+            if has_passed && self.check_failures < max_failures {
+                return None;
+            }
+            message = failure_message("readiness check", &[], result);
+        }
+
         let changed = self.check_status.as_ref() != Some(&status);
         self.check_status = Some(status);
-        changed.then_some(CheckVerdict { reason: Reason::TaskCheckStatusUpdated, message: None, kill: false })
+        changed.then_some(CheckVerdict { reason: Reason::TaskCheckStatusUpdated, message, kill: false })
     }
 
     fn record_health(&mut self, result: &CheckResult, now_ms: u64) -> Option<CheckVerdict> {
@@ -180,7 +210,8 @@ impl CheckState {
         let verdict =
             CheckVerdict { reason: Reason::TaskHealthCheckStatusUpdated, message: None, kill: false };
 
-        let Some(failure) = failure_message(check, result) else {
+        let statuses = check.http.as_ref().map(|http| http.statuses.as_slice()).unwrap_or_default();
+        let Some(failure) = failure_message("health check", statuses, result) else {
             let changed = self.healthy != Some(true) || self.failures > 0;
             self.healthy = Some(true);
             self.failures = 0;
@@ -212,7 +243,7 @@ impl Agent {
     }
 
     pub(crate) fn stop_probes(&mut self, key: &TaskKey) {
-        for kind in [ProbeKind::Check, ProbeKind::Health] {
+        for kind in [ProbeKind::Check, ProbeKind::Health, ProbeKind::Init] {
             self.timers.cancel(&Timer::Probe(kind, key.clone()));
         }
     }
@@ -243,6 +274,9 @@ impl Agent {
         // The task may have terminated in the meantime, and a new task may have reused its ID.
         let is_current = |task: &&mut Task| should_probe(task) && task.container_id == container_id;
         let Some(task) = self.tasks.get_mut(key).filter(is_current) else { return };
+        if kind == ProbeKind::Init {
+            return self.on_init_probed(turn, key, result);
+        }
 
         let (delay_ms, verdict) = task.checks.record_result(kind, result, turn.now.mono_ms);
         self.timers.set(Timer::Probe(kind, key.clone()), turn.now.mono_ms.saturating_add(delay_ms));
@@ -324,22 +358,21 @@ fn exit_code(status: i32) -> i32 {
     }
 }
 
-/// Returns the failure message of a health check result, or `None` if it is healthy.
-fn failure_message(check: &v1::HealthCheck, result: &CheckResult) -> Option<String> {
+/// Returns the failure message of a result, or `None` if it is a success. `expected` has the HTTP statuses that are.
+fn failure_message(subject: &str, expected: &[u32], result: &CheckResult) -> Option<String> {
     match result {
-        CheckResult::Exited(0) | CheckResult::Connected(true) => None,
-        CheckResult::Exited(status) => Some(crate::tasks::exit::describe_exit("health check", *status)),
-        CheckResult::Connected(false) => Some("health check: TCP connection failed".to_owned()),
+        CheckResult::Exited(0) | CheckResult::Connected(true) | CheckResult::InitStep(_) => None,
+        CheckResult::Exited(status) => Some(crate::tasks::exit::describe_exit(subject, *status)),
+        CheckResult::Connected(false) => Some(format!("{subject}: TCP connection failed")),
         CheckResult::HttpStatus(status) => {
-            let expected = check.http.as_ref().map(|http| http.statuses.as_slice()).unwrap_or_default();
             let healthy = if expected.is_empty() {
                 (200..400).contains(status)
             } else {
                 expected.contains(&u32::from(*status))
             };
-            (!healthy).then(|| format!("health check: HTTP status {status}"))
+            (!healthy).then(|| format!("{subject}: HTTP status {status}"))
         }
-        CheckResult::Failed { message } => Some(format!("health check: {message}")),
+        CheckResult::Failed { message } => Some(format!("{subject}: {message}")),
     }
 }
 

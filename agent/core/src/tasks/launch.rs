@@ -125,6 +125,10 @@ impl Agent {
         if let Some(limit_ms) = max_completion_ms(&task.info) {
             self.timers.set(Timer::MaxCompletion(key.clone()), turn.now.mono_ms.saturating_add(limit_ms));
         }
+        if self.await_init_steps(turn, key) {
+            return;
+        }
+
         self.start_probes(turn, key);
         self.report(turn, key, StatusDetails::executor(v1::TaskState::TaskRunning));
     }

@@ -3,6 +3,7 @@
 pub(crate) mod checks;
 pub(crate) mod exit;
 pub(crate) mod gpus;
+pub(crate) mod init_steps;
 pub(crate) mod key;
 pub(crate) mod kill;
 pub(crate) mod launch;

@@ -183,6 +183,10 @@ impl Agent {
             let at_ms = turn.now.mono_ms.saturating_add(limit_ms.saturating_sub(ran_ms));
             self.timers.set(Timer::MaxCompletion(key.clone()), at_ms);
         }
+        if self.await_init_steps(turn, key) {
+            return;
+        }
+
         self.start_probes(turn, key);
         self.report_started(turn, key);
     }

@@ -59,6 +59,9 @@ impl StatusDetails {
                 ("mem", "memory", Reason::ContainerLimitationMemory, Cause::MemoryLimit)
             }
             LimitedResource::Disk => ("disk", "disk", Reason::ContainerLimitationDisk, Cause::DiskLimit),
+            LimitedResource::VolumeSpace => {
+                ("disk", "disk", Reason::ContainerLimitationDisk, Cause::DiskPressure)
+            }
             LimitedResource::Port(port) => return Self::port_violation(port),
         };
 
@@ -77,7 +80,13 @@ impl StatusDetails {
             ..Default::default()
         };
 
-        let message = format!("{label} limit exceeded: used {used:.1} MB, limit {allowed:.1} MB");
+        let message = match exceeded.resource {
+            LimitedResource::VolumeSpace => format!(
+                "killed because persistent volumes need the space on its disk: it used {used:.1} MB, of which \
+                 {allowed:.1} MB were allocated to it; its sandbox was cleared"
+            ),
+            _ => format!("{label} limit exceeded: used {used:.1} MB, limit {allowed:.1} MB"),
+        };
         let limitation = Some(v1::TaskResourceLimitation { resources: vec![resource] });
         let outcome = TaskOutcome {
             used_bytes: Some(exceeded.used_bytes),

@@ -4,7 +4,7 @@ use tepui_agent_core::{
     CheckKind, CheckResult, CheckState, Effect, ExceededLimit, Exit, Input, LimitedResource, Probe,
     ProbeKind, RecoveredProcess, ResourceLimits,
 };
-use tepui_proto::v1;
+use tepui_proto::{task_setup, v1};
 use v1::TaskState as State;
 use v1::task_status::Reason;
 
@@ -229,4 +229,66 @@ fn the_container_of_an_executor_grows_and_shrinks_with_its_tasks() {
     assert_eq!(sizes(&rig), [600, 1_100]);
     rig.status("e", "t", State::TaskFinished, 1);
     assert_eq!(sizes(&rig), [600, 1_100, 600]);
+}
+
+fn set_setup(info: &mut v1::TaskInfo, json: &str) {
+    let name = Some(task_setup::VARIABLE.to_owned());
+    let variable = v1::environment::Variable { name, value: Some(json.to_owned()), ..Default::default() };
+    info.command.get_or_insert_default().environment = Some(v1::Environment { variables: vec![variable] });
+}
+
+#[test]
+fn a_task_is_starting_and_unchecked_until_its_init_steps_end_even_across_a_restart() {
+    let mut rig = Rig::registered();
+    rig.run_with("t", 1, |run| {
+        let info = run.task.as_mut().unwrap();
+        info.health_check = Some(v1::HealthCheck { delay_seconds: Some(0.0), ..http_health() });
+        set_setup(info, r#"{"init": ["a", "b"]}"#);
+    });
+    rig.input(Input::Launched { task: key("t"), pid: 7 });
+    assert_eq!(rig.take_updates().last().unwrap().state(), State::TaskStarting);
+
+    let respond = |rig: &mut Rig, expected, result| {
+        rig.advance(20);
+        let mut probes = rig.take_probes();
+        assert_eq!(probes.iter().map(|probe| probe.kind).collect::<Vec<_>>(), [expected]);
+        let Probe { task, container_id, kind, .. } = probes.remove(0);
+        rig.input(Input::Probed { task, container_id, kind, result });
+        rig.take_updates()
+    };
+    let progress = respond(&mut rig, ProbeKind::Init, CheckResult::InitStep(Some(1))).remove(0);
+    assert_eq!((progress.state(), progress.message()), (State::TaskStarting, "running init step 2 of 2"));
+    assert_eq!(respond(&mut rig, ProbeKind::Init, CheckResult::InitStep(Some(1))), []);
+
+    rig.restart(vec![(key("t"), RecoveredProcess::Running { pid: 7, ran_ms: 40_000 })]);
+    rig.register();
+    assert!(rig.take_updates().iter().all(|status| status.state() == State::TaskStarting));
+    let running = respond(&mut rig, ProbeKind::Init, CheckResult::InitStep(None));
+    assert_eq!(running.last().unwrap().state(), State::TaskRunning);
+
+    // The grace period of 10 s starts with the command.
+    rig.wait(1);
+    let Probe { task, container_id, kind, .. } = rig.take_probes().remove(0);
+    assert_eq!(kind, ProbeKind::Health);
+    rig.input(Input::Probed { task, container_id, kind, result: CheckResult::HttpStatus(500) });
+    assert_eq!(rig.take_updates(), []);
+}
+
+#[test]
+fn readiness_ends_after_consecutive_failures_and_never_kills() {
+    let http = Some(v1::check_info::Http { port: Some(80), path: None });
+    let mut info =
+        v1::TaskInfo { check: Some(v1::CheckInfo { http, ..Default::default() }), ..Default::default() };
+    set_setup(&mut info, r#"{"check_failures": 2}"#);
+    let mut state = CheckState::new(&info, None);
+    state.start(0);
+
+    let reported = [503, 200, 503, 200, 503, 503, 503, 200].map(|code| {
+        let verdict = state.record_result(ProbeKind::Check, &CheckResult::HttpStatus(code), 0).1?;
+        assert!(!verdict.kill);
+        Some(verdict.message.unwrap_or_default())
+    });
+    let failure = Some("readiness check: HTTP status 503");
+    let expected = [failure, Some(""), None, None, None, failure, None, Some("")];
+    assert_eq!(reported.each_ref().map(Option::as_deref), expected);
 }

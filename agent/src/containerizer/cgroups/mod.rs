@@ -10,6 +10,7 @@
 //! it survives an OOM kill. No cgroup crate is used: they pull in 70 others and do not use the unified hierarchy
 //! alongside v1.
 
+mod delegation;
 mod hierarchy;
 mod limits;
 mod nested;
@@ -106,7 +107,7 @@ impl Cgroups {
         let pids = take("pids");
 
         let unified = hierarchies.unified.map(|dir| dir.join(ROOT).join(&key));
-        let unified = unified.filter(|dir| create_agent_cgroup(dir).is_ok());
+        let unified = unified.filter(|dir| create_agent_cgroup(dir).is_ok() && delegation::is_domain(dir));
         (Self { cpu, memory, pids, unified, options, protection: Arc::default() }, missing)
     }
 
@@ -338,6 +339,7 @@ fn create_parents(hierarchy: &Hierarchy, controller: &str, key: &str) -> io::Res
     create_agent_cgroup(&agent_dir).map_err(with_context)?;
 
     if hierarchy.version == CgroupVersion::V2 {
+        delegation::vacate(&hierarchy.dir)?;
         for dir in [&hierarchy.dir, &root, &agent_dir] {
             let enabled = fs::read_to_string(dir.join("cgroup.subtree_control")).unwrap_or_default();
             if !enabled.split_whitespace().any(|name| name == controller) {

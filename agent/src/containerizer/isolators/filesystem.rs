@@ -151,6 +151,7 @@ impl Isolator for FilesystemIsolator {
             let (root, dir) = rootfs_for(image, &options, &layout.container(&request.container_id))?;
             namespaces.root = Some(root);
             namespaces.working_dir = dir;
+            namespaces.image_volumes = image.runtime.volume_paths();
         } else if self.private_tmp {
             let (from, subpath, tmp) = dirs.create("tmp")?;
             tmp.set_permissions(Permissions::from_mode(0o1777))?;

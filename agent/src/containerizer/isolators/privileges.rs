@@ -14,11 +14,11 @@ use tepui_tls::Mode;
 
 use super::{ImageAccounts, Isolator};
 use crate::containerizer::launch::environment::allocation_role;
-use crate::containerizer::launch::request::LaunchRequest;
+use crate::containerizer::launch::request::{ContainerOwner, LaunchRequest};
 use crate::images::Image;
 use crate::layout::Layout;
 use crate::runtime_dir::spec::{Confinement, ContainerSpec, Rlimit, User};
-use crate::security::{Security, sandboxes};
+use crate::security::{Security, parent_dirs, sandboxes};
 use crate::shim::confinement::known_capabilities;
 
 pub(super) struct PrivilegesIsolator {
@@ -81,6 +81,67 @@ impl PrivilegesIsolator {
         Ok((!is_plain_root).then_some(user))
     }
 
+    /// Gives the sandbox and the volumes to the command's user. In a secure cluster, no other user of the host can
+    /// reach them.
+    fn assign_dirs(&self, layout: &Layout, request: &LaunchRequest, spec: &ContainerSpec) -> io::Result<()> {
+        let confinement = &spec.confinement;
+        let is_secure = self.security.mode() != Mode::Off;
+        let may_switch_user = is_secure && request.image.is_some() && confinement.user.is_none();
+        let assign = |dir: &Path| {
+            if is_secure {
+                sandboxes::make_private(dir)?;
+            }
+            confinement.chown(dir)
+        };
+
+        let sandbox = Path::new(&spec.sandbox);
+        assign(sandbox)?;
+        // The tasks of an executor may have other users, which need the path on the host.
+        if may_switch_user && matches!(request.owner, ContainerOwner::Task(_)) {
+            parent_dirs::open_sandbox(sandbox)?;
+        } else if confinement.user.is_some() {
+            parent_dirs::admit_to_sandbox(sandbox)?;
+        }
+
+        for resource in &request.resources {
+            let Some(volume) = volume_of(resource).map(|name| layout.volume(&name)) else { continue };
+            if let Some(user) = &confinement.user {
+                parent_dirs::admit_to_volume(&volume, user.uid)?;
+            }
+
+            let keeps_mode = may_switch_user && parent_dirs::is_managed_by_image(&volume);
+            if resource.shared.is_none() && !keeps_mode {
+                assign(&volume)?;
+                if may_switch_user {
+                    parent_dirs::open_volume(&volume)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a hint for an image whose own program expects root, but runs as the task's user.
+    fn explain_missing_root(
+        &self,
+        request: &LaunchRequest,
+        options: &ContainerOptions,
+        spec: &ContainerSpec,
+    ) -> Option<String> {
+        let image = request.image.as_ref()?;
+        let uid = spec.confinement.user.as_ref()?.uid;
+        let expects_root =
+            image_user(image).is_none_or(|user| matches!(user.split(':').next(), Some("root" | "0")));
+
+        let is_imposed = self.security.restricts_users() && options.user.is_none();
+        (expects_root && runs_own_program(request) && is_imposed).then(|| {
+            format!(
+                "the image starts as root, but this cluster ran it as the task's user, with UID {uid}. If it was \
+                 denied a permission, use an unprivileged variant of the image, or run the task as user root, which \
+                 an administrator must allow"
+            )
+        })
+    }
+
     fn confine(&self, options: &ContainerOptions, confinement: &mut Confinement) -> io::Result<()> {
         let is_confined = is_confined(options, self.confine_tasks);
         if is_confined
@@ -112,6 +173,13 @@ impl PrivilegesIsolator {
         };
         limit_capabilities(confinement, &options.capabilities, default, "this agent")
     }
+}
+
+/// Returns whether the task runs its image's entrypoint or default command.
+fn runs_own_program(request: &LaunchRequest) -> bool {
+    let Some(image) = &request.image else { return false };
+    let has_entrypoint = image.runtime.entrypoint.as_ref().is_some_and(|argv| !argv.is_empty());
+    !request.command.shell() && (has_entrypoint || request.command.value().is_empty())
 }
 
 /// Returns whether a top-level container gets Docker's confinement.
@@ -158,26 +226,19 @@ impl Isolator for PrivilegesIsolator {
         confinement.rlimits = rlimits(request.container.as_ref());
         confinement.rlimits.extend(options.ulimits.iter().map(convert_rlimit));
         confinement.user = self.select_user(request, &options)?;
+        // Servers drop root. Client programs in a script do not, and some refuse a secret that others can read.
+        confinement.shares_secret_files = runs_own_program(request)
+            || request.resources.iter().any(|resource| volume_of(resource).is_some());
         confinement.hidden_variables = self.security.hidden_variables().to_vec();
 
-        let assign = |dir: &Path| {
-            if self.security.mode() != Mode::Off {
-                sandboxes::make_private(dir)?;
-            }
-            confinement.chown(dir)
-        };
+        spec.failure_hint = self.explain_missing_root(request, &options, spec);
+
         if self.security.is_protected()
             && let Some(role) = allocation_role(&request.resources)
         {
             sandboxes::record_role(Path::new(&spec.sandbox), role);
         }
-        assign(Path::new(&spec.sandbox))?;
-        for volume in
-            request.resources.iter().filter(|resource| resource.shared.is_none()).filter_map(volume_of)
-        {
-            assign(&layout.volume(&volume))?;
-        }
-        Ok(())
+        self.assign_dirs(layout, request, spec)
     }
 }
 

@@ -139,6 +139,7 @@ mod tests {
             shim_command: Vec::new(),
             timers: Timers::default(),
             secrets: Default::default(),
+            dns: None,
             security: Security::open(&Config::new(Vec::new(), dir), watch::channel(Vec::new()).1).unwrap(),
         }
     }

@@ -16,6 +16,7 @@ use super::request::{ContainerOwner, LaunchRequest};
 use super::{docker, executable};
 use crate::containerizer::ContainerizerSettings;
 use crate::containerizer::isolators::Isolator;
+use crate::containerizer::network::TaskDns;
 use crate::fail_point;
 use crate::images::Image;
 use crate::layout::Layout;
@@ -77,8 +78,10 @@ pub(crate) fn prepare(
         namespaces: None,
         streams: StdioMode::for_task(request.container.as_ref()),
         parent_dir: None,
+        resolver_files: Vec::new(),
         reuse_shim: false,
         stop_signal: docker::stop_signal(request.image.as_ref(), &options)?,
+        failure_hint: None,
     };
 
     for isolator in isolators {
@@ -104,6 +107,10 @@ pub(crate) fn prepare(
     if !options.environment.is_empty() {
         spec.environment.extend(options.environment);
         spec.environment.extend(marker_variables(settings, &request.container_id));
+    }
+
+    if let Some(dns) = TaskDns::for_launch(settings, request) {
+        dns.add_to_spec(request, &mut spec);
     }
 
     let dir = settings.layout.container(&request.container_id);

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use nix::sys::signal::Signal;
 use tepui_agent_core::Input;
+use tepui_proto::task_setup;
 use tokio::sync::SemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
@@ -36,7 +37,8 @@ impl Shared {
         }
 
         let container_id = request.container_id.clone();
-        let uris = request.command.uris.clone();
+        let mut uris = request.command.uris.clone();
+        uris.retain(|uri| uri.value() != task_setup::GUARD_URI);
         let mut permit = self.acquire_permit().await?;
         let shared = self.clone();
         let timeout = self.settings.timers.launch_timeout;

@@ -1,13 +1,19 @@
 //! Disk usage of a sandbox, like `du`. Persistent volumes do not count, because the sandbox only has symlinks to them.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, open, openat, statat};
 
+use super::output;
+use crate::gc;
+
 /// Maximum directory depth to traverse. Each level holds a file descriptor open.
 const MAX_DEPTH: usize = 256;
+/// A cleared sandbox keeps up to this much of each output file.
+const MAX_KEPT_OUTPUT_BYTES: u64 = 1 << 20;
 const BLOCK_BYTES: u64 = 512;
 const DIR_FLAGS: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
@@ -16,6 +22,28 @@ const DIR_FLAGS: OFlags =
 /// deep to measure yields `u64::MAX`, which exceeds every quota. Blocking.
 pub(crate) fn used_bytes(dir: &Path) -> u64 {
     open(dir, DIR_FLAGS, Mode::empty()).map_or(0, |dir| walk(dir, MAX_DEPTH, &mut BTreeSet::new()))
+}
+
+/// Deletes everything in the sandbox of a terminated container but the end of its output. Blocking.
+pub(crate) fn clear_sandbox(sandbox: &Path) {
+    // The parent belongs to the agent, and no process of the container is left to swap what is below it.
+    if !fs::symlink_metadata(sandbox).is_ok_and(|metadata| metadata.is_dir()) {
+        return;
+    }
+
+    for entry in fs::read_dir(sandbox).into_iter().flatten().flatten() {
+        let removed = if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            gc::remove(&entry.path())
+        } else if entry.file_name() == "stdout" || entry.file_name() == "stderr" {
+            Ok(())
+        } else {
+            fs::remove_file(entry.path())
+        };
+        if let Err(error) = removed {
+            tracing::debug!(path = %entry.path().display(), %error, "failed to clear a sandbox");
+        }
+    }
+    output::trim(sandbox, MAX_KEPT_OUTPUT_BYTES);
 }
 
 /// Walks by file descriptor, because full paths can exceed the kernel's length limit.
@@ -48,7 +76,6 @@ fn walk(dir: OwnedFd, depth: usize, seen: &mut BTreeSet<(u64, u64)>) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
     use std::io::Write;
 
     use super::*;

@@ -1,4 +1,4 @@
-//! Monitoring of running containers: disk usage, output size, listening ports and resource statistics.
+//! Monitoring of running containers: disk usage, the volumes' space, output size, ports and resource statistics.
 
 pub(super) mod deleted_files;
 pub(super) mod disk;
@@ -6,3 +6,4 @@ pub(super) mod output;
 pub(super) mod ports;
 pub(super) mod traffic;
 pub(super) mod usage;
+pub(super) mod volume_space;

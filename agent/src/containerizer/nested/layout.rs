@@ -248,8 +248,10 @@ fn build_spec(
         namespaces,
         streams,
         parent_dir: Some(parent),
+        resolver_files: parent_spec.resolver_files,
         reuse_shim: false,
         stop_signal: None,
+        failure_hint: None,
     };
     Ok(NestedLayout { spec, needs_chown, dirs, links })
 }

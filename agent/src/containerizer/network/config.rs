@@ -37,6 +37,8 @@ pub struct NetworkOptions {
     pub plugin_timeout: Duration,
     /// Directory of the bridge's address leases and the plugin locks. All agents of a host must use the same one.
     pub state_dir: PathBuf,
+    /// Whether tasks resolve the DNS names of services through the agent.
+    pub serves_dns: bool,
 }
 
 impl Default for NetworkOptions {
@@ -47,6 +49,7 @@ impl Default for NetworkOptions {
             bridge_subnet: "10.87.0.0/16".to_owned(),
             plugin_timeout: Duration::from_secs(60),
             state_dir: PathBuf::from("/var/lib/cni"),
+            serves_dns: true,
         }
     }
 }

@@ -14,6 +14,7 @@ pub(super) mod namespace;
 pub(super) mod record;
 mod resolver;
 mod sockets;
+mod task_dns;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -32,10 +33,12 @@ use self::cni::PluginRunner;
 pub use self::config::NetworkOptions;
 pub(crate) use self::error::NetworkError;
 use self::record::{Attachment, NetworkRecord};
+pub(super) use self::task_dns::TaskDns;
 use super::ContainerizerSettings;
 use super::launch::request::{ContainerOwner, LaunchRequest};
 use super::recovery::AdoptedContainer;
 use crate::Error;
+use crate::dns::{CONTAINER_ADDRESS, DNS_PORT, DnsSockets};
 use crate::runtime::container_metrics::DESTROY_ERRORS;
 use crate::runtime_dir::spec::NetworkSpec;
 
@@ -62,6 +65,7 @@ pub(crate) struct Networks {
 struct NetworkLease {
     host_ports: Vec<OwnedFd>,
     relay: Option<DropGuard>,
+    dns_server: Option<DropGuard>,
     /// Whether no plugin of an earlier agent process can still be running.
     has_no_orphans: bool,
 }
@@ -82,6 +86,10 @@ impl Networks {
         let leases = entries
             .filter(|entry| record::network_dir(&entry.path()).exists())
             .map(|entry| (entry.file_name().to_string_lossy().into_owned(), Arc::default()));
+
+        if settings.dns.is_some() {
+            tracker.spawn(resolver::manage_standby_servers(containers.clone(), stop.clone()));
+        }
 
         Ok(Arc::new(Self {
             options,
@@ -119,6 +127,7 @@ impl Networks {
         let Some(record) = NetworkRecord::read(&dir)? else { return Ok(()) };
 
         namespace::pin_again(&dir, container.started.pid)?;
+        lease.dns_server = self.start_dns(&dir, &record).await;
         if let Some(port) = record.relay_port {
             lease.relay = Some(self.start_relay(&dir, port).await?);
         }
@@ -138,11 +147,16 @@ impl Networks {
     ) -> Result<Option<Vec<v1::NetworkInfo>>, NetworkError> {
         let container = request.options()?;
         let dir = self.settings.layout.container(&request.container_id);
+        let dns = if container.network.dns_servers.is_empty() {
+            TaskDns::for_launch(&self.settings, request)
+        } else {
+            None
+        };
         let Some(attachments) = self.options.plan(&container)? else {
             if !container.network.ports.is_empty() {
                 tracing::info!(owner = %request.owner, "port mappings have no effect on the host's network");
             }
-            let files = resolver::write_for_host_network(&dir, &container)?;
+            let files = resolver::write_for_host_network(&dir, &container, dns.as_ref())?;
             request.network = (!files.is_empty()).then(|| NetworkSpec { files, ..NetworkSpec::default() });
             return Ok(None);
         };
@@ -164,7 +178,10 @@ impl Networks {
             ContainerOwner::Executor(_) => agent_port,
             ContainerOwner::Task(_) => None,
         };
-        let mut record = NetworkRecord { attachments, relay_port };
+        // A container that is a DNS server needs the port itself.
+        let has_dns_port = container.network.ports.iter().any(|port| port.container_port == DNS_PORT);
+        let wants_dns = dns.is_some() && !has_dns_port;
+        let mut record = NetworkRecord { attachments, relay_port, wants_dns };
 
         namespace::create(&dir).await.map_err(NetworkError::Namespace)?;
         self.runner(&request.container_id).add_all(&mut record, cancel).await?;
@@ -172,7 +189,10 @@ impl Networks {
             lease.relay = Some(self.start_relay(&dir, port).await?);
         }
 
-        add_to_request(request, &container, &dir, &record)?;
+        lease.dns_server = self.start_dns(&dir, &record).await;
+        let dns = if lease.dns_server.is_some() { dns } else { None };
+
+        add_to_request(request, &container, &dir, &record, dns.as_ref())?;
         Ok(Some(record.to_network_infos()))
     }
 
@@ -183,6 +203,7 @@ impl Networks {
         let release = async {
             let mut lease = lease.lock().await;
             lease.relay = None;
+            lease.dns_server = None;
 
             let _permit = self.permits.acquire().await;
             let runner = self.runner(container_id);
@@ -213,6 +234,32 @@ impl Networks {
         Ok(stop.drop_guard())
     }
 
+    /// Serves DNS inside a container's network, if it should have that. The container also works without.
+    async fn start_dns(&self, dir: &Path, record: &NetworkRecord) -> Option<DropGuard> {
+        let service = self.settings.dns.as_ref()?;
+        if !record.wants_dns || resolver::find_network_config(&record.attachments).is_some() {
+            return None;
+        }
+
+        // A container that has no route to the outside must not reach it through DNS.
+        if !record.attachments.iter().any(Attachment::has_default_route) {
+            return None;
+        }
+
+        let sockets = namespace::run_inside(dir, || DnsSockets::bind(CONTAINER_ADDRESS)).await;
+        match sockets.and_then(|sockets| service.serve(sockets)) {
+            Ok(serving) => {
+                let stop = self.stop.child_token();
+                self.tracker.spawn(stop.clone().run_until_cancelled_owned(Box::pin(serving)));
+                Some(stop.drop_guard())
+            }
+            Err(error) => {
+                tracing::warn!(dir = %dir.display(), %error, "failed to serve DNS in a container's network");
+                None
+            }
+        }
+    }
+
     fn runner<'a>(&'a self, container_id: &'a str) -> PluginRunner<'a> {
         PluginRunner {
             options: &self.options,
@@ -232,12 +279,13 @@ fn add_to_request(
     container: &ContainerOptions,
     dir: &Path,
     record: &NetworkRecord,
+    dns: Option<&TaskDns>,
 ) -> Result<(), NetworkError> {
     let short_id = request.container_id.chars().filter(char::is_ascii_alphanumeric).take(HOSTNAME_CHARS);
     let hostname = container.hostname.clone().unwrap_or_else(|| short_id.collect());
     request.network = Some(NetworkSpec {
         namespace: Some(namespace::pin_path(dir).display().to_string()),
-        files: resolver::write_for_namespace(dir, container, &hostname, &record.attachments)?,
+        files: resolver::write_for_namespace(dir, container, &hostname, &record.attachments, dns)?,
         hostname: Some(hostname),
     });
 

@@ -25,6 +25,9 @@ pub(crate) struct NetworkRecord {
     pub(super) attachments: Vec<Attachment>,
     /// Port on the container's loopback interface at which an executor reaches the agent.
     pub(super) relay_port: Option<u16>,
+    /// Whether the agent serves DNS on that interface, unless a network brings its own servers.
+    #[serde(default)]
+    pub(super) wants_dns: bool,
 }
 
 /// One interface of a container.
@@ -44,6 +47,13 @@ pub(super) struct Attachment {
 }
 
 impl Attachment {
+    pub(super) fn has_default_route(&self) -> bool {
+        // The last two are the form of CNI 0.1 and 0.2.
+        let lists = [&self.result["routes"], &self.result["ip4"]["routes"], &self.result["ip6"]["routes"]];
+        let mut routes = lists.into_iter().filter_map(Value::as_array).flatten();
+        routes.any(|route| route["dst"].as_str().is_some_and(|destination| destination.ends_with("/0")))
+    }
+
     pub(super) fn addresses(&self) -> Vec<IpAddr> {
         let listed = self.result["ips"].as_array().into_iter().flatten().map(|ip| &ip["address"]);
         // The form of CNI 0.1 and 0.2.

@@ -1,56 +1,40 @@
 //! Name resolution files of a container: `/etc/hosts`, `/etc/hostname` and `/etc/resolv.conf`. They are stored with its
 //! changes to its image, so that they count towards its disk quota.
 
-use std::fs::{self, Permissions};
-use std::io;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::{Path, PathBuf};
 
 use tepui_agent_core::container::{ContainerOptions, NetworkOptions};
+use tokio_util::sync::CancellationToken;
 
+use super::TaskDns;
 use super::record::Attachment;
 use crate::containerizer::isolators::ROOTFS_DIR;
+use crate::dns::{CONTAINER_ADDRESS, RESOLV_CONF, ResolvConf};
 
-const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The servers behind systemd-resolved's stub.
 const UPSTREAM_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 const LOCAL_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n";
+/// Ends the line of a server that is commented out while the agent runs.
+const STANDBY_MARK: &str = " # while the agent is stopped";
+/// A container can write to its file, and a larger one is no longer the agent's.
+const MAX_RESOLV_CONF_BYTES: u64 = 4096;
 
 /// Pairs of a file on the host and its mount point.
 type ResolverFiles = Vec<(String, String)>;
 
-/// The content of a `resolv.conf`.
-#[derive(Default)]
-struct DnsConfig {
-    servers: Vec<String>,
-    search: Vec<String>,
-    options: Vec<String>,
+/// Drops the servers that cannot be reached from another network namespace.
+fn without_loopback(mut config: ResolvConf) -> ResolvConf {
+    config.servers.retain(|server| server.parse().is_ok_and(|address: IpAddr| !address.is_loopback()));
+    config
 }
 
-impl DnsConfig {
-    fn parse(text: &str) -> Self {
-        let mut config = Self::default();
-        for line in text.lines() {
-            let mut words =
-                line.split_whitespace().take_while(|word| !word.starts_with(['#', ';'])).map(str::to_owned);
-            match words.next().as_deref() {
-                Some("nameserver") => config.servers.extend(words.next()),
-                Some("search" | "domain") => config.search = words.collect(),
-                Some("options") => config.options.extend(words),
-                _ => {}
-            }
-        }
-        config
-    }
-
-    /// Drops the servers that cannot be reached from another network namespace.
-    fn without_loopback(mut self) -> Self {
-        self.servers.retain(|server| server.parse().is_ok_and(|address: IpAddr| !address.is_loopback()));
-        self
-    }
-
-    fn from_result(attachment: &Attachment) -> Self {
+/// Returns the configuration of the first network that has DNS servers of its own.
+pub(super) fn find_network_config(attachments: &[Attachment]) -> Option<ResolvConf> {
+    let read_result = |attachment: &Attachment| {
         let dns = &attachment.result["dns"];
         let [servers, mut search, options] = ["nameservers", "search", "options"].map(|key| {
             let values = dns[key].as_array().into_iter().flatten();
@@ -60,32 +44,79 @@ impl DnsConfig {
         if search.is_empty() {
             search.extend(dns["domain"].as_str().map(str::to_owned));
         }
-        Self { servers, search, options }
-    }
-
-    /// Renders the file. Each list that the task sets replaces the one here.
-    fn render(&self, task: &NetworkOptions) -> String {
-        let requested: Vec<String> = task.dns_servers.iter().map(IpAddr::to_string).collect();
-        let [servers, search, options] = [
-            (&requested, &self.servers),
-            (&task.dns_search, &self.search),
-            (&task.dns_options, &self.options),
-        ]
-        .map(|(requested, own)| if requested.is_empty() { own } else { requested });
-
-        let lists =
-            [("search", search), ("options", options)].into_iter().filter(|(_, list)| !list.is_empty());
-        let servers = servers.iter().map(|server| format!("nameserver {server}\n"));
-        servers.chain(lists.map(|(keyword, list)| format!("{keyword} {}\n", list.join(" ")))).collect()
-    }
+        ResolvConf { servers, search, options, ..ResolvConf::default() }
+    };
+    attachments.iter().map(read_result).find(|config| !config.servers.is_empty())
 }
 
-/// Writes the files of a container that has its own network namespace.
+/// Renders a `resolv.conf`. Each list that the task sets replaces the one in `config`. `dns` is given if the agent is
+/// the first server.
+fn render(mut config: ResolvConf, task: &NetworkOptions, dns: Option<&TaskDns>) -> String {
+    let servers: Vec<String> = task.dns_servers.iter().map(IpAddr::to_string).collect();
+    // With the agent, the configuration already has the task's search domains, and the role's.
+    let search = if dns.is_some() { Vec::new() } else { task.dns_search.clone() };
+    for (own, requested) in [
+        (&mut config.servers, &servers),
+        (&mut config.search, &search),
+        (&mut config.options, &task.dns_options),
+    ] {
+        if !requested.is_empty() {
+            own.clone_from(requested);
+        }
+    }
+
+    // musl asks all servers at once and believes the first, so another one could deny a name of the cluster.
+    let mut standby = Vec::new();
+    if dns.is_some_and(|dns| dns.has_musl) {
+        standby = config.servers.split_off(1);
+    }
+    let standby = standby.iter().map(|server| format!("#nameserver {server}{STANDBY_MARK}\n"));
+    [config.render()].into_iter().chain(standby).collect()
+}
+
+/// Turns off the standby servers of all containers, and turns them on again when the agent stops.
+pub(super) async fn manage_standby_servers(containers: PathBuf, stop: CancellationToken) {
+    let switch_all = |is_on: bool| {
+        let containers = containers.clone();
+        tokio::task::spawn_blocking(move || {
+            for container in fs::read_dir(containers).into_iter().flatten().flatten() {
+                let path = container.path().join(ROOTFS_DIR).join("resolv.conf");
+                let _most_have_no_file = switch_standby_servers(&path, is_on);
+            }
+        })
+    };
+
+    let _cancelled = switch_all(false).await;
+    stop.cancelled().await;
+    let _cancelled = switch_all(true).await;
+}
+
+/// Writes in place, because the container has this inode mounted.
+fn switch_standby_servers(path: &Path, is_on: bool) -> io::Result<()> {
+    let file = File::options().read(true).write(true).open(path)?;
+    let text = io::read_to_string((&file).take(MAX_RESOLV_CONF_BYTES))?;
+    if !text.contains(STANDBY_MARK) || text.len() as u64 == MAX_RESOLV_CONF_BYTES {
+        return Ok(());
+    }
+
+    let switch_line = |line: &str| {
+        if !line.ends_with(STANDBY_MARK) {
+            return format!("{line}\n");
+        }
+        format!("{}{}\n", if is_on { "" } else { "#" }, line.trim_start_matches('#'))
+    };
+    let switched: String = text.lines().map(switch_line).collect();
+    file.write_all_at(switched.as_bytes(), 0)?;
+    file.set_len(switched.len() as u64)
+}
+
+/// Writes the files of a container that has its own network namespace. `dns` is given if the agent serves there.
 pub(super) fn write_for_namespace(
     dir: &Path,
     container: &ContainerOptions,
     hostname: &str,
     attachments: &[Attachment],
+    dns: Option<&TaskDns>,
 ) -> io::Result<ResolverFiles> {
     let mut addresses: Vec<IpAddr> = attachments.iter().flat_map(Attachment::addresses).collect();
     if addresses.is_empty() {
@@ -93,20 +124,31 @@ pub(super) fn write_for_namespace(
     }
 
     let of_host =
-        [RESOLV_CONF, UPSTREAM_RESOLV_CONF].map(|path| DnsConfig::parse(&read(path)).without_loopback());
-    let dns =
-        attachments.iter().map(DnsConfig::from_result).chain(of_host).find(|dns| !dns.servers.is_empty());
+        [RESOLV_CONF, UPSTREAM_RESOLV_CONF].map(|path| without_loopback(ResolvConf::parse(&read(path))));
+    let direct = find_network_config(attachments)
+        .or_else(|| of_host.into_iter().find(|config| !config.servers.is_empty()));
+    let mut config = direct.unwrap_or_default();
+    if let Some(dns) = dns {
+        // Through the agent, the container also reaches the host's loopback servers.
+        config = dns.configure(CONTAINER_ADDRESS, Some(config.servers), &container.network.dns_search);
+    }
 
-    let files = vec![
+    let mut files = vec![
         ("hosts", render_hosts(LOCAL_HOSTS, &container.network, hostname, &addresses)),
         ("hostname", format!("{hostname}\n")),
-        ("resolv.conf", dns.unwrap_or_default().render(&container.network)),
+        ("resolv.conf", render(config, &container.network, dns)),
     ];
+    files.extend(find_nsswitch(container, dns));
     write(dir, container, files)
 }
 
-/// Writes those files of a container on the host's network that differ from the host's.
-pub(super) fn write_for_host_network(dir: &Path, container: &ContainerOptions) -> io::Result<ResolverFiles> {
+/// Writes those files of a container on the host's network that differ from the host's. A container that has no image
+/// and no settings of its own gets the agent's server from its shim.
+pub(super) fn write_for_host_network(
+    dir: &Path,
+    container: &ContainerOptions,
+    dns: Option<&TaskDns>,
+) -> io::Result<ResolverFiles> {
     let network = &container.network;
     let mut files = Vec::new();
 
@@ -120,11 +162,28 @@ pub(super) fn write_for_host_network(dir: &Path, container: &ContainerOptions) -
         files.push(("hosts", render_hosts(&read("/etc/hosts"), network, "", &[])));
     }
 
-    if !(network.dns_servers.is_empty() && network.dns_search.is_empty() && network.dns_options.is_empty()) {
-        files.push(("resolv.conf", DnsConfig::parse(&read(RESOLV_CONF)).render(network)));
+    let has_settings =
+        !(network.dns_servers.is_empty() && network.dns_search.is_empty() && network.dns_options.is_empty());
+    match dns.and_then(|dns| dns.configure_host_network(&network.dns_search)) {
+        Some(config) if has_settings || container.image.is_some() => {
+            files.push(("resolv.conf", render(config, network, dns)));
+            files.extend(find_nsswitch(container, dns));
+        }
+        None if has_settings => {
+            files.push(("resolv.conf", render(ResolvConf::parse(&read(RESOLV_CONF)), network, None)));
+        }
+        _ => {}
     }
 
     write(dir, container, files)
+}
+
+/// An image has its own file.
+fn find_nsswitch(container: &ContainerOptions, dns: Option<&TaskDns>) -> Option<(&'static str, String)> {
+    if container.image.is_some() {
+        return None;
+    }
+    Some(("nsswitch.conf", dns?.service.read_host().task_nsswitch.clone()?))
 }
 
 fn render_hosts(base: &str, network: &NetworkOptions, hostname: &str, addresses: &[IpAddr]) -> String {
@@ -154,4 +213,27 @@ fn write(dir: &Path, container: &ContainerOptions, files: Vec<(&str, String)>) -
         }
     }
     Ok(written)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn standby_servers_are_switched_in_place_and_other_lines_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("resolv.conf");
+        let off = format!("nameserver 127.0.0.11\n# a comment\n#nameserver 192.0.2.1{STANDBY_MARK}\n");
+        fs::write(&path, &off).unwrap();
+        let list_servers = || ResolvConf::parse(&fs::read_to_string(&path).unwrap()).servers;
+
+        switch_standby_servers(&path, true).unwrap();
+        assert_eq!(list_servers(), ["127.0.0.11", "192.0.2.1"]);
+
+        // After a crash, they are already off.
+        for _ in 0..2 {
+            switch_standby_servers(&path, false).unwrap();
+            assert_eq!(fs::read_to_string(&path).unwrap(), off);
+        }
+    }
 }

@@ -4,11 +4,11 @@ use std::error::Error;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use std::{env, iter};
 
 use http_auth::{ChallengeParser, ChallengeRef};
-use reqwest::header::{ACCEPT, RANGE, WWW_AUTHENTICATE};
+use reqwest::header::{ACCEPT, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
 use reqwest::{Client, Method, NoProxy, Proxy, RequestBuilder, Response, StatusCode, Url};
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
@@ -18,7 +18,7 @@ use tepui_tls::{Alpn, TrustRoots, find_tls_error, is_certificate_error};
 use super::{RemoteImage, ResolvedImage};
 use crate::error::format_error_chain;
 use crate::images::Failure;
-use crate::images::FailureKind::{Denied, Permanent, Transient};
+use crate::images::FailureKind::{Denied, Permanent, Throttled, Transient};
 use crate::images::credentials::Login;
 use crate::images::manifest::{Descriptor, MAX_INDEX_DEPTH, Manifest, select_native};
 use crate::images::reference::{DOCKER_HUB, parse_digest, strip_port};
@@ -27,6 +27,7 @@ const MAX_LAYERS: usize = 512;
 const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
 /// The protocol guarantees that a token is valid for 60 seconds.
 const MAX_SESSION_AGE: Duration = Duration::from_secs(50);
+const DIGEST_HEADER: &str = "docker-content-digest";
 const MANIFEST_TYPES: [&str; 4] = [
     "application/vnd.oci.image.index.v1+json",
     "application/vnd.oci.image.manifest.v1+json",
@@ -57,9 +58,14 @@ impl RegistrySession {
 
         let api_url = format!("{}://{host}/v2/", if is_plain { "http" } else { "https" });
         let repository = &remote.reference.repository;
-        let login = log_in(&client, &api_url, repository, &endpoint.login).await?;
-
         let repository_url = format!("{api_url}{repository}");
+
+        // A registry whose root is open may still ask for credentials for a repository.
+        let manifest_url = format!("{repository_url}/manifests/{}", remote.reference.version.as_str());
+        let probes =
+            [client.get(api_url), client.head(manifest_url).header(ACCEPT, MANIFEST_TYPES.join(", "))];
+        let login = log_in(&client, probes, repository, &endpoint.login).await?;
+
         Ok(Self { endpoint: index, client, repository_url, login, opened_at: Instant::now() })
     }
 
@@ -67,11 +73,24 @@ impl RegistrySession {
         self.endpoint == endpoint && self.opened_at.elapsed() < MAX_SESSION_AGE
     }
 
-    /// Follows a tag or digest through any indexes to the manifest for this platform.
-    pub(super) async fn resolve(self, version: &str) -> Result<ResolvedImage, Failure> {
+    /// Follows a tag or digest through any indexes to the manifest for this platform. Returns `None` if it still
+    /// has the known digest.
+    pub(super) async fn resolve(
+        self,
+        version: &str,
+        known_digest: Option<&str>,
+    ) -> Result<Option<ResolvedImage>, Failure> {
+        if let Some(known_digest) = known_digest
+            && self.has_digest(version, known_digest).await?
+        {
+            return Ok(None);
+        }
+
         let mut version = version.to_owned();
+        let mut first_digest = None;
         for _depth in 0..MAX_INDEX_DEPTH {
             let (manifest, digest) = self.fetch_manifest(&version).await?;
+            let name_digest = first_digest.get_or_insert_with(|| digest.clone()).clone();
             match manifest {
                 Manifest::Index(entries) => {
                     version.clone_from(&select_native(&entries)?.digest);
@@ -79,7 +98,13 @@ impl RegistrySession {
                 }
                 Manifest::Image { config, layers } => {
                     validate_blobs(&config, &layers)?;
-                    return Ok(ResolvedImage { endpoint: self.endpoint, digest, config, layers });
+                    return Ok(Some(ResolvedImage {
+                        endpoint: self.endpoint,
+                        name_digest,
+                        digest,
+                        config,
+                        layers,
+                    }));
                 }
             }
         }
@@ -87,12 +112,24 @@ impl RegistrySession {
         Err("the image index does not resolve to a manifest".to_owned().into())
     }
 
+    /// Asks with HEAD, which unlike GET does not count against the pull limit of Docker Hub.
+    async fn has_digest(&self, version: &str, digest: &str) -> Result<bool, Failure> {
+        let request =
+            self.request(Method::HEAD, "manifests", version).header(ACCEPT, MANIFEST_TYPES.join(", "));
+        match send(request).await {
+            Ok(response) => Ok(response.headers().get(DIGEST_HEADER).is_some_and(|value| value == digest)),
+            // A registry may not implement HEAD, or not allow it. The GET that follows decides.
+            Err(Failure { kind: Permanent | Denied, .. }) => Ok(false),
+            Err(failure) => Err(failure),
+        }
+    }
+
     /// Returns a manifest with its verified digest.
     async fn fetch_manifest(&self, version: &str) -> Result<(Manifest, String), Failure> {
         let request =
             self.request(Method::GET, "manifests", version).header(ACCEPT, MANIFEST_TYPES.join(", "));
         let response = send(request).await?;
-        let header = response.headers().get("docker-content-digest");
+        let header = response.headers().get(DIGEST_HEADER);
         let announced = header.and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned();
         let json = response.bytes().await?;
 
@@ -191,19 +228,33 @@ fn build_client(remote: &RemoteImage, plain_host: Option<&str>) -> Result<Client
     Ok(builder.user_agent(concat!("tepui/", env!("CARGO_PKG_VERSION"))).build()?)
 }
 
-/// Returns what the registry asks for: nothing, the password itself, or a token from its token service.
-async fn log_in(client: &Client, api_url: &str, repository: &str, login: &Login) -> Result<Login, Failure> {
+/// Returns what the registry asks for: nothing, the password itself, or a token from its token service. The
+/// first of the `probes` that gets a challenge decides.
+async fn log_in(
+    client: &Client,
+    probes: [RequestBuilder; 2],
+    repository: &str,
+    login: &Login,
+) -> Result<Login, Failure> {
     if matches!(login, Login::Bearer(_)) {
         return Ok(login.clone());
     }
 
-    let response = client.get(api_url).send().await?;
-    let Some(header) = response.headers().get(WWW_AUTHENTICATE) else { return Ok(Login::Anonymous) };
-    let mut challenges = ChallengeParser::new(header.to_str().unwrap_or_default()).flatten();
-    match challenges.find_map(|challenge| to_token_url(&challenge, repository)) {
-        Some(url) => fetch_token(authorize(client.get(url), login)).await.map(Login::Bearer),
-        None => Ok(login.clone()),
+    for probe in probes {
+        let response = probe.send().await?;
+        // This response has no challenge, even if the registry needs credentials.
+        if response.status() == StatusCode::TOO_MANY_REQUESTS {
+            return Err(describe_response(&response));
+        }
+        let Some(header) = response.headers().get(WWW_AUTHENTICATE) else { continue };
+
+        let mut challenges = ChallengeParser::new(header.to_str().unwrap_or_default()).flatten();
+        return match challenges.find_map(|challenge| to_token_url(&challenge, repository)) {
+            Some(url) => fetch_token(authorize(client.get(url), login)).await.map(Login::Bearer),
+            None => Ok(login.clone()),
+        };
     }
+    Ok(Login::Anonymous)
 }
 
 fn to_token_url(challenge: &ChallengeRef<'_>, repository: &str) -> Option<Url> {
@@ -233,7 +284,9 @@ async fn fetch_token(request: RequestBuilder) -> Result<String, Failure> {
     let response = request.send().await?;
     match response.status() {
         StatusCode::OK => {}
-        status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => return Err(status.into()),
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::TOO_MANY_REQUESTS => {
+            return Err(describe_response(&response));
+        }
         _ => {
             let message = "the token service is unavailable or rejected the credentials".to_owned();
             return Err(Failure { kind: Transient, message });
@@ -255,7 +308,27 @@ fn authorize(request: RequestBuilder, login: &Login) -> RequestBuilder {
 
 async fn send(request: RequestBuilder) -> Result<Response, Failure> {
     let response = request.send().await?;
-    if response.status().is_success() { Ok(response) } else { Err(response.status().into()) }
+    if response.status().is_success() { Ok(response) } else { Err(describe_response(&response)) }
+}
+
+fn describe_response(response: &Response) -> Failure {
+    let failure = Failure::from(response.status());
+    let header = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+    match header.and_then(|text| parse_retry_after(text, SystemTime::now())) {
+        Some(delay) if failure.kind == Transient => Failure {
+            kind: Throttled(delay),
+            message: format!("{}; the registry asks to wait for {} s", failure.message, delay.as_secs()),
+        },
+        _ => failure,
+    }
+}
+
+/// Parses seconds or an HTTP date.
+fn parse_retry_after(text: &str, now: SystemTime) -> Option<Duration> {
+    match text.parse() {
+        Ok(seconds) => Some(Duration::from_secs(seconds)),
+        Err(_) => httpdate::parse_http_date(text).ok()?.duration_since(now).ok(),
+    }
 }
 
 /// Checks the limits, and that each digest is safe to put into a URL.
@@ -312,4 +385,16 @@ fn is_refused(error: &reqwest::Error) -> bool {
     iter::successors(error.source(), |&cause| cause.source())
         .filter_map(|cause| cause.downcast_ref::<io::Error>())
         .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_has_seconds_or_a_date() {
+        let parse = |text| parse_retry_after(text, SystemTime::UNIX_EPOCH + Duration::from_secs(15));
+        assert_eq!(["45", "Thu, 01 Jan 1970 00:01:00 GMT"].map(parse), [Some(Duration::from_secs(45)); 2]);
+        assert_eq!(["-1", "soon", "Thu, 01 Jan 1970 00:00:01 GMT"].map(parse), [None; 3]);
+    }
 }

@@ -7,12 +7,14 @@
 //! This module creates and joins the namespaces. They disappear with their last process, so nothing is left on the
 //! host.
 
+mod host_mounts;
 mod init;
 mod join;
 mod kernel;
 mod output;
 mod parent_sandbox;
 mod read_only;
+mod resolver;
 mod rootfs;
 
 use std::ffi::CString;
@@ -32,6 +34,7 @@ pub(super) use output::OutputRelay;
 pub(crate) use read_only::clone_read_only;
 pub(super) use read_only::make_read_only;
 use read_only::remount_read_only;
+pub(super) use resolver::ResolverNamespace;
 
 use super::confinement::PreparedConfinement;
 use super::working_dir;
@@ -53,6 +56,11 @@ enum SetupStep {
         from: CString,
         at: CString,
         read_only: bool,
+    },
+    /// Read-only bind mount that the container can do without, on a kernel that refuses it.
+    TryBind {
+        from: CString,
+        at: CString,
     },
     /// Bind mount at a path under the working directory, which must not contain symlinks.
     BindBeneath {
@@ -261,7 +269,7 @@ impl NamespaceSetup {
         };
 
         if self.pid_namespace {
-            init::fork(self.status_writer.as_raw_fd())?;
+            init::fork(self.status_writer.as_raw_fd(), self.has_image, confinement.uid())?;
         }
         confinement.apply()?;
         if has_entered { Ok(()) } else { self.report(self.steps.len(), working_dir::create_and_enter(dir)) }
@@ -284,6 +292,7 @@ impl SetupStep {
                 mount(Some(from.as_c_str()), at.as_c_str(), kind.as_deref(), *flags, data.as_deref())
             }
             Self::Bind { from, at, read_only } => bind(from, at, *read_only),
+            Self::TryBind { from, at } => bind(from, at, true).or(Ok(())),
             Self::BindBeneath { from, at, read_only } => {
                 let how = OpenHow::new()
                     .flags(OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC)

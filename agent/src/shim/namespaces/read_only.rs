@@ -58,7 +58,7 @@ pub(crate) fn clone_read_only(dir: &OwnedFd) -> nix::Result<OwnedFd> {
 }
 
 #[expect(unsafe_code, reason = "no available library wraps this system call")]
-fn clone_tree(source: &OwnedFd, flags: libc::c_int, attributes: u64) -> nix::Result<OwnedFd> {
+pub(super) fn clone_tree(source: &OwnedFd, flags: libc::c_int, attributes: u64) -> nix::Result<OwnedFd> {
     /// `OPEN_TREE_CLONE` of open_tree(2).
     const OPEN_TREE_CLONE: libc::c_int = 1;
     let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC | libc::AT_EMPTY_PATH | flags;
@@ -76,11 +76,15 @@ fn clone_tree(source: &OwnedFd, flags: libc::c_int, attributes: u64) -> nix::Res
 }
 
 /// Mounts a recursive clone of `source` on top of `target`, without resolving any path.
-#[expect(unsafe_code, reason = "no available library wraps this system call")]
 pub(super) fn mount_clone(source: &OwnedFd, target: &OwnedFd, attributes: u64) -> nix::Result<()> {
+    attach_mount(&clone_tree(source, RECURSIVE, attributes)?, target)
+}
+
+/// Mounts a detached mount on top of `target`.
+#[expect(unsafe_code, reason = "no available library wraps this system call")]
+pub(super) fn attach_mount(copy: &OwnedFd, target: &OwnedFd) -> nix::Result<()> {
     /// `MOVE_MOUNT_F_EMPTY_PATH` and `MOVE_MOUNT_T_EMPTY_PATH` of move_mount(2).
     const MOVE_MOUNT_EMPTY_PATHS: libc::c_uint = 0x04 | 0x40;
-    let copy = clone_tree(source, RECURSIVE, attributes)?;
     let from = copy.as_raw_fd();
     let to = target.as_raw_fd();
     let none = c"".as_ptr();

@@ -30,8 +30,9 @@ const DEFAULT_SHM_BYTES: u64 = 64 << 20;
 const MAX_DEPTH: usize = 64;
 /// Maximum number of symlinks in a path, as in the kernel.
 const MAX_SYMLINKS: usize = 40;
+const HOSTS_FILE: &str = "/etc/hosts";
 /// Host files that let a container resolve names as its host does.
-const RESOLVER_FILES: [&str; 2] = ["/etc/resolv.conf", "/etc/hosts"];
+const RESOLVER_FILES: [&str; 2] = ["/etc/resolv.conf", HOSTS_FILE];
 const DEV_SYMLINKS: [(&str, &str); 5] = [
     ("dev/ptmx", "pts/ptmx"),
     ("dev/fd", "/proc/self/fd"),
@@ -80,6 +81,9 @@ pub(super) fn add_root_steps(
     setup.mount("overlay", &merged, overlay_flags, Some(&data))?;
 
     add_kernel_steps(setup, spec, &dirs)?;
+    if spec.pid_namespace && spec.host_access == HostAccess::Confined {
+        setup.link_init_streams(&merged, &format!("{}/init-fd", root.overlay_dir))?;
+    }
     if confinement.cgroup_namespace {
         setup.mount_cgroups(&merged, &confinement.cgroups.enter)?;
     }
@@ -99,6 +103,11 @@ pub(super) fn add_root_steps(
     if fs::symlink_metadata(dirs.lower.join("tmp")).is_err() {
         dirs.create_dir("/tmp")?;
         fs::set_permissions(dirs.upper.join("tmp"), Permissions::from_mode(0o1777))?;
+    }
+
+    for path in &spec.image_volumes {
+        // An image that names an impossible path still starts, unless its command needs the directory.
+        let _impossible = dirs.create_dir_if_missing(path);
     }
 
     let owner = confinement.user.as_ref().map_or((0, 0), |user| (user.uid, user.gid));
@@ -138,7 +147,14 @@ pub(super) fn add_root_steps(
     let own_files = spec.network.as_ref().map_or(&[][..], |network| &network.files);
     for name in RESOLVER_FILES {
         if Path::new(name).exists() && own_files.iter().all(|(_, at)| at != name) {
-            bind(name, name, true, false)?;
+            if name == HOSTS_FILE && confinement.clean_environment && !spec.read_only_root {
+                // A Docker container may add entries to its own copy.
+                let copy = format!("{}/hosts-of-host", root.overlay_dir);
+                fs::copy(name, &copy)?;
+                bind(&copy, name, false, false)?;
+            } else {
+                bind(name, name, true, false)?;
+            }
         }
     }
     for (from, at) in own_files {
@@ -293,6 +309,15 @@ impl OverlayDirs {
             }
         }
         path_string(&self.merged.join(relative))
+    }
+
+    /// Unlike a mount point, this directory must not hide a file of the image.
+    fn create_dir_if_missing(&self, at: &str) -> io::Result<()> {
+        let Some(in_image) = self.lower_path(&self.resolve(at)?) else { return Ok(()) };
+        match fs::symlink_metadata(in_image) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => self.create_dir(at).map(drop),
+            _ => Ok(()),
+        }
     }
 
     fn create_file(&self, at: &str) -> io::Result<String> {

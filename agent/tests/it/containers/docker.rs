@@ -142,6 +142,26 @@ async fn the_image_supplies_what_the_task_omits() {
 }
 
 #[tokio::test]
+async fn an_image_finds_pid_1_its_volumes_and_its_hosts_file_as_under_docker() {
+    let image = |image: TestImage| image.config("Volumes", json!({"/new/volume": {}, "/etc/passwd": {}}));
+    let Some(mut test) = ImageAgent::start(image, |_| {}).await else { return };
+    let signal = "trap 'echo stopped; exit' TERM; sleep 1000 & kill 1; wait";
+    for (line, parameters, expected) in [
+        ("echo a > /proc/1/fd/1; echo b", "", "a b"),
+        ("echo a > /proc/1/fd/1", "user=app", "a"),
+        ("echo a > /proc/1/fd/1", "privileged=true", "a"),
+        ("cat /proc/1/environ || cat /proc/1/exe || echo hidden", "", "hidden"),
+        (signal, "", "stopped"),
+        (signal, "user=app", "stopped"),
+        ("touch /new/volume/file; test -f /etc/passwd && ls /new/volume", "", "file"),
+        ("echo 192.0.2.1 added-by-test >> /etc/hosts && grep -c added-by-test /etc/hosts", "", "1"),
+    ] {
+        test.expect_output(as_root(line, parameters), expected).await;
+    }
+    assert!(!fs::read_to_string("/etc/hosts").unwrap().contains("added-by-test"));
+}
+
+#[tokio::test]
 async fn a_container_is_confined_unless_it_requests_more() {
     let image = |image: TestImage| image.layer(Layer::new().char_device("zero", 1, 5));
     let Some(mut test) = ImageAgent::start(image, |_| {}).await else { return };
@@ -258,6 +278,8 @@ async fn a_protected_agent_keeps_users_and_the_volumes_of_roles_apart() {
     let as_nobody = |line: &str, parameters: &str| docker(json!({"value": line}), parameters);
     test.expect_output(as_nobody("id -u", ""), "65534").await;
     test.expect_output(as_root("id -u", "user=app"), "1234").await;
+    test.expect_failure(docker(json!({"shell": false}), "entrypoint=false"), "the image starts as root")
+        .await;
     for parameters in ["user=0", "user=app", "user=65534:0", "group-add=0"] {
         test.expect_failure(as_nobody("true", parameters), "may name only").await;
     }

@@ -249,6 +249,34 @@ async fn transient_errors_are_retried_and_the_cache_serves_only_what_the_registr
 }
 
 #[tokio::test]
+async fn a_pull_spares_the_quota_of_the_registry_and_continues_while_it_makes_progress() {
+    if !require(Prerequisite::Containers(&[BUSYBOX])) {
+        return;
+    }
+    let mock = MockRegistry::start("127.0.0.1").await;
+    mock.state().has_open_root = true;
+    let stall_timeout = Duration::from_millis(200);
+    let mut cluster =
+        Cluster::start(&mock.address, &|config| config.pull.stall_timeout = stall_timeout).await;
+    let first = image("first");
+    let name = mock.push("private/app", &first);
+    let pull = || forced(with_login(&name, LOGIN));
+
+    mock.inject(&first.layers[0].digest, vec![Fault::Stall(CancellationToken::new()); 6]);
+    assert_eq!(cluster.run(pull()).await, "first");
+
+    let manifests = mock.count("/manifests/");
+    mock.inject("latest", vec![Fault::Throttle("0")]);
+    assert_eq!(cluster.run(pull()).await, "first");
+    assert_eq!(mock.count("/manifests/"), manifests, "an unchanged image needs no GET");
+
+    mock.push("private/app", &image("second"));
+    assert_eq!(cluster.run(pull()).await, "second");
+    mock.inject("latest", vec![Fault::Throttle("3600")]);
+    cluster.assert_fails(pull(), "asks to wait for 3600 s").await;
+}
+
+#[tokio::test]
 async fn a_download_is_shared_resumed_and_stopped_with_its_last_task() {
     if !require(Prerequisite::Containers(&[BUSYBOX])) {
         return;
@@ -323,7 +351,7 @@ async fn bad_images_and_responses_fail_the_task_and_leave_nothing() {
     assert_eq!(unlisted.count(""), 0);
     mock.state().realm = realm;
 
-    mock.inject(&layer.digest, vec![Fault::Stall(CancellationToken::new()); 5]);
+    mock.inject(&layer.digest, vec![Fault::Stall(CancellationToken::new()); 32]);
     cluster.restart(&mock.address, &|config| config.pull.stall_timeout = Duration::from_millis(100)).await;
     cluster.assert_fails(task(&name), "stalled").await;
 }

@@ -10,6 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid};
 use tempfile::TempDir;
 use tepui_agent::GroupTask;
+use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1;
 use tepui_testkit::require_found;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -65,6 +66,42 @@ async fn a_task_that_fills_the_disk_keeps_its_exit_status_and_the_agent_frees_sp
     wait_for("free disk space", || (usage().blocks_available() > usage().blocks() / 2).then_some(())).await;
     master.run(shell("next", "echo room > file"), 2).await;
     master.update("next", State::TaskFinished).await;
+}
+
+#[tokio::test]
+async fn a_writer_is_killed_and_its_files_are_deleted_before_they_take_the_space_of_a_volume() {
+    let Some(disk) = SmallDisk::new(100) else { return };
+    let master = Master::start().await;
+    // Files on a tmpfs would count against the memory limits.
+    let change =
+        |config: &mut tepui_agent::Config| config.isolation.cgroup_mode = tepui_agent::CgroupMode::Off;
+    let agent = TestAgent::start_in(disk.0.path(), vec![master.address.clone()], change).await;
+    master.registration(1).await;
+
+    let volume: v1::Resource = serde_json::from_value(serde_json::json!({
+        "name": "disk", "type": "SCALAR", "scalar": {"value": 60},
+        "reservations": [{"type": "DYNAMIC", "role": "db"}],
+        "disk": {"persistence": {"id": "v"}, "volume": {"container_path": "data", "mode": "RW"}},
+    }))
+    .unwrap();
+    let update =
+        event::UpdateResources { version: Some(1), resources: vec![volume.clone()], ..Default::default() };
+    master.send(event::Type::UpdateResources, |event| event.update_resources = Some(update)).await;
+
+    let line = "head -c 10M /dev/zero > log; until [ -e go ]; do sleep 0.02; done; head -c 60M /dev/zero > data/file";
+    let mut owner = v1::TaskInfo { resources: vec![volume], ..shell("owner", line) };
+    owner.command.as_mut().unwrap().user = Some("root".to_owned());
+    master.run(owner, 1).await;
+    master.update("owner", State::TaskRunning).await;
+
+    master.run(shell("writer", "echo started; head -c 40M /dev/zero > zeros; exec sleep 1000"), 2).await;
+    let killed = master.update("writer", State::TaskFailed).await;
+    assert_eq!(killed.reason(), v1::task_status::Reason::ContainerLimitationDisk, "{}", killed.message());
+    assert!(killed.message().contains("persistent volumes need the space"), "{}", killed.message());
+    assert_eq!(fs::read_to_string(agent.sandbox("writer").join("stdout")).unwrap(), "started\n");
+
+    fs::write(agent.sandbox("owner").join("go"), "").unwrap();
+    master.update("owner", State::TaskFinished).await;
 }
 
 #[tokio::test]

@@ -9,4 +9,5 @@ mod inherited;
 mod kills;
 mod sdk_executor;
 mod secrets;
+mod setup;
 mod task_groups;

@@ -1,16 +1,21 @@
 //! `tepui maintenance`: edits the maintenance schedule, and takes machines down and brings them up.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
 use tepui_proto::{MediaType, wire};
+use tepui_sdk::operator::Client;
 use tepui_sdk::v1::maintenance::{Schedule, Window};
+use tepui_sdk::v1::master::response::get_agents::Agent;
 use tepui_sdk::v1::{DurationInfo, MachineId, TimeInfo, Unavailability};
 use tepui_std_ext::clock::unix_time;
+use tokio::time::Instant;
 
+use super::vacate::{self, AgentProgress};
+use crate::api;
 use crate::args::{ClientArgs, parse_duration};
 use crate::output::{self, Table};
 
@@ -57,8 +62,17 @@ enum Action {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Start maintenance on scheduled machines. Their agents are shut down.
-    Down(MachinesArgs),
+    /// Start maintenance on scheduled machines. Their agents are shut down once the instances of services have left.
+    Down {
+        #[command(flatten)]
+        args: MachinesArgs,
+        /// Do not wait for services, even if that makes them unavailable.
+        #[arg(long)]
+        force: bool,
+        /// Give up after waiting this long for services, and exit with 1.
+        #[arg(long, default_value = "1mins", value_parser = parse_duration, value_name = "DURATION")]
+        wait_timeout: Duration,
+    },
     /// End maintenance on machines and remove them from the schedule.
     Up(MachinesArgs),
 }
@@ -131,14 +145,116 @@ pub async fn run(args: MaintenanceArgs) -> anyhow::Result<ExitCode> {
                 table.render()
             })?;
         }
-        Action::Down(args) => {
-            args.client.client()?.start_maintenance(args.machines).await.context("take machines down")?;
+        Action::Down { args, force, wait_timeout } => {
+            let client = args.client.client()?;
+            if !force {
+                Box::pin(vacate_machines(&client, &args.machines, wait_timeout)).await?;
+            }
+            client.start_maintenance(args.machines).await.context("take machines down")?;
         }
         Action::Up(args) => {
             args.client.client()?.stop_maintenance(args.machines).await.context("bring machines up")?;
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Waits until the instances of services have left the machines, which they do once their maintenance is due.
+async fn vacate_machines(client: &Client, machines: &[MachineId], timeout: Duration) -> anyhow::Result<()> {
+    let agents = match client.get_agents().await.context("get the agents") {
+        // The right to start maintenance does not depend on the right to list agents.
+        Err(error) if api::rejection_status(&error) == Some(403) => {
+            output::print_status("warning: you may not list agents, so their services are not waited for");
+            return Ok(());
+        }
+        agents => agents?.agents,
+    };
+
+    let mut occupied = Vec::new();
+    for agent in agents.iter().filter(|agent| machines.iter().any(|machine| is_on_machine(agent, machine))) {
+        let id = agent.agent_info.as_ref().and_then(|info| info.id.as_ref()).map_or("", |id| id.value());
+        if AgentProgress::read(client, id).await?.is_some_and(|progress| progress.has_services()) {
+            occupied.push(id);
+        }
+    }
+    if occupied.is_empty() {
+        return Ok(());
+    }
+
+    let schedule = client.get_maintenance_schedule().await;
+    let schedule = schedule.context("services run there, and without --force the schedule must be read")?;
+    let advanced = advance_windows(schedule.clone(), machines, unix_time())?;
+    if advanced != schedule {
+        let result = client.update_maintenance_schedule(advanced.clone()).await;
+        result.context("services run there, and without --force the window must be opened")?;
+    }
+
+    output::print_status("waiting for the instances of services to leave");
+    let deadline = Instant::now().checked_add(timeout);
+    for id in occupied {
+        if vacate::follow(client, id, deadline, |progress| !progress.has_services()).await? {
+            continue;
+        }
+
+        // An open window would stop the instances later, when the operator no longer expects it.
+        if advanced != schedule && client.get_maintenance_schedule().await? == advanced {
+            client.update_maintenance_schedule(schedule).await.context("restore the maintenance window")?;
+        }
+        anyhow::bail!(
+            "no machine was taken down, because services still run on agent {id}; \
+             drain it first, raise --wait-timeout, or pass --force"
+        );
+    }
+    Ok(())
+}
+
+fn is_on_machine(agent: &Agent, machine: &MachineId) -> bool {
+    let hostname = agent.agent_info.as_ref().map_or("", |info| info.hostname());
+    // The PID has the form `slave(1)@IP:PORT`.
+    let address = agent.pid().split_once('@').and_then(|(_, address)| address.parse::<SocketAddr>().ok());
+    let has_hostname = machine.hostname().is_empty() || machine.hostname().eq_ignore_ascii_case(hostname);
+    let has_ip = machine.ip().is_empty() || machine.ip().parse().ok() == address.map(|address| address.ip());
+    has_hostname && has_ip
+}
+
+/// Moves those of the machines whose window is not open at `now` to one that is.
+fn advance_windows(
+    mut schedule: Schedule,
+    machines: &[MachineId],
+    now: Duration,
+) -> anyhow::Result<Schedule> {
+    let now_ns = i64::try_from(now.as_nanos()).unwrap_or(i64::MAX);
+    let is_same = |left: &MachineId, right: &MachineId| {
+        left.hostname().eq_ignore_ascii_case(right.hostname()) && left.ip() == right.ip()
+    };
+    for machine in machines {
+        let mut scheduled = schedule.windows.iter().flat_map(|window| &window.machine_ids);
+        anyhow::ensure!(
+            scheduled.any(|other| is_same(machine, other)),
+            "machine {} is not in the maintenance schedule; add it with `tepui maintenance plan`",
+            machine_name(machine)
+        );
+    }
+
+    let mut moved = Vec::new();
+    for window in &mut schedule.windows {
+        let unavailability = window.unavailability.unwrap_or_default();
+        let start_ns = unavailability.start.unwrap_or_default().nanoseconds();
+        let length_ns = unavailability.duration.map_or(i64::MAX, |duration| duration.nanoseconds());
+        if !(start_ns..start_ns.saturating_add(length_ns)).contains(&now_ns) {
+            moved.extend(
+                window.machine_ids.extract_if(.., |id| machines.iter().any(|other| is_same(id, other))),
+            );
+        }
+    }
+
+    if !moved.is_empty() {
+        let unavailability =
+            Unavailability { start: Some(TimeInfo { nanoseconds: Some(now_ns) }), duration: None };
+        schedule.windows.retain(|window| !window.machine_ids.is_empty());
+        schedule.windows.push(Window { machine_ids: moved, unavailability: Some(unavailability) });
+    }
+    Ok(schedule)
 }
 
 fn window(machine_ids: Vec<MachineId>, begin: Duration, length: Option<Duration>) -> Window {
@@ -160,6 +276,23 @@ fn machine_name(id: &MachineId) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_machine_whose_window_is_not_open_is_moved() {
+        let hour = Duration::from_secs(3600);
+        let [open, later, other] = ["open", "later", "other"].map(|name| parse_machine(name).unwrap());
+        let windows = vec![
+            window(vec![open.clone()], Duration::ZERO, None),
+            window(vec![later.clone(), other.clone()], hour, Some(hour)),
+        ];
+        let schedule = Schedule { windows };
+
+        let advanced =
+            advance_windows(schedule.clone(), &[open.clone(), later.clone()], unix_time()).unwrap();
+        let machines: Vec<_> = advanced.windows.into_iter().map(|window| window.machine_ids).collect();
+        assert_eq!(machines, [[open], [other], [later]]);
+        assert!(advance_windows(schedule, &[parse_machine("absent").unwrap()], unix_time()).is_err());
+    }
 
     #[test]
     fn a_machine_is_a_hostname_an_ip_or_both() {

@@ -6,3 +6,4 @@ pub(crate) mod policy;
 pub mod raft;
 pub(crate) mod reservations;
 pub(crate) mod roles;
+mod vacate;

@@ -164,6 +164,9 @@ struct NetworkArgs {
     /// Subnet of the containers in bridge mode [default: 10.87.0.0/16].
     #[arg(long, value_name = "CIDR")]
     bridge_subnet: Option<String>,
+    /// Let tasks resolve the DNS names of services. Applies only if the agent runs as root.
+    #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set)]
+    dns: bool,
 }
 
 impl NetworkArgs {
@@ -175,6 +178,7 @@ impl NetworkArgs {
             config_dir: self.network_cni_config_dir.clone(),
             plugin_timeout: self.network_cni_timeout.unwrap_or(defaults.plugin_timeout),
             bridge_subnet: self.bridge_subnet.clone().unwrap_or(defaults.bridge_subnet),
+            serves_dns: self.dns,
             ..defaults
         }
     }

@@ -59,9 +59,13 @@ impl<'a> WorkloadFile<'a> {
             "{file_name} describes a stream; check it with `tepui stream plan`, or run it with `tepui job run`"
         );
 
-        let file =
-            JobFile::parse(&self.text).map_err(|error| anyhow!("invalid job file {file_name}:\n{error}"))?;
-        for warning in file.spec.find_warnings() {
+        // A pipe such as /dev/stdin has no files beside it.
+        let dir = self.path.parent().filter(|dir| {
+            *dir != Path::new("/dev") && !dir.starts_with("/dev/fd") && !dir.starts_with("/proc")
+        });
+        let file = JobFile::parse_in(&self.text, dir.unwrap_or(Path::new("")))
+            .map_err(|error| anyhow!("invalid job file {file_name}:\n{error}"))?;
+        for warning in file.find_warnings() {
             print_status(&format!("warning: {file_name}: {warning}"));
         }
         Ok(file)

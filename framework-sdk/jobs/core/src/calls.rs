@@ -1,5 +1,7 @@
 //! Constructors of scheduler API messages.
 
+use tepui_proto::drain::guard_label;
+use tepui_proto::resources::Resources;
 use tepui_proto::v1;
 use tepui_proto::v1::framework_info::capability::Type as Capability;
 use tepui_proto::v1::offer::{Operation, operation};
@@ -23,6 +25,7 @@ pub fn framework_info(config: &Config) -> v1::FrameworkInfo {
         roles: vec![config.role.clone()],
         principal: config.principal.clone(),
         checkpoint: Some(true),
+        labels: Some(v1::Labels { labels: vec![guard_label()] }),
         failover_timeout: Some(FAILOVER_TIMEOUT_SECONDS),
         capabilities: capabilities
             .map(|kind| v1::framework_info::Capability { r#type: Some(kind as i32) })
@@ -66,6 +69,14 @@ pub(crate) fn accept_inverse_offers(inverse_offer_ids: Vec<v1::OfferId>, refuse_
     effect(call::Type::AcceptInverseOffers, Call { accept_inverse_offers: Some(accept), ..Call::default() })
 }
 
+pub(crate) fn decline_inverse_offers(inverse_offer_ids: Vec<v1::OfferId>, refuse_seconds: f64) -> Effect {
+    let decline = call::DeclineInverseOffers { inverse_offer_ids, filters: filters(refuse_seconds) };
+    effect(
+        call::Type::DeclineInverseOffers,
+        Call { decline_inverse_offers: Some(decline), ..Call::default() },
+    )
+}
+
 pub(crate) fn task_reference(task: String, agent: &str) -> call::reconcile::Task {
     call::reconcile::Task {
         task_id: Some(v1::TaskId { value: Some(task) }),
@@ -84,4 +95,13 @@ pub(crate) fn reconcile(tasks: Vec<call::reconcile::Task>) -> Effect {
 
 pub(crate) fn operation(kind: operation::Type) -> Operation {
     Operation { r#type: Some(kind as i32), ..Operation::default() }
+}
+
+pub(crate) fn reserve(reserved: &Resources) -> Operation {
+    let reserve = Some(operation::Reserve { resources: reserved.to_proto(), ..Default::default() });
+    Operation { reserve, ..operation(operation::Type::Reserve) }
+}
+
+pub(crate) fn unreserve(resources: Vec<v1::Resource>) -> Operation {
+    Operation { unreserve: Some(operation::Unreserve { resources }), ..operation(operation::Type::Unreserve) }
 }

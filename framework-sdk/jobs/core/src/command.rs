@@ -21,6 +21,8 @@ pub enum Command {
     Scale { name: String, count: u32 },
     /// Returns a service to its previous healthy version.
     Rollback { name: String },
+    /// Replaces every instance of a service, as an update would.
+    Restart { name: String },
     /// Runs the unsuccessful indexes of the latest run again: those in `indexes`, or all if that is empty.
     Rerun { name: String, indexes: Vec<u32> },
     /// Gives up the volumes of an instance whose agent the masters no longer know, so that it starts with empty ones.

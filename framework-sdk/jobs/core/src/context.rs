@@ -7,6 +7,7 @@ use tepui_proto::resources::Resources;
 use tepui_proto::v1::scheduler::call::reconcile;
 
 use crate::io::{Config, Effect};
+use crate::placement::{FixedPorts, Watch};
 use crate::storage::records::SchedulerRecord;
 use crate::storage::store::RecordStore;
 
@@ -18,6 +19,12 @@ pub(crate) struct Outbox {
     pub(crate) effects: Vec<Effect>,
     /// Tasks that the commit removes from the endpoints. Their shutdown delay starts then.
     pub(crate) unlisted: Vec<(JobName, u64)>,
+}
+
+pub(crate) struct DrainNotice {
+    /// When the drain or the maintenance starts, in Unix nanoseconds.
+    pub(crate) start_ns: i64,
+    pub(crate) received_at_ms: u64,
 }
 
 #[derive(Default)]
@@ -38,6 +45,8 @@ pub(crate) struct Context {
     pub(crate) timers: BTreeSet<(u64, JobName, Option<u64>)>,
     /// Agents to vacate, with the time at which the request lapses.
     pub(crate) draining: BTreeMap<String, u64>,
+    /// The latest inverse offer for each of those.
+    pub(crate) drain_notices: BTreeMap<String, DrainNotice>,
     /// Agents whose latest offer announced maintenance, with the time at which that is forgotten.
     pub(crate) unavailable: BTreeMap<String, u64>,
     /// A directed offer has arrived during this subscription, so the leader looks after stated demands.
@@ -48,6 +57,8 @@ pub(crate) struct Context {
     pub(crate) instances: BTreeSet<(String, JobName, u64)>,
     /// Resources of batch tasks by agent: what becomes free by waiting.
     pub(crate) batch_usage: BTreeMap<String, Resources>,
+    pub(crate) fixed_ports: FixedPorts,
+    pub(crate) watch: Watch,
 }
 
 impl Context {

@@ -3,7 +3,7 @@
 //! | Demand | Tasks |
 //! |---|---|
 //! | `JOB` | Those that may run on any suitable agent |
-//! | `JOB.INDEX` | An instance that is pinned to its agent |
+//! | `JOB.INDEX` | An instance that is pinned to its agent, or what a successor needs beyond its predecessor |
 //! | `JOB.AGENT` | The first instance of a `per_agent` service on an agent that had no room for it |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ use crate::calls;
 use crate::context::{Context, Deadlines};
 use crate::job::Job;
 use crate::offers::Reliance;
-use crate::service::is_pinned;
+use crate::placement::{Need, SpreadStage, may_stop_first};
 use crate::spec::{JobKind, JobSpec};
 use crate::storage::store::LAUNCH_LIMIT_PERCENT;
 
@@ -175,11 +175,25 @@ impl<'a> DemandList<'a> {
         for (index, pin) in job.service.wanted.iter().filter_map(|index| job.pins.get_key_value(index)) {
             unpinned = unpinned.saturating_sub(1);
             let name = job.demand_name(Some(*index), &pin.agent);
-            let request = build_request(spec, name, 1, !pin.created);
+            let request = match job.split_need(*index) {
+                Some((reserved, lacking)) if pin.created => {
+                    build_rest_request(spec, name, &reserved, &lacking)
+                }
+                _ => build_request(spec, name, 1, !pin.created),
+            };
             // Volumes that exist unbeknown to the job leave less free disk than the request asks for.
             is_covered &= pin.created;
             is_covered &=
-                !excluded.contains(pin.agent.as_str()) && self.push(job, pin_to(request, &pin.agent));
+                !self.closed.contains(pin.agent.as_str()) && self.push(job, pin_to(request, &pin.agent));
+        }
+
+        // A port alone cannot be demanded, and without a demand only an ordinary offer answers an inquiry.
+        is_covered &= !job.has_inquiries();
+        for (task, reserved, lacking) in job.list_additional_needs(self.context) {
+            let request = build_rest_request(spec, job.name_instance_demand(task.index), &reserved, &lacking);
+            if request.resources.iter().any(|resource| resource.scalar.is_some()) {
+                self.push(job, pin_to(request, &task.agent));
+            }
         }
 
         let mut room = MAX_UNCOVERED_AGENTS;
@@ -197,6 +211,10 @@ impl<'a> DemandList<'a> {
             demand.max_per_agent = spec
                 .max_per_agent
                 .map(|max| max - count_most_tasks(job, &excluded).min(max.saturating_sub(1)));
+            // Each offer must be compared with the others, and a host has a fixed port once.
+            if job.spread_stage().is_some() || !spec.task.fixed_ports.is_empty() {
+                demand.max_per_agent = Some(1);
+            }
             demand.excluded_agent_ids =
                 excluded.iter().take(MAX_EXCLUDED_AGENTS).map(ToString::to_string).collect();
             is_covered &= excluded.len() <= MAX_EXCLUDED_AGENTS;
@@ -210,6 +228,10 @@ impl<'a> DemandList<'a> {
         'a: 'b,
     {
         let mut excluded: BTreeSet<&str> = self.closed.clone();
+        excluded.extend(job.list_port_conflicts(self.context, spec));
+        if job.spread_stage() == Some(SpreadStage::UnseenAgents) {
+            excluded.extend(job.pins.values().map(|pin| pin.agent.as_str()));
+        }
         let Some(max) = spec.max_per_agent else { return excluded };
 
         // A gang must be able to use all the room that the masters offer on an agent.
@@ -233,8 +255,15 @@ impl<'a> DemandList<'a> {
 
 fn count_tasks_by_agent(job: &Job) -> BTreeMap<&str, u32> {
     let mut counts = BTreeMap::new();
-    for task in job.tasks.values() {
-        *counts.entry(task.record.agent.as_str()).or_default() += 1;
+    if job.placement.owners.is_empty() {
+        for task in job.tasks.values() {
+            *counts.entry(task.record.agent.as_str()).or_default() += 1;
+        }
+    } else {
+        // An instance with volumes keeps its place between tasks.
+        for pin in job.pins.values() {
+            *counts.entry(pin.agent.as_str()).or_default() += 1;
+        }
     }
     counts
 }
@@ -254,19 +283,36 @@ fn build_request(spec: &JobSpec, name: String, count: u32, creates_volumes: bool
         }
     }
 
+    // An instance with volumes reserves a stand-in for each fixed port.
+    let takes_port =
+        |name: &&String| !task.persistent_volumes.is_empty() || !task.fixed_ports.contains_key(*name);
+    let port_count = task.ports.iter().filter(takes_port).count() as u32;
     let demand = sharing::Demand {
         name: Some(name),
         count: Some(count),
         gang: spec.gang.then_some(true),
         max_per_agent: spec.max_per_agent,
         constraints: task.constraints.iter().map(ToString::to_string).collect(),
-        port_count: (!task.ports.is_empty()).then_some(task.ports.len() as u32),
+        port_count: (port_count > 0).then_some(port_count),
+        preferred_ports: task.fixed_ports.values().map(|port| u32::from(*port)).collect(),
         time_limit_ms: task.timeout_ms,
         priority: Some(spec.priority),
         service: (spec.kind == JobKind::Service).then_some(true),
         ..Default::default()
     };
     v1::Request { agent_id: None, resources: resources.to_proto(), tepui_demand: Some(demand) }
+}
+
+/// Builds the request of one instance for exactly its reserved resources, and for what it lacks beyond them.
+fn build_rest_request(spec: &JobSpec, name: String, reserved: &Resources, lacking: &Need) -> v1::Request {
+    let mut request = build_request(spec, name, 1, false);
+    request.resources = (reserved.unallocated() + &lacking.scalars()).to_proto();
+
+    let demand = request.tepui_demand.get_or_insert_default();
+    let port_count = lacking.count_ports() as u32;
+    demand.port_count = (port_count > 0).then_some(port_count);
+    demand.preferred_ports = lacking.preferred_ports().map(u32::from).collect();
+    request
 }
 
 fn pin_to(request: v1::Request, agent: &str) -> v1::Request {
@@ -281,7 +327,7 @@ pub(crate) fn job_of_demand(demand: &str) -> &str {
 /// Returns what the masters need to know of a task that meets `demand`.
 pub(crate) fn task_traits(spec: &JobSpec, run: u64, demand: String) -> TaskTraits {
     let is_service = spec.kind == JobKind::Service;
-    let fits_anywhere = !is_pinned(spec) && spec.task.constraints.is_empty() && spec.max_per_agent.is_none();
+    let fits_anywhere = !may_stop_first(spec) && spec.task.constraints.is_empty();
 
     let mut traits = TaskTraits::new(if is_service { Workload::Service } else { Workload::Batch });
     traits.preemptible = spec.is_preemptible();
@@ -295,10 +341,14 @@ pub(crate) fn task_traits(spec: &JobSpec, run: u64, demand: String) -> TaskTrait
 }
 
 impl Job {
+    pub(crate) fn name_instance_demand(&self, index: u32) -> String {
+        format!("{}.{index}", self.name)
+    }
+
     /// Returns the demand that a task with this index on this agent meets.
     pub(crate) fn demand_name(&self, index: Option<u32>, agent: &str) -> String {
         match index.filter(|index| self.pins.contains_key(index)) {
-            Some(index) => format!("{}.{index}", self.name),
+            Some(index) => self.name_instance_demand(index),
             None if self.spec().per_agent => format!("{}.{agent}", self.name),
             None => self.name.to_string(),
         }

@@ -10,6 +10,7 @@ use tepui_proto::v1;
 use crate::context::Context;
 use crate::demands::job_of_demand;
 use crate::offers::OfferPool;
+use crate::placement::OfferScope;
 use crate::scheduler::JobScheduler;
 use crate::storage::store::LAUNCH_LIMIT_PERCENT;
 
@@ -42,6 +43,7 @@ impl JobScheduler {
     pub(crate) fn use_directed_offers(&mut self) {
         let is_full = self.context.store.used_percent() >= LAUNCH_LIMIT_PERCENT;
         for (demand, mut pool) in std::mem::take(&mut self.directed.0) {
+            self.review_pool(&mut pool, OfferScope::Directed(&demand));
             let job = self.jobs.get_mut(job_of_demand(&demand));
             if let Some(job) = job.filter(|job| job.demand.key.is_some() && !job.record.purge && !is_full) {
                 let placed = job.place_directed(&mut self.context, &mut pool, &demand);

@@ -7,6 +7,7 @@ use crate::command::{Applied, Command, Rejection, Response};
 use crate::context::{Context, JobName};
 use crate::job::Job;
 use crate::scheduler::JobScheduler;
+use crate::service::StartGate;
 use crate::spec::{JobKind, JobSpec, MAX_SERVICE_COUNT};
 use crate::storage::records::{RecordId, hash, push_bounded};
 use crate::storage::store::DEFINITION_LIMIT_PERCENT;
@@ -41,14 +42,16 @@ impl JobScheduler {
                 let job = self.jobs.get(name.as_str()).ok_or_else(|| not_found(&name))?;
                 Ok(Response::Status(Box::new(job.describe(&self.context, index))))
             }
-            Command::Plan { spec } => {
+            Command::Plan { mut spec } => {
+                spec.inherit_uploads(self.spec(&spec.name));
                 self.validate_spec(&spec)?;
                 let new = Job::default();
                 let job = self.jobs.get(spec.name.as_str()).map_or(&new, |job| job);
                 Ok(Response::Plan(job.plan(&spec, self.context.now_ms)))
             }
 
-            Command::Run { spec } => {
+            Command::Run { mut spec } => {
+                spec.inherit_uploads(self.spec(&spec.name));
                 // A repeated request is not validated again, because it may conflict with its own effect.
                 if self.find_request(&spec.name, key).is_none() {
                     self.validate_spec(&spec)?;
@@ -69,6 +72,10 @@ impl JobScheduler {
             Command::Rollback { name } => {
                 self.apply(&name, key, &|job, context| job.roll_back(context.now_ms))
             }
+            Command::Restart { name } => self.apply(&name, key, &|job, context| {
+                job.require_running_service()?;
+                job.begin_restart(context).map(|()| true)
+            }),
             Command::Rerun { name, indexes } => {
                 self.apply(&name, key, &|job, context| match job.record.purge {
                     true => Err(being_purged(&name)),
@@ -104,28 +111,25 @@ impl JobScheduler {
         spec.validate().map_err(|error| Rejection::Invalid(error.to_string()))?;
         if !spec.task.persistent_volumes.is_empty() && self.context.config.role == "*" {
             return Err(Rejection::Invalid(
-                "persistent volumes need a role other than '*'; pass --role".to_owned(),
+                "persistent_volumes: they need a role other than '*'; set `role`, or pass --role".to_owned(),
             ));
         }
         self.validate_dependencies(spec).map_err(Rejection::Invalid)?;
 
         let job = self.jobs.get(spec.name.as_str());
-        let layout = |spec: &JobSpec| {
-            Vec::from_iter(
-                spec.task.persistent_volumes.iter().map(|volume| (volume.path.clone(), volume.size_mb)),
-            )
-        };
-        let has_run =
-            |job: &Job| !job.pins.is_empty() || !job.tasks.is_empty() || job.record.stable_version.is_some();
+        let volume_conflict = job
+            .filter(|job| job.has_run())
+            .and_then(|job| job.find_volume_conflict(&self.context.config, spec));
 
         let problem = match job.map(|job| (job, job.spec())) {
             Some((job, _)) if job.record.purge => return Err(being_purged(&spec.name)),
-            Some((_, old)) if (old.kind, old.per_agent) != (spec.kind, spec.per_agent) => {
-                "its kind and per_agent cannot change; purge it first, or use another name"
+            Some((_, old)) if old.kind != spec.kind => {
+                "kind: it cannot change; purge the job first, or use another name"
             }
-            Some((job, old)) if layout(old) != layout(spec) && has_run(job) => {
-                "its persistent volumes cannot change; use another name, or purge it, which deletes their data"
+            Some((_, old)) if old.per_agent != spec.per_agent => {
+                "per_agent: it cannot change; purge the job first, or use another name"
             }
+            Some(_) if volume_conflict.is_some() => volume_conflict.as_deref().unwrap_or_default(),
             Some((job, old))
                 if spec.schedule.is_none() && job.active_runs().any(|run| old != spec || run.canceled) =>
             {
@@ -145,11 +149,14 @@ impl JobScheduler {
 
     fn validate_dependencies(&self, spec: &JobSpec) -> Result<(), String> {
         let mut visited = BTreeSet::new();
+        // A service that runs no longer needs what it has waited for.
+        let running = self.jobs.get(spec.name.as_str()).filter(|job| job.is_service() && !job.record.stopped);
+        let is_past =
+            |name: &String| running.is_some_and(|job| job.has_run() && job.spec().after.contains(name));
+
         for dependency in &spec.after {
-            if self.spec(dependency).is_none_or(|other| other.kind != JobKind::Batch) {
-                return Err(format!(
-                    "after: there is no batch job '{dependency}' in this role; run it first"
-                ));
+            if self.spec(dependency).is_none() && !is_past(dependency) {
+                return Err(format!("after: there is no job '{dependency}' in this role; run it first"));
             }
 
             let mut pending = vec![dependency];
@@ -177,7 +184,8 @@ impl Job {
         let old = self.specs.get(&self.record.version);
         let now_ms = context.now_ms;
         let is_new = old.is_none_or(|old| **old != *spec);
-        let reschedules = self.record.stopped || old.is_none_or(|old| old.schedule != spec.schedule);
+        let was_stopped = self.record.stopped;
+        let reschedules = was_stopped || old.is_none_or(|old| old.schedule != spec.schedule);
         let retries = self.record.failed_version == Some(self.record.version);
         let changed = is_new || retries || self.record.stopped || self.record.count != spec.count;
 
@@ -193,13 +201,15 @@ impl Job {
                 context.store.account(&RecordId::Spec { version }.key(&self.name), Some(spec.encode().len()));
             }
 
-            self.record.stopped = false;
+            if std::mem::take(&mut self.record.stopped) && !spec.after.is_empty() {
+                self.service.gate = StartGate::Closed;
+            }
             self.record.count = spec.count;
             self.switch_version(now_ms, version);
             self.log(now_ms, &format!("version {version} was submitted"));
         }
         if reschedules {
-            self.schedule_after(now_ms);
+            self.start_schedule(now_ms, was_stopped);
         }
 
         let starts =
@@ -218,6 +228,7 @@ impl Job {
             self.edit().stopped = true;
             self.edit().purge |= purge;
             self.next_run_at_ms = None;
+            self.set_restart(None);
             self.endpoints_changed = true;
             self.cancel_runs(context);
             self.log(context.now_ms, "stopped");

@@ -22,6 +22,8 @@ pub(crate) struct IndexTable {
     failed: u32,
     /// Every index below this one is finished or in one of the three sets.
     cursor: u32,
+    /// Indexes that were active before the cursor reached them. They too are finished or in one of the three sets.
+    adopted: BTreeSet<u32>,
     active: BTreeSet<u32>,
     retryable: BTreeSet<u32>,
     /// Indexes in backoff, by its end.
@@ -55,6 +57,7 @@ impl IndexTable {
     /// Queues every unfinished index again.
     pub(crate) fn rewind(&mut self) {
         self.cursor = 0;
+        self.adopted.clone_from(&self.active);
         self.retryable.clear();
         self.delayed.clear();
     }
@@ -74,7 +77,7 @@ impl IndexTable {
     /// Takes the next index that can start, and marks it active.
     pub(crate) fn start_next(&mut self) -> Option<u32> {
         let index = self.retryable.pop_first().or_else(|| {
-            let is_waiting = |index: &u32| self.get(*index) < FAILED && !self.active.contains(index);
+            let is_waiting = |index: &u32| self.get(*index) < FAILED && !self.adopted.contains(index);
             let index = (self.cursor..self.count).find(is_waiting)?;
             self.cursor = index + 1;
             Some(index)
@@ -85,13 +88,14 @@ impl IndexTable {
 
     /// Marks the index of a recovered task active. Returns false if the task's result is already recorded.
     pub(crate) fn adopt(&mut self, index: u32, failures: u16) -> bool {
-        index < self.count && failures < FAILED && self.get(index) == failures && self.active.insert(index)
+        let is_unfinished = index < self.count && failures < FAILED && self.get(index) == failures;
+        is_unfinished && self.adopted.insert(index) && self.active.insert(index)
     }
 
     pub(crate) fn end_attempt(&mut self, index: u32, result: u16, retry_at_ms: u64) {
         self.active.remove(&index);
         self.set(index, result);
-        if result < FAILED && index < self.cursor {
+        if result < FAILED {
             self.delayed.insert((retry_at_ms, index));
         }
     }
@@ -130,5 +134,22 @@ impl IndexTable {
             self.set(indexes.next().ok_or("it has more indexes than its run")?, result);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_adopted_index_waits_for_its_backoff_and_starts_once() {
+        let mut table = IndexTable::new(2);
+        assert!(table.adopt(0, 0));
+        table.end_attempt(0, 1, 500);
+        assert_eq!((table.expire_backoffs(499), table.startable()), (Some(500), 1));
+        assert_eq!([table.start_next(), table.start_next()], [Some(1), None]);
+
+        assert_eq!(table.expire_backoffs(500), None);
+        assert_eq!([table.start_next(), table.start_next()], [Some(0), None]);
     }
 }

@@ -10,7 +10,7 @@ use tepui_proto::text::truncate;
 
 use crate::context::{Context, Deadlines, JobName};
 use crate::indexes::IndexTable;
-use crate::placement::Demand;
+use crate::placement::{Demand, PlacementState};
 use crate::service::ServiceState;
 use crate::spec::{JobKind, JobSpec, RestartPolicy};
 use crate::storage::records::{
@@ -35,13 +35,18 @@ pub(crate) struct Job {
     pub(crate) index_tables: BTreeMap<u64, IndexTable>,
     /// By index.
     pub(crate) pins: BTreeMap<u32, PinRecord>,
+    /// While a service restarts, the launch number up to which its tasks are replaced.
+    pub(crate) restart_through: Option<u64>,
     pub(crate) service: ServiceState,
     pub(crate) demand: Demand,
+    pub(crate) placement: PlacementState,
     /// Why tasks wait, if not for an offer.
     pub(crate) blocked_reason: Option<WaitingReason>,
     pub(crate) next_run_at_ms: Option<u64>,
     pub(crate) unsaved: BTreeSet<RecordId>,
     pub(crate) endpoints_changed: bool,
+    /// The DNS pages as this driver last wrote them.
+    pub(crate) dns_pages: Vec<Bytes>,
     pub(crate) timer_ms: Option<u64>,
 }
 
@@ -113,6 +118,8 @@ impl Job {
             self.drop_tables(|_| true);
         }
 
+        let may_change_names =
+            self.endpoints_changed || !self.unsaved.is_empty() || self.dns_pages.is_empty();
         let unsaved = std::mem::take(&mut self.unsaved);
         let records = unsaved.into_iter().map(|id| (id.key(&self.name), self.encode_record(id)));
         let (puts, deletes): (Vec<_>, Vec<_>) = records.partition(|(_, value)| value.is_some());
@@ -120,6 +127,9 @@ impl Job {
         let mut changes = Vec::new();
         if std::mem::take(&mut self.endpoints_changed) {
             changes = self.encode_endpoints(store);
+        }
+        if may_change_names {
+            changes.extend(self.take_dns_changes(store));
         }
         // A record refers only to records with lower IDs, so it is written after them and deleted before them.
         changes.extend(puts);
@@ -153,12 +163,14 @@ impl Job {
             _ if self.is_purged() => None,
             RecordId::Spec { version } => Some(encode(&self.specs.get(&version)?.encode())),
             RecordId::State => Some(encode(&self.record)),
+            RecordId::Restart => Some(encode(&self.restart_through?)),
             RecordId::Indexes { run, page } => Some(encode(&self.index_tables.get(&run)?.save_page(page)?)),
             RecordId::Pins { page } => {
                 let pins: Vec<_> =
                     self.pins.range(page * PINS_PER_PAGE..(page + 1) * PINS_PER_PAGE).collect();
                 (!pins.is_empty()).then(|| encode(&pins))
             }
+            RecordId::Reservation { index } => Some(encode(&self.placement.owners.get(&index)?.record)),
             RecordId::Tasks { page } => {
                 let tasks = self.tasks.range(page * TASKS_PER_PAGE..(page + 1) * TASKS_PER_PAGE);
                 let tasks: Vec<_> = tasks.map(|(_, task)| &task.record).collect();

@@ -38,6 +38,6 @@ pub use io::{Config, Effect, Input, Write};
 pub use scheduler::JobScheduler;
 pub use storage::records::{RECORD_PREFIX, RecordError};
 pub use tepui_jobs_status::{
-    Counts, Endpoint, JobDemand, JobEvent, JobState, JobStatus, JobSummary, Plan, RunStatus, TaskSummary,
-    WaitingCause,
+    Blocked, BlockedAction, Counts, Endpoint, JobDemand, JobEvent, JobState, JobStatus, JobSummary, Plan,
+    RunStatus, TaskSummary, WaitingCause,
 };

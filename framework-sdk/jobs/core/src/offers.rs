@@ -5,15 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use tepui_proto::resources::{Amount, Identity, Millis, Ranges, Resources};
+use tepui_proto::placement::find_owner;
+use tepui_proto::resources::{Amount, Identity, Millis, Resources};
 use tepui_proto::v1;
 use tepui_proto::v1::offer::{Operation, operation};
 
 use crate::calls;
 use crate::context::{Context, Deadlines};
-use crate::placement::Claim;
+use crate::placement::{Claim, to_ranges};
 use crate::spec::{TaskTemplate, offer_attributes};
-use crate::volumes::reserved_volume_id;
 
 const PORT_CYCLE: u16 = 1024;
 const HOLD_MS: u64 = 300;
@@ -239,9 +239,13 @@ impl OfferPool {
     }
 }
 
-fn usable<'a>(free: &'a Resources, name: &'a str) -> impl Iterator<Item = (&'a Identity, &'a Amount)> {
+/// Returns the resources of one name that any task of the role may use.
+pub(crate) fn usable<'a>(
+    free: &'a Resources,
+    name: &'a str,
+) -> impl Iterator<Item = (&'a Identity, &'a Amount)> {
     free.iter().filter(move |(identity, _)| {
-        identity.name() == name && identity.disk().is_none() && reserved_volume_id(identity).is_none()
+        identity.name() == name && identity.disk().is_none() && find_owner(identity).is_none()
     })
 }
 
@@ -255,9 +259,6 @@ pub(crate) fn count_fitting(task: &TaskTemplate, free: &Resources, extra: &Resou
 }
 
 /// Selects a task's scalars, reserved ones first, and its ports. Fails with what is lacking.
-///
-/// Ports are taken in a cycle from `next_port`, so that a proxy with a stale list does not reach the next task on a
-/// freed port.
 pub(crate) fn select_resources(
     task: &TaskTemplate,
     free: &Resources,
@@ -280,10 +281,52 @@ pub(crate) fn select_resources(
         }
     }
 
+    if task.ports.is_empty() {
+        return Ok((selected, Vec::new()));
+    }
+    let (ports, numbers) = select_ports(task, free, next_port)?;
+    Ok((selected + &ports, numbers))
+}
+
+/// Selects a task's ports, and returns their numbers in the order of their names. A fixed port that is not offered may
+/// be outside the agent's range, which the masters check.
+fn select_ports(
+    task: &TaskTemplate,
+    free: &Resources,
+    next_port: u16,
+) -> Result<(Resources, Vec<u16>), String> {
+    if task.fixed_ports.is_empty() {
+        return choose_ports(free, task.ports.len(), next_port);
+    }
+
+    let wanted = to_ranges(task.fixed_ports.values().copied());
+    let mut fixed = Resources::new();
+    for (identity, amount) in usable(free, "ports") {
+        if let Amount::Ranges(ranges) = amount {
+            fixed.insert(identity.clone(), Amount::Ranges(wanted.difference(&wanted.difference(ranges))));
+        }
+    }
+
+    let count = task.ports.iter().filter(|name| !task.fixed_ports.contains_key(*name)).count();
+    let (dynamic, numbers) = choose_ports(&free.saturating_sub(&fixed), count, next_port)?;
+    let mut numbers = numbers.into_iter();
+    let all =
+        task.ports.iter().filter_map(|name| task.fixed_ports.get(name).copied().or_else(|| numbers.next()));
+    Ok((fixed + &dynamic, all.collect()))
+}
+
+/// Chooses ports in a cycle from `next_port`, so that a proxy with a stale list does not reach the next task on a freed
+/// port.
+pub(crate) fn choose_ports(
+    free: &Resources,
+    count: usize,
+    next_port: u16,
+) -> Result<(Resources, Vec<u16>), String> {
+    let mut selected = Resources::new();
     let mut ports = Vec::new();
     for (identity, amount) in usable(free, "ports") {
         let Amount::Ranges(ranges) = amount else { continue };
-        let missing = task.ports.len() - ports.len();
+        let missing = count - ports.len();
         if missing == 0 {
             break;
         }
@@ -292,12 +335,9 @@ pub(crate) fn select_resources(
             ranges.numbers().map_while(|port| port.try_into().ok()).take(PORT_CYCLE.into()).collect();
         taken.sort_by_key(|port| port.wrapping_sub(next_port) % PORT_CYCLE);
         taken.truncate(missing);
-        selected.insert(
-            identity.clone(),
-            Amount::Ranges(Ranges::new(taken.iter().map(|&port| (port.into(), port.into())))),
-        );
+        selected.insert(identity.clone(), Amount::Ranges(to_ranges(taken.iter().copied())));
         ports.extend(taken);
     }
 
-    if ports.len() < task.ports.len() { Err("not enough ports".to_owned()) } else { Ok((selected, ports)) }
+    if ports.len() < count { Err("not enough ports".to_owned()) } else { Ok((selected, ports)) }
 }

@@ -1,7 +1,10 @@
 //! Cron schedules in a time zone, with the rules of the database in the executable.
 //!
-//! A schedule that names its times of day runs once when the clock repeats one, and at the end of the gap when the
-//! clock skips one. A schedule with `*` or a step in its time fields runs whenever the clock matches.
+//! As in Vixie cron and cronie, a field counts as a wildcard if it begins with `*`, even if a step follows:
+//!
+//! - If the day or the weekday is a wildcard, both must match. Otherwise, either may.
+//! - A schedule with a wildcard in its time fields runs whenever the clock matches. Any other runs once when the clock
+//!   repeats one of its times, and at the end of the gap when the clock skips one.
 
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Year};
@@ -80,6 +83,20 @@ impl Schedule {
             .unwrap_or_default()
     }
 
+    /// Explains the choice of days if release 0.2.0, and many other schedulers, would choose more of them.
+    pub fn explain_days(&self) -> Option<&'static str> {
+        let fields = CronFields::split(&self.cron)?;
+        let is_restricted = |field: &str| !matches!(field.split(',').next(), Some("*" | "?"));
+        let needs_explanation = fields.has_wildcard_day()
+            && is_restricted(fields.day)
+            && is_restricted(fields.weekday)
+            && !fields.weekday.starts_with('+');
+        needs_explanation.then_some(
+            "as in crontab, both the day and the weekday must match, because one of them begins with `*`; \
+             write a range such as 1-31/2 if either may match",
+        )
+    }
+
     pub(crate) fn validate(&self) -> Result<(), SpecError> {
         let invalid = |key: &str, message: String| Err(SpecError { key: format!("schedule.{key}"), message });
 
@@ -99,10 +116,13 @@ impl Schedule {
     }
 
     fn parse_cron(&self) -> Result<Cron, croner::errors::CronError> {
-        // By the default rule, `30 2,14 * * *` would lose a run in spring and gain one in autumn.
+        // The parser has its own ideas of a wildcard, which are right only for nicknames such as `@daily`.
+        let fields = CronFields::split(&self.cron);
+        let is_fixed_time = fields.as_ref().is_some_and(|fields| !fields.has_wildcard_time());
         CronParser::builder()
             .year(Year::Disallowed)
-            .fixed_time_rule(FixedTimeRule::NoWildcard)
+            .dom_and_dow(fields.as_ref().is_some_and(CronFields::has_wildcard_day))
+            .fixed_time_rule(if is_fixed_time { FixedTimeRule::All } else { FixedTimeRule::NoWildcard })
             .build()
             .parse(&self.cron)
     }
@@ -115,6 +135,31 @@ impl Schedule {
         Some(
             Timestamp::from_second((time_ms / 1000).cast_signed()).ok()?.to_zoned_datetime(self.find_zone()?),
         )
+    }
+}
+
+/// The fields of a cron expression whose form decides how it matches.
+struct CronFields<'a> {
+    /// The optional seconds, the minute and the hour.
+    time: Vec<&'a str>,
+    day: &'a str,
+    weekday: &'a str,
+}
+
+impl<'a> CronFields<'a> {
+    /// Returns `None` for a nickname.
+    fn split(cron: &'a str) -> Option<Self> {
+        let fields: Vec<&str> = cron.split_whitespace().collect();
+        let &[ref time @ .., day, _month, weekday] = fields.as_slice() else { return None };
+        Some(Self { time: time.to_vec(), day, weekday })
+    }
+
+    fn has_wildcard_time(&self) -> bool {
+        self.time.iter().any(|field| field.starts_with('*'))
+    }
+
+    fn has_wildcard_day(&self) -> bool {
+        self.day.starts_with(['*', '?']) || self.weekday.starts_with(['*', '?'])
     }
 }
 
@@ -185,6 +230,55 @@ mod tests {
     #[test]
     fn either_the_day_or_the_weekday_must_match() {
         assert_runs("0 0 3 * sun", "UTC", &["02-01T00:00Z", "02-03T00:00Z", "02-08T00:00Z"]);
+    }
+
+    #[test]
+    fn both_day_fields_must_match_if_one_begins_with_a_star() {
+        assert_runs("0 9 */1 * FRI", "UTC", &["01-02T09:00Z", "01-09T09:00Z"]);
+        assert_runs("0 9 15 * */1", "UTC", &["01-15T09:00Z", "02-15T09:00Z"]);
+        assert_runs("0 0 9 */2 * fri", "UTC", &["01-09T09:00Z", "01-23T09:00Z"]);
+        assert_runs(
+            "0 9 1-31/2 * fri",
+            "UTC",
+            &["01-01T09:00Z", "01-02T09:00Z", "01-03T09:00Z", "01-05T09:00Z"],
+        );
+
+        for (cron, is_explained) in [
+            ("0 9 */2 * 5", true),
+            ("0 9 1 * */2", true),
+            ("0 9 */2 * *", false),
+            ("0 9 1 * 5", false),
+            ("@daily", false),
+        ] {
+            assert_eq!(Schedule::new(cron).explain_days().is_some(), is_explained, "{cron}");
+        }
+    }
+
+    #[test]
+    fn names_ranges_and_steps_select_what_they_do_in_crontab() {
+        for (cron, runs) in [
+            ("0 0 * * 7", &["01-04T00:00Z", "01-11T00:00Z"][..]),
+            ("0 0 * * 6-7", &["01-03T00:00Z", "01-04T00:00Z", "01-10T00:00Z"]),
+            ("0 0 * * Sat-Sun", &["01-03T00:00Z", "01-04T00:00Z", "01-10T00:00Z"]),
+            ("0 0 * * 1-7/3", &["01-01T00:00Z", "01-04T00:00Z", "01-05T00:00Z", "01-08T00:00Z"]),
+            ("0 0 * * */4", &["01-01T00:00Z", "01-04T00:00Z", "01-08T00:00Z"]),
+            ("0 0 */15 * *", &["01-16T00:00Z", "01-31T00:00Z", "02-01T00:00Z"]),
+            ("0 0 31 jan-MAR/2 *", &["01-31T00:00Z", "03-31T00:00Z"]),
+            ("*/90 05,7-8 * * *", &["01-01T05:00Z", "01-01T07:00Z", "01-01T08:00Z", "01-02T05:00Z"]),
+        ] {
+            assert_runs(cron, "UTC", runs);
+        }
+    }
+
+    #[test]
+    fn a_range_with_a_step_names_times_of_day() {
+        assert_runs(
+            "30 0-4/2 * * *",
+            "Europe/Berlin",
+            &["03-29T00:30+01", "03-29T03:00+02", "03-29T04:30+02"],
+        );
+        assert_runs("30 0-4/2 * * *", "Europe/Berlin", &["10-25T02:30+02", "10-25T04:30+01"]);
+        assert_runs("30 */2 * * *", "Europe/Berlin", &["03-29T00:30+01", "03-29T04:30+02"]);
     }
 
     #[test]

@@ -5,12 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use tepui_jobs_status::JobState;
+use tepui_jobs_status::{BlockedAction, JobState};
 use tepui_proto::v1;
 use tepui_proto::v1::scheduler::call;
 
 use crate::calls;
-use crate::context::{Context, JobName, Outbox};
+use crate::context::{Context, DrainNotice, JobName, Outbox};
 use crate::demands::StatedDemands;
 use crate::directed::DirectedOffers;
 use crate::io::{Config, Effect, Input};
@@ -42,13 +42,13 @@ pub struct JobScheduler {
     unsaved: BTreeSet<JobName>,
     saved_record: SchedulerRecord,
     /// Jobs that want offers.
-    queue: BTreeSet<QueueKey>,
-    /// Jobs with a run that waits for the key's job.
-    dependents: BTreeMap<JobName, BTreeSet<JobName>>,
-    pool: OfferPool,
+    pub(crate) queue: BTreeSet<QueueKey>,
+    /// Jobs that wait for the key's job.
+    pub(crate) dependents: BTreeMap<JobName, BTreeSet<JobName>>,
+    pub(crate) pool: OfferPool,
     pub(crate) directed: DirectedOffers,
     pub(crate) stated: StatedDemands,
-    needs_placement: bool,
+    pub(crate) needs_placement: bool,
     /// Placement is paused at [`MAX_UNCONFIRMED_LAUNCHES`].
     is_throttled: bool,
     reconcile_at_ms: u64,
@@ -183,6 +183,10 @@ impl JobScheduler {
     }
 
     fn on_update(&mut self, status: Box<v1::TaskStatus>) {
+        if self.on_placement_update(&status) {
+            return;
+        }
+
         let id = status.task_id.as_ref().map_or("", v1::TaskId::value);
         let state = status.state();
         let (name, index, launch) = parse_task_id(id).unwrap_or_default();
@@ -228,6 +232,9 @@ impl JobScheduler {
         for offer in offers.iter().filter(|offer| is_imminent(offer.unavailability, context.now_ms)) {
             let agent = offer.agent_id.as_ref().map_or("", v1::AgentId::value);
             context.draining.insert(agent.to_owned(), context.now_ms + DRAIN_TTL_MS);
+            let start = offer.unavailability.unwrap_or_default().start.unwrap_or_default();
+            let notice = DrainNotice { start_ns: start.nanoseconds(), received_at_ms: context.now_ms };
+            context.drain_notices.insert(agent.to_owned(), notice);
             let instances = context.instances.range((agent.to_owned(), JobName::default(), 0)..);
             self.changed
                 .extend(instances.take_while(|(other, ..)| other == agent).map(|(_, job, _)| job.clone()));
@@ -235,8 +242,33 @@ impl JobScheduler {
 
         self.stated.mark_stale();
 
-        let ids = offers.into_iter().filter_map(|offer| offer.id).collect();
-        context.outbox.effects.push(calls::accept_inverse_offers(ids, INVERSE_REFUSE_SECONDS));
+        // The response only informs the operator.
+        self.advance_jobs();
+        let mut accepted = Vec::new();
+        let mut declined = Vec::new();
+        for offer in offers {
+            let is_blocked = self.is_drain_blocked(offer.agent_id.as_ref().map_or("", v1::AgentId::value));
+            let ids = if is_blocked { &mut declined } else { &mut accepted };
+            ids.extend(offer.id);
+        }
+
+        let effects = &mut self.context.outbox.effects;
+        if !accepted.is_empty() {
+            effects.push(calls::accept_inverse_offers(accepted, INVERSE_REFUSE_SECONDS));
+        }
+        if !declined.is_empty() {
+            effects.push(calls::decline_inverse_offers(declined, INVERSE_REFUSE_SECONDS));
+        }
+    }
+
+    fn is_drain_blocked(&self, agent: &str) -> bool {
+        let instances = self.context.instances.range((agent.to_owned(), JobName::default(), 0)..);
+        let jobs =
+            instances.take_while(|(other, ..)| other == agent).filter_map(|(_, name, _)| self.jobs.get(name));
+        let mut all = jobs.flat_map(|job| job.list_blocked(&self.context));
+        all.any(|blocked| {
+            blocked.action == BlockedAction::Drain && blocked.agent_id.as_deref() == Some(agent)
+        })
     }
 
     fn fire_timers(&mut self) {
@@ -262,6 +294,7 @@ impl JobScheduler {
             // Last, so that a run sees a dependency's run that was scheduled for the same time.
             for name in &blocked {
                 self.check_dependencies(name);
+                self.check_service_dependencies(name);
             }
         }
     }
@@ -306,11 +339,12 @@ impl JobScheduler {
         let mut failed = None;
         for dependency in &job.specs[&run.version].after {
             let other = self.jobs.get(dependency.as_str());
-            match other.map_or(JobState::Failed, |other| other.result_for(run.status.started_at_ms)) {
+            match other.map_or(JobState::Failed, |other| other.result_for_dependent(run.status.started_at_ms))
+            {
                 JobState::Succeeded => {}
                 JobState::Pending => {
                     self.dependents.entry(dependency.as_str().into()).or_default().insert(name.clone());
-                    awaited = Some(format!("waiting for job '{dependency}' to succeed"));
+                    awaited = other.map(|other| other.describe_wait());
                 }
                 _ => {
                     failed =
@@ -348,6 +382,7 @@ impl JobScheduler {
 
     fn place_jobs(&mut self) {
         self.use_directed_offers();
+        let has_reviewed = self.review_offers();
 
         let budget = self.update_launch_budget();
         if budget > 0 && std::mem::take(&mut self.needs_placement) && !self.pool.agents.is_empty() {
@@ -376,11 +411,23 @@ impl JobScheduler {
             self.advance_jobs();
         }
 
-        self.stated.update(&mut self.context, self.queue.iter().map(|(.., name)| &*self.jobs[name]));
+        if has_reviewed {
+            self.pool.accept_used(&mut self.context);
+            self.advance_jobs();
+        }
+        self.renew_watched_offers();
+
+        let watching = self.context.watch.jobs.iter().filter_map(|name| self.jobs.get(name));
+        let inquiring: Vec<&Job> = watching.filter(|job| job.has_inquiries()).map(|job| &**job).collect();
+        let queued = self.queue.iter().map(|(.., name)| &*self.jobs[name]);
+        let unqueued = inquiring.iter().copied().filter(|job| job.demand.key.is_none());
+        self.stated.update(&mut self.context, queued.chain(unqueued));
 
         let reliance = self.stated.reliance(self.context.masters_direct);
-        let tasks_wait = self.queue.iter().any(|(.., name)| self.jobs[name].demand.tasks > 0);
-        self.pool.control_flow(&mut self.context, !self.queue.is_empty(), tasks_wait, reliance);
+        let tasks_wait =
+            !inquiring.is_empty() || self.queue.iter().any(|(.., name)| self.jobs[name].demand.tasks > 0);
+        let wants_offers = !self.queue.is_empty() || !self.context.watch.jobs.is_empty();
+        self.pool.control_flow(&mut self.context, wants_offers, tasks_wait, reliance);
     }
 
     fn reconcile(&mut self) {
@@ -391,6 +438,7 @@ impl JobScheduler {
         }
 
         context.draining.retain(|_, until_ms| *until_ms > context.now_ms);
+        context.drain_notices.retain(|agent, _| context.draining.contains_key(agent));
         context.unavailable.retain(|_, until_ms| *until_ms > context.now_ms);
         for tasks in std::mem::take(&mut context.to_reconcile).chunks(MAX_TASKS_PER_RECONCILE) {
             context.outbox.effects.push(calls::reconcile(tasks.to_vec()));

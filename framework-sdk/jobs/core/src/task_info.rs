@@ -1,9 +1,14 @@
 //! Conversion of a job and a placement into Mesos' `TaskInfo`.
 
+mod setup;
+
+use std::collections::BTreeSet;
+
 use tepui_proto::v1::container_info::{self, docker_info};
 use tepui_proto::v1::{health_check, volume};
-use tepui_proto::{secret, v1};
+use tepui_proto::{dns, secret, v1};
 
+pub(crate) use self::setup::passes_checks;
 use crate::spec::{HealthCheck, JobKind, JobSpec, TaskTemplate};
 
 /// The variables that describe a task's place in its job.
@@ -18,6 +23,9 @@ pub(crate) const RESERVED_VARIABLES: [&str; 9] = [
     "TEPUI_SCHEDULED_TIME",
     "TEPUI_GANG_HOSTS",
 ];
+
+/// The variables that every agent sets, and that a template may use.
+const AGENT_VARIABLES: [&str; 3] = ["MESOS_SANDBOX", "MESOS_TASK_ID", "LIBPROCESS_IP"];
 
 /// The labels with which the scheduler describes a task to the masters' queue. A job's own are dropped.
 pub(crate) const RESERVED_LABELS: [&str; 7] = [
@@ -36,6 +44,7 @@ pub struct TaskLaunch<'a> {
     pub task_id: &'a str,
     pub agent_id: &'a str,
     pub host: &'a str,
+    pub role: &'a str,
     pub version: u64,
     pub run: u64,
     pub index: u32,
@@ -82,6 +91,10 @@ pub fn build(spec: &JobSpec, launch: TaskLaunch<'_>) -> v1::TaskInfo {
         command: Some(build_command(task, build_environment(spec, &launch, &ports))),
         container: build_container(task, &ports),
         health_check: task.health.as_ref().map(|health| build_health_check(health, &ports)),
+        check: task
+            .readiness
+            .as_ref()
+            .map(|readiness| setup::build_check(readiness, find_port(readiness.port.as_deref(), &ports))),
         discovery: (spec.kind == JobKind::Service || !ports.is_empty())
             .then(|| build_discovery(&spec.name, launch.version, &ports)),
         labels: (!labels.is_empty()).then_some(v1::Labels { labels }),
@@ -95,6 +108,21 @@ pub fn build(spec: &JobSpec, launch: TaskLaunch<'_>) -> v1::TaskInfo {
 /// Returns the name of the variable with the port that a task listens on.
 pub fn port_variable(port: &str) -> String {
     format!("PORT_{}", port.to_ascii_uppercase().replace('-', "_"))
+}
+
+/// Returns the names of the variables that every task of a job has.
+pub(crate) fn list_variables(spec: &JobSpec) -> BTreeSet<String> {
+    let ports = spec.task.ports.iter().map(|name| PortBinding { name, host: 1, container: 1 });
+    let launch = TaskLaunch { scheduled_at_ms: Some(0), ..TaskLaunch::default() };
+    let environment = build_environment(spec, &launch, &ports.collect::<Vec<_>>());
+
+    let mut names: BTreeSet<String> = AGENT_VARIABLES.map(str::to_owned).into();
+    names.extend(environment.variables.into_iter().filter_map(|variable| variable.name));
+    names.retain(|name| !name.starts_with(secret::FILE_PREFIX) && name != secret::REGISTRY_AUTH_VARIABLE);
+    if spec.task.scalars().any(|(name, _)| name == "gpus") {
+        names.insert("CUDA_VISIBLE_DEVICES".to_owned());
+    }
+    names
 }
 
 fn build_environment(spec: &JobSpec, launch: &TaskLaunch<'_>, ports: &[PortBinding<'_>]) -> v1::Environment {
@@ -119,6 +147,16 @@ fn build_environment(spec: &JobSpec, launch: &TaskLaunch<'_>, ports: &[PortBindi
             .filter_map(|(name, value)| Some((name.to_owned(), value?))),
     );
 
+    let mut names = vec![(dns::DOMAIN_VARIABLE, dns::role_domain(launch.role))];
+    if spec.kind == JobKind::Service {
+        names.push((dns::SERVICE_VARIABLE, dns::service_name(launch.role, &spec.name)));
+        names.push((dns::TASK_VARIABLE, dns::instance_name(launch.role, &spec.name, launch.index)));
+    }
+    for (variable, name) in names {
+        // Released job files may set these themselves.
+        values.entry(variable.to_owned()).or_insert(name);
+    }
+
     for (index, port) in ports.iter().enumerate() {
         let name = port_variable(port.name);
         values.insert(format!("HOST_{name}"), port.host.to_string());
@@ -140,14 +178,16 @@ fn build_environment(spec: &JobSpec, launch: &TaskLaunch<'_>, ports: &[PortBindi
 }
 
 fn build_command(task: &TaskTemplate, environment: v1::Environment) -> v1::CommandInfo {
-    let uris = task.fetch.iter().map(|file| v1::command_info::Uri {
+    let archives = task.uploads.iter().filter(|file| file.extract);
+    let plain_files = task.uploads.iter().filter(|file| !file.extract);
+    let uris = archives.chain(&task.fetch).chain(plain_files).map(|file| v1::command_info::Uri {
         value: Some(file.uri.clone()),
         executable: Some(file.executable),
         extract: Some(file.extract),
         cache: Some(file.cache),
         output_file: file.output_file.clone(),
     });
-    v1::CommandInfo {
+    let mut command = v1::CommandInfo {
         shell: Some(task.command.is_some()),
         value: task.command.as_ref().or(task.args.first()).cloned(),
         // The arguments of a Docker container have no argv[0].
@@ -155,7 +195,10 @@ fn build_command(task: &TaskTemplate, environment: v1::Environment) -> v1::Comma
         user: task.user.clone(),
         uris: uris.collect(),
         environment: Some(environment),
-    }
+    };
+
+    setup::add_to_command(task, &mut command);
+    command
 }
 
 fn build_container(task: &TaskTemplate, ports: &[PortBinding<'_>]) -> Option<v1::ContainerInfo> {
@@ -196,6 +239,8 @@ fn build_container(task: &TaskTemplate, ports: &[PortBinding<'_>]) -> Option<v1:
     });
 
     container.r#type = Some(container_info::Type::Docker.into());
+    container.linux_info =
+        task.shm_size.map(|size| v1::LinuxInfo { shm_size: Some(size), ..Default::default() });
     container.docker = Some(container_info::DockerInfo {
         image: task.image.clone(),
         network: Some(network.into()),
@@ -217,8 +262,7 @@ fn build_health_check(health: &HealthCheck, ports: &[PortBinding<'_>]) -> v1::He
         ..Default::default()
     };
 
-    let port = ports.iter().find(|port| health.port.as_ref().is_none_or(|name| name == port.name));
-    let port = Some(port.map_or(0, |port| port.container));
+    let port = Some(find_port(health.port.as_deref(), ports));
     let kind = if health.command.is_some() {
         check.command = Some(v1::CommandInfo { value: health.command.clone(), ..Default::default() });
         health_check::Type::Command
@@ -232,6 +276,12 @@ fn build_health_check(health: &HealthCheck, ports: &[PortBinding<'_>]) -> v1::He
     };
     check.r#type = Some(kind.into());
     check
+}
+
+/// Returns the number that the task listens on for a named port, or else for its first.
+fn find_port(name: Option<&str>, ports: &[PortBinding<'_>]) -> u32 {
+    let port = ports.iter().find(|port| name.is_none_or(|name| name == port.name));
+    port.map_or(0, |port| port.container)
 }
 
 fn build_discovery(name: &str, version: u64, ports: &[PortBinding<'_>]) -> v1::DiscoveryInfo {

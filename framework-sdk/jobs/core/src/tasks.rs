@@ -12,6 +12,7 @@ use crate::context::{Context, Deadlines};
 use crate::job::{Job, MAX_MESSAGE_BYTES};
 use crate::spec::JobKind;
 use crate::storage::records::{RecordId, StopCause, TASKS_PER_PAGE, TaskRecord};
+use crate::task_info::passes_checks;
 
 /// Interval at which a kill or a reconciliation without effect is repeated.
 pub(crate) const RETRY_INTERVAL_MS: u64 = 15_000;
@@ -27,8 +28,16 @@ pub(crate) struct Task {
     /// An update has arrived during this subscription.
     pub(crate) confirmed: bool,
     pub(crate) unreachable_at_ms: Option<u64>,
+    /// The masters have reported its agent as silent.
+    is_silent: bool,
+    /// When it was last reported again after being silent or unreachable.
+    pub(crate) returned_at_ms: u64,
+    /// When it last turned unhealthy after being healthy.
+    pub(crate) faltered_at_ms: Option<u64>,
     /// Start of the shutdown delay of a stopping task. Absent until its removal from the endpoints is committed.
     pub(crate) unlisted_at_ms: Option<u64>,
+    /// It is stopping within `max_unavailable`, and no kill has been sent yet.
+    pub(crate) is_stop_revocable: bool,
     pub(crate) message: String,
     pub(crate) reconcile_at_ms: u64,
     kill_at_ms: u64,
@@ -38,6 +47,15 @@ pub(crate) struct Task {
 impl Task {
     pub(crate) fn is_listed(&self) -> bool {
         self.record.healthy_at_ms.is_some() && self.record.stop.is_none()
+    }
+
+    pub(crate) fn is_unheard(&self) -> bool {
+        self.is_silent || self.unreachable_at_ms.is_some()
+    }
+
+    /// Returns whether the task is an endpoint. The masters omit one that is listed but unheard.
+    pub(crate) fn is_serving(&self) -> bool {
+        self.is_listed() && !self.is_unheard()
     }
 }
 
@@ -100,8 +118,12 @@ impl Job {
         let launch = record.launch;
         let unlisted_at_ms = record.stop.map(|_| context.now_ms);
         let reconcile_at_ms = context.now_ms + RETRY_INTERVAL_MS;
-        self.tasks
-            .insert(launch, Box::new(Task { record, unlisted_at_ms, reconcile_at_ms, ..Task::default() }));
+        // If an earlier driver has sent the kill, the task is no longer healthy by the time it is confirmed.
+        let is_stop_revocable = record.stop.is_some() && !spec.task.persistent_volumes.is_empty();
+        self.tasks.insert(
+            launch,
+            Box::new(Task { record, unlisted_at_ms, reconcile_at_ms, is_stop_revocable, ..Task::default() }),
+        );
         self.check_task(context, launch);
     }
 
@@ -131,8 +153,17 @@ impl Job {
         let was_listed = task.is_listed();
         let spec = &self.specs[&task.record.version];
 
-        task.confirmed = true;
         task.reconcile_at_ms = now_ms + RETRY_INTERVAL_MS;
+        if task.is_unheard() {
+            task.returned_at_ms = now_ms;
+        }
+        // The rest of such a report may be older than what is known.
+        task.is_silent = status.tepui_outcome.as_ref().is_some_and(|outcome| outcome.agent_silent());
+        if task.is_silent {
+            return self.check_task(context, launch);
+        }
+
+        task.confirmed = true;
         task.unreachable_at_ms = state.is_unreachable().then(|| task.unreachable_at_ms.unwrap_or(now_ms));
         if status.reason() != Reason::Reconciliation {
             task.message = truncate(status.message(), MAX_MESSAGE_BYTES).into_owned();
@@ -150,18 +181,24 @@ impl Job {
         if is_running {
             record.running_at_ms.get_or_insert(now_ms);
         }
-        // An update without a verdict keeps the previous one. A task without a health check always passes.
-        let passes = status.healthy.unwrap_or(spec.task.health.is_none() || record.healthy_at_ms.is_some());
+        let passes = passes_checks(&spec.task, status, record.healthy_at_ms.is_some());
         let is_healthy = spec.kind == JobKind::Service && is_running && passes;
-        record.healthy_at_ms = is_healthy.then(|| record.healthy_at_ms.unwrap_or(now_ms));
+        // A task that outlasts a partition keeps its verdict, which its next update may not repeat.
+        if !state.is_unreachable() || spec.task.persistent_volumes.is_empty() {
+            record.healthy_at_ms = is_healthy.then(|| record.healthy_at_ms.unwrap_or(now_ms));
+        }
 
         let changed = before != (record.delivered, record.running_at_ms, record.healthy_at_ms);
         let index = record.index;
         self.endpoints_changed |= was_listed != task.is_listed();
+        if was_listed && !task.is_listed() {
+            task.faltered_at_ms = Some(now_ms);
+        }
         if changed {
             self.mark_task_unsaved(launch);
         }
-        if is_running {
+        // Init steps write to the volumes while the task is starting.
+        if is_running || state == TaskState::TaskStarting {
             self.set_volumes_created(index, true);
         }
         self.check_task(context, launch);
@@ -177,6 +214,16 @@ impl Job {
         self.mark_task_unsaved(launch);
     }
 
+    /// Returns a task to service during its shutdown delay.
+    pub(crate) fn revoke_stop(&mut self, launch: u64) {
+        let Some(task) = self.tasks.get_mut(&launch) else { return };
+        task.record.stop = None;
+        task.unlisted_at_ms = None;
+        task.is_stop_revocable = false;
+        self.endpoints_changed = true;
+        self.mark_task_unsaved(launch);
+    }
+
     /// Acts on the deadlines of a task that have passed, and arms its timer for the next.
     pub(crate) fn check_task(&mut self, context: &mut Context, launch: u64) {
         let Some(task) = self.tasks.get_mut(&launch) else { return };
@@ -186,8 +233,9 @@ impl Job {
         let reference =
             || calls::task_reference(format_task_id(&self.name, &task.record), &task.record.agent);
 
-        // Give up a task that has been unreachable for `lost_after`.
+        // Give up a task that has been unreachable for `lost_after`, unless its volumes keep it there anyway.
         if task.confirmed
+            && (spec.task.persistent_volumes.is_empty() || task.record.stop.is_some())
             && let Some(since_ms) = task.unreachable_at_ms
             && deadlines.has_elapsed(since_ms, spec.lost_after_ms)
         {
@@ -197,7 +245,7 @@ impl Job {
         }
 
         // Ask the masters about a task whose state is in doubt.
-        let is_uncertain = !task.confirmed || !task.record.delivered || task.unreachable_at_ms.is_some();
+        let is_uncertain = !task.confirmed || !task.record.delivered || task.is_unheard();
         if is_uncertain && deadlines.is_due(task.reconcile_at_ms) {
             context.to_reconcile.push(reference());
             task.reconcile_at_ms = context.now_ms + RETRY_INTERVAL_MS;
@@ -215,6 +263,7 @@ impl Job {
             && deadlines.is_due(task.kill_at_ms)
         {
             context.outbox.effects.push(calls::kill(reference()));
+            task.is_stop_revocable = false;
             task.kill_at_ms = context.now_ms + RETRY_INTERVAL_MS;
             deadlines.add(task.kill_at_ms);
         }
@@ -237,6 +286,7 @@ impl Job {
         let spec = &self.specs[&task.record.version];
         if spec.kind == JobKind::Service {
             context.instances.remove(&(record.agent.clone(), self.name.clone(), launch));
+            self.note_instance_end(context.now_ms, record, outcome);
             self.on_instance_ended(context, record, outcome);
         } else {
             let usage = context.batch_usage.remove(&record.agent).unwrap_or_default();

@@ -1,7 +1,12 @@
 //! Start of scheduled runs, with the rules for overlap and for missed runs.
 //!
-//! The cursor `scheduled_until_ms` only rises, and shares a record with the runs. So no scheduled time gets two runs,
-//! whatever dies and however the clock moves.
+//! The cursor `scheduled_until_ms` shares a record with the runs, and never falls by itself. So no scheduled time gets
+//! two runs, whatever dies and however the clock moves.
+//!
+//! A cursor that is far ahead of the clock suspends the schedule. The driver cannot know whether the clock was wrong
+//! then or is wrong now, so it reports this, and the user may reset the cursor by stopping and running the job.
+
+use tepui_jobs_status::WaitingCause;
 
 use crate::batch::MAX_RUNS;
 use crate::context::{Context, Deadlines};
@@ -13,10 +18,70 @@ use crate::tasks::RETRY_INTERVAL_MS;
 /// A run that is later than this was missed. An election or a restart of the driver takes less.
 const MISSED_AFTER_MS: u64 = 10_000;
 const MAX_ACTIVE_RUNS: usize = MAX_RUNS / 2;
+/// The clocks of hosts may differ by this much. A schedule waits for so long without a report.
+const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 
 impl Job {
+    /// Starts a new or changed schedule at the current time. That of a stopped job also leaves a cursor behind that a
+    /// wrong clock has moved ahead.
+    pub(crate) fn start_schedule(&mut self, now_ms: u64, was_stopped: bool) {
+        if was_stopped && let Some(cursor) = self.format_cursor_if_ahead(now_ms) {
+            let record = self.edit();
+            record.scheduled_until_ms = now_ms;
+            record.missed_until_ms = record.missed_until_ms.min(now_ms);
+            record.queued = false;
+            self.log(
+                now_ms,
+                &format!("the schedule was reset to the clock, so times until {cursor} may run again"),
+            );
+        }
+
+        self.explain_days(now_ms);
+        self.schedule_after(now_ms);
+    }
+
+    /// Continues a stored schedule, which an earlier release may have read differently.
+    pub(crate) fn resume_schedule(&mut self, now_ms: u64) {
+        self.explain_days(now_ms);
+        self.schedule_after(0);
+    }
+
+    /// Returns why the schedule passes over its next times, if its cursor is ahead of the clock.
+    pub(crate) fn explain_suspension(&self, now_ms: u64) -> Option<WaitingReason> {
+        if self.record.stopped {
+            return None;
+        }
+
+        let cursor = self.format_cursor_if_ahead(now_ms)?;
+        let next_ms = self.spec().schedule.as_ref()?.next_after(now_ms)?;
+        if next_ms > self.record.scheduled_until_ms {
+            return None;
+        }
+
+        let text = format!(
+            "a wrong clock suspends the schedule, which has already run until {cursor}; \
+             once the clocks are right, stop the job and run it again"
+        );
+        Some(WaitingReason::new(WaitingCause::Clock, text))
+    }
+
+    fn format_cursor_if_ahead(&self, now_ms: u64) -> Option<String> {
+        let cursor_ms = self.record.scheduled_until_ms;
+        let schedule = self.spec().schedule.as_ref()?;
+        (cursor_ms > now_ms + MAX_CLOCK_SKEW_MS).then(|| schedule.format_time(cursor_ms))
+    }
+
+    /// Adds the explanation of the schedule's days to the history, unless that still has it.
+    fn explain_days(&mut self, now_ms: u64) {
+        if let Some(explanation) = self.spec().schedule.as_ref().and_then(Schedule::explain_days)
+            && self.record.events.iter().all(|event| event.message != explanation)
+        {
+            self.log(now_ms, explanation);
+        }
+    }
+
     /// Moves the cursor forward and computes the next scheduled time.
-    pub(crate) fn schedule_after(&mut self, time_ms: u64) {
+    fn schedule_after(&mut self, time_ms: u64) {
         if time_ms > self.record.scheduled_until_ms {
             self.edit().scheduled_until_ms = time_ms;
         }
@@ -101,6 +166,15 @@ impl Job {
         let limit = if overlap == OverlapPolicy::Allow { MAX_ACTIVE_RUNS } else { 1 };
         if self.active_runs().count() >= limit {
             return false;
+        }
+
+        // This happens only after a reset.
+        let earlier = self.record.runs.iter().find(|run| run.status.scheduled_at_ms == Some(due_ms));
+        if let Some(earlier) = earlier.map(|run| run.status.run) {
+            self.log(
+                context.now_ms,
+                &format!("starting a second run for the scheduled time of run {earlier}"),
+            );
         }
 
         self.start_run(context.now_ms, Some(due_ms));

@@ -6,7 +6,7 @@ use tepui_jobs_status::{Counts, Endpoint, JobState, JobStatus, JobSummary, Plan,
 
 use crate::context::Context;
 use crate::job::{Job, WaitingReason};
-use crate::placement::STORE_FULL;
+use crate::placement::{STORE_FULL, may_stop_first};
 use crate::spec::{JobKind, JobSpec};
 use crate::storage::records::{RunRecord, TaskRecord};
 use crate::storage::store::LAUNCH_LIMIT_PERCENT;
@@ -36,6 +36,7 @@ impl Job {
             _ => reason,
         });
         let waiting_reason = waiting_reason.or_else(|| self.blocked_reason.clone());
+        let waiting_reason = self.explain_suspension(context.now_ms).or(waiting_reason);
 
         JobSummary {
             name: self.name.to_string(),
@@ -47,6 +48,7 @@ impl Job {
             waiting_reason: waiting_reason.map(|reason| reason.text.into_owned()),
             next_run_at_ms: self.next_run_at_ms,
             demand: self.describe_demand(),
+            blocked: self.list_blocked(context),
         }
     }
 
@@ -55,19 +57,20 @@ impl Job {
         let desired = self.desired_indexes();
         let live = || self.tasks.values().filter(|task| task.record.stop.is_none());
         let occupied: BTreeSet<u32> = live().map(|task| task.record.index).collect();
-        let updated = live().filter(|task| task.is_listed() && task.record.version == version);
+        let updated = live().filter(|task| task.is_serving() && self.is_current(&task.record));
         let counts = Counts {
             desired: desired.len() as u32,
             waiting: desired.difference(&occupied).count().max(self.service.wanted.len()) as u32,
             active: self.tasks.len() as u32,
-            healthy: live().filter(|task| task.is_listed()).count() as u32,
+            healthy: live().filter(|task| task.is_serving()).count() as u32,
             updated: updated.map(|task| task.record.index).collect::<BTreeSet<_>>().len() as u32,
             ..Counts::default()
         };
 
         let is_unproven =
             !desired.is_empty() && self.record.stable_version.is_some_and(|stable| stable != version);
-        let state = if is_unproven || live().any(|task| task.record.version != version) {
+        let is_restarting = self.restart_through.is_some();
+        let state = if is_unproven || is_restarting || live().any(|task| task.record.version != version) {
             JobState::Updating
         } else if counts.updated < counts.desired || (self.spec().per_agent && desired.is_empty()) {
             JobState::Pending
@@ -119,6 +122,7 @@ impl Job {
             let state = match &task.record {
                 _ if task.unreachable_at_ms.is_some() => "unreachable",
                 TaskRecord { stop: Some(_), .. } => "stopping",
+                _ if task.is_unheard() => "silent",
                 TaskRecord { healthy_at_ms: Some(_), .. } => "healthy",
                 TaskRecord { running_at_ms: Some(_), .. } => "running",
                 _ => "starting",
@@ -127,7 +131,7 @@ impl Job {
         });
 
         let endpoints =
-            self.tasks.values().filter(|task| task.is_listed()).map(|task| &task.record).flat_map(|task| {
+            self.tasks.values().filter(|task| task.is_serving()).map(|task| &task.record).flat_map(|task| {
                 let ports = self.specs[&task.version].task.ports.iter().zip(&task.ports);
                 ports.map(|(name, &port)| Endpoint {
                     host: task.host.clone(),
@@ -152,6 +156,7 @@ impl Job {
             summary: self.summarize(context),
             failed_version: self.record.failed_version,
             rollout_failure: self.service.rollout_failure.clone(),
+            restart_failure: self.service.restart.failure.clone(),
             runs: runs.collect(),
             tasks: terminated.chain(active.take(MAX_LISTED_ITEMS)).collect(),
             endpoints: endpoints.take(MAX_LISTED_ITEMS).collect(),
@@ -189,6 +194,10 @@ impl Job {
         }
 
         plan.replace = occupied.difference(&matching).count() as u32;
+        plan.stops_first = plan.replace > 0 && may_stop_first(spec);
+        if plan.stops_first {
+            plan.blocked = self.predict_hold(spec);
+        }
         plan.start = if spec.per_agent { 0 } else { spec.count - occupied.len() as u32 };
         plan
     }

@@ -1,11 +1,12 @@
 //! Pins and persistent volumes.
 //!
 //! A pin is committed before its volumes are created, and removed after an offer has shown them destroyed, so a lost
-//! call leaks nothing. Only a purge destroys volumes.
+//! call leaks nothing. Only a purge destroys volumes that a task may have written to.
 
 use std::collections::BTreeSet;
 
-use tepui_proto::resources::{Identity, Millis, Reservation, ReservationKind, Resources, without_volume};
+use tepui_proto::placement::{OWNER_LABEL, find_owner};
+use tepui_proto::resources::{Millis, Reservation, ReservationKind, Resources, without_volume};
 use tepui_proto::v1::offer::{Operation, operation};
 use tepui_proto::v1::resource::{DiskInfo, disk_info};
 use tepui_proto::v1::{self, TaskState, TaskStatus};
@@ -16,17 +17,41 @@ use crate::context::{Context, Deadlines};
 use crate::io::Config;
 use crate::job::Job;
 use crate::offers::{AgentOffer, OfferPool};
-use crate::spec::PersistentVolume;
-use crate::storage::records::{PINS_PER_PAGE, PinRecord, RecordId, TaskRecord};
+use crate::placement::Owner;
+use crate::spec::{JobSpec, PersistentVolume};
+use crate::storage::records::{PINS_PER_PAGE, PinRecord, RecordId, TaskRecord, hash};
 use crate::tasks::{RETRY_INTERVAL_MS, format_task_id};
 
-const RESERVATION_LABEL: &str = "tepui.job_volume";
 /// No task has this launch number. Reconciling it on an agent returns the state of the agent.
 pub(crate) const PROBE_LAUNCH: u64 = 0;
 
-/// Returns the volume ID that a resource is reserved for.
-pub(crate) fn reserved_volume_id(identity: &Identity) -> Option<&str> {
-    identity.reservations().last()?.labels.iter().find(|(key, _)| key == RESERVATION_LABEL)?.1.as_deref()
+/// Returns the end of the IDs of new volumes. IDs are unique within a role, which principals share.
+pub(crate) fn format_creator(config: &Config) -> String {
+    format!("{:016x}", hash(config.principal.as_deref().unwrap_or_default()))
+}
+
+/// Returns the reservation of the instance that has the volumes with this ID.
+pub(crate) fn build_reservation(config: &Config, id: &str) -> Reservation {
+    Reservation {
+        kind: ReservationKind::Dynamic,
+        role: config.role.as_str().into(),
+        principal: config.principal.as_deref().map(Into::into),
+        labels: vec![(OWNER_LABEL.to_owned(), Some(id.to_owned()))],
+    }
+}
+
+/// Finds a volume by its ID, because a principal may have adopted the driver since it was created.
+fn find_volume(resources: &Resources, id: &str, number: usize) -> Resources {
+    let persistence_id = format!("{id}.{number}");
+    resources.filter(|identity| {
+        find_owner(identity) == Some(id) && identity.persistence_id() == Some(&persistence_id)
+    })
+}
+
+/// Returns the sizes of an index's volumes in MiB, if all of them are among the resources.
+pub(crate) fn measure_volumes(resources: &Resources, id: &str, count: usize) -> Option<Vec<u32>> {
+    let measure = |number| u32::try_from(find_volume(resources, id, number).scalar("disk").0 / 1000).ok();
+    (0..count).map(|number| measure(number).filter(|size_mb| *size_mb > 0)).collect()
 }
 
 /// Takes an index's volumes from `free`, with the operations that create the missing ones. Returns `None` if they are
@@ -38,21 +63,11 @@ pub(crate) fn take_volumes(
     id: &str,
     may_create: bool,
 ) -> Option<(Resources, Vec<Operation>)> {
-    let reservation = Reservation {
-        kind: ReservationKind::Dynamic,
-        role: config.role.as_str().into(),
-        principal: config.principal.as_deref().map(Into::into),
-        labels: vec![(RESERVATION_LABEL.to_owned(), Some(id.to_owned()))],
-    };
-
+    let reservation = build_reservation(config, id);
     let mut taken = Resources::new();
     let mut operations = Vec::new();
     for (number, volume) in volumes.iter().enumerate() {
-        // Found by its ID, because a principal may have adopted the driver since it was created.
-        let persistence_id = format!("{id}.{number}");
-        let existing = free.filter(|identity| {
-            reserved_volume_id(identity) == Some(id) && identity.persistence_id() == Some(&persistence_id)
-        });
+        let existing = find_volume(free, id, number);
         if !existing.is_empty() {
             *free = free.saturating_sub(&existing);
             taken += &existing;
@@ -68,7 +83,7 @@ pub(crate) fn take_volumes(
         let mut wire = reserved.to_proto();
         wire.first_mut()?.disk = Some(Box::new(DiskInfo {
             persistence: Some(disk_info::Persistence {
-                id: Some(persistence_id),
+                id: Some(format!("{id}.{number}")),
                 principal: config.principal.clone(),
             }),
             volume: Some(v1::Volume {
@@ -84,8 +99,7 @@ pub(crate) fn take_volumes(
         let is_reserved = free.contains(&reserved);
         *free = free.checked_sub(if is_reserved { &reserved } else { &disk })?;
         if !is_reserved {
-            let reserve = Some(operation::Reserve { resources: reserved.to_proto(), ..Default::default() });
-            operations.push(Operation { reserve, ..calls::operation(operation::Type::Reserve) });
+            operations.push(calls::reserve(&reserved));
         }
         let create = Some(operation::Create { volumes: wire });
         operations.push(Operation { create, ..calls::operation(operation::Type::Create) });
@@ -93,24 +107,58 @@ pub(crate) fn take_volumes(
     Some((taken, operations))
 }
 
-/// Destroys and unreserves what an offer has of an index's volumes. Returns whether it had any.
-fn destroy_volumes(offer: &mut AgentOffer, id: &str) -> bool {
-    let owned = offer.free.filter(|identity| reserved_volume_id(identity) == Some(id));
+/// Grows the offered volumes of an index that are too small, with disk that is reserved like them, and updates their
+/// sizes. Returns the disk that it has added. A grown volume can be used only from a later offer.
+pub(crate) fn grow_volumes(
+    offer: &mut AgentOffer,
+    volumes: &[PersistentVolume],
+    id: &str,
+    sizes_mb: &mut [u32],
+) -> Resources {
+    let mut added = Resources::new();
+    for (number, (wanted, size_mb)) in volumes.iter().zip(sizes_mb).enumerate() {
+        let existing = find_volume(&offer.free, id, number);
+        let missing = Millis(i64::from(wanted.size_mb) * 1000) - existing.scalar("disk");
+        let Some(volume) = existing.to_proto().pop() else { continue };
+        if missing <= Millis::ZERO {
+            continue;
+        }
+
+        let scalar = Some(v1::value::Scalar { value: Some(missing.to_f64()) });
+        let addition = v1::Resource { scalar, ..without_volume(&volume) };
+        let Ok(disk) = Resources::from_proto(std::slice::from_ref(&addition)) else { continue };
+        let Some(rest) = offer.free.checked_sub(&disk) else { continue };
+
+        offer.free = rest.saturating_sub(&existing);
+        let grow_volume = Some(operation::GrowVolume { volume: Some(volume), addition: Some(addition) });
+        offer.operations.push(Operation { grow_volume, ..calls::operation(operation::Type::GrowVolume) });
+        *size_mb = wanted.size_mb;
+        added += &disk;
+    }
+    added
+}
+
+/// Destroys and unreserves all that an offer has of an index's volumes and reservation, and returns that.
+pub(crate) fn destroy_volumes(offer: &mut AgentOffer, id: &str) -> Resources {
+    let owned = offer.free.filter(|identity| find_owner(identity) == Some(id));
     offer.free = offer.free.saturating_sub(&owned);
 
     for resource in owned.to_proto() {
-        let unreserve = Some(operation::Unreserve { resources: vec![without_volume(&resource)] });
+        let unreserve = calls::unreserve(vec![without_volume(&resource)]);
         if resource.disk.is_some() {
             let destroy = Some(operation::Destroy { volumes: vec![resource] });
             offer.operations.push(Operation { destroy, ..calls::operation(operation::Type::Destroy) });
         }
-        offer.operations.push(Operation { unreserve, ..calls::operation(operation::Type::Unreserve) });
+        offer.operations.push(unreserve);
     }
-    !owned.is_empty()
+    owned
 }
 
 impl Job {
     pub(crate) fn set_pin(&mut self, index: u32, pin: Option<PinRecord>) {
+        if self.placement.owners.remove(&index).is_some() {
+            self.unsaved.insert(RecordId::Reservation { index });
+        }
         self.pins.remove(&index);
         self.pins.extend(pin.map(|pin| (index, pin)));
         self.unsaved.insert(RecordId::Pins { page: index / PINS_PER_PAGE });
@@ -135,7 +183,7 @@ impl Job {
         for (&index, pin) in self.pins.iter().filter(|(index, _)| !occupied.contains(index)) {
             if pin.volume_id.is_none() && (self.record.stopped || context.is_draining(&pin.agent)) {
                 obsolete.push(index);
-            } else if self.record.purge || desired.contains(&index) {
+            } else if self.record.purge || desired.contains(&index) || self.holds_reservation(index) {
                 let id = format_task_id(
                     &self.name,
                     &TaskRecord { index, launch: PROBE_LAUNCH, ..Default::default() },
@@ -155,6 +203,50 @@ impl Job {
             self.service.check_pins_at_ms = context.now_ms + RETRY_INTERVAL_MS;
             deadlines.add(self.service.check_pins_at_ms);
         }
+    }
+
+    pub(crate) fn holds_reservation(&self, index: u32) -> bool {
+        self.placement.owners.get(&index).is_some_and(|owner| !owner.record.held.is_empty())
+    }
+
+    /// Returns why the volumes of a job that has run cannot become those of `spec`.
+    pub(crate) fn find_volume_conflict(&self, config: &Config, spec: &JobSpec) -> Option<String> {
+        let old = &self.spec().task.persistent_volumes;
+        let new = &spec.task.persistent_volumes;
+        if !old.iter().map(|volume| &volume.path).eq(new.iter().map(|volume| &volume.path)) {
+            let problem = "persistent_volumes: they cannot change, apart from growing; \
+                           use another name, or purge it, which deletes their data";
+            return Some(problem.to_owned());
+        }
+
+        for (number, (old, new)) in old.iter().zip(new).enumerate() {
+            let key = format!("persistent_volumes[{number}].size");
+            let size_of = |owner: &Owner| owner.record.volume_sizes_mb.get(number).copied().unwrap_or(0);
+            let mut owners = self.placement.owners.values();
+
+            // A size that no volume has reached yet can be taken back.
+            let largest_mb = owners.clone().map(size_of).max().unwrap_or(0).min(old.size_mb);
+            if new.size_mb < largest_mb {
+                return Some(format!(
+                    "{key}: volume '{}' cannot shrink to {} MiB, because its data may not fit; \
+                     keep at least {largest_mb} MiB, or copy the data to a new job",
+                    new.path, new.size_mb
+                ));
+            }
+
+            // The added disk must be reserved like the volume, which only its creator may do.
+            let creator = format_creator(config);
+            let is_stuck =
+                |owner: &Owner| size_of(owner) < new.size_mb && !owner.record.volume_id.ends_with(&creator);
+            if new.size_mb > old.size_mb && owners.any(is_stuck) {
+                return Some(format!(
+                    "{key}: volume '{}' cannot grow, because another principal created it; \
+                     keep {} MiB, or copy the data to a new job",
+                    new.path, old.size_mb
+                ));
+            }
+        }
+        None
     }
 
     pub(crate) fn on_probe_result(&mut self, now_ms: u64, index: u32, status: &TaskStatus) {
@@ -196,7 +288,12 @@ impl Job {
             )));
         };
 
-        self.log(now_ms, &format!("instance {index} abandoned its volumes on {}", pin.host));
+        let message = format!(
+            "instance {index} abandoned its volumes on {}; if that agent returns, \
+             free the instance's other resources with `tepui reservations remove --labeled`",
+            pin.host
+        );
+        self.log(now_ms, &message);
         self.set_pin(index, None);
         self.demand.renewed = true;
         Ok(true)
@@ -208,9 +305,16 @@ impl Job {
             let Some((offer, id)) = pool.agents.get_mut(&pin.agent).zip(pin.volume_id.as_ref()) else {
                 continue;
             };
-            if destroy_volumes(offer, id) {
+            let destroyed = destroy_volumes(offer, id);
+            let is_gone = destroyed.is_empty() && !pin.created && !self.holds_reservation(index);
+            if let Some(owner) = self.placement.owners.get_mut(&index) {
+                owner.doubtful += &destroyed.filter(|identity| identity.disk().is_none());
+            }
+
+            // The rest of the reservation may be offered without the volumes.
+            if destroyed.iter().any(|(identity, _)| identity.disk().is_some()) {
                 self.set_volumes_created(index, false);
-            } else if !pin.created {
+            } else if is_gone {
                 self.set_pin(index, None);
             }
         }

@@ -1,5 +1,6 @@
 //! Client of a job driver: finds or starts it, and repeats a command under one idempotency key until it responds.
 
+mod ended;
 mod offline;
 
 use std::time::Duration;
@@ -49,6 +50,16 @@ pub enum JobClientError {
     /// Another principal's driver is not running.
     #[error("job driver {0} is not running, and only its owner can start it")]
     NotRunning(String),
+    /// The driver has ended, and its records cannot be read in its place.
+    #[error(
+        "job driver {driver} has ended, and its jobs cannot be read: {reason}; `tepui job run FILE` starts it"
+    )]
+    Unreadable {
+        /// Name of the driver.
+        driver: String,
+        /// Why its records cannot be read.
+        reason: String,
+    },
 }
 
 /// The part of `whoami` that selects a driver.
@@ -148,8 +159,9 @@ impl JobClient {
         Ok(endpoints)
     }
 
-    /// Sends a command, which takes effect once across failovers and restarts. `Run` and `Plan` create the driver;
-    /// other commands return `None` if there is none. Any command of the owner resubmits a driver that has ended.
+    /// Sends a command, which takes effect once across failovers and restarts. `Run` creates the driver, and
+    /// `Plan` needs none; other commands return `None` if there is none. A change by the owner resubmits a driver that
+    /// has ended. A command that only reads starts nothing, and gets its response from the registers.
     ///
     /// While the driver waits for resources, a change is stored for it, and the response comes from its registers.
     pub async fn send(&self, command: &Command) -> Result<Option<Response>, JobClientError> {
@@ -194,6 +206,16 @@ impl JobClient {
                 Ok(None) => self.describe_driver().await,
                 Err(OperatorError::Call(CallError::Refused { status: 404, .. })) if job.is_none() => {
                     return Ok(None);
+                }
+                Err(OperatorError::Call(CallError::Refused { status: 404, .. }))
+                    if command.is_read_only() =>
+                {
+                    return self.read_records(command, Vec::new()).map(Some);
+                }
+                Err(OperatorError::Call(CallError::Refused { status: 409, .. }))
+                    if command.is_read_only() =>
+                {
+                    return Box::pin(self.read_ended(command)).await.map(Some);
                 }
                 // The driver does not exist or has ended. Only its owner submits it, once.
                 Err(OperatorError::Call(CallError::Refused { status: 404 | 409, .. })) if !has_submitted => {

@@ -28,6 +28,8 @@ const MAX_OPEN_REQUESTS: usize = 256;
 const MAX_QUEUED_CALLS: usize = 200_000;
 /// Deadlines are in wall-clock time, so this bounds the delay after the clock has jumped.
 const MAX_SLEEP_MS: u64 = 10_000;
+/// The driver restarts if the clock goes back by more than this, because all its deadlines would wait for so long.
+const MAX_CLOCK_STEP_MS: u64 = 60_000;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 pub(super) struct EventLoop {
@@ -58,9 +60,19 @@ impl EventLoop {
         let mut responding = Fuse::terminated();
         let mut receiving = receive(receiver).boxed();
         let mut calls = Vec::new();
+        let mut latest_ms = 0;
 
         loop {
-            for effect in self.scheduler.poll(unix_time_ms()) {
+            let now_ms = unix_time_ms();
+            latest_ms = now_ms.max(latest_ms);
+            let step_ms = latest_ms - now_ms;
+            ensure!(
+                step_ms <= MAX_CLOCK_STEP_MS,
+                "the clock went back by {} s; exiting so that a new run of the driver starts with new deadlines",
+                step_ms / 1000
+            );
+
+            for effect in self.scheduler.poll(now_ms) {
                 match effect {
                     Effect::Write(write) => {
                         sequence += 1;

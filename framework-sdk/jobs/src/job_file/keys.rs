@@ -6,20 +6,26 @@ use std::time::Duration;
 use tepui_job_file::section::Section;
 use tepui_jobs_core::schedule::{MissedPolicy, OverlapPolicy, Schedule};
 use tepui_jobs_core::spec::{
-    Constraint, FetchUri, HealthCheck, HostVolume, JobKind, JobSpec, PersistentVolume, RestartPolicy,
-    TaskTemplate, UpdatePolicy,
+    ConfigFile, Constraint, FetchUri, HealthCheck, HostVolume, JobKind, JobSpec, PersistentVolume,
+    ReadinessCheck, RestartPolicy, TaskTemplate, UpdatePolicy,
 };
 use toml::Value;
 
 const MAX_ENTRIES: usize = 256;
 /// Each key with its names in other schedulers.
-const KEY_SYNONYMS: [(&str, &[&str]); 12] = [
+const KEY_SYNONYMS: [(&str, &[&str]); 18] = [
     ("name", &["id"]),
     ("kind", &["type"]),
     ("count", &["instances", "replicas"]),
     ("command", &["cmd"]),
     ("env", &["environment"]),
     ("after", &["depends_on", "dependencies"]),
+    ("files", &["template", "templates", "configs"]),
+    ("fetch", &["artifacts", "uris"]),
+    ("init", &["init_containers", "prestart", "setup"]),
+    ("health", &["healthcheck", "liveness", "liveness_probe"]),
+    ("readiness", &["ready", "readiness_probe"]),
+    ("fixed_ports", &["static_ports", "host_ports"]),
     ("max_parallel", &["parallelism"]),
     ("schedule", &["cron", "periodic"]),
     ("schedule.time_zone", &["time_zone", "timezone"]),
@@ -34,6 +40,22 @@ const RESOURCE_SYNONYMS: [(&str, &[&str]); 4] = [
     ("disk", &["dsik", "disk_mb"]),
     ("gpus", &["gpu", "gups"]),
 ];
+const FILE_SYNONYMS: [(&str, &[&str]); 4] = [
+    ("path", &["destination", "target"]),
+    ("source", &["src", "from"]),
+    ("content", &["data", "text"]),
+    ("mode", &["perms", "permissions"]),
+];
+/// TOML puts a key into the table whose header precedes it, so these also appear in tables by mistake.
+const TOP_LEVEL_KEYS: &str = "after args command constraints container_ports count env fetch files fixed_ports \
+    force_pull gang health image image_secret init kill_grace_period kind labels lost_after max_parallel max_per_agent \
+    max_unavailable name network per_agent persistent_volumes ports preemptible priority readiness resources restart \
+    retries role routes schedule secrets shm_size shutdown_delay spread timeout update user volumes";
+const NUMERIC_KEYS: [&str; 7] =
+    ["count", "priority", "retries", "shm_size", "max_parallel", "max_per_agent", "max_unavailable"];
+pub(super) const MOVE_UP: &str = "if it is meant for the job, move it above the first [table]";
+const CHECK_SYNONYMS: [(&str, &[&str]); 3] =
+    [("http", &["path"]), ("port", &["tcp"]), ("failures", &["retries"])];
 
 pub(super) fn read_job(root: &mut Section<'_>) -> JobSpec {
     reject_synonyms(root, &KEY_SYNONYMS);
@@ -46,13 +68,17 @@ pub(super) fn read_job(root: &mut Section<'_>) -> JobSpec {
         }
     }
 
+    if !root.has("name") {
+        root.report("name", "missing; add a line such as name = \"web\"");
+    }
+
     let per_agent = root.boolean("per_agent", false);
     if per_agent && root.has("count") {
         root.report("count", "`per_agent` determines the count; remove one of the two");
     }
 
     JobSpec {
-        name: root.text("name"),
+        name: root.optional_text("name").unwrap_or_default(),
         kind,
         count: read_count(root, "count").unwrap_or(default.count),
         per_agent,
@@ -60,14 +86,14 @@ pub(super) fn read_job(root: &mut Section<'_>) -> JobSpec {
         spread: read_list(root, "spread"),
         max_per_agent: read_count(root, "max_per_agent"),
         lost_after_ms: read_ms(root, "lost_after").unwrap_or(default.lost_after_ms),
-        restart: root.section("restart", |section| {
+        restart: read_table(root, "restart", |section| {
             let delay_ms = read_ms(section, "delay").unwrap_or(default.restart.delay_ms);
             let max_delay_ms =
                 read_ms(section, "max_delay").unwrap_or(default.restart.max_delay_ms.max(delay_ms));
             RestartPolicy { delay_ms, max_delay_ms }
         }),
         task: read_task(root, default.task.resources),
-        update: root.section("update", |section| UpdatePolicy {
+        update: read_table(root, "update", |section| UpdatePolicy {
             max_parallel: read_count(section, "max_parallel").unwrap_or(default.update.max_parallel),
             min_healthy_time_ms: read_ms(section, "min_healthy_time")
                 .unwrap_or(default.update.min_healthy_time_ms),
@@ -75,6 +101,7 @@ pub(super) fn read_job(root: &mut Section<'_>) -> JobSpec {
                 .unwrap_or(default.update.healthy_deadline_ms),
             auto_rollback: section.boolean("auto_rollback", default.update.auto_rollback),
         }),
+        max_unavailable: read_count(root, "max_unavailable"),
         shutdown_delay_ms: read_ms(root, "shutdown_delay").unwrap_or(default.shutdown_delay_ms),
         routes: root.section("routes", read_texts),
         max_parallel: read_count(root, "max_parallel"),
@@ -85,8 +112,9 @@ pub(super) fn read_job(root: &mut Section<'_>) -> JobSpec {
         schedule: if is_text(root, "schedule") {
             Some(Schedule::new(&root.text("schedule")))
         } else {
-            root.has("schedule").then(|| root.section("schedule", read_schedule))
+            root.has("schedule").then(|| read_table(root, "schedule", read_schedule))
         },
+        clear_uploads: false,
     }
 }
 
@@ -95,12 +123,28 @@ fn read_task(root: &mut Section<'_>, mut resources: BTreeMap<String, f64>) -> Ta
         root.reject("command", "expected a shell command as one string; put a list in `args`");
     }
     if root.peek("ports").and_then(|ports| ports.get(0)).is_some_and(Value::is_integer) {
-        root.reject("ports", "ports are assigned dynamically; write [\"http\"] and listen on $PORT_HTTP");
+        root.reject(
+            "ports",
+            "expected names; write [\"http\"] and listen on $PORT_HTTP, or fixed_ports = { http = 8080 }",
+        );
+    }
+
+    if root.peek("fixed_ports").is_some_and(|ports| !ports.is_table()) {
+        root.reject("fixed_ports", "expected a name for each number, such as { sql = 5432 }");
     }
 
     root.section("resources", |section| {
         reject_synonyms(section, &RESOURCE_SYNONYMS);
         for name in section.unread_keys() {
+            // A custom resource may have any name, but the job would wait for one of these forever.
+            if NUMERIC_KEYS.contains(&name.as_str()) {
+                section.reject(&name, &format!("not a resource; {MOVE_UP}"));
+                continue;
+            }
+            if reject_misplaced_unless(section, &name, |value| value.is_integer() || value.is_float()) {
+                continue;
+            }
+
             let is_size = name == "mem" || name == "disk";
             let amount =
                 if is_size { read_mb(section, &name) } else { section.number(&name, 0.0, 0.0, 1e12) };
@@ -116,6 +160,14 @@ fn read_task(root: &mut Section<'_>, mut resources: BTreeMap<String, f64>) -> Ta
         }
     }
 
+    let fixed_ports = root.section("fixed_ports", read_port_numbers);
+    let mut ports = read_list(root, "ports");
+    for name in fixed_ports.keys() {
+        if !ports.contains(name) {
+            ports.push(name.clone());
+        }
+    }
+
     TaskTemplate {
         command: root.optional_text("command"),
         args: root.texts("args", MAX_ENTRIES).unwrap_or_default(),
@@ -128,24 +180,27 @@ fn read_task(root: &mut Section<'_>, mut resources: BTreeMap<String, f64>) -> Ta
         labels: root.section("labels", read_texts),
         secrets: read_list(root, "secrets"),
         fetch: read_fetch(root),
-        volumes: root.sections("volumes", MAX_ENTRIES, |section| HostVolume {
+        uploads: Vec::new(),
+        files: read_tables(root, "files", read_file),
+        init: read_init(root),
+        shm_size: root.has("shm_size").then(|| read_mb(root, "shm_size").ceil() as u32),
+        volumes: read_tables(root, "volumes", |section| HostVolume {
             path: section.text("path"),
             host_path: section.text("host_path"),
             read_only: section.boolean("read_only", false),
         }),
-        persistent_volumes: root.sections("persistent_volumes", MAX_ENTRIES, |section| PersistentVolume {
+        persistent_volumes: read_tables(root, "persistent_volumes", |section| PersistentVolume {
             path: section.text("path"),
             size_mb: read_mb(section, "size").ceil() as u32,
             mount: section.optional_text("mount"),
         }),
         resources,
-        ports: read_list(root, "ports"),
-        container_ports: root.section("container_ports", |section| {
-            let names = section.unread_keys().into_iter();
-            names.map(|name| (name.clone(), section.integer(&name, 1, 1, u16::MAX.into()) as u16)).collect()
-        }),
+        ports,
+        fixed_ports,
+        container_ports: root.section("container_ports", read_port_numbers),
         constraints,
-        health: root.has("health").then(|| root.section("health", read_health)),
+        health: root.has("health").then(|| read_table(root, "health", read_health)),
+        readiness: root.has("readiness").then(|| read_table(root, "readiness", read_readiness)),
         kill_grace_period_ms: read_ms(root, "kill_grace_period"),
         timeout_ms: read_ms(root, "timeout"),
     }
@@ -157,7 +212,7 @@ fn read_fetch(root: &mut Section<'_>) -> Vec<FetchUri> {
         return read_list(root, "fetch").into_iter().map(plain).collect();
     }
 
-    root.sections("fetch", MAX_ENTRIES, |section| FetchUri {
+    read_tables(root, "fetch", |section| FetchUri {
         uri: section.text("uri"),
         extract: section.boolean("extract", true),
         executable: section.boolean("executable", false),
@@ -166,8 +221,40 @@ fn read_fetch(root: &mut Section<'_>) -> Vec<FetchUri> {
     })
 }
 
+fn read_file(section: &mut Section<'_>) -> ConfigFile {
+    reject_synonyms(section, &FILE_SYNONYMS);
+    if section.has("source") == section.has("content") {
+        section.report("", "set either `source`, a file beside the job file, or `content`");
+    }
+
+    // An integer is refused, because 400 is a valid mode that is not 0400.
+    let text = section.peek("mode").map(|mode| mode.as_str().unwrap_or_default());
+    let mode = text.and_then(|text| u32::from_str_radix(text, 8).ok()).filter(|mode| *mode <= 0o777);
+    if section.has("mode") && mode.is_none() {
+        section.reject("mode", "expected octal digits in quotes, up to \"0777\", such as \"0644\"");
+    }
+    section.optional_text("mode");
+
+    ConfigFile {
+        path: section.text("path"),
+        content: section.optional_text("content"),
+        source: section.has("source").then(|| section.text("source")),
+        template: section.boolean("template", true),
+        mode,
+    }
+}
+
+fn read_init(root: &mut Section<'_>) -> Vec<String> {
+    let is_valid =
+        |init: &Value| init.as_array().map_or(init.is_str(), |steps| steps.iter().all(Value::is_str));
+    if !root.peek("init").is_none_or(is_valid) {
+        root.reject("init", "expected shell commands, such as [\"mkdir -p logs\", \"./migrate\"]");
+    }
+    read_list(root, "init")
+}
+
 fn read_health(section: &mut Section<'_>) -> HealthCheck {
-    reject_synonyms(section, &[("http", &["path"]), ("port", &["tcp"]), ("failures", &["retries"])]);
+    reject_synonyms(section, &CHECK_SYNONYMS);
     let default = HealthCheck::default();
     HealthCheck {
         command: section.optional_text("command"),
@@ -178,6 +265,34 @@ fn read_health(section: &mut Section<'_>) -> HealthCheck {
         grace_period_ms: read_ms(section, "grace_period").unwrap_or(default.grace_period_ms),
         failures: read_count(section, "failures").unwrap_or(default.failures),
     }
+}
+
+fn read_readiness(section: &mut Section<'_>) -> ReadinessCheck {
+    reject_synonyms(section, &CHECK_SYNONYMS);
+    if section.peek("grace_period").is_some() {
+        section.reject("grace_period", "a readiness check never kills an instance; remove this key");
+    }
+
+    let default = ReadinessCheck::default();
+    ReadinessCheck {
+        command: section.optional_text("command"),
+        http: section.optional_text("http"),
+        port: section.optional_text("port"),
+        interval_ms: read_ms(section, "interval").unwrap_or(default.interval_ms),
+        timeout_ms: read_ms(section, "timeout").unwrap_or(default.timeout_ms),
+        failures: read_count(section, "failures").unwrap_or(default.failures),
+    }
+}
+
+fn read_port_numbers(section: &mut Section<'_>) -> BTreeMap<String, u16> {
+    let mut ports = BTreeMap::new();
+    for name in section.unread_keys() {
+        if !reject_misplaced_unless(section, &name, Value::is_integer) {
+            let number = section.integer(&name, 1, 1, u16::MAX.into());
+            ports.insert(name, number as u16);
+        }
+    }
+    ports
 }
 
 fn read_schedule(section: &mut Section<'_>) -> Schedule {
@@ -197,6 +312,47 @@ fn read_schedule(section: &mut Section<'_>) -> Schedule {
         missed: section.choice("missed", &missed, Some(default.missed)),
         starting_deadline_ms: read_ms(section, "starting_deadline"),
     }
+}
+
+pub(super) fn is_top_level(key: &str) -> bool {
+    TOP_LEVEL_KEYS.split_whitespace().any(|known| known == key)
+}
+
+/// Reads a table with fixed keys.
+fn read_table<T>(root: &mut Section<'_>, key: &str, read: impl FnOnce(&mut Section<'_>) -> T) -> T {
+    root.section(key, |section| {
+        let value = read(section);
+        reject_misplaced(section);
+        value
+    })
+}
+
+/// Reads an array of tables with fixed keys.
+fn read_tables<T>(root: &mut Section<'_>, key: &str, read: impl Fn(&mut Section<'_>) -> T) -> Vec<T> {
+    if root.peek(key).is_some_and(Value::is_table) {
+        root.reject(key, &format!("expected a list of tables; write [[{key}]], or {key} = [{{ … }}]"));
+    }
+
+    root.sections(key, MAX_ENTRIES, |section| {
+        let value = read(section);
+        reject_misplaced(section);
+        value
+    })
+}
+
+fn reject_misplaced(section: &mut Section<'_>) {
+    for key in section.unread_keys() {
+        reject_misplaced_unless(section, &key, |_| false);
+    }
+}
+
+/// Rejects a top-level key in a table, unless its value is one that the table can have. Returns whether it did.
+fn reject_misplaced_unless(section: &mut Section<'_>, key: &str, fits: fn(&Value) -> bool) -> bool {
+    let is_misplaced = is_top_level(key) && !section.peek(key).is_some_and(fits);
+    if is_misplaced {
+        section.reject(key, &format!("does not belong in this table; {MOVE_UP}"));
+    }
+    is_misplaced
 }
 
 fn reject_synonyms(section: &mut Section<'_>, synonyms: &[(&str, &[&str])]) {
@@ -252,9 +408,22 @@ fn read_list(section: &mut Section<'_>, key: &str) -> Vec<String> {
 }
 
 fn read_texts(section: &mut Section<'_>) -> BTreeMap<String, String> {
-    section
-        .unread_keys()
-        .into_iter()
-        .filter_map(|name| section.optional_text(&name).map(|text| (name, text)))
-        .collect()
+    let mut texts = BTreeMap::new();
+    for name in section.unread_keys() {
+        if reject_misplaced_unless(section, &name, Value::is_str) {
+            continue;
+        }
+
+        match section.peek(&name) {
+            Some(Value::String(_)) => texts.extend(section.optional_text(&name).map(|text| (name, text))),
+            Some(Value::Table(_)) => {
+                section.reject(&name, "expected a string, found table; put a name with dots in quotes");
+            }
+            other => {
+                let found = other.map_or("", Value::type_str);
+                section.reject(&name, &format!("expected a string, found {found}; put the value in quotes"));
+            }
+        }
+    }
+    texts
 }

@@ -1,23 +1,31 @@
 //! Job files: parses TOML into a validated job, and reports all mistakes together, each with its key and line.
 
 mod keys;
+mod lines;
+mod local_files;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::path::Path;
 
 use tepui_job_file::Problem;
 use tepui_job_file::section::Section;
 use tepui_jobs_core::spec::JobSpec;
-use toml::de::{DeTable, DeValue};
+
+use self::lines::{KeyLines, locate_syntax_error};
+pub use self::local_files::Upload;
 
 const MAX_REPORTED_PROBLEMS: usize = 20;
+const UNKNOWN_KEY_HINT: &str = "; docs/jobs/job-file.md lists the keys";
 
 /// A validated job file.
 #[derive(Debug)]
 pub struct JobFile {
     pub spec: JobSpec,
     pub role: Option<String>,
+    /// The local files that `spec` refers to.
+    pub uploads: Vec<Upload>,
+    lines: KeyLines,
 }
 
 /// The mistakes in a job file, in the order of their lines. A missing top-level key has no line.
@@ -26,70 +34,83 @@ pub struct JobFile {
 pub struct JobFileError(pub Vec<(Option<usize>, Problem)>);
 
 impl JobFile {
-    /// Parses and validates the text of a job file.
+    /// Parses and validates the text of a job file whose local files are in the working directory.
     pub fn parse(text: &str) -> Result<Self, JobFileError> {
+        Self::parse_in(text, Path::new(""))
+    }
+
+    /// Parses and validates the text of a job file, and reads the files that it names relative to `dir`.
+    pub fn parse_in(text: &str, dir: &Path) -> Result<Self, JobFileError> {
         // A shell would take the CR in a multi-line command for part of a word.
         let text = &text.replace("\r\n", "\n");
-        let line_at = |offset: usize| text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
-        let reject = |line, message: &str| JobFileError(vec![(line, Problem::new(String::new(), message))]);
-
-        if text.trim_start().starts_with('{') {
-            return Err(reject(
-                None,
-                "expected TOML, found JSON; convert a Marathon app with `tepui job import`",
-            ));
-        }
-        let table = text
-            .parse::<toml::Table>()
-            .map_err(|error| reject(error.span().map(|span| line_at(span.start)), error.message()))?;
+        let table = parse_toml(text)?;
 
         let mut problems = Vec::new();
-        let mut root = Section::root(table, &mut problems);
-        let file = Self { spec: keys::read_job(&mut root), role: root.optional_text("role") };
-        if let Some(Err(error)) = file.role.as_deref().map(tepui_proto::role::validate) {
+        let mut root = Section::root(table, &mut problems).with_unknown_key_hint(UNKNOWN_KEY_HINT);
+        let mut spec = keys::read_job(&mut root);
+        let role = root.optional_text("role");
+        if let Some(Err(error)) = role.as_deref().map(tepui_proto::role::validate) {
             root.report("role", error.to_string());
         }
         root.finish();
 
         // A value that could not be read has its default, which would break further rules.
+        let mut uploads = Vec::new();
         if problems.is_empty() {
-            problems.extend(
-                file.spec.find_errors().into_iter().map(|error| Problem::new(error.key, &error.message)),
-            );
-        }
-        if problems.is_empty() {
-            return Ok(file);
+            uploads = local_files::resolve(&mut spec, dir, &mut problems);
+            problems
+                .extend(spec.find_errors().into_iter().map(|error| Problem::new(error.key, &error.message)));
         }
 
-        // Give each problem the line of its key or, if that is missing, of the nearest parent.
-        let mut offsets = BTreeMap::new();
-        if let Ok(document) = DeTable::parse(text) {
-            collect_offsets("", &DeValue::Table(document.into_inner()), &mut offsets);
+        let lines = KeyLines::new(text);
+        if problems.is_empty() {
+            return Ok(Self { spec, role, uploads, lines });
         }
-        let located = problems.into_iter().take(MAX_REPORTED_PROBLEMS).map(|problem| {
-            let parents =
-                std::iter::successors(Some(problem.key.as_str()), |key| Some(key.rsplit_once(['.', '['])?.0));
-            let line = parents.filter_map(|key| offsets.get(key)).map(|offset| line_at(*offset)).next();
-            (line, problem)
-        });
-        let mut located: Vec<_> = located.collect();
+
+        let mut located: Vec<_> =
+            problems.into_iter().map(|problem| (lines.find(&problem.key), problem)).collect();
         located.sort_by_key(|(line, _)| line.unwrap_or(usize::MAX));
+        located.truncate(MAX_REPORTED_PROBLEMS);
         Err(JobFileError(located))
+    }
+
+    /// Returns what the job sets to no effect, or probably in the wrong place.
+    pub fn find_warnings(&self) -> Vec<String> {
+        let mut warnings: Vec<String> = self.spec.find_warnings().iter().map(ToString::to_string).collect();
+        for name in self.spec.task.env.keys().filter(|name| keys::is_top_level(name)) {
+            warnings.push(self.add_line(&format!("env.{name}: this sets a variable; {}", keys::MOVE_UP)));
+        }
+        warnings
+    }
+
+    /// Puts the line in front of a message of the form `[CONTEXT: ]KEY: TEXT`, such as a job driver's. Returns others
+    /// unchanged.
+    pub fn add_line(&self, message: &str) -> String {
+        match message.split(": ").take(2).find_map(|key| self.lines.find(key)) {
+            Some(line) => format!("line {line}: {message}"),
+            None => message.to_owned(),
+        }
     }
 }
 
-/// Records the byte offset of every key and array item under its full path.
-fn collect_offsets(path: &str, value: &DeValue<'_>, offsets: &mut BTreeMap<String, usize>) {
-    let dot = if path.is_empty() { "" } else { "." };
-    let entries = value.as_table().into_iter().flatten();
-    let entries = entries.map(|(key, value)| (format!("{path}{dot}{}", key.get_ref()), key.span(), value));
-    let items = value.as_array().into_iter().flatten().enumerate();
-    let items = items.map(|(index, item)| (format!("{path}[{index}]"), item.span(), item));
-
-    for (path, span, child) in entries.chain(items) {
-        collect_offsets(&path, child.get_ref(), offsets);
-        offsets.insert(path, span.start);
+fn parse_toml(text: &str) -> Result<toml::Table, JobFileError> {
+    let reject =
+        |line, key: &str, message: &str| JobFileError(vec![(line, Problem::new(key.to_owned(), message))]);
+    if text.trim_start().starts_with('{') {
+        return Err(reject(
+            None,
+            "",
+            "expected TOML, found JSON; convert a Marathon app with `tepui job import`",
+        ));
     }
+
+    text.parse::<toml::Table>().map_err(|error| match error.span() {
+        Some(span) => {
+            let (line, key) = locate_syntax_error(text, span.start);
+            reject(Some(line), key, error.message())
+        }
+        None => reject(None, "", error.message()),
+    })
 }
 
 fn format_problems(problems: &[(Option<usize>, Problem)]) -> String {

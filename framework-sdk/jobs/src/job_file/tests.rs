@@ -2,6 +2,7 @@
 
 use serde_json::json;
 use tepui_jobs_core::task_info::{self, TaskLaunch};
+use tepui_proto::task_setup::{self, TaskSetup};
 
 use super::*;
 
@@ -37,9 +38,9 @@ fn a_mistake_is_reported_with_key_line_and_suggestion() {
         ("ports = ['a']\nenv.PORT_A = '1'", "line 5: env.PORT_A: Tepui sets this variable; use another name"),
         (
             "per_agent = true\nafter = 'a'",
-            "line 4: per_agent: needs kind = \"service\"\nline 5: after: a job cannot wait for itself",
+            "line 4: per_agent: needs kind = \"service\"\nline 5: after: a job cannot wait for itself; remove its name",
         ),
-        ("name = 'b'", "line 4: duplicate key"),
+        ("name = 'b'", "line 4: name: duplicate key"),
     ] {
         let text = format!("name = 'a'\nkind = 'batch'\ncommand = 'true'\n{lines}");
         for text in [text.replace('\n', " \r\n"), text] {
@@ -111,4 +112,112 @@ fn a_bridged_task_is_checked_on_its_own_port_and_published_on_the_hosts() {
         ["31000", "80", "31001"]
     );
     assert_eq!(find("TEPUI_REGISTRY_AUTH")["secret"]["reference"]["name"], "registry");
+}
+
+const HEAD: &str = "name = 'a'\nkind = 'service'\ncommand = 'true'\n";
+
+#[test]
+fn a_mistake_in_a_service_has_its_key_line_and_remedy() {
+    for (lines, key, remedy) in [
+        ("fixed_ports = [5432]", "line 4: fixed_ports", "{ sql = 5432 }"),
+        ("[fixed_ports]\nSQL = 1", "line 5: fixed_ports.SQL", "lowercase"),
+        ("[fixed_ports]\na = 1\nb = 1", "line 6: fixed_ports.b", "choose a different"),
+        ("ports = ['a',\n'B']", "line 5: ports[1]", "lowercase"),
+        ("readiness = {}", "line 4: readiness.port", "add one to `ports`"),
+        ("readiness = { command = ' ' }", "line 4: readiness.command", "a shell command"),
+        ("readiness = { command = 'a', grace_period = '1s' }", "line 4: readiness.grace_period", "remove"),
+        ("[health]\ncommand = 'a'\ninit = 'b'", "line 6: health.init", "above the first [table]"),
+        ("[resources]\ncount = 3", "line 5: resources.count", "above the first [table]"),
+        ("[env]\nN = 3", "line 5: env.N", "in quotes"),
+        ("[env]\na.b = 'c'", "line 5: env.a", "a name with dots"),
+        ("zzz = 1", "line 4: zzz", "lists the keys"),
+        ("init = [['a', 'b']]", "line 4: init", "shell commands"),
+        ("init = ['a',\n'']", "line 5: init[1]", "a shell command"),
+        ("shm_size = '1GiB'", "line 4: shm_size", "needs `image`"),
+        ("fetch = ['hdfs://a/b']", "line 4: fetch[0].uri", "use http"),
+        ("fetch = ['a.tgz']", "line 4: fetch[0].uri", "\"./NAME\""),
+        ("fetch = ['./no-such.tgz']", "line 4: fetch[0].uri", "relative to the job file"),
+        ("fetch = ['http://h/']", "line 4: fetch[0].output_file", "set this key"),
+        ("[files]\npath = 'a'", "line 4: files", "[[files]]"),
+        ("[[files]]\npath = 'a'", "line 4: files[0]", "either `source`"),
+        ("[[files]]\npath = 'a'\nsource = 'no-such'", "line 6: files[0].source", "relative to the job file"),
+        ("[[files]]\npath = 'a'\ncontent = ''\nmode = 400", "line 7: files[0].mode", "\"0644\""),
+        ("[[files]]\npath = 'a'\ncontent = '${X}'", "line 6: files[0].content", "\"X\" in line 1; set it"),
+        ("[[files]]\ncontent = ''\npath = '/a'", "line 6: files[0].path", "needs `image`"),
+        ("[[files]]\ncontent = ''\npath = 'a/../b'", "line 6: files[0].path", "without `.` or `..`"),
+        ("[[files]]\ncontent = ''\npath = 'stdout'", "line 6: files[0].path", "another path"),
+        (
+            "files = [{ content = '', path = 'a/b' },\n{ content = '', path = 'a' }]",
+            "line 5: files[1].path",
+            "collides",
+        ),
+        (
+            "persistent_volumes = [{ path = 'd', size = 1 }]\nfiles = [{ content = '', path = 'd/a' }]",
+            "line 5: files[0].path",
+            "`init` step",
+        ),
+        (
+            &format!("files = [{{ path = 'a', content = '{}' }}]", "x".repeat(25_000)),
+            "line 4: files",
+            "`source`",
+        ),
+    ] {
+        let error = JobFile::parse(&format!("{HEAD}{lines}")).unwrap_err().to_string();
+        let message = error.strip_prefix(&format!("{key}: ")).unwrap_or_default();
+        assert!(message.contains(remedy) && !message.contains('\n'), "{error}");
+    }
+}
+
+#[test]
+fn a_job_without_the_newer_keys_is_stored_and_launched_without_them() {
+    let spec = JobFile::parse(SERVICE).unwrap().spec;
+    for key in ["max_unavailable", "fixed_ports", "readiness", "uploads", "files", "init", "shm_size"] {
+        assert!(!spec.encode().contains(key), "{key}");
+    }
+    let task = json!(task_info::build(&spec, TaskLaunch::default())).to_string();
+    assert!(!task.contains(task_setup::VARIABLE) && !task.contains(task_setup::GUARD_URI));
+}
+
+#[test]
+fn local_files_are_named_by_content_and_templates_are_checked() {
+    let dir = tempfile::tempdir().unwrap();
+    let text = format!(
+        "{HEAD}fetch = ['./app.tgz']\nfixed_ports.sql = 5432\nsecrets = ['db-password']\ninit = 'setup'\n\
+         image = 'app'\nshm_size = '1GiB'\nreadiness = {{}}\n\
+         files = [{{ path = '/etc/a', source = 'a.conf', mode = '640' }}]"
+    );
+    let parse = |template: &[u8]| {
+        std::fs::write(dir.path().join("a.conf"), template).unwrap();
+        JobFile::parse_in(&text, dir.path()).map_err(|error| error.to_string())
+    };
+    std::fs::write(dir.path().join("app.tgz"), "archive").unwrap();
+
+    let file = parse(b"${PORT_SQL} ${DB_PASSWORD} ${MESOS_SANDBOX} \xe9").unwrap();
+    assert_eq!(file.uploads.len(), 2);
+    assert_eq!(JobSpec::decode(&file.spec.encode()).unwrap(), file.spec);
+    assert_eq!(file.spec.changed_keys(&parse(b"other").unwrap().spec), ["files"]);
+    assert!(parse(b"\n${port_sql}").unwrap_err().ends_with("in line 2; did you mean `PORT_SQL`?"));
+    assert!(parse(b"a\0").unwrap_err().starts_with("line 11: files[0].source: "));
+
+    let task = task_info::build(&file.spec, TaskLaunch { ports: &[5432], ..Default::default() });
+    let setup = TaskSetup::of_task(&task).unwrap();
+    assert_eq!((setup.init.len(), setup.files[0].mode, setup.check_failures), (1, Some(0o640), Some(3)));
+    let task = json!(task);
+    let uris = &task["command"]["uris"];
+    assert_eq!(uris[0]["value"], task_setup::GUARD_URI);
+    assert_eq!(json!([uris[1]["output_file"], uris[1]["extract"]]), json!(["app.tgz", true]));
+    assert_eq!(uris[2]["output_file"], task_setup::fetched_name(0));
+    assert_eq!(
+        json!([task["check"]["tcp"]["port"], task["container"]["linux_info"]["shm_size"]]),
+        json!([5432, 1024])
+    );
+}
+
+#[test]
+fn a_message_about_a_key_gets_its_line() {
+    let file = JobFile::parse(&format!("{HEAD}after = 'b'\n[env]\nuser = 'c'")).unwrap();
+    assert_eq!(file.add_line("after: no such job"), "line 4: after: no such job");
+    assert_eq!(file.add_line("cannot run job 'a': kind: no"), "line 2: cannot run job 'a': kind: no");
+    assert_eq!(file.add_line("cannot run job 'a': it is full"), "cannot run job 'a': it is full");
+    assert!(file.find_warnings()[0].starts_with("line 6: env.user: this sets a variable"));
 }

@@ -12,6 +12,16 @@ impl AppConverter {
         self.copy("force_pull", "/container/docker/forcePullImage");
 
         for pointer in self.app.list("/container/docker/parameters") {
+            let parameter = self.app.get(&pointer);
+            let size = parameter["value"].as_str().filter(|size| size.ends_with(char::is_alphabetic));
+            if let Some(size) = size.map(Value::from)
+                && parameter["key"] == "shm-size"
+            {
+                self.app.take(&pointer);
+                self.set("shm_size", size);
+                continue;
+            }
+
             let message = format!("not converted: Docker parameter {}", self.app.get(&pointer)["key"]);
             self.app.reject(&pointer, &message);
         }
@@ -93,6 +103,8 @@ impl AppConverter {
 
         let mut names = Vec::new();
         let mut container_ports = Table::new();
+        let mut fixed_ports = Table::new();
+        let requires_ports = self.app.take_if("/requirePorts", &json!(true));
         for (index, pointer) in pointers.iter().enumerate() {
             let at = |field: &str| format!("{pointer}/{field}");
             if has_network && self.app.get(&at("protocol")) == "udp" {
@@ -107,18 +119,26 @@ impl AppConverter {
                 container_ports.insert(name.clone(), (port as i64).into());
             }
 
-            for fixed in [at("port"), at("hostPort"), at("servicePort"), pointer.clone()] {
-                if let Some(port) = self.app.take_number(&fixed).filter(|port| *port != 0.0) {
-                    self.app.warn(
-                        &fixed,
-                        &format!("{port} is replaced by a dynamic port; see `tepui job endpoints`"),
-                    );
+            // Without `requirePorts`, the number in a port definition is a port of the load balancer.
+            for (field, is_host_port) in [
+                (at("port"), requires_ports),
+                (at("hostPort"), true),
+                (at("servicePort"), false),
+                (pointer.clone(), requires_ports),
+            ] {
+                let Some(port) = self.app.take_number(&field).filter(|port| *port != 0.0) else { continue };
+                if is_host_port {
+                    fixed_ports.insert(name.clone(), (port as i64).into());
+                } else {
+                    let message = format!("{port} is replaced by a dynamic port; see `tepui job endpoints`");
+                    self.app.warn(&field, &message);
                 }
             }
             names.push(Some(name));
         }
 
         self.set("ports", names.iter().flatten().cloned().collect::<Vec<_>>().into());
+        self.set("fixed_ports", fixed_ports.into());
         self.set("container_ports", container_ports.into());
         names
     }

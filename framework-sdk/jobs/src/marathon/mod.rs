@@ -62,6 +62,7 @@ pub fn import(text: &str) -> Result<ImportedApp, ImportError> {
     converter.convert_container();
     let ports = converter.convert_ports();
     converter.convert_health(&ports);
+    converter.convert_readiness();
     converter.convert_environment();
     converter.convert_constraints();
     converter.convert_policies();
@@ -211,6 +212,36 @@ impl AppConverter {
         health.extend(self.app.take_table("/healthChecks/0", &[("failures", "maxConsecutiveFailures")]));
         self.app.take_if(&at("ipProtocol"), &json!("IPv4"));
         self.set("health", health.into());
+    }
+
+    fn convert_readiness(&mut self) {
+        let at = |field: &str| format!("/readinessChecks/0/{field}");
+        if !self.app.get("/readinessChecks/0").is_object() {
+            return;
+        }
+        if self.app.get(&at("protocol")) == "HTTPS" {
+            return self
+                .app
+                .reject("/readinessChecks/0", "not converted: a readiness check cannot use HTTPS");
+        }
+
+        self.app.take_if(&at("protocol"), &json!("HTTP"));
+        self.app.take(&at("name"));
+        let port = self.app.take_text(&at("portName")).unwrap_or_else(|| "http-api".to_owned());
+        let path = self.app.take_text(&at("path")).unwrap_or_default();
+
+        let mut readiness = Table::new();
+        readiness.insert("port".to_owned(), to_name(&port).into());
+        readiness.insert("http".to_owned(), format!("/{}", path.trim_start_matches('/')).into());
+        for (key, field, default) in
+            [("interval", "intervalSeconds", 30.0), ("timeout", "timeoutSeconds", 10.0)]
+        {
+            readiness
+                .insert(key.to_owned(), to_duration(self.app.take_number(&at(field)).unwrap_or(default)));
+        }
+
+        self.app.warn("/readinessChecks/0", "it also runs after the deployment, and decides the endpoints");
+        self.set("readiness", readiness.into());
     }
 
     fn convert_constraints(&mut self) {

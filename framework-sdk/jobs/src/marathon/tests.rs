@@ -50,6 +50,22 @@ fn an_api_response_gets_marathons_defaults() {
 }
 
 #[test]
+fn required_ports_readiness_and_shared_memory_are_converted() {
+    let app = r#"{"id": "db", "requirePorts": true, "portDefinitions": [{"name": "api", "port": 9200}],
+        "readinessChecks": [{"portName": "api", "path": "/ready"}],
+        "container": {"docker": {"image": "db", "parameters": [{"key": "shm-size", "value": "1g"}]}}}"#;
+    let expected = r#"
+        name = "db"
+        kind = "service"
+        image = "db"
+        shm_size = 1024
+        fixed_ports.api = 9200
+        resources.cpus = 1
+        readiness = { port = "api", http = "/ready", interval = "30s", timeout = "10s" }"#;
+    assert_converts(app, expected, &["readinessChecks.0"]);
+}
+
+#[test]
 fn groups_and_pods_are_rejected() {
     for text in ["[]", "1", r#"{"id": "a", "apps": []}"#, r#"{"id": "a", "containers": []}"#] {
         assert!(matches!(import(text), Err(ImportError::NotAnApp)), "{text}");

@@ -6,6 +6,6 @@ pub mod constraint;
 mod views;
 
 pub use views::{
-    Counts, Endpoint, JobDemand, JobEvent, JobState, JobStatus, JobSummary, Plan, RunStatus, TaskSummary,
-    WaitingCause,
+    Blocked, BlockedAction, Counts, Endpoint, JobDemand, JobEvent, JobState, JobStatus, JobSummary, Plan,
+    RunStatus, TaskSummary, WaitingCause,
 };

@@ -13,7 +13,7 @@ pub enum JobState {
     Pending,
     /// A batch run has tasks, or all instances of a service are healthy and current.
     Running,
-    /// A service is in a rollout or a rollback.
+    /// A service is in a rollout, a rollback or a restart.
     Updating,
     /// The job waits for its next scheduled time.
     Scheduled,
@@ -61,6 +61,9 @@ pub struct JobSummary {
     /// Present while the job wants offers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub demand: Option<JobDemand>,
+    /// Updates, drains and instances of a service that wait.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub blocked: Vec<Blocked>,
 }
 
 impl JobSummary {
@@ -85,7 +88,39 @@ pub enum WaitingCause {
     Backoff,
     /// No offer has arrived recently.
     NoOffers,
+    /// The schedule has already run until a time that is ahead of the driver's clock.
+    Clock,
+    /// The job driver has ended, and with it all tasks.
+    DriverEnded,
+    /// An update is finding out whether a successor can be placed.
+    Checking,
     /// Anything else, such as offers that do not fit.
+    #[serde(other)]
+    Other,
+}
+
+/// Something that a service holds back, or cannot do.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Blocked {
+    pub action: BlockedAction,
+    /// The agent that is drained or unreachable.
+    pub agent_id: Option<String>,
+    pub reason: String,
+}
+
+/// What is blocked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BlockedAction {
+    /// An update, a rollback or a restart.
+    Update,
+    /// A drain or the preparation for maintenance.
+    Drain,
+    /// The same, but only until a successor that has started is healthy.
+    Move,
+    /// The return of an instance whose volumes are on an unreachable agent.
+    Recovery,
+    /// An action of a later release.
     #[serde(other)]
     Other,
 }
@@ -111,6 +146,9 @@ pub struct JobStatus {
     /// Why it failed. After a restart of the driver, only the events have that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout_failure: Option<String>,
+    /// Why the latest restart failed, until the next change or a restart of the driver.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart_failure: Option<String>,
     /// Recent runs, oldest first.
     pub runs: Vec<RunStatus>,
     /// Recently terminated tasks, oldest first, then active ones. Both are bounded.
@@ -143,7 +181,8 @@ pub struct TaskSummary {
     pub version: u64,
     pub agent_id: String,
     pub host: String,
-    /// `starting`, `running`, `healthy`, `unreachable`, `stopping`, `succeeded`, `failed`, `lost` or `stopped`.
+    /// `starting`, `running`, `healthy`, `silent`, `unreachable`, `stopping`, `succeeded`, `failed`, `lost` or
+    /// `stopped`.
     pub state: String,
     pub message: String,
 }
@@ -176,6 +215,12 @@ pub struct Plan {
     pub start: u32,
     pub replace: u32,
     pub stop: u32,
+    /// Instances may have to stop before their successors start, which they do only if those can be placed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stops_first: bool,
+    /// Why `max_unavailable` would hold the replacements back now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocked: Option<String>,
     pub next_run_at_ms: Option<u64>,
 }
 
@@ -201,6 +246,7 @@ mod tests {
                 waiting_cause,
                 next_run_at_ms: None,
                 demand: None,
+                blocked: Vec::new(),
             };
             assert_eq!(summary.waiting(), Some((expected, reason)));
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
-use tepui_proto::tepui::agent_link::DiskFault;
+use tepui_proto::tepui::agent_link::{DiskFault, VolumeAlert};
 use tepui_proto::v1;
 
 use super::fleet::FleetCounters;
@@ -24,6 +24,8 @@ pub struct LocalView {
     pub inverse_statuses: OrdMap<(AgentId, FrameworkId), Arc<v1::allocator::InverseOfferStatus>>,
     /// Connected agents that get no new tasks because of their disk.
     pub disk_faults: OrdMap<AgentId, Arc<DiskFault>>,
+    /// What threatens the space of volumes, as connected agents last reported it.
+    pub volume_alerts: OrdMap<AgentId, Arc<[VolumeAlert]>>,
     pub queue: Arc<QueueView>,
     pub counters: FleetCounters,
     pub metrics: LeaderMetrics,

@@ -12,6 +12,7 @@ use super::drivers::ProposalTag;
 use super::effect::Effect;
 use super::fleet::FleetPending;
 use super::input::{ConnectionId, ProposalId, RequestId};
+use super::offers::fixed_ports::PortClaim;
 use super::offers::reservation_quota::ConsumptionChange;
 use super::operator::stores::StoreCall;
 use super::tasks::reports::ReportBatch;
@@ -129,6 +130,8 @@ pub(crate) struct PendingOperation {
     pub(super) kind: v1::offer::operation::Type,
     /// The quota consumption that it causes beyond what its launch is charged for.
     pub(super) uncharged: ConsumptionChange,
+    /// The fixed ports that a RESERVE claims.
+    pub(super) port_claims: Vec<PortClaim>,
 }
 
 #[derive(Debug)]

@@ -7,11 +7,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tepui_proto::drain::{guards_availability, holds_drain};
 use tepui_proto::v1::{self, TaskState};
 
 use super::records::AgentRecord;
 use super::tables::Registry;
-use crate::ids::{DRIVERS_FRAMEWORK, FrameworkId};
+use super::task_row::TaskRow;
+use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId};
 
 /// Maximum number of machines in a maintenance schedule. `apply` enforces it, so a change needs a feature level.
 pub const MAX_MACHINES: usize = 20_000;
@@ -74,6 +76,33 @@ pub struct Machine {
 }
 
 impl Registry {
+    /// Returns whether clients should avoid the agent's tasks, because it is marked silent or unreachable.
+    pub fn is_agent_silent(&self, agent: &AgentId) -> bool {
+        self.agent_index.silent.contains(agent) || self.agent_index.unreachable.contains(agent)
+    }
+
+    /// Returns whether a drain leaves the task to its framework without a time limit.
+    pub fn is_holding_drain(&self, row: &TaskRow) -> bool {
+        let framework = self.frameworks.get(&row.key.framework).and_then(|record| record.info.as_ref());
+        let Some(framework) = framework.filter(|info| guards_availability(info)) else { return false };
+        holds_drain(framework, row.decode().task.and_then(|task| task.labels).as_ref())
+    }
+
+    /// Returns the agent's tasks that a drain would wait for, and that have not ended.
+    pub fn list_drain_holders(&self, agent: &AgentId) -> impl Iterator<Item = &Arc<TaskRow>> + use<'_> {
+        self.rows_on(agent).filter(|row| !row.state().is_terminal() && self.is_holding_drain(row))
+    }
+
+    /// Returns whether a drain of the agent might never finish: it waits for a task that holds it, or for that task's
+    /// absent framework to acknowledge its end.
+    pub fn is_drain_held(&self, agent: &AgentId) -> bool {
+        self.rows_on(agent).filter(|row| self.is_holding_drain(row)).any(|row| {
+            let framework = self.frameworks.get(&row.key.framework);
+            let is_leaving = row.kill_requested || row.state().is_terminal();
+            !is_leaving || framework.is_some_and(|record| !self.is_framework_connected(record))
+        })
+    }
+
     /// Returns the schedule entry for this agent's machine. Every field that an entry sets must match. If several
     /// entries match, one that is down takes precedence.
     pub fn machine_of(&self, agent: &AgentRecord) -> Option<&Machine> {
@@ -151,13 +180,15 @@ pub struct DrainedAgent {
 }
 
 /// Deactivates or reactivates an agent. Reactivation clears a completed drain and is rejected while a drain is in
-/// progress.
+/// progress, unless it cancels that.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ActivateAgent {
     #[prost(string, tag = "1")]
     pub agent_id: String,
     #[prost(bool, tag = "2")]
     pub active: bool,
+    #[prost(bool, tag = "120")]
+    pub cancels_drain: bool,
 }
 
 /// Marks an agent as permanently gone, at an operator's request. Its tasks become GONE_BY_OPERATOR (LOST for frameworks
@@ -166,6 +197,15 @@ pub struct ActivateAgent {
 pub struct MarkGone {
     #[prost(string, tag = "1")]
     pub agent_id: String,
+}
+
+/// Marks agents as silent, and clears the mark of others. Unknown and unreachable agents are skipped.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct MarkSilent {
+    #[prost(string, repeated, tag = "1")]
+    pub silent: Vec<String>,
+    #[prost(string, repeated, tag = "2")]
+    pub heard: Vec<String>,
 }
 
 /// Replaces the whole schedule. Machines that are down must stay in it.

@@ -21,7 +21,7 @@ use super::supervision::{ReplaceDriver, SubmitDriver};
 /// 7   security state; secrets; drivers record their submitter
 /// 8   atomic batches of register writes; larger and retained scopes
 /// 9   terminated drivers that can resume are evicted last; typed outcomes of drivers
-/// 10  preemption; teams; policies and usage of roles
+/// 10  preemption; teams; policies and usage of roles; silent agents
 /// ```
 pub const FEATURE_LEVEL: u32 = 10;
 
@@ -68,6 +68,7 @@ impl Operation {
             // An older build would drop these fields silently. The first match wins, so the arms of one operation are
             // in descending order of level.
             Operation::MarkKill(mark) if mark.preemption.is_some() => SHARING_LEVEL,
+            Operation::ActivateAgent(activate) if activate.cancels_drain => SHARING_LEVEL,
             Operation::SubmitDriver(SubmitDriver { spec: Some(spec) })
             | Operation::ReplaceDriver(ReplaceDriver { spec: Some(spec), .. })
                 if spec.max_registers.is_some() || spec.retain_registers.is_some() =>
@@ -128,6 +129,7 @@ impl Operation {
             | Operation::PruneAgents(_) => 0,
             Operation::SetRolePolicy(_)
             | Operation::ClaimRoutes(_)
+            | Operation::MarkSilent(_)
             | Operation::QueueRequest(_)
             | Operation::RemoveDriver(_) => SHARING_LEVEL,
             Operation::RaiseLevel(_) => 1,

@@ -20,8 +20,8 @@ use super::supervision::{
 };
 
 use super::fleet::{
-    ActivateAgent, DrainAgent, DrainedAgent, FastReregisterAgents, MarkGone, PruneAgents, StartMaintenance,
-    StopMaintenance, UpdateSchedule,
+    ActivateAgent, DrainAgent, DrainedAgent, FastReregisterAgents, MarkGone, MarkSilent, PruneAgents,
+    StartMaintenance, StopMaintenance, UpdateSchedule,
 };
 
 /// The version of the envelope and snapshot format that this build reads and writes.
@@ -47,7 +47,7 @@ pub struct Envelope {
     pub node_id: u64,
     #[prost(
         oneof = "Operation",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 50, 51, 52, 53, 54, 55, 56, 57, 65, 75, 80, 81, 85, 95, 96, 97, 98, 100, 101, 120, 121, 122, 123"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 50, 51, 52, 53, 54, 55, 56, 57, 65, 75, 80, 81, 85, 95, 96, 97, 98, 100, 101, 120, 121, 122, 123, 130"
     )]
     pub operation: Option<Operation>,
 }
@@ -135,6 +135,8 @@ pub enum Operation {
     StopMaintenance(StopMaintenance),
     #[prost(message, tag = "57")]
     PruneAgents(PruneAgents),
+    #[prost(message, tag = "130")]
+    MarkSilent(MarkSilent),
     #[prost(message, tag = "80")]
     Bootstrap(Bootstrap),
     #[prost(message, tag = "81")]

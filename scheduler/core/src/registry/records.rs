@@ -95,6 +95,9 @@ pub struct AgentRecord {
     /// An operator deactivated the agent, so its resources are not offered.
     #[prost(bool, tag = "51")]
     pub deactivated: bool,
+    /// The agent runs services and has not been heard for a few seconds, but is not unreachable yet.
+    #[prost(bool, tag = "120")]
+    pub silent: bool,
 }
 
 impl AgentRecord {

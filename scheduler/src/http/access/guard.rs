@@ -56,6 +56,7 @@ pub(crate) fn for_route(route: Route) -> Guard {
         | Route::Auth(AuthEndpoint::Session) => Guard::Open,
         Route::AgentLink
         | Route::SecretRelease
+        | Route::DnsZone
         | Route::Auth(AuthEndpoint::Review | AuthEndpoint::ArtifactToken) => Guard::Server,
         Route::Security(endpoint) if endpoint.is_open() => Guard::Server,
         Route::Security(_) => Guard::Action(Action::ManageSecurity),

@@ -110,7 +110,7 @@ async fn serve(app: &App, request: Request) -> Result<Response, HttpError> {
 }
 
 /// Returns the host of the agent's certificate, or `None` for an agent that the cluster secret admits.
-fn authenticate(app: &App, request: &Request) -> Result<Option<HostRecord>, HttpError> {
+pub(crate) fn authenticate(app: &App, request: &Request) -> Result<Option<HostRecord>, HttpError> {
     let latest = app.applied_state.latest();
     let connection = request.extensions().get::<ConnectionInfo>();
     if let Some(host) = connection.and_then(|connection| agent_host(&latest.registry, connection)) {

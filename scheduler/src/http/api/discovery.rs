@@ -175,6 +175,7 @@ impl Catalog<'_> {
                     task.state(),
                     TaskState::TaskStaging | TaskState::TaskStarting | TaskState::TaskRunning
                 ) && task.unreachable_wall_ms.is_none()
+                    && !self.registry.is_agent_silent(&task.agent)
                     && !task.kill_requested
                     && !self.registry.is_orphan(&task.key)
             })

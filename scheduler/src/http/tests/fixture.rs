@@ -96,6 +96,7 @@ pub(super) struct Fixture {
     pub(super) messages: tokio::sync::mpsc::Receiver<Message>,
     pub(super) applied_state: Arc<AppliedState>,
     pub(super) hub: Arc<EventHub>,
+    pub(super) dns: Arc<crate::dns::ZoneFeed>,
     pub(super) stats: Arc<Stats>,
     pub(super) backup_permits: Arc<Semaphore>,
     pub(super) stop: CancellationToken,
@@ -189,6 +190,7 @@ impl Fixture {
         let disk = ArtifactDisk::open(&config).unwrap();
         let security = Security::off();
         security.set_credentials(authentication.credentials.clone());
+        let dns = Arc::new(crate::dns::ZoneFeed::default());
         let app = App {
             audit: AuditLog::open(&config, security.clone()).unwrap(),
             security,
@@ -214,6 +216,7 @@ impl Fixture {
             replica,
             operator_events: operator_handle,
             events: hub.clone(),
+            dns: dns.clone(),
             masters: masters_receiver,
             leader_subscribers: Arc::new(Semaphore::new(2)),
             metrics: Arc::new(Metrics::new()),
@@ -240,6 +243,7 @@ impl Fixture {
             messages,
             applied_state,
             hub,
+            dns,
             stats,
             stop,
             is_current,

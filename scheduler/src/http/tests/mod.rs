@@ -5,6 +5,7 @@ mod backup;
 mod core_fixture;
 mod diagnostics;
 mod discovery;
+mod dns;
 mod fixture;
 mod large_reads;
 mod legacy;

@@ -90,10 +90,28 @@ fn describe_drain(registry: &Registry, agent: &AgentRecord) -> Problem {
     let live = || registry.rows_on(&id).filter(|row| !row.state().is_terminal());
     let mut tasks = live().take(MAX_INSPECTED_TASKS).filter_map(|row| row.decode().task);
 
+    let holders: Vec<_> = registry.list_drain_holders(&id).filter(|row| !row.kill_requested).collect();
+    let is_unmanaged = holders.iter().any(|row| {
+        registry
+            .frameworks
+            .get(&row.key.framework)
+            .is_some_and(|record| !registry.is_framework_connected(record))
+    });
+
     let (why, remedy) = if !registry.is_agent_connected(agent) {
         ("it is not connected, so it cannot stop them", "Start the agent, or mark it gone.")
     } else if live().next().is_none() {
         ("a framework has not acknowledged its last updates", "Start that framework, or tear it down.")
+    } else if is_unmanaged {
+        (
+            "a service waits for its job driver, which is not running",
+            "Make room for that driver, or reactivate the agent, which cancels the drain.",
+        )
+    } else if !holders.is_empty() {
+        (
+            "a service waits until it can do without its instance",
+            "Fix what the service waits for, or repeat the drain with --force. Reactivating the agent cancels it.",
+        )
     } else if tasks.any(|task| parse_notice_ms(task.labels.as_ref()) > Some(0)) {
         (
             "a service waits up to 5 min for a healthy replacement",

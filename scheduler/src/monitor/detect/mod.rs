@@ -1,11 +1,13 @@
 //! Problem detection: pure functions from one state of the cluster to what is wrong in it.
 
 mod agents;
+pub(super) mod dns;
 pub(super) mod offers;
 mod placement;
 mod queue;
 mod routes;
 pub(super) mod tasks;
+mod volumes;
 mod workloads;
 
 use tepui_proto::tepui::operator::Attempt;
@@ -33,6 +35,7 @@ pub(super) struct Inputs<'a> {
 pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
     let mut problems = agents::find_problems(inputs);
     problems.extend(routes::find_problems(inputs.registry));
+    problems.extend(volumes::find_problems(inputs));
     problems.extend(workloads::find_problems(inputs));
     problems.extend(queue::find_problems(inputs));
     problems

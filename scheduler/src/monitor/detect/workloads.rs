@@ -1,6 +1,6 @@
 //! Problems of drivers, streams, jobs and frameworks.
 
-use tepui_jobs_status::{JobSummary, WaitingCause};
+use tepui_jobs_status::{Blocked, BlockedAction, JobSummary, WaitingCause};
 use tepui_proto::resources::{Millis, Resources};
 use tepui_proto::stream_status::StallCause;
 use tepui_proto::tepui::operator::DriverState;
@@ -23,7 +23,10 @@ const FAILED_DRIVER_TTL_MS: u64 = 3_600_000;
 const FAILED_STREAM_TTL_MS: u64 = 24 * FAILED_DRIVER_TTL_MS;
 /// Maximum number of waiting jobs of one driver that are explained.
 const MAX_WAITING_JOBS: usize = 200;
+const MAX_BLOCKED_PER_JOB: usize = 20;
 const MAX_RESOURCE_KINDS: usize = 16;
+const LOST_VOLUME_REMEDY: &str = "Bring that agent back. If it will not return, \
+     `tepui agents gone` starts the instance with empty volumes.";
 
 struct Detector<'a> {
     inputs: Inputs<'a>,
@@ -49,7 +52,10 @@ pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
     for (driver, list) in with_drivers(registry, inputs.jobs) {
         match list.error {
             None => problems.extend(
-                list.jobs.iter().filter_map(|job| detector.check_job(driver, job)).take(MAX_WAITING_JOBS),
+                list.jobs
+                    .iter()
+                    .flat_map(|job| detector.list_job_problems(driver, job))
+                    .take(MAX_WAITING_JOBS),
             ),
             Some(error) if driver.state() == DriverState::DriverRunning => {
                 let cause = Cause::new(error, "Read its log, and restart it.", &logs_command(driver));
@@ -236,8 +242,78 @@ impl Detector<'_> {
         )
     }
 
+    fn list_job_problems(&self, driver: &DriverRecord, job: &JobSummary) -> Vec<Problem> {
+        let blocked = job.blocked.iter().take(MAX_BLOCKED_PER_JOB);
+        let mut problems = Vec::from_iter(self.check_job(driver, job));
+        problems.extend(blocked.filter_map(|blocked| self.check_blocked(driver, job, blocked)));
+
+        // Several instances may hold up one drain.
+        problems.sort_by(|left, right| left.key.cmp(&right.key));
+        problems.dedup_by(|left, right| left.key == right.key);
+        problems
+    }
+
+    fn check_blocked(&self, driver: &DriverRecord, job: &JobSummary, blocked: &Blocked) -> Option<Problem> {
+        let registry = self.inputs.registry;
+        let agent = blocked.agent_id.as_deref().and_then(|id| registry.agents.get(id));
+        let (predicate, remedy) = match blocked.action {
+            BlockedAction::Update => {
+                ("cannot continue its update", "Change the job, or bring back what it waits for.")
+            }
+            BlockedAction::Drain if agent?.drain.is_some() => (
+                "holds up a drain",
+                "Fix what it waits for, or repeat the drain with --force. Reactivating the agent cancels it.",
+            ),
+            // The driver does not know at once that a drain was canceled.
+            BlockedAction::Drain if registry.machine_of(agent?).is_some() => {
+                ("holds up maintenance", "Fix what it waits for, or take the machine down with --force.")
+            }
+            BlockedAction::Recovery => ("has lost an instance", LOST_VOLUME_REMEDY),
+            BlockedAction::Drain | BlockedAction::Move | BlockedAction::Other => return None,
+        };
+
+        let mut subject = Subject::job(registry, driver, &job.name);
+        subject.related.extend(agent.map(|agent| ObjectRef::agent(agent)));
+        let cause = Cause::new(&blocked.reason, remedy, &status_command(driver, &job.name));
+        let problem = Problem::new(problem::JOB_WAITING, subject, predicate, cause);
+        let key = format!("{}/{predicate}/{}", problem.key, blocked.agent_id.as_deref().unwrap_or_default());
+        Some(Problem { key, ..problem })
+    }
+
+    /// Explains the wait of an instance whose volumes are on an agent that is out of service. No other agent can help.
+    fn explain_volume_agent(&self, driver: &DriverRecord, job: &JobSummary) -> Option<Cause> {
+        let registry = self.inputs.registry;
+        let id = job.demand.as_ref()?.agent_id.as_deref()?;
+        let Some(agent) = registry.agents.get(id) else {
+            let remedy = "Bring that agent back. If it will not return, use `tepui job abandon-volumes`.";
+            return Some(Cause::new(
+                job.waiting_reason.as_deref()?,
+                remedy,
+                &status_command(driver, &job.name),
+            ));
+        };
+
+        let (state, remedy, command) = if !registry.is_agent_connected(agent) {
+            ("is not connected", LOST_VOLUME_REMEDY, "tepui agents".to_owned())
+        } else if agent.deactivated {
+            let command = format!("tepui agents reactivate {}", quote(id));
+            ("is drained or deactivated", "Reactivate that agent when it is ready.", command)
+        } else {
+            return None;
+        };
+        let why = format!("its volumes are on agent {}, which {state}", ObjectRef::agent(agent).name);
+        Some(Cause::new(&why, remedy, &command))
+    }
+
     fn check_job(&self, driver: &DriverRecord, job: &JobSummary) -> Option<Problem> {
         let registry = self.inputs.registry;
+        if let Some((WaitingCause::Clock, reason)) = job.waiting() {
+            let remedy = "Check the agents' clocks. After a reset, the times until then may run again.";
+            let cause = Cause::new(reason, remedy, &status_command(driver, &job.name));
+            let subject = Subject::job(registry, driver, &job.name);
+            return Some(Problem::new(problem::SCHEDULE_SUSPENDED, subject, "starts no runs", cause));
+        }
+
         let demand = job.demand.as_ref()?;
         let framework = FrameworkId::from(driver.framework_id.as_str());
         let prefix = format!("{}.", job.name);
@@ -265,7 +341,7 @@ impl Detector<'_> {
             _ => cause,
         });
 
-        let cause = cause.or_else(|| {
+        let cause = self.explain_volume_agent(driver, job).or(cause).or_else(|| {
             // A service on each agent wants offers even while it only backs off, which is another problem.
             let (waits_for, reason) = job.waiting().filter(|(cause, _)| *cause != WaitingCause::Backoff)?;
             Some(if waits_for == WaitingCause::NoOffers {

@@ -7,6 +7,7 @@ use tepui_proto::v1::scheduler::{Call, call, event};
 use tepui_scheduler_core::OperatorCall;
 
 use super::drivers::{DRIVER_NAME, FENCED_EXIT_CODE};
+use super::job_availability::AvailabilityChecker;
 use crate::cluster::network::Endpoint;
 use crate::event::{Event, ToClient, ToMaster};
 use crate::event_queue::{MS, Micros};
@@ -14,6 +15,7 @@ use crate::world::World;
 
 pub(crate) struct JobDriver {
     scheduler: JobScheduler,
+    availability: AvailabilityChecker,
     /// Hosts disagree about the time, so a successor's clock may be behind.
     clock_offset_ms: u64,
     subscription: Option<u64>,
@@ -60,6 +62,7 @@ impl World {
             JobScheduler::recover(config(), self.read_job_registers(node), self.wall_ms() + clock_offset_ms);
         let driver = JobDriver {
             scheduler: scheduler.map_err(|error| error.to_string())?,
+            availability: AvailabilityChecker::new(&self.read_job_registers(node)),
             clock_offset_ms,
             subscription: None,
             inbox: Vec::new(),
@@ -130,7 +133,14 @@ impl World {
         let (mut effects, mut tick_at) = (Vec::new(), Some(process.paused_until));
         if process.paused_until <= self.now {
             let now_ms = wall_ms + driver.clock_offset_ms;
-            driver.inbox.drain(..).for_each(|input| driver.scheduler.handle(now_ms, input));
+            for input in driver.inbox.drain(..) {
+                if let Input::Update(status) = &input
+                    && driver.availability.observe(status)
+                {
+                    self.report.count("silent agent reported");
+                }
+                driver.scheduler.handle(now_ms, input);
+            }
             effects = driver.scheduler.poll(now_ms);
             tick_at = driver
                 .scheduler
@@ -160,6 +170,9 @@ impl World {
         let Some(driver) = self.job_drivers.get_mut(&number) else { return Ok(()) };
         let mut call = match effect {
             Effect::Write(write) => {
+                if driver.availability.check_write(&write)? > 0 {
+                    self.report.count("healthy instance stopped");
+                }
                 if driver.write.replace(write).is_some() {
                     return Err("the job scheduler has two writes outstanding".to_owned());
                 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tepui_agent_core as agent_core;
 use tepui_jobs_core::schedule::{MissedPolicy, OverlapPolicy, Schedule};
 use tepui_jobs_core::spec::{HealthCheck, JobKind, JobSpec, PersistentVolume};
-use tepui_jobs_core::{Command, Effect, Input, JobState, JobStatus, Rejection, Response};
+use tepui_jobs_core::{BlockedAction, Command, Effect, Input, JobState, JobStatus, Rejection, Response};
 use tepui_proto::{discovery, v1};
 
 use super::tasks::env_var;
@@ -90,9 +90,12 @@ impl JobWorkload {
         let running = || Await(|status| status.summary.state == JobState::Running);
         let daemon = |check| JobSpec { per_agent: true, ..service("daemon", 1, check) };
         let database = |check| {
-            let mut spec = service("db", 2, check);
+            let mut spec = service("db", 3, check);
+            // The second version reserves more, and grows its volumes.
+            let (cpus, size_mb) = if check == "true" { (0.1, 10) } else { (0.15, 20) };
+            spec.task.resources.insert("cpus".to_owned(), cpus);
             spec.task.persistent_volumes =
-                vec![PersistentVolume { path: "data".to_owned(), size_mb: 10, mount: None }];
+                vec![PersistentVolume { path: "data".to_owned(), size_mb, mount: None }];
             spec
         };
         let schedule = Schedule {
@@ -114,10 +117,24 @@ impl JobWorkload {
             Send(Command::Scale { name: "web".to_owned(), count: 4 }),
             AwaitInstances(Some(4), 2),
         ];
+        // These stop each instance first, so a bad version costs one, and its rollback must get past that.
+        let stop_first = |spec: &dyn Fn(&'static str) -> JobSpec, count| {
+            vec![
+                running(),
+                run(spec("true 2")),
+                running(),
+                run(spec("false")),
+                Await(|status| status.failed_version == Some(3)),
+                running(),
+                Send(Command::Restart { name: spec("true").name }),
+                running(),
+                AwaitInstances(count, 2),
+            ]
+        };
         let scripts = [
             (service("web", 3, "true"), web),
-            (daemon("true"), vec![running(), run(daemon("true 2")), AwaitInstances(None, 2)]),
-            (database("true"), vec![running(), run(database("true 2")), AwaitInstances(Some(2), 2)]),
+            (daemon("true"), stop_first(&daemon, None)),
+            (database("true"), stop_first(&database, Some(3))),
             (JobSpec { max_parallel: Some(3), ..batch("once", 30, 0, "run 3000 0") }, vec![AwaitResult]),
             (
                 JobSpec { max_parallel: Some(3), ..batch("array", 15, 3, "run 4000 0") },
@@ -219,13 +236,31 @@ impl World {
             _ => false,
         };
         let user = &mut self.workload.users[index];
-        user.script.drain(..usize::from(is_complete));
+        if is_complete && let Some(ScriptStep::Send(Command::Run { spec })) = user.script.pop_front() {
+            user.spec = *spec;
+        }
         user.completed_steps += usize::from(is_complete);
         if let Ok(Response::Status(status)) = result {
             self.abandon_lost_volumes(index, &status);
+            self.retry_halted_rollout(index, &status);
+            for blocked in &status.summary.blocked {
+                match blocked.action {
+                    BlockedAction::Update => self.report.count("update held"),
+                    BlockedAction::Drain => self.report.count("drain held"),
+                    _ => {}
+                }
+            }
             self.workload.users[index].status = Some(status);
         }
         Ok(())
+    }
+
+    /// Runs a good version again if faults have killed enough of its tasks to fail its rollout.
+    fn retry_halted_rollout(&mut self, user: usize, status: &JobStatus) {
+        let user = &mut self.workload.users[user];
+        if status.failed_version == Some(status.summary.version) {
+            user.script.push_front(ScriptStep::Send(Command::Run { spec: Box::new(user.spec.clone()) }));
+        }
     }
 
     /// Follows the advice of the status once it is certain that no host has the agent's ID any more.

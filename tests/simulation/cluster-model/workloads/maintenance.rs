@@ -165,7 +165,10 @@ impl World {
         let registry = &self.nodes[node].registry;
         let down = registry.maintenance.down.clone();
         let is_idle = |record: &core::registry::AgentRecord| {
-            record.deactivated && record.drain.as_ref().is_none_or(|drain| drain.drained && !drain.mark_gone)
+            // A drain that a service holds up may never finish, for example if two of its volumes are on the agent.
+            let is_held = registry.list_drain_holders(&record.id()).any(|row| !row.kill_requested);
+            record.deactivated
+                && (is_held || record.drain.as_ref().is_none_or(|drain| drain.drained && !drain.mark_gone))
         };
         let idle: Vec<AgentId> = registry
             .agents

@@ -4,6 +4,7 @@ pub(super) mod deletes;
 pub(super) mod drivers;
 pub(super) mod executors;
 pub(super) mod frameworks;
+mod job_availability;
 pub(super) mod job_driver;
 pub(super) mod job_workload;
 pub(super) mod maintenance;

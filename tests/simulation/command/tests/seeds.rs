@@ -97,6 +97,9 @@ fn jobs_survive_every_seed() {
     for name in faults.into_iter().chain(["rollout resumed", "attempt retried", "scheduled run"]) {
         assert!(counts.contains_key(name), "'{name}' never happened");
     }
+    for name in ["healthy instance stopped", "silent agent reported", "update held", "drain held"] {
+        assert!(counts.contains_key(name), "'{name}' never happened");
+    }
 }
 
 #[test]

@@ -6,31 +6,48 @@ use std::time::Duration;
 use anyhow::Context;
 use serde_json::json;
 use tepui_proto::google;
+use tepui_sdk::operator::Client;
 use tepui_sdk::v1::AgentId;
 use tepui_sdk::v1::master::call::DrainAgent;
+use tokio::time::Instant;
 
 use crate::args::{ClientArgs, parse_duration};
+use crate::commands::admin::vacate::{self, AgentProgress};
 use crate::{output, resolve};
+
+/// How long a drain without `--wait` watches services, so that it can say why they hold it up.
+const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Subcommands of `tepui agents`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Action {
-    /// Kill the tasks of an agent and stop offering its resources.
+    /// Kill the tasks of an agent and stop offering its resources. Instances of services leave when their
+    /// `max_unavailable` allows it.
     Drain {
         /// Agent ID, ID prefix, host name or HOST:PORT.
         agent: String,
-        /// Maximum time between SIGTERM and SIGKILL [default: each task's own grace period].
+        /// Maximum time to wait for services, and then between SIGTERM and SIGKILL [default: no limit, and each task's
+        /// own grace period].
         #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
         max_grace: Option<Duration>,
         /// Mark the agent as permanently gone once it is drained.
         #[arg(long)]
         mark_gone: bool,
+        /// Kill the instances of services now, even if that makes them unavailable.
+        #[arg(long)]
+        force: bool,
+        /// Wait until the agent is drained, and show what holds that up.
+        #[arg(long, short)]
+        wait: bool,
+        /// Stop waiting after this long, and exit with 1. The drain continues.
+        #[arg(long, requires = "wait", value_parser = parse_duration, value_name = "DURATION")]
+        wait_timeout: Option<Duration>,
         #[command(flatten)]
         client: ClientArgs,
     },
     /// Stop offering an agent's resources. Its tasks keep running.
     Deactivate(AgentArgs),
-    /// Resume offering the resources of a deactivated or drained agent.
+    /// Resume offering the resources of a deactivated or drained agent, or cancel a drain that a service holds up.
     Reactivate(AgentArgs),
     /// Mark an agent as permanently gone. It cannot re-register under this ID.
     Gone(AgentArgs),
@@ -80,6 +97,41 @@ pub async fn run(action: Action) -> anyhow::Result<ExitCode> {
     };
     result.with_context(|| format!("{verb} agent {agent}"))?;
 
+    if let Action::Drain { force, wait, wait_timeout, .. } = action {
+        if force {
+            vacate::kill_services(&client, &agent).await?;
+        }
+        if wait {
+            wait_until_drained(&client, &agent, wait_timeout).await?;
+            message = format!("agent {agent} is drained");
+        } else if !force {
+            // The drain has begun, so a failure to watch it is no error.
+            let deadline = Some(Instant::now() + OBSTACLE_TIMEOUT);
+            let _ = vacate::follow(&client, &agent, deadline, |progress| !progress.has_services()).await;
+        }
+    }
+
     output::confirm(args.output, &json!({"action": verb.replace(' ', "_"), "agent_id": agent}), &message)?;
     Ok(ExitCode::SUCCESS)
+}
+
+async fn wait_until_drained(client: &Client, agent: &str, timeout: Option<Duration>) -> anyhow::Result<()> {
+    let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+    let is_done = vacate::follow(client, agent, deadline, AgentProgress::is_drained).await?;
+    anyhow::ensure!(
+        is_done,
+        "--wait-timeout expired; the drain of agent {agent} continues, see `tepui status`"
+    );
+
+    // An agent that is not shown was marked gone, or the client cannot see it.
+    if AgentProgress::read(client, agent).await?.is_none() {
+        let agents =
+            client.get_agents().await.context("the drain has begun, but its end cannot be observed")?;
+        let mut ids = agents.agents.iter().filter_map(|agent| agent.agent_info.as_ref()?.id.as_ref());
+        anyhow::ensure!(
+            ids.all(|id| id.value() != agent),
+            "the drain has begun, but these masters do not show its progress; see `tepui agents`"
+        );
+    }
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! `tepui job run`, `scale`, `rollback`, `rerun` and `stop`: sends a change, and optionally waits for its result.
+//! `tepui job run`, `scale`, `rollback`, `restart`, `rerun` and `stop`: sends a change, and may wait for its result.
 
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use serde_json::json;
-use tepui_jobs_core::spec::MAX_BATCH_COUNT;
+use tepui_jobs_core::spec::{JobKind, MAX_BATCH_COUNT};
 use tepui_jobs_core::{Applied, Command, Response};
 
 use super::target::{DriverArgs, JobHandle, UNEXPECTED_RESPONSE, describe_missing};
+use super::uploads::{self, UploadFlags};
 use super::wait::{self, WaitGoal};
-use super::{file, stream};
+use super::{file, secrets, stream};
 use crate::args::parse_duration;
 use crate::commands::work::workload_file::WorkloadFile;
 use crate::output::{self, print_status};
@@ -30,15 +31,19 @@ pub(crate) struct ChangeArgs {
 }
 
 impl ChangeArgs {
-    pub(super) async fn run_file(&self, path: &Path) -> anyhow::Result<()> {
+    pub(super) async fn run_file(&self, path: &Path, flags: &UploadFlags) -> anyhow::Result<()> {
         let file = WorkloadFile::read(path)?;
         if file.is_stream() {
-            return Box::pin(stream::change::run(&file.parse_stream()?, self)).await;
+            return Box::pin(stream::change::run(&file.parse_stream()?, flags, self)).await;
         }
 
-        let file = file.parse_job()?;
+        let file = file::parse(&file, flags)?;
         let job = self.driver.select_for_file(&file).await?;
-        self.apply(&job, &Command::Run { spec: Box::new(file.spec) }).await
+        secrets::check(&self.driver.client, &job, &file).await?;
+        uploads::store(&self.driver.client.client()?, &file).await?;
+
+        let applied = self.apply(&job, &Command::Run { spec: Box::new(file.spec.clone()) }).await;
+        applied.map_err(|error| file::locate_rejection(&file, error))
     }
 
     pub(super) async fn stop(&self, name: &str, only_streams: bool, purge: bool) -> anyhow::Result<()> {
@@ -76,12 +81,22 @@ impl ChangeArgs {
             if self.wait {
                 print_status("--wait does not wait for scheduled runs");
             }
-            return output::print(format, &result, || text);
+            output::print(format, &result, || text)?;
+
+            let is_rollout = match command {
+                Command::Run { spec } => spec.kind == JobKind::Service && applied.version > 1,
+                _ => matches!(command, Command::Rollback { .. } | Command::Restart { .. }),
+            };
+            if is_rollout {
+                Box::pin(wait::warn_if_blocked(job)).await;
+            }
+            return Ok(());
         }
 
         print_status(&text);
         let goal = match (command, applied.run) {
             (Command::Stop { purge, .. }, _) => WaitGoal::Stopped { purge: *purge },
+            (Command::Restart { .. }, _) => WaitGoal::Restart(applied.version),
             (_, Some(run)) => WaitGoal::Run(run),
             (_, None) => WaitGoal::Version(applied.version),
         };
@@ -113,6 +128,7 @@ fn describe_change(command: &Command, Applied { version, run, changed }: Applied
         }
         (Command::Scale { count, .. }, _) => format!("scaling to {count}"),
         (Command::AbandonVolumes { index, .. }, _) => format!("instance {index} gets empty volumes"),
+        (Command::Restart { .. }, _) => format!("restarting version {version}"),
         (Command::Rollback { .. }, _) => format!("rolling back, now version {version}"),
         (_, Some(run)) => format!("run {run} submitted"),
         (_, None) => format!("version {version} submitted"),

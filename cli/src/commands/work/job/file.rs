@@ -4,30 +4,53 @@ use std::path::Path;
 
 use anyhow::{Context, anyhow, bail};
 use serde_json::json;
+use tepui_jobs::driver::JobClientError;
 use tepui_jobs::job_file::JobFile;
 use tepui_jobs::marathon;
+use tepui_jobs_core::schedule::Schedule;
 use tepui_jobs_core::spec::JobSpec;
-use tepui_jobs_core::{Command, Response};
+use tepui_jobs_core::{Command, Rejection, Response};
 use tepui_std_ext::clock::unix_time_ms;
 use tepui_streaming::job::read_job_text;
 
+use super::secrets;
 use super::target::{DriverArgs, UNEXPECTED_RESPONSE};
+use super::uploads::UploadFlags;
 use crate::commands::work::workload_file::WorkloadFile;
 use crate::output::{self, Format, print_status};
 
 const LISTED_RUNS: usize = 3;
 
-pub(super) fn validate(path: &Path, format: Format) -> anyhow::Result<()> {
-    let JobFile { spec, role } = WorkloadFile::read(path)?.parse_job()?;
+/// Validates a job file, and adds the files of the flags.
+pub(super) fn parse(file: &WorkloadFile<'_>, uploads: &UploadFlags) -> anyhow::Result<JobFile> {
+    let mut job = file.parse_job()?;
+    uploads.add_to_job(&mut job)?;
+    Ok(job)
+}
+
+/// Adds the line in the job file to a driver's rejection of one of its keys.
+pub(super) fn locate_rejection(file: &JobFile, error: anyhow::Error) -> anyhow::Error {
+    let located = match error.downcast_ref() {
+        Some(JobClientError::Rejected(Rejection::Invalid(text))) => Rejection::Invalid(file.add_line(text)),
+        Some(JobClientError::Rejected(Rejection::Conflict(text))) => Rejection::Conflict(file.add_line(text)),
+        _ => return error,
+    };
+    JobClientError::Rejected(located).into()
+}
+
+pub(super) fn validate(path: &Path, uploads: &UploadFlags, format: Format) -> anyhow::Result<()> {
+    let JobFile { spec, role, .. } = parse(&WorkloadFile::read(path)?, uploads)?;
     let result = json!({"job": spec, "role": role, "next_runs": list_next_runs(&spec)});
     output::print(format, &result, || format!("job {} is valid\n{}", spec.name, describe_schedule(&spec)))
 }
 
-pub(super) async fn plan(path: &Path, args: &DriverArgs) -> anyhow::Result<()> {
-    let file = WorkloadFile::read(path)?.parse_job()?;
+pub(super) async fn plan(path: &Path, uploads: &UploadFlags, args: &DriverArgs) -> anyhow::Result<()> {
+    let file = parse(&WorkloadFile::read(path)?, uploads)?;
     let job = args.select_for_file(&file).await?;
+    secrets::check(&args.client, &job, &file).await?;
     let schedule = describe_schedule(&file.spec);
-    let Some(Response::Plan(plan)) = job.send(&Command::Plan { spec: Box::new(file.spec) }).await? else {
+    let response = job.send(&Command::Plan { spec: Box::new(file.spec.clone()) }).await;
+    let Some(Response::Plan(plan)) = response.map_err(|error| locate_rejection(&file, error))? else {
         bail!(UNEXPECTED_RESPONSE)
     };
 
@@ -37,8 +60,16 @@ pub(super) async fn plan(path: &Path, args: &DriverArgs) -> anyhow::Result<()> {
             Some(version) if plan.changes.is_empty() => format!("is the same as version {version}"),
             Some(version) => format!("differs from version {version} in: {}", plan.changes.join(", ")),
         };
+        let order = match &plan.blocked {
+            Some(reason) => format!("the update would wait: {reason}\n"),
+            None if plan.stops_first => {
+                "an instance may stop before its successor starts, but only if that can be placed\n"
+                    .to_owned()
+            }
+            None => String::new(),
+        };
         format!(
-            "job {} {change}\ntasks: {} to start, {} to replace, {} to stop\n{schedule}",
+            "job {} {change}\ntasks: {} to start, {} to replace, {} to stop\n{order}{schedule}",
             job.name, plan.start, plan.replace, plan.stop
         )
     })
@@ -60,7 +91,13 @@ pub(super) fn import(path: &Path, format: Format) -> anyhow::Result<()> {
 
 pub(super) fn describe_schedule(spec: &JobSpec) -> String {
     let runs = list_next_runs(spec);
-    if runs.is_empty() { String::new() } else { format!("next runs: {}\n", runs.join(", ")) }
+    if runs.is_empty() {
+        return String::new();
+    }
+
+    let explanation = spec.schedule.as_ref().and_then(Schedule::explain_days);
+    let note = explanation.map(|text| format!("note: {text}\n")).unwrap_or_default();
+    format!("next runs: {}\n{note}", runs.join(", "))
 }
 
 fn list_next_runs(spec: &JobSpec) -> Vec<String> {

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context;
-use tepui_jobs_core::{JobState, JobStatus};
+use tepui_jobs_core::{JobState, JobStatus, WaitingCause};
 use tepui_sdk::operator::Client;
 
 use super::log_merger::{ListedTask, LogFileFlags, LogMerger, POLL_INTERVAL};
+use super::status::report_ended_driver;
 use super::stream;
 use super::target::DriverArgs;
 use crate::output::{Format, print_status};
@@ -52,6 +53,7 @@ pub(super) async fn run(args: &JobLogsArgs) -> anyhow::Result<()> {
 
     let job = args.driver.find_job(&args.name).await?;
     let status = job.get_status(args.index).await?;
+    report_ended_driver(&status);
     let framework_id = job.driver.framework_id().await?.unwrap_or_default();
     let mut tasks = args.list_tasks(&client, &framework_id, Some(&status)).await?;
     let skipped = if args.all { BTreeSet::new() } else { find_superseded(&tasks, &status) };
@@ -75,8 +77,9 @@ pub(super) async fn run(args: &JobLogsArgs) -> anyhow::Result<()> {
 }
 
 fn has_ended(status: &JobStatus) -> bool {
-    matches!(status.summary.state, JobState::Succeeded | JobState::Failed | JobState::Stopped)
-        && status.summary.counts.active == 0
+    let job = &status.summary;
+    let is_final = matches!(job.state, JobState::Succeeded | JobState::Failed | JobState::Stopped);
+    (is_final && job.counts.active == 0) || job.waiting_cause == Some(WaitingCause::DriverEnded)
 }
 
 impl JobLogsArgs {

@@ -5,9 +5,11 @@ mod change;
 mod file;
 mod log_merger;
 mod logs;
+mod secrets;
 mod status;
 mod stream;
 mod target;
+mod uploads;
 mod wait;
 
 use std::path::PathBuf;
@@ -17,6 +19,7 @@ use tepui_jobs_core::Command;
 
 use self::change::ChangeArgs;
 use self::target::DriverArgs;
+use self::uploads::UploadFlags;
 use crate::output::Format;
 
 /// Flags of `tepui job`.
@@ -38,6 +41,8 @@ enum JobCommand {
         /// Job file or stream file (TOML).
         file: PathBuf,
         #[command(flatten)]
+        uploads: UploadFlags,
+        #[command(flatten)]
         args: ChangeArgs,
     },
     /// Show what `run` would change.
@@ -45,12 +50,16 @@ enum JobCommand {
         /// Job file (TOML).
         file: PathBuf,
         #[command(flatten)]
+        uploads: UploadFlags,
+        #[command(flatten)]
         args: DriverArgs,
     },
     /// Check a job file, and list the next times of its schedule. Contacts no cluster.
     Validate {
         /// Job file (TOML).
         file: PathBuf,
+        #[command(flatten)]
+        uploads: UploadFlags,
         /// Output format.
         #[arg(long, short, value_enum, default_value_t = Format::Table)]
         output: Format,
@@ -81,6 +90,13 @@ enum JobCommand {
     },
     /// Return a service to its previous healthy version.
     Rollback {
+        /// Job name.
+        name: String,
+        #[command(flatten)]
+        args: ChangeArgs,
+    },
+    /// Replace the instances of a service one after another, as an update would. This also rebalances them.
+    Restart {
         /// Job name.
         name: String,
         #[command(flatten)]
@@ -134,9 +150,9 @@ enum JobCommand {
 /// Returns the subcommand's error, which with `--wait` includes the failure of the job.
 pub async fn run(args: JobArgs) -> anyhow::Result<ExitCode> {
     match args.command {
-        JobCommand::Run { file, args } => args.run_file(&file).await,
-        JobCommand::Plan { file, args } => file::plan(&file, &args).await,
-        JobCommand::Validate { file, output } => file::validate(&file, output),
+        JobCommand::Run { file, uploads, args } => Box::pin(args.run_file(&file, &uploads)).await,
+        JobCommand::Plan { file, uploads, args } => file::plan(&file, &uploads, &args).await,
+        JobCommand::Validate { file, uploads, output } => file::validate(&file, &uploads, output),
         JobCommand::Import { file, output } => file::import(&file, output),
         JobCommand::Status(args) => Box::pin(status::run(&args)).await,
         JobCommand::Endpoints { name, port, args } => {
@@ -147,6 +163,7 @@ pub async fn run(args: JobArgs) -> anyhow::Result<ExitCode> {
             args.change(&name.clone(), Command::Scale { name, count }).await
         }
         JobCommand::Rollback { name, args } => args.change(&name.clone(), Command::Rollback { name }).await,
+        JobCommand::Restart { name, args } => args.change(&name.clone(), Command::Restart { name }).await,
         JobCommand::Rerun { name, index, args } => {
             args.change(
                 &name.clone(),

@@ -7,7 +7,7 @@ use anyhow::bail;
 use serde_json::{Value, json};
 use tepui_jobs::driver::JobClient;
 use tepui_jobs_core::schedule::format_utc;
-use tepui_jobs_core::{Command, JobState, JobStatus, JobSummary, Response};
+use tepui_jobs_core::{Command, JobState, JobStatus, JobSummary, Response, WaitingCause};
 use tepui_proto::stream_status::{StallNote, WAITING_KEY};
 use tepui_std_ext::duration::format_duration_ms;
 
@@ -235,11 +235,21 @@ pub(super) async fn list_endpoints(name: &str, port: Option<&str>, args: &Driver
 
 async fn is_missing(name: &str, drivers: Vec<JobClient>) -> bool {
     for driver in drivers {
-        if !matches!(JobHandle { driver, name: name.to_owned() }.find_status(None).await, Ok(None)) {
-            return false;
+        let job = JobHandle { driver, name: name.to_owned() };
+        let Some(found) = job.find_status(None).await.transpose() else { continue };
+        if let Ok(status) = found {
+            report_ended_driver(&status);
         }
+        return false;
     }
     true
+}
+
+/// Says how to start the job's driver again, if that has ended.
+pub(super) fn report_ended_driver(status: &JobStatus) {
+    if let Some((WaitingCause::DriverEnded, reason)) = status.summary.waiting() {
+        output::print_status(&format!("job {}: {reason}", status.summary.name));
+    }
 }
 
 fn format_state(state: JobState) -> String {
@@ -257,6 +267,12 @@ fn format_tasks(job: &JobSummary) -> String {
 
 fn format_status(status: &JobStatus, role: &str) -> String {
     let job = &status.summary;
+    let is_shown = |reason: &str| {
+        job.waiting_reason
+            .as_ref()
+            .is_some_and(|waiting| waiting.to_lowercase().contains(&reason.to_lowercase()))
+    };
+    let blocked = job.blocked.iter().find(|blocked| !is_shown(&blocked.reason));
     let fields = [
         ("job", Some(format!("{} ({}, version {}, role {role})", job.name, job.kind, job.version))),
         ("state", Some(format_state(job.state))),
@@ -270,6 +286,7 @@ fn format_status(status: &JobStatus, role: &str) -> String {
             )),
         ),
         ("waiting", job.waiting_reason.clone()),
+        ("blocked", blocked.map(|blocked| blocked.reason.clone())),
         ("failed", status.failed_version.map(|version| format!("version {version}"))),
         ("next run", job.next_run_at_ms.map(format_utc)),
     ];

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-use tepui_jobs_core::{Counts, JobState, JobStatus, TaskSummary};
+use tepui_jobs_core::{BlockedAction, Counts, JobState, JobStatus, TaskSummary, WaitingCause};
 use tepui_proto::legacy_text;
 use tepui_proto::text::escape_control;
 
@@ -15,6 +15,8 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between progress lines if standard error is not a terminal.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a command without `--wait` gives the driver to find out whether a successor can be placed.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_REPORTED_FAILURES: usize = 5;
 const BAR_COLUMNS: usize = 20;
 const CLEAR_LINE: &str = "\r\x1b[K";
@@ -25,6 +27,8 @@ pub(super) enum WaitGoal {
     Run(u64),
     /// All instances of a service are healthy in this version.
     Version(u64),
+    /// The same, after a restart.
+    Restart(u64),
     Stopped {
         purge: bool,
     },
@@ -48,7 +52,10 @@ pub(super) async fn wait(job: &JobHandle, goal: WaitGoal) -> anyhow::Result<Wait
             let succeeded = matches!(goal, WaitGoal::Stopped { .. });
             return Ok(WaitOutcome { succeeded, message: "deleted".to_owned(), status: None });
         };
-        let result = find_result(&status, goal);
+        let result = find_result(&status, goal).or_else(|| match status.summary.waiting() {
+            Some((WaitingCause::DriverEnded, reason)) => Some((false, reason.to_owned())),
+            _ => None,
+        });
 
         // Failures at the first poll may precede this command, so they are shown only if it fails.
         let earlier: &BTreeSet<String> = earlier.get_or_insert_with(|| {
@@ -57,7 +64,7 @@ pub(super) async fn wait(job: &JobHandle, goal: WaitGoal) -> anyhow::Result<Wait
         for (position, task) in status.tasks.iter().enumerate() {
             let is_relevant = match goal {
                 WaitGoal::Run(run) => task.task_id.starts_with(&format!("{}.{run}.", job.name)),
-                WaitGoal::Version(version) => task.version == version,
+                WaitGoal::Version(version) | WaitGoal::Restart(version) => task.version == version,
                 WaitGoal::Stopped { .. } => false,
             };
             let is_replaced = || {
@@ -78,6 +85,22 @@ pub(super) async fn wait(job: &JobHandle, goal: WaitGoal) -> anyhow::Result<Wait
         }
         progress.show(format_progress(&status, goal));
         tokio::time::sleep((started.elapsed() / 50).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
+    }
+}
+
+/// Warns if a rollout that has just begun cannot continue. The change is committed, so a failure here is no error.
+pub(super) async fn warn_if_blocked(job: &JobHandle) {
+    let poll = async {
+        loop {
+            let summary = job.find_status(None).await.ok()??.summary;
+            if summary.waiting_cause != Some(WaitingCause::Checking) {
+                return summary.blocked.into_iter().find(|blocked| blocked.action == BlockedAction::Update);
+            }
+            tokio::time::sleep(MAX_POLL_INTERVAL / 5).await;
+        }
+    };
+    if let Ok(Some(blocked)) = tokio::time::timeout(CHECK_TIMEOUT, poll).await {
+        print_status(&format!("warning: the update waits: {}", blocked.reason));
     }
 }
 
@@ -134,6 +157,12 @@ fn find_result(status: &JobStatus, goal: WaitGoal) -> Option<(bool, String)> {
         }
         (WaitGoal::Version(_), JobState::Stopping | JobState::Stopped) => "it is stopped".to_owned(),
         (WaitGoal::Version(_), _) => return None,
+        (WaitGoal::Restart(version), _) => {
+            let Some(cause) = &status.restart_failure else {
+                return find_result(status, WaitGoal::Version(version));
+            };
+            format!("{cause}\nsee `tepui job status {name}` and `tepui job logs {name} --all`")
+        }
     };
     Some((false, failure))
 }
@@ -142,7 +171,7 @@ fn format_progress(status: &JobStatus, goal: WaitGoal) -> String {
     let Counts { desired, active, updated, succeeded, failed, .. } = status.summary.counts;
     let (done, details) = match goal {
         WaitGoal::Run(_) => (succeeded + failed, format!("done, {active} running, {failed} failed")),
-        WaitGoal::Version(_) => (updated, "healthy".to_owned()),
+        WaitGoal::Version(_) | WaitGoal::Restart(_) => (updated, "healthy".to_owned()),
         WaitGoal::Stopped { .. } => return format!("{active} still running"),
     };
 

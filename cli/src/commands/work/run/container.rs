@@ -36,6 +36,9 @@ pub(super) struct ContainerFlags {
     /// Mount a named volume, or an absolute path of the agent's host. May be repeated.
     #[arg(long, short, value_name = "SOURCE:TARGET[:ro]", requires = "image")]
     volume: Vec<String>,
+    /// Size of /dev/shm, in MiB or with a unit such as 1GiB [default: 64MiB].
+    #[arg(long, value_name = "SIZE", value_parser = parse_shm_size, requires = "image")]
+    shm_size: Option<u32>,
     /// Give the container all capabilities and devices.
     #[arg(long, requires = "image")]
     privileged: bool,
@@ -111,9 +114,20 @@ impl ContainerFlags {
                 parameters,
                 ..Default::default()
             }),
+            linux_info: self
+                .shm_size
+                .map(|size| v1::LinuxInfo { shm_size: Some(size), ..Default::default() }),
             network_infos: named.into_iter().collect(),
             ..Default::default()
         }))
+    }
+}
+
+/// Parses `--shm-size` into MiB.
+fn parse_shm_size(text: &str) -> Result<u32, &'static str> {
+    match tepui_proto::size::parse_mib(text) {
+        Ok(size) if size > 0.0 && size <= f64::from(u32::MAX) => Ok(size.ceil() as u32),
+        _ => Err("expected a number of MiB such as 256, or a size such as 1GiB"),
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! The serialized form is stored in registers: a field may be added, with a default, but never renamed.
 
+mod files;
 mod validate;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,6 +12,7 @@ use tepui_proto::resources::Millis;
 
 use crate::schedule::Schedule;
 
+pub use files::ConfigFile;
 pub use tepui_jobs_status::constraint::{Constraint, ConstraintError, attribute_value, offer_attributes};
 pub use validate::{MAX_BATCH_COUNT, MAX_SERVICE_COUNT, MAX_SPEC_BYTES, SpecError};
 
@@ -54,6 +56,9 @@ pub struct JobSpec {
     pub task: TaskTemplate,
 
     pub update: UpdatePolicy,
+    /// Instances that updates, restarts and drains may leave unavailable at a time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_unavailable: Option<u32>,
     /// Time between the removal of an instance from the endpoints and its kill.
     pub shutdown_delay_ms: u64,
     /// Traefik router rules by port name.
@@ -65,10 +70,14 @@ pub struct JobSpec {
     /// Overrides [`Self::is_preemptible`]. It is stored only if set, so that older drivers read all other jobs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preemptible: Option<bool>,
-    /// Batch jobs that must succeed first.
+    /// Batch jobs that must succeed first, and services that must be ready first.
     pub after: Vec<String>,
     pub gang: bool,
     pub schedule: Option<Schedule>,
+
+    /// This submission drops the uploads of the current version. It is never stored.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub clear_uploads: bool,
 }
 
 impl Default for JobSpec {
@@ -90,6 +99,7 @@ impl Default for JobSpec {
                 healthy_deadline_ms: 300_000,
                 auto_rollback: true,
             },
+            max_unavailable: None,
             // Traefik polls its HTTP provider every five seconds and throttles changes for two more.
             shutdown_delay_ms: 8000,
             routes: BTreeMap::new(),
@@ -99,6 +109,7 @@ impl Default for JobSpec {
             after: Vec::new(),
             gang: false,
             schedule: None,
+            clear_uploads: false,
         }
     }
 }
@@ -123,16 +134,33 @@ pub struct TaskTemplate {
     /// Bindings in the syntax of `--secret`.
     pub secrets: Vec<String>,
     pub fetch: Vec<FetchUri>,
+    /// The files of `--file` and `--archive`. Archives are fetched before `fetch`, and the others after it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub uploads: Vec<FetchUri>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub files: Vec<ConfigFile>,
+    /// Shell commands that run before the command.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub init: Vec<String>,
+    /// Size of `/dev/shm` in MiB.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shm_size: Option<u32>,
     pub volumes: Vec<HostVolume>,
     pub persistent_volumes: Vec<PersistentVolume>,
     /// Scalar resources, without the disk of persistent volumes.
     pub resources: BTreeMap<String, f64>,
-    /// Names of dynamic host ports.
+    /// Names of host ports, including the fixed ones.
     pub ports: Vec<String>,
+    /// The numbers of the host ports that are not assigned dynamically, by name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub fixed_ports: BTreeMap<String, u16>,
     /// The container's ports that host ports are forwarded to, by name.
     pub container_ports: BTreeMap<String, u16>,
     pub constraints: Vec<Constraint>,
     pub health: Option<HealthCheck>,
+    /// Decides whether an instance is listed and counts as available. It never kills one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub readiness: Option<ReadinessCheck>,
     /// Time between SIGTERM and SIGKILL.
     pub kill_grace_period_ms: Option<u64>,
     /// Maximum duration of one attempt, which the agent enforces.
@@ -209,6 +237,25 @@ impl Default for HealthCheck {
             grace_period_ms: 30_000,
             failures: 3,
         }
+    }
+}
+
+/// A check like [`HealthCheck`] whose latest result says whether an instance is ready.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct ReadinessCheck {
+    pub command: Option<String>,
+    pub http: Option<String>,
+    /// The default is the first port.
+    pub port: Option<String>,
+    pub interval_ms: u64,
+    pub timeout_ms: u64,
+    /// Consecutive failures after which a ready instance is no longer ready.
+    pub failures: u32,
+}
+
+impl Default for ReadinessCheck {
+    fn default() -> Self {
+        Self { command: None, http: None, port: None, interval_ms: 1000, timeout_ms: 5000, failures: 3 }
     }
 }
 

@@ -1,8 +1,10 @@
 //! Rules and limits of a job specification. The client checks them to report lines, and the scheduler checks again.
 
+mod files;
+
 use std::collections::BTreeSet;
 
-use tepui_proto::secret;
+use tepui_proto::{secret, task_setup};
 
 use super::{JobKind, JobSpec, TaskTemplate};
 use crate::task_info::{RESERVED_LABELS, RESERVED_VARIABLES, port_variable};
@@ -15,6 +17,7 @@ pub const MAX_SERVICE_COUNT: u32 = 1000;
 pub const MAX_SPEC_BYTES: usize = 24 << 10;
 /// Each page of published endpoints repeats the rules, and must fit in one register.
 const MAX_ROUTES_BYTES: usize = 4 << 10;
+const MAX_PORTS: usize = 16;
 const MAX_DURATION_MS: u64 = 366 * 86_400_000;
 const NAME_RULE: &str =
     "a name has 1 to 63 lowercase letters, digits, `-` and `_`, and begins with a letter or digit";
@@ -54,16 +57,13 @@ impl JobSpec {
         validator.check_command(&self.task);
         validator.check_variables(&self.task);
         validator.check_fetch(&self.task);
+        validator.check_files(self);
+        validator.check_init(&self.task);
         validator.check_resources(&self.task);
         validator.check_ports(self);
-
-        if self.encode().len() > MAX_SPEC_BYTES {
-            validator.require(
-                false,
-                "job",
-                &format!("larger than {MAX_SPEC_BYTES} bytes; deliver long scripts with `fetch`"),
-            );
-        }
+        validator.check_port_names(&self.task);
+        validator.check_checks(&self.task);
+        validator.check_size(self);
         validator.0
     }
 }
@@ -94,6 +94,7 @@ impl Validator {
         self.check_range("max_parallel", job.max_parallel.unwrap_or(1), 1, MAX_BATCH_COUNT);
         self.check_range("max_per_agent", job.max_per_agent.unwrap_or(1), 1, MAX_BATCH_COUNT);
         self.check_range("update.max_parallel", job.update.max_parallel, 1, MAX_SERVICE_COUNT);
+        self.check_range("max_unavailable", job.max_unavailable.unwrap_or(1), 0, MAX_SERVICE_COUNT);
 
         let starts_together = job.max_parallel.is_none_or(|max| max >= job.count);
         self.require(
@@ -102,13 +103,16 @@ impl Validator {
             "a gang starts all tasks together; remove this key",
         );
         self.require(job.after.iter().all(|name| is_name(name)), "after", NAME_RULE);
-        self.require(!job.after.contains(&job.name), "after", "a job cannot wait for itself");
+        self.require(
+            !job.after.contains(&job.name),
+            "after",
+            "a job cannot wait for itself; remove its name",
+        );
 
         for (key, length, max) in [
             ("after", job.after.len(), 64),
             ("spread", job.spread.len(), 4),
             ("constraints", task.constraints.len(), 16),
-            ("ports", task.ports.len(), 16),
             ("persistent_volumes", task.persistent_volumes.len(), 8),
             ("secrets", task.secrets.iter().chain(&task.image_secret).count(), secret::MAX_PER_CONTAINER),
         ] {
@@ -118,13 +122,14 @@ impl Validator {
         for (key, is_set, kind) in [
             ("per_agent", job.per_agent, JobKind::Service),
             ("routes", !job.routes.is_empty(), JobKind::Service),
+            ("max_unavailable", job.max_unavailable.is_some(), JobKind::Service),
             ("health", task.health.is_some(), JobKind::Service),
+            ("readiness", task.readiness.is_some(), JobKind::Service),
             ("persistent_volumes", !task.persistent_volumes.is_empty(), JobKind::Service),
             ("max_parallel", job.max_parallel.is_some(), JobKind::Batch),
             ("retries", job.retries > 0, JobKind::Batch),
             ("preemptible", job.preemptible.is_some(), JobKind::Batch),
             ("timeout", task.timeout_ms.is_some(), JobKind::Batch),
-            ("after", !job.after.is_empty(), JobKind::Batch),
             ("gang", job.gang, JobKind::Batch),
             ("schedule", job.schedule.is_some(), JobKind::Batch),
         ] {
@@ -138,6 +143,7 @@ impl Validator {
         let task = &job.task;
         let update = &job.update;
         let health = task.health.clone().unwrap_or_default();
+        let readiness = task.readiness.clone().unwrap_or_default();
         let deadline_ms = job.schedule.as_ref().and_then(|schedule| schedule.starting_deadline_ms);
         for (key, value, min) in [
             ("lost_after", Some(job.lost_after_ms), 0),
@@ -149,6 +155,8 @@ impl Validator {
             ("health.interval", Some(health.interval_ms), 10),
             ("health.timeout", Some(health.timeout_ms), 10),
             ("health.grace_period", Some(health.grace_period_ms), 0),
+            ("readiness.interval", Some(readiness.interval_ms), 10),
+            ("readiness.timeout", Some(readiness.timeout_ms), 10),
             ("kill_grace_period", task.kill_grace_period_ms, 0),
             ("timeout", task.timeout_ms, 1),
             ("schedule.starting_deadline", deadline_ms, 1000),
@@ -183,17 +191,26 @@ impl Validator {
             ("user", &task.user),
             ("network", &task.network),
         ] {
-            let holds = text.as_ref().is_none_or(|text| !text.trim().is_empty() && !text.contains('\0'));
-            self.require(holds, key, "must not be empty or contain NUL");
+            self.require(text.as_deref().is_none_or(is_command), key, "must not be empty or contain NUL");
         }
+        for (index, argument) in task.args.iter().enumerate() {
+            self.require(!argument.contains('\0'), &format!("args[{index}]"), "must not contain NUL");
+        }
+        self.require(
+            has_image || task.args.first().is_none_or(|program| !program.is_empty()),
+            "args[0]",
+            "expected the program to run",
+        );
 
         for (key, is_set) in [
             ("force_pull", task.force_pull),
             ("image_secret", task.image_secret.is_some()),
             ("network", task.network.is_some()),
+            ("shm_size", task.shm_size.is_some()),
         ] {
             self.require(!is_set || has_image, key, "needs `image`");
         }
+        self.require(task.shm_size != Some(0), "shm_size", "expected a size in MiB, such as 256");
         if let Some(Err(error)) = task.image_secret.as_deref().map(secret::validate_name) {
             self.require(false, "image_secret", &error.to_string());
         }
@@ -202,6 +219,7 @@ impl Validator {
     /// Checks that ports, `env` and secrets set no variable twice, and none that Tepui sets.
     fn check_variables(&mut self, task: &TaskTemplate) {
         let mut variables: BTreeSet<String> = RESERVED_VARIABLES.map(str::to_owned).into();
+        variables.insert(task_setup::VARIABLE.to_owned());
         // The agent assigns no GPUs to a task that names its own, so all tasks would share the same ones.
         if task.scalars().any(|(name, _)| name == "gpus") {
             variables.insert("CUDA_VISIBLE_DEVICES".to_owned());
@@ -209,7 +227,11 @@ impl Validator {
         for (index, port) in task.ports.iter().enumerate() {
             let name = port_variable(port);
             variables.insert(format!("HOST_{name}"));
-            self.require(variables.insert(name), &format!("ports[{index}]"), "another port has this name");
+            self.require(
+                variables.insert(name),
+                &format_port_key(task, index),
+                "another port has this name; rename one",
+            );
         }
 
         for (name, value) in &task.env {
@@ -217,7 +239,7 @@ impl Validator {
             self.require(
                 !name.is_empty() && !name.contains(['=', '\0']) && !value.contains('\0'),
                 &key,
-                "invalid name, or a value with NUL",
+                "expected a name without `=`, and a value without NUL",
             );
             self.require(variables.insert(name.clone()), &key, "Tepui sets this variable; use another name");
         }
@@ -228,29 +250,10 @@ impl Validator {
                 Ok(variable) => self.require(
                     variables.insert(variable.name().to_owned()),
                     &key,
-                    "its variable or file is already set",
+                    "its variable or file is already set; choose another with NAME,env=VARIABLE",
                 ),
                 Err(error) => self.require(false, &key, &error.to_string()),
             }
-        }
-    }
-
-    fn check_fetch(&mut self, task: &TaskTemplate) {
-        for (index, file) in task.fetch.iter().enumerate() {
-            self.require(
-                file.uri.contains(':') || file.uri.starts_with('/'),
-                &format!("fetch[{index}].uri"),
-                "expected a URL, or an absolute path on the agents",
-            );
-            let is_inside = file
-                .output_file
-                .as_ref()
-                .is_none_or(|path| secret::is_file_path(path) && !path.starts_with('/'));
-            self.require(
-                is_inside,
-                &format!("fetch[{index}].output_file"),
-                "expected a relative path without `..`",
-            );
         }
     }
 
@@ -269,7 +272,11 @@ impl Validator {
             );
             self.require(name != "gpus" || amount.fract() == 0.0, &key, "must be a whole number");
         }
-        self.require(task.scalars().next().is_some(), "resources", "a task needs some resources");
+        self.require(
+            task.scalars().next().is_some(),
+            "resources",
+            "a task needs some resources; set `cpus` or `mem` above 0",
+        );
 
         let mut paths = BTreeSet::new();
         for (index, volume) in task.volumes.iter().enumerate() {
@@ -293,6 +300,11 @@ impl Validator {
                 &key("path"),
                 "expected a unique directory name such as \"data\"; put an absolute path in `mount`",
             );
+            self.require(
+                !matches!(volume.path.as_str(), "stdout" | "stderr"),
+                &key("path"),
+                "the task's output is written there; choose another name",
+            );
             self.require(volume.size_mb > 0, &key("size"), "expected a size in MiB, such as 1024");
             let is_absolute = volume
                 .mount
@@ -304,19 +316,7 @@ impl Validator {
 
     fn check_ports(&mut self, job: &JobSpec) {
         let task = &job.task;
-        let unknown = format!("no such port; `ports` is {:?}", task.ports);
-        self.require(task.ports.iter().all(|port| is_name(port)), "ports", NAME_RULE);
-        self.require(
-            !task.ports.iter().any(|port| port.parse::<u64>().is_ok()),
-            "ports",
-            "ports are assigned dynamically; give each a name such as \"http\"",
-        );
-        self.require(
-            task.ports.is_empty() || task.network.as_deref() != Some("none"),
-            "ports",
-            "the network `none` has no ports",
-        );
-
+        let unknown = describe_unknown_port(task);
         self.require(
             task.container_ports.is_empty() || task.network.is_some(),
             "container_ports",
@@ -342,25 +342,114 @@ impl Validator {
             );
             self.require(task.ports.contains(name), &format!("routes.{name}"), &unknown);
         }
+    }
 
-        let Some(health) = &task.health else { return };
-        self.check_range("health.failures", health.failures, 1, 1000);
-        self.require(
-            health.http.as_ref().is_none_or(|path| path.starts_with('/')),
-            "health.http",
-            "expected a path such as \"/health\"",
-        );
-        if health.command.is_some() {
+    fn check_port_names(&mut self, task: &TaskTemplate) {
+        for (index, name) in task.ports.iter().enumerate() {
+            let key = format_port_key(task, index);
+            self.require(is_name(name), &key, NAME_RULE);
             self.require(
-                health.http.is_none() && health.port.is_none(),
-                "health.command",
-                "a command check has neither `http` nor `port`",
+                name.parse::<u64>().is_err(),
+                &key,
+                "expected a name such as \"http\"; for a fixed number, write fixed_ports = { http = 8080 }",
             );
-        } else {
-            let port = health.port.as_ref().or(task.ports.first());
-            self.require(port.is_some_and(|port| task.ports.contains(port)), "health.port", &unknown);
+        }
+
+        if task.network.as_deref() == Some("none") && !task.ports.is_empty() {
+            self.require(false, &format_port_key(task, 0), "the network `none` has no ports; use `bridge`");
+        }
+        if task.ports.len() > MAX_PORTS {
+            let message =
+                format!("a job has at most {MAX_PORTS} ports, in `ports` and `fixed_ports` together");
+            self.require(false, &format_port_key(task, MAX_PORTS), &message);
+        }
+
+        let mut numbers = BTreeSet::new();
+        for (name, number) in &task.fixed_ports {
+            let key = format!("fixed_ports.{name}");
+            self.require(task.ports.contains(name), &key, "must also be in `ports`");
+            self.check_range(&key, (*number).into(), 1, u16::MAX.into());
+            self.require(
+                numbers.insert(number),
+                &key,
+                "another port has this number; choose a different one",
+            );
         }
     }
+
+    fn check_checks(&mut self, task: &TaskTemplate) {
+        let health = task
+            .health
+            .as_ref()
+            .map(|check| ("health", &check.command, &check.http, &check.port, check.failures));
+        let readiness = task.readiness.as_ref();
+        let readiness =
+            readiness.map(|check| ("readiness", &check.command, &check.http, &check.port, check.failures));
+
+        for (table, command, http, port, failures) in health.into_iter().chain(readiness) {
+            let key = |name| format!("{table}.{name}");
+            self.check_range(&key("failures"), failures, 1, 1000);
+            self.require(
+                http.as_ref().is_none_or(|path| path.starts_with('/')),
+                &key("http"),
+                "expected a path such as \"/health\"",
+            );
+
+            if let Some(command) = command {
+                self.require(is_command(command), &key("command"), "expected a shell command without NUL");
+                self.require(
+                    http.is_none() && port.is_none(),
+                    &key("command"),
+                    "a command check has neither `http` nor `port`; keep one kind of check",
+                );
+            } else {
+                let is_known =
+                    port.as_ref().or(task.ports.first()).is_some_and(|port| task.ports.contains(port));
+                self.require(is_known, &key("port"), &describe_unknown_port(task));
+            }
+        }
+    }
+
+    /// Reports the longest key of a job that is too large.
+    fn check_size(&mut self, job: &JobSpec) {
+        if job.encode().len() <= MAX_SPEC_BYTES {
+            return;
+        }
+
+        let task = &job.task;
+        let sizes = [
+            ("job", MAX_SPEC_BYTES / 4),
+            ("command", task.command.as_ref().map_or(0, String::len)),
+            ("args", task.args.iter().map(String::len).sum()),
+            ("init", task.init.iter().map(String::len).sum()),
+            ("env", task.env.iter().map(|(name, value)| name.len() + value.len()).sum()),
+            ("labels", task.labels.iter().map(|(name, value)| name.len() + value.len()).sum()),
+            ("fetch", task.fetch.iter().map(|file| file.uri.len()).sum()),
+            ("files", task.files.iter().flat_map(|file| &file.content).map(String::len).sum()),
+        ];
+        let key = sizes.into_iter().max_by_key(|(_, size)| *size).map_or("job", |(key, _)| key);
+        let remedy = "move long text into a file, and name that as a `source` in `files`";
+        self.require(false, key, &format!("the job is larger than {MAX_SPEC_BYTES} bytes; {remedy}"));
+    }
+}
+
+/// Returns the key that sets a port, which is not in `ports` if the port is fixed.
+fn format_port_key(task: &TaskTemplate, index: usize) -> String {
+    match task.ports.get(index).filter(|name| task.fixed_ports.contains_key(*name)) {
+        Some(name) => format!("fixed_ports.{name}"),
+        None => format!("ports[{index}]"),
+    }
+}
+
+fn describe_unknown_port(task: &TaskTemplate) -> String {
+    if task.ports.is_empty() {
+        return "the job has no port; add one to `ports` or `fixed_ports`".to_owned();
+    }
+    format!("no such port; use one of {:?}", task.ports)
+}
+
+fn is_command(text: &str) -> bool {
+    !text.trim().is_empty() && !text.contains('\0')
 }
 
 fn is_name(name: &str) -> bool {

@@ -1,5 +1,6 @@
 //! Persistence of jobs in registers: the stored format, the write queue and recovery.
 
+mod dns;
 pub(crate) mod records;
 pub(crate) mod recovery;
 pub(crate) mod store;

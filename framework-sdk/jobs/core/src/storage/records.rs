@@ -3,17 +3,21 @@
 //! Postcard is positional. A change to a type here, or to a status type inside one, needs a new format number, a reader
 //! for the old one and a fixture.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tepui_jobs_status::{JobEvent, RunStatus, TaskSummary};
+use tepui_proto::resources::Resources;
 
 use crate::command::Applied;
 
-/// Prefix of the keys of all records except the published endpoints.
+/// Prefix of the keys of all records except restarts, reservations and the published endpoints.
 pub const RECORD_PREFIX: &str = "job.";
+/// Earlier releases refuse an unknown key under [`RECORD_PREFIX`], and ignore these.
+const RESTART_PREFIX: &str = "restart.";
+const RESERVATION_PREFIX: &str = "reservation.";
 pub(crate) const SCHEDULER_KEY: &str = "job.scheduler";
 pub(crate) const TASKS_PER_PAGE: u64 = 32;
 pub(crate) const PINS_PER_PAGE: u32 = 64;
@@ -32,8 +36,10 @@ pub struct RecordError {
 pub(crate) enum RecordId {
     Spec { version: u64 },
     State,
+    Restart,
     Indexes { run: u64, page: u32 },
     Pins { page: u32 },
+    Reservation { index: u32 },
     Tasks { page: u64 },
 }
 
@@ -42,13 +48,23 @@ impl RecordId {
         match self {
             Self::Spec { version } => format!("{RECORD_PREFIX}{job}.spec.{version}"),
             Self::State => format!("{RECORD_PREFIX}{job}.state"),
+            Self::Restart => format!("{RESTART_PREFIX}{job}"),
             Self::Indexes { run, page } => format!("{RECORD_PREFIX}{job}.indexes.{run}.{page}"),
             Self::Pins { page } => format!("{RECORD_PREFIX}{job}.pins.{page}"),
+            Self::Reservation { index } => format!("{RESERVATION_PREFIX}{job}.{index}"),
             Self::Tasks { page } => format!("{RECORD_PREFIX}{job}.tasks.{page}"),
         }
     }
 
     pub(crate) fn parse(key: &str) -> Option<(&str, Self)> {
+        if let Some(job) = key.strip_prefix(RESTART_PREFIX) {
+            return Some((job, Self::Restart));
+        }
+        if let Some((job, index)) = key.strip_prefix(RESERVATION_PREFIX).and_then(|rest| rest.split_once('.'))
+        {
+            return Some((job, Self::Reservation { index: index.parse().ok()? }));
+        }
+
         let (job, rest) = key.strip_prefix(RECORD_PREFIX)?.split_once('.')?;
         let id = match rest.split('.').collect::<Vec<_>>()[..] {
             ["spec", version] => Self::Spec { version: version.parse().ok()? },
@@ -156,6 +172,48 @@ pub(crate) struct PinRecord {
     /// The masters did not know the agent at the latest probe.
     #[serde(skip)]
     pub(crate) agent_unknown: bool,
+}
+
+/// What an instance with volumes owns on its agent.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ReservationRecord {
+    /// That of its pin.
+    pub(crate) volume_id: String,
+    pub(crate) volume_sizes_mb: Vec<u32>,
+    /// The numbers of its dynamic ports by name. It asks for them again after it has released them.
+    pub(crate) ports: BTreeMap<String, u16>,
+    /// As in [`TaskRecord`].
+    pub(crate) domains: Vec<u64>,
+    /// All that may be reserved for it, apart from its volumes.
+    #[serde(with = "stored_resources")]
+    pub(crate) held: Resources,
+    /// Its latest task, and the part of `held` that this was given.
+    pub(crate) launch: u64,
+    #[serde(with = "stored_resources")]
+    pub(crate) used: Resources,
+    /// One of its tasks has ended, and may have run.
+    pub(crate) may_have_data: bool,
+}
+
+/// Resources as a list of protobuf messages.
+mod stored_resources {
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+    use tepui_proto::resources::Resources;
+    use tepui_proto::{MediaType, v1, wire};
+
+    pub(super) fn serialize<S: Serializer>(resources: &Resources, serializer: S) -> Result<S::Ok, S::Error> {
+        let encode = |resource: &v1::Resource| wire::encode(MediaType::Protobuf, resource).to_vec();
+        Vec::from_iter(resources.to_proto().iter().map(encode)).serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Resources, D::Error> {
+        let mut list: Vec<v1::Resource> = Vec::new();
+        for encoded in Vec::<Vec<u8>>::deserialize(deserializer)? {
+            list.push(wire::decode(MediaType::Protobuf, &encoded).map_err(D::Error::custom)?);
+        }
+        Resources::from_proto(&list).map_err(D::Error::custom)
+    }
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Bytes {

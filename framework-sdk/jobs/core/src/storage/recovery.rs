@@ -11,6 +11,7 @@ use tepui_jobs_status::JobState;
 use crate::context::{Context, JobName};
 use crate::indexes::IndexTable;
 use crate::job::Job;
+use crate::placement::Owner;
 use crate::spec::JobSpec;
 use crate::storage::records::{
     PinRecord, RECORD_PREFIX, RecordError, RecordId, SCHEDULER_KEY, StopCause, TaskRecord, decode,
@@ -21,6 +22,7 @@ pub(crate) fn load_jobs(
     records: Vec<(String, Bytes)>,
 ) -> Result<BTreeMap<JobName, Box<Job>>, RecordError> {
     let mut by_job: BTreeMap<JobName, BTreeMap<RecordId, Bytes>> = BTreeMap::new();
+    let dns_keys = super::dns::list_keys(&records);
     for (key, value) in records {
         context.store.account(&key, Some(value.len()));
         if key == SCHEDULER_KEY {
@@ -45,10 +47,18 @@ pub(crate) fn load_jobs(
 
         // Specs alone are the rest of a purge.
         if job.specs.contains_key(&job.record.version) {
-            job.schedule_after(0);
+            job.resume_schedule(context.now_ms);
+            job.adopt_pins();
             jobs.insert(name, job);
+        } else {
+            let orphans = job.placement.owners.keys().map(|&index| RecordId::Reservation { index });
+            context.store.enqueue(orphans.map(|id| (id.key(&name), None)).collect());
         }
     }
+
+    // A driver of an older release purges a job without its DNS pages.
+    let orphans = dns_keys.into_iter().filter(|(job, _)| !jobs.contains_key(job));
+    context.store.enqueue(orphans.map(|(_, key)| (key, None)).collect());
     Ok(jobs)
 }
 
@@ -60,6 +70,11 @@ impl Job {
                 self.specs.insert(version, Box::new(spec));
             }
             RecordId::State => self.load_state(value)?,
+            // These may outlive their job if an earlier release purged that.
+            RecordId::Reservation { index } => {
+                _ = self.placement.owners.insert(index, Owner::new(decode(value)?))
+            }
+            RecordId::Restart => self.restart_through = Some(decode(value)?),
             _ if !self.specs.contains_key(&self.record.version) => {
                 return Err("its job is missing".to_owned());
             }
@@ -84,6 +99,10 @@ impl Job {
         page: RecordId,
         mut task: TaskRecord,
     ) -> Result<(), String> {
+        // A time from a clock that was ahead would hold up a rollout until then.
+        task.running_at_ms = task.running_at_ms.map(|at_ms| at_ms.min(context.now_ms));
+        task.healthy_at_ms = task.healthy_at_ms.map(|at_ms| at_ms.min(context.now_ms));
+
         let mut is_adopted = false;
         let active_run = self.active_runs().find(|run| run.status.run == task.run);
         if let Some(run) = active_run {

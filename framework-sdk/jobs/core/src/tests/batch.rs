@@ -59,7 +59,7 @@ fn a_dependent_follows_the_result_of_its_dependency() {
     assert_eq!(cluster.reason("b"), "waiting for job 'a' to succeed");
     cluster.end("a", TaskFailed);
     assert_eq!(cluster.state("b"), JobState::Failed);
-    for (other, problem) in [("b", "cycle"), ("c", "no batch job 'c'")] {
+    for (other, problem) in [("b", "cycle"), ("c", "no job 'c'")] {
         let rejection = cluster.send("", Command::Run { spec: Box::new(after("a", other)) }).unwrap_err();
         assert!(rejection.to_string().contains(problem), "{rejection}");
     }
@@ -140,6 +140,47 @@ fn missed_runs_follow_their_policy_and_a_clock_that_goes_back_repeats_none() {
             assert_eq!(finish_runs(&mut cluster), minutes, "{missed:?}");
         }
     }
+}
+
+#[test]
+fn a_clock_that_was_ahead_is_reported_until_the_user_resets_the_schedule() {
+    let mut cluster = every_minute(OverlapPolicy::Skip, MissedPolicy::Latest, None);
+    let cause = |cluster: &mut TestCluster| cluster.status("a").summary.waiting_cause;
+    let restart_at = |cluster: &mut TestCluster, minute: u64| {
+        cluster.now_ms = START_MS + minute * 60_000;
+        cluster.restart();
+        finish_runs(cluster)
+    };
+    assert_eq!(restart_at(&mut cluster, 600), [600]);
+    assert_eq!(cause(&mut cluster), None);
+
+    // Neither a restart nor a deployment of the same file decides for the user.
+    assert_eq!(restart_at(&mut cluster, 1), [600]);
+    let spec = cluster.scheduler.spec("a").unwrap().clone();
+    cluster.run(&spec);
+    assert_eq!(restart_at(&mut cluster, 2), [600]);
+    assert_eq!(cause(&mut cluster), Some(crate::WaitingCause::Clock));
+
+    cluster.apply(Command::Stop { name: "a".to_owned(), purge: false });
+    assert_eq!(cause(&mut cluster), None);
+    cluster.run(&spec);
+    assert_eq!(restart_at(&mut cluster, 3), [600, 3]);
+    assert_eq!(cause(&mut cluster), None);
+
+    assert_eq!(restart_at(&mut cluster, 600), [600, 3, 600]);
+    let events = cluster.status("a").events;
+    assert!(events.iter().any(|event| event.message.contains("may run again")), "{events:?}");
+    assert!(events.last().unwrap().message.ends_with("scheduled time of run 1"), "{events:?}");
+}
+
+#[test]
+fn a_schedule_whose_days_need_an_explanation_gets_it_once() {
+    let mut cluster = TestCluster::new(1, 1);
+    cluster.run(&JobSpec { schedule: Some(Schedule::new("0 9 */2 * FRI")), ..batch("a", 1, 1.0) });
+    cluster.restart();
+
+    let events = cluster.status("a").events;
+    assert_eq!(events.iter().filter(|event| event.message.contains("crontab")).count(), 1, "{events:?}");
 }
 
 #[test]

@@ -1,13 +1,20 @@
 //! Scenario tests on a minimal cluster model. `tests/simulation` runs the scheduler against the real cores.
 
+mod availability;
 mod batch;
+mod definitions;
+mod dns;
+mod fixed_ports;
+mod masters;
 mod services;
 mod sharing;
 mod storage;
+mod volumes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use tepui_proto::placement::PROBE_PREFIX;
 use tepui_proto::registers::MAX_BATCH_WRITES;
 use tepui_proto::resources::{Resources, parse_attributes};
 use tepui_proto::v1::scheduler::{Call, call};
@@ -31,6 +38,14 @@ struct TestCluster {
     /// Declined resources, which only a revive or a larger offer brings back.
     filters: BTreeMap<String, Resources>,
     tasks: BTreeMap<String, v1::TaskInfo>,
+    /// Agents that are not offered.
+    closed: BTreeSet<String>,
+    /// Tasks whose reconciliation gets no response.
+    unheard: BTreeSet<String>,
+    /// Fixed ports of other frameworks' tasks, with their agents.
+    foreign_ports: BTreeSet<(String, u16)>,
+    /// The masters are of an earlier release, which does not know probes.
+    lacks_reports: bool,
     suppressed: bool,
     loses_accepts: bool,
     withholds_offers: bool,
@@ -126,6 +141,7 @@ impl TestCluster {
         }
         let (accept, decline) = (call.accept.unwrap_or_default(), call.decline.unwrap_or_default());
         self.refuse_seconds = decline.filters.map_or(self.refuse_seconds, |filters| filters.refuse_seconds());
+        let accepted_agent = accept.offer_ids.first().map(|id| self.offered[id.value()].0.clone());
         for id in accept.offer_ids.iter().chain(&decline.offer_ids) {
             let (agent, resources) = self.offered.remove(id.value()).unwrap();
             *self.free.get_mut(&agent).unwrap() += &resources;
@@ -134,23 +150,20 @@ impl TestCluster {
             );
         }
         let operations = if self.loses_accepts { Vec::new() } else { accept.operations };
-        for task in
-            operations.into_iter().flat_map(|operation| operation.launch.unwrap_or_default().task_infos)
-        {
-            let id = task.task_id.as_ref().unwrap().value().to_owned();
-            let free = self.free.get_mut(task.agent_id.as_ref().unwrap().value()).unwrap();
-            let used =
-                Resources::from_proto(&task.resources).unwrap().filter(|identity| identity.disk().is_none());
-            *free = free.checked_sub(&used).unwrap();
-            self.tasks.insert(id.clone(), task);
-            self.report(&id, TaskState::TaskRunning, "");
+        if let Some(agent) = accepted_agent {
+            operations.into_iter().for_each(|operation| self.operate(&agent, operation));
         }
         if let Some(kill) = call.kill {
             self.report(kill.task_id.unwrap().value(), TaskState::TaskKilled, "");
         }
-        for id in call.reconcile.unwrap_or_default().tasks.into_iter().filter_map(|task| task.task_id?.value)
-        {
+        for task in call.reconcile.unwrap_or_default().tasks {
+            let id = task.task_id.clone().unwrap().value.unwrap();
+            if id.starts_with(PROBE_PREFIX) && !self.lacks_reports {
+                self.respond_to_probe(task);
+                continue;
+            }
             match self.tasks.contains_key(&id) {
+                true if self.unheard.contains(&id) => {}
                 true => self.report(&id, TaskState::TaskRunning, ""),
                 false => self.report(&id, TaskState::TaskGone, "reconciliation: the task is unknown"),
             }
@@ -179,7 +192,8 @@ impl TestCluster {
             let mut offers = Vec::new();
             let makes_offers = !self.suppressed && !self.withholds_offers;
             for (agent, free) in self.free.iter_mut().filter(|(_, free)| makes_offers && !free.is_empty()) {
-                if self.filters.get(agent).is_none_or(|declined| !declined.contains(free)) {
+                let is_filtered = self.filters.get(agent).is_some_and(|declined| declined.contains(free));
+                if !is_filtered && !self.closed.contains(agent) {
                     let id = format!("{agent}-{}", self.now_ms);
                     offers.push(build_offer(&id, agent, free));
                     self.offered.insert(id, (agent.clone(), std::mem::take(free)));

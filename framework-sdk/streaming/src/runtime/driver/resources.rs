@@ -1,12 +1,13 @@
 //! Resource selection for executors and drivers.
 
+use tepui_proto::placement::find_owner;
 use tepui_proto::resources::{Amount, Millis, Resources};
 use tepui_sdk::v1;
 
 use crate::language::job::Executors;
 
 /// Takes the resources of one executor from `offered`, or returns `None` if they do not fit. Reserved and unreserved
-/// resources are treated alike; revocable ones are never used.
+/// resources are treated alike; revocable ones, and those that a service instance owns, are never used.
 pub(super) fn take(offered: &Resources, executors: &Executors) -> Option<Resources> {
     let mut taken = Resources::new();
     let mem = Millis(i64::try_from(executors.mem_mib).ok()?.checked_mul(1000)?);
@@ -15,7 +16,8 @@ pub(super) fn take(offered: &Resources, executors: &Executors) -> Option<Resourc
         let mut left = wanted;
         for (identity, amount) in offered.iter() {
             let Amount::Scalar(available) = amount else { continue };
-            if identity.name() != name || identity.is_revocable() || left <= Millis::ZERO {
+            let is_usable = !identity.is_revocable() && find_owner(identity).is_none();
+            if identity.name() != name || !is_usable || left <= Millis::ZERO {
                 continue;
             }
 
@@ -51,5 +53,17 @@ mod tests {
         assert!(offered.contains(&taken));
         let left = offered.checked_sub(&taken).unwrap();
         assert_eq!(take(&left, &executors), None);
+    }
+
+    #[test]
+    fn the_reservation_of_a_service_instance_is_left_alone() {
+        use tepui_proto::placement::OWNER_LABEL;
+        use tepui_proto::resources::{Reservation, ReservationKind};
+
+        let labels = vec![(OWNER_LABEL.to_owned(), Some("db.0".to_owned()))];
+        let reservation =
+            Reservation { kind: ReservationKind::Dynamic, role: "web".into(), principal: None, labels };
+        let offered = Resources::parse("cpus:1;mem:64").unwrap().reserve(&reservation);
+        assert_eq!(take(&offered, &Executors { count: 1, cpus: 1.0, mem_mib: 64 }), None);
     }
 }

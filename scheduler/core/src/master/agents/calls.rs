@@ -34,6 +34,7 @@ impl Master {
         self.cancel_removal(&id);
         self.clear_suspicion(&id);
         self.on_disk_report(&id, call.disk_fault.take());
+        self.on_volume_alerts(&id, std::mem::take(&mut call.volume_alerts));
 
         let more = std::mem::take(&mut call.more);
         for call in std::iter::once(call).chain(more) {

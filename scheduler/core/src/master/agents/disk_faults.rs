@@ -1,11 +1,12 @@
-//! Disk faults that agents report. An agent is not offered while it has one, and keeps its tasks.
+//! Disk faults that agents report. An agent is not offered while it has one, and keeps its tasks. Alerts about
+//! the space of its volumes arrive in the same way, and are only shown.
 //!
 //! Every request of the agent repeats its fault, including the one that opens its stream. So the state is leader-local,
 //! and independent of an operator's deactivation.
 
 use std::sync::Arc;
 
-use tepui_proto::tepui::agent_link::DiskFault;
+use tepui_proto::tepui::agent_link::{DiskFault, VolumeAlert};
 use tepui_proto::text::truncate;
 
 use super::session::RegistrationState;
@@ -14,6 +15,7 @@ use crate::master::core::Master;
 use crate::master::effect::{LocalChange, LogLevel};
 
 const MAX_TEXT_BYTES: usize = 512;
+const MAX_VOLUME_ALERTS: usize = 32;
 
 pub(super) fn truncate_fault(fault: DiskFault) -> Arc<DiskFault> {
     let [path, cause] =
@@ -39,8 +41,32 @@ impl Master {
         }
     }
 
+    pub(super) fn on_volume_alerts(&mut self, id: &AgentId, mut alerts: Vec<VolumeAlert>) {
+        alerts.truncate(MAX_VOLUME_ALERTS);
+        for alert in &mut alerts {
+            let VolumeAlert { path, role, persistence_id, framework_id, task_id, .. } = alert;
+            for text in [path, role, persistence_id, framework_id, task_id].into_iter().flatten() {
+                *text = truncate(text, MAX_TEXT_BYTES).into_owned();
+            }
+        }
+
+        let known: &[VolumeAlert] = self.view.volume_alerts.get(id).map_or(&[], |known| known);
+        if alerts == known {
+            return;
+        }
+        if alerts.is_empty() {
+            self.view.volume_alerts.remove(id);
+        } else {
+            self.view.volume_alerts.insert(id.clone(), alerts.into());
+        }
+    }
+
     /// Copies the fault of a registered agent to the view. Returns whether it has one.
     pub(super) fn publish_disk_fault(&mut self, id: &AgentId) -> bool {
+        if self.agents.get(id).is_none() {
+            self.on_volume_alerts(id, Vec::new());
+        }
+
         let session = self.agents.get(id).filter(|session| session.state == RegistrationState::Registered);
         let Some(fault) = session.and_then(|session| session.disk_fault.clone()) else {
             if self.view.disk_faults.contains_key(id) {
@@ -127,5 +153,28 @@ mod tests {
         assert_eq!(count(harness), (0, 1));
         harness.pong(&agent);
         assert_eq!(count(harness), (1, 0));
+    }
+
+    #[test]
+    fn volume_alerts_leave_the_agent_in_offers_and_end_with_its_report_or_its_stream() {
+        let harness = &mut Harness::new();
+        let agent = harness.agent("cpus:1;mem:64");
+        harness.framework("f");
+        let report = |harness: &mut Harness| {
+            let volume_alerts = vec![VolumeAlert::default(); 100];
+            let call = Call { disk_fault: None, volume_alerts, ..call_with_fault(&agent, call::Type::Pong) };
+            let request = harness.next_id();
+            harness.input(Input::AgentCall { request, stream_id: Some(agent.stream_id.clone()), call });
+        };
+
+        report(harness);
+        assert_eq!(count(harness), (1, 0));
+        assert_eq!(harness.master.local_view().volume_alerts[&agent.id].len(), MAX_VOLUME_ALERTS);
+        harness.pong(&agent);
+        assert!(harness.master.local_view().volume_alerts.is_empty());
+
+        report(harness);
+        harness.break_stream(agent.connection);
+        assert!(harness.master.local_view().volume_alerts.is_empty());
     }
 }

@@ -107,6 +107,7 @@ impl Master {
     pub(super) fn open_agent_session(&mut self, id: &AgentId, session: AgentSession) {
         self.connections.insert(session.connection, Peer::Agent(id.clone()));
         self.failure_detector.record_call(id);
+        self.record_agent_heard(id);
 
         if let Some(old) = self.agents.insert(id.clone(), session) {
             // The agent has abandoned its previous stream.

@@ -298,7 +298,7 @@ impl Master {
 
                 let disconnected = self.agents.get(id).is_none_or(|session| session.registered().is_none());
                 let is_suspect = self.agents.get(id).is_some_and(|session| session.is_suspect);
-                if disconnected || is_suspect || record.deactivated || has_disk_fault {
+                if disconnected || is_suspect || record.silent || record.deactivated || has_disk_fault {
                     self.allocator.deactivate_agent(id);
                 }
             }

@@ -141,6 +141,7 @@ impl Master {
     /// Records a call of an agent, and offers the agent again if it was suspected.
     pub(super) fn clear_suspicion(&mut self, id: &AgentId) {
         self.failure_detector.record_call(id);
+        self.record_agent_heard(id);
 
         if let Some(session) = self.agents.get_mut(id).filter(|session| session.is_suspect) {
             session.is_suspect = false;

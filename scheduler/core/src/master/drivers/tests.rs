@@ -12,6 +12,7 @@ use crate::ids::TaskKey;
 use crate::master::{OperatorCall, Reply};
 use crate::testing::{AgentPeer, FrameworkPeer, Harness, driver_spec, framework_info, uuid};
 
+mod availability;
 mod calls;
 mod exclusive;
 mod failover;

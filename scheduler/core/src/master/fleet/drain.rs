@@ -12,9 +12,10 @@ use super::super::input::RequestId;
 use super::super::proposals::Pending;
 use super::super::timers::Timer;
 use super::{FleetPending, FleetTimer};
-use crate::ids::{AgentId, FrameworkId, TaskKey};
+use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId, TaskKey};
 use crate::registry::{
-    ActivateAgent, AgentRecord, DrainAgent, DrainedAgent, MarkGone, Operation, Outcome, Registry, TaskRecord,
+    ActivateAgent, AgentRecord, DrainAgent, DrainedAgent, MarkGone, Operation, Outcome, Registry,
+    SHARING_LEVEL, TaskRecord,
 };
 use crate::validation::RejectionKind;
 
@@ -24,6 +25,8 @@ pub(super) struct DrainNotice {
     start_ms: u64,
     /// The frameworks that get inverse offers.
     pub(super) frameworks: BTreeSet<FrameworkId>,
+    /// The tasks for which their driver stays on the agent, so that it can stop them and acknowledge their end.
+    awaited_tasks: Vec<TaskKey>,
 }
 
 impl Master {
@@ -56,15 +59,21 @@ impl Master {
         let record = self.registry.agents.get(id);
         if record.is_some_and(|record| !record.deactivated) {
             self.reject(request, RejectionKind::Invalid, format!("agent {id} is not deactivated"));
-        } else if self.fleet.draining.contains(id) {
+        } else if self.fleet.draining.contains(id) && !self.can_cancel_drain(id) {
             self.reject(request, RejectionKind::Invalid, format!("agent {id} is still being drained"));
         } else {
             self.propose_activation(request, id, true);
         }
     }
 
+    /// As in Mesos, a drain cannot be canceled, unless a task holds it so that it might never finish.
+    fn can_cancel_drain(&self, id: &AgentId) -> bool {
+        self.registry.feature_level >= SHARING_LEVEL && self.registry.is_drain_held(id)
+    }
+
     fn propose_activation(&mut self, request: RequestId, id: &AgentId, active: bool) {
-        let activate = ActivateAgent { agent_id: id.as_str().to_owned(), active };
+        let cancels_drain = active && self.fleet.draining.contains(id);
+        let activate = ActivateAgent { agent_id: id.as_str().to_owned(), active, cancels_drain };
         let pending = FleetPending::Activation { agent: id.clone(), request };
         self.propose_fleet(Operation::ActivateAgent(activate), pending);
     }
@@ -89,6 +98,9 @@ impl Master {
     }
 
     pub(super) fn on_activation_changed(&mut self, id: &AgentId) {
+        if self.registry.agents.get(id).is_some_and(|record| record.drain.is_none()) {
+            self.fleet.draining.remove(id);
+        }
         self.rescind_offers_on(id);
         self.sync_allocator_agent(id);
         self.send_drain_if_changed(id);
@@ -102,6 +114,7 @@ impl Master {
 
         let start_ms = self.fleet.notices.get(id).map_or(self.now.cluster_ms, |notice| notice.start_ms);
         let mut frameworks = BTreeSet::new();
+        let mut awaited_tasks = Vec::new();
         let mut next_kill_ms = u64::MAX;
         for key in self.registry.tasks_on(id) {
             let Some(record) = self.registry.tasks.get(&key).cloned() else { continue };
@@ -112,11 +125,18 @@ impl Master {
             }
 
             // A task that asked for a drain notice runs until the notice ends, unless its kill was requested.
+            let is_holding = self.registry.is_holding_drain(&record);
             let record = record.decode();
-            let notice_ms = record.task.as_ref().and_then(|task| parse_notice_ms(task.labels.as_ref()));
-            let kill_ms = start_ms + notice_ms.unwrap_or(0).min(drain.max_grace_ms.unwrap_or(u64::MAX));
+            let guarded = self.find_tasks_guarded_by(&key, id);
+            let notice_ms = if is_holding || !guarded.is_empty() {
+                u64::MAX
+            } else {
+                record.task.as_ref().and_then(|task| parse_notice_ms(task.labels.as_ref())).unwrap_or(0)
+            };
+            let kill_ms = start_ms.saturating_add(notice_ms.min(drain.max_grace_ms.unwrap_or(u64::MAX)));
             if kill_ms > self.now.cluster_ms && record.kill.is_none() {
                 frameworks.insert(key.framework);
+                awaited_tasks.extend(guarded);
                 next_kill_ms = next_kill_ms.min(kill_ms);
                 continue;
             }
@@ -137,10 +157,40 @@ impl Master {
             );
         }
 
-        if !frameworks.is_empty() {
-            self.fleet.notices.insert(id.clone(), DrainNotice { start_ms, frameworks });
+        if next_kill_ms < u64::MAX {
             self.timers.arm(next_kill_ms, Timer::Fleet(FleetTimer::DrainNotice(id.clone())));
+        }
+        if !frameworks.is_empty() {
+            self.fleet.notices.insert(id.clone(), DrainNotice { start_ms, frameworks, awaited_tasks });
             self.queue_inverse_offers(id);
+        } else if let Some(notice) = self.fleet.notices.get_mut(id) {
+            notice.awaited_tasks.clear();
+        }
+    }
+
+    /// If `key` is a driver, returns the tasks of its framework that hold the drain of the agent.
+    fn find_tasks_guarded_by(&self, key: &TaskKey, agent: &AgentId) -> Vec<TaskKey> {
+        if key.framework.as_str() != DRIVERS_FRAMEWORK {
+            return Vec::new();
+        }
+        let Some(driver) = self.registry.drivers.values().find(|driver| driver.task_id == key.task.as_str())
+        else {
+            return Vec::new();
+        };
+
+        let framework = FrameworkId::from(driver.framework_id.as_str());
+        let rows = self.registry.tasks_between(&framework, agent);
+        let holding = rows.filter(|row| self.registry.is_holding_drain(row));
+        holding.map(|row| row.key.clone()).collect()
+    }
+
+    /// Continues the drains in which a driver stayed for a task that has ended since.
+    fn release_guarding_drivers(&mut self) {
+        let has_ended = |key: &TaskKey| !self.registry.tasks.contains_key(key);
+        let due = self.fleet.notices.iter().filter(|(_, notice)| notice.awaited_tasks.iter().any(has_ended));
+        let due: Vec<AgentId> = due.map(|(id, _)| id.clone()).collect();
+        for id in due {
+            self.kill_drained_tasks(&id);
         }
     }
 
@@ -174,6 +224,7 @@ impl Master {
     /// Proposes the completion of the drain for each draining agent that has become empty.
     pub(in super::super) fn complete_drains(&mut self) {
         self.discard_ended_notices();
+        self.release_guarding_drivers();
 
         let empty = self.fleet.draining.iter().filter(|id| {
             let registered = self.agents.get(*id).is_some_and(|session| session.registered().is_some());

@@ -7,6 +7,7 @@
 //! inverse_offers   inverse offers: ask frameworks to vacate scheduled machines
 //! removal_limiter  rate limit and safety limit for marking agents unreachable
 //! registry_gc      garbage collection of unreachable and gone agents
+//! silence          detection of silent hosts of services
 //! ```
 //!
 //! This module holds the leader-local state. Durable state is in the registry.
@@ -17,6 +18,7 @@ mod inverse_offers;
 mod maintenance;
 mod registry_gc;
 mod removal_limiter;
+mod silence;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +28,7 @@ use tepui_proto::v1;
 pub(super) use drain::rewrite_drain_status;
 use inverse_offers::InverseOfferTable;
 use removal_limiter::RemovalLimiter;
+use silence::SilenceDetector;
 
 use super::core::Master;
 use super::effect::Reply;
@@ -95,6 +98,8 @@ pub(crate) enum FleetTimer {
     InverseFilter,
     /// Kills the tasks whose drain notice has ended.
     DrainNotice(AgentId),
+    /// Runs a round of the silence detector.
+    Silence,
 }
 
 /// The purpose of a fleet proposal. A `request` gets its response when the outcome is known.
@@ -106,6 +111,7 @@ pub(crate) enum FleetPending {
     Gone { agent: AgentId, request: Option<RequestId> },
     Maintenance { request: RequestId },
     Prune,
+    Silence,
 }
 
 /// Leader-local fleet state.
@@ -123,6 +129,7 @@ pub(crate) struct Fleet {
     /// Agents that remain to be checked against the schedule.
     unchecked: BTreeSet<AgentId>,
     inverse: InverseOfferTable,
+    silence: SilenceDetector,
 }
 
 impl Master {
@@ -156,6 +163,7 @@ impl Master {
             FleetTimer::InverseExpiry(offer) => self.expire_inverse_offer(&offer),
             FleetTimer::DrainNotice(agent) => self.kill_drained_tasks(&agent),
             FleetTimer::InverseFilter => self.expire_inverse_filters(),
+            FleetTimer::Silence => self.run_silence_round(),
         }
     }
 
@@ -179,6 +187,7 @@ impl Master {
                 }
             }
             FleetPending::Prune => self.on_agents_pruned(),
+            FleetPending::Silence => self.fleet.silence.is_proposing = false,
         }
     }
 
@@ -204,6 +213,7 @@ impl Master {
                 self.timers.arm(self.now.cluster_ms + RETRY_DELAY_MS, Timer::Retry);
             }
             FleetPending::Prune => {}
+            FleetPending::Silence => self.fleet.silence.is_proposing = false,
         }
     }
 

@@ -131,6 +131,7 @@ impl Master {
             self.sync_settings();
             self.with_supervisor(|supervisor, cx| supervisor.on_applied(cx));
             self.complete_drains();
+            self.sync_silence();
             self.send_operation_changes();
         }
     }

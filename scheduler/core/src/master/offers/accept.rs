@@ -4,12 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tepui_proto::outcome::{Cause, TaskOutcome};
 use tepui_proto::resources::Resources;
 use tepui_proto::v1::offer::operation;
 use tepui_proto::v1::scheduler::call;
 use tepui_proto::v1::{self, ExecutorInfo, OperationState, TaskInfo, TaskState, task_status::Reason};
 
 use super::accept_split::{self, AcceptStep};
+use super::fixed_ports::PortClaims;
 use super::lifecycle::OutstandingOffer;
 use super::operations::operation_event;
 use crate::abridged::abridged;
@@ -47,6 +49,8 @@ pub(crate) struct AcceptState {
     /// Custom executors that these tasks start.
     new_executors: BTreeSet<ExecutorId>,
     pub(crate) operations: Vec<PendingOperation>,
+    /// The claims on the agent's fixed ports. They are read when the call makes its first claim.
+    pub(super) port_claims: Option<PortClaims>,
 }
 
 /// An executor as its first uncommitted task describes it.
@@ -103,6 +107,7 @@ impl Master {
             amounts: Vec::new(),
             new_executors: BTreeSet::new(),
             operations: Vec::new(),
+            port_claims: None,
         };
         // A launch that is not committed yet may start an executor that these tasks use.
         for launch in self.proposals.launches_on(&first.agent).filter(|launch| launch.framework == *id) {
@@ -219,6 +224,14 @@ impl Master {
             return;
         }
 
+        // Before the resources are validated, which lack the stand-in if that was refused for the same cause.
+        if let Err(error) = self.check_task_ports(state, task) {
+            let mut status = self.build_task_error(state, task, Reason::TaskInvalid, &error.to_string());
+            status.tepui_outcome = Some(Box::new(TaskOutcome::new(Cause::FixedPortTaken)));
+            self.send_update(&state.framework, status, TaskState::TaskError);
+            return;
+        }
+
         let id_in_use = self.is_id_in_use(state, task);
         let live_executor = self.live_executor(state, task);
         let context = TaskContext {
@@ -246,6 +259,7 @@ impl Master {
             let id = executor.executor_id.as_ref().map_or("", v1::ExecutorId::value);
             self.warn(format!("'executor.resources' of '{id}' has less than 0.01 cpus or 32 MB of mem"));
         }
+        state.add_task_claims(&checked.info);
         self.add_checked_task(state, checked, 0);
     }
 
@@ -295,10 +309,20 @@ impl Master {
     }
 
     fn send_task_error(&mut self, state: &AcceptState, task: &TaskInfo, reason: Reason, message: &str) {
+        let status = self.build_task_error(state, task, reason, message);
+        self.send_update(&state.framework, status, TaskState::TaskError);
+    }
+
+    fn build_task_error(
+        &self,
+        state: &AcceptState,
+        task: &TaskInfo,
+        reason: Reason,
+        message: &str,
+    ) -> v1::TaskStatus {
         let key = TaskKey { framework: state.framework.clone(), task: ids::from_wire(task.task_id.as_ref()) };
         let agent = Some(state.agent.to_proto());
-        let status = self.build_unlaunched_status(&key, task, agent, TaskState::TaskError, reason, message);
-        self.send_update(&state.framework, status, TaskState::TaskError);
+        self.build_unlaunched_status(&key, task, agent, TaskState::TaskError, reason, message)
     }
 
     pub(crate) fn send_operation_error(

@@ -140,7 +140,12 @@ mod tests {
             vec![launch(1), launch(1), convert(), launch(3 << 20), convert(), launch(3 << 20), launch(1)];
         let tasks = (0..5).map(|_| task()).collect();
         let operations = (0..2)
-            .map(|_| PendingOperation { id: None, kind: Default::default(), uncharged: Default::default() })
+            .map(|_| PendingOperation {
+                id: None,
+                kind: Default::default(),
+                uncharged: Default::default(),
+                port_claims: Vec::new(),
+            })
             .collect();
         let amounts = Resources::parse("cpus:1").unwrap();
         let parts = split(&"f".into(), &"a".into(), entries, tasks, operations, &amounts);

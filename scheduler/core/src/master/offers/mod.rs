@@ -2,6 +2,7 @@
 
 pub(super) mod accept;
 pub(super) mod accept_split;
+pub(super) mod fixed_ports;
 pub(super) mod lifecycle;
 pub(super) mod operations;
 pub(super) mod reservation_quota;

@@ -14,6 +14,7 @@ use tepui_proto::v1::{self, OperationState};
 
 use super::accept::AcceptState;
 use super::accept_split::AcceptStep;
+use super::fixed_ports::{PortClaim, PortTaken};
 use super::reservation_quota::ConsumptionChange;
 use crate::authorization::operation_requirements;
 use crate::conversion;
@@ -38,6 +39,8 @@ enum OperationError {
     Invalid(#[from] Rejection),
     #[error(transparent)]
     Resource(#[from] ResourceError),
+    #[error(transparent)]
+    PortTaken(#[from] PortTaken),
     #[error("the operation needs {required}, more than the {remaining} that the offers have left")]
     ExceedsOffers { required: Resources, remaining: Resources },
     #[error("the volume '{0}' is in use")]
@@ -69,12 +72,17 @@ impl Master {
     /// affecting the rest of the call.
     pub(crate) fn process_conversion(&mut self, state: &mut AcceptState, operation: &Operation) {
         match self.validate_conversion(state, operation) {
-            Ok(convert) => {
+            Ok((convert, port_claims)) => {
                 let kind = operation.r#type();
                 self.count_operation_proposed(kind);
                 // A framework reserves only for the role of its offers, which is charged for them.
                 let uncharged = ConsumptionChange::default();
-                state.operations.push(PendingOperation { id: operation.id.clone(), kind, uncharged });
+                state.operations.push(PendingOperation {
+                    id: operation.id.clone(),
+                    kind,
+                    uncharged,
+                    port_claims,
+                });
                 state.entries.push(AcceptStep::Convert(Box::new(convert)));
                 if operation.r#type() == operation::Type::Destroy {
                     self.rescind_offers_of_volumes(&state.agent, operation);
@@ -93,7 +101,7 @@ impl Master {
         &mut self,
         state: &mut AcceptState,
         operation: &Operation,
-    ) -> Result<Convert, OperationError> {
+    ) -> Result<(Convert, Vec<PortClaim>), OperationError> {
         if operation.encoded_len() > MAX_OPERATION_BYTES {
             return Err(OperationError::TooLarge);
         }
@@ -121,12 +129,16 @@ impl Master {
             return Err(OperationError::VolumeExists { role, id });
         }
 
+        let is_reserve = operation.r#type() == operation::Type::Reserve;
+        let port_claims = if is_reserve { PortClaim::of_reservations(&converted) } else { Vec::new() };
+        self.check_port_claims(state, &port_claims, &converted)?;
+
         let record = match &operation.id {
             None => None,
             Some(id) => Some(self.build_operation_record(state, id, operation, &checked.converted)?),
         };
 
-        if operation.r#type() == operation::Type::Reserve && !self.registry.quotas.is_empty() {
+        if is_reserve && !self.registry.quotas.is_empty() {
             let reservation = ConsumptionChange::of_conversion(&consumed, &converted);
             self.admit_reservation(&reservation, state.measure_consumption())?;
         }
@@ -137,12 +149,14 @@ impl Master {
         if checked.usable {
             state.remaining += &converted.allocate(&state.role);
         }
+        state.add_port_claims(port_claims.clone());
 
-        Ok(Convert {
+        let convert = Convert {
             consumed: checked.consumed,
             converted: checked.converted,
             operation: record.map(Box::new),
-        })
+        };
+        Ok((convert, port_claims))
     }
 
     /// Returns the ID of a shared volume in `consumed` that a running or pending task uses.

@@ -93,7 +93,12 @@ impl Master {
             amounts: consumed,
             new_executors: Default::default(),
             tasks: Vec::new(),
-            operations: vec![PendingOperation { id: None, kind: operation.r#type(), uncharged }],
+            operations: vec![PendingOperation {
+                id: None,
+                kind: operation.r#type(),
+                uncharged,
+                port_claims: Vec::new(),
+            }],
             request: Some(request),
             tag: None,
         };

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tepui_proto::resources::Resources;
+use tepui_proto::resources::{Amount, Resources};
 use tepui_proto::role::top_level;
 use tepui_proto::tepui::sharing::preemption::Cause;
 use tepui_proto::v1;
@@ -395,6 +395,7 @@ impl Master {
         // A demand does not list its persistent volumes, so the role's free ones on the agent come with the offer.
         let mut resources = grant.resources.clone();
         resources += &self.find_free_volumes(key, spec, grant);
+        resources += &self.find_preferred_ports(spec, grant);
 
         let allocation = Allocation {
             agent: grant.agent.clone(),
@@ -428,6 +429,26 @@ impl Master {
                 && (!identity.is_shared() || framework.has_capability(Capability::SharedResources))
                 && (!identity.is_refined() || framework.has_capability(Capability::ReservationRefinement))
         })
+    }
+
+    fn find_preferred_ports(&self, spec: &Spec, grant: &Grant) -> Resources {
+        let mut found = Resources::new();
+        if spec.preferred_ports.is_empty() {
+            return found;
+        }
+
+        let mut free = self.allocator.free(&grant.agent).saturating_sub(&grant.resources);
+        for offered in self.offers.on_agent(&grant.agent) {
+            free = free.less(&offered.resources);
+        }
+        for (identity, amount) in free.unreserved().iter().filter(|(identity, _)| identity.name() == "ports")
+        {
+            if let Amount::Ranges(ports) = amount {
+                let common = ports.difference(&ports.difference(&spec.preferred_ports));
+                found.insert(identity.clone(), Amount::Ranges(common));
+            }
+        }
+        found
     }
 
     fn claim_of(&self, grant: &Grant) -> Option<&Claim> {

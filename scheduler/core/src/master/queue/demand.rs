@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tepui_jobs_status::constraint::{Constraint, attributes_with_domain};
-use tepui_proto::resources::Resources;
+use tepui_proto::resources::{Ranges, Resources};
 use tepui_proto::tepui::sharing::preemption::Cause;
 
 use super::planning::Visits;
@@ -40,6 +40,8 @@ pub(super) struct Spec {
     pub(super) constraints: Vec<(String, Constraint)>,
     pub(super) time_limit_ms: Option<u64>,
     pub(super) priority: u32,
+    /// Ports that come with a directed offer if they are free.
+    pub(super) preferred_ports: Ranges,
 }
 
 impl Spec {
@@ -57,6 +59,7 @@ impl Spec {
             constraints: Vec::new(),
             time_limit_ms: None,
             priority: 0,
+            preferred_ports: Ranges::default(),
         }
     }
 

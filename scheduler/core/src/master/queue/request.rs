@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tepui_jobs_status::constraint::{Constraint, ConstraintError};
-use tepui_proto::resources::{ResourceError, Resources};
+use tepui_proto::resources::{Ranges, ResourceError, Resources};
 use tepui_proto::sharing::MAX_DEMANDS;
 use tepui_proto::tepui::sharing::Demand;
 use tepui_proto::v1::framework_info::capability::Type as Capability;
@@ -20,6 +20,7 @@ use crate::registry::FrameworkRecord;
 
 const MAX_NAME_BYTES: usize = 256;
 const MAX_GANG_TASKS: u32 = 16_384;
+const MAX_PREFERRED_PORTS: usize = 32;
 const MAX_CONSTRAINTS: usize = 32;
 const MAX_CONSTRAINT_BYTES: usize = 1024;
 
@@ -115,7 +116,9 @@ impl Master {
         let known = self.queue.entries.get(&key).map(|entry| &*entry.spec);
         let uses_refined = framework.has_capability(Capability::ReservationRefinement);
         let shape = TaskShape::new(role, &resources, demand.port_count(), uses_refined);
+        let preferred_ports = demand.preferred_ports.iter().take(MAX_PREFERRED_PORTS);
         let spec = Spec {
+            preferred_ports: Ranges::new(preferred_ports.map(|&port| (port.into(), port.into()))),
             is_gang: demand.gang(),
             is_service: demand.service(),
             max_per_agent: demand.max_per_agent,

@@ -6,6 +6,7 @@ pub(super) mod deduplicator;
 pub(super) mod kill;
 pub(super) mod launch;
 pub(super) mod launch_split;
+mod probes;
 pub(super) mod reconcile;
 pub(super) mod reports;
 pub(super) mod updates;

@@ -105,6 +105,10 @@ impl ReconcileQueue {
 
 impl Master {
     pub(crate) fn on_reconcile(&mut self, id: &FrameworkId, reconcile: call::Reconcile) {
+        if self.respond_to_probe(id, &reconcile) {
+            return;
+        }
+
         let mut requests: Vec<(TaskKey, ReconcileRequest)> = if reconcile.tasks.is_empty() {
             let mut keys = self.proposals.tasks_of(id);
             keys.extend(self.registry.tasks_of(id));
@@ -161,6 +165,7 @@ impl Master {
                 && self.reconcile_queue.remaining_capacity() > 0
             {
                 self.reconcile_queue.hold(agent_id, &key, ReconcileRequest { held: true, ..request });
+                self.report_silence(&key);
             } else {
                 others.push((key, request));
             }
@@ -305,7 +310,7 @@ impl Master {
         true
     }
 
-    fn state_of_unknown_task(&self, agent: Option<&AgentId>) -> Option<TaskState> {
+    pub(super) fn state_of_unknown_task(&self, agent: Option<&AgentId>) -> Option<TaskState> {
         let Some(id) = agent else {
             let mut awaited = self.timers.agents_awaited().filter_map(|id| self.registry.agents.get(id));
             let waiting = awaited.any(|record| self.registry.is_agent_awaited(record));
@@ -350,11 +355,15 @@ impl Master {
         // Agents normally set the executor ID, so the full record is rarely decoded.
         let known = || record.decode().task?.executor_id;
         status.executor_id = status.executor_id.or_else(known).or_else(|| self.pending_executor_of(key));
+        // A scheduler may learn of a task's end only from this response, so it keeps the message that says why.
+        let explains_end = state.is_terminal() && status.state() == state && status.message.is_some();
+        if !explains_end {
+            status.message = Some("reconciliation: the latest state of the task".to_owned());
+        }
         status.state = Some(state as i32);
         status.source = Some(v1::task_status::Source::Master as i32);
         status.reason = Some(Reason::Reconciliation as i32);
-        status.message = Some("reconciliation: the latest state of the task".to_owned());
-        status.tepui_outcome = Some(Box::new(TaskOutcome::new(Cause::LatestState)));
+        status.tepui_outcome = Some(Box::new(self.describe_latest_state(record)));
         status.tepui_preemption = self.find_preemption(key, state);
         status.timestamp = Some(seconds(self.now.wall_ms));
         status.uuid = None;

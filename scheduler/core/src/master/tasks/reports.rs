@@ -166,6 +166,7 @@ impl Master {
     pub(crate) fn trim_outcome(&self, framework: &str, status: &mut v1::TaskStatus) {
         // The task's kill marker already holds the eviction.
         status.tepui_preemption = None;
+        status.tepui_agents = None;
 
         if framework != DRIVERS_FRAMEWORK || self.registry.feature_level < TYPED_OUTCOME_LEVEL {
             status.tepui_outcome = None;

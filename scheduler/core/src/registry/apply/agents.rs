@@ -258,6 +258,7 @@ impl ApplyContext<'_> {
         record.disconnected_ms.get_or_insert(cluster_ms);
         record.unreachable_ms = Some(cluster_ms);
         record.unreachable_wall_ms = wall_ms;
+        record.silent = false;
         self.put_agent(id.clone(), record);
 
         self.remove_executors(&id);

@@ -30,6 +30,7 @@ impl ApplyContext<'_> {
         let mut record = AgentRecord::clone(&old);
         record.connected_epoch = self.tables.epoch;
         record.disconnected_ms = None;
+        record.silent = false;
         record.reregistered_wall_ms = self.tables.wall_ms;
         self.put_agent(id, record);
         Ok(())

@@ -13,7 +13,9 @@ use tepui_proto::v1::{TaskState, TaskStatus, task_status::Reason};
 
 use super::{ApplyContext, MAX_GONE_AGENTS, MAX_UNREACHABLE_TASKS};
 use crate::ids::{AgentId, DRIVERS_FRAMEWORK, ExecutorKey, FrameworkId};
-use crate::registry::fleet::{ActivateAgent, DrainAgent, DrainRecord, DrainedAgent, MarkGone, PruneAgents};
+use crate::registry::fleet::{
+    ActivateAgent, DrainAgent, DrainRecord, DrainedAgent, MarkGone, MarkSilent, PruneAgents,
+};
 use crate::registry::outcome::{Change, Outcome, RejectReason};
 use crate::registry::records::{AgentRecord, TaskRecord};
 use crate::status::MasterStatus;
@@ -62,7 +64,7 @@ impl ApplyContext<'_> {
             if !record.deactivated {
                 return Err(RejectReason::NotDeactivated);
             }
-            if record.drain.as_ref().is_some_and(|drain| !drain.drained) {
+            if !activate.cancels_drain && record.drain.as_ref().is_some_and(|drain| !drain.drained) {
                 return Err(RejectReason::StillDraining);
             }
             record.drain = None;
@@ -92,6 +94,19 @@ impl ApplyContext<'_> {
         self.drop_agent(&id);
         self.record_gone(&id);
         Ok(Outcome::Lost(lost))
+    }
+
+    pub(super) fn mark_silent(&mut self, mark: &MarkSilent) -> Outcome {
+        for (ids, silent) in [(&mark.silent, true), (&mark.heard, false)] {
+            for id in ids.iter().map(|id| AgentId::from(id.as_str())) {
+                let Some(old) = self.tables.agents.get(&id) else { continue };
+                if old.unreachable_ms.is_none() && old.silent != silent {
+                    let record = AgentRecord { silent, ..AgentRecord::clone(old) };
+                    self.put_agent(id, record);
+                }
+            }
+        }
+        Outcome::Done
     }
 
     pub(super) fn prune_agents(&mut self, prune: &PruneAgents) -> Outcome {

@@ -116,6 +116,7 @@ impl ApplyContext<'_> {
             Operation::DrainedAgent(drained) => self.mark_drained(drained),
             Operation::ActivateAgent(activate) => self.activate_agent(activate),
             Operation::MarkGone(mark) => self.mark_gone(mark),
+            Operation::MarkSilent(mark) => Ok(self.mark_silent(mark)),
             Operation::UpdateSchedule(update) => self.update_schedule(update),
             Operation::StartMaintenance(start) => self.start_maintenance(start),
             Operation::StopMaintenance(stop) => self.stop_maintenance(stop),

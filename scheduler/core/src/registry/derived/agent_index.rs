@@ -1,4 +1,4 @@
-//! Secondary indexes over the agent table (boot ID, draining, unreachable), which a new leader needs immediately.
+//! Secondary indexes over the agent table (boot ID, draining, silent, unreachable), which a new leader needs at once.
 //!
 //! The indexes are derived from the agents and updated with them, so agents must be inserted and removed only through
 //! `put_agent`. Fields that are not indexed, such as launch sequence numbers, may be updated in place.
@@ -18,6 +18,8 @@ pub struct AgentIndex {
     by_boot_id: OrdSet<(Arc<str>, AgentId)>,
     /// Agents that are being drained and are not empty yet.
     pub draining: OrdSet<AgentId>,
+    /// Agents that are marked silent. An unreachable agent no longer is.
+    pub silent: OrdSet<AgentId>,
     pub unreachable: OrdSet<AgentId>,
 }
 
@@ -28,6 +30,9 @@ impl AgentIndex {
         }
         if is_draining(record) {
             self.draining.insert(id.clone());
+        }
+        if record.silent {
+            self.silent.insert(id.clone());
         }
         if record.unreachable_ms.is_some() {
             self.unreachable.insert(id.clone());
@@ -40,6 +45,9 @@ impl AgentIndex {
         }
         if is_draining(record) {
             self.draining.remove(id);
+        }
+        if record.silent {
+            self.silent.remove(id);
         }
         if record.unreachable_ms.is_some() {
             self.unreachable.remove(id);
@@ -54,6 +62,7 @@ fn is_draining(record: &AgentRecord) -> bool {
 fn has_same_index_keys(left: &AgentRecord, right: &AgentRecord) -> bool {
     left.boot_id == right.boot_id
         && is_draining(left) == is_draining(right)
+        && left.silent == right.silent
         && left.unreachable_ms.is_some() == right.unreachable_ms.is_some()
 }
 

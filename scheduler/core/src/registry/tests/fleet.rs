@@ -29,7 +29,7 @@ fn drain(agent: &str, mark_gone: bool) -> Operation {
 }
 
 fn activate(agent: &str, active: bool) -> Operation {
-    Operation::ActivateAgent(ActivateAgent { agent_id: agent.to_owned(), active })
+    Operation::ActivateAgent(ActivateAgent { agent_id: agent.to_owned(), active, cancels_drain: false })
 }
 
 fn drained(agent: &str) -> Operation {

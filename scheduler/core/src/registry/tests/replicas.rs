@@ -304,8 +304,11 @@ fn fleet_operation() -> impl Strategy<Value = Operation> {
             }
         ),
         name("a", 3).prop_map(|agent_id| Operation::DrainedAgent(DrainedAgent { agent_id })),
-        (name("a", 3), any::<bool>())
-            .prop_map(|(agent_id, active)| Operation::ActivateAgent(ActivateAgent { agent_id, active })),
+        (name("a", 3), any::<bool>(), any::<bool>()).prop_map(|(agent_id, active, cancels_drain)| {
+            Operation::ActivateAgent(ActivateAgent { agent_id, active, cancels_drain })
+        }),
+        (prop::collection::vec(name("a", 3), 0..3), prop::collection::vec(name("a", 3), 0..2))
+            .prop_map(|(silent, heard)| Operation::MarkSilent(crate::registry::MarkSilent { silent, heard })),
         name("a", 9).prop_map(|agent_id| Operation::MarkGone(MarkGone { agent_id })),
         schedule,
         machines().prop_map(move |names| {

@@ -64,7 +64,14 @@ pub(super) fn describe(scope: &Scope) -> ViewResult {
     let attributes = agent.info.iter().flat_map(|info| &info.attributes).map(attribute);
     let attributes = attributes
         .map(|(name, value)| (name, value.as_str().map_or_else(|| value.to_string(), str::to_owned)));
+    let services: Vec<_> = scope.registry.list_drain_holders(&id).collect();
+    let service_tasks = services
+        .iter()
+        .filter(|row| scope.sees_task(row))
+        .map(|row| json!({"task_id": row.key.task.as_str(), "framework_id": row.key.framework.as_str()}));
     let fields = json!({
+        "service_count": services.len(),
+        "service_tasks": service_tasks.collect::<Value>(),
         "version": agent.version,
         "registered_ms": agent.registered_wall_ms,
         "attributes": attributes.collect::<Value>(),
@@ -72,7 +79,8 @@ pub(super) fn describe(scope: &Scope) -> ViewResult {
         "offers": collect_offers(scope, &|agent, _, _| agent == id.as_str()),
     });
 
-    let is_draining = agent.drain.as_ref().is_some_and(|drain| !drain.drained);
+    let is_held = scope.registry.is_drain_held(&id);
+    let is_draining = !is_held && agent.drain.as_ref().is_some_and(|drain| !drain.drained);
     let actions = [
         ("drain", agent.drain.is_none() && scope.allows(Action::DrainAgents, &Object::ANY)),
         (

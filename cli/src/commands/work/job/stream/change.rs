@@ -14,6 +14,7 @@ use tepui_streaming::Job;
 use super::select::{find_owner, is_stream};
 use crate::commands::work::drivers;
 use crate::commands::work::job::change::ChangeArgs;
+use crate::commands::work::job::uploads::UploadFlags;
 use crate::commands::work::stream::savepoint::find_job;
 use crate::commands::work::stream::status::read_register;
 use crate::commands::work::stream::{stop, submit};
@@ -33,12 +34,16 @@ enum StreamChange {
 }
 
 /// Creates, updates or resumes a stream.
-pub(crate) async fn run(job: &Job, args: &ChangeArgs) -> anyhow::Result<()> {
+pub(crate) async fn run(job: &Job, uploads: &UploadFlags, args: &ChangeArgs) -> anyhow::Result<()> {
     ensure!(args.driver.role.is_none(), "--role does not apply to a stream file; set `role` in the file");
     ensure!(
         args.driver.owner.is_none(),
         "--owner does not apply to a stream file; use `tepui stream submit`"
     );
+
+    let files = uploads.parse_for_stream()?;
+    let mut flags = SubmitFlags::default();
+    flags.clear_files = uploads.clear_files;
 
     let client = args.driver.client.client()?;
     let previous = client.get_drivers(Some(&job.name)).await.context("look up the driver")?.pop();
@@ -47,7 +52,7 @@ pub(crate) async fn run(job: &Job, args: &ChangeArgs) -> anyhow::Result<()> {
         ensure_replaceable(previous, &find_owner(&args.driver).await?)?;
     }
 
-    let mut spec = Box::pin(submit::prepare(job, &SubmitFlags::default(), &[], &args.driver.client)).await?;
+    let mut spec = Box::pin(submit::prepare(job, &flags, &files, &args.driver.client)).await?;
     if let Some(previous) = previous_spec {
         preserve_flags(&mut spec, previous)?;
     }

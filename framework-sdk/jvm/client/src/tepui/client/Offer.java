@@ -16,7 +16,8 @@ import java.util.stream.Collectors;
  * A resource offer, from which tasks take their allocations. Not thread-safe.
  *
  * <p>Scalars are counted in thousandths, as the master counts them. Reserved resources are used first, which leaves
- * unreserved ones to other roles. Volumes, dedicated disks and revocable resources are never used.
+ * unreserved ones to other roles. Volumes, dedicated disks, revocable resources and the reservations of service
+ * instances are never used.
  */
 public final class Offer {
     private static final int MAX_PORT = 65_535;
@@ -30,6 +31,7 @@ public final class Offer {
         this.json = json;
         resources = json.get("resources").list().stream()
                 .filter(resource -> !resource.get("disk").exists() && !resource.get("revocable").exists())
+                .filter(resource -> !isOwnedByInstance(resource))
                 .sorted(Comparator.comparingInt(resource -> -resource.get("reservations").list().size()))
                 .collect(Collectors.toList());
         remainingMillis =
@@ -157,6 +159,14 @@ public final class Offer {
             }
         }
         return indexes;
+    }
+
+    private static boolean isOwnedByInstance(Json resource) {
+        List<Json> reservations = new ArrayList<>(resource.get("reservations").list());
+        reservations.add(resource.get("reservation"));
+        return reservations.stream()
+                .flatMap(reservation -> reservation.get("labels", "labels").list().stream())
+                .anyMatch(label -> label.get("key").string("").equals("tepui.job_volume"));
     }
 
     private static long toMillis(double amount) {

@@ -4,6 +4,7 @@ mod accept;
 mod access;
 mod admission;
 mod backpressure;
+mod fixed_ports;
 mod frameworks;
 mod offers;
 mod operation_errors;

@@ -46,6 +46,24 @@ fn the_response_has_the_last_forwarded_state_not_the_latest() {
 }
 
 #[test]
+fn the_response_for_a_terminated_task_says_why_it_ended() {
+    let (mut harness, agent, peer) = running();
+    let status = v1::TaskStatus {
+        task_id: Some(v1::TaskId { value: Some("t".to_owned()) }),
+        state: Some(TaskState::TaskFailed as i32),
+        message: Some("the host was restarted".to_owned()),
+        uuid: Some(uuid(2)),
+        ..Default::default()
+    };
+    harness.report_status(&agent, agent.tasks[0].framework_id.clone(), status, TaskState::TaskFailed);
+    harness.events(&peer);
+
+    harness.reconcile(&peer, &[("t", None)]);
+    let response = harness.update(&peer);
+    assert_eq!((response.reason(), response.message()), (Reason::Reconciliation, "the host was restarted"));
+}
+
+#[test]
 fn a_task_without_any_update_is_staging() {
     let mut harness = Harness::new();
     let (_, peer) = launched(&mut harness);

@@ -1,0 +1,83 @@
+//! The addresses besides loopback at which a check looks for a task's server.
+
+use std::net::{IpAddr, UdpSocket};
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tepui_std_ext::sync::lock;
+
+use super::network::record::NetworkRecord;
+use crate::runtime_dir::records;
+
+/// The variables with the agent's address, and with the name under which a job's task is published.
+pub(super) const ADDRESS_VARIABLES: [&str; 2] = ["LIBPROCESS_IP", "TEPUI_TASK_HOST"];
+const CACHE_TTL: Duration = Duration::from_secs(30);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Finds the addresses of tasks.
+#[derive(Clone, Default)]
+pub(super) struct OwnAddresses {
+    /// All tasks of an agent have the same host name, so one entry suffices.
+    latest: Arc<Mutex<Option<Lookup>>>,
+}
+
+struct Lookup {
+    name: String,
+    addresses: Vec<IpAddr>,
+    at: Instant,
+}
+
+impl OwnAddresses {
+    /// Returns the addresses of a container with a network of its own.
+    pub(super) fn in_container(dir: &Path) -> Vec<IpAddr> {
+        let networks = NetworkRecord::read(dir).ok().flatten().map(|record| record.to_network_infos());
+        let addresses = networks.iter().flatten().flat_map(|network| &network.ip_addresses);
+        addresses.filter_map(|address| address.ip_address().parse().ok()).collect()
+    }
+
+    /// Returns the addresses in one of the [`ADDRESS_VARIABLES`] of a container on the host's network.
+    pub(super) async fn on_host(&self, dir: &Path, variable: &str) -> Vec<IpAddr> {
+        let Ok(spec) = records::read_spec(dir) else { return Vec::new() };
+        let Some((_, host)) = spec.environment.iter().rfind(|(name, _)| name == variable) else {
+            return Vec::new();
+        };
+
+        let mut addresses = match host.parse::<IpAddr>() {
+            Ok(address) => vec![address],
+            Err(_) => self.resolve(host).await,
+        };
+        addresses.retain(|address| is_local(*address));
+        addresses
+    }
+
+    /// Keeps the previous result if the resolver fails, so that its outage does not make tasks unhealthy.
+    async fn resolve(&self, name: &str) -> Vec<IpAddr> {
+        let mut addresses = Vec::new();
+        if let Some(known) = lock(&self.latest).as_ref().filter(|known| known.name == name) {
+            addresses.clone_from(&known.addresses);
+            if known.at.elapsed() < CACHE_TTL {
+                return addresses;
+            }
+        }
+
+        // The probe may time out during the lookup, and the next one must not repeat it.
+        self.remember(name, &addresses);
+        if let Ok(Ok(found)) = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name, 0))).await
+        {
+            addresses = found.map(|address| address.ip()).collect();
+            self.remember(name, &addresses);
+        }
+        addresses
+    }
+
+    fn remember(&self, name: &str, addresses: &[IpAddr]) {
+        let lookup = Lookup { name: name.to_owned(), addresses: addresses.to_vec(), at: Instant::now() };
+        *lock(&self.latest) = Some(lookup);
+    }
+}
+
+/// A host name may belong to a load balancer, and a task can set the variables. Neither must lead a probe elsewhere.
+fn is_local(address: IpAddr) -> bool {
+    UdpSocket::bind((address, 0)).is_ok()
+}

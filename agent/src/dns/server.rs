@@ -1,0 +1,175 @@
+//! DNS server loops: receive queries over UDP and TCP, and answer or forward each.
+//!
+//! A name of the zone is answered at once over UDP, however many forwarded queries wait for a slow server.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use hickory_proto::op::ResponseCode;
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::answer::{DnsQuery, Transport};
+use super::forward::{forward, read_message, write_message};
+use super::listener::DnsSockets;
+use super::service::DnsService;
+
+/// Limits of all listeners together. One listener gets half, so that a container cannot starve the others.
+pub(super) const MAX_WAITING_QUERIES: usize = 256;
+pub(super) const MAX_CONNECTIONS: usize = 128;
+const MAX_QUERY_BYTES: usize = 1500;
+/// Time that a TCP client has to send a query, and to read the response.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Below libc's timeout of 5 s.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(4);
+/// Applies to a reverse lookup that the agent can answer itself, on a host that seems to have no resolver.
+const REVERSE_FORWARD_TIMEOUT: Duration = Duration::from_millis(1500);
+const ERROR_DELAY: Duration = Duration::from_millis(100);
+
+impl DnsService {
+    /// Returns the future that serves these sockets until it is dropped.
+    pub(crate) fn serve(
+        self: &Arc<Self>,
+        sockets: DnsSockets,
+    ) -> io::Result<impl Future<Output = ()> + Send + use<>> {
+        sockets.udp.set_nonblocking(true)?;
+        let datagrams = self.clone().serve_datagrams(Arc::new(UdpSocket::from_std(sockets.udp)?));
+
+        let mut connections = None;
+        if let Some(listener) = sockets.tcp {
+            listener.set_nonblocking(true)?;
+            connections = Some(self.clone().accept_connections(TcpListener::from_std(listener)?));
+        }
+
+        Ok(async move {
+            match connections {
+                Some(connections) => drop(tokio::join!(datagrams, connections)),
+                None => datagrams.await,
+            }
+        })
+    }
+
+    async fn serve_datagrams(self: Arc<Self>, socket: Arc<UdpSocket>) {
+        let mut waiting = JoinSet::new();
+        let mut buffer = vec![0; MAX_QUERY_BYTES];
+        loop {
+            let received = tokio::select! {
+                biased;
+                Some(_finished) = waiting.join_next() => continue,
+                received = socket.recv_from(&mut buffer) => received,
+            };
+            let Ok((length, client)) = received else {
+                sleep(ERROR_DELAY).await;
+                continue;
+            };
+            if !is_local(client) {
+                continue;
+            }
+
+            let response = match DnsQuery::parse(&buffer[..length], Transport::Udp) {
+                Ok(query) if self.must_wait(&query) && waiting.len() < MAX_WAITING_QUERIES / 2 => {
+                    let service = self.clone();
+                    let socket = socket.clone();
+                    waiting
+                        .spawn(async move { socket.send_to(&service.resolve(&query).await, client).await });
+                    continue;
+                }
+                Ok(query) => self.respond_at_once(&query),
+                Err(Some(rejection)) => rejection,
+                Err(None) => continue,
+            };
+            let _client_retries = socket.send_to(&response, client).await;
+        }
+    }
+
+    async fn accept_connections(self: Arc<Self>, listener: TcpListener) {
+        let mut connections = JoinSet::new();
+        loop {
+            tokio::select! {
+                accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS / 2 => match accepted {
+                    Ok((stream, client)) if is_local(client) => {
+                        connections.spawn(self.clone().serve_connection(stream));
+                    }
+                    Ok(_foreign) => {}
+                    Err(_) => sleep(ERROR_DELAY).await,
+                },
+                Some(_closed) = connections.join_next() => {}
+            }
+        }
+    }
+
+    async fn serve_connection(self: Arc<Self>, mut stream: TcpStream) -> io::Result<()> {
+        let _permit = self.connections.try_acquire().map_err(io::Error::other)?;
+        stream.set_nodelay(true)?;
+        loop {
+            let bytes = timeout(CONNECTION_TIMEOUT, read_message(&mut stream)).await??;
+            let response = match DnsQuery::parse(&bytes, Transport::Tcp) {
+                Ok(query) => self.resolve(&query).await,
+                Err(Some(rejection)) => rejection,
+                Err(None) => return Ok(()),
+            };
+            timeout(CONNECTION_TIMEOUT, write_message(&mut stream, &response)).await??;
+        }
+    }
+
+    fn must_wait(&self, query: &DnsQuery) -> bool {
+        query.zone_name().is_none_or(|name| self.find_awaited_until(&name).is_some())
+    }
+
+    /// After a failure, libc asks the host's servers itself.
+    fn respond_at_once(&self, query: &DnsQuery) -> Vec<u8> {
+        match query.zone_name() {
+            Some(name) => query.answer(&self.zone.borrow(), &name, &mut rand::rng()),
+            None => query.fail(ResponseCode::ServFail),
+        }
+    }
+
+    async fn resolve(&self, query: &DnsQuery) -> Vec<u8> {
+        let Ok(_permit) = self.waiting_queries.try_acquire() else { return self.respond_at_once(query) };
+        if let Some(name) = query.zone_name() {
+            self.wait_for_launched(&name).await;
+            return self.respond_at_once(query);
+        }
+
+        let has_working_upstream = self.has_upstream_responded.load(Ordering::Relaxed);
+        let peer = self.find_peer_address(query);
+        let time_limit =
+            if peer.is_some() && !has_working_upstream { REVERSE_FORWARD_TIMEOUT } else { FORWARD_TIMEOUT };
+
+        let host = self.read_host();
+        let response = forward(query, &host.upstreams, time_limit).await;
+        let is_nameless = match response.as_ref().map(|response| &response.header) {
+            // A passing failure must not hide the name that a host has.
+            None => !has_working_upstream,
+            Some(header) if header.response_code == ResponseCode::ServFail => !has_working_upstream,
+            Some(header) => {
+                self.has_upstream_responded.store(true, Ordering::Relaxed);
+                header.counts.answers == 0 && !header.truncation
+            }
+        };
+
+        match (peer, response) {
+            (Some(address), _) if is_nameless => query.answer_reverse(address),
+            (_, Some(response)) => response.bytes,
+            (_, None) => query.fail(ResponseCode::ServFail),
+        }
+    }
+
+    /// Returns the address of a reverse lookup, if it is another host with an instance. HDFS, for one, rejects a peer
+    /// whose address has no name. This host gets none, because a JVM would advertise it to clients outside the cluster.
+    fn find_peer_address(&self, query: &DnsQuery) -> Option<IpAddr> {
+        let address = query.reverse_address()?;
+        let is_peer =
+            !address.is_loopback() && address != self.agent_ip && self.zone.borrow().has_address(address);
+        is_peer.then_some(address)
+    }
+}
+
+/// With `route_localnet`, which port mappings turn on, other hosts can send to a loopback address.
+pub(super) fn is_local(client: SocketAddr) -> bool {
+    client.ip().is_loopback()
+}

@@ -1,0 +1,160 @@
+//! `DnsService`: the state that the DNS server's parts share, and its interface to the containerizer.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tepui_std_ext::sync::lock;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::host_config::HostResolver;
+use super::listener::{DnsError, DnsSockets};
+use super::replica::{self, ZoneSource};
+use super::server::{MAX_CONNECTIONS, MAX_WAITING_QUERIES};
+use super::zone::{Zone, ZoneEntry};
+use crate::layout::Layout;
+
+/// Age at which the host's configuration is read again.
+const HOST_CONFIG_MAX_AGE: Duration = Duration::from_secs(1);
+/// Time after a launch during which lookups wait for the instance's name. Below libc's timeout of 5 s.
+const LAUNCH_WAIT: Duration = Duration::from_secs(4);
+
+/// The DNS server of an agent.
+pub(crate) struct DnsService {
+    /// Where tasks on the host's network reach the server. Absent if port 53 is taken there.
+    host_address: Option<Ipv4Addr>,
+    pub(super) agent_ip: IpAddr,
+    /// Whether the host's servers have worked since the agent started.
+    pub(super) has_upstream_responded: AtomicBool,
+    pub(super) zone: watch::Sender<Zone>,
+    pub(super) waiting_queries: Semaphore,
+    pub(super) connections: Semaphore,
+    /// With the time at which it must be read again.
+    host: Mutex<(Arc<HostResolver>, Instant)>,
+    /// Names of the instances that were just launched here, with the end of the wait for each.
+    launched: Mutex<BTreeMap<String, Instant>>,
+}
+
+impl DnsService {
+    /// Starts the server with the stored zone. Logs what is unavailable, and returns `None` if everything is.
+    pub(crate) async fn start(
+        layout: &Layout,
+        agent_ip: IpAddr,
+        offers_dns_port: bool,
+        source: ZoneSource,
+        tracker: &TaskTracker,
+        stop: &CancellationToken,
+    ) -> Option<Arc<Self>> {
+        let path = layout.dns_zone();
+        let layout = layout.clone();
+        let open =
+            move || (DnsSockets::bind_on_host(&layout, offers_dns_port), replica::load(&layout.dns_zone()));
+        let (sockets, zone) = tokio::task::spawn_blocking(open).await.ok()?;
+
+        let sockets = match sockets {
+            Ok(sockets) => Some(sockets),
+            Err(reason @ DnsError::NotPrivileged) => {
+                tracing::warn!(%reason, "tasks cannot resolve the DNS names of services");
+                return None;
+            }
+            Err(reason) => {
+                tracing::warn!(%reason, "tasks on the host's network cannot resolve the DNS names of services");
+                None
+            }
+        };
+        if let Some(reason) = sockets.as_ref().and_then(DnsSockets::find_limitation) {
+            tracing::warn!(%reason, "the DNS names of services are only partly available");
+        }
+
+        let service = Self::new(sockets.as_ref().map(|sockets| sockets.address), agent_ip, zone);
+        match sockets.map(|sockets| service.serve(sockets)) {
+            Some(Ok(serving)) => {
+                drop(tracker.spawn(stop.clone().run_until_cancelled_owned(Box::pin(serving))))
+            }
+            Some(Err(error)) => tracing::warn!(%error, "failed to start the DNS server"),
+            None => {}
+        }
+
+        tracker.spawn(replica::store(service.zone.subscribe(), path, stop.clone()));
+        let follower = service.clone();
+        let following = async move { source.follow(&follower.zone).await };
+        tracker.spawn(stop.clone().run_until_cancelled_owned(Box::pin(following)));
+        Some(service)
+    }
+
+    pub(super) fn new(host_address: Option<Ipv4Addr>, agent_ip: IpAddr, zone: Zone) -> Arc<Self> {
+        Arc::new(Self {
+            host_address,
+            agent_ip: agent_ip.to_canonical(),
+            has_upstream_responded: AtomicBool::new(false),
+            zone: watch::Sender::new(zone),
+            waiting_queries: Semaphore::new(MAX_WAITING_QUERIES),
+            connections: Semaphore::new(MAX_CONNECTIONS),
+            host: Mutex::new((Arc::default(), Instant::now())),
+            launched: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn host_address(&self) -> Option<Ipv4Addr> {
+        self.host_address
+    }
+
+    /// Returns the host's resolver configuration, which is at most a second old.
+    pub(crate) fn read_host(&self) -> Arc<HostResolver> {
+        let now = Instant::now();
+        let mut cached = lock(&self.host);
+        if cached.1 <= now {
+            *cached = (Arc::new(HostResolver::read(self.host_address)), now + HOST_CONFIG_MAX_AGE);
+        }
+        cached.0.clone()
+    }
+
+    /// Notes the launch of an instance. It can overtake the zone that has its name, and software that fails to resolve
+    /// its own name at its start often exits. So lookups of the service's instances wait for that zone.
+    pub(crate) fn expect_instance(&self, name: &str) {
+        let now = Instant::now();
+        let mut launched = lock(&self.launched);
+        launched.retain(|_, until| *until > now);
+        launched.insert(name.to_owned(), now + LAUNCH_WAIT);
+    }
+
+    /// Returns the time until which a lookup of this name should wait for the zone.
+    pub(super) fn find_awaited_until(&self, name: &str) -> Option<Instant> {
+        let (_, service) = name.split_once('.')?;
+        let now = Instant::now();
+        let own_address = Some(ZoneEntry::Addresses(vec![self.agent_ip]));
+        let is_awaited = |instance: &str| {
+            instance.split_once('.').is_some_and(|(_, other)| other == service)
+                && self.zone.borrow().find(instance) != own_address
+        };
+
+        let launched = lock(&self.launched);
+        let awaited = launched.iter().filter(|(instance, until)| **until > now && is_awaited(instance));
+        awaited.map(|(_, until)| *until).max()
+    }
+
+    pub(super) async fn wait_for_launched(&self, name: &str) {
+        let mut changes = self.zone.subscribe();
+        let Some(until) = self.find_awaited_until(name) else { return };
+        while timeout_at(until, changes.changed()).await.is_ok() && self.find_awaited_until(name).is_some() {}
+    }
+
+    /// Makes the server forward to these addresses, and never to the host's servers.
+    #[cfg(test)]
+    pub(super) fn set_upstreams(&self, upstreams: Vec<std::net::SocketAddr>) {
+        let host = HostResolver { upstreams, ..HostResolver::default() };
+        *lock(&self.host) = (Arc::new(host), Instant::now() + Duration::from_secs(86_400));
+    }
+}
+
+impl fmt::Debug for DnsService {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("DnsService").field("host_address", &self.host_address).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,108 @@
+//! Follows the instances of services while they leave an agent, for `agents drain` and `maintenance down`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::Context;
+use serde_json::{Value, json};
+use tepui_sdk::operator::Client;
+use tokio::time::Instant;
+
+use crate::api::{self, items, to_text};
+use crate::output::print_status;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// What the masters show of an agent.
+pub(super) struct AgentProgress(Value);
+
+impl AgentProgress {
+    /// Returns `None` if the masters do not know the agent, do not show it to the client, or are too old for that.
+    pub(super) async fn read(client: &Client, agent: &str) -> anyhow::Result<Option<Self>> {
+        match api::read(client, &api::with_query("/tepui/v1/view/agent", &[("id", agent)])).await {
+            // An ID also selects an agent whose ID starts with it.
+            Ok(detail) => Ok((detail["agent_id"] == agent).then_some(Self(detail))),
+            Err(error) if matches!(api::rejection_status(&error), Some(403 | 404 | 409)) => Ok(None),
+            Err(error) => Err(error.context(format!("read the state of agent {agent}"))),
+        }
+    }
+
+    pub(super) fn is_drained(&self) -> bool {
+        self.0["state"] == "drained"
+    }
+
+    /// Returns whether instances of services run on the agent, unless it is unreachable.
+    pub(super) fn has_services(&self) -> bool {
+        self.0["state"] != "unreachable" && self.count_services() > 0
+    }
+
+    pub(super) fn count_services(&self) -> u64 {
+        self.0["service_count"].as_u64().unwrap_or(0)
+    }
+
+    /// Returns why a drain or maintenance waits.
+    fn list_obstacles(&self) -> impl Iterator<Item = String> {
+        let all = items(&self.0["problems"]).iter();
+        all.filter(|problem| problem["kind"] == "job_waiting" || problem["kind"] == "drain_blocked").map(
+            |problem| {
+                let [what, why, remedy] = ["what", "why", "remedy"].map(|key| to_text(&problem[key]));
+                format!("{what}. {why} {remedy}")
+            },
+        )
+    }
+}
+
+/// Polls an agent until `is_done` or the deadline, and prints each obstacle once. Returns whether it is done.
+pub(super) async fn follow(
+    client: &Client,
+    agent: &str,
+    deadline: Option<Instant>,
+    is_done: fn(&AgentProgress) -> bool,
+) -> anyhow::Result<bool> {
+    let mut printed = BTreeSet::new();
+    loop {
+        let Some(progress) = AgentProgress::read(client, agent).await? else { return Ok(true) };
+        if is_done(&progress) {
+            return Ok(true);
+        }
+
+        let obstacles: BTreeSet<String> = progress.list_obstacles().collect();
+        for obstacle in obstacles.difference(&printed) {
+            print_status(&format!("warning: {obstacle}"));
+        }
+        printed = obstacles;
+
+        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            return Ok(false);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Kills the instances of services on a draining agent, each with its own grace period.
+pub(super) async fn kill_services(client: &Client, agent: &str) -> anyhow::Result<()> {
+    let progress = AgentProgress::read(client, agent).await?;
+    let Some(progress) = progress.filter(|progress| progress.0["service_count"].is_u64()) else {
+        print_status(
+            "warning: the masters do not show this agent's services; if any remain, use --max-grace",
+        );
+        return Ok(());
+    };
+
+    let tasks = items(&progress.0["service_tasks"]);
+    for task in tasks {
+        let id = to_text(&task["task_id"]);
+        let action = json!({"action": "kill", "kind": "task", "id": id, "parent": task["framework_id"]});
+        let result = api::post_once(client, "/tepui/v1/actions", action.to_string().into()).await;
+        // The task may have ended meanwhile.
+        if !result.as_ref().is_err_and(|error| api::rejection_status(error) == Some(404)) {
+            result.with_context(|| format!("the drain has begun, but failed to kill task {id}"))?;
+        }
+    }
+
+    anyhow::ensure!(
+        progress.count_services() <= tasks.len() as u64,
+        "the drain has begun, but you may not view or kill all of its tasks; limit it with --max-grace instead"
+    );
+    Ok(())
+}

@@ -1,0 +1,16 @@
+<?xml version="1.0"?>
+<!-- The settings of the NameNode and the DataNodes. -->
+<configuration>
+  <property><name>fs.defaultFS</name><value>hdfs://0.namenode.${TEPUI_DNS_DOMAIN}:8020</value></property>
+  <property><name>dfs.namenode.name.dir</name><value>file://${MESOS_SANDBOX}/data/name</value></property>
+  <property><name>dfs.datanode.data.dir</name><value>file://${MESOS_SANDBOX}/data/blocks</value></property>
+  <property><name>dfs.datanode.hostname</name><value>${TEPUI_TASK_HOST}</value></property>
+
+  <!-- Otherwise a power cut of all hosts loses files that were closed just before it. -->
+  <property><name>dfs.datanode.synconclose</name><value>true</value></property>
+  <!-- Leave out a DataNode that has been silent for 30 s, not only after ten minutes. -->
+  <property><name>dfs.namenode.avoid.read.stale.datanode</name><value>true</value></property>
+  <property><name>dfs.namenode.avoid.write.stale.datanode</name><value>true</value></property>
+  <!-- Without Kerberos, a client can claim to be any user anyway. -->
+  <property><name>dfs.permissions.enabled</name><value>false</value></property>
+</configuration>

@@ -1,0 +1,162 @@
+//! Fixed ports: which of this scheduler's tasks and owners has a port on a host, and where the masters refused one.
+//!
+//! The table is by host, because agents on one host share its ports. The masters check the claims of all frameworks.
+
+use std::collections::BTreeSet;
+
+use tepui_proto::placement::parse_stand_in_ports;
+use tepui_proto::text::truncate;
+
+use super::need::to_ranges;
+use crate::context::{Context, Deadlines, JobName};
+use crate::job::{Job, MAX_MESSAGE_BYTES};
+use crate::spec::JobSpec;
+use crate::tasks::TaskEnd;
+
+/// How long an agent is not tried again after the masters have refused a fixed port on it.
+const REFUSAL_TTL_MS: u64 = 15_000;
+
+/// The claim of one index of a job.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PortClaim {
+    port: u16,
+    host: String,
+    agent: String,
+    job: JobName,
+    index: u32,
+}
+
+/// The claims of all jobs.
+#[derive(Default)]
+pub(crate) struct FixedPorts {
+    claims: BTreeSet<PortClaim>,
+    /// A claim has ended, so offers that were declined may now fit.
+    pub(super) has_released: bool,
+}
+
+impl FixedPorts {
+    fn on_host<'a>(&'a self, port: u16, host: &'a str) -> impl Iterator<Item = &'a PortClaim> {
+        let first = PortClaim { port, host: host.to_owned(), ..PortClaim::default() };
+        self.claims.range(first..).take_while(move |claim| claim.port == port && claim.host == host)
+    }
+
+    fn list_agents(&self, port: u16) -> impl Iterator<Item = &str> {
+        let claims = self.claims.range(PortClaim { port, ..PortClaim::default() }..);
+        claims.take_while(move |claim| claim.port == port).map(|claim| claim.agent.as_str())
+    }
+}
+
+/// The masters' message about a fixed port that is taken on an agent.
+pub(super) struct Refusal {
+    message: String,
+    host: String,
+    until_ms: u64,
+}
+
+impl Job {
+    /// Checks that no other task or owner has one of these ports. `index` may take over its own.
+    pub(super) fn check_fixed_ports(
+        &self,
+        context: &Context,
+        ports: impl Iterator<Item = u16>,
+        agent: &str,
+        host: &str,
+        index: Option<u32>,
+    ) -> Result<(), String> {
+        for port in ports {
+            let is_other = |claim: &&PortClaim| claim.job != self.name || Some(claim.index) != index;
+            if let Some(claim) = context.fixed_ports.on_host(port, host).find(is_other) {
+                return Err(format!("fixed port {port} is taken by job '{}'", claim.job));
+            }
+            if self.placement.refusals.contains_key(agent) {
+                return Err("a fixed port is taken by a task of another framework".to_owned());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the agents on which a new task is known not to get its fixed ports.
+    pub(crate) fn list_port_conflicts<'a>(
+        &'a self,
+        context: &'a Context,
+        spec: &JobSpec,
+    ) -> BTreeSet<&'a str> {
+        let claimed = spec.task.fixed_ports.values().flat_map(|port| context.fixed_ports.list_agents(*port));
+        claimed.chain(self.placement.refusals.keys().map(String::as_str)).collect()
+    }
+
+    /// Brings the job's claims in the scheduler's table up to date.
+    pub(super) fn publish_fixed_ports(&mut self, context: &mut Context) {
+        let has_none = self.specs.values().all(|spec| spec.task.fixed_ports.is_empty());
+        if has_none && self.placement.port_claims.is_empty() {
+            return;
+        }
+
+        let claims = self.list_port_claims();
+        let table = &mut context.fixed_ports;
+        for ended in self.placement.port_claims.difference(&claims) {
+            table.claims.remove(ended);
+            table.has_released = true;
+        }
+        table.claims.extend(claims.difference(&self.placement.port_claims).cloned());
+        self.placement.port_claims = claims;
+    }
+
+    fn list_port_claims(&self) -> BTreeSet<PortClaim> {
+        let mut claims = BTreeSet::new();
+        let mut add = |port: u16, host: &str, agent: &str, index: u32| {
+            claims.insert(PortClaim {
+                port,
+                host: host.to_owned(),
+                agent: agent.to_owned(),
+                job: self.name.clone(),
+                index,
+            });
+        };
+
+        for task in self.tasks.values().map(|task| &task.record) {
+            for port in self.specs[&task.version].task.fixed_ports.values() {
+                add(*port, &task.host, &task.agent, task.index);
+            }
+        }
+
+        for (index, owner) in &self.placement.owners {
+            let Some(pin) = self.pins.get(index) else { continue };
+            let held = &owner.record.held;
+            let numbers = held.ports();
+            let fixed = self.specs.values().flat_map(|spec| spec.task.fixed_ports.values().copied());
+            let in_range = fixed.filter(|port| numbers.contains(&to_ranges([*port])));
+            for port in held.iter().flat_map(|(identity, _)| parse_stand_in_ports(identity)).chain(in_range) {
+                add(port, &pin.host, &pin.agent, *index);
+            }
+        }
+        claims
+    }
+
+    /// Takes back a launch that the masters have refused. It is no attempt, and the next goes to another agent.
+    pub(super) fn on_port_refused(&mut self, context: &mut Context, launch: u64, message: &str) {
+        let Some(task) = self.tasks.get(&launch).map(|task| &task.record) else { return };
+        let refusal = Refusal {
+            message: truncate(message, MAX_MESSAGE_BYTES).into_owned(),
+            host: task.host.clone(),
+            until_ms: context.now_ms + REFUSAL_TTL_MS,
+        };
+        self.placement.refusals.insert(task.agent.clone(), refusal);
+        if let Some(owner) = self.placement.owners.get_mut(&task.index) {
+            owner.doubt_stand_ins();
+        }
+        self.end_task(context, launch, TaskEnd::NotStarted, message);
+    }
+
+    /// Returns the masters' message about one refusal.
+    pub(super) fn explain_refusals(&self) -> Option<String> {
+        let refusal = self.placement.refusals.values().next()?;
+        Some(format!("{}: {}", refusal.host, refusal.message))
+    }
+
+    pub(super) fn expire_refusals(&mut self, deadlines: &mut Deadlines) {
+        let before = self.placement.refusals.len();
+        self.placement.refusals.retain(|_, refusal| !deadlines.is_due(refusal.until_ms));
+        self.demand.renewed |= self.placement.refusals.len() < before;
+    }
+}

@@ -1,0 +1,83 @@
+//! `after` for services: a service waits for other jobs before it starts. It is never stopped because of them.
+
+use std::collections::BTreeSet;
+
+use tepui_jobs_status::JobState;
+
+use crate::context::JobName;
+use crate::job::{Job, WaitingReason};
+use crate::scheduler::JobScheduler;
+
+/// Whether a service may start. It is not stored: a service that has run is past the gate.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum StartGate {
+    /// Closed unless the service has run.
+    #[default]
+    Initial,
+    /// The service was stopped, and starts again.
+    Closed,
+    Open,
+}
+
+impl Job {
+    pub(crate) fn awaits_dependencies(&self) -> bool {
+        let is_closed = match self.service.gate {
+            StartGate::Initial => !self.has_run(),
+            StartGate::Closed => true,
+            StartGate::Open => false,
+        };
+        is_closed && self.is_service() && !self.record.stopped && !self.spec().after.is_empty()
+    }
+
+    pub(crate) fn has_run(&self) -> bool {
+        !self.pins.is_empty() || !self.tasks.is_empty() || self.record.stable_version.is_some()
+    }
+
+    /// Returns the job's result for a dependent that began at this time. A service succeeds when all its instances are
+    /// healthy.
+    pub(crate) fn result_for_dependent(&self, started_at_ms: u64) -> JobState {
+        if !self.is_service() || self.record.stopped {
+            return self.result_for(started_at_ms);
+        }
+
+        let ready = self.tasks.values().filter(|task| task.confirmed && task.is_serving());
+        let ready: BTreeSet<u32> = ready.map(|task| task.record.index).collect();
+        let desired = self.desired_indexes();
+        if !desired.is_empty() && desired.is_subset(&ready) { JobState::Succeeded } else { JobState::Pending }
+    }
+
+    /// Returns what a dependent waits for while the result is pending.
+    pub(crate) fn describe_wait(&self) -> String {
+        let goal = if self.is_service() { "be ready" } else { "succeed" };
+        format!("waiting for job '{}' to {goal}", self.name)
+    }
+}
+
+impl JobScheduler {
+    /// Lets a service start if its dependencies allow it. One that has failed may be run again, so the service waits.
+    pub(crate) fn check_service_dependencies(&mut self, name: &JobName) {
+        let Some(job) = self.jobs.get(name).filter(|job| job.awaits_dependencies()) else { return };
+
+        let mut awaited = None;
+        for dependency in &job.spec().after {
+            let other = self.jobs.get(dependency.as_str());
+            let reason = match other.map(|other| (other, other.result_for_dependent(u64::MAX))) {
+                Some((_, JobState::Succeeded)) => continue,
+                Some((other, JobState::Pending)) => other.describe_wait(),
+                Some((_, JobState::Failed)) => format!("job '{dependency}' has failed; run it again"),
+                Some(_) => format!("job '{dependency}' is stopped; run it again"),
+                None => format!("job '{dependency}' no longer exists; run it, or remove it from `after`"),
+            };
+            self.dependents.entry(dependency.as_str().into()).or_default().insert(name.clone());
+            awaited.get_or_insert(reason);
+        }
+
+        let Some(job) = self.jobs.get_mut(name) else { return };
+        if awaited.is_some() {
+            job.blocked_reason = awaited.map(WaitingReason::other);
+        } else {
+            job.service.gate = StartGate::Open;
+            self.changed.insert(name.clone());
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! Explains to users why an update, a drain or an instance of a service waits.
+
+use std::collections::BTreeSet;
+
+use tepui_jobs_status::{Blocked, BlockedAction, WaitingCause};
+
+use super::index::{Health, IndexState};
+use super::observe::{Observation, find_strict_budget};
+use super::plan::{HeldTask, Hold, Policy, Step};
+use crate::context::Context;
+use crate::job::{Job, WaitingReason};
+use crate::spec::JobSpec;
+
+const MAX_BLOCKED_DRAINS: usize = 16;
+const MAX_NAMED_INDEXES: usize = 3;
+
+struct Explainer<'a> {
+    job: &'a Job,
+    observation: &'a Observation,
+    policy: Policy,
+    step: &'a Step,
+}
+
+impl Job {
+    /// Records what the step holds back, for the job's status.
+    pub(super) fn record_holds(&mut self, observation: &Observation, policy: Policy, step: &Step) {
+        let explainer = Explainer { job: self, observation, policy, step };
+        let update = explainer.explain_update();
+        let lost = explainer.explain_lost_instance();
+
+        let mut blocked = Vec::from_iter(lost);
+        if let Some((reason, true)) = &update {
+            blocked.push(Blocked { action: BlockedAction::Update, agent_id: None, reason: reason.clone() });
+        }
+        let reason = update.map(|(reason, _)| reason).or_else(|| Some(blocked.first()?.reason.clone()));
+
+        for held in step.held_drains.iter().take(MAX_BLOCKED_DRAINS) {
+            let agent_id = Some(self.tasks[&held.launch].record.agent.clone());
+            let action =
+                if held.hold == Hold::Successor { BlockedAction::Move } else { BlockedAction::Drain };
+            blocked.push(Blocked { action, agent_id, reason: explainer.describe(held) });
+        }
+
+        let reason = reason.or_else(|| Some(format!("a drain waits: {}", blocked.first()?.reason)));
+        let checked = step.held_updates.iter().find(|held| held.hold == Hold::Checking);
+        let checking =
+            checked.map(|held| WaitingReason::new(WaitingCause::Checking, explainer.describe(held)));
+        self.blocked_reason = reason.map(WaitingReason::other).or(checking);
+        self.service.blocked = blocked;
+    }
+
+    /// Returns what waits. A move whose successor waits for an offer blocks its drain.
+    pub(crate) fn list_blocked(&self, context: &Context) -> Vec<Blocked> {
+        let mut all = self.service.blocked.clone();
+        let mut moves = all.iter_mut().filter(|blocked| blocked.action == BlockedAction::Move).peekable();
+        if moves.peek().is_some()
+            && let Some(obstacle) = self.explain_demand(context)
+        {
+            for blocked in moves {
+                blocked.action = BlockedAction::Drain;
+                blocked.reason = format!("{}, which is not placed: {}", blocked.reason, obstacle.text);
+            }
+        }
+        all
+    }
+
+    /// Returns why `max_unavailable` would hold back an update to `spec` that stops instances first.
+    pub(crate) fn predict_hold(&self, spec: &JobSpec) -> Option<String> {
+        let max_unavailable = find_strict_budget(spec).unwrap_or(spec.update.max_parallel);
+        if max_unavailable == 0 {
+            return Some("max_unavailable is 0, so no healthy instance can be stopped".to_owned());
+        }
+
+        // An unhealthy instance would be replaced, but one that is missing or unheard would stay unavailable.
+        let heard = self.tasks.values().filter(|task| task.record.stop.is_none() && !task.is_unheard());
+        let heard: BTreeSet<u32> = heard.map(|task| task.record.index).collect();
+        let desired = self.desired_indexes();
+        let absent =
+            desired.difference(&heard).filter(|index| spec.per_agent || **index < spec.count).count();
+        (absent >= max_unavailable as usize).then(|| {
+            format!(
+                "max_unavailable is {max_unavailable}, and {absent} of {} instances are missing or do not respond",
+                desired.len()
+            )
+        })
+    }
+}
+
+impl Explainer<'_> {
+    /// Returns why the update waits, and whether that lasts until someone acts or an agent returns. Returns `None`
+    /// while it only waits for its own replacements to stop and start.
+    fn explain_update(&self) -> Option<(String, bool)> {
+        let held = &self.step.held_updates;
+        if let Some(held) = held.iter().find(|held| matches!(held.hold, Hold::Unplaceable(_))) {
+            return Some((self.describe(held), true));
+        }
+
+        let stranded = &self.observation.stranded;
+        let held = held.iter().find(|held| match held.hold {
+            Hold::Budget => true,
+            Hold::Unheard => stranded.contains(&held.index),
+            Hold::Unplaceable(_) | Hold::Checking | Hold::Successor => false,
+        })?;
+        let lasts = !stranded.is_empty() || self.step.unavailable.is_empty();
+        let is_unhealthy = self.observation.count_current(Health::Unhealthy) > 0;
+        (lasts || is_unhealthy).then(|| (self.describe(held), lasts))
+    }
+
+    /// Reports an instance that can only wait for its unreachable agent.
+    fn explain_lost_instance(&self) -> Option<Blocked> {
+        if self.job.spec().task.persistent_volumes.is_empty() {
+            return None;
+        }
+
+        let mut tasks = self.job.tasks.values();
+        let task = &tasks.find(|task| task.unreachable_at_ms.is_some() && task.record.stop.is_none())?.record;
+        let reason =
+            format!("instance {} has its volumes on {}, whose agent is unreachable", task.index, task.host);
+        Some(Blocked { action: BlockedAction::Recovery, agent_id: Some(task.agent.clone()), reason })
+    }
+
+    fn describe(&self, held: &HeldTask) -> String {
+        let reason = match &held.hold {
+            Hold::Budget => self.describe_budget(held.index),
+            Hold::Unplaceable(reason) => format!("its successor could not be placed: {reason}"),
+            Hold::Checking => "the room for its successor is being checked".to_owned(),
+            Hold::Unheard => "its agent does not respond".to_owned(),
+            Hold::Successor => "it waits for a healthy successor".to_owned(),
+        };
+        let host = &self.job.tasks[&held.launch].record.host;
+        format!("instance {} on {host} keeps running, because {reason}", held.index)
+    }
+
+    fn describe_budget(&self, own_index: u32) -> String {
+        let others = self.step.unavailable.iter().filter(|index| **index != own_index);
+        let mut named: Vec<String> =
+            others.clone().take(MAX_NAMED_INDEXES).map(|index| self.describe_unavailable(*index)).collect();
+        if named.is_empty() {
+            return "it would be unavailable, and max_unavailable is 0".to_owned();
+        }
+
+        let unnamed = others.count() - named.len();
+        if unnamed > 0 {
+            named.push(format!("{unnamed} more are unavailable"));
+        }
+        format!("max_unavailable is {} and {}", self.policy.max_unavailable, named.join(", "))
+    }
+
+    fn describe_unavailable(&self, index: u32) -> String {
+        let state = self.observation.state_of(index);
+        let problem = match state.health() {
+            None if state == IndexState::Vacant => "is not running",
+            // A proven task is unavailable because this step stops it.
+            None | Some(Health::Proven) => "is stopping",
+            Some(Health::Serving) => "has only just become healthy",
+            Some(Health::Unconfirmed) => "has not been reported yet",
+            Some(Health::Silent) => "is on a host that does not respond",
+            Some(Health::Faltering | Health::Unhealthy) => "is not healthy",
+        };
+        format!("instance {index} {problem}")
+    }
+}

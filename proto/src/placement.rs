@@ -1,0 +1,48 @@
+//! Labels and IDs with which a framework claims fixed ports and probes agents.
+//!
+//! A *fixed port* is one whose number matters, and which may lie outside the agent's `ports` resource. A task claims
+//! its fixed ports with a label. A reservation with the same label, a *stand-in*, claims them between tasks.
+
+use crate::resources::Identity;
+use crate::v1;
+
+/// Label of a task or a reservation: its fixed ports, separated by commas.
+pub const FIXED_PORTS_LABEL: &str = "tepui.fixed_ports";
+/// Label of a reservation: the ID of the volumes whose service instance owns it.
+pub const OWNER_LABEL: &str = "tepui.job_volume";
+/// The reconciliation of an unknown task with this prefix returns an `AgentReport`.
+pub const PROBE_PREFIX: &str = "tepui:probe:";
+
+/// Returns the label with which a task claims these ports.
+pub fn format_fixed_ports(ports: impl Iterator<Item = u16>) -> v1::Label {
+    let numbers: Vec<String> = ports.map(|port| port.to_string()).collect();
+    v1::Label { key: Some(FIXED_PORTS_LABEL.to_owned()), value: Some(numbers.join(",")) }
+}
+
+/// Returns the ports that a task's labels claim. The last label counts, and an item that is no port claims nothing.
+#[must_use]
+pub fn parse_task_ports(labels: Option<&v1::Labels>) -> Vec<u16> {
+    let label =
+        labels.and_then(|labels| labels.labels.iter().rfind(|label| label.key() == FIXED_PORTS_LABEL));
+    label.map_or_else(Vec::new, |label| parse_ports(label.value()))
+}
+
+/// Returns the ports for which a resource is a stand-in.
+#[must_use]
+pub fn parse_stand_in_ports(identity: &Identity) -> Vec<u16> {
+    find_label(identity, FIXED_PORTS_LABEL).map_or_else(Vec::new, parse_ports)
+}
+
+/// Returns the volume ID of the service instance that a resource is reserved for.
+#[must_use]
+pub fn find_owner(identity: &Identity) -> Option<&str> {
+    find_label(identity, OWNER_LABEL)
+}
+
+fn find_label<'a>(identity: &'a Identity, name: &str) -> Option<&'a str> {
+    identity.reservations().last()?.labels.iter().find(|(key, _)| key == name)?.1.as_deref()
+}
+
+fn parse_ports(text: &str) -> Vec<u16> {
+    text.split(',').filter_map(|item| item.parse().ok()).collect()
+}

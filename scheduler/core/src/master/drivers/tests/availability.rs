@@ -1,0 +1,182 @@
+//! Tests of what the masters do for a framework that guards availability: held drains and silent hosts.
+
+use tepui_proto::drain::{MAX_NOTICE_MS, NOTICE_LABEL, guard_label};
+use tepui_proto::outcome::TaskOutcome;
+use tepui_proto::tepui::agent_link::event;
+
+use super::*;
+use crate::master::FleetCall;
+use crate::testing::{launch, task};
+
+const STEP_MS: u64 = 50;
+
+/// A driver and its task `t` on `home`, and a spare agent.
+struct GuardedService {
+    fixture: Fixture,
+    home: AgentPeer,
+    spare: AgentPeer,
+    launched: DriverLaunch,
+    peer: FrameworkPeer,
+    pings: usize,
+    kills: Vec<String>,
+}
+
+impl GuardedService {
+    fn new(labels: Vec<v1::Label>) -> Self {
+        let spec = DriverSpec { lease_ms: Some(3_600_000), ..spec_with(Policy::Always) };
+        let (mut fixture, mut home, launched) = Fixture::running(spec);
+        let info = v1::FrameworkInfo {
+            id: Some(v1::FrameworkId { value: Some(launched.framework_id.clone()) }),
+            labels: Some(v1::Labels { labels }),
+            checkpoint: Some(true),
+            ..framework_info("jobs")
+        };
+        let harness = &mut fixture.harness;
+        let peer = harness.subscribe(info, Some(&launched.token));
+
+        let offer = harness.offer(&peer);
+        let notice = v1::Label { key: Some(NOTICE_LABEL.into()), value: Some(MAX_NOTICE_MS.to_string()) };
+        let service = v1::TaskInfo {
+            agent_id: Some(home.id.to_proto()),
+            labels: Some(v1::Labels { labels: vec![notice] }),
+            ..task("t", "cpus:1;mem:64")
+        };
+        harness.accept_with(&peer, &[&offer], vec![launch(vec![service])], Some(1e9));
+        harness.take_launch(&mut home);
+        harness.report(&mut home, "t", TaskState::TaskRunning, uuid(100));
+        let status = harness.update(&peer);
+        harness.acknowledge(&peer, &status);
+
+        let spare = harness.agent("cpus:4;mem:1024");
+        Self { fixture, home, spare, launched, peer, pings: 0, kills: Vec::new() }
+    }
+
+    /// Advances time while the agents for which `responds` is true answer pings.
+    fn run(&mut self, responds: [bool; 2], duration_ms: u64) {
+        let harness = &mut self.fixture.harness;
+        for _ in 0..duration_ms / STEP_MS {
+            harness.advance(STEP_MS);
+            for (agent, responds) in [&self.home, &self.spare].into_iter().zip(responds) {
+                while responds && let Some(event) = harness.try_agent_event(agent) {
+                    if event.r#type() == event::Type::Ping {
+                        harness.pong(agent);
+                        self.pings += 1;
+                    }
+                    self.kills.extend(event.kill_task.and_then(|kill| kill.task_id?.value));
+                }
+            }
+        }
+    }
+
+    fn drain(&mut self, max_grace_ms: Option<u64>) {
+        let call = FleetCall::Drain { agent: self.home.id.clone(), max_grace_ms, mark_gone: false };
+        assert!(matches!(self.fixture.harness.operator(OperatorCall::Fleet(call), None), Some(Reply::Ok)));
+    }
+
+    fn is_silent(&self) -> bool {
+        self.fixture.harness.registry.is_agent_silent(&self.home.id)
+    }
+
+    /// Returns whether each update since the last call reports a silent agent.
+    fn take_reports(&mut self) -> Vec<bool> {
+        let statuses = self.fixture.harness.statuses(&self.peer);
+        statuses.iter().map(|status| TaskOutcome::of_status(status).agent_silent()).collect()
+    }
+}
+
+#[test]
+fn a_drain_waits_for_a_guarding_framework_and_kills_its_driver_last() {
+    let mut service = GuardedService::new(vec![guard_label()]);
+    service.drain(None);
+    service.run([true, true], MAX_NOTICE_MS + 10_000);
+    assert_eq!(service.kills, [""; 0]);
+
+    let harness = &mut service.fixture.harness;
+    assert!(harness.events(&service.peer).iter().any(|event| event.inverse_offers.is_some()));
+    harness.kill(&service.peer, "t");
+    harness.report(&mut service.home, "t", TaskState::TaskKilled, uuid(101));
+    let status = harness.update(&service.peer);
+    service.run([true, true], 1_000);
+    assert_eq!(service.kills, ["t"], "the driver has not acknowledged the end yet");
+
+    service.fixture.harness.acknowledge(&service.peer, &status);
+    service.run([true, true], 1_000);
+    assert_eq!(service.kills, ["t", service.launched.task_id.as_str()]);
+}
+
+#[test]
+fn a_drain_keeps_its_time_limit_for_other_frameworks_and_with_a_maximum_grace_period() {
+    for (labels, max_grace_ms) in [(Vec::new(), None), (vec![guard_label()], Some(2_000))] {
+        let mut service = GuardedService::new(labels);
+        service.drain(max_grace_ms);
+        service.run([true, true], max_grace_ms.unwrap_or(MAX_NOTICE_MS) - 100);
+        assert!(!service.kills.contains(&"t".to_owned()));
+
+        service.run([true, true], 200);
+        assert!(service.kills.contains(&"t".to_owned()));
+        assert!(service.kills.contains(&service.launched.task_id));
+    }
+}
+
+#[test]
+fn only_a_drain_that_a_task_holds_can_be_canceled() {
+    for (labels, is_canceled) in [(Vec::new(), false), (vec![guard_label()], true)] {
+        let mut service = GuardedService::new(labels);
+        service.drain(Some(5_000));
+        let call = OperatorCall::Fleet(FleetCall::Reactivate(service.home.id.clone()));
+        assert_eq!(matches!(service.fixture.harness.operator(call, None), Some(Reply::Ok)), is_canceled);
+
+        service.run([true, true], 6_000);
+        assert_eq!(service.kills.is_empty(), is_canceled);
+    }
+}
+
+#[test]
+fn a_silent_host_is_marked_within_five_seconds_and_cleared_when_it_calls() {
+    let mut service = GuardedService::new(vec![guard_label()]);
+    service.run([true, true], 10_000);
+    service.fixture.harness.pong(&service.home);
+    service.run([false, true], 3_900);
+    assert!(!service.is_silent());
+
+    service.run([false, true], 700);
+    assert!(service.is_silent());
+    service.fixture.harness.reconcile(&service.peer, &[("t", None)]);
+    assert_eq!(service.take_reports(), [true, true]);
+
+    service.run([true, true], 700);
+    assert!(!service.is_silent());
+    assert_eq!(service.take_reports(), [false]);
+}
+
+#[test]
+fn a_host_that_fails_with_the_leader_is_marked_by_the_next_one() {
+    let mut service = GuardedService::new(vec![guard_label()]);
+    service.run([true, true], 1_000);
+    service.fixture.harness.reelect();
+    service.fixture.harness.register(&mut service.spare);
+    service.run([false, true], 3_000);
+    assert!(service.is_silent());
+
+    service.fixture.harness.register(&mut service.home);
+    assert!(!service.is_silent());
+}
+
+#[test]
+fn a_leader_that_hears_no_agent_marks_none() {
+    let mut service = GuardedService::new(vec![guard_label()]);
+    service.run([false, false], 15_000);
+    assert!(!service.is_silent());
+}
+
+#[test]
+fn only_the_host_of_a_service_gets_further_pings() {
+    let [plain, guarded] = [Vec::new(), vec![guard_label()]].map(|labels| {
+        let mut service = GuardedService::new(labels);
+        service.run([true, true], 51_000);
+        assert_eq!(service.take_reports(), [false; 0]);
+        service.pings
+    });
+    assert_eq!(plain, 20);
+    assert!((21..=31).contains(&guarded), "{guarded}");
+}

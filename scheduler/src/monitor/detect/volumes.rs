@@ -1,0 +1,88 @@
+//! Problems of persistent volumes, from the alerts of their agents.
+
+use tepui_proto::tepui::agent_link::VolumeAlert;
+use tepui_proto::tepui::agent_link::volume_alert::Kind;
+use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::authorization::Object;
+use tepui_scheduler_core::ids::FrameworkId;
+use tepui_scheduler_core::registry::AgentRecord;
+
+use super::Inputs;
+use crate::monitor::object::{ObjectRef, Right, Subject, quote, shorten};
+use crate::monitor::problem::{self, Cause, Problem};
+
+pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (id, alerts) in local.into_iter().flat_map(|local| &local.volume_alerts) {
+        let Some(agent) = registry.agents.get(id) else { continue };
+        for alert in alerts.iter() {
+            let problem = match alert.kind() {
+                Kind::OverSize => describe_oversized(agent, alert),
+                Kind::WriterKilled => describe_kill(registry, agent, alert),
+                Kind::SpaceShort => describe_shortage(agent, alert),
+                Kind::Unknown => continue,
+            };
+            problems.push(
+                Problem { key: format!("{id}/{}", alert.path()), ..problem }.since(alert.since_wall_ms()),
+            );
+        }
+    }
+    problems
+}
+
+fn describe_oversized(agent: &AgentRecord, alert: &VolumeAlert) -> Problem {
+    let why = format!(
+        "volume {} of role {} holds {}, but its size is {}",
+        alert.persistence_id(),
+        alert.role(),
+        format_mib(alert.used_bytes()),
+        format_mib(alert.limit_bytes())
+    );
+    let remedy =
+        "Grow the volume, or delete data. Its task is killed if it takes the space of other volumes.";
+    let cause = Cause::new(&why, remedy, &format!("du -sh {}", quote(alert.path())));
+
+    let subject = Subject::agent(agent).requiring(Right::Roles, Object::role(alert.role()));
+    Problem::new(problem::VOLUME_OVER_SIZE, subject, "has a volume above its size", cause)
+}
+
+fn describe_kill(registry: &Registry, agent: &AgentRecord, alert: &VolumeAlert) -> Problem {
+    let name = alert.task_id();
+    let why = format!(
+        "it used {} on {}, of which {} were allocated to it",
+        format_mib(alert.used_bytes()),
+        ObjectRef::agent(agent).name,
+        format_mib(alert.limit_bytes())
+    );
+    let remedy = "Make it write less, or request the disk that it needs.";
+    let cause = Cause::new(&why, remedy, &format!("tepui logs {}", quote(name)));
+
+    // Without the task's record, nothing says who may see its name.
+    let history = registry.history.get(&FrameworkId::from(alert.framework_id()));
+    let row = history.and_then(|history| history.iter().rev().find(|row| row.key.task.as_str() == name));
+    let (subject, predicate) = match row {
+        Some(row) => {
+            (Subject::task(registry, row), "was killed to keep the space of volumes free".to_owned())
+        }
+        None => (
+            Subject::agent(agent).requiring(Right::All, Object::ANY),
+            format!("killed {} to keep the space of volumes free", shorten(name)),
+        ),
+    };
+    Problem::new(problem::DISK_WRITER_KILLED, subject, &predicate, cause)
+}
+
+fn describe_shortage(agent: &AgentRecord, alert: &VolumeAlert) -> Problem {
+    let why = format!(
+        "they may still grow by {}, but only {} are free",
+        format_mib(alert.limit_bytes()),
+        format_mib(alert.free_bytes())
+    );
+    let remedy = "Free space on that host, or enlarge its disk.";
+    let cause = Cause::new(&why, remedy, &format!("df -h {}", quote(alert.path())));
+    Problem::new(problem::VOLUME_SPACE_SHORT, Subject::agent(agent), "lacks the space for its volumes", cause)
+}
+
+fn format_mib(bytes: u64) -> String {
+    format!("{} MiB", bytes.div_ceil(1 << 20))
+}
