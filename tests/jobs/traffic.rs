@@ -9,6 +9,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::Value;
 use tepui::cluster::LocalCluster;
+use tepui_sdk::v1::AgentId;
+use tepui_sdk::v1::master::call::DrainAgent;
 use tepui_testkit::{
     Prerequisite, child_process, find_program, require, require_found, reserve_port, run_command,
 };
@@ -113,7 +115,9 @@ async fn no_request_fails_during_an_update_a_drain_and_a_leader_kill() -> Result
         let find_new = || async { responses.borrow().iter().find(|text| text.starts_with("v2")).cloned() };
         let first = eventually("the new version", find_new).await?;
         let agent = first.split('/').skip_while(|part| *part != "slaves").nth(1).context("an agent ID")?;
-        run(cluster, &["agents", "drain", agent]).await?;
+        // `tepui agents drain` would return only after the move, and the election must interrupt it.
+        let agent_id = Some(AgentId { value: Some(agent.to_owned()) });
+        cluster.operator()?.drain_agent(DrainAgent { agent_id, ..DrainAgent::default() }).await?;
         cluster.kill_master(leader);
         let cluster = &*cluster;
         eventually("three new instances on the other agents, and no other", || async {
