@@ -40,9 +40,9 @@ fn three_opensearch_nodes_keep_every_write() -> anyhow::Result<()> {
 }
 
 #[test]
-#[ignore = "takes minutes; part of `.ci/full stack` where three nodes cannot run"]
-fn one_opensearch_node_keeps_every_write() -> anyhow::Result<()> {
-    run(&stack::SINGLE_OPENSEARCH)
+#[ignore = "takes minutes; part of `.ci/full stack` where the limit of open files is lower"]
+fn relayed_opensearch_nodes_keep_every_write() -> anyhow::Result<()> {
+    run(&stack::RELAYED_OPENSEARCH)
 }
 
 fn run(system: &'static System) -> anyhow::Result<()> {

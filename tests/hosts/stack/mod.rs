@@ -2,6 +2,7 @@
 //! client writes, and must keep every write that it acknowledged.
 
 mod client;
+mod guide;
 mod majority;
 mod scenario;
 mod system;
@@ -10,7 +11,7 @@ mod terminal;
 use std::time::Duration;
 
 pub use scenario::run;
-pub use system::{HDFS, KAFKA, OPENSEARCH, OPENSEARCH_MIN_OPEN_FILES, POSTGRES, SINGLE_OPENSEARCH, System};
+pub use system::{HDFS, KAFKA, OPENSEARCH, OPENSEARCH_MIN_OPEN_FILES, POSTGRES, RELAYED_OPENSEARCH, System};
 use tepui_testkit::Wait;
 
 /// Detects a hang. One step may start several JVMs in a row on a busy machine.

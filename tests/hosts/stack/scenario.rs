@@ -69,7 +69,12 @@ impl Scenario {
         self.cut_power_of_all().await?;
 
         client::stop_writing(&self.terminal).await?;
-        self.verify(&client).await
+        self.verify(&client).await?;
+
+        for command in self.system.guide_commands {
+            command.run(&self.terminal).await?;
+        }
+        Ok(())
     }
 
     async fn start_jobs(&mut self) -> anyhow::Result<()> {

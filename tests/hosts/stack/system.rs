@@ -1,5 +1,7 @@
 //! The systems of `examples/stack`: their jobs, and how a client reaches them.
 
+use super::guide::GuideCommand;
+
 /// OpenSearch joins other hosts only if it may open this many files.
 pub const OPENSEARCH_MIN_OPEN_FILES: u64 = 65_535;
 
@@ -15,6 +17,7 @@ pub struct System {
     /// No write may fail during an update or a drain.
     pub(super) is_always_writable: bool,
     pub(super) edits: &'static [Edit],
+    pub(super) guide_commands: &'static [GuideCommand],
 }
 
 pub(super) struct Service {
@@ -54,6 +57,7 @@ pub const POSTGRES: System = System {
     stream: None,
     is_always_writable: false,
     edits: &[],
+    guide_commands: &[],
 };
 
 pub const KAFKA: System = System {
@@ -66,6 +70,10 @@ pub const KAFKA: System = System {
     stream: Some("events"),
     is_always_writable: true,
     edits: &[],
+    guide_commands: &[
+        GuideCommand { contains: "ConsoleProducer", prints: "" },
+        GuideCommand { contains: "psql", prints: " rows)" },
+    ],
 };
 
 pub const HDFS: System = System {
@@ -78,6 +86,7 @@ pub const HDFS: System = System {
     stream: None,
     is_always_writable: false,
     edits: &[],
+    guide_commands: &[GuideCommand { contains: "FsShell", prints: "hdfs://0.namenode:8020" }],
 };
 
 pub const OPENSEARCH: System = System {
@@ -87,17 +96,37 @@ pub const OPENSEARCH: System = System {
     stream: None,
     is_always_writable: false,
     edits: &[],
+    guide_commands: &[GuideCommand { contains: "_cat/nodes", prints: "node-2" }],
 };
 
-/// One node, which needs no [`OPENSEARCH_MIN_OPEN_FILES`].
-pub const SINGLE_OPENSEARCH: System = System {
-    services: &[Service { name: "opensearch", instances: 1, port: "http", is_needed_for_writes: true }],
+/// Needs no [`OPENSEARCH_MIN_OPEN_FILES`]: OpenSearch treats that limit as advice while its nodes talk on loopback
+/// addresses. Relays in each task carry that traffic between the hosts, to the instances' names.
+pub const RELAYED_OPENSEARCH: System = System {
     edits: &[
-        Edit { file: "opensearch.toml", old: "count = 3", new: "count = 1" },
+        Edit {
+            file: "opensearch.toml",
+            old: r#"command = "exec /srv/stack/opensearch/bin/opensearch""#,
+            new: r#"command = """
+relay() { socat "TCP-LISTEN:9300,bind=$1,fork,reuseaddr,nodelay,backlog=64" "TCP:$2:9300,nodelay" & }
+for index in 0 1 2; do
+    if [ $index = $TEPUI_TASK_INDEX ]; then
+        relay $LIBPROCESS_IP 127.0.1.1$index
+    else
+        relay 127.0.1.1$index $index.$TEPUI_SERVICE_DNS
+    fi
+done
+exec /srv/stack/opensearch/bin/opensearch
+""""#,
+        },
         Edit {
             file: "opensearch/opensearch.yml",
-            old: "cluster.initial_cluster_manager_nodes: [node-0, node-1, node-2]",
-            new: "discovery.type: single-node",
+            old: "network.publish_host: ${TEPUI_TASK_DNS}",
+            new: "transport.host: 127.0.1.1${TEPUI_TASK_INDEX}",
+        },
+        Edit {
+            file: "opensearch/opensearch.yml",
+            old: "[0.${TEPUI_SERVICE_DNS}, 1.${TEPUI_SERVICE_DNS}, 2.${TEPUI_SERVICE_DNS}]",
+            new: "[127.0.1.10, 127.0.1.11, 127.0.1.12]",
         },
     ],
     ..OPENSEARCH

@@ -1,0 +1,32 @@
+//! The commands of the section "Use them" in `docs/jobs/stack.md`, run as they are written there.
+
+use std::fs;
+
+use anyhow::Context;
+
+use super::terminal::Terminal;
+
+/// Cargo runs a test in the directory of its package.
+const GUIDE: &str = "../docs/jobs/stack.md";
+const CODE_INDENT: &str = "    ";
+
+/// One command of the guide.
+pub(super) struct GuideCommand {
+    /// Text that only this command contains.
+    pub(super) contains: &'static str,
+    pub(super) prints: &'static str,
+}
+
+impl GuideCommand {
+    pub(super) async fn run(&self, terminal: &Terminal) -> anyhow::Result<()> {
+        let guide = fs::read_to_string(GUIDE)?;
+        let command = guide
+            .split("\n\n")
+            .find(|paragraph| paragraph.starts_with(CODE_INDENT) && paragraph.contains(self.contains))
+            .with_context(|| format!("{GUIDE} has no command with `{}`", self.contains))?;
+
+        let output = terminal.run(command).await?;
+        anyhow::ensure!(output.contains(self.prints), "`{command}` printed {output}");
+        Ok(())
+    }
+}
