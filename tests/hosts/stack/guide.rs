@@ -3,8 +3,10 @@
 use std::fs;
 
 use anyhow::Context;
+use tepui_testkit::Wait;
 
 use super::terminal::Terminal;
+use super::{POLL_INTERVAL, STEP_TIMEOUT};
 
 /// Cargo runs a test in the directory of its package.
 const GUIDE: &str = "../docs/jobs/stack.md";
@@ -25,8 +27,14 @@ impl GuideCommand {
             .find(|paragraph| paragraph.starts_with(CODE_INDENT) && paragraph.contains(self.contains))
             .with_context(|| format!("{GUIDE} has no command with `{}`", self.contains))?;
 
-        let output = terminal.run(command).await?;
-        anyhow::ensure!(output.contains(self.prints), "`{command}` printed {output}");
-        Ok(())
+        // What a command prints may still be on its way through the stream. A command that fails is not repeated.
+        let wait = Wait::up_to(STEP_TIMEOUT).every(POLL_INTERVAL);
+        loop {
+            let output = terminal.run(command).await?;
+            if output.contains(self.prints) {
+                return Ok(());
+            }
+            wait.retry(|| format!("`{command}` printed {output}")).await?;
+        }
     }
 }

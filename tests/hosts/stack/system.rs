@@ -72,7 +72,7 @@ pub const KAFKA: System = System {
     edits: &[],
     guide_commands: &[
         GuideCommand { contains: "ConsoleProducer", prints: "" },
-        GuideCommand { contains: "psql", prints: " rows)" },
+        GuideCommand { contains: "psql", prints: " 0 | " },
     ],
 };
 
@@ -86,7 +86,7 @@ pub const HDFS: System = System {
     stream: None,
     is_always_writable: false,
     edits: &[],
-    guide_commands: &[GuideCommand { contains: "FsShell", prints: "hdfs://0.namenode:8020" }],
+    guide_commands: &[GuideCommand { contains: "FsShell", prints: "Available" }],
 };
 
 pub const OPENSEARCH: System = System {
