@@ -145,7 +145,7 @@ async fn the_image_supplies_what_the_task_omits() {
 async fn an_image_finds_pid_1_its_volumes_and_its_hosts_file_as_under_docker() {
     let image = |image: TestImage| image.config("Volumes", json!({"/new/volume": {}, "/etc/passwd": {}}));
     let Some(mut test) = ImageAgent::start(image, |_| {}).await else { return };
-    let signal = "trap 'echo stopped; exit' TERM; sleep 1000 & kill 1; wait";
+    let signal = "trap 'echo stopped; exit 0' TERM; sleep 1000 & kill 1; wait";
     for (line, parameters, expected) in [
         ("echo a > /proc/1/fd/1; echo b", "", "a b"),
         ("echo a > /proc/1/fd/1", "user=app", "a"),
