@@ -70,7 +70,7 @@ export interface Agent {
 
 /** `agent?id=`. */
 export interface AgentDetail extends Agent, Detail {
-  version?: string; registered_ms?: number; attributes: Record<string, string>;
+  version?: string; ip?: string; registered_ms?: number; attributes: Record<string, string>;
   reservations: Holding[]; offers?: Holding[];
   /** The instances of services that a drain waits for, and those of them that the client may view. */
   service_count: number; service_tasks: { task_id: string; framework_id: string }[];

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use tepui_proto::{MediaType, wire};
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1::maintenance::{Schedule, Window};
@@ -18,6 +18,7 @@ use super::vacate::{self, AgentProgress};
 use crate::api;
 use crate::args::{ClientArgs, parse_duration};
 use crate::output::{self, Table};
+use crate::signals::ShutdownSignals;
 
 /// Flags of `tepui maintenance`.
 #[derive(Clone, Debug, clap::Args)]
@@ -147,10 +148,11 @@ pub async fn run(args: MaintenanceArgs) -> anyhow::Result<ExitCode> {
         }
         Action::Down { args, force, wait_timeout } => {
             let client = args.client.client()?;
-            if !force {
-                Box::pin(vacate_machines(&client, &args.machines, wait_timeout)).await?;
+            if force {
+                client.start_maintenance(args.machines).await.context("take machines down")?;
+            } else {
+                Box::pin(vacate_and_take_down(&client, args.machines, wait_timeout)).await?;
             }
-            client.start_maintenance(args.machines).await.context("take machines down")?;
         }
         Action::Up(args) => {
             args.client.client()?.stop_maintenance(args.machines).await.context("bring machines up")?;
@@ -159,48 +161,92 @@ pub async fn run(args: MaintenanceArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Waits until the instances of services have left the machines, which they do once their maintenance is due.
-async fn vacate_machines(client: &Client, machines: &[MachineId], timeout: Duration) -> anyhow::Result<()> {
-    let agents = match client.get_agents().await.context("get the agents") {
-        // The right to start maintenance does not depend on the right to list agents.
-        Err(error) if api::rejection_status(&error) == Some(403) => {
-            output::print_status("warning: you may not list agents, so their services are not waited for");
-            return Ok(());
-        }
-        agents => agents?.agents,
-    };
-
-    let mut occupied = Vec::new();
-    for agent in agents.iter().filter(|agent| machines.iter().any(|machine| is_on_machine(agent, machine))) {
-        let id = agent.agent_info.as_ref().and_then(|info| info.id.as_ref()).map_or("", |id| id.value());
-        if AgentProgress::read(client, id).await?.is_some_and(|progress| progress.has_services()) {
-            occupied.push(id);
-        }
-    }
+/// Takes machines down once the instances of services have left, which they do when their maintenance is due.
+async fn vacate_and_take_down(
+    client: &Client,
+    machines: Vec<MachineId>,
+    timeout: Duration,
+) -> anyhow::Result<()> {
+    let occupied = list_occupied_agents(client, &machines).await?;
     if occupied.is_empty() {
-        return Ok(());
+        return client.start_maintenance(machines).await.context("take machines down");
     }
 
     let schedule = client.get_maintenance_schedule().await;
     let schedule = schedule.context("services run there, and without --force the schedule must be read")?;
-    let advanced = advance_windows(schedule.clone(), machines, unix_time())?;
+    let advanced = advance_windows(schedule.clone(), &machines, unix_time())?;
+
+    let mut signals = ShutdownSignals::listen().context("listen for signals")?;
     if advanced != schedule {
         let result = client.update_maintenance_schedule(advanced.clone()).await;
         result.context("services run there, and without --force the window must be opened")?;
     }
 
     output::print_status("waiting for the instances of services to leave");
-    let deadline = Instant::now().checked_add(timeout);
-    for id in occupied {
-        if vacate::follow(client, id, deadline, |progress| !progress.has_services()).await? {
+    let mut result = tokio::select! {
+        result = Box::pin(wait_until_vacated(client, &occupied, timeout)) => result,
+        () = signals.next() => Err(anyhow!("interrupted, so no machine was taken down")),
+    };
+    if result.is_ok() {
+        result = client.start_maintenance(machines).await.context("take machines down");
+    }
+
+    // An open window would stop the instances later, when the operator no longer expects it.
+    if result.is_err()
+        && advanced != schedule
+        && let Err(error) = restore_schedule(client, &advanced, schedule).await
+    {
+        output::print_status(&format!(
+            "warning: the maintenance window stays open, so instances continue to leave: {error:#}; \
+             correct it with `tepui maintenance schedule`"
+        ));
+    }
+    result
+}
+
+/// Returns the IDs of the machines' agents that run instances of services.
+async fn list_occupied_agents(client: &Client, machines: &[MachineId]) -> anyhow::Result<Vec<String>> {
+    let agents = match client.get_agents().await.context("get the agents") {
+        // The right to start maintenance does not depend on the right to list agents.
+        Err(error) if api::rejection_status(&error) == Some(403) => {
+            output::print_status("warning: you may not list agents, so their services are not waited for");
+            return Ok(Vec::new());
+        }
+        agents => agents?,
+    };
+
+    // An agent that has not found a new leader yet is listed without its address, and still runs its tasks.
+    let registered =
+        agents.agents.iter().filter_map(|agent| Some((agent.agent_info.as_ref()?, find_ip(agent))));
+    let recovered = agents.recovered_agents.iter().map(|info| (info, None));
+
+    let mut occupied = Vec::new();
+    for (info, ip) in registered.chain(recovered) {
+        let is_selected = |ip| machines.iter().any(|machine| may_be_on_machine(info.hostname(), ip, machine));
+        if !is_selected(ip) {
             continue;
         }
 
-        // An open window would stop the instances later, when the operator no longer expects it.
-        if advanced != schedule && client.get_maintenance_schedule().await? == advanced {
-            client.update_maintenance_schedule(schedule).await.context("restore the maintenance window")?;
+        let id = info.id.as_ref().map_or("", |id| id.value());
+        match AgentProgress::read(client, id).await? {
+            Some(progress) if progress.has_services() && is_selected(progress.ip()) => {
+                occupied.push(id.to_owned())
+            }
+            Some(_) => {}
+            None => output::print_status(&format!(
+                "warning: the masters do not show the services of agent {id}, so they are not waited for"
+            )),
         }
-        anyhow::bail!(
+    }
+    Ok(occupied)
+}
+
+async fn wait_until_vacated(client: &Client, agents: &[String], timeout: Duration) -> anyhow::Result<()> {
+    let deadline = Instant::now().checked_add(timeout);
+    for id in agents {
+        let is_vacated = vacate::follow(client, id, deadline, |progress| !progress.has_services()).await;
+        anyhow::ensure!(
+            is_vacated.context("no machine was taken down")?,
             "no machine was taken down, because services still run on agent {id}; \
              drain it first, raise --wait-timeout, or pass --force"
         );
@@ -208,12 +254,22 @@ async fn vacate_machines(client: &Client, machines: &[MachineId], timeout: Durat
     Ok(())
 }
 
-fn is_on_machine(agent: &Agent, machine: &MachineId) -> bool {
-    let hostname = agent.agent_info.as_ref().map_or("", |info| info.hostname());
+async fn restore_schedule(client: &Client, advanced: &Schedule, original: Schedule) -> anyhow::Result<()> {
+    let current = client.get_maintenance_schedule().await?;
+    anyhow::ensure!(current == *advanced, "another client has changed the schedule");
+    Ok(client.update_maintenance_schedule(original).await?)
+}
+
+fn find_ip(agent: &Agent) -> Option<IpAddr> {
     // The PID has the form `slave(1)@IP:PORT`.
-    let address = agent.pid().split_once('@').and_then(|(_, address)| address.parse::<SocketAddr>().ok());
+    let (_, address) = agent.pid().split_once('@')?;
+    address.parse::<SocketAddr>().ok().map(|address| address.ip())
+}
+
+/// An unknown address matches any.
+fn may_be_on_machine(hostname: &str, ip: Option<IpAddr>, machine: &MachineId) -> bool {
     let has_hostname = machine.hostname().is_empty() || machine.hostname().eq_ignore_ascii_case(hostname);
-    let has_ip = machine.ip().is_empty() || machine.ip().parse().ok() == address.map(|address| address.ip());
+    let has_ip = machine.ip().is_empty() || ip.is_none() || machine.ip().parse().ok() == ip;
     has_hostname && has_ip
 }
 
@@ -292,6 +348,16 @@ mod tests {
         let machines: Vec<_> = advanced.windows.into_iter().map(|window| window.machine_ids).collect();
         assert_eq!(machines, [[open], [other], [later]]);
         assert!(advance_windows(schedule, &[parse_machine("absent").unwrap()], unix_time()).is_err());
+    }
+
+    #[test]
+    fn an_agent_whose_address_is_unknown_is_selected_by_its_hostname_alone() {
+        let matches =
+            |ip: &str, machine| may_be_on_machine("Node", ip.parse().ok(), &parse_machine(machine).unwrap());
+        assert!(
+            matches("10.0.0.1", "node/10.0.0.1") && matches("", "node/10.0.0.1") && matches("", "10.0.0.1")
+        );
+        assert!(!matches("10.0.0.2", "node/10.0.0.1") && !matches("", "other/10.0.0.1"));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Follows the instances of services while they leave an agent, for `agents drain` and `maintenance down`.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -31,6 +32,20 @@ impl AgentProgress {
         self.0["state"] == "drained"
     }
 
+    pub(super) fn is_draining(&self) -> bool {
+        self.0["state"] == "draining"
+    }
+
+    /// Returns whether the leader shows the agent as connected and without a drain.
+    pub(super) fn is_in_service(&self) -> bool {
+        let state = self.0["state"].as_str();
+        self.0["from_leader"] == true && matches!(state, Some("active" | "deactivated" | "disk_fault"))
+    }
+
+    pub(super) fn ip(&self) -> Option<IpAddr> {
+        self.0["ip"].as_str()?.parse().ok()
+    }
+
     /// Returns whether instances of services run on the agent, unless it is unreachable.
     pub(super) fn has_services(&self) -> bool {
         self.0["state"] != "unreachable" && self.count_services() > 0
@@ -57,7 +72,7 @@ pub(super) async fn follow(
     client: &Client,
     agent: &str,
     deadline: Option<Instant>,
-    is_done: fn(&AgentProgress) -> bool,
+    mut is_done: impl FnMut(&AgentProgress) -> bool,
 ) -> anyhow::Result<bool> {
     let mut printed = BTreeSet::new();
     loop {
@@ -79,13 +94,23 @@ pub(super) async fn follow(
     }
 }
 
+/// Returns whether the masters list an agent, which they no longer do once a drain has marked it gone.
+pub(super) async fn is_listed(client: &Client, agent: &str) -> anyhow::Result<bool> {
+    let agents = client.get_agents().await?;
+    let registered = agents.agents.iter().filter_map(|listed| listed.agent_info.as_ref());
+    let mut ids = registered.chain(&agents.recovered_agents).filter_map(|info| info.id.as_ref());
+    Ok(ids.any(|id| id.value() == agent))
+}
+
 /// Kills the instances of services on a draining agent, each with its own grace period.
 pub(super) async fn kill_services(client: &Client, agent: &str) -> anyhow::Result<()> {
     let progress = AgentProgress::read(client, agent).await?;
     let Some(progress) = progress.filter(|progress| progress.0["service_count"].is_u64()) else {
-        print_status(
-            "warning: the masters do not show this agent's services; if any remain, use --max-grace",
-        );
+        if is_listed(client, agent).await.unwrap_or(true) {
+            print_status(
+                "warning: the masters do not show this agent's services; if any remain, use --max-grace",
+            );
+        }
         return Ok(());
     };
 

@@ -117,7 +117,17 @@ pub async fn run(action: Action) -> anyhow::Result<ExitCode> {
 
 async fn wait_until_drained(client: &Client, agent: &str, timeout: Option<Duration>) -> anyhow::Result<()> {
     let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-    let is_done = vacate::follow(client, agent, deadline, AgentProgress::is_drained).await?;
+    // The first response may be older than the drain.
+    let mut has_begun = false;
+    let mut is_canceled = false;
+    let has_ended = |progress: &AgentProgress| {
+        is_canceled = has_begun && progress.is_in_service();
+        has_begun |= progress.is_draining();
+        is_canceled || progress.is_drained()
+    };
+
+    let is_done = vacate::follow(client, agent, deadline, has_ended).await?;
+    anyhow::ensure!(!is_canceled, "the drain was canceled, because agent {agent} was reactivated");
     anyhow::ensure!(
         is_done,
         "--wait-timeout expired; the drain of agent {agent} continues, see `tepui status`"
@@ -125,11 +135,9 @@ async fn wait_until_drained(client: &Client, agent: &str, timeout: Option<Durati
 
     // An agent that is not shown was marked gone, or the client cannot see it.
     if AgentProgress::read(client, agent).await?.is_none() {
-        let agents =
-            client.get_agents().await.context("the drain has begun, but its end cannot be observed")?;
-        let mut ids = agents.agents.iter().filter_map(|agent| agent.agent_info.as_ref()?.id.as_ref());
+        let is_listed = vacate::is_listed(client, agent).await;
         anyhow::ensure!(
-            ids.all(|id| id.value() != agent),
+            !is_listed.context("the drain has begun, but its end cannot be observed")?,
             "the drain has begun, but these masters do not show its progress; see `tepui agents`"
         );
     }
