@@ -122,6 +122,7 @@ impl Server {
 
         // Before recovery, because running tasks are waiting for it.
         let dns = startup.start_dns(&info).await;
+        let version = format_version(dns.as_deref());
 
         let RecoveredContainers { processes, executors, adopted, networks: mut recovered } =
             startup.recover(file.state().clone()).await?;
@@ -132,7 +133,7 @@ impl Server {
 
         startup.start_disk_monitor().await;
         let CoreTasks { event_loop, journal } =
-            startup.start_core(info, file, containers, receivers, recovered)?;
+            startup.start_core(info, version, file, containers, receivers, recovered)?;
         startup.start_garbage_collector();
         drop((guards.0.disarm(), guards.1.disarm()));
 
@@ -349,6 +350,7 @@ impl Startup {
     fn start_core(
         &self,
         info: v1::AgentInfo,
+        version: String,
         file: JournalFile,
         containers: Containerizer,
         receivers: LoopReceivers,
@@ -359,7 +361,7 @@ impl Startup {
         let info = v1::AgentInfo { port: Some(advertised.port().into()), ..info };
         let enrollment =
             self.security.clone().maintain(handle.clone(), self.layout.clone(), info.hostname().to_owned());
-        let core = core_config(config, advertised.ip(), info);
+        let core = core_config(config, advertised.ip(), info, version);
 
         let masters = self.masters.clone();
         let reported = self.masters.subscribe();
@@ -558,14 +560,29 @@ fn agent_info(
     }
 }
 
-fn core_config(config: &Config, host: IpAddr, info: v1::AgentInfo) -> tepui_agent_core::Config {
+/// Returns the version to register with. Its build metadata has the agent's limits, as `tepui_jobs_status::needs`
+/// reads them.
+fn format_version(dns: Option<&DnsService>) -> String {
+    match dns.map(DnsService::host_address) {
+        None => format!("{PRODUCT_VERSION}+no-dns"),
+        Some(None) => format!("{PRODUCT_VERSION}+no-host-dns"),
+        Some(Some(_)) => PRODUCT_VERSION.to_owned(),
+    }
+}
+
+fn core_config(
+    config: &Config,
+    host: IpAddr,
+    info: v1::AgentInfo,
+    version: String,
+) -> tepui_agent_core::Config {
     use crate::runtime::milliseconds;
     let mut seed = [0; 32];
     rand::rng().fill_bytes(&mut seed);
 
     let timers = &config.timers;
     let mut core = tepui_agent_core::Config::new(info, host.to_string(), seed);
-    core.version = PRODUCT_VERSION.to_owned();
+    core.version = version;
     core.has_namespaces = namespaces::can_unshare();
     if let Ok(devices) = std::env::var(tepui_agent_core::GPU_VARIABLE) {
         core.gpu_devices = devices.split_terminator(',').map(|id| id.trim().to_owned()).collect();

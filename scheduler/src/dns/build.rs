@@ -71,12 +71,7 @@ pub(super) fn build_zone(registry: &Registry) -> BuiltZone {
     let mut zone = BuiltZone::default();
     let mut candidates = Vec::new();
     let mut role_items = BTreeMap::<&str, usize>::new();
-    for driver in registry.drivers.values() {
-        // Registers outlive the framework and its tasks.
-        if !registry.frameworks.contains_key(&FrameworkId::from(driver.framework_id.as_str())) {
-            continue;
-        }
-
+    for driver in list_publishers(registry) {
         let items = role_items.entry(driver.top_level_role()).or_default();
         for candidate in read_candidates(registry, driver) {
             let size = count_items(&candidate.service);
@@ -107,6 +102,28 @@ pub(super) fn build_zone(registry: &Registry) -> BuiltZone {
     zone
 }
 
+/// Returns the driver that has a service's name in a role, if any publishes it.
+pub(crate) fn find_holder<'a>(registry: &'a Registry, role: &str, service: &str) -> Option<&'a str> {
+    let name = dns::service_name(role, service);
+    let drivers = list_publishers(registry).filter(|driver| get_role(driver) == role);
+    let candidates = drivers.flat_map(|driver| read_candidates(registry, driver));
+    let claims = candidates
+        .filter(|candidate| candidate.service.name == name)
+        .map(|candidate| (candidate.seniority, candidate.driver.name()));
+    claims.min().map(|(_, driver)| driver)
+}
+
+/// Omits the drivers whose registers have outlived their framework and its tasks.
+fn list_publishers(registry: &Registry) -> impl Iterator<Item = &DriverRecord> {
+    let drivers = registry.drivers.values().map(|driver| &**driver);
+    drivers
+        .filter(|driver| registry.frameworks.contains_key(&FrameworkId::from(driver.framework_id.as_str())))
+}
+
+fn get_role(driver: &DriverRecord) -> &str {
+    driver.spec.as_ref().and_then(|spec| spec.role.as_deref()).unwrap_or(role::ANY)
+}
+
 impl BuiltZone {
     fn omit(&mut self, candidate: &Candidate<'_>, cause: OmissionCause) {
         if self.omitted.len() == MAX_OMISSIONS {
@@ -124,7 +141,7 @@ fn count_items(service: &ZoneService) -> usize {
 
 /// Returns a driver's services. Those that have only endpoints get a name and SRV records, but no instance names.
 fn read_candidates<'a>(registry: &'a Registry, driver: &'a DriverRecord) -> Vec<Candidate<'a>> {
-    let role = driver.spec.as_ref().and_then(|spec| spec.role.as_deref()).unwrap_or(role::ANY);
+    let role = get_role(driver);
     let create = |name: &str, seniority| Candidate {
         driver,
         seniority,

@@ -9,6 +9,6 @@ mod build;
 mod feed;
 mod transfer;
 
-pub(crate) use build::{OmissionCause, OmittedService};
+pub(crate) use build::{OmissionCause, OmittedService, find_holder};
 pub(crate) use feed::ZoneFeed;
 pub(crate) use transfer::handle;

@@ -53,6 +53,8 @@ kinds! {
     STREAM_WARNING: "stream_warning", Warning, 0, "a-stream-is-stalled-or-has-failed";
     ROUTE_REFUSED: "route_refused", Warning, 0, "a-route-is-not-served";
     DNS_NAME_REFUSED: "dns_name_refused", Warning, 0, "a-service-has-no-dns-name";
+    DNS_UNAVAILABLE: "dns_unavailable", Warning, 0, "a-service-has-no-dns-name";
+    AGENT_OUTDATED: "agent_outdated", Warning, 0, "a-job-needs-newer-agents";
     DRAIN_BLOCKED: "drain_blocked", Warning, 30_000, "a-drain-does-not-finish";
     FRAMEWORK_DISCONNECTED: "framework_disconnected", Warning, 30_000, "a-framework-gets-no-offers";
     GUARANTEE_UNMET: "guarantee_unmet", Warning, 0, "a-guarantee-is-not-met";

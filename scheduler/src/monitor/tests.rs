@@ -41,6 +41,35 @@ pub(super) fn with_agents(sizes: &[&str]) -> Registry {
     registry
 }
 
+#[test]
+fn a_job_with_new_keys_is_reported_while_an_older_agent_can_get_its_driver() {
+    let mut registry = with_agents(&["cpus:1", "cpus:1"]);
+    Arc::make_mut(registry.agents.get_mut("a1").unwrap()).version = "0.1.0".to_owned();
+    let driver = DriverRecord { state: DriverState::DriverBackoff as i32, ..Default::default() };
+    registry.drivers.insert("d".into(), Arc::new(driver));
+
+    let job = json!({
+        "name": "db", "kind": "service", "version": 1, "state": "running",
+        "counts": tepui_jobs_status::Counts::default(), "needs": {"new_keys": ["`init`"]},
+    });
+    let mut jobs = JobLists::new();
+    let list = jobs.entry("d".to_owned()).or_default();
+    list.jobs = Arc::new([serde_json::from_value(job).unwrap()]);
+    list.error = Some("it is not running");
+    let find_reason = |registry: &Registry| {
+        let problems = detect::find_problems(Inputs { jobs: &jobs, ..inputs(registry, 0) });
+        problems
+            .into_iter()
+            .find(|problem| problem.kind.name == "agent_outdated")
+            .map(|problem| problem.cause.why)
+    };
+
+    let why = find_reason(&registry).unwrap();
+    assert!(why.starts_with("It uses `init`") && why.contains("on agent a1:"), "{why}");
+    Arc::make_mut(registry.agents.get_mut("a1").unwrap()).deactivated = true;
+    assert_eq!(find_reason(&registry), None);
+}
+
 #[track_caller]
 fn assert_waits(registry: &Registry, needs: &str, expected: &str) {
     let (mut registry, resources) = (registry.clone(), Resources::parse(needs).unwrap().to_proto());

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tepui_jobs_status::needs::strip_limits;
 use tepui_proto::ids::AgentId;
 use tepui_proto::origin::AGENT_CAPABILITIES;
 use tepui_proto::resources::Resources;
@@ -99,7 +100,7 @@ pub(crate) fn unallocated(registry: &Registry, offered: &Offered, record: &Arc<A
     Agent {
         agent_info: record.info.as_deref().cloned(),
         active: Some(registry.is_agent_connected(record) && !record.deactivated),
-        version: Some(record.version.clone()),
+        version: Some(strip_limits(&record.version).to_owned()),
         pid: pid(record),
         registered_time: time_info(record.registered_wall_ms),
         reregistered_time: time_info(record.reregistered_wall_ms),

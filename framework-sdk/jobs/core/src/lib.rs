@@ -39,5 +39,5 @@ pub use scheduler::JobScheduler;
 pub use storage::records::{RECORD_PREFIX, RecordError};
 pub use tepui_jobs_status::{
     Blocked, BlockedAction, Counts, Endpoint, JobDemand, JobEvent, JobState, JobStatus, JobSummary, Plan,
-    RunStatus, TaskSummary, WaitingCause,
+    RunStatus, TaskSummary, UploadedFile, WaitingCause, needs,
 };

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use tepui_jobs_status::needs::JobNeeds;
 use tepui_jobs_status::{Counts, Endpoint, JobState, JobStatus, JobSummary, Plan, RunStatus, TaskSummary};
 
 use crate::context::Context;
@@ -49,6 +50,18 @@ impl Job {
             next_run_at_ms: self.next_run_at_ms,
             demand: self.describe_demand(),
             blocked: self.list_blocked(context),
+            needs: self.find_needs(state),
+        }
+    }
+
+    /// Only a job that may have tasks needs names, but a driver must read every stored version of every job.
+    fn find_needs(&self, state: JobState) -> JobNeeds {
+        let is_over =
+            matches!(state, JobState::Succeeded | JobState::Failed | JobState::Stopping | JobState::Stopped);
+        let keys: BTreeSet<_> = self.specs.values().flat_map(|spec| spec.list_new_keys()).collect();
+        JobNeeds {
+            new_keys: keys.into_iter().map(str::to_owned).collect(),
+            names: if is_over { None } else { self.spec().find_needs().names },
         }
     }
 
@@ -161,6 +174,7 @@ impl Job {
             tasks: terminated.chain(active.take(MAX_LISTED_ITEMS)).collect(),
             endpoints: endpoints.take(MAX_LISTED_ITEMS).collect(),
             events: self.record.events.iter().cloned().collect(),
+            uploads: self.spec().list_uploads(),
         }
     }
 
@@ -172,6 +186,7 @@ impl Job {
             current_version: current.map(|_| self.record.version),
             changes: scaled.map(|current| current.changed_keys(spec)).unwrap_or_default(),
             next_run_at_ms: spec.schedule.as_ref().and_then(|schedule| schedule.next_after(now_ms)),
+            uploads: spec.list_uploads(),
             ..Plan::default()
         };
 

@@ -241,6 +241,7 @@ fn read_file(section: &mut Section<'_>) -> ConfigFile {
         source: section.has("source").then(|| section.text("source")),
         template: section.boolean("template", true),
         mode,
+        source_uses_names: false,
     }
 }
 

@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use tepui_job_file::Problem;
-use tepui_jobs_core::spec::{FetchUri, JobSpec};
+use tepui_jobs_core::spec::{FetchUri, JobSpec, mentions_names};
 use tepui_proto::artifact::{ArtifactHasher, ArtifactId};
 use tepui_proto::task_setup::MAX_FILE_BYTES;
 use tepui_sdk::artifacts::{ArtifactError, LocalFile};
@@ -83,7 +83,8 @@ pub(super) fn resolve(spec: &mut JobSpec, dir: &Path, problems: &mut Vec<Problem
         let entry = &spec.task.files[index];
         let Some(source) = &entry.source else { continue };
         let uri = match read_source(spec, &dir.join(source), entry.template) {
-            Ok(upload) => {
+            Ok((upload, content)) => {
+                spec.task.files[index].source_uses_names = mentions_names(&String::from_utf8_lossy(&content));
                 let uri = upload.to_fetch(false).uri;
                 uploads.push(upload);
                 uri
@@ -110,7 +111,7 @@ fn resolve_fetch(entry: &mut FetchUri, dir: &Path) -> Result<Upload, ArtifactErr
     Ok(upload)
 }
 
-fn read_source(spec: &JobSpec, path: &Path, is_template: bool) -> Result<Upload, String> {
+fn read_source(spec: &JobSpec, path: &Path, is_template: bool) -> Result<(Upload, Vec<u8>), String> {
     let file = LocalFile::new(path).map_err(|error| describe(&error))?;
     let mut content = Vec::new();
     File::open(path)
@@ -124,7 +125,7 @@ fn read_source(spec: &JobSpec, path: &Path, is_template: bool) -> Result<Upload,
     if is_template {
         spec.check_template(&content).map_err(|mistake| format!("{name}: {mistake}"))?;
     }
-    Ok(Upload { file, id: ArtifactId::from_content(&content) })
+    Ok((Upload { file, id: ArtifactId::from_content(&content) }, content))
 }
 
 fn describe(error: &ArtifactError) -> String {

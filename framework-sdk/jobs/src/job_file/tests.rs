@@ -174,6 +174,7 @@ fn a_job_without_the_newer_keys_is_stored_and_launched_without_them() {
     for key in ["max_unavailable", "fixed_ports", "readiness", "uploads", "files", "init", "shm_size"] {
         assert!(!spec.encode().contains(key), "{key}");
     }
+    assert!(spec.find_needs().is_empty());
     let task = json!(task_info::build(&spec, TaskLaunch::default())).to_string();
     assert!(!task.contains(task_setup::VARIABLE) && !task.contains(task_setup::GUARD_URI));
 }
@@ -194,6 +195,11 @@ fn local_files_are_named_by_content_and_templates_are_checked() {
 
     let file = parse(b"${PORT_SQL} ${DB_PASSWORD} ${MESOS_SANDBOX} \xe9").unwrap();
     assert_eq!(file.uploads.len(), 2);
+    let needs = file.spec.find_needs();
+    assert_eq!(needs.new_keys.join(" "), "`files` `fixed_ports` `init` `readiness` `shm_size`");
+    assert_eq!(needs.names, None);
+    let stored = parse(b"peer=${TEPUI_DNS_DOMAIN}").unwrap().spec.encode();
+    assert!(JobSpec::decode(&stored).unwrap().find_needs().names.is_some());
     assert_eq!(JobSpec::decode(&file.spec.encode()).unwrap(), file.spec);
     assert_eq!(file.spec.changed_keys(&parse(b"other").unwrap().spec), ["files"]);
     assert!(parse(b"\n${port_sql}").unwrap_err().ends_with("in line 2; did you mean `PORT_SQL`?"));

@@ -3,9 +3,10 @@
 //! Masters and the CLI read these reports. The scheduler that writes them is in `tepui-jobs-core`.
 
 pub mod constraint;
+pub mod needs;
 mod views;
 
 pub use views::{
     Blocked, BlockedAction, Counts, Endpoint, JobDemand, JobEvent, JobState, JobStatus, JobSummary, Plan,
-    RunStatus, TaskSummary, WaitingCause,
+    RunStatus, TaskSummary, UploadedFile, WaitingCause,
 };

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use tepui_proto::legacy_text;
 
+use crate::needs::JobNeeds;
+
 /// State of a job or of one run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -64,6 +66,9 @@ pub struct JobSummary {
     /// Updates, drains and instances of a service that wait.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub blocked: Vec<Blocked>,
+    /// What not every agent may have. Absent from a driver of 0.2.0.
+    #[serde(default, skip_serializing_if = "JobNeeds::is_empty")]
+    pub needs: JobNeeds,
 }
 
 impl JobSummary {
@@ -156,6 +161,16 @@ pub struct JobStatus {
     pub endpoints: Vec<Endpoint>,
     /// Recent events, oldest first.
     pub events: Vec<JobEvent>,
+    /// Those of the current version.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub uploads: Vec<UploadedFile>,
+}
+
+/// A file of `--file` or `--archive`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UploadedFile {
+    pub name: String,
+    pub uri: String,
 }
 
 /// One run of a batch job.
@@ -222,6 +237,9 @@ pub struct Plan {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocked: Option<String>,
     pub next_run_at_ms: Option<u64>,
+    /// Those that the job would have, including the ones that it keeps.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub uploads: Vec<UploadedFile>,
 }
 
 #[cfg(test)]
@@ -247,6 +265,7 @@ mod tests {
                 next_run_at_ms: None,
                 demand: None,
                 blocked: Vec::new(),
+                needs: JobNeeds::default(),
             };
             assert_eq!(summary.waiting(), Some((expected, reason)));
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use tepui_http::process::{BUILD_USER, build_time};
+use tepui_jobs_status::needs::strip_limits;
 use tepui_proto::v1::{Attribute, DomainInfo, Resource};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::Action;
@@ -242,7 +243,7 @@ fn select_agents<'a>(
             deactivated: record.deactivated,
             drain_info: drain.and_then(|drain| serde_json::to_value(drain.info()).ok()),
             estimated_drain_start_time_seconds: drain.map(|drain| to_seconds(drain.start_wall_ms)),
-            version: &record.version,
+            version: strip_limits(&record.version),
             capabilities: capabilities().collect(),
             full: full.then(|| FullResources::of(record.total(), &allocated(registry, &id), on_offer)),
         })

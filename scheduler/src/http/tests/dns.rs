@@ -15,7 +15,7 @@ use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::ids::TaskKey;
 use tepui_scheduler_core::registry::{AgentRecord, RegisterKey, RegisterRecord, SecurityMode, TaskRow};
 
-use super::fixture::{Fixture, serving};
+use super::fixture::{Fixture, serving, text};
 use super::secure_fixture::{self, bearer};
 use crate::runtime::role::Role;
 
@@ -128,6 +128,23 @@ async fn no_driver_can_take_a_name_of_another_role_or_an_older_one_of_its_own() 
     let feed = crate::dns::ZoneFeed::default();
     feed.update(&registry);
     assert_eq!(Vec::from_iter(feed.list_omitted().iter().map(|service| &service.driver)), ["ana-job"]);
+
+    // A client learns that before it submits a service, but only of a role that it sees.
+    let master = secure_fixture::start(SecurityMode::Strict, false);
+    master.publish(Registry {
+        security: secure_fixture::registry(SecurityMode::Strict).security,
+        ..registry.clone()
+    });
+    for (user, query, expected) in [
+        ("ana", "id=db&parent=ana-job", "true"),
+        ("ana", "id=db&parent=bob-job", "false"),
+        ("ana", "id=web&parent=ana-job", "false"),
+        ("bob", "id=db&parent=ana-job", "null"),
+    ] {
+        let path = format!("/tepui/v1/view/support?role=ana-role&{query}");
+        let body = text(master.get_as(&bearer(user), &path).await).await;
+        assert!(body.contains(&format!("\"name_taken\":{expected}")), "{user} {query}: {body}");
+    }
 
     // A page that is never rewritten keeps the name while the others change.
     let first_page = ServicePage::new("db", Vec::new(), Vec::new()).to_bytes();

@@ -19,7 +19,8 @@ pub(in crate::monitor) fn find_problems(registry: &Registry, omitted: &[OmittedS
         let cause = match service.cause {
             OmissionCause::Taken { .. } => Cause::new(
                 &format!(
-                    "the name {} leads to another service of this role, which had it first",
+                    "the name {} and the names of its instances lead to another service of this role, which had \
+                     them first",
                     service.name
                 ),
                 "Rename one of the services.",

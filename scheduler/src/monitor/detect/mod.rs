@@ -2,6 +2,7 @@
 
 mod agents;
 pub(super) mod dns;
+mod needs;
 pub(super) mod offers;
 mod placement;
 mod queue;
@@ -37,6 +38,7 @@ pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
     problems.extend(routes::find_problems(inputs.registry));
     problems.extend(volumes::find_problems(inputs));
     problems.extend(workloads::find_problems(inputs));
+    problems.extend(needs::find_problems(inputs));
     problems.extend(queue::find_problems(inputs));
     problems
 }

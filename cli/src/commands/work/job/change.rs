@@ -6,16 +6,19 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use serde_json::json;
-use tepui_jobs_core::spec::{JobKind, MAX_BATCH_COUNT};
+use tepui_jobs_core::spec::{JobKind, JobSpec, MAX_BATCH_COUNT};
 use tepui_jobs_core::{Applied, Command, Response};
 
 use super::target::{DriverArgs, JobHandle, UNEXPECTED_RESPONSE, describe_missing};
 use super::uploads::{self, UploadFlags};
 use super::wait::{self, WaitGoal};
-use super::{file, secrets, stream};
+use super::{file, secrets, stream, support};
 use crate::args::parse_duration;
 use crate::commands::work::workload_file::WorkloadFile;
 use crate::output::{self, print_status};
+
+/// How long `run` waits for the status from which it reports on the accepted version.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ChangeArgs {
@@ -40,6 +43,7 @@ impl ChangeArgs {
         let file = file::parse(&file, flags)?;
         let job = self.driver.select_for_file(&file).await?;
         secrets::check(&self.driver.client, &job, &file).await?;
+        Box::pin(support::check(&self.driver.client.client()?, &job, &file.spec)).await?;
         uploads::store(&self.driver.client.client()?, &file).await?;
 
         let applied = self.apply(&job, &Command::Run { spec: Box::new(file.spec.clone()) }).await;
@@ -72,6 +76,10 @@ impl ChangeArgs {
         else {
             bail!(UNEXPECTED_RESPONSE)
         };
+
+        if let Command::Run { spec } = command {
+            Box::pin(report_accepted(job, spec, applied.version)).await;
+        }
 
         let text = format!("job {name}: {}", describe_change(command, applied));
         let mut result =
@@ -115,6 +123,21 @@ impl ChangeArgs {
         anyhow::ensure!(outcome.succeeded, text);
         printed
     }
+}
+
+/// Says what a job file does not show about its version. The change is committed, so a failure here is no error.
+async fn report_accepted(job: &JobHandle, spec: &JobSpec, version: u64) {
+    let Ok(Ok(Some(status))) = tokio::time::timeout(REPORT_TIMEOUT, job.find_status(Some(0))).await else {
+        return;
+    };
+    if status.summary.version != version {
+        return;
+    }
+
+    if let Some(kept) = uploads::describe_kept(&status.uploads, spec) {
+        print_status(&format!("job {}: {kept}", job.name));
+    }
+    support::warn_if_driver_is_older(job, spec, &status);
 }
 
 fn describe_change(command: &Command, Applied { version, run, changed }: Applied) -> String {

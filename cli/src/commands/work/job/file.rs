@@ -13,9 +13,9 @@ use tepui_jobs_core::{Command, Rejection, Response};
 use tepui_std_ext::clock::unix_time_ms;
 use tepui_streaming::job::read_job_text;
 
-use super::secrets;
 use super::target::{DriverArgs, UNEXPECTED_RESPONSE};
-use super::uploads::UploadFlags;
+use super::uploads::{UploadFlags, describe_kept};
+use super::{secrets, support};
 use crate::commands::work::workload_file::WorkloadFile;
 use crate::output::{self, Format, print_status};
 
@@ -48,6 +48,8 @@ pub(super) async fn plan(path: &Path, uploads: &UploadFlags, args: &DriverArgs) 
     let file = parse(&WorkloadFile::read(path)?, uploads)?;
     let job = args.select_for_file(&file).await?;
     secrets::check(&args.client, &job, &file).await?;
+    Box::pin(support::check(&args.client.client()?, &job, &file.spec)).await?;
+
     let schedule = describe_schedule(&file.spec);
     let response = job.send(&Command::Plan { spec: Box::new(file.spec.clone()) }).await;
     let Some(Response::Plan(plan)) = response.map_err(|error| locate_rejection(&file, error))? else {
@@ -68,8 +70,9 @@ pub(super) async fn plan(path: &Path, uploads: &UploadFlags, args: &DriverArgs) 
             }
             None => String::new(),
         };
+        let kept = describe_kept(&plan.uploads, &file.spec).map(|line| line + "\n").unwrap_or_default();
         format!(
-            "job {} {change}\ntasks: {} to start, {} to replace, {} to stop\n{order}{schedule}",
+            "job {} {change}\ntasks: {} to start, {} to replace, {} to stop\n{order}{kept}{schedule}",
             job.name, plan.start, plan.replace, plan.stop
         )
     })

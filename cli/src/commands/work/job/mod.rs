@@ -8,6 +8,7 @@ mod logs;
 mod secrets;
 mod status;
 mod stream;
+mod support;
 mod target;
 mod uploads;
 mod wait;

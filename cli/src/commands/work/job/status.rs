@@ -11,8 +11,8 @@ use tepui_jobs_core::{Command, JobState, JobStatus, JobSummary, Response, Waitin
 use tepui_proto::stream_status::{StallNote, WAITING_KEY};
 use tepui_std_ext::duration::format_duration_ms;
 
-use super::stream;
 use super::target::{DriverArgs, JobHandle, UNEXPECTED_RESPONSE, describe_missing, ensure_one_role};
+use super::{stream, uploads};
 use crate::api::{self, items, to_text};
 use crate::commands::inspect::status::describe_problems;
 use crate::commands::work::stream::status as stream_status;
@@ -288,6 +288,7 @@ fn format_status(status: &JobStatus, role: &str) -> String {
         ("waiting", job.waiting_reason.clone()),
         ("blocked", blocked.map(|blocked| blocked.reason.clone())),
         ("failed", status.failed_version.map(|version| format!("version {version}"))),
+        ("uploads", uploads::format_list(status.uploads.iter())),
         ("next run", job.next_run_at_ms.map(format_utc)),
     ];
 

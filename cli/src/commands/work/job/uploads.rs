@@ -2,12 +2,16 @@
 
 use anyhow::{anyhow, ensure};
 use tepui_jobs::job_file::{JobFile, Upload};
+use tepui_jobs_core::UploadedFile;
+use tepui_jobs_core::spec::JobSpec;
 use tepui_proto::artifact::ArtifactId;
 use tepui_sdk::artifacts::{self, ArtifactError};
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1::command_info::Uri;
 
 use crate::files::{self, LocalFile};
+
+const SHOWN_DIGEST_DIGITS: usize = 12;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct UploadFlags {
@@ -52,6 +56,25 @@ impl UploadFlags {
         );
         files::parse_all(&self.files)
     }
+}
+
+/// Returns a line that names those of a job's uploads that `submitted` does not bring, if there are any.
+pub(super) fn describe_kept(uploads: &[UploadedFile], submitted: &JobSpec) -> Option<String> {
+    let kept = uploads.iter().filter(|file| submitted.task.uploads.iter().all(|new| new.uri != file.uri));
+    let kept = format_list(kept)?;
+    Some(format!(
+        "kept from an earlier run: {kept}; --file and --archive replace them, --clear-files drops them"
+    ))
+}
+
+/// Lists files with the start of their SHA-256, which tells two builds of one name apart.
+pub(super) fn format_list<'a>(files: impl Iterator<Item = &'a UploadedFile>) -> Option<String> {
+    let describe = |file: &UploadedFile| {
+        let digest = ArtifactId::from_uri(&file.uri).map(|id| id.to_string()).unwrap_or_default();
+        format!("{} (sha256 {digest:.SHOWN_DIGEST_DIGITS$})", file.name)
+    };
+    let names: Vec<_> = files.map(describe).collect();
+    (!names.is_empty()).then(|| names.join(", "))
 }
 
 /// Stores a job's files, and confirms that the masters have every uploaded file that it names.

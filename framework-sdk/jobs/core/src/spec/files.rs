@@ -1,6 +1,7 @@
 //! The files of a job: configuration files, and the uploads of `--file` that later submissions keep.
 
 use serde::{Deserialize, Serialize};
+use tepui_jobs_status::UploadedFile;
 use tepui_proto::template::{self, TemplateError};
 
 use super::{FetchUri, JobSpec};
@@ -17,6 +18,9 @@ pub struct ConfigFile {
     /// Whether variables are substituted.
     pub template: bool,
     pub mode: Option<u32>,
+    /// Whether the content of `source`, which only the client reads, mentions the cluster's DNS names.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub source_uses_names: bool,
 }
 
 impl FetchUri {
@@ -52,6 +56,12 @@ impl JobSpec {
             _ => "deliver it with `fetch`".to_owned(),
         };
         Err(format!("{error}; {remedy}"))
+    }
+
+    pub(crate) fn list_uploads(&self) -> Vec<UploadedFile> {
+        let describe =
+            |file: &FetchUri| UploadedFile { name: file.file_name().to_owned(), uri: file.uri.clone() };
+        self.task.uploads.iter().map(describe).collect()
     }
 
     /// Adds the uploads of the current version that this submission neither replaces nor clears.

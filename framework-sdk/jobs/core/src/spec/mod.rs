@@ -3,6 +3,7 @@
 //! The serialized form is stored in registers: a field may be added, with a default, but never renamed.
 
 mod files;
+mod needs;
 mod validate;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +14,7 @@ use tepui_proto::resources::Millis;
 use crate::schedule::Schedule;
 
 pub use files::ConfigFile;
+pub use needs::mentions_names;
 pub use tepui_jobs_status::constraint::{Constraint, ConstraintError, attribute_value, offer_attributes};
 pub use validate::{MAX_BATCH_COUNT, MAX_SERVICE_COUNT, MAX_SPEC_BYTES, SpecError};
 

@@ -105,3 +105,35 @@ fn new_archives_replace_all_earlier_ones_and_keep_their_order() {
     next.inherit_uploads(Some(&current));
     assert!(next.task.uploads == [archive("y"), archive("x"), build_upload("a")]);
 }
+
+#[test]
+fn a_job_reports_its_uploads_and_its_new_keys_while_it_is_stored_and_its_names_until_it_stops() {
+    let mut cluster = TestCluster::new(1, 4);
+    let mut spec = job("db", JobKind::Service, 1, 1.0);
+    cluster.run(&spec);
+    cluster.advance(10_000);
+    assert!(cluster.status("db").summary.needs.is_empty());
+
+    spec.task.uploads = vec![build_upload("a1")];
+    cluster.run(&spec);
+    spec.task.uploads.clear();
+    spec.task.env.insert("PEER".to_owned(), "0.db.any.tepui:1".to_owned());
+    cluster.run(&spec);
+    let status = cluster.status("db");
+    assert_eq!(status.uploads, [crate::UploadedFile { name: "a".to_owned(), uri: build_upload("a1").uri }]);
+    assert!(status.summary.needs.names.is_some());
+
+    cluster.apply(Command::Stop { name: "db".to_owned(), purge: false });
+    let needs = cluster.status("db").summary.needs;
+    assert_eq!((needs.new_keys, needs.names), (vec!["uploaded files".to_owned()], None));
+}
+
+#[test]
+fn only_variables_and_host_names_count_as_a_use_of_names() {
+    for text in ["${TEPUI_TASK_DNS}", "a.b.tepui", "http://a.b.tepui:80/", "a.${ROLE}.tepui. x"] {
+        assert!(crate::spec::mentions_names(text), "{text}");
+    }
+    for text in ["tepui run", "~/.tepui/config", "org.tepui.Main", "a.tepui-old", "é.tepui", "$TEPUI_DNS"] {
+        assert!(!crate::spec::mentions_names(text), "{text}");
+    }
+}

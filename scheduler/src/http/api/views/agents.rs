@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
+use tepui_jobs_status::needs::strip_limits;
 use tepui_proto::resources::{Identity, Resources};
 use tepui_proto::v1;
 use tepui_scheduler_core::authorization::{Action, Object};
@@ -72,7 +73,8 @@ pub(super) fn describe(scope: &Scope) -> ViewResult {
     let fields = json!({
         "service_count": services.len(),
         "service_tasks": service_tasks.collect::<Value>(),
-        "version": agent.version,
+        "version": strip_limits(&agent.version),
+        "ip": agent.ip,
         "registered_ms": agent.registered_wall_ms,
         "attributes": attributes.collect::<Value>(),
         "reservations": collect_reservations(scope, agent).into_iter().take(MAX_HOLDINGS).collect::<Value>(),

@@ -9,6 +9,7 @@
 //! tasks     tasks                                   usage   statistics and files, fetched from agents
 //! drivers   drivers, jobs, streams                  queue   demands that wait
 //! role_usage   CPU-, memory- and GPU-hours
+//! support      limits of agents, and taken DNS names
 //! ```
 
 mod agents;
@@ -18,6 +19,7 @@ mod queue;
 mod role_usage;
 mod roles;
 mod scope;
+mod support;
 mod tasks;
 mod usage;
 
@@ -53,7 +55,7 @@ static CLUSTER_PERMITS: Semaphore = Semaphore::const_new(1);
 type ViewResult = Result<Value, HttpError>;
 
 /// Each view's name, whether the leader knows more than a standby, and its parameters.
-const VIEWS: [(&str, bool, &str); 23] = [
+const VIEWS: [(&str, bool, &str); 24] = [
     ("cluster", true, "kind id parent"),
     ("overview", true, ""),
     ("events", true, "q sort order offset limit kind id parent severity after"),
@@ -77,6 +79,7 @@ const VIEWS: [(&str, bool, &str); 23] = [
     ("stream", true, "id"),
     ("queue", true, "q sort order offset limit state role kind"),
     ("role-usage", false, "q sort order offset limit role"),
+    ("support", true, "role id parent"),
 ];
 
 /// A request for a view.
@@ -165,6 +168,7 @@ impl ViewRequest<'_> {
             "stream" => drivers::describe_stream,
             "queue" => queue::list,
             "role-usage" => role_usage::list,
+            "support" => support::describe,
             _ => return Err(HttpError::not_found("no such view")),
         };
         self.scan(render).await
