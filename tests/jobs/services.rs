@@ -3,11 +3,13 @@
 use std::fs::File;
 
 use anyhow::{Context, Result};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tepui_testkit::{Prerequisite, require};
-use tepui_tests::harness::wait_for_text;
+use tepui_tests::harness::{self, eventually, wait_for_text};
 
-use crate::cluster::{JobCluster, expect_exit};
+use crate::cluster::{JobCluster, TEPUI, expect_exit};
 
 const WEB: &str = include_str!("../../examples/jobs/web.toml");
 const NO_DELAYS: &str =
@@ -138,4 +140,40 @@ async fn an_instance_keeps_its_ports_and_its_data_through_a_typo_and_a_larger_vo
     write("48MiB", 8)?;
     cluster.expect_failure("run db.toml", "cannot shrink to 8 MiB").await?;
     cluster.run("stop db --purge --wait").await.map(drop)
+}
+
+#[tokio::test]
+async fn an_interrupted_maintenance_restores_its_window_and_a_canceled_drain_ends_its_wait() -> Result<()> {
+    // The instance cannot leave the only agent.
+    let cluster = JobCluster(Box::pin(harness::start(harness::stable_options(TEPUI, 1, 1))).await?);
+    cluster.write(
+        "db.toml",
+        &format!("name = 'db'\nkind = 'service'\ncommand = 'exec sleep 600'\n{NO_DELAYS}"),
+    )?;
+    cluster.run("run db.toml --wait").await?;
+
+    let operator = cluster.0.operator()?;
+    let agent = operator.get_agents().await?.agents.remove(0).agent_info.and_then(|info| info.id);
+    let agent = agent.context("an agent ID")?;
+    let spawn = |line: &str| {
+        let mut command = cluster.0.cluster.command();
+        anyhow::Ok(command.args(line.split(' ')).stderr(File::create(cluster.path("errors"))?).spawn()?)
+    };
+    let has_printed = |text: &str| cluster.read_sorted_lines("errors").concat().contains(text);
+
+    expect_exit(spawn("maintenance plan 127.0.0.1 --in 1hrs")?, 0).await?;
+    let planned = operator.get_maintenance_schedule().await?;
+    let down = spawn("maintenance down 127.0.0.1")?;
+    eventually("the wait", || async { has_printed("waiting for the instances").then_some(()) }).await?;
+    assert_ne!(operator.get_maintenance_schedule().await?, planned);
+    kill(Pid::from_raw(i32::try_from(down.id().context("a PID")?)?), Signal::SIGINT)?;
+    expect_exit(down, 1).await?;
+    assert_eq!(operator.get_maintenance_schedule().await?, planned);
+
+    let drain = spawn(&format!("agents drain {} --wait", agent.value()))?;
+    eventually("the obstacle", || async { has_printed("Job db").then_some(()) }).await?;
+    operator.reactivate_agent(agent).await?;
+    expect_exit(drain, 1).await?;
+    assert!(has_printed("the drain was canceled"));
+    Ok(())
 }

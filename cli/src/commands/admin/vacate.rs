@@ -32,10 +32,6 @@ impl AgentProgress {
         self.0["state"] == "drained"
     }
 
-    pub(super) fn is_draining(&self) -> bool {
-        self.0["state"] == "draining"
-    }
-
     /// Returns whether the leader shows the agent as connected and without a drain.
     pub(super) fn is_in_service(&self) -> bool {
         let state = self.0["state"].as_str();

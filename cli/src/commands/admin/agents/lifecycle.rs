@@ -122,7 +122,7 @@ async fn wait_until_drained(client: &Client, agent: &str, timeout: Option<Durati
     let mut is_canceled = false;
     let has_ended = |progress: &AgentProgress| {
         is_canceled = has_begun && progress.is_in_service();
-        has_begun |= progress.is_draining();
+        has_begun |= !progress.is_in_service();
         is_canceled || progress.is_drained()
     };
 
