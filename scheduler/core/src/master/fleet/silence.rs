@@ -32,7 +32,10 @@ use crate::registry::{
     AgentCharges, FrameworkRecord, MarkSilent, Operation, Registry, SHARING_LEVEL, TaskRow,
 };
 
-const ROUNDS_PER_SUSPICION_TIMEOUT: u64 = 2;
+/// No flag changes this: a mark must arrive within a service's shutdown delay, while a stop can still be revoked.
+const ROUND_MS: u64 = 500;
+/// Interval at which an idle detector looks for frameworks that have begun to publish endpoints.
+const IDLE_CHECK_INTERVAL_MS: u64 = 1_000;
 /// By default, this adds one ping between two regular ones.
 const PING_ROUND: u32 = 6;
 const SILENT_ROUND: u32 = 9;
@@ -58,6 +61,8 @@ pub(super) struct SilenceDetector {
     /// Whether any agent has called since the last round.
     has_heard_any: bool,
     last_witness: Option<AgentId>,
+    /// The witnesses that were pinged since a host became late, and whether each has called since.
+    witnesses: BTreeMap<AgentId, bool>,
     pub(super) is_proposing: bool,
     /// The silent agents that the allocator and the frameworks know of.
     announced: OrdSet<AgentId>,
@@ -104,9 +109,9 @@ impl Master {
         self.announce_silence();
 
         let detector = &mut self.fleet.silence;
-        let is_enabled = self.config.suspicion_timeout_ms > 0 && self.registry.feature_level >= SHARING_LEVEL;
+        let is_enabled = self.registry.feature_level >= SHARING_LEVEL;
         let is_due = !detector.checked_frameworks.ptr_eq(&self.registry.frameworks)
-            || self.now.cluster_ms >= detector.checked_at_ms.saturating_add(self.config.suspicion_timeout_ms);
+            || self.now.cluster_ms >= detector.checked_at_ms.saturating_add(IDLE_CHECK_INTERVAL_MS);
         if is_enabled && is_due && !detector.is_armed {
             detector.checked_at_ms = self.now.cluster_ms;
             detector.checked_frameworks = self.registry.frameworks.clone();
@@ -121,6 +126,9 @@ impl Master {
         if let Some(host) = detector.hosts.get_mut(id) {
             host.quiet_rounds = 0;
         }
+        if let Some(has_called) = detector.witnesses.get_mut(id) {
+            *has_called = true;
+        }
     }
 
     pub(super) fn run_silence_round(&mut self) {
@@ -131,12 +139,12 @@ impl Master {
         if !detector.is_armed {
             return;
         }
-        let interval_ms = self.config.suspicion_timeout_ms.div_ceil(ROUNDS_PER_SUSPICION_TIMEOUT);
-        self.timers.arm(self.now.cluster_ms.saturating_add(interval_ms), Timer::Fleet(FleetTimer::Silence));
+        self.timers.arm(self.now.cluster_ms.saturating_add(ROUND_MS), Timer::Fleet(FleetTimer::Silence));
 
         let late = if self.are_agents_returning() { Vec::new() } else { self.count_silence_round() };
-        self.ping_late_hosts(&late);
+        // The proposal comes first, so that it judges only witnesses that have had a round to respond.
         self.propose_silence(&late);
+        self.ping_late_hosts(&late);
     }
 
     /// Visits only the agents whose tasks have changed, unless the watched frameworks have.
@@ -223,12 +231,31 @@ impl Master {
             let others = rotated.filter(|id| !targets.contains(*id) && !self.registry.is_agent_silent(id));
             let witnesses: Vec<AgentId> = others.take(WITNESSES).cloned().collect();
             self.fleet.silence.last_witness = witnesses.last().cloned();
-            targets.extend(witnesses);
+            for id in witnesses {
+                self.fleet.silence.witnesses.entry(id.clone()).or_default();
+                targets.insert(id);
+            }
+        } else {
+            self.fleet.silence.witnesses.clear();
         }
 
         for id in targets {
             self.send_to_agent(&id, Event { r#type: Some(event::Type::Ping as i32), ..Default::default() });
         }
+    }
+
+    /// Returns whether most agents have fallen silent together. The leader's network is then the likelier cause, and
+    /// they still serve. Only the hosts of services are watched, so the witnesses stand for the other agents.
+    fn is_mass_failure(&self, late: &[(AgentId, u32)]) -> bool {
+        let missing = late.iter().filter(|(_, rounds)| *rounds > PING_ROUND).count();
+        let missing = missing + self.registry.agent_index.silent.len();
+        let are_most_missing = missing * 2 > self.registry.reachable_agents();
+
+        let witnesses = &self.fleet.silence.witnesses;
+        let responses = witnesses.values().filter(|has_called| **has_called).count();
+        let have_most_responded = responses * 2 > witnesses.len();
+
+        missing > MAX_MINOR_FAILURE && (are_most_missing || !have_most_responded)
     }
 
     /// Proposes the marks that differ from the rounds. A proposal that fails is repeated by the next round.
@@ -238,11 +265,7 @@ impl Master {
             return;
         }
 
-        // If most hosts fall silent together, the leader's network is the likelier cause, and they still serve.
-        let missing = late.iter().filter(|(_, rounds)| *rounds > PING_ROUND).count();
-        let missing = missing + self.registry.agent_index.silent.len();
-        let is_mass_failure = missing > MAX_MINOR_FAILURE && missing * 2 > self.registry.reachable_agents();
-        let late = if is_mass_failure { &[] } else { late };
+        let late = if self.is_mass_failure(late) { &[] } else { late };
 
         let silent = late.iter().filter(|(_, rounds)| *rounds == SILENT_ROUND).map(|(id, _)| id);
         let heard = self.registry.agent_index.silent.iter().filter(|id| {

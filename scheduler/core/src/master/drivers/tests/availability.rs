@@ -5,7 +5,7 @@ use tepui_proto::outcome::TaskOutcome;
 use tepui_proto::tepui::agent_link::event;
 
 use super::*;
-use crate::master::FleetCall;
+use crate::master::{Config, FleetCall};
 use crate::testing::{launch, task};
 
 const STEP_MS: u64 = 50;
@@ -21,10 +21,47 @@ struct GuardedService {
     kills: Vec<String>,
 }
 
+fn start_instance(harness: &mut Harness, peer: &FrameworkPeer, host: &mut AgentPeer, name: &str) {
+    let agent_id = Some(host.id.to_proto());
+    let offer = harness.offers(peer).into_iter().find(|offer| offer.agent_id == agent_id).unwrap();
+    let notice = v1::Label { key: Some(NOTICE_LABEL.into()), value: Some(MAX_NOTICE_MS.to_string()) };
+    let labels = Some(v1::Labels { labels: vec![notice] });
+    let service = v1::TaskInfo { agent_id, labels, ..task(name, "cpus:1;mem:64") };
+    harness.accept_with(peer, &[&offer], vec![launch(vec![service])], Some(1e9));
+
+    harness.take_launch(host);
+    harness.report(host, name, TaskState::TaskRunning, uuid(100));
+    let status = harness.update(peer);
+    harness.acknowledge(peer, &status);
+}
+
+/// Advances time while only `agents` respond to pings.
+fn run_with(harness: &mut Harness, agents: &[AgentPeer], duration_ms: u64) {
+    for _ in 0..duration_ms / STEP_MS {
+        harness.advance(STEP_MS);
+        for agent in agents {
+            while let Some(event) = harness.try_agent_event(agent) {
+                if event.r#type() == event::Type::Ping {
+                    harness.pong(agent);
+                }
+            }
+        }
+    }
+}
+
 impl GuardedService {
     fn new(labels: Vec<v1::Label>) -> Self {
+        Self::with(Config::default(), labels)
+    }
+
+    fn with(config: Config, labels: Vec<v1::Label>) -> Self {
         let spec = DriverSpec { lease_ms: Some(3_600_000), ..spec_with(Policy::Always) };
-        let (mut fixture, mut home, launched) = Fixture::running(spec);
+        let mut fixture = Fixture { harness: Harness::with(config), updates: 0 };
+        let mut home = fixture.harness.agent("cpus:4;mem:1024");
+        fixture.submit(spec);
+        let launched = fixture.take_launch(&mut home);
+        fixture.report(&mut home, &launched, TaskState::TaskRunning);
+
         let info = v1::FrameworkInfo {
             id: Some(v1::FrameworkId { value: Some(launched.framework_id.clone()) }),
             labels: Some(v1::Labels { labels }),
@@ -33,19 +70,9 @@ impl GuardedService {
         };
         let harness = &mut fixture.harness;
         let peer = harness.subscribe(info, Some(&launched.token));
+        assert!(harness.event(&peer).subscribed.is_some());
 
-        let offer = harness.offer(&peer);
-        let notice = v1::Label { key: Some(NOTICE_LABEL.into()), value: Some(MAX_NOTICE_MS.to_string()) };
-        let service = v1::TaskInfo {
-            agent_id: Some(home.id.to_proto()),
-            labels: Some(v1::Labels { labels: vec![notice] }),
-            ..task("t", "cpus:1;mem:64")
-        };
-        harness.accept_with(&peer, &[&offer], vec![launch(vec![service])], Some(1e9));
-        harness.take_launch(&mut home);
-        harness.report(&mut home, "t", TaskState::TaskRunning, uuid(100));
-        let status = harness.update(&peer);
-        harness.acknowledge(&peer, &status);
+        start_instance(harness, &peer, &mut home, "t");
 
         let spare = harness.agent("cpus:4;mem:1024");
         Self { fixture, home, spare, launched, peer, pings: 0, kills: Vec::new() }
@@ -147,6 +174,46 @@ fn a_silent_host_is_marked_within_five_seconds_and_cleared_when_it_calls() {
     service.run([true, true], 700);
     assert!(!service.is_silent());
     assert_eq!(service.take_reports(), [false]);
+}
+
+#[test]
+fn the_suspicion_timeout_neither_delays_nor_disables_marks() {
+    // The second is the default of the `wan` profile.
+    for suspicion_timeout_ms in [0, 5_000] {
+        let config = Config { suspicion_timeout_ms, ..Config::default() };
+        let mut service = GuardedService::with(config, vec![guard_label()]);
+        service.run([true, true], 10_000);
+        service.fixture.harness.pong(&service.home);
+        service.run([false, true], 3_900);
+        assert!(!service.is_silent(), "{suspicion_timeout_ms}");
+
+        service.run([false, true], 700);
+        assert!(service.is_silent(), "{suspicion_timeout_ms}");
+    }
+}
+
+#[test]
+fn many_hosts_of_services_are_marked_only_if_the_leader_hears_most_other_agents() {
+    // Of 50 agents, the first 10 run instances and fall silent. The leader hears the last 3, or the last 40.
+    for (heard, duration_ms, marks) in [(3, 15_000, 0), (40, 5_000, 10)] {
+        let GuardedService { fixture, home, spare, peer, .. } = GuardedService::new(vec![guard_label()]);
+        let mut harness = fixture.harness;
+        let mut agents = vec![home];
+        for number in 1..10 {
+            let mut host = harness.agent("cpus:4;mem:1024");
+            start_instance(&mut harness, &peer, &mut host, &format!("t{number}"));
+            agents.push(host);
+        }
+        agents.push(spare);
+        agents.resize_with(50, || harness.agent("cpus:4;mem:1024"));
+
+        run_with(&mut harness, &agents, 11_000);
+        for agent in &agents {
+            harness.pong(agent);
+        }
+        run_with(&mut harness, &agents[50 - heard..], duration_ms);
+        assert_eq!(harness.registry.agent_index.silent.len(), marks, "{heard} agents are heard");
+    }
 }
 
 #[test]
