@@ -20,10 +20,15 @@ use tepui_proto::v1::{self, Filters, InverseOffer};
 use super::super::core::Master;
 use super::super::effect::LocalChange;
 use super::super::timers::Timer;
+use super::silence::is_guarding;
 use super::{FleetTimer, MAX_AGENTS_PER_TURN};
 use crate::allocator::refuse_ms;
 use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId, OfferId};
 use crate::status::time_info;
+
+/// A guarding framework compares a start with its own clock, and a drain waits for it without a limit. So it gets a
+/// start that has passed even if the clocks disagree. Drains keep their order.
+const GUARDED_DRAIN_BACKDATING_MS: u64 = 10 * 365 * 24 * 3_600_000;
 
 type AgentFramework = (AgentId, FrameworkId);
 
@@ -111,7 +116,10 @@ impl Master {
                 self.fleet.notices.get(agent).is_some_and(|notice| notice.frameworks.contains(&framework));
             let unavailability = match &record.drain {
                 Some(drain) if has_notice => {
-                    Some(v1::Unavailability { start: Some(time_info(drain.start_wall_ms)), duration: None })
+                    let is_guarded = is_guarding(&self.registry, &framework);
+                    let backdating_ms = if is_guarded { GUARDED_DRAIN_BACKDATING_MS } else { 0 };
+                    let start = time_info(drain.start_wall_ms.saturating_sub(backdating_ms));
+                    Some(v1::Unavailability { start: Some(start), duration: None })
                 }
                 _ => scheduled,
             };

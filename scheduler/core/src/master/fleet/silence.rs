@@ -88,7 +88,7 @@ fn find_watched_frameworks(registry: &Registry) -> BTreeSet<FrameworkId> {
         .collect()
 }
 
-fn is_guarding(registry: &Registry, framework: &FrameworkId) -> bool {
+pub(super) fn is_guarding(registry: &Registry, framework: &FrameworkId) -> bool {
     registry
         .frameworks
         .get(framework)

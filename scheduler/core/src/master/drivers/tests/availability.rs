@@ -146,6 +146,19 @@ fn a_drain_keeps_its_time_limit_for_other_frameworks_and_with_a_maximum_grace_pe
 }
 
 #[test]
+fn a_guarded_drain_has_begun_even_if_the_leaders_clock_is_ahead() {
+    let mut service = GuardedService::new(vec![guard_label()]);
+    let true_ns = i64::try_from(service.fixture.harness.now.wall_ms).unwrap() * 1_000_000;
+    service.fixture.harness.now.wall_ms += 400 * 24 * 3_600_000;
+    service.drain(None);
+    service.run([true, true], 1_000);
+
+    let events = service.fixture.harness.events(&service.peer);
+    let offers = events.into_iter().find_map(|event| event.inverse_offers).unwrap().inverse_offers;
+    assert!(offers[0].unavailability.unwrap().start.unwrap().nanoseconds() < true_ns);
+}
+
+#[test]
 fn only_a_drain_that_a_task_holds_can_be_canceled() {
     for (labels, is_canceled) in [(Vec::new(), false), (vec![guard_label()], true)] {
         let mut service = GuardedService::new(labels);
