@@ -38,6 +38,8 @@ pub(crate) fn create(layout: &Layout, name: &VolumeName) -> io::Result<()> {
 pub(crate) fn destroy(layout: &Layout, name: &VolumeName) -> io::Result<()> {
     let trash = layout.trash();
     fs::create_dir_all(&trash)?;
+
+    parent_dirs::restore_volume(&layout.volume(name))?;
     match fs::rename(layout.volume(name), trash.join(uuid::Uuid::new_v4().to_string())) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
@@ -151,8 +153,10 @@ pub(crate) fn expose(
     for resource in requested {
         if let Some(mount) = mount_of(resource)? {
             create(layout, &mount.name)?;
-            // The sandbox of a running executor belongs to its user.
-            parent_dirs::admit_to_volume(&layout.volume(&mount.name), fs::symlink_metadata(sandbox)?.uid())?;
+            // The user of a running executor, who owns its sandbox, needs the path on the host.
+            if fs::symlink_metadata(sandbox)?.uid() != 0 {
+                parent_dirs::restore_volume(&layout.volume(&mount.name))?;
+            }
             link(layout, &mount, in_use.contains(&mount.path), sandbox)?;
         }
     }
@@ -213,6 +217,7 @@ mod tests {
     use tepui_proto::v1::resource::disk_info::Persistence;
     use tepui_proto::v1::resource::{DiskInfo, ReservationInfo};
     use tepui_proto::v1::{Volume, volume};
+    use tepui_testkit::{Prerequisite, require};
 
     use super::*;
 
@@ -237,6 +242,28 @@ mod tests {
         assert_eq!(fs::read_dir(layout.trash()).unwrap().count(), 1);
         empty_trash(&layout);
         assert_eq!(fs::read_dir(layout.trash()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn an_enclosed_volume_outlasts_a_restart_and_is_destroyed_with_its_files() {
+        if !require(Prerequisite::Root) {
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
+        let name = name("a", "v");
+        let volume = layout.volume(&name);
+        create(&layout, &name).unwrap();
+        parent_dirs::enclose_volume(&volume).unwrap();
+
+        remove_unrecorded(&layout, &BTreeSet::from([name.clone()]));
+        create(&layout, &name).unwrap();
+        fs::write(volume.join("file"), "").unwrap();
+
+        destroy(&layout, &name).unwrap();
+        create(&layout, &name).unwrap();
+        parent_dirs::enclose_volume(&volume).unwrap();
+        assert_eq!(fs::read_dir(&volume).unwrap().count(), 0);
     }
 
     #[test]

@@ -64,11 +64,6 @@ impl ContainerSpec {
         self.namespaces.as_ref().is_some_and(|namespaces| namespaces.root.is_some())
     }
 
-    /// Returns whether the command starts as root in an image, where it may switch to any user.
-    pub(crate) fn starts_as_image_root(&self) -> bool {
-        self.has_image() && self.confinement.user.is_none()
-    }
-
     /// Returns the path of the pinned network namespace, unless the container is on the host's network.
     pub(crate) fn network_namespace(&self) -> Option<&str> {
         self.namespaces.as_ref()?.network.as_ref()?.namespace.as_deref()
@@ -143,9 +138,6 @@ pub(crate) struct Confinement {
     /// Whether the command inherits no variable of the shim's environment.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) clean_environment: bool,
-    /// Whether all users of the image can read the secret files, if the command starts as root.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) shares_secret_files: bool,
 }
 
 /// The user that a command runs as.

@@ -5,7 +5,7 @@
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, symlink};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
@@ -20,8 +20,6 @@ const DIR_PREFIX: &str = "/dev/shm/tepui-secrets-";
 const LINK: &str = "secrets";
 /// Where a container with an image has the files that its sandbox links to.
 const IMAGE_DIR: &str = "/mnt/mesos/secrets";
-/// The UID of user nobody.
-const OVERFLOW_UID: u32 = 65_534;
 const PLACEHOLDER: char = '\0';
 
 /// The values of a container's secrets.
@@ -62,21 +60,16 @@ impl ResolvedSecrets {
         symlink(&dir, runtime_dir.join(LINK))?;
         DirBuilder::new().mode(0o700).create(&dir)?;
 
-        let may_switch_user = spec.starts_as_image_root() && spec.confinement.shares_secret_files;
         for secret in &self.0 {
             let path = dir.join(&secret.id);
             File::options().write(true).create_new(true).mode(0o400).open(&path)?.write_all(&secret.value)?;
-            if secret.is_file && may_switch_user {
-                // SSH refuses a readable key only if it belongs to its own user.
-                let _unmapped = chown(&path, Some(OVERFLOW_UID), None);
-                fs::set_permissions(&path, Permissions::from_mode(0o444))?;
-            } else if secret.is_file {
+            // libpq, SSH and others refuse a secret that has another owner or a wider mode.
+            if secret.is_file {
                 spec.confinement.chown(&path)?;
             }
         }
 
-        // The names of mounted files are public in `/proc`, so only the directory keeps the host's users out.
-        if may_switch_user { Ok(()) } else { fs::set_permissions(&dir, Permissions::from_mode(0o711)) }
+        fs::set_permissions(&dir, Permissions::from_mode(0o711))
     }
 }
 

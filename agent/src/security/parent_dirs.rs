@@ -1,57 +1,50 @@
 //! Sandboxes and volumes that are protected by their parent directory instead of their own mode. All functions block.
 //!
 //! Many images start as root and then switch to a user of their own, which mode 0700 would lock out. Such a container
-//! reaches its directories through bind mounts, so their parents on the host can be closed in their place:
+//! reaches its directories through bind mounts, so their parents on the host can be private in their place:
 //!
 //! - The parent of a sandbox has only the other runs of the same task.
-//! - The parent of a volume has all volumes of its role. An ACL keeps it open to the users of those volumes, to whom
-//!   the role gives access to all of them anyway.
+//! - The parent of a volume is shared with the users of the role's other volumes. So the volume is *enclosed*: it moves
+//!   into a private directory, and its path becomes a symlink.
 //!
-//! A parent is closed before anything in it is opened, and the reverse.
+//! ```text
+//! volumes/roles/ROLE/ID            symlink to \private/ID
+//! volumes/roles/ROLE/\private      mode 0700
+//! volumes/roles/ROLE/\private/ID   the volume
+//! ```
+//!
+//! Any user can hold a descriptor of a directory whose parent is open, and would keep access through it. So the
+//! directory that is opened is always a new one, to which the entries move.
 
-use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
-use std::sync::Mutex;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
+use std::path::{Path, PathBuf};
 
-use rustix::fs::{XattrFlags, getxattr, setxattr};
 use rustix::io::Errno;
-use tepui_std_ext::sync::lock;
 
-use super::sandboxes::{TRAVERSABLE_MODE, is_owned_by_root, make_private, set_mode};
+use super::sandboxes::{PRIVATE_MODE, TRAVERSABLE_MODE, is_owned_by_root, make_private, set_mode};
 use crate::volumes::subdirs;
 
 const OPEN_MODE: u32 = 0o755;
+/// No volume has this name, because an ID cannot contain a backslash.
+const ENCLOSURE: &str = "\\private";
 
-/// The layout of an ACL is in Linux's `posix_acl_xattr.h`: a version, then entries that are sorted by tag and ID.
-const ACL_ATTRIBUTE: &str = "system.posix_acl_access";
-const ACL_VERSION: u32 = 2;
-const ACL_HEADER_BYTES: usize = 4;
-const MAX_ACL_BYTES: usize = 64 << 10;
-const TAG_OWNER: u16 = 0x01;
-const TAG_USER: u16 = 0x02;
-const TAG_GROUP: u16 = 0x04;
-const TAG_MASK: u16 = 0x10;
-const TAG_OTHER: u16 = 0x20;
-const NO_ID: u32 = u32::MAX;
-const ALL_ACCESS: u16 = 0o7;
-const READ_ACCESS: u16 = 0o5;
-
-/// Held while an ACL is read and written back.
-static UPDATING_ACL: Mutex<()> = Mutex::new(());
-
-/// Lets every user of a container reach the files in its sandbox, and no user of the host.
+/// Lets every user of a container reach the files in its new sandbox, and no user of the host.
 pub(crate) fn open_sandbox(sandbox: &Path) -> io::Result<()> {
     make_private(parent_of(sandbox)?)?;
+
+    let replacement = sandbox.with_added_extension("new");
+    fs::create_dir(&replacement)?;
+    move_entries(sandbox, &replacement)?;
+    fs::rename(&replacement, sandbox)?;
     set_mode(sandbox, TRAVERSABLE_MODE)
 }
 
 /// Lets a user other than root reach a sandbox whose parent an earlier run has closed.
 pub(crate) fn admit_to_sandbox(sandbox: &Path) -> io::Result<()> {
     let runs = parent_of(sandbox)?;
-    if !is_closed(runs)? {
+    if fs::metadata(runs)?.mode() & 0o007 != 0 {
         return Ok(());
     }
 
@@ -61,103 +54,93 @@ pub(crate) fn admit_to_sandbox(sandbox: &Path) -> io::Result<()> {
     set_mode(runs, OPEN_MODE)
 }
 
-/// Lets every user of a container enter a private volume that belongs to root. It stays private on a file system
-/// without ACLs.
-pub(crate) fn open_volume(volume: &Path) -> io::Result<()> {
-    // The image has given it to its own user.
-    if !is_owned_by_root(volume) {
-        return Ok(());
-    }
-
-    let role = parent_of(volume)?;
-    let _guard = lock(&UPDATING_ACL);
-    if !is_closed_by_acl(role)? {
-        // Their tasks may have started before users were recorded.
-        let owners = subdirs(role).filter_map(|other| Some(fs::metadata(other).ok()?.uid()));
-        if let Err(error) = write_acl(role, owners.collect(), true) {
-            tracing::warn!(path = %role.display(), %error, "failed to set an ACL; only root can use the volume");
+/// Lets every user of a container enter a volume that belongs to root, and no user of the host. Continues a move that
+/// was interrupted.
+pub(crate) fn enclose_volume(volume: &Path) -> io::Result<()> {
+    let enclosed = find_enclosed_path(volume)?;
+    if !is_enclosed(volume) {
+        // Its owner can use it where it is.
+        if !is_owned_by_root(volume) {
             return Ok(());
         }
+
+        DirBuilder::new().recursive(true).mode(PRIVATE_MODE).create(&enclosed)?;
+        if let Err(error) = move_entries(volume, &enclosed).and_then(|()| fs::remove_dir(volume)) {
+            // If nothing has moved, as from a mount point, the volume is intact.
+            fs::remove_dir(&enclosed).map_err(|_| describe_failed_move(volume, &enclosed, &error))?;
+            tracing::warn!(path = %volume.display(), %error, "failed to move a volume; only root can use it");
+            return Ok(());
+        }
+        symlink(to_link_target(volume), volume)?;
     }
 
-    set_mode(volume, OPEN_MODE)
+    make_private(parent_of(&enclosed)?)?;
+    // Once the image has given it to its own user, the mode is the image's too.
+    if is_owned_by_root(&enclosed) { set_mode(&enclosed, OPEN_MODE) } else { Ok(()) }
 }
 
-/// Lets a user reach a volume, now and after its parent has been closed.
-pub(crate) fn admit_to_volume(volume: &Path, uid: u32) -> io::Result<()> {
-    let role = parent_of(volume)?;
-    if uid == fs::metadata(role)?.uid() {
+/// Moves an enclosed volume back to its path, with mode 0700. Continues a move in either direction that was
+/// interrupted.
+pub(crate) fn restore_volume(volume: &Path) -> io::Result<()> {
+    let enclosed = find_enclosed_path(volume)?;
+    if !enclosed.is_dir() {
         return Ok(());
     }
 
-    let _guard = lock(&UPDATING_ACL);
-    let is_closed = is_closed_by_acl(role)?;
-    // An operator has chosen this mode.
-    if !is_closed && fs::metadata(role)?.mode() & 0o777 != OPEN_MODE {
-        return Ok(());
-    }
-
-    match write_acl(role, BTreeSet::from([uid]), is_closed) {
-        Err(error) if is_closed => Err(io::Error::other(format!(
-            "failed to add user {uid} to the ACL of {}: {error}",
-            role.display()
-        ))),
-        _ => Ok(()),
-    }
+    let restore = || {
+        make_private(&enclosed)?;
+        if is_enclosed(volume) {
+            fs::remove_file(volume)?;
+        } else if volume.exists() {
+            move_entries(volume, &enclosed)?;
+        }
+        fs::rename(&enclosed, volume)
+    };
+    restore().map_err(|error| describe_failed_move(volume, &enclosed, &error))
 }
 
-/// Returns whether an image has given a volume to its own user, behind a closed parent. Its mode is then the image's.
-pub(crate) fn is_managed_by_image(volume: &Path) -> bool {
-    !is_owned_by_root(volume) && parent_of(volume).and_then(is_closed_by_acl).unwrap_or(false)
+/// Returns whether the path of a volume is the symlink into a private directory.
+pub(crate) fn is_enclosed(volume: &Path) -> bool {
+    fs::read_link(volume).is_ok_and(|target| target == to_link_target(volume))
 }
 
-fn is_closed_by_acl(dir: &Path) -> io::Result<bool> {
-    Ok(is_closed(dir)? && read_acl_users(dir).is_ok_and(|users| !users.is_empty()))
+/// The target is relative, so that a copy of the role's directory is complete.
+fn to_link_target(volume: &Path) -> PathBuf {
+    Path::new(ENCLOSURE).join(volume.file_name().unwrap_or_default())
 }
 
-/// Returns whether other users cannot enter a directory.
-fn is_closed(dir: &Path) -> io::Result<bool> {
-    Ok(fs::metadata(dir)?.mode() & 0o007 == 0)
+fn find_enclosed_path(volume: &Path) -> io::Result<PathBuf> {
+    Ok(parent_of(volume)?.join(to_link_target(volume)))
 }
 
 fn parent_of(dir: &Path) -> io::Result<&Path> {
     Ok(dir.parent().ok_or(Errno::INVAL)?)
 }
 
-/// Adds users to the ACL of a directory, and sets whether it is closed to all others.
-fn write_acl(dir: &Path, mut users: BTreeSet<u32>, is_closed: bool) -> io::Result<()> {
-    users.extend(read_acl_users(dir)?);
-    let others = if is_closed { 0 } else { READ_ACCESS };
-
-    let mut entries = vec![(TAG_OWNER, ALL_ACCESS, NO_ID)];
-    entries.extend(users.into_iter().map(|uid| (TAG_USER, READ_ACCESS, uid)));
-    entries.extend([(TAG_GROUP, others, NO_ID), (TAG_MASK, READ_ACCESS, NO_ID), (TAG_OTHER, others, NO_ID)]);
-
-    let mut value = ACL_VERSION.to_le_bytes().to_vec();
-    for (tag, access, id) in entries {
-        value.extend(tag.to_le_bytes());
-        value.extend(access.to_le_bytes());
-        value.extend(id.to_le_bytes());
+/// Moves all entries of a directory into another, and replaces none.
+fn move_entries(from: &Path, to: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let target = to.join(entry.file_name());
+        if target.symlink_metadata().is_ok() {
+            return Err(io::Error::other(format!("both have {:?}", entry.file_name())));
+        }
+        fs::rename(entry.path(), target)?;
     }
-    Ok(setxattr(dir, ACL_ATTRIBUTE, &value, XattrFlags::empty())?)
+    Ok(())
 }
 
-fn read_acl_users(dir: &Path) -> io::Result<Vec<u32>> {
-    let mut value = vec![0_u8; MAX_ACL_BYTES];
-    let length = match getxattr(dir, ACL_ATTRIBUTE, &mut value[..]) {
-        Err(Errno::NODATA) => 0,
-        length => length?,
-    };
-
-    let (entries, _) = value.get(ACL_HEADER_BYTES..length).unwrap_or_default().as_chunks::<8>();
-    let users = entries.iter().filter_map(|&[tag_low, tag_high, _, _, id @ ..]| {
-        (u16::from_le_bytes([tag_low, tag_high]) == TAG_USER).then_some(u32::from_le_bytes(id))
-    });
-    Ok(users.collect())
+fn describe_failed_move(volume: &Path, enclosed: &Path, error: &io::Error) -> io::Error {
+    io::Error::other(format!(
+        "failed to move a volume between {} and {}: {error}; put all its files into one of them",
+        volume.display(),
+        enclosed.display()
+    ))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
     use std::os::unix::fs::chown;
     use std::os::unix::process::CommandExt;
     use std::process::Command;
@@ -170,7 +153,19 @@ mod tests {
         Command::new("test").arg("-x").arg(dir).uid(uid).gid(uid).status().unwrap().success()
     }
 
-    fn create_dirs<const N: usize>(parent: &Path, names: [&str; N]) -> [std::path::PathBuf; N] {
+    fn read_mode(dir: &Path) -> u32 {
+        fs::metadata(dir).unwrap().mode() & 0o777
+    }
+
+    fn list(dir: &Path) -> Vec<String> {
+        let entries = fs::read_dir(dir).unwrap();
+        let mut names: Vec<_> =
+            entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        names.sort();
+        names
+    }
+
+    fn create_dirs<const N: usize>(parent: &Path, names: [&str; N]) -> [PathBuf; N] {
         set_mode(parent, OPEN_MODE).unwrap();
         let dirs = names.map(|name| parent.join(name));
         for dir in &dirs {
@@ -181,22 +176,57 @@ mod tests {
     }
 
     #[test]
-    fn an_open_volume_is_out_of_reach_for_all_but_the_users_of_its_role() {
+    fn an_enclosed_volume_keeps_its_path_and_is_out_of_reach_for_the_other_users_of_its_role() {
         if !require(Prerequisite::Root) {
             return;
         }
         let role = tempfile::tempdir().unwrap();
-        let [of_image, earlier, later] = create_dirs(role.path(), ["image", "earlier", "later"]);
-        chown(&earlier, Some(11), None).unwrap();
+        let [volume, of_user, shared] = create_dirs(role.path(), ["image", "user", "shared"]);
+        chown(&of_user, Some(11), None).unwrap();
+        set_mode(&shared, OPEN_MODE).unwrap();
+        fs::write(volume.join("file"), "kept").unwrap();
+        let held = File::open(&volume).unwrap();
 
-        open_volume(&of_image).unwrap();
-        assert_eq!(fs::metadata(&of_image).unwrap().mode() & 0o777, OPEN_MODE);
-        assert!(!can_enter(12, &of_image));
+        enclose_volume(&volume).unwrap();
+        enclose_volume(&of_user).unwrap();
+        assert_eq!(fs::read_to_string(volume.join("file")).unwrap(), "kept");
+        assert_eq!(read_mode(&volume), OPEN_MODE);
+        assert!(!can_enter(11, &volume));
+        assert!(can_enter(11, &of_user) && can_enter(12, &shared));
+        assert_ne!(held.metadata().unwrap().ino(), fs::metadata(&volume).unwrap().ino());
 
-        chown(&later, Some(12), None).unwrap();
-        admit_to_volume(&later, 12).unwrap();
-        assert!(can_enter(11, &earlier) && can_enter(12, &later));
-        assert!(!can_enter(12, &earlier) && !can_enter(13, &of_image));
+        // The image gives it to a UID that a user of the host also has.
+        chown(&volume, Some(12), None).unwrap();
+        set_mode(&find_enclosed_path(&volume).unwrap(), 0o750).unwrap();
+        enclose_volume(&volume).unwrap();
+        assert_eq!(read_mode(&volume), 0o750);
+        assert!(!can_enter(12, &volume));
+
+        restore_volume(&volume).unwrap();
+        assert_eq!(list(&volume), ["file"]);
+        assert!(can_enter(12, &volume) && read_mode(&volume) == PRIVATE_MODE);
+    }
+
+    #[test]
+    fn an_interrupted_move_continues_in_either_direction_and_replaces_no_file() {
+        if !require(Prerequisite::Root) {
+            return;
+        }
+        for (finish, is_link) in [(enclose_volume as fn(&Path) -> _, true), (restore_volume, false)] {
+            let role = tempfile::tempdir().unwrap();
+            let [volume] = create_dirs(role.path(), ["v"]);
+            let enclosed = find_enclosed_path(&volume).unwrap();
+            fs::create_dir_all(&enclosed).unwrap();
+            for path in [volume.join("a"), volume.join("b"), enclosed.join("b"), enclosed.join("c")] {
+                fs::write(path, "").unwrap();
+            }
+
+            assert!(finish(&volume).unwrap_err().to_string().contains("both have \"b\""));
+            fs::remove_file(volume.join("b")).unwrap();
+            finish(&volume).unwrap();
+            assert_eq!(list(&volume), ["a", "b", "c"]);
+            assert_eq!(is_enclosed(&volume), is_link);
+        }
     }
 
     #[test]
@@ -206,8 +236,12 @@ mod tests {
         }
         let runs = tempfile::tempdir().unwrap();
         let [first, second] = create_dirs(runs.path(), ["first", "second"]);
+        symlink("volume", first.join("data")).unwrap();
+        let held = File::open(&first).unwrap();
+
         open_sandbox(&first).unwrap();
-        assert!(!can_enter(11, &first));
+        assert!(!can_enter(11, &first) && first.join("data").is_symlink());
+        assert_ne!(held.metadata().unwrap().ino(), fs::metadata(&first).unwrap().ino());
 
         chown(&second, Some(11), None).unwrap();
         admit_to_sandbox(&second).unwrap();

@@ -15,7 +15,7 @@ use crate::containerizer::NESTED_SANDBOXES_DIR;
 use crate::layout::Layout;
 use crate::volumes::subdirs;
 
-const PRIVATE_MODE: u32 = 0o700;
+pub(super) const PRIVATE_MODE: u32 = 0o700;
 pub(super) const TRAVERSABLE_MODE: u32 = 0o711;
 /// Extended attribute with a sandbox's role. A task that changes it can only disclose its own files.
 const ROLE_ATTRIBUTE: &str = "user.tepui.role";

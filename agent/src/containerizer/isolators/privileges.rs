@@ -9,7 +9,7 @@ use nix::unistd::{Uid, getgrouplist};
 use rustix::thread::{CapabilitySet, capabilities};
 use tepui_agent_core::container::{CapabilityOptions, ContainerOptions, capability_names};
 use tepui_agent_core::volume_of;
-use tepui_proto::{role_user, v1};
+use tepui_proto::{role_user, secret, v1};
 use tepui_tls::Mode;
 
 use super::{ImageAccounts, Isolator};
@@ -103,18 +103,16 @@ impl PrivilegesIsolator {
             parent_dirs::admit_to_sandbox(sandbox)?;
         }
 
-        for resource in &request.resources {
-            let Some(volume) = volume_of(resource).map(|name| layout.volume(&name)) else { continue };
-            if let Some(user) = &confinement.user {
-                parent_dirs::admit_to_volume(&volume, user.uid)?;
+        let unshared = request.resources.iter().filter(|resource| resource.shared.is_none());
+        for volume in unshared.filter_map(volume_of).map(|name| layout.volume(&name)) {
+            if !may_switch_user {
+                parent_dirs::restore_volume(&volume)?;
             }
-
-            let keeps_mode = may_switch_user && parent_dirs::is_managed_by_image(&volume);
-            if resource.shared.is_none() && !keeps_mode {
+            if !parent_dirs::is_enclosed(&volume) {
                 assign(&volume)?;
-                if may_switch_user {
-                    parent_dirs::open_volume(&volume)?;
-                }
+            }
+            if may_switch_user {
+                parent_dirs::enclose_volume(&volume)?;
             }
         }
         Ok(())
@@ -175,6 +173,16 @@ impl PrivilegesIsolator {
     }
 }
 
+/// Returns a hint for an image whose own program starts as root, and may switch to a user that cannot read its secrets.
+fn explain_secret_files(request: &LaunchRequest) -> Option<String> {
+    let mut variables = request.command.environment.iter().flat_map(|environment| &environment.variables);
+    let has_secret_file = variables.any(|variable| variable.name().starts_with(secret::FILE_PREFIX));
+
+    let hint = "only root can read the task's secret files. If the image switched to a user that was denied one, \
+                give that user a copy before, as in the init step `install -o USER -m 400 FILE /dev/shm/`";
+    (runs_own_program(request) && has_secret_file).then(|| hint.to_owned())
+}
+
 /// Returns whether the task runs its image's entrypoint or default command.
 fn runs_own_program(request: &LaunchRequest) -> bool {
     let Some(image) = &request.image else { return false };
@@ -226,19 +234,20 @@ impl Isolator for PrivilegesIsolator {
         confinement.rlimits = rlimits(request.container.as_ref());
         confinement.rlimits.extend(options.ulimits.iter().map(convert_rlimit));
         confinement.user = self.select_user(request, &options)?;
-        // Servers drop root. Client programs in a script do not, and some refuse a secret that others can read.
-        confinement.shares_secret_files = runs_own_program(request)
-            || request.resources.iter().any(|resource| volume_of(resource).is_some());
         confinement.hidden_variables = self.security.hidden_variables().to_vec();
 
-        spec.failure_hint = self.explain_missing_root(request, &options, spec);
+        spec.failure_hint = match spec.confinement.user {
+            Some(_) => self.explain_missing_root(request, &options, spec),
+            None => explain_secret_files(request),
+        };
 
+        self.assign_dirs(layout, request, spec)?;
         if self.security.is_protected()
             && let Some(role) = allocation_role(&request.resources)
         {
             sandboxes::record_role(Path::new(&spec.sandbox), role);
         }
-        self.assign_dirs(layout, request, spec)
+        Ok(())
     }
 }
 

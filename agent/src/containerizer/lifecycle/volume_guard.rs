@@ -221,7 +221,9 @@ impl VolumeGuard {
 
             let mut volumes = BTreeMap::new();
             for (name, size_bytes) in sizes {
-                let dir = layout.volume(&name);
+                // The path of an enclosed volume is a symlink.
+                let path = layout.volume(&name);
+                let dir = fs::canonicalize(&path).unwrap_or(path);
                 let used_bytes = disk::used_bytes(&dir);
                 let grown_bytes =
                     previous.get(&name).map_or(0, |before| used_bytes.saturating_sub(before.used_bytes));

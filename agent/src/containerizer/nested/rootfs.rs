@@ -18,7 +18,7 @@ use crate::images::Image;
 use crate::layout::Layout;
 use crate::runtime_dir::records;
 use crate::runtime_dir::spec::{ContainerSpec, Mount, NamespaceSpec};
-use crate::security::sandboxes;
+use crate::security::{parent_dirs, sandboxes};
 use crate::volumes;
 
 /// Returns the container's namespace configuration and the directories to create for it, as paths seen by the parent
@@ -51,8 +51,7 @@ pub(crate) fn plan_mounts(
 
                 // The shim resolves the rest as root, past the permissions of the base.
                 if let Some(user) = &parent.confinement.user
-                    && sandboxes::is_private(&from)
-                    && fs::metadata(&from)?.uid() != user.uid
+                    && is_foreign(&from, user.uid, parent.has_image())?
                 {
                     return reject_volume(volume, "its source belongs to another user");
                 }
@@ -88,6 +87,15 @@ pub(crate) fn plan_mounts(
         ..NamespaceSpec::default()
     };
     Ok((namespaces, dirs))
+}
+
+/// Returns whether the host keeps a user out of a base directory.
+fn is_foreign(base: &Path, uid: u32, has_image: bool) -> io::Result<bool> {
+    // An image has only its own volumes. Their modes do not protect them from other containers.
+    if parent_dirs::is_enclosed(base) && !has_image {
+        return Ok(true);
+    }
+    Ok(sandboxes::is_private(base) && fs::metadata(base)?.uid() != uid)
 }
 
 /// Splits a path in the parent's sandbox into a base directory that only the agent can replace and a path relative to
@@ -128,6 +136,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use tepui_agent_core::VolumeName;
+    use tepui_testkit::{Prerequisite, require};
 
     use super::*;
     use crate::runtime_dir::spec::OverlayRoot;
@@ -156,6 +165,20 @@ mod tests {
             assert_eq!(split(&sandbox, other), (sandbox.clone(), PathBuf::from(other)));
         }
         assert_eq!(split(&sandbox.join("containers/c"), "x"), (sandbox, PathBuf::from("tasks/t/x")));
+    }
+
+    #[test]
+    fn an_enclosed_volume_is_foreign_to_a_user_of_the_host() {
+        if !require(Prerequisite::Root) {
+            return;
+        }
+        let role = tempfile::tempdir().unwrap();
+        let volume = role.path().join("v");
+        fs::create_dir(&volume).unwrap();
+        parent_dirs::enclose_volume(&volume).unwrap();
+
+        assert!(is_foreign(&volume, 11, false).unwrap());
+        assert!(!is_foreign(&volume, 11, true).unwrap());
     }
 
     #[test]

@@ -1,16 +1,21 @@
 //! Tests of containers of type `DOCKER`, of images' users and working directories, and of confinement.
 
 use std::fs;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tepui_agent::Config;
+use tepui_proto::task_setup;
+use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1::{self, TaskState as State};
 use tepui_testkit::image::{BUSYBOX, Layer, TestImage};
 use tepui_testkit::{Prerequisite, require};
 
+use crate::api::executor_state::volume;
 use crate::containers::nested::call;
 use crate::fixture::{TestAgent, wait_for_lines};
 use crate::mock_master::{Master, shell};
@@ -87,7 +92,11 @@ fn as_root(line: &str, parameters: &str) -> Value {
 
 /// Stores a policy of the masters in which one setting is on.
 fn set_policy(config: &Config, setting: &str) {
-    let state = json!({"format": 1, "mode": "off", "policy": {setting: true}, "executor_key": "key"});
+    set_security(config, "off", setting);
+}
+
+fn set_security(config: &Config, mode: &str, setting: &str) {
+    let state = json!({"format": 1, "mode": mode, "policy": {setting: true}, "executor_key": "key"});
     tepui_tls::write_private(&config.work_dir.join("security/state.json"), state.to_string().as_bytes())
         .unwrap();
 }
@@ -299,6 +308,48 @@ async fn a_protected_agent_keeps_users_and_the_volumes_of_roles_apart() {
     assert!(!host.path().join("a.sock").exists());
     let parameters = format!("volume={}/new:/a workdir=/a/private/open", host.path().display());
     test.expect_failure(as_nobody("true", &parameters), "change directory to /a/private/open").await;
+}
+
+#[tokio::test]
+async fn an_image_that_drops_root_has_its_volume_and_secrets_and_no_user_of_the_host_has() {
+    let secure = |config: &mut Config| set_security(config, "mixed", "root_submissions");
+    let Some(mut test) = ImageAgent::start(|image| image, secure).await else { return };
+    let data = volume("v", "data");
+    let update =
+        event::UpdateResources { version: Some(1), resources: vec![data.clone()], ..Default::default() };
+    test.master.send(event::Type::UpdateResources, |event| event.update_resources = Some(update)).await;
+
+    let secret = json!({
+        "name": "TEPUI_SECRET_FILE:/run/key", "type": "SECRET",
+        "secret": {"type": "VALUE", "value": {"data": "aHVzaA=="}},
+    });
+    let as_app = |line: &str, init: &[&str]| {
+        let setup = json!({"name": task_setup::VARIABLE, "value": json!({"init": init}).to_string()});
+        let command = json!({
+            "shell": false, "user": "root", "arguments": ["app", "-c", line],
+            "environment": {"variables": [secret, setup]}, "uris": [{"value": task_setup::GUARD_URI}],
+        });
+        let mut task = docker(command, "entrypoint=su");
+        task["container"]["volumes"] = json!([{"host_path": "data", "container_path": "/db", "mode": "RW"}]);
+        task["resources"] = json!([data]);
+        task
+    };
+
+    let init = ["install -d -o app /db/18", "install -o app -m 400 /run/key /dev/shm/"];
+    let line = "stat -c %a:%u /run/key; cat /dev/shm/key > /db/18/file; chmod 644 /db/18/file";
+    test.expect_output(as_app(line, &init), "400:0").await;
+    test.expect_output(as_app("cat /mnt/mesos/sandbox/data/18/file", &["true"]), "hush").await;
+    test.expect_failure(as_app("cat /run/key", &["true"]), "only root can read the task's secret files")
+        .await;
+
+    let file = test.agent.work_dir().join("volumes/roles/web/v/18/file");
+    let can_read =
+        |uid| Command::new("test").arg("-r").arg(&file).uid(uid).gid(uid).status().unwrap().success();
+    assert_eq!([0, 1234, 65_534].map(can_read), [true, false, false]);
+
+    let plain = json!({"command": {"value": "cat data/18/file", "user": "nobody"}, "resources": [data]});
+    test.expect_output(plain, "hush").await;
+    assert_eq!([0, 1234, 65_534].map(can_read), [true, false, true]);
 }
 
 #[tokio::test]
