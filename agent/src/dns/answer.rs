@@ -19,6 +19,8 @@ const MAX_UDP_BYTES: u16 = 4096;
 /// Maximum number of records in a response, so that it always fits in a TCP message. They are chosen at random.
 const MAX_ADDRESS_RECORDS: usize = 1000;
 const MAX_SRV_RECORDS: usize = 300;
+/// In the third byte of a message.
+const TRUNCATION_FLAG: u8 = 0x02;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transport {
@@ -214,7 +216,14 @@ impl DnsQuery {
     }
 }
 
-fn is_truncated(bytes: &[u8]) -> bool {
+/// Marks a truncated response as complete. Its records are a random choice in any case.
+pub(super) fn clear_truncation(bytes: &mut [u8]) {
+    if let Some(flags) = bytes.get_mut(2) {
+        *flags &= !TRUNCATION_FLAG;
+    }
+}
+
+pub(super) fn is_truncated(bytes: &[u8]) -> bool {
     Header::read(&mut BinDecoder::new(bytes)).is_ok_and(|header| header.truncation)
 }
 

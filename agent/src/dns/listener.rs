@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use socket2::{Domain, SockRef, Socket, Type};
 use tepui_std_ext::fs::AtomicWrite;
 
 use super::host_config::RESOLV_CONF;
+use super::tcp_port::TcpPort;
 use crate::layout::Layout;
 use crate::shim::namespaces;
 
@@ -36,7 +37,7 @@ pub(crate) enum DnsError {
     #[error("failed to listen on {address}:53: {cause}")]
     Listen { address: Ipv4Addr, cause: io::Error },
     #[error(
-        "another server has TCP port 53 on all addresses, so large responses fail; bind it to specific ones"
+        "another server has TCP port 53 on all addresses, so large responses are incomplete; bind it to specific ones"
     )]
     TcpPortInUse,
     #[error("{RESOLV_CONF} does not exist, so only tasks with an image get one; create it, even if empty")]
@@ -48,25 +49,25 @@ pub(crate) struct DnsSockets {
     pub(super) address: Ipv4Addr,
     pub(super) udp: UdpSocket,
     /// Absent if another server listens on all addresses.
-    pub(super) tcp: Option<TcpListener>,
+    pub(super) tcp: Option<TcpPort>,
 }
 
 impl DnsSockets {
     /// Binds port 53 in the network namespace of the current thread.
     pub(crate) fn bind(address: Ipv4Addr) -> io::Result<Self> {
-        let tcp = TcpListener::bind((address, DNS_PORT))?;
+        let tcp = TcpPort::bind((address, DNS_PORT).into())?;
         let udp = UdpSocket::bind((address, DNS_PORT))?;
         // Set afterwards, so that two agents never share an address but a later server can still bind all addresses.
-        SockRef::from(&udp).set_reuse_address(true)?;
+        allow_sharing(&SockRef::from(&udp))?;
         Ok(Self { address, udp, tcp: Some(tcp) })
     }
 
-    /// Binds beside a server that listens on all addresses, which TCP does not allow.
+    /// Binds beside a server that listens on all addresses, which TCP rarely allows.
     fn bind_beside_wildcard(address: Ipv4Addr) -> io::Result<Self> {
         let udp = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
-        udp.set_reuse_address(true)?;
+        allow_sharing(&udp)?;
         udp.bind(&SocketAddr::from((address, DNS_PORT)).into())?;
-        Ok(Self { address, udp: udp.into(), tcp: TcpListener::bind((address, DNS_PORT)).ok() })
+        Ok(Self { address, udp: udp.into(), tcp: TcpPort::bind((address, DNS_PORT).into()).ok() })
     }
 
     /// Binds the agent's address on the host. Blocking.
@@ -108,6 +109,12 @@ impl DnsSockets {
         }
         self.tcp.is_none().then_some(DnsError::TcpPortInUse)
     }
+}
+
+/// Lets a socket coexist with one on all addresses that has either option. dnsmasq has the first, CoreDNS the second.
+fn allow_sharing(socket: &Socket) -> io::Result<()> {
+    socket.set_reuse_address(true)?;
+    socket.set_reuse_port(true)
 }
 
 /// Checks that an agent with this work directory can serve names to all tasks. One may be running. Blocking.

@@ -15,6 +15,7 @@ mod listener;
 mod replica;
 mod server;
 mod service;
+mod tcp_port;
 mod zone;
 
 #[cfg(test)]

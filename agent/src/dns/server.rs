@@ -11,12 +11,13 @@ use std::time::Duration;
 use hickory_proto::op::ResponseCode;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::answer::{DnsQuery, Transport};
+use super::answer::{DnsQuery, Transport, clear_truncation, is_truncated};
 use super::forward::{forward, read_message, write_message};
 use super::listener::DnsSockets;
 use super::service::DnsService;
+use super::tcp_port::TcpPort;
 
 /// Limits of all listeners together. One listener gets half, so that a container cannot starve the others.
 pub(super) const MAX_WAITING_QUERIES: usize = 256;
@@ -28,6 +29,9 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(4);
 /// Applies to a reverse lookup that the agent can answer itself, on a host that seems to have no resolver.
 const REVERSE_FORWARD_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Time that a client has to connect after a truncated response.
+const RETRY_WINDOW: Duration = Duration::from_secs(3);
+const FOREVER: Duration = Duration::from_secs(100 * 365 * 86_400);
 const ERROR_DELAY: Duration = Duration::from_millis(100);
 
 impl DnsService {
@@ -37,14 +41,18 @@ impl DnsService {
         sockets: DnsSockets,
     ) -> io::Result<impl Future<Output = ()> + Send + use<>> {
         sockets.udp.set_nonblocking(true)?;
-        let datagrams = self.clone().serve_datagrams(Arc::new(UdpSocket::from_std(sockets.udp)?));
+        let udp = Arc::new(UdpSocket::from_std(sockets.udp)?);
+        let tcp = sockets.tcp.map(Arc::new);
 
-        let mut connections = None;
-        if let Some(listener) = sockets.tcp {
-            listener.set_nonblocking(true)?;
-            connections = Some(self.clone().accept_connections(TcpListener::from_std(listener)?));
+        // Tasks inherit this option, and then never ask over UDP.
+        if let Some(tcp) = &tcp
+            && self.read_host().config.options.iter().any(|option| option == "use-vc")
+        {
+            tcp.open_for(FOREVER);
         }
 
+        let datagrams = self.clone().serve_datagrams(udp, tcp.clone());
+        let connections = tcp.map(|tcp| self.clone().serve_connections(tcp));
         Ok(async move {
             match connections {
                 Some(connections) => drop(tokio::join!(datagrams, connections)),
@@ -53,7 +61,7 @@ impl DnsService {
         })
     }
 
-    async fn serve_datagrams(self: Arc<Self>, socket: Arc<UdpSocket>) {
+    async fn serve_datagrams(self: Arc<Self>, socket: Arc<UdpSocket>, tcp: Option<Arc<TcpPort>>) {
         let mut waiting = JoinSet::new();
         let mut buffer = vec![0; MAX_QUERY_BYTES];
         loop {
@@ -74,11 +82,14 @@ impl DnsService {
                 Ok(query) if self.must_wait(&query) && waiting.len() < MAX_WAITING_QUERIES / 2 => {
                     let service = self.clone();
                     let socket = socket.clone();
-                    waiting
-                        .spawn(async move { socket.send_to(&service.resolve(&query).await, client).await });
+                    let tcp = tcp.clone();
+                    waiting.spawn(async move {
+                        let response = prepare_retry(&query, service.resolve(&query).await, tcp.as_deref());
+                        socket.send_to(&response, client).await
+                    });
                     continue;
                 }
-                Ok(query) => self.respond_at_once(&query),
+                Ok(query) => prepare_retry(&query, self.respond_at_once(&query), tcp.as_deref()),
                 Err(Some(rejection)) => rejection,
                 Err(None) => continue,
             };
@@ -86,8 +97,27 @@ impl DnsService {
         }
     }
 
-    async fn accept_connections(self: Arc<Self>, listener: TcpListener) {
+    async fn serve_connections(self: Arc<Self>, port: Arc<TcpPort>) {
         let mut connections = JoinSet::new();
+        loop {
+            match port.wait_until_open().await {
+                Ok(listener) => tokio::select! {
+                    () = self.accept_connections(&listener, &mut connections) => {}
+                    () = port.close_when_due() => {}
+                },
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept DNS queries over TCP");
+                    port.close_if_due(Instant::now() + FOREVER);
+                }
+            }
+        }
+    }
+
+    async fn accept_connections(
+        self: &Arc<Self>,
+        listener: &TcpListener,
+        connections: &mut JoinSet<io::Result<()>>,
+    ) {
         loop {
             tokio::select! {
                 accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS / 2 => match accepted {
@@ -167,6 +197,20 @@ impl DnsService {
             !address.is_loopback() && address != self.agent_ip && self.zone.borrow().has_address(address);
         is_peer.then_some(address)
     }
+}
+
+/// Opens the TCP port before a truncated response sends the client there. Without the port, the client would ask a
+/// server that denies the cluster's names, so it is left with the records that fit.
+fn prepare_retry(query: &DnsQuery, mut response: Vec<u8>, tcp: Option<&TcpPort>) -> Vec<u8> {
+    if !is_truncated(&response) {
+        return response;
+    }
+
+    let is_open = tcp.is_some_and(|tcp| tcp.open_for(RETRY_WINDOW));
+    if !is_open && query.zone_name().is_some() {
+        clear_truncation(&mut response);
+    }
+    response
 }
 
 /// With `route_localnet`, which port mappings turn on, other hosts can send to a loopback address.

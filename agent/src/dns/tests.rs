@@ -1,6 +1,6 @@
 //! Tests of the DNS server on loopback ports, with mock upstream servers, and of the files that tasks get.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,16 +9,18 @@ use futures::FutureExt;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, PTR};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
+use socket2::SockRef;
 use tepui_proto::dns::zone::{ZoneInstance, ZoneService, ZoneUpdate};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::answer::{DnsQuery, Transport, to_name};
+use super::answer::{DnsQuery, Transport, is_truncated, to_name};
 use super::forward::{read_message, write_message};
 use super::host_config::{HostResolver, rewrite_nsswitch};
 use super::server::{MAX_WAITING_QUERIES, is_local};
+use super::tcp_port::TcpPort;
 use super::zone::Zone;
 use super::{DnsService, DnsSockets, replica};
 
@@ -177,17 +179,13 @@ struct TestServer {
 impl TestServer {
     fn start() -> Self {
         let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let tcp = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let tcp = SocketAddr::from((Ipv4Addr::LOCALHOST, tepui_testkit::reserve_port()));
         let service = DnsService::new(None, AGENT_IP, create_zone());
         service.set_upstreams(Vec::new());
 
-        let mut server = Self {
-            service,
-            udp: udp.local_addr().unwrap(),
-            tcp: tcp.local_addr().unwrap(),
-            tasks: JoinSet::new(),
-        };
-        let sockets = DnsSockets { address: Ipv4Addr::LOCALHOST, udp, tcp: Some(tcp) };
+        let mut server = Self { service, udp: udp.local_addr().unwrap(), tcp, tasks: JoinSet::new() };
+        let sockets =
+            DnsSockets { address: Ipv4Addr::LOCALHOST, udp, tcp: Some(TcpPort::bind(tcp).unwrap()) };
         server.tasks.spawn(server.service.serve(sockets).unwrap());
         server
     }
@@ -208,12 +206,16 @@ impl TestServer {
     }
 
     async fn ask(&self, name: &str, kind: RecordType) -> String {
+        describe(&self.exchange(name, kind).await)
+    }
+
+    async fn exchange(&self, name: &str, kind: RecordType) -> Vec<u8> {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         socket.send_to(&create_query(name, kind).to_vec().unwrap(), self.udp).await.unwrap();
 
         let mut buffer = vec![0; 4096];
         let length = tokio::time::timeout(TEST_TIMEOUT, socket.recv(&mut buffer)).await.unwrap().unwrap();
-        describe(&buffer[..length])
+        buffer[..length].to_vec()
     }
 }
 
@@ -263,10 +265,47 @@ async fn a_tcp_connection_carries_several_queries_and_is_forwarded_over_tcp() {
         write_message(&mut stream, &response.to_vec().unwrap()).await.unwrap();
     });
 
+    assert!(is_truncated(&server.exchange("many.web.tepui", RecordType::A).await));
     let mut stream = TcpStream::connect(server.tcp).await.unwrap();
     for (name, expected) in [("example.test", "192.0.2.1"), ("0.my_db.web.tepui", "10.0.0.1")] {
         write_message(&mut stream, &create_query(name, RecordType::A).to_vec().unwrap()).await.unwrap();
         assert_eq!(describe(&read_message(&mut stream).await.unwrap()), expected);
+    }
+}
+
+#[tokio::test]
+async fn another_server_can_take_the_tcp_port_until_a_response_is_truncated() {
+    let mut server = TestServer::start();
+    assert_eq!(server.ask("0.my_db.web.tepui", RecordType::A).await, "10.0.0.1");
+    let other = TcpListener::bind((Ipv4Addr::UNSPECIFIED, server.tcp.port())).await.unwrap();
+
+    let partial = Message::from_vec(&server.exchange("many.web.tepui", RecordType::A).await).unwrap();
+    assert!(!partial.truncation && !partial.answers.is_empty());
+
+    // A child that another test is spawning may hold a copy of the socket.
+    SockRef::from(&other).shutdown(Shutdown::Read).unwrap();
+    let upstream = server.start_upstream(|response| vec![response.truncate()]).await;
+    server.service.set_upstreams(vec![upstream]);
+    assert!(is_truncated(&server.exchange("example.test", RecordType::A).await));
+    TcpStream::connect(server.tcp).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_tcp_port_is_free_again_after_each_time_that_it_was_open() {
+    let number = tepui_testkit::reserve_port();
+    let port = TcpPort::bind((Ipv4Addr::LOCALHOST, number).into()).unwrap();
+    let bind_all = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, number));
+
+    for _ in 0..2 {
+        assert!(port.open_for(Duration::ZERO));
+        let listener = port.wait_until_open().await.unwrap();
+        let _client = TcpStream::connect((Ipv4Addr::LOCALHOST, number)).await.unwrap();
+        let _accepted = listener.accept().await.unwrap();
+        assert!(bind_all().await.is_err());
+
+        port.close_when_due().await;
+        let other = bind_all().await.unwrap();
+        SockRef::from(&other).shutdown(Shutdown::Read).unwrap();
     }
 }
 
