@@ -53,22 +53,30 @@ impl OwnAddresses {
 
     /// Keeps the previous result if the resolver fails, so that its outage does not make tasks unhealthy.
     async fn resolve(&self, name: &str) -> Vec<IpAddr> {
-        let mut addresses = Vec::new();
-        if let Some(known) = lock(&self.latest).as_ref().filter(|known| known.name == name) {
-            addresses.clone_from(&known.addresses);
+        let mut previous = Vec::new();
+        if let Some(known) = lock(&self.latest).as_mut().filter(|known| known.name == name) {
+            previous.clone_from(&known.addresses);
             if known.at.elapsed() < CACHE_TTL {
-                return addresses;
+                return previous;
             }
+            // Other probes use the previous result meanwhile. Without one, each has to wait for the resolver.
+            known.at = Instant::now();
         }
 
-        // The probe may time out during the lookup, and the next one must not repeat it.
-        self.remember(name, &addresses);
-        if let Ok(Ok(found)) = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name, 0))).await
-        {
-            addresses = found.map(|address| address.ip()).collect();
-            self.remember(name, &addresses);
-        }
-        addresses
+        // The probe may time out first, and the next one must not start over.
+        let cache = self.clone();
+        let name = name.to_owned();
+        let lookup = tokio::spawn(async move {
+            let found =
+                tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0))).await;
+            let addresses: Vec<IpAddr> = match found {
+                Ok(Ok(found)) => found.map(|address| address.ip()).collect(),
+                Ok(Err(_)) | Err(_) => previous,
+            };
+            cache.remember(&name, &addresses);
+            addresses
+        });
+        lookup.await.unwrap_or_default()
     }
 
     fn remember(&self, name: &str, addresses: &[IpAddr]) {
@@ -80,4 +88,17 @@ impl OwnAddresses {
 /// A host name may belong to a load balancer, and a task can set the variables. Neither must lead a probe elsewhere.
 fn is_local(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn probes_that_overlap_the_first_lookup_get_its_result() {
+        let addresses = OwnAddresses::default();
+        let (first, second) = tokio::join!(addresses.resolve("127.0.0.2"), addresses.resolve("127.0.0.2"));
+        assert_eq!(first, [IpAddr::from([127, 0, 0, 2])]);
+        assert_eq!(second, first);
+    }
 }

@@ -23,6 +23,8 @@ use super::{Failure, cache, helper};
 const MAX_ATTEMPTS: u32 = 5;
 /// A registry that asks for longer pauses in total is given up, because other pulls wait for this one.
 const MAX_THROTTLED_TIME: Duration = Duration::from_secs(300);
+/// The limit for a mirror, which must not hold up the registry for long but may be the only host in reach.
+const MAX_MIRROR_THROTTLED_TIME: Duration = Duration::from_secs(30);
 
 /// An image name and the ways to reach it.
 #[derive(Clone, Serialize, Deserialize)]
@@ -126,7 +128,7 @@ impl<'a> RegistryClient<'a> {
         let mut denials = vec![0; endpoints.len()];
         let mut pending: Vec<usize> = (0..endpoints.len()).collect();
         let mut attempt = 1;
-        let mut throttled = Duration::ZERO;
+        let mut throttled = vec![Duration::ZERO; endpoints.len()];
 
         loop {
             let progress_before = progress.get();
@@ -139,12 +141,11 @@ impl<'a> RegistryClient<'a> {
                     denials[index] += 1;
                 }
                 if let Throttled(requested) = failures[index].kind {
-                    // No pull waits for a mirror.
                     let is_mirror = index + 1 < endpoints.len();
-                    if is_mirror || throttled.saturating_add(requested) > MAX_THROTTLED_TIME {
+                    let limit = if is_mirror { MAX_MIRROR_THROTTLED_TIME } else { MAX_THROTTLED_TIME };
+                    throttled[index] = throttled[index].saturating_add(requested);
+                    if throttled[index] > limit {
                         failures[index].kind = Permanent;
-                    } else {
-                        throttled += requested;
                     }
                 }
                 self.session.take();

@@ -39,7 +39,7 @@ const QUOTA_CHECKS_PER_WALK: u32 = 4;
 /// Nor do these walks take more than one part in this many of the time.
 const WALK_PAUSE_FACTOR: u32 = 100;
 const MAX_SEARCH_TIME: Duration = Duration::from_secs(5);
-/// Longest pause between the first two measurements of a shortage, which show who is writing.
+/// Longest pause between two measurements of a shortage, which shows who is writing.
 const MAX_GROWTH_WINDOW: Duration = Duration::from_millis(250);
 /// During a shortage, tasks are measured whenever one part in this many of the free space is gone.
 const STEPS_PER_FREE_SPACE: u64 = 20;
@@ -160,6 +160,8 @@ impl VolumeGuard {
                 }
             };
             if has_acted {
+                // Measured again at once, a writer would look idle, and an idle task could be killed in its place.
+                tokio::time::sleep(space.map_or(Duration::ZERO, find_growth_window)).await;
                 continue;
             }
 
@@ -240,8 +242,7 @@ impl VolumeGuard {
     async fn relieve(&mut self, space: DiskSpace, allocations: DiskAllocations) -> Option<bool> {
         if self.shortage.container_bytes.is_none() {
             self.measure_containers(&allocations, space).await?;
-            let window = Duration::from_millis(space.free_bytes / MAX_BYTES_PER_MS / 4);
-            tokio::time::sleep(window.min(MAX_GROWTH_WINDOW)).await;
+            tokio::time::sleep(find_growth_window(space)).await;
         }
         let containers = self.measure_containers(&allocations, space).await?;
 
@@ -414,6 +415,11 @@ impl VolumeGuard {
         }
         self.health.set_volume_alerts(alerts);
     }
+}
+
+/// Returns a pause in which even a fast writer takes only a quarter of the free space.
+fn find_growth_window(space: DiskSpace) -> Duration {
+    Duration::from_millis(space.free_bytes / MAX_BYTES_PER_MS / 4).min(MAX_GROWTH_WINDOW)
 }
 
 fn is_known(allocations: &DiskAllocations, sandbox: &Path) -> bool {

@@ -370,10 +370,16 @@ async fn the_image_directory_comes_first_then_mirrors_then_the_registry() {
     let app = || forced(with_login("app", LOGIN));
     origin.push("app", &image("origin"));
     assert_eq!(cluster.run(app()).await, "origin");
-    let requests = origin.count("");
+    let before_mirror = origin.count("");
     mirror.push("app", &image("mirror"));
     assert_eq!(cluster.run(app()).await, "mirror");
+    assert_eq!(origin.count(""), before_mirror);
     assert_eq!(mirror.count("Basic"), 0, "the registry's credentials are not for its mirror");
+
+    origin.inject("latest", vec![Fault::Status(404); 2]);
+    mirror.inject("latest", vec![Fault::Throttle("0")]);
+    assert_eq!(cluster.run(app()).await, "mirror");
+    let requests = origin.count("");
 
     image("local").write_layout(&dir.path().join("app"), "latest");
     // Commit 18d3b30 applied layers incorrectly, and stored the result under this key.
