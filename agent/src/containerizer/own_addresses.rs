@@ -94,11 +94,11 @@ fn is_local(address: IpAddr) -> bool {
 mod tests {
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn probes_that_overlap_the_first_lookup_get_its_result() {
         let addresses = OwnAddresses::default();
-        let (first, second) = tokio::join!(addresses.resolve("127.0.0.2"), addresses.resolve("127.0.0.2"));
-        assert_eq!(first, [IpAddr::from([127, 0, 0, 2])]);
+        let (first, second) = tokio::join!(addresses.resolve("localhost"), addresses.resolve("localhost"));
+        assert!(first.iter().any(IpAddr::is_loopback));
         assert_eq!(second, first);
     }
 }
