@@ -297,7 +297,7 @@ mod tests {
         let named = |name: &str| findings.iter().find(|finding| finding.name == name).unwrap();
         assert_eq!(named(WORK_DIR_CHECK).status, FindingStatus::Passed, "{findings:?}");
         assert!(named("offer").detail.contains("cpus"), "{findings:?}");
-        assert_eq!(findings.len(), 9);
+        assert_eq!(findings.len(), 10);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
