@@ -112,6 +112,14 @@ const SERVICE: &str = "name = 'web'
     health.command = 'true'
     update.min_healthy_time = '0s'
     persistent_volumes = [{ path = 'data', size = 8 }]";
+/// Uses an unreserved port, which a service with a volume does not.
+const STATELESS_SERVICE: &str = "name = 'cache'
+    kind = 'service'
+    role = 'shop'
+    command = 'exec sleep 1000'
+    resources = { cpus = 0.01, mem = 32 }
+    ports = ['http']
+    update.min_healthy_time = '0s'";
 const BATCH_JOB: &str = "name = 'report'\nkind = 'batch'\nrole = 'shop'\ncommand = 'true'";
 
 /// A cluster with a running and a finished task, a role with a quota and a weight, a service, a batch job, and a stream
@@ -154,6 +162,7 @@ impl Probe {
         );
         std::fs::write(dir.path().join("job.toml"), &text)?;
         std::fs::write(dir.path().join("web.toml"), SERVICE)?;
+        std::fs::write(dir.path().join("cache.toml"), STATELESS_SERVICE)?;
         std::fs::write(dir.path().join("report.toml"), BATCH_JOB)?;
         let job = Job::from_toml_str(&text)?;
         let stream = SubmittedJob::new(&test, job.clone(), &[]).await?;
@@ -161,6 +170,7 @@ impl Probe {
             stream.send(None, &format!("{{\"time\":{time}}}\n")).await?;
             stream.wait_until("the record", |register| register.totals.records >= sent).await?;
         }
+        test.run(&["job", "run", &format!("{root}/cache.toml"), "--wait"]).await?;
         let mut probe = Self { test, job, http, dir, framework: None };
         // Before the framework subscribes: it holds on to its offers, so `tepui run` would get none.
         for line in INITIAL_COMMANDS {
