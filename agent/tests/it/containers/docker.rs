@@ -335,7 +335,7 @@ async fn an_image_that_drops_root_has_its_volume_and_secrets_and_no_user_of_the_
         task
     };
 
-    let init = ["install -d -o app /db/18", "install -o app -m 400 /run/key /dev/shm/"];
+    let init = ["mkdir -m 777 /db/18", "cd /dev/shm; cp /run/key .; chown app *"];
     let line = "stat -c %a:%u /run/key; cat /dev/shm/key > /db/18/file; chmod 644 /db/18/file";
     test.expect_output(as_app(line, &init), "400:0").await;
     test.expect_output(as_app("cat /mnt/mesos/sandbox/data/18/file", &["true"]), "hush").await;
