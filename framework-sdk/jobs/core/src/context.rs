@@ -7,7 +7,7 @@ use tepui_proto::resources::Resources;
 use tepui_proto::v1::scheduler::call::reconcile;
 
 use crate::io::{Config, Effect};
-use crate::placement::{FixedPorts, Watch};
+use crate::placement::{AbandonedVolumes, FixedPorts, Watch};
 use crate::storage::records::SchedulerRecord;
 use crate::storage::store::RecordStore;
 
@@ -59,6 +59,7 @@ pub(crate) struct Context {
     pub(crate) batch_usage: BTreeMap<String, Resources>,
     pub(crate) fixed_ports: FixedPorts,
     pub(crate) watch: Watch,
+    pub(crate) abandoned: AbandonedVolumes,
 }
 
 impl Context {
@@ -83,6 +84,11 @@ impl Context {
 
     pub(crate) fn is_draining(&self, agent: &str) -> bool {
         self.draining.get(agent).is_some_and(|until_ms| *until_ms > self.now_ms)
+    }
+
+    /// Returns whether an agent is draining or near its maintenance.
+    pub(crate) fn is_closed(&self, agent: &str) -> bool {
+        self.is_draining(agent) || self.unavailable.contains_key(agent)
     }
 }
 

@@ -167,13 +167,15 @@ impl<'a> DemandList<'a> {
             return false;
         }
 
-        let excluded = self.find_excluded_agents(job, spec);
+        let mut excluded = self.find_excluded_agents(job, spec);
+        excluded.extend(job.list_avoided_agents(&mut self.expiries));
         // Only ordinary offers show which agents exist.
         let mut is_covered = !spec.per_agent;
         let mut unpinned = job.demand.tasks;
 
         for (index, pin) in job.service.wanted.iter().filter_map(|index| job.pins.get_key_value(index)) {
             unpinned = unpinned.saturating_sub(1);
+            let spec = job.spec_to_start(*index);
             let name = job.demand_name(Some(*index), &pin.agent);
             let request = match job.split_need(*index) {
                 Some((reserved, lacking)) if pin.created => {
@@ -206,6 +208,11 @@ impl<'a> DemandList<'a> {
         }
 
         if unpinned > 0 {
+            // A demand has one size, so an index that is restored leaves the others to ordinary offers.
+            let restored = job.version_to_restore().map(|version| &job.specs[&version]);
+            is_covered &= restored.is_none();
+            let spec = restored.unwrap_or(spec);
+
             let mut request = build_request(spec, job.name.to_string(), unpinned, true);
             let demand = request.tepui_demand.get_or_insert_default();
             demand.max_per_agent = spec

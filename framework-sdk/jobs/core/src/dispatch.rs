@@ -47,7 +47,7 @@ impl JobScheduler {
                 self.validate_spec(&spec)?;
                 let new = Job::default();
                 let job = self.jobs.get(spec.name.as_str()).map_or(&new, |job| job);
-                Ok(Response::Plan(job.plan(&spec, self.context.now_ms)))
+                Ok(Response::Plan(job.plan(&self.context, &spec)))
             }
 
             Command::Run { mut spec } => {
@@ -67,7 +67,7 @@ impl JobScheduler {
                 self.apply(&name, key, &|job, context| job.scale(context.now_ms, count))
             }
             Command::AbandonVolumes { name, index } => {
-                self.apply(&name, key, &|job, context| job.abandon_volumes(context.now_ms, index))
+                self.apply(&name, key, &|job, context| job.abandon_volumes(context, index))
             }
             Command::Rollback { name } => {
                 self.apply(&name, key, &|job, context| job.roll_back(context.now_ms))
@@ -201,8 +201,11 @@ impl Job {
                 context.store.account(&RecordId::Spec { version }.key(&self.name), Some(spec.encode().len()));
             }
 
-            if std::mem::take(&mut self.record.stopped) && !spec.after.is_empty() {
-                self.service.gate = StartGate::Closed;
+            if std::mem::take(&mut self.record.stopped)
+                && spec.kind == JobKind::Service
+                && !spec.after.is_empty()
+            {
+                self.set_gate(StartGate::Closed);
             }
             self.record.count = spec.count;
             self.switch_version(now_ms, version);
@@ -229,6 +232,8 @@ impl Job {
             self.edit().purge |= purge;
             self.next_run_at_ms = None;
             self.set_restart(None);
+            self.set_repair(false);
+            self.set_gate(StartGate::Initial);
             self.endpoints_changed = true;
             self.cancel_runs(context);
             self.log(context.now_ms, "stopped");

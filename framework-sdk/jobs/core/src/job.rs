@@ -11,7 +11,7 @@ use tepui_proto::text::truncate;
 use crate::context::{Context, Deadlines, JobName};
 use crate::indexes::IndexTable;
 use crate::placement::{Demand, PlacementState};
-use crate::service::ServiceState;
+use crate::service::{ServiceState, StartGate};
 use crate::spec::{JobKind, JobSpec, RestartPolicy};
 use crate::storage::records::{
     JobRecord, PINS_PER_PAGE, PinRecord, RecordId, TASKS_PER_PAGE, encode, push_bounded,
@@ -162,6 +162,8 @@ impl Job {
         match id {
             _ if self.is_purged() => None,
             RecordId::Spec { version } => Some(encode(&self.specs.get(&version)?.encode())),
+            RecordId::Gate => (self.service.gate == StartGate::Closed).then(|| encode(&())),
+            RecordId::Repair => self.service.is_repair.then(|| encode(&())),
             RecordId::State => Some(encode(&self.record)),
             RecordId::Restart => Some(encode(&self.restart_through?)),
             RecordId::Indexes { run, page } => Some(encode(&self.index_tables.get(&run)?.save_page(page)?)),

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use tepui_jobs_status::{BlockedAction, JobState};
+use tepui_jobs_status::JobState;
 use tepui_proto::v1;
 use tepui_proto::v1::scheduler::call;
 
@@ -170,6 +170,7 @@ impl JobScheduler {
             self.pool.deadline_ms,
             self.directed.deadline_ms(),
             self.stated.deadline_ms,
+            self.context.abandoned.deadline_ms(),
         ];
         deadlines.into_iter().flatten().chain([self.reconcile_at_ms]).min()
     }
@@ -195,7 +196,7 @@ impl JobScheduler {
             self.jobs.get_mut(name).filter(|job| launch == PROBE_LAUNCH || job.tasks.contains_key(&launch))
         {
             match launch {
-                PROBE_LAUNCH => job.on_probe_result(self.context.now_ms, index, &status),
+                PROBE_LAUNCH => job.on_probe_result(&mut self.context, index, &status),
                 _ => job.on_update(&mut self.context, launch, &status),
             }
             self.changed.insert(job.name.clone());
@@ -263,12 +264,9 @@ impl JobScheduler {
 
     fn is_drain_blocked(&self, agent: &str) -> bool {
         let instances = self.context.instances.range((agent.to_owned(), JobName::default(), 0)..);
-        let jobs =
+        let mut jobs =
             instances.take_while(|(other, ..)| other == agent).filter_map(|(_, name, _)| self.jobs.get(name));
-        let mut all = jobs.flat_map(|job| job.list_blocked(&self.context));
-        all.any(|blocked| {
-            blocked.action == BlockedAction::Drain && blocked.agent_id.as_deref() == Some(agent)
-        })
+        jobs.any(|job| job.blocks_drain(&self.context, agent))
     }
 
     fn fire_timers(&mut self) {
@@ -382,6 +380,7 @@ impl JobScheduler {
 
     fn place_jobs(&mut self) {
         self.use_directed_offers();
+        self.release_abandoned();
         let has_reviewed = self.review_offers();
 
         let budget = self.update_launch_budget();
@@ -426,7 +425,9 @@ impl JobScheduler {
         let reliance = self.stated.reliance(self.context.masters_direct);
         let tasks_wait =
             !inquiring.is_empty() || self.queue.iter().any(|(.., name)| self.jobs[name].demand.tasks > 0);
-        let wants_offers = !self.queue.is_empty() || !self.context.watch.jobs.is_empty();
+        let wants_offers = !self.queue.is_empty()
+            || !self.context.watch.jobs.is_empty()
+            || self.context.abandoned.wants_offers();
         self.pool.control_flow(&mut self.context, wants_offers, tasks_wait, reliance);
     }
 
@@ -469,6 +470,8 @@ impl JobScheduler {
         for job_changes in changes {
             context.store.enqueue(job_changes);
         }
+        // Last, so that no reservation is released while a stored pin names it.
+        context.store.enqueue(Vec::from_iter(context.abandoned.take_change()));
 
         self.committing = Some(std::mem::take(&mut context.outbox));
         self.continue_commit();

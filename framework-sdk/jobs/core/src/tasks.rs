@@ -32,8 +32,8 @@ pub(crate) struct Task {
     is_silent: bool,
     /// When it was last reported again after being silent or unreachable.
     pub(crate) returned_at_ms: u64,
-    /// When it last turned unhealthy after being healthy.
-    pub(crate) faltered_at_ms: Option<u64>,
+    /// When it last turned unhealthy, or else when this driver launched or recovered it.
+    pub(crate) unhealthy_since_ms: u64,
     /// Start of the shutdown delay of a stopping task. Absent until its removal from the endpoints is committed.
     pub(crate) unlisted_at_ms: Option<u64>,
     /// It is stopping within `max_unavailable`, and no kill has been sent yet.
@@ -122,7 +122,14 @@ impl Job {
         let is_stop_revocable = record.stop.is_some() && !spec.task.persistent_volumes.is_empty();
         self.tasks.insert(
             launch,
-            Box::new(Task { record, unlisted_at_ms, reconcile_at_ms, is_stop_revocable, ..Task::default() }),
+            Box::new(Task {
+                record,
+                unhealthy_since_ms: context.now_ms,
+                unlisted_at_ms,
+                reconcile_at_ms,
+                is_stop_revocable,
+                ..Task::default()
+            }),
         );
         self.check_task(context, launch);
     }
@@ -192,7 +199,7 @@ impl Job {
         let index = record.index;
         self.endpoints_changed |= was_listed != task.is_listed();
         if was_listed && !task.is_listed() {
-            task.faltered_at_ms = Some(now_ms);
+            task.unhealthy_since_ms = now_ms;
         }
         if changed {
             self.mark_task_unsaved(launch);

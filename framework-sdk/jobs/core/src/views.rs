@@ -179,13 +179,13 @@ impl Job {
     }
 
     /// Describes what submitting `spec` would do. The job may have no version yet.
-    pub(crate) fn plan(&self, spec: &JobSpec, now_ms: u64) -> Plan {
+    pub(crate) fn plan(&self, context: &Context, spec: &JobSpec) -> Plan {
         let current = self.specs.get(&self.record.version);
         let scaled = current.map(|current| JobSpec { count: self.record.count, ..(**current).clone() });
         let mut plan = Plan {
             current_version: current.map(|_| self.record.version),
             changes: scaled.map(|current| current.changed_keys(spec)).unwrap_or_default(),
-            next_run_at_ms: spec.schedule.as_ref().and_then(|schedule| schedule.next_after(now_ms)),
+            next_run_at_ms: spec.schedule.as_ref().and_then(|schedule| schedule.next_after(context.now_ms)),
             uploads: spec.list_uploads(),
             ..Plan::default()
         };
@@ -211,7 +211,7 @@ impl Job {
         plan.replace = occupied.difference(&matching).count() as u32;
         plan.stops_first = plan.replace > 0 && may_stop_first(spec);
         if plan.stops_first {
-            plan.blocked = self.predict_hold(spec);
+            plan.blocked = self.predict_obstacle(context, spec).or_else(|| self.predict_hold(spec));
         }
         plan.start = if spec.per_agent { 0 } else { spec.count - occupied.len() as u32 };
         plan

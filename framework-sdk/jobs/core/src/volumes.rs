@@ -200,6 +200,7 @@ impl Job {
             && deadlines.is_due(self.service.check_pins_at_ms)
         {
             context.to_reconcile.extend(probes);
+            self.probe_vacancies(context, desired.difference(&occupied).copied());
             self.service.check_pins_at_ms = context.now_ms + RETRY_INTERVAL_MS;
             deadlines.add(self.service.check_pins_at_ms);
         }
@@ -249,13 +250,16 @@ impl Job {
         None
     }
 
-    pub(crate) fn on_probe_result(&mut self, now_ms: u64, index: u32, status: &TaskStatus) {
+    pub(crate) fn on_probe_result(&mut self, context: &mut Context, index: u32, status: &TaskStatus) {
         let agent = status.agent_id.as_ref().map_or("", v1::AgentId::value);
         let is_vacant = self.tasks.values().all(|task| task.record.index != index);
         let Some(pin) = self.pins.get_mut(&index).filter(|pin| is_vacant && pin.agent == agent) else {
             return;
         };
         pin.agent_unknown = status.state() == TaskState::TaskUnknown;
+        if status.state() == TaskState::TaskUnreachable {
+            self.service.evicted.insert(index);
+        }
 
         let pin = &self.pins[&index];
         // An agent that is down for maintenance is unknown, and returns with its volumes.
@@ -267,9 +271,12 @@ impl Job {
         };
 
         if is_lost {
+            if pin.agent_unknown {
+                context.abandoned.insert(pin);
+            }
             if pin.volume_id.is_some() {
                 self.log(
-                    now_ms,
+                    context.now_ms,
                     &format!("instance {index} lost its volumes: the agent on {} is gone", pin.host),
                 );
             }
@@ -279,7 +286,7 @@ impl Job {
     }
 
     /// An agent that is not in the registry cannot be marked gone, so only the user can end the wait for it.
-    pub(crate) fn abandon_volumes(&mut self, now_ms: u64, index: u32) -> Result<bool, Rejection> {
+    pub(crate) fn abandon_volumes(&mut self, context: &mut Context, index: u32) -> Result<bool, Rejection> {
         let Some(pin) = self.pins.get(&index).filter(|pin| pin.agent_unknown) else {
             return Err(Rejection::Conflict(format!(
                 "instance {index} of job '{}' does not wait for volumes on a removed agent; \
@@ -288,12 +295,9 @@ impl Job {
             )));
         };
 
-        let message = format!(
-            "instance {index} abandoned its volumes on {}; if that agent returns, \
-             free the instance's other resources with `tepui reservations remove --labeled`",
-            pin.host
-        );
-        self.log(now_ms, &message);
+        context.abandoned.insert(pin);
+        let message = format!("instance {index} abandoned its volumes on {}", pin.host);
+        self.log(context.now_ms, &message);
         self.set_pin(index, None);
         self.demand.renewed = true;
         Ok(true)

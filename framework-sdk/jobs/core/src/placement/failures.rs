@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use crate::context::Deadlines;
 use crate::job::Job;
 use crate::service::is_pinned;
 use crate::storage::records::{RecordId, TaskRecord, push_bounded};
@@ -10,6 +11,8 @@ use crate::tasks::TaskEnd;
 const MAX_AGENTS: usize = 8;
 /// The failure of a task that was healthy for this long says nothing about its agent.
 const STABLE_MS: u64 = 60_000;
+/// How long after its backoff the demand of an index excludes those agents.
+const AVOID_MS: u64 = 3_000;
 
 /// The agents on which each index has failed in a row, oldest first.
 #[derive(Default)]
@@ -25,6 +28,20 @@ impl RecentFailures {
 }
 
 impl Job {
+    /// Returns the agents that the job's demand excludes for now, because a directed offer is used without a choice.
+    pub(crate) fn list_avoided_agents(&self, expiries: &mut Deadlines) -> Vec<&str> {
+        let mut avoided = Vec::new();
+        for index in &self.service.wanted {
+            if let Some(failed) = self.placement.failures.list(self.record.version, *index)
+                && let Some((_, end_ms)) = self.service.backoffs.get(index)
+                && !expiries.has_elapsed(*end_ms, AVOID_MS)
+            {
+                avoided.extend(failed.iter().map(String::as_str));
+            }
+        }
+        avoided
+    }
+
     /// Records what the end of a service's task means for the placement of its successor.
     pub(crate) fn note_instance_end(&mut self, now_ms: u64, task: &TaskRecord, outcome: TaskEnd) {
         if outcome == TaskEnd::NotStarted {

@@ -5,6 +5,7 @@
 //!        ──► the queue: demand ──► planner ──► launch, or else claims
 //! ```
 
+mod abandoned;
 mod claims;
 mod demand;
 mod failures;
@@ -24,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_proto::sharing::MAX_DEMANDS;
 
+pub(crate) use self::abandoned::AbandonedVolumes;
 pub(crate) use self::claims::Claim;
 pub(crate) use self::demand::Demand;
 use self::failures::RecentFailures;
@@ -121,11 +123,25 @@ impl Job {
         limit: usize,
         demand: Option<&str>,
     ) -> usize {
-        let version = self.version_to_place();
+        let mut placed = 0;
+        for version in self.version_to_restore().into_iter().chain([self.version_to_place()]) {
+            placed += self.launch_version(context, pool, version, limit - placed, demand);
+        }
+        placed
+    }
+
+    fn launch_version(
+        &mut self,
+        context: &mut Context,
+        pool: &mut OfferPool,
+        version: u64,
+        limit: usize,
+        demand: Option<&str>,
+    ) -> usize {
         let now_ms = context.now_ms;
         let spec = &self.specs[&version];
         let wanted = self.demand.tasks as usize;
-        let mut planner = Planner::new(self, spec, context, pool);
+        let mut planner = Planner::new(self, version, context, pool);
         planner.plan(if spec.gang { wanted } else { limit }, demand);
         let Planner { mut assignments, mut remaining, rejections, next_port, .. } = planner;
 
@@ -179,7 +195,7 @@ impl Job {
                 .get(&index)
                 .filter(|pin| pin.volume_id.is_none())
                 .and_then(|pin| pool.agents.get(&pin.agent));
-            if offer.is_some_and(|offer| check_constraints(self.spec(), offer).is_err()) {
+            if offer.is_some_and(|offer| check_constraints(self.spec_to_start(index), offer).is_err()) {
                 self.set_pin(index, None);
             } else {
                 self.service.wanted.push(index);

@@ -207,7 +207,7 @@ impl Job {
     /// Returns the reserved resources of a waiting owner, and what it lacks beyond them.
     pub(crate) fn split_need(&self, index: u32) -> Option<(Resources, Need)> {
         let owner = self.placement.owners.get(&index)?;
-        let mut need = owner.need(&self.spec().task);
+        let mut need = owner.need(&self.spec_to_start(index).task);
         need.take(&owner.record.held);
         Some((owner.record.held.clone(), need))
     }

@@ -39,6 +39,7 @@ pub(super) struct Allotment {
 
 pub(super) struct Planner<'a> {
     job: &'a Job,
+    version: u64,
     spec: &'a JobSpec,
     context: &'a Context,
     pool: &'a OfferPool,
@@ -72,7 +73,8 @@ pub(super) fn check_constraints(spec: &JobSpec, offer: &AgentOffer) -> Result<()
 }
 
 impl<'a> Planner<'a> {
-    pub(super) fn new(job: &'a Job, spec: &'a JobSpec, context: &'a Context, pool: &'a OfferPool) -> Self {
+    pub(super) fn new(job: &'a Job, version: u64, context: &'a Context, pool: &'a OfferPool) -> Self {
+        let spec: &JobSpec = &job.specs[&version];
         let mut tasks_by_agent = BTreeMap::new();
         let mut tasks_by_domain = BTreeMap::new();
         if !spec.task.persistent_volumes.is_empty() {
@@ -100,6 +102,7 @@ impl<'a> Planner<'a> {
 
         Self {
             job,
+            version,
             spec,
             context,
             pool,
@@ -120,7 +123,11 @@ impl<'a> Planner<'a> {
 
         // A pinned instance has only one agent to try.
         let mut unpinned = Vec::new();
-        let is_meant = |index: u32| demand.is_none_or(|name| job.demand_name(Some(index), "") == name);
+        let version = self.version;
+        let is_meant = |index: u32| {
+            job.version_to_start(index) == version
+                && demand.is_none_or(|name| job.demand_name(Some(index), "") == name)
+        };
         for index in job.service.wanted.iter().filter(|index| is_meant(**index)) {
             match job.pins.get(index) {
                 Some(pin) if self.assignments.len() < limit => _ = self.assign(&pin.agent, Some(*index)),
@@ -135,7 +142,9 @@ impl<'a> Planner<'a> {
             pool.agents.iter().filter(|(_, offer)| offer.generation > seen).map(|(agent, _)| agent.as_str());
 
         if self.spec.per_agent {
-            self.assign_to_each(agents, limit);
+            if version == job.record.version {
+                self.assign_to_each(agents, limit);
+            }
         } else if job.is_service() {
             let mut others = Vec::new();
             for index in unpinned {

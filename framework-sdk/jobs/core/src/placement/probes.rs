@@ -2,26 +2,57 @@
 
 use tepui_proto::outcome::{Cause, TaskOutcome};
 use tepui_proto::placement::PROBE_PREFIX;
+use tepui_proto::tepui::sharing::agent_report;
 use tepui_proto::v1::scheduler::call::reconcile;
 use tepui_proto::v1::{self, TaskState};
 
 use crate::calls;
 use crate::context::Context;
+use crate::job::Job;
 use crate::scheduler::JobScheduler;
 use crate::tasks::parse_task_id;
 
 pub(super) const PROBE_INTERVAL_MS: u64 = 2_000;
+/// Of a probe about an agent with abandoned volumes. No job has an empty name.
+pub(super) const ABANDONED_SUBJECT: &str = ":abandoned";
+const MAX_VACANCY_PROBES: usize = 16;
 
 /// Asks about the agent of an instance, or else about the agents that make no offers.
 pub(super) fn send_probe(context: &mut Context, job: &str, instance: Option<(u32, &str)>) {
-    let task = match instance {
-        Some((index, agent)) => calls::task_reference(format!("{PROBE_PREFIX}{job}:{index}"), agent),
-        None => reconcile::Task {
-            task_id: Some(v1::TaskId { value: Some(format!("{PROBE_PREFIX}{job}")) }),
-            agent_id: None,
-        },
-    };
+    if let Some((index, agent)) = instance {
+        return send_agent_probe(context, &format!("{job}:{index}"), agent);
+    }
+
+    let task_id = Some(v1::TaskId { value: Some(format!("{PROBE_PREFIX}{job}")) });
+    context.outbox.effects.push(calls::reconcile(vec![reconcile::Task { task_id, agent_id: None }]));
+}
+
+pub(super) fn send_agent_probe(context: &mut Context, subject: &str, agent: &str) {
+    let task = calls::task_reference(format!("{PROBE_PREFIX}{subject}"), agent);
     context.outbox.effects.push(calls::reconcile(vec![task]));
+}
+
+impl Job {
+    /// Asks whether the agents of vacant indexes are closed, in which case a rollout or a restart waits for them.
+    pub(crate) fn probe_vacancies(&self, context: &mut Context, vacant: impl Iterator<Item = u32>) {
+        if self.record.stable_version == Some(self.record.version) && self.restart_through.is_none() {
+            return;
+        }
+
+        let unexplained = vacant.filter(|index| !self.service.evicted.contains(index));
+        let pins = unexplained.filter_map(|index| self.pins.get_key_value(&index));
+        for (index, pin) in pins.take(MAX_VACANCY_PROBES) {
+            send_probe(context, &self.name, Some((*index, &pin.agent)));
+        }
+    }
+
+    fn on_vacancy_report(&mut self, index: u32, report: Option<&agent_report::Agent>) {
+        let Some((pin, report)) = self.pins.get(&index).zip(report) else { return };
+        if report.id() == pin.agent && !report.offerable() {
+            // The next observation drops the mark of an index that has a task.
+            self.service.evicted.insert(index);
+        }
+    }
 }
 
 impl JobScheduler {
@@ -48,12 +79,19 @@ impl JobScheduler {
     }
 
     fn on_probe_response(&mut self, subject: &str, status: &v1::TaskStatus) {
+        let agents = status.tepui_agents.as_ref().map_or(&[][..], |report| &report.agents);
+        if subject == ABANDONED_SUBJECT {
+            let agent = status.agent_id.as_ref().map_or("", v1::AgentId::value);
+            return self.on_abandoned_agent(agent, agents.first());
+        }
+
         let (name, index) = subject.split_once(':').unwrap_or((subject, ""));
         let Some(job) = self.jobs.get_mut(name) else { return };
-
-        let agents = status.tepui_agents.as_ref().map_or(&[][..], |report| &report.agents);
         match index.parse() {
-            Ok(index) => job.on_agent_report(&self.context, index, agents.first()),
+            Ok(index) => {
+                job.on_vacancy_report(index, agents.first());
+                job.on_agent_report(&self.context, index, agents.first());
+            }
             Err(_) => job.on_closed_agents(self.context.now_ms, agents),
         }
         self.changed.insert(job.name.clone());

@@ -234,7 +234,7 @@ impl Job {
     /// Judges every condition but room.
     fn judge_agent(&self, context: &Context, task: &TaskRecord) -> Finding {
         let Some(inquiry) = self.placement.inquiries.get(&task.index) else { return Finding::Unknown };
-        if context.is_draining(&task.agent) || context.unavailable.contains_key(&task.agent) {
+        if context.is_closed(&task.agent) {
             return Finding::Obstacle("the agent is draining, or its maintenance is due".to_owned());
         }
 
@@ -348,7 +348,9 @@ impl Job {
                     room.unwrap_or_default()
                 }
                 None => {
-                    let promised = promised.entry(task.agent.clone()).or_default();
+                    let promised = promised
+                        .entry(task.agent.clone())
+                        .or_insert_with(|| self.sum_pending_needs(&task.agent, &context.config.role));
                     match lacking.select(&spec.task, &offer.free.saturating_sub(promised), context.next_port)
                     {
                         Ok(selection) => {
@@ -365,6 +367,53 @@ impl Job {
             }
             self.publish_fixed_ports(context);
         }
+    }
+
+    /// Returns how much of an agent's free resources may go to the successors of tasks that are already stopped.
+    fn sum_pending_needs(&self, agent: &str, role: &str) -> Resources {
+        let mut pending = self.desired_indexes();
+        let mut slots = self.spec().max_per_agent.unwrap_or(0);
+        let mut leaving = Resources::new();
+        for task in self.tasks.values().map(|task| &task.record) {
+            if task.stop.is_none() {
+                pending.remove(&task.index);
+            }
+            match task.stop {
+                _ if task.agent != agent => {}
+                None => slots = slots.saturating_sub(1),
+                Some(_) => leaving += &Resources::from_scalars(self.specs[&task.version].task.scalars()),
+            }
+        }
+
+        let need = Resources::from_scalars(self.spec().task.scalars());
+        let needs: Resources = std::iter::repeat_n(&need, pending.len().min(slots as usize)).sum();
+        needs.saturating_sub(&leaving).allocate(role)
+    }
+
+    /// Returns what is known to keep a pinned instance's successor of this spec from its place. Room and constraints
+    /// are known only while that spec is being rolled out.
+    pub(crate) fn predict_obstacle(&self, context: &Context, spec: &JobSpec) -> Option<String> {
+        let tasks = self.tasks.values().map(|task| &task.record).filter(|task| task.stop.is_none());
+        let mut replaced = tasks.filter(|task| {
+            let is_kept = spec.per_agent || task.index < spec.count;
+            is_pinned(spec) && is_kept && self.specs[&task.version].task != spec.task
+        });
+
+        replaced.find_map(|task| {
+            let ports = spec.task.fixed_ports.values().copied();
+            let finding =
+                if self.spec().task == spec.task { self.judge(context, task) } else { Finding::Unknown };
+            let obstacle = match finding {
+                Finding::Excluded(reason) | Finding::Obstacle(reason) => reason,
+                Finding::Unknown | Finding::Met { .. } => {
+                    self.check_fixed_ports(context, ports, &task.agent, &task.host, Some(task.index)).err()?
+                }
+            };
+            Some(format!(
+                "the successor of instance {} cannot start on {}: {obstacle}",
+                task.index, task.host
+            ))
+        })
     }
 
     /// Returns why an instance that waits for room elsewhere is not replaced where it runs.

@@ -284,7 +284,8 @@ impl Job {
         spare: &Resources,
         offer: &mut AgentOffer,
     ) {
-        let task = &self.spec().task;
+        let spec = self.spec_to_start(index);
+        let task = &spec.task;
         let Some(pin) = self.pins.get(&index) else { return };
         // A first launch reserves everything together with the volumes.
         let count = task.persistent_volumes.len();
@@ -294,7 +295,7 @@ impl Job {
         let mut lacking = owner.need(task);
         lacking.take(spare);
         let ports = task.fixed_ports.values().copied();
-        let result = find_unmet_constraint(self.spec(), &offer.host, &offer.attributes)
+        let result = find_unmet_constraint(spec, &offer.host, &offer.attributes)
             .map_or(Ok(()), Err)
             .and_then(|()| self.check_fixed_ports(context, ports, &pin.agent, &pin.host, Some(index)))
             .and_then(|()| owner.acquire(context, task, &lacking, offer));

@@ -7,8 +7,9 @@ use tepui_jobs_status::JobState;
 use crate::context::JobName;
 use crate::job::{Job, WaitingReason};
 use crate::scheduler::JobScheduler;
+use crate::storage::records::RecordId;
 
-/// Whether a service may start. It is not stored: a service that has run is past the gate.
+/// Whether a service may start. Only `Closed` is stored: otherwise, a service that has run is past the gate.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum StartGate {
     /// Closed unless the service has run.
@@ -20,6 +21,19 @@ pub(crate) enum StartGate {
 }
 
 impl Job {
+    pub(crate) fn set_gate(&mut self, gate: StartGate) {
+        self.service.gate = gate;
+        self.unsaved.insert(RecordId::Gate);
+    }
+
+    /// Opens a gate that has nothing to wait for, or that a driver of an earlier release has ignored.
+    pub(super) fn open_obsolete_gate(&mut self) {
+        let is_running = || self.tasks.values().any(|task| task.record.stop.is_none());
+        if self.service.gate == StartGate::Closed && (self.spec().after.is_empty() || is_running()) {
+            self.set_gate(StartGate::Open);
+        }
+    }
+
     pub(crate) fn awaits_dependencies(&self) -> bool {
         let is_closed = match self.service.gate {
             StartGate::Initial => !self.has_run(),
@@ -76,7 +90,7 @@ impl JobScheduler {
         if awaited.is_some() {
             job.blocked_reason = awaited.map(WaitingReason::other);
         } else {
-            job.service.gate = StartGate::Open;
+            job.set_gate(StartGate::Open);
             self.changed.insert(name.clone());
         }
     }

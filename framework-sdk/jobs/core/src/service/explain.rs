@@ -6,7 +6,7 @@ use tepui_jobs_status::{Blocked, BlockedAction, WaitingCause};
 
 use super::index::{Health, IndexState};
 use super::observe::{Observation, find_strict_budget};
-use super::plan::{HeldTask, Hold, Policy, Step};
+use super::plan::{Direction, HeldTask, Hold, Policy, Step};
 use crate::context::Context;
 use crate::job::{Job, WaitingReason};
 use crate::spec::JobSpec;
@@ -34,11 +34,23 @@ impl Job {
         }
         let reason = update.map(|(reason, _)| reason).or_else(|| Some(blocked.first()?.reason.clone()));
 
-        for held in step.held_drains.iter().take(MAX_BLOCKED_DRAINS) {
-            let agent_id = Some(self.tasks[&held.launch].record.agent.clone());
-            let action =
-                if held.hold == Hold::Successor { BlockedAction::Move } else { BlockedAction::Drain };
-            blocked.push(Blocked { action, agent_id, reason: explainer.describe(held) });
+        let mut held_agents = BTreeSet::new();
+        let mut moving_agents = BTreeSet::new();
+        for (position, held) in step.held_drains.iter().enumerate() {
+            let agent = &self.tasks[&held.launch].record.agent;
+            // A successor of a version that has failed is not expected to become healthy.
+            let is_moving = held.hold == Hold::Successor && policy.direction != Direction::Halted;
+            let agents = if is_moving { &mut moving_agents } else { &mut held_agents };
+            agents.insert(agent.clone());
+
+            if position < MAX_BLOCKED_DRAINS {
+                let action = if is_moving { BlockedAction::Move } else { BlockedAction::Drain };
+                blocked.push(Blocked {
+                    action,
+                    agent_id: Some(agent.clone()),
+                    reason: explainer.describe(held),
+                });
+            }
         }
 
         let reason = reason.or_else(|| Some(format!("a drain waits: {}", blocked.first()?.reason)));
@@ -47,6 +59,14 @@ impl Job {
             checked.map(|held| WaitingReason::new(WaitingCause::Checking, explainer.describe(held)));
         self.blocked_reason = reason.map(WaitingReason::other).or(checking);
         self.service.blocked = blocked;
+        self.service.held_agents = held_agents;
+        self.service.moving_agents = moving_agents;
+    }
+
+    /// Returns whether an instance cannot leave a draining agent for now.
+    pub(crate) fn blocks_drain(&self, context: &Context, agent: &str) -> bool {
+        self.service.held_agents.contains(agent)
+            || (self.service.moving_agents.contains(agent) && self.explain_demand(context).is_some())
     }
 
     /// Returns what waits. A move whose successor waits for an offer blocks its drain.
@@ -102,7 +122,9 @@ impl Explainer<'_> {
             Hold::Unplaceable(_) | Hold::Checking | Hold::Successor => false,
         })?;
         let lasts = !stranded.is_empty() || self.step.unavailable.is_empty();
-        let is_unhealthy = self.observation.count_current(Health::Unhealthy) > 0;
+        let mut healths = self.observation.indexes.iter().filter_map(|(_, state)| state.health());
+        let is_unhealthy = self.observation.count_current(Health::Unhealthy) > 0
+            || healths.any(|health| matches!(health, Health::Faltering | Health::Unhealthy));
         (lasts || is_unhealthy).then(|| (self.describe(held), lasts))
     }
 
@@ -125,6 +147,10 @@ impl Explainer<'_> {
             Hold::Unplaceable(reason) => format!("its successor could not be placed: {reason}"),
             Hold::Checking => "the room for its successor is being checked".to_owned(),
             Hold::Unheard => "its agent does not respond".to_owned(),
+            Hold::Successor if self.policy.direction == Direction::Halted => format!(
+                "its successor would have version {}, which has failed; run a fixed file, or `tepui job rollback {}`",
+                self.job.record.version, self.job.name
+            ),
             Hold::Successor => "it waits for a healthy successor".to_owned(),
         };
         let host = &self.job.tasks[&held.launch].record.host;

@@ -15,8 +15,8 @@ pub(super) enum Health {
     Proven,
     /// It is healthy, but has not been for that long.
     Serving,
-    /// It has a version that was healthy, and has just turned unhealthy during a rollout. The cause may be the absence
-    /// of another instance, as in an election.
+    /// It is outdated but has the stable version, and has only just started or turned unhealthy. The cause may pass, as
+    /// an election or the replay of a log does.
     Faltering,
     /// No update has arrived during this subscription.
     Unconfirmed,

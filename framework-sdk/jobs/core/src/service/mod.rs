@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! observe ──► index states ──► plan ──► tasks to start and stop
-//!                               ├─────► rollout: complete or fail an update or a restart
+//!                  └─► trials ─►├─────► rollout: complete or fail an update or a restart
 //!                               └─────► explain: why a task is held
 //! ```
 //!
@@ -14,6 +14,7 @@ mod index;
 mod observe;
 mod plan;
 mod rollout;
+mod trials;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +35,7 @@ use crate::tasks::TaskEnd;
 /// An instance that was healthy for this long restarts with the initial delay.
 const BACKOFF_RESET_MS: u64 = 60_000;
 
-/// The part of a service's state that a successor does without.
+/// The state of a service beyond its job record. A successor does without most of it.
 #[derive(Default)]
 pub(crate) struct ServiceState {
     /// Indexes that need a task now.
@@ -42,18 +43,26 @@ pub(crate) struct ServiceState {
     /// Consecutive failures and the end of the backoff, by index.
     pub(crate) backoffs: BTreeMap<u32, (u16, u64)>,
     vacant_since_ms: BTreeMap<u32, u64>,
-    /// Vacant indexes whose task left a draining agent, or was lost with its agent.
-    evicted: BTreeSet<u32>,
+    /// Vacant indexes whose agent has been seen draining, deactivated or lost.
+    pub(crate) evicted: BTreeSet<u32>,
+    /// Vacant indexes whose task had the stable version, and ended without being told to stop.
+    interrupted: BTreeSet<u32>,
+    /// Vacant indexes that start on the stable version instead of the current one.
+    restored: BTreeSet<u32>,
+    /// No index has been available since before the latest rollout or restart began. This is stored.
+    pub(crate) is_repair: bool,
     /// Whether this driver has observed the service before.
     is_observed: bool,
-    /// When this driver began the latest rollout or restart.
-    began_at_ms: u64,
     pub(crate) gate: StartGate,
     clock: RolloutClock,
     /// The event that reported the failure of the latest rollout.
     pub(crate) rollout_failure: Option<String>,
     pub(crate) restart: RestartState,
     blocked: Vec<Blocked>,
+    /// Every agent whose drain is held, although `blocked` names only some.
+    held_agents: BTreeSet<String>,
+    /// The draining agents whose instances only wait for their successors.
+    moving_agents: BTreeSet<String>,
     pub(crate) check_pins_at_ms: u64,
 }
 
@@ -87,10 +96,9 @@ impl Job {
     /// Returns how many tasks can start now.
     pub(crate) fn advance_service(&mut self, context: &mut Context, deadlines: &mut Deadlines) -> u32 {
         self.check_pins(context, deadlines);
-        if self.service.gate == StartGate::Closed && self.spec().after.is_empty() {
-            self.service.gate = StartGate::Open;
-        }
+        self.open_obsolete_gate();
 
+        let restored = self.service.restored.clone();
         let (mut step, progress) = self.plan_service(context, deadlines);
         if context.subscribed_at_ms.is_some() {
             let has_failed = self.check_rollout(context, progress, deadlines)
@@ -99,6 +107,9 @@ impl Job {
                 step = self.plan_service(context, deadlines).0;
             }
         }
+
+        // Another version may fit offers that were declined.
+        self.demand.renewed |= self.service.restored != restored;
 
         for launch in step.stop {
             self.stop_task(context, launch, StopCause::Unwanted);
@@ -151,8 +162,13 @@ impl Job {
             is_revocable && is_healthy && observation.state_of(task.record.index) == IndexState::Stopping
         })?;
 
-        let unavailable = observation.indexes.iter().filter(|(_, state)| !state.is_available()).count();
-        (unavailable > self.derive_policy(observation).max_unavailable as usize).then_some(task.record.launch)
+        let max_unavailable = self.derive_policy(observation).max_unavailable as usize;
+        (observation.count_unavailable() > max_unavailable).then_some(task.record.launch)
+    }
+
+    /// Returns whether a vacant index waits for the agent that it is pinned to.
+    fn lacks_agent(&self, index: u32) -> bool {
+        self.pins.get(&index).is_some_and(|pin| pin.agent_unknown || self.service.evicted.contains(&index))
     }
 
     fn last_failure(&self) -> &str {
@@ -164,21 +180,33 @@ impl Job {
     pub(crate) fn on_instance_ended(&mut self, context: &Context, task: &TaskRecord, outcome: TaskEnd) {
         self.demand.renewed = true;
         self.service.check_pins_at_ms = 0;
-        if outcome == TaskEnd::Lost || context.is_draining(&task.agent) {
+        if outcome == TaskEnd::Lost {
             self.service.evicted.insert(task.index);
         }
-
-        let exited = matches!(outcome, TaskEnd::Succeeded | TaskEnd::Failed);
-        if !exited || task.stop.is_some() || task.version != self.record.version {
+        if task.stop.is_some() {
             return;
         }
 
-        let was_stable = task.healthy_at_ms.is_some_and(|at_ms| at_ms + BACKOFF_RESET_MS <= context.now_ms);
-        let failures = if was_stable { 0 } else { task.failures };
+        let is_stable = self.record.stable_version == Some(task.version);
+        if is_stable {
+            self.service.interrupted.insert(task.index);
+        }
+
+        let exited = matches!(outcome, TaskEnd::Succeeded | TaskEnd::Failed);
+        let has_current_version = task.version == self.record.version;
+        let may_be_restored = is_stable && (self.takes_turns() || self.is_halted());
+        if !exited || !(has_current_version || may_be_restored) {
+            return;
+        }
+
+        let has_lasted = task.healthy_at_ms.is_some_and(|at_ms| at_ms + BACKOFF_RESET_MS <= context.now_ms);
+        let failures = if has_lasted { 0 } else { task.failures };
         let end_ms = context.now_ms.saturating_add(backoff_ms(self.spec().restart, failures));
         self.service.backoffs.insert(task.index, (failures.saturating_add(1), end_ms));
 
-        self.edit().rollout_failures = self.record.rollout_failures.saturating_add(1);
+        if has_current_version {
+            self.edit().rollout_failures = self.record.rollout_failures.saturating_add(1);
+        }
         if self.is_current(task) {
             self.service.restart.failures = self.service.restart.failures.saturating_add(1);
         }

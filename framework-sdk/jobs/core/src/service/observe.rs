@@ -15,7 +15,7 @@ use crate::tasks::Task;
 /// An index that has had no task for this long is not just between two of them.
 const STRANDED_AFTER_MS: u64 = 10_000;
 
-/// How long an instance that turns unhealthy during a rollout is given to recover before it is replaced without budget.
+/// How long an instance of the stable version is given to become healthy, before it is replaced without budget.
 const RECOVERY_TIME_MS: u64 = 60_000;
 /// A pinned instance is stopped only for a drain that the masters have named this recently, since it may be canceled.
 const DRAIN_CONFIRMATION_MS: u64 = 15_000;
@@ -27,12 +27,18 @@ pub(super) struct Observation {
     pub(super) surplus: Vec<u64>,
     /// Indexes that are on a silent agent, or have been vacant for a while.
     pub(super) stranded: Vec<u32>,
+    /// How many unhealthy tasks may be replaced now, if that is limited.
+    turns: Option<usize>,
 }
 
 impl Observation {
     pub(super) fn state_of(&self, index: u32) -> IndexState {
         let position = self.indexes.binary_search_by_key(&index, |(index, _)| *index);
         position.map_or(IndexState::Vacant, |position| self.indexes[position].1)
+    }
+
+    pub(super) fn count_unavailable(&self) -> usize {
+        self.indexes.iter().filter(|(_, state)| !state.is_available()).count()
     }
 
     /// Returns the number of indexes whose current task has this health.
@@ -91,6 +97,9 @@ impl Job {
                 if deadlines.has_elapsed(since_ms, STRANDED_AFTER_MS) {
                     stranded.push(index);
                 }
+                if self.pins.get(&index).is_some_and(|pin| context.is_closed(&pin.agent)) {
+                    self.service.evicted.insert(index);
+                }
             } else if state.health() == Some(Health::Silent) {
                 stranded.push(index);
             }
@@ -106,9 +115,13 @@ impl Job {
             }
         }
 
-        let ServiceState { evicted, vacant_since_ms, .. } = &mut self.service;
+        let ServiceState { evicted, interrupted, vacant_since_ms, .. } = &mut self.service;
         evicted.retain(|index| vacant_since_ms.contains_key(index));
-        Observation { indexes, surplus, stranded }
+        interrupted.retain(|index| vacant_since_ms.contains_key(index));
+
+        let mut observation = Observation { indexes, surplus, stranded, turns: None };
+        observation.turns = self.share_turns(&observation, deadlines);
+        observation
     }
 
     fn observe_task(&self, context: &Context, task: &Task, deadlines: &mut Deadlines) -> Instance {
@@ -144,19 +157,17 @@ impl Job {
     }
 
     fn is_faltering(&self, task: &Task, deadlines: &mut Deadlines) -> bool {
-        let Some(at_ms) = task.faltered_at_ms else { return false };
         find_strict_budget(self.spec()).is_some()
             && !self.is_current(&task.record)
             && self.record.stable_version == Some(task.record.version)
-            && at_ms > self.service.began_at_ms
-            && !deadlines.has_elapsed(at_ms, RECOVERY_TIME_MS)
+            && !deadlines.has_elapsed(task.unhealthy_since_ms, RECOVERY_TIME_MS.min(self.trial_time_ms()))
     }
 
     pub(super) fn derive_policy(&self, observation: &Observation) -> Policy {
         let spec = self.spec();
         let version = self.record.version;
         let was_healthy = self.record.stable_version.is_some_and(|stable| version <= stable);
-        let direction = if self.record.failed_version == Some(version) {
+        let direction = if self.is_halted() {
             Direction::Halted
         } else if was_healthy && self.tasks.values().any(|task| task.record.version != version) {
             Direction::Rollback
@@ -177,6 +188,7 @@ impl Job {
             strategy: select_strategy(spec),
             max_unavailable,
             max_parallel: spec.update.max_parallel,
+            turns: observation.turns,
             limits_drains: strict_budget.is_some(),
             skips_blocked: spec.per_agent || direction == Direction::Rollback,
             direction,

@@ -3,7 +3,8 @@
 //! - No stop takes the number of unavailable indexes above `max_unavailable`.
 //! - A task that may be serving is stopped only if its successor is proven or can be placed. The exception is a pinned
 //!   task on a draining agent, which can have no successor until the agent returns.
-//! - Replacing an unhealthy task needs no budget, so a fix or a rollback gets past the damage of a bad version.
+//! - Replacing an unhealthy task needs no budget, so a fix or a rollback gets past the damage of a bad version. It may
+//!   need a turn, so that a bad version does not take all tasks that were about to recover.
 
 use super::index::{Health, IndexState, Instance};
 
@@ -24,6 +25,8 @@ pub(super) struct Policy {
     pub(super) max_unavailable: u32,
     /// Limits the successors that run beside their predecessors.
     pub(super) max_parallel: u32,
+    /// How many unhealthy tasks an update may replace, if that is limited.
+    pub(super) turns: Option<usize>,
     /// Whether a pinned task needs budget to leave a draining agent.
     pub(super) limits_drains: bool,
     /// Whether an update passes over a task whose successor cannot be placed, instead of waiting for it.
@@ -217,24 +220,32 @@ impl Planner<'_> {
             return;
         }
 
-        let has_turn = self.surplus < self.policy.max_parallel;
+        let has_slot = self.surplus < self.policy.max_parallel;
         match (self.policy.strategy, task.health) {
+            (_, Health::Unhealthy) if self.policy.turns == Some(0) => self.hold(index, task, Hold::Budget),
             (Strategy::StartFirst, Health::Unhealthy) => {
+                self.take_turn(task);
                 self.vacate(index, task);
                 self.step.start.push(index);
             }
             // The task may still serve, and its place is of no use while its agent is silent.
             (Strategy::StartFirst | Strategy::StopFirst, Health::Silent) => self.step.start.push(index),
-            (Strategy::StartFirst, _) if has_turn => self.start_beside(index),
+            (Strategy::StartFirst, _) if has_slot => self.start_beside(index),
             (Strategy::StartFirst, _) => {}
 
             (_, Health::Unconfirmed | Health::Silent) => self.hold(index, task, Hold::Unheard),
             (_, Health::Unhealthy) => self.replace(index, task),
-            (Strategy::StopFirst, _) if !has_turn => {}
+            (Strategy::StopFirst, _) if !has_slot => {}
             (Strategy::Pinned, _) if !self.has_budget_for(task) => self.hold(index, task, Hold::Budget),
             // Asking reserves resources, so no more tasks are asked about than could be stopped.
             _ if self.waiting > 0 && !self.has_budget_beyond(task, self.waiting) => {}
             _ => self.replace(index, task),
+        }
+    }
+
+    fn take_turn(&mut self, task: Instance) {
+        if task.health == Health::Unhealthy {
+            self.policy.turns = self.policy.turns.map(|turns| turns - 1);
         }
     }
 
@@ -247,8 +258,14 @@ impl Planner<'_> {
     fn replace(&mut self, index: u32, task: Instance) {
         let is_affordable = task.health == Health::Unhealthy || self.has_budget_for(task);
         let hold = match (self.check)(task.launch) {
-            Placement::Beside => return self.start_beside(index),
-            Placement::AfterStop if is_affordable => return self.vacate(index, task),
+            Placement::Beside => {
+                self.take_turn(task);
+                return self.start_beside(index);
+            }
+            Placement::AfterStop if is_affordable => {
+                self.take_turn(task);
+                return self.vacate(index, task);
+            }
             Placement::AfterStop => Hold::Budget,
             Placement::Checking => Hold::Checking,
             Placement::Blocked(reason) => Hold::Unplaceable(reason),

@@ -16,10 +16,11 @@ use crate::storage::records::{RecordId, TaskRecord};
 /// Failures of new tasks that fail a rollout or a restart.
 const MAX_ROLLOUT_FAILURES: u32 = 3;
 
-/// The highest number of proven instances so far, and when it was reached.
+/// The most progress so far, and when it was reached.
 #[derive(Clone, Copy, Default)]
 pub(super) struct RolloutClock {
     proven: usize,
+    on_trial: usize,
     at_ms: u64,
     is_paused: bool,
 }
@@ -28,6 +29,8 @@ pub(super) struct RolloutClock {
 #[derive(Clone, Copy)]
 pub(super) struct Progress {
     proven: usize,
+    /// Successors that have taken their turns in a repair, and may wait for a majority.
+    on_trial: usize,
     desired: usize,
     /// It waits for something that is not the fault of the new tasks.
     is_paused: bool,
@@ -47,7 +50,7 @@ impl RolloutClock {
         Self { at_ms, ..Self::default() }
     }
 
-    /// The deadline restarts with each further proven instance, with each subscription, and after a pause.
+    /// The deadline restarts with each further proven instance or turn, with each subscription, and after a pause.
     fn is_overdue(
         &mut self,
         context: &Context,
@@ -55,9 +58,14 @@ impl RolloutClock {
         policy: UpdatePolicy,
         deadlines: &mut Deadlines,
     ) -> bool {
-        let Progress { proven, is_paused, .. } = progress;
-        if proven > self.proven || is_paused || self.is_paused {
-            *self = Self { proven, at_ms: context.now_ms, is_paused };
+        let Progress { proven, on_trial, is_paused, .. } = progress;
+        if is_paused || self.is_paused {
+            *self = Self { proven, on_trial, at_ms: context.now_ms, is_paused };
+        }
+        if proven > self.proven || on_trial > self.on_trial {
+            self.proven = self.proven.max(proven);
+            self.on_trial = self.on_trial.max(on_trial);
+            self.at_ms = context.now_ms;
         }
 
         let since_ms = self.at_ms.max(context.subscribed_at_ms.unwrap_or(context.now_ms));
@@ -70,6 +78,11 @@ impl Job {
     /// Returns whether a task has the current version, and no restart is to replace it.
     pub(crate) fn is_current(&self, task: &TaskRecord) -> bool {
         task.version == self.record.version && self.restart_through.is_none_or(|launch| task.launch > launch)
+    }
+
+    /// Returns whether the rollout has failed without a rollback.
+    pub(super) fn is_halted(&self) -> bool {
+        self.record.failed_version == Some(self.record.version)
     }
 
     /// Makes a version current. Tasks with its template belong to it without a restart.
@@ -89,7 +102,6 @@ impl Job {
         *clock = RolloutClock::starting_at(now_ms);
         *rollout_failure = None;
         *check_pins_at_ms = 0;
-        self.service.began_at_ms = now_ms;
         self.service.restart = RestartState { clock: self.service.clock, ..RestartState::default() };
         self.endpoints_changed = true;
         self.demand.renewed = true;
@@ -109,6 +121,7 @@ impl Job {
         if self.record.stable_version.is_some_and(|stable| self.specs[&stable].task == self.spec().task) {
             self.mark_stable();
         }
+        self.detect_repair();
     }
 
     fn mark_stable(&mut self) {
@@ -132,13 +145,11 @@ impl Job {
     /// A rollback would wait for an absent agent just as the rollout does, so that wait is no reason to fail.
     pub(super) fn measure_progress(&self, observation: &Observation, step: &Step) -> Progress {
         let lacks_agent = observation.indexes.iter().any(|(index, state)| match state {
-            IndexState::Vacant => self
-                .pins
-                .get(index)
-                .is_some_and(|pin| pin.agent_unknown || self.service.evicted.contains(index)),
+            IndexState::Vacant => self.lacks_agent(*index),
             _ => state.health() == Some(Health::Silent),
         });
-        let is_at_fault = observation.count_current(Health::Unhealthy) > 0
+        let unhealthy = observation.count_current(Health::Unhealthy);
+        let is_at_fault = unhealthy > 0
             || step
                 .held_updates
                 .iter()
@@ -146,6 +157,7 @@ impl Job {
 
         Progress {
             proven: observation.count_current(Health::Proven),
+            on_trial: if self.service.is_repair { unhealthy } else { 0 },
             desired: observation.indexes.len(),
             is_paused: self.awaits_dependencies() || (lacks_agent && !is_at_fault),
         }
@@ -176,7 +188,7 @@ impl Job {
         }
 
         // A rollout fails only once.
-        if self.record.failed_version == Some(version) {
+        if self.is_halted() {
             return false;
         }
 
@@ -226,7 +238,7 @@ impl Job {
 
     /// Has every task that exists now replaced.
     pub(crate) fn begin_restart(&mut self, context: &Context) -> Result<(), Rejection> {
-        if self.record.failed_version == Some(self.record.version) {
+        if self.is_halted() {
             return Err(Rejection::Conflict(format!(
                 "version {} of job '{}' has failed; run its file to try it again, or roll it back",
                 self.record.version, self.name
@@ -236,9 +248,10 @@ impl Job {
         self.set_restart(Some(context.record.last_launch));
         self.service.clock = RolloutClock::starting_at(context.now_ms);
         self.service.restart = RestartState { clock: self.service.clock, ..RestartState::default() };
-        self.service.began_at_ms = context.now_ms;
+        self.service.check_pins_at_ms = 0;
         self.service.backoffs.clear();
         self.demand.renewed = true;
+        self.detect_repair();
         self.log(context.now_ms, "restarting");
         Ok(())
     }

@@ -13,11 +13,14 @@ use tepui_proto::resources::Resources;
 
 use crate::command::Applied;
 
-/// Prefix of the keys of all records except restarts, reservations and the published endpoints.
+/// Prefix of the keys of the records that every release reads.
 pub const RECORD_PREFIX: &str = "job.";
 /// Earlier releases refuse an unknown key under [`RECORD_PREFIX`], and ignore these.
 const RESTART_PREFIX: &str = "restart.";
+const GATE_PREFIX: &str = "gate.";
+const REPAIR_PREFIX: &str = "repair.";
 const RESERVATION_PREFIX: &str = "reservation.";
+pub(crate) const ABANDONED_KEY: &str = "abandoned.volumes";
 pub(crate) const SCHEDULER_KEY: &str = "job.scheduler";
 pub(crate) const TASKS_PER_PAGE: u64 = 32;
 pub(crate) const PINS_PER_PAGE: u32 = 64;
@@ -35,8 +38,10 @@ pub struct RecordError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RecordId {
     Spec { version: u64 },
+    Gate,
     State,
     Restart,
+    Repair,
     Indexes { run: u64, page: u32 },
     Pins { page: u32 },
     Reservation { index: u32 },
@@ -47,8 +52,10 @@ impl RecordId {
     pub(crate) fn key(self, job: &str) -> String {
         match self {
             Self::Spec { version } => format!("{RECORD_PREFIX}{job}.spec.{version}"),
+            Self::Gate => format!("{GATE_PREFIX}{job}"),
             Self::State => format!("{RECORD_PREFIX}{job}.state"),
             Self::Restart => format!("{RESTART_PREFIX}{job}"),
+            Self::Repair => format!("{REPAIR_PREFIX}{job}"),
             Self::Indexes { run, page } => format!("{RECORD_PREFIX}{job}.indexes.{run}.{page}"),
             Self::Pins { page } => format!("{RECORD_PREFIX}{job}.pins.{page}"),
             Self::Reservation { index } => format!("{RESERVATION_PREFIX}{job}.{index}"),
@@ -57,8 +64,12 @@ impl RecordId {
     }
 
     pub(crate) fn parse(key: &str) -> Option<(&str, Self)> {
-        if let Some(job) = key.strip_prefix(RESTART_PREFIX) {
-            return Some((job, Self::Restart));
+        for (prefix, id) in
+            [(GATE_PREFIX, Self::Gate), (RESTART_PREFIX, Self::Restart), (REPAIR_PREFIX, Self::Repair)]
+        {
+            if let Some(job) = key.strip_prefix(prefix) {
+                return Some((job, id));
+            }
         }
         if let Some((job, index)) = key.strip_prefix(RESERVATION_PREFIX).and_then(|rest| rest.split_once('.'))
         {

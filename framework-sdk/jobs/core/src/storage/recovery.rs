@@ -11,10 +11,12 @@ use tepui_jobs_status::JobState;
 use crate::context::{Context, JobName};
 use crate::indexes::IndexTable;
 use crate::job::Job;
-use crate::placement::Owner;
+use crate::placement::{AbandonedVolumes, Owner};
+use crate::service::StartGate;
 use crate::spec::JobSpec;
 use crate::storage::records::{
-    PinRecord, RECORD_PREFIX, RecordError, RecordId, SCHEDULER_KEY, StopCause, TaskRecord, decode,
+    ABANDONED_KEY, PinRecord, RECORD_PREFIX, RecordError, RecordId, SCHEDULER_KEY, StopCause, TaskRecord,
+    decode,
 };
 
 pub(crate) fn load_jobs(
@@ -27,6 +29,9 @@ pub(crate) fn load_jobs(
         context.store.account(&key, Some(value.len()));
         if key == SCHEDULER_KEY {
             context.record = decode(&value).map_err(|reason| RecordError { key, reason })?;
+        } else if key == ABANDONED_KEY {
+            context.abandoned =
+                AbandonedVolumes::load(&value).map_err(|reason| RecordError { key, reason })?;
         } else if let Some((name, id)) = RecordId::parse(&key) {
             by_job.entry(name.into()).or_default().insert(id, value);
         } else if key.starts_with(RECORD_PREFIX) {
@@ -52,6 +57,7 @@ pub(crate) fn load_jobs(
             jobs.insert(name, job);
         } else {
             let orphans = job.placement.owners.keys().map(|&index| RecordId::Reservation { index });
+            let orphans = orphans.chain([RecordId::Gate, RecordId::Restart, RecordId::Repair]);
             context.store.enqueue(orphans.map(|id| (id.key(&name), None)).collect());
         }
     }
@@ -74,6 +80,8 @@ impl Job {
             RecordId::Reservation { index } => {
                 _ = self.placement.owners.insert(index, Owner::new(decode(value)?))
             }
+            RecordId::Gate => self.service.gate = StartGate::Closed,
+            RecordId::Repair => self.service.is_repair = true,
             RecordId::Restart => self.restart_through = Some(decode(value)?),
             _ if !self.specs.contains_key(&self.record.version) => {
                 return Err("its job is missing".to_owned());

@@ -8,16 +8,16 @@ use crate::spec::{HealthCheck, PersistentVolume};
 use crate::{Blocked, BlockedAction};
 
 /// Enough for one instance to stop, start and be proven.
-const STEP_MS: u64 = 6_000;
+pub(super) const STEP_MS: u64 = 6_000;
 
 /// Returns three instances with volumes, one on each agent.
-fn quorum(command: &str) -> JobSpec {
+pub(super) fn quorum(command: &str) -> JobSpec {
     let mut spec = JobSpec { max_per_agent: Some(1), ..web(3, command) };
     spec.task.persistent_volumes.push(PersistentVolume { path: "data".to_owned(), size_mb: 10, mount: None });
     spec
 }
 
-fn start(agents: u32, spec: &JobSpec) -> TestCluster {
+pub(super) fn start(agents: u32, spec: &JobSpec) -> TestCluster {
     let mut cluster = TestCluster::new(agents, 4);
     cluster.run(spec);
     cluster.advance(STEP_MS);
@@ -27,16 +27,17 @@ fn start(agents: u32, spec: &JobSpec) -> TestCluster {
 
 impl TestCluster {
     /// Returns the ID and the agent of the newest task of an index of `web`.
-    fn instance(&self, index: u32) -> (String, String) {
+    pub(super) fn instance(&self, index: u32) -> (String, String) {
         let of_index =
             self.tasks.iter().filter(|(id, _)| id.split('.').nth(2) == Some(&index.to_string()[..]));
         let (id, task) = of_index.max_by_key(|(id, _)| crate::tasks::parse_task_id(id).unwrap().2).unwrap();
         (id.clone(), task.agent_id.as_ref().unwrap().value().to_owned())
     }
 
-    fn drain(&mut self, agent: &str) {
+    pub(super) fn drain(&mut self, agent: &str) {
         self.closed.insert(agent.to_owned());
         self.input(Input::InverseOffers(vec![v1::InverseOffer {
+            id: Some(v1::OfferId::default()),
             agent_id: Some(v1::AgentId { value: Some(agent.to_owned()) }),
             unavailability: Some(Default::default()),
             ..Default::default()
@@ -44,7 +45,7 @@ impl TestCluster {
         self.settle();
     }
 
-    fn update(&mut self, id: &str, status: v1::TaskStatus) {
+    pub(super) fn update(&mut self, id: &str, status: v1::TaskStatus) {
         let task_id = Some(v1::TaskId { value: Some(id.to_owned()) });
         let state = status.state.or(Some(TaskState::TaskRunning as i32));
         self.input(Input::Update(Box::new(v1::TaskStatus { task_id, state, ..status })));
@@ -52,28 +53,28 @@ impl TestCluster {
     }
 
     /// Reports a task as silent, or in this state, until [`Self::hear`].
-    fn silence(&mut self, id: &str, state: TaskState) {
+    pub(super) fn silence(&mut self, id: &str, state: TaskState) {
         let outcome = TaskOutcome { agent_silent: Some(!state.is_unreachable()), ..Default::default() };
         self.unheard.insert(id.to_owned());
         let tepui_outcome = Some(Box::new(outcome));
         self.update(id, v1::TaskStatus { state: Some(state as i32), tepui_outcome, ..Default::default() });
     }
 
-    fn hear(&mut self, id: &str) {
+    pub(super) fn hear(&mut self, id: &str) {
         self.unheard.remove(id);
         self.update(id, v1::TaskStatus::default());
     }
 
-    fn set_health(&mut self, id: &str, healthy: bool) {
+    pub(super) fn set_health(&mut self, id: &str, healthy: bool) {
         self.update(id, v1::TaskStatus { healthy: Some(healthy), ..Default::default() });
     }
 
-    fn blocked(&mut self) -> Vec<Blocked> {
+    pub(super) fn blocked(&mut self) -> Vec<Blocked> {
         self.status("web").summary.blocked
     }
 
     /// Advances time, and returns the lowest number of healthy instances.
-    fn watch(&mut self, duration_ms: u64) -> u32 {
+    pub(super) fn watch(&mut self, duration_ms: u64) -> u32 {
         let counts = (0..duration_ms / 50).map(|_| {
             self.advance(50);
             self.status("web").summary.counts.healthy
@@ -332,4 +333,78 @@ fn a_service_waits_for_a_service_and_a_batch_job_only_before_it_starts() {
     cluster.run(&app);
     assert_eq!(cluster.reason("web"), "job 'db' is stopped; run it again");
     assert_eq!(cluster.running(), [""; 0]);
+}
+
+#[test]
+fn a_stopped_service_waits_for_its_dependency_across_a_restart_of_the_driver() {
+    let app = JobSpec { after: vec!["db".to_owned()], ..web(1, "one") };
+    let database = job("db", JobKind::Service, 1, 1.0);
+    let mut cluster = TestCluster::new(1, 8);
+    cluster.run(&database);
+    cluster.roll_out(&app);
+    for name in ["web", "db"] {
+        cluster.apply(Command::Stop { name: name.to_owned(), purge: false });
+    }
+    cluster.advance(STEP_MS);
+
+    cluster.run(&app);
+    cluster.restart();
+    cluster.advance(STEP_MS);
+    assert_eq!(cluster.running(), [""; 0]);
+    let gate = cluster.registers["gate.web"].clone();
+
+    cluster.roll_out(&database);
+    assert_eq!(cluster.running(), ["db.1.0", "web.1.0"]);
+    assert!(!cluster.registers.contains_key("gate.web"));
+
+    // A driver of an earlier release starts the service, and leaves the record.
+    cluster.apply(Command::Stop { name: "db".to_owned(), purge: false });
+    cluster.registers.insert("gate.web".to_owned(), gate);
+    cluster.restart();
+    cluster.end("web", TaskState::TaskFailed);
+    cluster.advance(STEP_MS);
+    assert_eq!(cluster.running(), ["web.1.0"]);
+
+    cluster.apply(Command::Stop { name: "web".to_owned(), purge: false });
+    cluster.advance(STEP_MS);
+    cluster.run(&app);
+    cluster.apply(Command::Stop { name: "web".to_owned(), purge: true });
+    assert!(cluster.registers.keys().all(|key| !key.contains("web")));
+}
+
+#[test]
+fn an_update_waits_for_an_instance_that_was_in_backoff_when_its_agent_left() {
+    for is_unreachable in [false, true] {
+        let mut cluster = start(3, &quorum("one"));
+        cluster.end("web.1.0", TaskState::TaskFailed);
+        cluster.closed.insert("h0".to_owned());
+        cluster.lacks_reports = is_unreachable;
+        cluster.advance(STEP_MS);
+        cluster.restart();
+        if is_unreachable {
+            let agent_id = Some(v1::AgentId { value: Some("h0".to_owned()) });
+            let state = Some(TaskState::TaskUnreachable.into());
+            cluster.update("web.0.0.0", v1::TaskStatus { agent_id, state, ..Default::default() });
+        }
+
+        let mut update = quorum("two");
+        update.update.healthy_deadline_ms = 2 * STEP_MS;
+        cluster.run(&update);
+        cluster.advance(5 * STEP_MS);
+        assert_eq!(cluster.status("web").failed_version, None);
+
+        cluster.closed.clear();
+        cluster.advance(4 * STEP_MS);
+        assert_eq!(cluster.running(), ["web.2.0", "web.2.1", "web.2.2"]);
+    }
+}
+
+#[test]
+fn a_drain_is_declined_however_many_others_are_held() {
+    let mut cluster = start(18, &JobSpec { count: 18, max_unavailable: Some(0), ..quorum("one") });
+    for index in (0..18).chain(0..18) {
+        cluster.drain(&cluster.instance(index).1);
+        assert!(cluster.declines_drain, "{index}");
+    }
+    assert_eq!(cluster.blocked().len(), 16);
 }

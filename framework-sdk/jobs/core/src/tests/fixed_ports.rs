@@ -177,3 +177,30 @@ fn a_failing_instance_tries_each_other_host_and_a_stable_one_stays() {
         assert_eq!(cluster.agents_of("web"), [agent]);
     }
 }
+
+#[test]
+fn a_plan_names_what_is_known_to_keep_a_successor_from_its_place() {
+    let mut cluster = TestCluster::new(1, 8);
+    cluster.roll_out(&with_port(database(1.0, 10), 5432));
+    cluster.run(&rival(80));
+    let predict = |cluster: &mut TestCluster, spec: JobSpec| match cluster
+        .send("", Command::Plan { spec: Box::new(spec) })
+    {
+        Ok(Response::Plan(plan)) => plan.blocked.unwrap_or_default(),
+        other => panic!("{other:?}"),
+    };
+
+    assert_eq!(predict(&mut cluster, with_port(database(2.0, 10), 5432)), "");
+    assert_eq!(
+        predict(&mut cluster, with_port(database(1.0, 10), 80)),
+        "the successor of instance 0 cannot start on h0: fixed port 80 is taken by job 'rival'"
+    );
+
+    assert_eq!(predict(&mut cluster, with_port(JobSpec { count: 0, ..database(1.0, 10) }, 80)), "");
+
+    // Only an update that is under way has looked at the agent's offers.
+    let large = with_port(database(512.0, 10), 5432);
+    cluster.roll_out(&large);
+    assert!(predict(&mut cluster, large).contains("not enough cpus"));
+    assert_eq!(predict(&mut cluster, with_port(database(2.0, 10), 5432)), "");
+}

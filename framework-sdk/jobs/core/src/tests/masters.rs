@@ -93,6 +93,7 @@ impl TestCluster {
         let report = AgentReport { agents: ids.into_iter().map(describe).collect() };
         self.input(Input::Update(Box::new(v1::TaskStatus {
             task_id: probe.task_id,
+            agent_id: probe.agent_id,
             state: Some(TaskState::TaskGone.into()),
             tepui_agents: Some(Box::new(report)),
             ..Default::default()

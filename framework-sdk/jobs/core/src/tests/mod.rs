@@ -6,9 +6,12 @@ mod definitions;
 mod dns;
 mod fixed_ports;
 mod masters;
+mod rollouts;
 mod services;
 mod sharing;
 mod storage;
+mod successors;
+mod trials;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,14 +49,18 @@ struct TestCluster {
     foreign_ports: BTreeSet<(String, u16)>,
     /// The masters are of an earlier release, which does not know probes.
     lacks_reports: bool,
+    ignores_probes: bool,
     suppressed: bool,
     loses_accepts: bool,
+    loses_kills: bool,
     withholds_offers: bool,
     /// The latest `REQUEST`.
     requests: Option<Vec<v1::Request>>,
     revives: u32,
     /// Of the latest `DECLINE`.
     refuse_seconds: f64,
+    /// The latest response to an inverse offer.
+    declines_drain: bool,
     response: Option<Result<Response, Rejection>>,
 }
 
@@ -136,6 +143,9 @@ impl TestCluster {
             (self.suppressed, self.filters) = Default::default();
             self.revives += 1;
         }
+        if call.accept_inverse_offers.is_some() || call.decline_inverse_offers.is_some() {
+            self.declines_drain = call.decline_inverse_offers.is_some();
+        }
         if let Some(request) = call.request {
             self.requests = Some(request.requests);
         }
@@ -153,11 +163,14 @@ impl TestCluster {
         if let Some(agent) = accepted_agent {
             operations.into_iter().for_each(|operation| self.operate(&agent, operation));
         }
-        if let Some(kill) = call.kill {
+        if let Some(kill) = call.kill.filter(|_| !self.loses_kills) {
             self.report(kill.task_id.unwrap().value(), TaskState::TaskKilled, "");
         }
         for task in call.reconcile.unwrap_or_default().tasks {
             let id = task.task_id.clone().unwrap().value.unwrap();
+            if id.starts_with(PROBE_PREFIX) && self.ignores_probes {
+                continue;
+            }
             if id.starts_with(PROBE_PREFIX) && !self.lacks_reports {
                 self.respond_to_probe(task);
                 continue;

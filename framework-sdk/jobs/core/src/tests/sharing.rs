@@ -373,3 +373,17 @@ fn claims_are_left_to_masters_that_direct_offers() {
     cluster.end("low.1.0", TaskState::TaskFinished);
     assert_eq!(cluster.running(), ["low.1.1", "low.1.2"]);
 }
+
+#[test]
+fn the_demand_of_a_failing_instance_excludes_its_agent_at_first() {
+    let mut cluster = TestCluster::withholding(2, 4);
+    cluster.run(&web(1, "one"));
+    cluster.direct("web", "h0", "cpus:1;mem:32;ports:[31000-31000]");
+    cluster.end("web", TaskState::TaskFailed);
+    cluster.advance(3_000);
+    assert_eq!(cluster.demands()[0].excluded_agent_ids, ["h0"]);
+
+    // It may be the only agent with room.
+    cluster.advance(1_000);
+    assert_eq!(cluster.demands()[0].excluded_agent_ids, [""; 0]);
+}

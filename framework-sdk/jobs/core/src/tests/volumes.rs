@@ -358,3 +358,64 @@ fn a_reservation_record_without_its_job_is_deleted() {
     cluster.restart();
     assert!(cluster.registers.is_empty());
 }
+
+/// Returns a cluster whose only instance ran on `h0`, which the masters no longer know.
+fn lose_agent(purge: bool) -> TestCluster {
+    let mut cluster = TestCluster::new(2, 4);
+    cluster.roll_out(&database(1.0, 10));
+    cluster.closed.insert("h0".to_owned());
+    cluster.end("db", TaskState::TaskGone);
+    if purge {
+        cluster.apply(Command::Stop { name: "db".to_owned(), purge });
+    }
+
+    let agent_id = Some(v1::AgentId { value: Some("h0".to_owned()) });
+    let state = Some(TaskState::TaskUnknown.into());
+    cluster.update("db.0.0.0", v1::TaskStatus { agent_id, state, ..Default::default() });
+    cluster
+}
+
+#[test]
+fn an_agent_that_returns_with_abandoned_volumes_keeps_only_their_data() {
+    for purge in [false, true] {
+        let mut cluster = lose_agent(purge);
+        if !purge {
+            cluster.apply(Command::AbandonVolumes { name: "db".to_owned(), index: 0 });
+            assert_eq!(cluster.agents_of("db"), ["h1"]);
+        }
+        cluster.restart();
+        cluster.advance(70_000);
+        assert!(cluster.suppressed, "an agent that is away needs no offers");
+
+        cluster.closed.clear();
+        cluster.advance(70_000);
+        assert_eq!(cluster.reserved(), (0.0, 10.0, 0));
+        assert!(cluster.total("h0").iter().any(|(identity, _)| identity.persistence_id().is_some()));
+        assert!(cluster.suppressed && !cluster.registers.contains_key("abandoned.volumes"));
+    }
+}
+
+#[test]
+fn an_abandoned_reservation_is_released_even_if_a_call_is_lost() {
+    let mut cluster = lose_agent(true);
+    cluster.closed.clear();
+    cluster.loses_accepts = true;
+    cluster.advance(70_000);
+    assert_eq!(cluster.reserved(), (1.0, 10.0, 1));
+
+    cluster.loses_accepts = false;
+    cluster.advance(70_000);
+    assert_eq!(cluster.reserved(), (0.0, 10.0, 0));
+}
+
+#[test]
+fn abandoned_volumes_that_an_operator_has_destroyed_are_forgotten() {
+    let mut cluster = lose_agent(true);
+    cluster.free.insert("h0".to_owned(), cluster.total("h1"));
+    cluster.closed.clear();
+    cluster.advance(500_000);
+    assert!(cluster.registers.contains_key("abandoned.volumes"));
+
+    cluster.advance(300_000);
+    assert!(cluster.suppressed && !cluster.registers.contains_key("abandoned.volumes"));
+}

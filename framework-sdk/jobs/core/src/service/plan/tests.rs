@@ -6,9 +6,10 @@ use super::Direction::{Forward, Halted, Rollback};
 use super::Strategy::{Pinned, StartFirst, StopFirst};
 use super::{Direction, Health, Hold, IndexState, Instance, Placement, Policy, Step, plan_step};
 
-const HEALTHS: [(char, Health); 5] = [
+const HEALTHS: [(char, Health); 6] = [
     ('P', Health::Proven),
     ('S', Health::Serving),
+    ('F', Health::Faltering),
     ('?', Health::Unconfirmed),
     ('Z', Health::Silent),
     ('U', Health::Unhealthy),
@@ -19,6 +20,7 @@ fn policy(strategy: super::Strategy, max_unavailable: u32) -> Policy {
         strategy,
         max_unavailable,
         max_parallel: 1,
+        turns: None,
         limits_drains: true,
         skips_blocked: false,
         direction: Forward,
@@ -92,6 +94,53 @@ fn an_index_that_is_unhealthy_missing_or_unheard_uses_the_budget() {
 fn an_unhealthy_task_is_replaced_without_budget() {
     assert_plans(policy(Pinned, 1), &[("Uo Uo Po -", &[3], &[0, 10])]);
     assert_plans(policy(StartFirst, 1), &[("Uo Uo Po", &[0, 1, 2], &[0, 10]), ("U+Uo", &[], &[1])]);
+}
+
+#[test]
+fn an_unhealthy_task_needs_a_turn_where_those_are_limited() {
+    let with_turns = |strategy, turns| Policy { turns: Some(turns), ..policy(strategy, 2) };
+    assert_plans(with_turns(Pinned, 0), &[("Uo Uo", &[], &[]), ("Po Po", &[], &[0, 10])]);
+    assert_plans(with_turns(Pinned, 1), &[("Uo Uo", &[], &[0]), ("Po Uo", &[], &[0, 10])]);
+    assert_plans(with_turns(StartFirst, 2), &[("Uo Uo Uo", &[0, 1], &[0, 10])]);
+    assert_eq!(plan_step(with_turns(StopFirst, 1), &parse("Uo Uo"), &mut |_| Placement::Beside).start, [0]);
+}
+
+#[test]
+fn a_faltering_task_needs_budget() {
+    assert_plans(policy(Pinned, 1), &[("Fo Fo", &[], &[]), ("Po Fo", &[], &[10])]);
+}
+
+#[test]
+fn a_stop_is_budgeted_if_the_task_may_serve_and_the_limit_applies() {
+    let unlimited = Policy { limits_drains: false, ..policy(Pinned, 4) };
+    assert_eq!(plan(policy(Pinned, 4), "Pd So Fo Uo").budgeted, [0, 10]);
+    assert_eq!(plan(unlimited, "Pd So Fo Uo").budgeted, [10]);
+}
+
+#[test]
+fn successors_beside_their_predecessors_are_limited_together() {
+    assert_plans(policy(StopFirst, 1), &[("S+Po Po", &[], &[]), ("P+Po Po", &[], &[1, 10])]);
+    assert_plans(
+        Policy { max_parallel: 2, ..policy(StartFirst, 1) },
+        &[("U P+Po Po Po", &[2], &[]), ("S+Po Po Po", &[1], &[]), ("Pd Po Po", &[0, 1], &[])],
+    );
+}
+
+#[test]
+fn a_task_without_budget_is_held_and_one_without_a_turn_is_not_asked_about() {
+    for (policy, text, asks, holds) in [
+        (policy(Pinned, 1), "Po -", 0, 1),
+        (policy(Pinned, 2), "Po Po Po", 2, 2),
+        (policy(Pinned, 3), "Po Po Po -", 2, 2),
+        (policy(StopFirst, 1), "Po Po -", 1, 1),
+    ] {
+        let mut asked = 0;
+        let step = plan_step(policy, &parse(text), &mut |_| {
+            asked += 1;
+            Placement::Checking
+        });
+        assert_eq!((asked, step.held_updates.len()), (asks, holds), "{text}");
+    }
 }
 
 #[test]

@@ -1,0 +1,151 @@
+//! Tests of the inquiry whether a successor fits in its predecessor's place.
+
+use super::availability::{STEP_MS, quorum, start};
+use super::services::web;
+use super::trials::with_cpus;
+use super::volumes::database;
+use super::*;
+use crate::WaitingCause;
+use crate::spec::Constraint;
+
+fn exclusive(count: u32, command: &str) -> JobSpec {
+    JobSpec { max_per_agent: Some(1), ..web(count, command) }
+}
+
+/// Returns an update whose first successor is known to fit, and the silent task for which it waits.
+fn hold_update(cpus: f64, lacks_reports: bool) -> (TestCluster, String) {
+    let mut cluster = TestCluster { lacks_reports, ..start(2, &exclusive(2, "one")) };
+    let (silent, _) = cluster.instance(1);
+    cluster.silence(&silent, TaskState::TaskRunning);
+    cluster.run(&with_cpus(exclusive(2, "two"), cpus));
+    cluster.advance(2_000);
+    (cluster, silent)
+}
+
+#[test]
+fn a_finding_counts_for_five_seconds_and_within_its_subscription() {
+    for (wait_ms, resubscribes, stops) in [(0, false, true), (3_000, false, false), (0, true, false)] {
+        let (mut cluster, silent) = hold_update(1.0, false);
+        cluster.ignores_probes = true;
+        cluster.withholds_offers = true;
+        cluster.advance(wait_ms);
+        if resubscribes {
+            cluster.input(Input::Subscribed);
+        }
+
+        cluster.hear(&silent);
+        cluster.advance(STEP_MS);
+        assert_eq!(!cluster.running().contains(&"web.1.0"), stops, "{wait_ms} {resubscribes}");
+    }
+}
+
+#[test]
+fn a_finding_that_only_an_offer_can_renew_asks_for_one() {
+    for (cpus, lacks_reports) in [(1.0, true), (2.0, false)] {
+        let (mut cluster, silent) = hold_update(cpus, lacks_reports);
+        cluster.advance(20_000);
+        cluster.hear(&silent);
+        cluster.advance(3_500);
+        assert!(cluster.running().contains(&"web.2.0"), "{cpus}");
+    }
+}
+
+#[test]
+fn an_instance_that_can_move_looks_elsewhere_if_nothing_is_known_of_its_place() {
+    let mut cluster = start(1, &exclusive(1, "one"));
+    cluster.ignores_probes = true;
+    cluster.withholds_offers = true;
+    cluster.run(&exclusive(1, "two"));
+    assert_eq!(cluster.status("web").summary.waiting_cause, Some(WaitingCause::Checking));
+    cluster.advance(1_000);
+    assert_eq!(cluster.status("web").summary.waiting_cause, Some(WaitingCause::NoOffers));
+}
+
+#[test]
+fn a_successor_without_fixed_ports_takes_its_place_at_once() {
+    let mut cluster = start(2, &exclusive(1, "one"));
+    cluster.run(&exclusive(1, "two"));
+    assert_eq!(cluster.status("web").tasks[0].state, "stopping");
+}
+
+#[test]
+fn a_constraint_never_removes_an_instance_with_a_volume() {
+    let mut spec = JobSpec { per_agent: true, count: 1, max_per_agent: None, ..quorum("one") };
+    let mut cluster = start(2, &spec);
+    spec.task.constraints.push(Constraint::parse("zone == a").unwrap());
+    cluster.run(&spec);
+    cluster.advance(3 * STEP_MS);
+    assert_eq!(cluster.running(), ["web.1.0", "web.2.1"]);
+}
+
+#[test]
+fn a_lower_limit_for_each_agent_stops_only_instances_that_cannot_move() {
+    let shared = |spec| JobSpec { count: 2, max_per_agent: None, ..spec };
+    let mut cluster = start(1, &shared(web(2, "one")));
+    cluster.run(&exclusive(2, "two"));
+    assert_eq!(cluster.watch(2 * STEP_MS), 2);
+
+    let mut cluster = start(1, &shared(quorum("one")));
+    cluster.run(&JobSpec { count: 2, ..quorum("two") });
+    cluster.advance(2 * STEP_MS);
+    assert_eq!(cluster.running(), ["web.2.0", "web.2.1"]);
+}
+
+#[test]
+fn only_a_new_fixed_port_needs_the_response_to_a_probe() {
+    for (fixed_ports, task) in [(vec![], "db.2.0"), (vec![("sql".to_owned(), 5432)], "db.1.0")] {
+        let mut cluster = TestCluster { ignores_probes: true, ..TestCluster::new(1, 4) };
+        cluster.roll_out(&database(1.0, 10));
+        let mut update = database(2.0, 10);
+        update.task.fixed_ports.extend(fixed_ports);
+        cluster.roll_out(&update);
+        assert_eq!(cluster.running(), [task]);
+
+        // The offers that were declined meanwhile are needed again.
+        cluster.ignores_probes = false;
+        cluster.advance(2_000);
+        assert_eq!(cluster.running(), ["db.2.0"]);
+    }
+}
+
+#[test]
+fn two_successors_do_not_count_on_the_same_room() {
+    let spec = |cpus| {
+        let mut spec = JobSpec { max_per_agent: Some(2), ..with_cpus(web(2, "one"), cpus) };
+        spec.update.max_parallel = 2;
+        spec
+    };
+    let mut cluster = start(1, &spec(1.0));
+    cluster.run(&spec(2.5));
+    assert_eq!(cluster.watch(2 * STEP_MS), 1);
+
+    // Where both fit, the second does not wait for the first to be proven.
+    let mut cluster = start(1, &spec(1.0));
+    cluster.run(&spec(2.0));
+    cluster.advance(1_500);
+    assert_eq!(cluster.running(), ["web.2.0", "web.2.1"]);
+}
+
+#[test]
+fn a_successor_demands_only_what_it_lacks_on_an_agent_that_suits_it() {
+    let mut excluded = database(2.0, 10);
+    excluded.task.constraints.push(Constraint::parse("zone == typo").unwrap());
+    for (spec, demands) in [(database(2.0, 10), 1), (excluded, 0), (database(0.5, 10), 0)] {
+        let mut cluster = TestCluster::new(1, 4);
+        cluster.roll_out(&database(1.0, 10));
+        cluster.withholds_offers = true;
+        cluster.ignores_probes = spec.task.constraints.is_empty();
+        cluster.run(&spec);
+        assert_eq!(cluster.requests.unwrap().len(), demands);
+    }
+}
+
+#[test]
+fn what_is_reserved_for_a_successor_is_recorded_first() {
+    let mut cluster = TestCluster::new(1, 4);
+    cluster.roll_out(&database(1.0, 10));
+    let before = cluster.registers["reservation.db.0"].clone();
+    cluster.loses_accepts = true;
+    cluster.run(&database(2.0, 10));
+    assert_ne!(cluster.registers["reservation.db.0"], before);
+}
