@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use serde::Serialize;
+use tepui_jobs_status::needs::strip_limits;
 use tepui_proto::redact::redact_text;
 use tepui_proto::restarts;
 use tepui_proto::v1::TaskState;
@@ -102,7 +103,7 @@ fn agent<'a>(registry: &Registry, id: &'a str, record: &'a AgentRecord) -> objec
         total: split_revocable(record.total()).1,
         allocated: split_revocable(&held).1,
         tasks: registry.tasks_by_agent.get(&key).map_or(0, |tasks| tasks.len()),
-        version: &record.version,
+        version: strip_limits(&record.version),
         orphaned_volumes: record
             .orphaned
             .iter()
