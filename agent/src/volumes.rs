@@ -153,9 +153,11 @@ pub(crate) fn expose(
     for resource in requested {
         if let Some(mount) = mount_of(resource)? {
             create(layout, &mount.name)?;
-            // The user of a running executor, who owns its sandbox, needs the path on the host.
-            if fs::symlink_metadata(sandbox)?.uid() != 0 {
-                parent_dirs::restore_volume(&layout.volume(&mount.name))?;
+            // The user of a running executor, who owns its sandbox, needs the path on the host. Where the path is no
+            // symlink, a crash may have interrupted a move.
+            let volume = layout.volume(&mount.name);
+            if fs::symlink_metadata(sandbox)?.uid() != 0 || !parent_dirs::is_enclosed(&volume) {
+                parent_dirs::restore_volume(&volume)?;
             }
             link(layout, &mount, in_use.contains(&mount.path), sandbox)?;
         }

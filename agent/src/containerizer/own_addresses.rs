@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tepui_std_ext::sync::lock;
+use tokio_util::task::TaskTracker;
 
 use super::network::record::NetworkRecord;
 use crate::runtime_dir::records;
@@ -20,6 +21,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct OwnAddresses {
     /// All tasks of an agent have the same host name, so one entry suffices.
     latest: Arc<Mutex<Option<Lookup>>>,
+    /// Each ends within [`LOOKUP_TIMEOUT`].
+    lookups: TaskTracker,
 }
 
 struct Lookup {
@@ -66,7 +69,7 @@ impl OwnAddresses {
         // The probe may time out first, and the next one must not start over.
         let cache = self.clone();
         let name = name.to_owned();
-        let lookup = tokio::spawn(async move {
+        let lookup = self.lookups.spawn(async move {
             let found =
                 tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0))).await;
             let addresses: Vec<IpAddr> = match found {

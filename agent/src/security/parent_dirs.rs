@@ -66,8 +66,8 @@ pub(crate) fn enclose_volume(volume: &Path) -> io::Result<()> {
 
         DirBuilder::new().recursive(true).mode(PRIVATE_MODE).create(&enclosed)?;
         if let Err(error) = move_entries(volume, &enclosed).and_then(|()| fs::remove_dir(volume)) {
-            // If nothing has moved, as from a mount point, the volume is intact.
-            fs::remove_dir(&enclosed).map_err(|_| describe_failed_move(volume, &enclosed, &error))?;
+            // A mount point cannot move, whether it is the volume or one of its entries.
+            undo_move(volume, &enclosed).map_err(|_| describe_failed_move(volume, &enclosed, &error))?;
             tracing::warn!(path = %volume.display(), %error, "failed to move a volume; only root can use it");
             return Ok(());
         }
@@ -91,8 +91,10 @@ pub(crate) fn restore_volume(volume: &Path) -> io::Result<()> {
         make_private(&enclosed)?;
         if is_enclosed(volume) {
             fs::remove_file(volume)?;
-        } else if volume.exists() {
-            move_entries(volume, &enclosed)?;
+        } else if volume.exists()
+            && let Err(error) = move_entries(volume, &enclosed)
+        {
+            return undo_move(volume, &enclosed).map_err(|_| error);
         }
         fs::rename(&enclosed, volume)
     };
@@ -128,6 +130,12 @@ fn move_entries(from: &Path, to: &Path) -> io::Result<()> {
         fs::rename(entry.path(), target)?;
     }
     Ok(())
+}
+
+/// Returns the entries that have moved to the volume's own directory.
+fn undo_move(volume: &Path, enclosed: &Path) -> io::Result<()> {
+    move_entries(enclosed, volume)?;
+    fs::remove_dir(enclosed)
 }
 
 fn describe_failed_move(volume: &Path, enclosed: &Path, error: &io::Error) -> io::Error {
@@ -226,6 +234,29 @@ mod tests {
             finish(&volume).unwrap();
             assert_eq!(list(&volume), ["a", "b", "c"]);
             assert_eq!(is_enclosed(&volume), is_link);
+        }
+    }
+
+    #[test]
+    fn a_volume_that_contains_a_mount_point_stays_whole_and_in_place() {
+        if !require(Prerequisite::SeparateHosts) {
+            return;
+        }
+        for finish in [enclose_volume as fn(&Path) -> _, restore_volume] {
+            let role = tempfile::tempdir().unwrap();
+            let [volume] = create_dirs(role.path(), ["v"]);
+            let enclosed = find_enclosed_path(&volume).unwrap();
+            fs::create_dir_all(enclosed.join("moved")).unwrap();
+            let wal = volume.join("wal");
+            fs::create_dir(&wal).unwrap();
+
+            assert!(Command::new("mount").args(["-t", "tmpfs", "wal"]).arg(&wal).status().unwrap().success());
+            let outcome = finish(&volume);
+            assert!(Command::new("umount").arg(&wal).status().unwrap().success());
+
+            outcome.unwrap();
+            assert_eq!(list(&volume), ["moved", "wal"]);
+            assert!(!enclosed.exists());
         }
     }
 
