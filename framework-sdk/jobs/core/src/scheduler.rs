@@ -293,11 +293,15 @@ impl JobScheduler {
             for name in &blocked {
                 self.check_dependencies(name);
                 self.check_service_dependencies(name);
+                if self.update_drain_dependents(name) {
+                    self.changed.insert(name.clone());
+                }
             }
         }
     }
 
     fn advance_job(&mut self, name: &JobName) {
+        self.update_drain_dependents(name);
         let Some(job) = self.jobs.get_mut(name) else { return };
         let before = job.demand.key.clone();
         job.advance(&mut self.context);

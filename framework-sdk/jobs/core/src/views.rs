@@ -83,7 +83,12 @@ impl Job {
         let is_unproven =
             !desired.is_empty() && self.record.stable_version.is_some_and(|stable| stable != version);
         let is_restarting = self.restart_through.is_some();
-        let state = if is_unproven || is_restarting || live().any(|task| task.record.version != version) {
+        let is_rolling_back = self.service.is_rolling_back && counts.updated < counts.desired;
+        let state = if is_unproven
+            || is_restarting
+            || is_rolling_back
+            || live().any(|task| task.record.version != version)
+        {
             JobState::Updating
         } else if counts.updated < counts.desired || (self.spec().per_agent && desired.is_empty()) {
             JobState::Pending
@@ -175,6 +180,7 @@ impl Job {
             endpoints: endpoints.take(MAX_LISTED_ITEMS).collect(),
             events: self.record.events.iter().cloned().collect(),
             uploads: self.spec().list_uploads(),
+            secrets: self.spec().task.list_secrets().map(|(_, name)| name.to_owned()).collect(),
         }
     }
 

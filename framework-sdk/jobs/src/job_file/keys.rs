@@ -388,7 +388,9 @@ fn read_ms(section: &mut Section<'_>, key: &str) -> Option<u64> {
 /// Reads a number of MiB, or a size such as `2GiB`.
 fn read_mb(section: &mut Section<'_>, key: &str) -> f64 {
     match section.peek(key).and_then(Value::as_str) {
-        Some(text) if text.trim_end().ends_with(char::is_alphabetic) => {
+        Some(text)
+            if text.trim_end().ends_with(char::is_alphabetic) && tepui_proto::size::parse(text).is_ok() =>
+        {
             section.bytes(key, 0, 0, 1 << 50) as f64 / f64::from(1 << 20)
         }
         Some(_) => {

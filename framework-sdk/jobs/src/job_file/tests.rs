@@ -151,6 +151,7 @@ fn a_mistake_in_a_service_has_its_key_line_and_remedy() {
             "line 5: files[1].path",
             "collides",
         ),
+        ("persistent_volumes = [{ path = 'd', size = 'x' }]", "line 4: persistent_volumes[0].size", "of MiB"),
         (
             "persistent_volumes = [{ path = 'd', size = 1 }]\nfiles = [{ content = '', path = 'd/a' }]",
             "line 5: files[0].path",

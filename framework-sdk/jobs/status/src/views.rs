@@ -164,6 +164,9 @@ pub struct JobStatus {
     /// Those of the current version.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub uploads: Vec<UploadedFile>,
+    /// The names of the secrets of the current version.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<String>,
 }
 
 /// A file of `--file` or `--archive`.
@@ -233,7 +236,7 @@ pub struct Plan {
     /// Instances may have to stop before their successors start, which they do only if those can be placed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stops_first: bool,
-    /// Why `max_unavailable` would hold the replacements back now.
+    /// Why `max_unavailable`, or an obstacle in a successor's place, would hold the replacements back now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocked: Option<String>,
     pub next_run_at_ms: Option<u64>,

@@ -66,7 +66,11 @@ impl ChangeArgs {
     /// Sends a command that streams do not have.
     pub(super) async fn change(&self, name: &str, command: Command) -> anyhow::Result<()> {
         stream::select::ensure_not_selected(&self.driver, name).await?;
-        self.apply(&self.driver.find_job(name).await?, &command).await
+        let job = self.driver.find_job(name).await?;
+        if matches!(command, Command::Restart { .. }) {
+            Box::pin(secrets::check_restart(&self.driver.client, &job)).await?;
+        }
+        self.apply(&job, &command).await
     }
 
     async fn apply(&self, job: &JobHandle, command: &Command) -> anyhow::Result<()> {

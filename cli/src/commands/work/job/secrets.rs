@@ -1,5 +1,5 @@
-//! The check of a job's secrets before its submission. Otherwise only an agent would find a misspelled name, after an
-//! update has stopped an instance.
+//! The check of a job's secrets before its submission or restart. Otherwise only an agent would find a missing one,
+//! after an instance has been stopped.
 
 use anyhow::ensure;
 use tepui_http::secrets::{SECRETS_PATH, SecretInfo};
@@ -14,20 +14,13 @@ use crate::output::print_status;
 /// Refuses the update of a service with a secret that does not exist. A new job only gets a warning, because its
 /// secrets may be set afterwards.
 pub(super) async fn check(args: &ClientArgs, job: &JobHandle, file: &JobFile) -> anyhow::Result<()> {
-    let task = &file.spec.task;
-    let mut wanted = Vec::new();
-    for (index, binding) in task.secrets.iter().enumerate() {
-        wanted.push((format!("secrets[{index}]"), binding.split(',').next().unwrap_or_default()));
-    }
-    wanted.extend(task.image_secret.as_deref().map(|name| ("image_secret".to_owned(), name)));
+    let mut wanted: Vec<_> = file.spec.task.list_secrets().collect();
     if wanted.is_empty() {
         return Ok(());
     }
 
-    // The submission reports masters that do not respond.
     let role = job.driver.role();
-    let Ok(mut visible) = api::get::<Vec<SecretInfo>>(args, SECRETS_PATH).await else { return Ok(()) };
-    visible.retain(|secret| secret.role == role);
+    let Some(visible) = list_visible(args, job).await else { return Ok(()) };
     wanted.retain(|(_, name)| visible.iter().all(|secret| secret.name != *name));
 
     for (key, name) in wanted {
@@ -42,4 +35,33 @@ pub(super) async fn check(args: &ClientArgs, job: &JobHandle, file: &JobFile) ->
         print_status(&format!("warning: {message}"));
     }
     Ok(())
+}
+
+/// Refuses the restart of a service with a secret that has been deleted.
+pub(super) async fn check_restart(args: &ClientArgs, job: &JobHandle) -> anyhow::Result<()> {
+    let Some(status) = job.find_status(Some(0)).await? else { return Ok(()) };
+    if status.secrets.is_empty() {
+        return Ok(());
+    }
+
+    let role = job.driver.role();
+    let Some(visible) = list_visible(args, job).await else { return Ok(()) };
+    for name in status.secrets.iter().filter(|name| visible.iter().all(|secret| secret.name != **name)) {
+        ensure!(
+            visible.is_empty(),
+            "job {} was not restarted: role {role} has no secret {name}; use `tepui secret set`",
+            job.name
+        );
+        print_status(&format!(
+            "warning: role {role} has no secret {name} that you may list; use `tepui secret set`"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the secrets of the job's role that the user may list. The change itself reports masters that do not respond.
+async fn list_visible(args: &ClientArgs, job: &JobHandle) -> Option<Vec<SecretInfo>> {
+    let mut visible = api::get::<Vec<SecretInfo>>(args, SECRETS_PATH).await.ok()?;
+    visible.retain(|secret| secret.role == job.driver.role());
+    Some(visible)
 }

@@ -421,8 +421,13 @@ impl Job {
         self.placement.inquiries.values().find_map(|inquiry| {
             let task = &self.tasks.get(&inquiry.launch)?.record;
             let finding = self.judge(context, task);
-            matches!(finding, Finding::Excluded(_) | Finding::Obstacle(_))
-                .then(|| describe_obstacle(task, &finding))
+            matches!(finding, Finding::Excluded(_) | Finding::Obstacle(_)).then(|| {
+                format!(
+                    "instance {} keeps running, because {}",
+                    task.index,
+                    describe_obstacle(task, &finding)
+                )
+            })
         })
     }
 }
@@ -434,8 +439,5 @@ fn describe_obstacle(task: &TaskRecord, finding: &Finding) -> String {
             "no offers: the agent is full or unavailable, or the role is at its quota"
         }
     };
-    format!(
-        "instance {} keeps running, because its successor cannot start on {}: {obstacle}",
-        task.index, task.host
-    )
+    format!("its successor could not be placed on {}: {obstacle}", task.host)
 }

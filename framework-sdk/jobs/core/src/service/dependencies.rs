@@ -1,9 +1,12 @@
 //! `after` for services: a service waits for other jobs before it starts. It is never stopped because of them.
+//!
+//! Services leave a draining agent in the reverse order, because a dependent may need its dependency to get the budget.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_jobs_status::JobState;
 
+use super::is_pinned;
 use crate::context::JobName;
 use crate::job::{Job, WaitingReason};
 use crate::scheduler::JobScheduler;
@@ -68,6 +71,52 @@ impl Job {
 }
 
 impl JobScheduler {
+    /// Notes which dependents a pinned service waits for on draining agents. Returns whether that has changed.
+    pub(crate) fn update_drain_dependents(&mut self, name: &JobName) -> bool {
+        let found = self.find_drain_dependents(name);
+        for dependent in found.values() {
+            self.dependents.entry(dependent.clone()).or_default().insert(name.clone());
+        }
+
+        let Some(job) = self.jobs.get_mut(name) else { return false };
+        let has_changed = job.service.drain_dependents != found;
+        job.service.drain_dependents = found;
+        has_changed
+    }
+
+    fn find_drain_dependents(&self, name: &JobName) -> BTreeMap<String, JobName> {
+        let mut found = BTreeMap::new();
+        let Some(job) = self.jobs.get(name).filter(|job| is_pinned(job.spec())) else { return found };
+        let agents = job.tasks.values().map(|task| &task.record.agent);
+        for agent in agents.filter(|agent| self.context.is_draining(agent)) {
+            let instances = self.context.instances.range((agent.clone(), JobName::default(), 0)..);
+            let dependent = instances.take_while(|(other, ..)| other == agent).find(|(_, other, launch)| {
+                let task = &self.jobs[other].tasks[launch];
+                let may_stay = task.record.stop.is_none() || task.is_stop_revocable;
+                // A rollback can restore an `after` that closes a cycle, whose jobs must not wait for each other.
+                may_stay && self.starts_after(other, name) && !self.starts_after(name, other)
+            });
+            if let Some((_, dependent, _)) = dependent {
+                found.insert(agent.clone(), dependent.clone());
+            }
+        }
+        found
+    }
+
+    /// Returns whether a job names another in `after`, directly or not.
+    fn starts_after(&self, name: &str, dependency: &str) -> bool {
+        let mut reached: BTreeSet<&str> = BTreeSet::new();
+        let mut pending = vec![name];
+        while let Some(name) = pending.pop() {
+            for other in self.spec(name).into_iter().flat_map(|spec| &spec.after) {
+                if reached.insert(other) {
+                    pending.push(other);
+                }
+            }
+        }
+        reached.contains(dependency)
+    }
+
     /// Lets a service start if its dependencies allow it. One that has failed may be run again, so the service waits.
     pub(crate) fn check_service_dependencies(&mut self, name: &JobName) {
         let Some(job) = self.jobs.get(name).filter(|job| job.awaits_dependencies()) else { return };

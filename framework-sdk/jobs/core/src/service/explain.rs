@@ -119,7 +119,7 @@ impl Explainer<'_> {
         let held = held.iter().find(|held| match held.hold {
             Hold::Budget => true,
             Hold::Unheard => stranded.contains(&held.index),
-            Hold::Unplaceable(_) | Hold::Checking | Hold::Successor => false,
+            _ => false,
         })?;
         let lasts = !stranded.is_empty() || self.step.unavailable.is_empty();
         let mut healths = self.observation.indexes.iter().filter_map(|(_, state)| state.health());
@@ -142,9 +142,15 @@ impl Explainer<'_> {
     }
 
     fn describe(&self, held: &HeldTask) -> String {
+        let task = &self.job.tasks[&held.launch].record;
         let reason = match &held.hold {
             Hold::Budget => self.describe_budget(held.index),
-            Hold::Unplaceable(reason) => format!("its successor could not be placed: {reason}"),
+            Hold::Unplaceable(reason) => reason.clone(),
+            Hold::Dependent => {
+                let dependent = &self.job.service.drain_dependents[&task.agent];
+                format!("job '{dependent}' starts after it, and leaves the agent first")
+            }
+            Hold::EarlierDrain => "another instance leaves first, for a drain that began earlier".to_owned(),
             Hold::Checking => "the room for its successor is being checked".to_owned(),
             Hold::Unheard => "its agent does not respond".to_owned(),
             Hold::Successor if self.policy.direction == Direction::Halted => format!(
@@ -153,8 +159,7 @@ impl Explainer<'_> {
             ),
             Hold::Successor => "it waits for a healthy successor".to_owned(),
         };
-        let host = &self.job.tasks[&held.launch].record.host;
-        format!("instance {} on {host} keeps running, because {reason}", held.index)
+        format!("instance {} on {} keeps running, because {reason}", held.index, task.host)
     }
 
     fn describe_budget(&self, own_index: u32) -> String {

@@ -35,6 +35,8 @@ pub(super) struct Instance {
     pub(super) is_outdated: bool,
     /// Its agent is draining or near its maintenance.
     pub(super) is_draining: bool,
+    /// A service that starts after this one has yet to leave the draining agent.
+    pub(super) has_dependent: bool,
     /// Orders draining agents in the same way for all services: by the start of the drain, then by a hash of the ID.
     pub(super) drain_order: (i64, u64),
 }

@@ -25,7 +25,7 @@ use self::index::IndexState;
 use self::observe::Observation;
 use self::plan::{Placement, Step, plan_step};
 use self::rollout::{Progress, RestartState, RolloutClock};
-use crate::context::{Context, Deadlines};
+use crate::context::{Context, Deadlines, JobName};
 use crate::job::{Job, WaitingReason, backoff_ms};
 use crate::placement::Successor;
 use crate::spec::JobSpec;
@@ -54,6 +54,10 @@ pub(crate) struct ServiceState {
     /// Whether this driver has observed the service before.
     is_observed: bool,
     pub(crate) gate: StartGate,
+    /// For each draining agent, a service that starts after this one and has yet to leave it.
+    drain_dependents: BTreeMap<String, JobName>,
+    /// The current version is the target of a rollback, and has not had all its instances since.
+    pub(crate) is_rolling_back: bool,
     clock: RolloutClock,
     /// The event that reported the failure of the latest rollout.
     pub(crate) rollout_failure: Option<String>,

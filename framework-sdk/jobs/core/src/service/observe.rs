@@ -152,15 +152,18 @@ impl Job {
             health,
             is_outdated: !self.is_current(record),
             is_draining,
+            has_dependent: self.service.drain_dependents.contains_key(&record.agent),
             drain_order,
         }
     }
 
     fn is_faltering(&self, task: &Task, deadlines: &mut Deadlines) -> bool {
+        let recovery_ms = RECOVERY_TIME_MS.min(self.trial_time_ms());
+        // A return to the stable version has no turns, so the tasks that a restart has yet to replace wait for its end.
         find_strict_budget(self.spec()).is_some()
             && !self.is_current(&task.record)
             && self.record.stable_version == Some(task.record.version)
-            && !deadlines.has_elapsed(task.unhealthy_since_ms, RECOVERY_TIME_MS.min(self.trial_time_ms()))
+            && !(self.takes_turns() && deadlines.has_elapsed(task.unhealthy_since_ms, recovery_ms))
     }
 
     pub(super) fn derive_policy(&self, observation: &Observation) -> Policy {
@@ -184,12 +187,16 @@ impl Job {
             max_unavailable = max_unavailable.max(extended.min(all_but_one));
         }
 
+        // A service that has never served has no availability to lose.
+        let has_served =
+            self.record.stable_version.is_some() || self.tasks.values().any(|task| task.is_listed());
+
         Policy {
             strategy: select_strategy(spec),
             max_unavailable,
             max_parallel: spec.update.max_parallel,
             turns: observation.turns,
-            limits_drains: strict_budget.is_some(),
+            limits_drains: strict_budget.is_some() && has_served,
             skips_blocked: spec.per_agent || direction == Direction::Rollback,
             direction,
         }

@@ -55,6 +55,10 @@ pub(super) enum Hold {
     Checking,
     /// The task's state is not known.
     Unheard,
+    /// A service that starts after this one leaves the draining agent first.
+    Dependent,
+    /// The budget is kept for a drain that began earlier.
+    EarlierDrain,
     /// The successor is missing or not proven yet.
     Successor,
 }
@@ -99,7 +103,7 @@ pub(super) fn plan_step(
 ) -> Step {
     let unavailable = indexes.iter().filter(|(_, state)| !state.is_available()).map(|(index, _)| *index);
     let step = Step { unavailable: unavailable.collect(), ..Step::default() };
-    let mut planner = Planner { policy, check, step, surplus: 0, waiting: 0 };
+    let mut planner = Planner { policy, check, step, surplus: 0, waiting: 0, deferred: 0 };
 
     let mut evictions = Vec::new();
     for &(index, state) in indexes {
@@ -139,6 +143,8 @@ struct Planner<'a> {
     surplus: u32,
     /// Number of serving tasks whose turn it is, but which cannot be stopped yet.
     waiting: usize,
+    /// Number of tasks that wait for their dependents, and keep their claim to the budget ahead of later drains.
+    deferred: usize,
 }
 
 impl Planner<'_> {
@@ -171,12 +177,17 @@ impl Planner<'_> {
     /// Stops a pinned task on a draining agent. Even an unhealthy one needs budget: it may recover where it is, but
     /// cannot be replaced.
     fn evict(&mut self, index: u32, task: Instance) {
-        if !self.policy.limits_drains {
+        if task.has_dependent {
+            self.deferred += usize::from(task.health == Health::Proven);
+            self.hold(index, task, Hold::Dependent);
+        } else if !self.policy.limits_drains {
             self.vacate(index, task);
         } else if matches!(task.health, Health::Unconfirmed | Health::Silent) {
             self.hold(index, task, Hold::Unheard);
-        } else if self.has_budget_for(task) {
+        } else if self.has_budget_beyond(task, self.deferred) {
             self.vacate(index, task);
+        } else if self.has_budget_for(task) {
+            self.hold(index, task, Hold::EarlierDrain);
         } else {
             self.hold(index, task, Hold::Budget);
         }

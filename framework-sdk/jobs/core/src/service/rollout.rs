@@ -87,6 +87,7 @@ impl Job {
 
     /// Makes a version current. Tasks with its template belong to it without a restart.
     pub(crate) fn switch_version(&mut self, now_ms: u64, version: u64) {
+        self.service.is_rolling_back = version < self.record.version;
         let record = self.edit();
         record.version = version;
         record.failed_version = None;
@@ -173,6 +174,10 @@ impl Job {
         let now_ms = context.now_ms;
         let version = self.record.version;
         let stable = self.record.stable_version;
+
+        if progress.proven == progress.desired {
+            self.service.is_rolling_back = false;
+        }
 
         // There is nothing to roll out.
         if stable == Some(version) || progress.desired == 0 {

@@ -2,7 +2,8 @@
 //!
 //! Replacing an instance that is down makes no further index unavailable, but it may have been about to recover, and
 //! the new version may be bad. Such indexes therefore take *turns*, `max_unavailable` at a time. One without a turn
-//! keeps its task, or is *restored* on the stable version if that has ended.
+//! keeps its task, or is *restored* on the stable version if that has ended. An index whose agent is silent or absent
+//! holds a turn, because it may be the reason why the others are not ready.
 //!
 //! A turn ends when the successor is proven. In a *repair*, which is a rollout of a service that has been down since
 //! before it began, a turn also ends when the successor has run for half of `healthy_deadline`, because a member of a
@@ -20,8 +21,10 @@ use crate::storage::records::RecordId;
 impl Job {
     /// Returns the version of the next task of an index.
     pub(crate) fn version_to_start(&self, index: u32) -> u64 {
-        let stable = self.record.stable_version.filter(|_| self.service.restored.contains(&index));
-        stable.unwrap_or(self.record.version)
+        match self.record.stable_version {
+            Some(stable) if self.service.restored.contains(&index) => stable,
+            _ => self.record.version,
+        }
     }
 
     pub(crate) fn spec_to_start(&self, index: u32) -> &JobSpec {
@@ -31,7 +34,7 @@ impl Job {
     /// Returns the stable version if an index waits to be restored on it.
     pub(crate) fn version_to_restore(&self) -> Option<u64> {
         let is_wanted = self.service.wanted.iter().any(|index| self.service.restored.contains(index));
-        self.record.stable_version.filter(|_| is_wanted)
+        if is_wanted { self.record.stable_version } else { None }
     }
 
     /// Returns whether unavailable indexes take turns. They do not in a return to the stable version, or if no version
@@ -77,21 +80,32 @@ impl Job {
             return None;
         }
 
+        if !self.takes_turns() {
+            return None;
+        }
+
         let is_update = self.record.stable_version != Some(self.record.version);
         let interrupted = if is_update { self.service.interrupted.clone() } else { BTreeSet::new() };
-        let limit = find_strict_budget(self.spec()).filter(|_| self.takes_turns())?.max(1) as usize;
+        let limit = find_strict_budget(self.spec())?.max(1) as usize;
 
         let mut turns = limit;
-        for (index, _) in observation.indexes.iter().filter(|(index, _)| !interrupted.contains(index)) {
-            if self.has_turn(observation, *index, deadlines) {
+        for (index, _) in &observation.indexes {
+            let is_candidate = interrupted.contains(index) && !self.lacks_agent(*index);
+            if !is_candidate && self.has_turn(observation, *index, deadlines) {
                 turns = turns.saturating_sub(1);
             }
         }
 
         for index in interrupted {
-            // An index that waits for its agent could keep a turn from the others for ever.
-            if unavailable <= limit || (turns > 0 && !self.lacks_agent(index)) {
+            let is_updated = if self.lacks_agent(index) {
+                unavailable <= limit
+            } else {
+                let has_turn = turns > 0;
                 turns = turns.saturating_sub(1);
+                has_turn
+            };
+
+            if is_updated {
                 self.service.backoffs.remove(&index);
             } else {
                 self.service.restored.insert(index);
@@ -100,25 +114,24 @@ impl Job {
         Some(turns)
     }
 
-    /// Returns whether an index is being replaced, and the result is still open.
+    /// Returns whether an index is being replaced and the result is still open, or whether it is out of reach.
     fn has_turn(&self, observation: &Observation, index: u32, deadlines: &mut Deadlines) -> bool {
         let state = observation.state_of(index);
         match (state, state.current()) {
             (IndexState::Stopping, _) => true,
-            (IndexState::Vacant, _) if self.pins.contains_key(&index) => !self.lacks_agent(index),
+            (IndexState::Vacant, _) if self.pins.contains_key(&index) => true,
             // One that finds no room anywhere says nothing about the version.
             (IndexState::Vacant, _) => {
                 self.service.backoffs.contains_key(&index) || !observation.stranded.contains(&index)
             }
-            (_, None) => false,
+            (_, None) => matches!(state.health(), Some(Health::Unconfirmed | Health::Silent)),
             (_, Some(task)) => match task.health {
-                Health::Proven | Health::Silent => false,
-                Health::Serving | Health::Faltering | Health::Unconfirmed => true,
-                Health::Unhealthy => {
-                    let since_ms =
-                        self.tasks[&task.launch].record.running_at_ms.filter(|_| self.service.is_repair);
+                Health::Proven => false,
+                Health::Unhealthy if self.service.is_repair => {
+                    let since_ms = self.tasks[&task.launch].record.running_at_ms;
                     !since_ms.is_some_and(|since_ms| deadlines.has_elapsed(since_ms, self.trial_time_ms()))
                 }
+                _ => true,
             },
         }
     }

@@ -1,9 +1,20 @@
-//! What a job's definition needs of agents: a recent release, and DNS names.
+//! What a job's definition needs of agents: a recent release, DNS names and secrets.
 
 use tepui_jobs_status::needs::{JobNeeds, NameNeeds};
 use tepui_proto::dns::{DOMAIN_VARIABLE, SERVICE_VARIABLE, TASK_VARIABLE, TOP_LEVEL_DOMAIN};
 
-use super::{JobKind, JobSpec};
+use super::{JobKind, JobSpec, TaskTemplate};
+
+impl TaskTemplate {
+    /// Returns the key and the name of each secret that an agent must get for the task.
+    pub fn list_secrets(&self) -> impl Iterator<Item = (String, &str)> {
+        let bindings = self.secrets.iter().enumerate();
+        let bound = bindings.map(|(index, binding)| {
+            (format!("secrets[{index}]"), binding.split(',').next().unwrap_or_default())
+        });
+        bound.chain(self.image_secret.as_deref().map(|name| ("image_secret".to_owned(), name)))
+    }
+}
 
 impl JobSpec {
     /// Returns what the job needs of agents.

@@ -408,3 +408,68 @@ fn a_drain_is_declined_however_many_others_are_held() {
     }
     assert_eq!(cluster.blocked().len(), 16);
 }
+
+fn after(dependency: &str, spec: JobSpec) -> JobSpec {
+    JobSpec { after: vec![dependency.to_owned()], ..spec }
+}
+
+#[test]
+fn a_dependency_leaves_a_draining_agent_after_its_dependents() {
+    for is_direct in [true, false] {
+        let mut cluster = TestCluster::new(3, 4);
+        cluster.roll_out(&volumes::database(1.0, 10));
+        cluster.run(&after("db", job("schema", JobKind::Batch, 1, 1.0)));
+        cluster.end("schema", TaskState::TaskFinished);
+        cluster.roll_out(&after(if is_direct { "db" } else { "schema" }, quorum("one")));
+        let (starting, _) = cluster.instance(1);
+        cluster.set_health(&starting, false);
+        cluster.unheard.insert(starting.clone());
+
+        for restarts in [false, true] {
+            if restarts {
+                cluster.restart();
+            }
+            cluster.drain("h0");
+            cluster.advance(STEP_MS);
+            assert_eq!(cluster.running(), ["db.1.0", "web.1.0", "web.1.1", "web.1.2"]);
+            let reason = "instance 0 on h0 keeps running, because job 'web' starts after it, \
+                          and leaves the agent first";
+            assert_eq!(cluster.status("db").summary.blocked[0].reason, reason);
+        }
+
+        // The dependent's stop can be revoked until its kill.
+        cluster.hear(&starting);
+        cluster.advance(2_500);
+        assert_eq!(cluster.agents_of("db"), ["h0"]);
+        cluster.advance(1_000);
+        assert_eq!(cluster.running(), ["web.1.1", "web.1.2"]);
+    }
+}
+
+#[test]
+fn services_that_a_rollback_has_made_depend_on_each_other_leave_together() {
+    let single = |command| JobSpec { count: 1, ..quorum(command) };
+    let database = volumes::database(1.0, 10);
+    let mut cluster = TestCluster::new(1, 4);
+    cluster.roll_out(&database);
+    cluster.roll_out(&after("db", single("one")));
+    cluster.roll_out(&single("two"));
+    cluster.roll_out(&after("web", database));
+    cluster.apply(Command::Rollback { name: "web".to_owned() });
+    cluster.advance(STEP_MS);
+
+    cluster.drain("h0");
+    cluster.advance(STEP_MS);
+    assert_eq!(cluster.running(), [""; 0]);
+}
+
+#[test]
+fn the_status_names_the_secrets_that_a_restart_needs() {
+    let mut spec = web(1, "one");
+    spec.task.secrets = vec!["token".to_owned(), "key,file=key".to_owned()];
+    assert_eq!(start(1, &spec).status("web").secrets, ["token", "key"]);
+
+    let mut spec = quorum("one");
+    spec.task.secrets = vec!["token,file=database".to_owned(), "key,file=data/key".to_owned()];
+    assert_eq!(spec.validate().unwrap_err().key, "secrets[1]");
+}

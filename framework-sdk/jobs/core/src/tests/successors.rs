@@ -79,6 +79,17 @@ fn a_constraint_never_removes_an_instance_with_a_volume() {
 }
 
 #[test]
+fn an_obstacle_is_named_once() {
+    let mut cluster = start(3, &quorum("one"));
+    cluster.run(&with_cpus(quorum("one"), 9.0));
+    assert_eq!(
+        cluster.reason("web"),
+        "instance 0 on h0 keeps running, because its successor could not be placed on h0: \
+         not enough cpus (the instance needs 8 more)"
+    );
+}
+
+#[test]
 fn a_lower_limit_for_each_agent_stops_only_instances_that_cannot_move() {
     let shared = |spec| JobSpec { count: 2, max_per_agent: None, ..spec };
     let mut cluster = start(1, &shared(web(2, "one")));

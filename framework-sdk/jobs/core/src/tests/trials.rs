@@ -213,20 +213,32 @@ fn members_that_faltered_just_before_an_update_get_a_minute_or_half_its_deadline
 }
 
 #[test]
-fn a_fix_does_not_wait_for_an_instance_that_is_drained_or_silent_or_has_no_room() {
+fn an_absent_host_holds_a_turn_and_an_instance_without_room_does_not() {
     let mut drained = start_checked(&checked(3, "one"));
     drained.drain("h0");
     let mut silent = start_checked(&checked(3, "one"));
     silent.silence(&silent.instance(0).0, TaskState::TaskRunning);
     let crowded = start_checked(&checked(3, "one"));
 
-    for (mut cluster, count) in [(drained, 3), (silent, 3), (crowded, 4)] {
+    let mut lost = start_checked(&checked(3, "one"));
+    lost.closed.insert("h0".to_owned());
+    lost.end("web.1.0", TaskState::TaskGone);
+
+    for (mut cluster, count) in [(drained, 3), (silent, 3), (lost, 3), (crowded, 4)] {
         cluster.advance(STEP_MS);
         cluster.set_all(1..3, false);
         cluster.advance(RECOVERY_MS);
         cluster.run(&checked(count, "fix"));
+        if count == 3 {
+            cluster.advance(2 * TRIAL_MS + STEP_MS);
+            assert!(cluster.running().ends_with(&["web.1.1", "web.1.2"]), "{:?}", cluster.running());
+            assert_eq!(cluster.status("web").failed_version, None);
+            cluster.run(&JobSpec { max_unavailable: Some(2), ..checked(count, "fix") });
+        }
+
         cluster.advance(3 * STEP_MS);
-        assert!(cluster.running().ends_with(&["web.1.2", "web.2.1"]), "{:?}", cluster.running());
+        let fixed = if count == 3 { "web.3.1" } else { "web.2.1" };
+        assert!(cluster.running().ends_with(&["web.1.2", fixed]), "{:?}", cluster.running());
     }
 }
 
@@ -337,4 +349,81 @@ fn a_drain_that_waits_for_a_failed_version_names_it() {
     let [blocked] = &cluster.blocked()[..] else { panic!("one drain") };
     assert_eq!((blocked.action, cluster.declines_drain), (BlockedAction::Drain, true));
     assert!(blocked.reason.contains("version 2, which has failed"), "{blocked:?}");
+}
+
+#[test]
+fn a_successor_on_a_silent_host_keeps_its_turn() {
+    let mut cluster = start_checked(&checked(3, "one"));
+    cluster.run(&checked(3, "two"));
+    cluster.advance(STEP_MS);
+    cluster.silence(&cluster.instance(0).0, TaskState::TaskRunning);
+    cluster.set_all(1..3, false);
+    cluster.advance(RECOVERY_MS + STEP_MS);
+    assert_eq!(cluster.running(), ["web.1.1", "web.1.2", "web.2.0"]);
+}
+
+#[test]
+fn an_old_instance_that_exits_during_a_bad_update_restarts_on_its_version() {
+    let mut cluster = start_checked(&checked(3, "one"));
+    cluster.run(&checked(3, "bad"));
+    cluster.advance(STEP_MS);
+    cluster.end("web.1.1", TaskState::TaskFinished);
+    cluster.advance(STEP_MS);
+    assert_eq!(cluster.running(), ["web.1.1", "web.1.2", "web.2.0"]);
+}
+
+#[test]
+fn a_rollback_during_a_restart_leaves_the_unready_members_of_the_stable_version() {
+    let mut cluster = start_checked(&checked(3, "one"));
+    let peers = [1, 2].map(|index| cluster.instance(index).0);
+    cluster.apply(Command::Restart { name: "web".to_owned() });
+    cluster.run(&checked(3, "bad"));
+    cluster.advance(STEP_MS);
+    cluster.set_all(1..3, false);
+    cluster.advance(RECOVERY_MS + STEP_MS);
+
+    cluster.apply(Command::Rollback { name: "web".to_owned() });
+    cluster.advance(STEP_MS);
+    assert_eq!(cluster.running(), ["web.1.0", "web.1.1", "web.1.2"]);
+    assert!(peers.iter().all(|id| cluster.tasks.contains_key(id)));
+}
+
+#[test]
+fn a_rollback_is_an_update_until_its_instances_are_back() {
+    let mut cluster = start_checked(&checked(3, "one"));
+    cluster.run(&checked(3, "bad"));
+    for _ in 0..3 {
+        cluster.advance(STEP_MS);
+        cluster.end("web.2", TaskState::TaskFailed);
+    }
+    assert_eq!((cluster.running().len(), cluster.state("web")), (3, JobState::Updating));
+
+    cluster.set_all(0..1, true);
+    assert_eq!(cluster.state("web"), JobState::Running);
+    cluster.advance(STEP_MS);
+    cluster.set_all(0..1, false);
+    assert_eq!(cluster.state("web"), JobState::Pending);
+
+    // A file that is run again is no rollback.
+    cluster.apply(Command::Scale { name: "web".to_owned(), count: 2 });
+    cluster.run(&checked(3, "one"));
+    assert_eq!(cluster.state("web"), JobState::Pending);
+}
+
+#[test]
+fn a_service_that_has_never_served_holds_no_drain() {
+    for (serving, tasks) in [(0, 2), (1, 3)] {
+        let mut spec = checked(3, "one");
+        spec.update.min_healthy_time_ms = RECOVERY_MS;
+        let mut cluster = TestCluster::new(3, 4);
+        cluster.run(&spec);
+        cluster.set_all(0..serving, true);
+        cluster.drain("h1");
+        cluster.advance(STEP_MS);
+        assert_eq!(cluster.tasks.len(), tasks);
+    }
+
+    let mut cluster = start_broken(&checked(3, "one"));
+    cluster.drain("h1");
+    assert!(cluster.declines_drain);
 }

@@ -29,6 +29,7 @@ fn policy(strategy: super::Strategy, max_unavailable: u32) -> Policy {
 
 /// Parses indexes, separated by spaces. An index is `-` if vacant, `x` if stopping, or its tasks joined by `+`. A task
 /// is its health, then `o` if it is outdated and `d` if it is draining. A later drain has more `d`.
+/// It has `w` if it waits for a dependent.
 /// Task N of index I has the launch number 10I+N.
 fn parse(text: &str) -> Vec<(u32, IndexState)> {
     let parse_index = |index: u32, word: &str| {
@@ -39,6 +40,7 @@ fn parse(text: &str) -> Vec<(u32, IndexState)> {
                 health,
                 is_outdated: task.contains('o'),
                 is_draining: task.contains('d'),
+                has_dependent: task.contains('w'),
                 drain_order: (task.matches('d').count() as i64, 0),
             })
         });
@@ -168,6 +170,16 @@ fn drains_and_updates_share_the_budget_and_drains_come_first() {
 }
 
 #[test]
+fn a_task_that_waits_for_a_dependent_keeps_its_claim_ahead_of_a_later_drain() {
+    let holds =
+        |text| Vec::from_iter(plan(policy(Pinned, 1), text).held_drains.into_iter().map(|held| held.hold));
+    assert_eq!(holds("Pdw Pdd P"), [Hold::Dependent, Hold::EarlierDrain]);
+    assert_eq!(holds("Pdw Pdd -"), [Hold::Dependent, Hold::Budget]);
+    assert_plans(policy(Pinned, 1), &[("Pddw Pd P", &[], &[10])]);
+    assert_plans(policy(Pinned, 2), &[("Pdw Pdd Pdd", &[], &[10]), ("Udw Pdd Pdd", &[], &[10])]);
+}
+
+#[test]
 fn a_movable_task_leaves_a_draining_agent_when_its_successor_is_proven() {
     for strategy in [StartFirst, StopFirst] {
         assert_plans(
@@ -291,6 +303,7 @@ fn complete_step(indexes: &[(u32, IndexState)], step: &Step, launch: &mut u64) -
                 health: Health::Proven,
                 is_outdated: false,
                 is_draining: false,
+                has_dependent: false,
                 drain_order: (0, 0),
             });
         }

@@ -71,6 +71,22 @@ impl Validator {
         }
     }
 
+    /// A secret must not outlive its task, so agents write none into a volume.
+    fn check_secret_files(&mut self, task: &TaskTemplate) {
+        for (index, binding) in task.secrets.iter().enumerate() {
+            let Ok(variable) = secret::parse_binding(binding) else { continue };
+            let Some(path) = variable.name().strip_prefix(FILE_PREFIX) else { continue };
+            let path = Path::new(path.trim_start_matches("./"));
+            let mut volumes = task.persistent_volumes.iter().map(|volume| &volume.path);
+            if let Some(volume) = volumes.find(|volume| path.starts_with(volume)) {
+                let mistake = format!(
+                    "its file is in the volume {volume:?}; choose another path, and link to it in an `init` step"
+                );
+                self.require(false, &format!("secrets[{index}]"), &mistake);
+            }
+        }
+    }
+
     pub(super) fn check_files(&mut self, job: &JobSpec) {
         let files = &job.task.files;
         self.require(
@@ -78,6 +94,8 @@ impl Validator {
             "files",
             &format!("has {} entries, at most {MAX_FILES} are allowed; put some in an archive", files.len()),
         );
+
+        self.check_secret_files(&job.task);
 
         for (index, file) in files.iter().enumerate().take(MAX_FILES) {
             let key = |name| format!("files[{index}]{name}");
