@@ -11,3 +11,5 @@ discovery.seed_hosts: [0.${TEPUI_SERVICE_DNS}, 1.${TEPUI_SERVICE_DNS}, 2.${TEPUI
 cluster.initial_cluster_manager_nodes: [node-0, node-1, node-2]
 # Remove this line if the hosts have a vm.max_map_count of at least 262144.
 node.store.allow_mmap: false
+# The volume's space is kept free however full the host's disk is, so a percentage of that disk would mislead.
+cluster.routing.allocation.disk.watermark: { low: 512mb, high: 256mb, flood_stage: 128mb }
