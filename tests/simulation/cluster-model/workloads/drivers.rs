@@ -223,14 +223,17 @@ impl World {
         let driver = &self.drivers[number];
         let id = super::frameworks::framework_id(driver.framework_id.clone());
         let base = self.settings.jobs.then(super::job_driver::framework_info).unwrap_or_default();
+        let mut labels = base.labels.clone();
+        if declares_fencing(self.report.seed) {
+            labels.get_or_insert_default().labels.push(tepui_proto::fencing::label());
+        }
         let info = v1::FrameworkInfo {
             user: Some("nobody".to_owned()),
             name: Some(DRIVER_NAME.to_owned()),
             id: Some(id.clone()),
             failover_timeout: Some(3_600.0),
             checkpoint: Some(true),
-            labels: declares_fencing(self.report.seed)
-                .then(|| v1::Labels { labels: vec![tepui_proto::fencing::label()] }),
+            labels,
             ..base
         };
         let call = v1::scheduler::Call {

@@ -62,7 +62,11 @@ impl World {
             JobScheduler::recover(config(), self.read_job_registers(node), self.wall_ms() + clock_offset_ms);
         let driver = JobDriver {
             scheduler: scheduler.map_err(|error| error.to_string())?,
-            availability: AvailabilityChecker::new(&self.read_job_registers(node)),
+            availability: AvailabilityChecker::new(
+                self.workload.scenario,
+                &self.read_job_registers(node),
+                self.now_ms(),
+            ),
             clock_offset_ms,
             subscription: None,
             inbox: Vec::new(),
@@ -133,12 +137,9 @@ impl World {
         let (mut effects, mut tick_at) = (Vec::new(), Some(process.paused_until));
         if process.paused_until <= self.now {
             let now_ms = wall_ms + driver.clock_offset_ms;
+            driver.availability.advance(self.now / MS, process.paused_until / MS);
             for input in driver.inbox.drain(..) {
-                if let Input::Update(status) = &input
-                    && driver.availability.observe(status)
-                {
-                    self.report.count("silent agent reported");
-                }
+                driver.availability.observe(&input, &mut self.report);
                 driver.scheduler.handle(now_ms, input);
             }
             effects = driver.scheduler.poll(now_ms);
@@ -151,7 +152,10 @@ impl World {
             driver.tick_at = Some(at);
             self.event_queue.push(at, Event::JobDriverTick { number });
         }
+        let checked =
+            effects.iter().try_for_each(|effect| driver.availability.check(effect, &mut self.report));
         self.check_job_effects(&effects)?;
+        checked?;
         for effect in effects {
             // Random kills rarely fall between a commit and its effects.
             let is_critical = matches!(&effect, Effect::Write(_))
@@ -170,9 +174,6 @@ impl World {
         let Some(driver) = self.job_drivers.get_mut(&number) else { return Ok(()) };
         let mut call = match effect {
             Effect::Write(write) => {
-                if driver.availability.check_write(&write)? > 0 {
-                    self.report.count("healthy instance stopped");
-                }
                 if driver.write.replace(write).is_some() {
                     return Err("the job scheduler has two writes outstanding".to_owned());
                 }

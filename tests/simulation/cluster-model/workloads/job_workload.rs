@@ -6,10 +6,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tepui_agent_core as agent_core;
 use tepui_jobs_core::schedule::{MissedPolicy, OverlapPolicy, Schedule};
-use tepui_jobs_core::spec::{HealthCheck, JobKind, JobSpec, PersistentVolume};
+use tepui_jobs_core::spec::{JobKind, JobSpec};
 use tepui_jobs_core::{BlockedAction, Command, Effect, Input, JobState, JobStatus, Rejection, Response};
+use tepui_proto::task_setup::is_check_passing;
 use tepui_proto::{discovery, v1};
 
+use super::job_scenario::{BAD_VERSION, Defect, GOOD_VERSION, Scenario, parse_instance_id};
 use super::tasks::env_var;
 use crate::event::Event;
 use crate::event_queue::{MS, SECOND};
@@ -21,9 +23,15 @@ type IndexId = String;
 enum ScriptStep {
     Send(Command),
     Await(fn(&JobStatus) -> bool),
-    /// Waits for the end of the faults, then for this many processes of this version, which must be the endpoints.
-    /// `None` stands for one on each agent.
-    AwaitInstances(Option<usize>, u64),
+    /// Waits for this many processes of the good version and no other, which must be the endpoints. `None` stands for
+    /// one on each agent.
+    AwaitInstances(Option<usize>),
+    /// Begins or ends a time in which no readiness check passes.
+    SetOutage(bool),
+    /// Drains the agent of an instance and waits for the reason why that is held up. This many must keep running.
+    HoldDrain(usize),
+    /// Waits until no agent is out of service.
+    AwaitAgents,
     /// Waits for the only run to finish, and compares its result with the processes.
     AwaitResult,
     AwaitFaultsEnd,
@@ -41,7 +49,9 @@ struct JobUser {
 
 #[derive(Default)]
 pub(crate) struct JobWorkload {
+    pub(super) scenario: Scenario,
     users: Vec<JobUser>,
+    has_outage: bool,
     starts: BTreeMap<IndexId, u32>,
     /// The launch number of each success that the scheduler has acknowledged.
     recorded: BTreeMap<IndexId, u64>,
@@ -55,23 +65,6 @@ fn split_task_id(id: Option<&v1::TaskId>) -> (IndexId, u64) {
     (index.to_owned(), launch.parse().unwrap_or(0))
 }
 
-fn service(name: &str, count: u32, health_check: &str) -> JobSpec {
-    let mut spec =
-        JobSpec { count, shutdown_delay_ms: 1_000, ..JobSpec::new(name, JobKind::Service, "run 99999999 0") };
-    spec.task.ports = vec!["http".to_owned()];
-    let command = Some(health_check.to_owned());
-    spec.task.health = Some(HealthCheck {
-        command,
-        interval_ms: 3_000,
-        grace_period_ms: 0,
-        failures: 1,
-        ..Default::default()
-    });
-    // A good version must get through, however many of its tasks the faults kill.
-    spec.update.auto_rollback = health_check == "false";
-    spec
-}
-
 fn batch(name: &str, count: u32, retries: u32, command: &str) -> JobSpec {
     JobSpec { count, retries, ..JobSpec::new(name, JobKind::Batch, command) }
 }
@@ -83,21 +76,82 @@ fn gang(name: &str) -> JobSpec {
     spec
 }
 
+fn run(spec: JobSpec) -> ScriptStep {
+    ScriptStep::Send(Command::Run { spec: Box::new(spec) })
+}
+
+const AWAIT_RUNNING: ScriptStep = ScriptStep::Await(|status| status.summary.state == JobState::Running);
+const AWAIT_FAILURE: ScriptStep = ScriptStep::Await(|status| status.failed_version == Some(BAD_VERSION));
+
+fn script_web() -> Vec<ScriptStep> {
+    vec![
+        AWAIT_RUNNING,
+        run(Scenario::web(GOOD_VERSION)),
+        AWAIT_RUNNING,
+        run(Scenario::web(BAD_VERSION)),
+        AWAIT_FAILURE,
+        ScriptStep::Send(Command::Scale { name: "web".to_owned(), count: 4 }),
+        ScriptStep::AwaitFaultsEnd,
+        ScriptStep::AwaitInstances(Some(4)),
+    ]
+}
+
+/// A restart would repair an incomplete rollback, so the processes are checked before it.
+fn script_rollback_and_restart(name: &str, count: Option<usize>) -> [ScriptStep; 5] {
+    [
+        AWAIT_RUNNING,
+        ScriptStep::AwaitInstances(count),
+        ScriptStep::Send(Command::Restart { name: name.to_owned() }),
+        AWAIT_RUNNING,
+        ScriptStep::AwaitFaultsEnd,
+    ]
+}
+
+fn script_daemon(scenario: Scenario) -> Vec<ScriptStep> {
+    let mut steps = vec![AWAIT_RUNNING, run(scenario.daemon(GOOD_VERSION)), AWAIT_RUNNING];
+    steps.extend([run(scenario.daemon(BAD_VERSION)), AWAIT_FAILURE]);
+    steps.extend(script_rollback_and_restart("daemon", None));
+    steps.push(ScriptStep::AwaitInstances(None));
+    steps
+}
+
+fn script_database(scenario: Scenario) -> Vec<ScriptStep> {
+    use ScriptStep::{Await, AwaitAgents, AwaitInstances, HoldDrain, SetOutage};
+    let good = scenario.database(GOOD_VERSION);
+    let count = good.count as usize;
+
+    let mut steps = vec![AWAIT_RUNNING, run(good.clone()), AWAIT_RUNNING];
+    if scenario.defect == Defect::Outage {
+        steps.extend([SetOutage(true), Await(|status| status.summary.counts.healthy == 0)]);
+    }
+    steps.extend([run(scenario.database(BAD_VERSION)), AWAIT_FAILURE, SetOutage(false)]);
+    steps.extend(script_rollback_and_restart("db", Some(count)));
+
+    // The scripts of a quorum are long enough already.
+    if scenario.is_quorum() {
+        steps.push(AwaitInstances(Some(count)));
+    } else {
+        // Only force can end this drain, and the operator uses it only after reading a reason.
+        steps.push(run(JobSpec { max_unavailable: Some(0), ..good }));
+        steps.extend([AwaitAgents, AwaitInstances(Some(count)), HoldDrain(count), AwaitAgents]);
+    }
+    steps
+}
+
+fn version_of(task: &str) -> u64 {
+    parse_instance_id(task).map_or(0, |(_, version, _)| version)
+}
+
+/// Returns the agents whose drains a job holds up until the operator acts.
+fn list_held_drains(status: &JobStatus) -> impl Iterator<Item = &str> {
+    let held = status.summary.blocked.iter().filter(|blocked| blocked.action == BlockedAction::Drain);
+    held.filter_map(|blocked| blocked.agent_id.as_deref())
+}
+
 impl JobWorkload {
     pub(crate) fn new(seed: u64) -> Self {
-        use ScriptStep::{Await, AwaitFaultsEnd, AwaitInstances, AwaitPurge, AwaitResult, Send};
-        let run = |spec| Send(Command::Run { spec: Box::new(spec) });
-        let running = || Await(|status| status.summary.state == JobState::Running);
-        let daemon = |check| JobSpec { per_agent: true, ..service("daemon", 1, check) };
-        let database = |check| {
-            let mut spec = service("db", 3, check);
-            // The second version reserves more, and grows its volumes.
-            let (cpus, size_mb) = if check == "true" { (0.1, 10) } else { (0.15, 20) };
-            spec.task.resources.insert("cpus".to_owned(), cpus);
-            spec.task.persistent_volumes =
-                vec![PersistentVolume { path: "data".to_owned(), size_mb, mount: None }];
-            spec
-        };
+        use ScriptStep::{AwaitFaultsEnd, AwaitPurge, AwaitResult, Send};
+        let scenario = Scenario::new(seed);
         let schedule = Schedule {
             overlap: [
                 OverlapPolicy::Skip,
@@ -108,33 +162,10 @@ impl JobWorkload {
             missed: [MissedPolicy::Skip, MissedPolicy::Latest, MissedPolicy::All][seed as usize % 3],
             ..Schedule::new("*/5 * * * * *")
         };
-        let web = vec![
-            running(),
-            run(service("web", 3, "true 2")),
-            running(),
-            run(service("web", 3, "false")),
-            Await(|status| status.failed_version == Some(3)),
-            Send(Command::Scale { name: "web".to_owned(), count: 4 }),
-            AwaitInstances(Some(4), 2),
-        ];
-        // These stop each instance first, so a bad version costs one, and its rollback must get past that.
-        let stop_first = |spec: &dyn Fn(&'static str) -> JobSpec, count| {
-            vec![
-                running(),
-                run(spec("true 2")),
-                running(),
-                run(spec("false")),
-                Await(|status| status.failed_version == Some(3)),
-                running(),
-                Send(Command::Restart { name: spec("true").name }),
-                running(),
-                AwaitInstances(count, 2),
-            ]
-        };
         let scripts = [
-            (service("web", 3, "true"), web),
-            (daemon("true"), stop_first(&daemon, None)),
-            (database("true"), stop_first(&database, Some(3))),
+            (Scenario::web(1), script_web()),
+            (scenario.daemon(1), script_daemon(scenario)),
+            (scenario.database(1), script_database(scenario)),
             (JobSpec { max_parallel: Some(3), ..batch("once", 30, 0, "run 3000 0") }, vec![AwaitResult]),
             (
                 JobSpec { max_parallel: Some(3), ..batch("array", 15, 3, "run 4000 0") },
@@ -154,7 +185,7 @@ impl JobWorkload {
             let script = [run(spec.clone())].into_iter().chain(steps).chain([purge, AwaitPurge]).collect();
             JobUser { spec, script, request: 0, completed_steps: 0, status: None }
         });
-        Self { users: users.into(), ..Self::default() }
+        Self { scenario, users: users.into(), ..Self::default() }
     }
 
     pub(crate) fn is_done(&self) -> bool {
@@ -166,6 +197,12 @@ impl JobWorkload {
             .iter()
             .flat_map(|user| &user.status)
             .any(|status| status.summary.state == JobState::Updating)
+    }
+
+    /// Returns whether the latest status of a job says why the drain of this agent is held up.
+    pub(crate) fn explains_drain(&self, agent: &str) -> bool {
+        let statuses = self.users.iter().filter(|user| !user.script.is_empty()).flat_map(|user| &user.status);
+        statuses.flat_map(|status| list_held_drains(status)).any(|held| held == agent)
     }
 
     pub(crate) fn describe_unfinished(&self) -> impl Iterator<Item = String> {
@@ -225,13 +262,22 @@ impl World {
             (Some(ScriptStep::AwaitResult), Ok(Response::Status(status))) => {
                 self.check_result(spec, status)?
             }
-            (Some(ScriptStep::AwaitInstances(count, version)), _) if !self.faulty => {
-                let (processes, prefix) =
-                    (self.job_processes(&spec.name), format!("{}.{version}.", spec.name));
+            (Some(ScriptStep::AwaitInstances(count)), _) => {
+                // A version after the bad one has the tasks of the good one.
+                let is_good = |id: &String| version_of(id) == GOOD_VERSION || version_of(id) > BAD_VERSION;
+                let processes = self.job_processes(&spec.name);
                 processes.len() == count.unwrap_or(self.agents.len())
-                    && processes.iter().all(|id| id.starts_with(&prefix))
+                    && processes.iter().all(is_good)
                     && processes == self.published_tasks(&spec.name)
             }
+            (Some(&ScriptStep::SetOutage(has_outage)), _) => {
+                self.workload.has_outage = has_outage;
+                true
+            }
+            (Some(&ScriptStep::HoldDrain(count)), Ok(Response::Status(status))) => {
+                self.hold_drain(status, count)?
+            }
+            (Some(ScriptStep::AwaitAgents), _) => self.fleet_settled().is_ok(),
             (Some(ScriptStep::AwaitFaultsEnd), _) => !self.faulty,
             _ => false,
         };
@@ -241,10 +287,14 @@ impl World {
         }
         user.completed_steps += usize::from(is_complete);
         if let Ok(Response::Status(status)) = result {
+            self.check_rollback(&status)?;
             self.abandon_lost_volumes(index, &status);
             self.retry_halted_rollout(index, &status);
             for blocked in &status.summary.blocked {
                 match blocked.action {
+                    BlockedAction::Update if blocked.reason.contains("could not be placed") => {
+                        self.report.count("update held for its successor");
+                    }
                     BlockedAction::Update => self.report.count("update held"),
                     BlockedAction::Drain => self.report.count("drain held"),
                     _ => {}
@@ -252,6 +302,43 @@ impl World {
             }
             self.workload.users[index].status = Some(status);
         }
+        Ok(())
+    }
+
+    /// Returns whether the status explains a held drain, and starts a drain if there is none.
+    fn hold_drain(&mut self, status: &JobStatus, count: usize) -> Result<bool, String> {
+        let processes = self.job_processes(&status.summary.name);
+        if processes.len() != count {
+            return Err(format!("max_unavailable is 0, but a drain has left only {processes:?}"));
+        }
+        if list_held_drains(status).next().is_some() {
+            return Ok(true);
+        }
+
+        if self.fleet_settled().is_ok()
+            && let Some(task) = status.tasks.iter().find(|task| task.state == "healthy")
+        {
+            self.drain_agent(&task.agent_id);
+        }
+        Ok(false)
+    }
+
+    /// Checks that once a rollback is reported as done, a process of the bad version remains only to be killed.
+    fn check_rollback(&mut self, status: &JobStatus) -> Result<(), String> {
+        let is_done = matches!(status.summary.state, JobState::Running | JobState::Pending);
+        if !is_done || status.failed_version != Some(BAD_VERSION) {
+            return Ok(());
+        }
+
+        let is_leaving = |id: &String| {
+            self.workload.reported_lost.contains(id)
+                || status.tasks.iter().any(|task| task.task_id == *id && task.state == "stopping")
+        };
+        let processes = self.job_processes(&status.summary.name);
+        if let Some(id) = processes.iter().find(|id| version_of(id) == BAD_VERSION && !is_leaving(id)) {
+            return Err(format!("the rollback is reported as done, but {id} keeps running"));
+        }
+        self.report.count("rollback checked");
         Ok(())
     }
 
@@ -322,7 +409,12 @@ impl World {
     pub(crate) fn observe_job_update(&mut self, status: &v1::TaskStatus) {
         let (id, state) = (status.task_id.as_ref().map_or("", v1::TaskId::value), status.state());
         self.log(|| {
-            format!("the job driver receives {id} {state:?} {:?}: {}", status.reason(), status.message())
+            let verdict = status.healthy.or(status.check_status.as_ref().map(is_check_passing));
+            format!(
+                "the job driver receives {id} {state:?} {verdict:?} {:?}: {}",
+                status.reason(),
+                status.message()
+            )
         });
         if state.for_framework(false) == v1::TaskState::TaskLost {
             self.workload.reported_lost.insert(id.to_owned());
@@ -340,10 +432,11 @@ impl World {
                 self.workload.recorded.extend([split_task_id(status.task_id.as_ref())]);
             }
             let Effect::Call(call) = effect else { continue };
-            if let Some(id) = call.kill.as_ref().and_then(|kill| kill.task_id.as_ref())
-                && self.published_tasks("").contains(id.value())
-            {
-                return Err(format!("task {} is killed while it is an endpoint", id.value()));
+            if let Some(id) = call.kill.as_ref().and_then(|kill| kill.task_id.as_ref()) {
+                self.log(|| format!("the job driver kills {}", id.value()));
+                if self.published_tasks("").contains(id.value()) {
+                    return Err(format!("task {} is killed while it is an endpoint", id.value()));
+                }
             }
             let launches = call
                 .accept
@@ -403,8 +496,12 @@ impl World {
     }
 
     pub(crate) fn run_health_check(&mut self, agent: usize, probe: &agent_core::Probe) {
-        let fails =
-            matches!(&probe.method, agent_core::CheckKind::Command(command) if command.value() == "false");
+        let fails = if probe.kind == agent_core::ProbeKind::Check {
+            self.workload.has_outage
+                || self.job_processes("db").iter().any(|id| version_of(id) == BAD_VERSION)
+        } else {
+            matches!(&probe.method, agent_core::CheckKind::Command(command) if command.value() == "false")
+        };
         let input = agent_core::Input::Probed {
             task: probe.task.clone(),
             container_id: probe.container_id.clone(),

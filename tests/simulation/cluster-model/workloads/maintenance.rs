@@ -16,6 +16,8 @@ use crate::world::World;
 
 /// Maximum number of agents and machines that the operator takes out of service at once.
 const MAX_OUT_OF_SERVICE: usize = 2;
+/// The maximum grace period of a forced drain.
+const FORCED_GRACE_MS: u64 = 200;
 
 /// State of agents and machines according to the log.
 #[derive(Debug, Default)]
@@ -141,7 +143,7 @@ impl World {
         let call = match self.rng.index(12) {
             0..=4 => FleetCall::Drain {
                 agent,
-                max_grace_ms: self.rng.percent(50).then_some(200),
+                max_grace_ms: self.rng.percent(50).then_some(FORCED_GRACE_MS),
                 mark_gone: self.rng.percent(30),
             },
             5 | 6 => FleetCall::Deactivate(agent),
@@ -160,15 +162,47 @@ impl World {
         self.call_fleet(node, call);
     }
 
+    /// Starts a drain without a time limit.
+    pub(crate) fn drain_agent(&mut self, agent: &str) {
+        if let Some(node) = self.serving_node() {
+            self.call_fleet(
+                node,
+                FleetCall::Drain { agent: agent.into(), max_grace_ms: None, mark_gone: false },
+            );
+        }
+    }
+
+    /// Forces or cancels a drain that a job is known to hold up. Returns whether there was one.
+    ///
+    /// No other drain is helped, so a run does not settle if a held one has no reason, or a forced one does not end.
+    fn resolve_held_drain(&mut self, node: usize) -> bool {
+        let held = self.nodes[node].registry.agents.iter().find_map(|(id, record)| {
+            let drain =
+                record.drain.as_ref().filter(|drain| !drain.drained && drain.max_grace_ms.is_none())?;
+            self.workload.explains_drain(id.as_str()).then(|| (id.clone(), drain.mark_gone))
+        });
+        let Some((agent, mark_gone)) = held else { return false };
+
+        if self.faulty && self.rng.percent(50) {
+            self.report.count("held drain canceled");
+            self.call_fleet(node, FleetCall::Reactivate(agent));
+        } else {
+            self.report.count("held drain forced");
+            self.call_fleet(node, FleetCall::Drain { agent, max_grace_ms: Some(FORCED_GRACE_MS), mark_gone });
+        }
+        true
+    }
+
     /// Undoes one maintenance action or quota. Returns whether there was one.
     pub(crate) fn undo_maintenance(&mut self, node: usize) -> bool {
+        if self.resolve_held_drain(node) {
+            return true;
+        }
+
         let registry = &self.nodes[node].registry;
         let down = registry.maintenance.down.clone();
         let is_idle = |record: &core::registry::AgentRecord| {
-            // A drain that a service holds up may never finish, for example if two of its volumes are on the agent.
-            let is_held = registry.list_drain_holders(&record.id()).any(|row| !row.kill_requested);
-            record.deactivated
-                && (is_held || record.drain.as_ref().is_none_or(|drain| drain.drained && !drain.mark_gone))
+            record.deactivated && record.drain.as_ref().is_none_or(|drain| drain.drained && !drain.mark_gone)
         };
         let idle: Vec<AgentId> = registry
             .agents

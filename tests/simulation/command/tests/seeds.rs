@@ -40,6 +40,19 @@ const MUST_HAPPEN: [&str; 29] = [
     "exclusive lease renewed",
 ];
 
+/// The situations in which the availability rule is checked.
+const MUST_HAPPEN_TO_SERVICES: [&str; 9] = [
+    "healthy instance stopped",
+    "unready instance took its turn",
+    "silent agent reported",
+    "update held",
+    "update held for its successor",
+    "drain held",
+    "held drain explained",
+    "held drain forced",
+    "rollback checked",
+];
+
 fn run(seed: u64, settings: &Settings) -> sim::Report {
     match sim::run(seed, settings) {
         Ok(report) => report,
@@ -97,7 +110,7 @@ fn jobs_survive_every_seed() {
     for name in faults.into_iter().chain(["rollout resumed", "attempt retried", "scheduled run"]) {
         assert!(counts.contains_key(name), "'{name}' never happened");
     }
-    for name in ["healthy instance stopped", "silent agent reported", "update held", "drain held"] {
+    for name in MUST_HAPPEN_TO_SERVICES {
         assert!(counts.contains_key(name), "'{name}' never happened");
     }
 }
