@@ -5,6 +5,7 @@
 //! named `record` write a new one; `docs/internals/testing.md` has the command.
 
 mod archive;
+mod availability;
 mod cluster;
 mod command_line;
 mod endpoints;
@@ -25,8 +26,10 @@ use anyhow::Context;
 
 use crate::TEPUI;
 
+/// Cargo also sets the variable at run time, so an executable can record into another checkout than its own.
 fn fixture_root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures")
+    let package = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
+    Path::new(&package).join("fixtures")
 }
 
 /// Returns the fixture with this name of every build that has one.

@@ -48,7 +48,7 @@ const LARGE_BATCH: &str = "kind = 'batch'
 const IGNORE_SIGTERM: &str = "trap \"echo stopping\" TERM; echo ready; while :; do sleep 1000 & wait; done";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Source {
+pub(super) enum Source {
     WorkDirectory,
     Backup,
 }
@@ -58,7 +58,7 @@ fn options(executable: &str) -> tepui::cluster::Options {
 }
 
 /// Runs a command as the administrator.
-async fn run(test: &TestCluster, line: &str) -> anyhow::Result<String> {
+pub(super) async fn run(test: &TestCluster, line: &str) -> anyhow::Result<String> {
     test.run(&line.split(' ').collect::<Vec<_>>()).await
 }
 
@@ -90,7 +90,7 @@ async fn wait_for_rule(test: &TestCluster, rule: &str) -> anyhow::Result<()> {
 }
 
 /// Returns the master's replicated state. This makes it take a snapshot.
-async fn read_registry(test: &TestCluster) -> anyhow::Result<Registry> {
+pub(super) async fn read_registry(test: &TestCluster) -> anyhow::Result<Registry> {
     run(test, "raft backup state --no-files").await?;
     let path = test.cluster.dir().join("state");
     Ok(tepui_raft_store::read_backup(&path, |input| Ok(Registry::read_snapshot(input)?))?.1)
