@@ -53,6 +53,8 @@ impl JobScheduler {
                 } else if job.specs[&job.version_to_place()].gang && pool.is_held(self.context.now_ms) {
                     // The offers for a large gang arrive in several events.
                     self.directed.0.insert(demand, pool);
+                    // A job that the review left changed would make the next poll due at once, which reviews again.
+                    self.advance_jobs();
                     continue;
                 }
             }

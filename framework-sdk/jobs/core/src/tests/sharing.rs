@@ -178,6 +178,27 @@ fn a_directed_offer_is_used_at_once_and_only_for_its_demand() {
 }
 
 #[test]
+fn a_held_directed_offer_causes_no_busy_loop_while_a_service_watches_its_agent() {
+    let mut cluster = TestCluster::new(1, 4);
+    let mut database = job("db", JobKind::Service, 1, 1.0);
+    database.task.persistent_volumes =
+        vec![PersistentVolume { path: "data".to_owned(), size_mb: 10, mount: None }];
+    cluster.run(&database);
+    cluster.withholds_offers = true;
+    cluster.advance(2_000);
+    cluster.end("db", TaskState::TaskFailed);
+    cluster.run(&gang("g", 2));
+
+    let resources = Resources::parse(ONE_TASK).unwrap().allocate("web");
+    let offer = v1::Offer { tepui_demand: Some("g".to_owned()), ..build_offer("part", "h0", &resources) };
+    cluster.input(Input::Offers(vec![offer]));
+    for effect in cluster.scheduler.poll(cluster.now_ms) {
+        cluster.perform(effect);
+    }
+    assert!(cluster.scheduler.next_deadline_ms() > Some(cluster.now_ms));
+}
+
+#[test]
 fn a_gang_waits_briefly_for_the_rest_of_its_directed_offers() {
     let mut cluster = TestCluster::withholding(2, 1);
     cluster.run(&gang("g", 2));
