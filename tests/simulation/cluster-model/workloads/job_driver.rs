@@ -13,6 +13,9 @@ use crate::event::{Event, ToClient, ToMaster};
 use crate::event_queue::{MS, Micros};
 use crate::world::World;
 
+/// A scheduler that asks to be polled again at once this many times in a row is in a busy loop.
+const MAX_IMMEDIATE_POLLS: u32 = 100;
+
 pub(crate) struct JobDriver {
     scheduler: JobScheduler,
     availability: AvailabilityChecker,
@@ -25,6 +28,7 @@ pub(crate) struct JobDriver {
     write_call: Option<u64>,
     sequence: u64,
     tick_at: Option<Micros>,
+    immediate_polls: u32,
 }
 
 fn config() -> Config {
@@ -74,6 +78,7 @@ impl World {
             write_call: None,
             sequence: 1,
             tick_at: None,
+            immediate_polls: 0,
         };
         self.job_drivers.insert(number, driver);
         if self.workload.is_updating() {
@@ -147,6 +152,11 @@ impl World {
                 .scheduler
                 .next_deadline_ms()
                 .map(|at_ms| self.now + at_ms.saturating_sub(now_ms) * MS + 1);
+        }
+
+        driver.immediate_polls = if tick_at == Some(self.now + 1) { driver.immediate_polls + 1 } else { 0 };
+        if driver.immediate_polls > MAX_IMMEDIATE_POLLS {
+            return Err("the job scheduler is in a busy loop".to_owned());
         }
         if let Some(at) = tick_at.filter(|at| driver.tick_at.is_none_or(|armed| *at < armed)) {
             driver.tick_at = Some(at);
