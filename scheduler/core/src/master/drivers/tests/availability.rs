@@ -27,6 +27,8 @@ fn start_instance(harness: &mut Harness, peer: &FrameworkPeer, host: &mut AgentP
     let notice = v1::Label { key: Some(NOTICE_LABEL.into()), value: Some(MAX_NOTICE_MS.to_string()) };
     let labels = Some(v1::Labels { labels: vec![notice] });
     let service = v1::TaskInfo { agent_id, labels, ..task(name, "cpus:1;mem:64") };
+    // The acknowledgement of a driver's update would precede the launch.
+    harness.agent_events(host);
     harness.accept_with(peer, &[&offer], vec![launch(vec![service])], Some(1e9));
 
     harness.take_launch(host);
