@@ -179,14 +179,15 @@ impl Job {
             self.service.is_rolling_back = false;
         }
 
-        // There is nothing to roll out.
-        if stable == Some(version) || progress.desired == 0 {
+        // There is nothing to roll out. But a service on each agent may have no index because its update fits on none.
+        let lacks_places = self.spec().per_agent && !self.record.stopped && stable.is_some();
+        if stable == Some(version) || (progress.desired == 0 && !lacks_places) {
             self.service.clock = RolloutClock { is_paused: true, ..RolloutClock::starting_at(now_ms) };
             return false;
         }
 
         // One instance makes a first version worth returning to.
-        if progress.proven == progress.desired || (stable.is_none() && progress.proven > 0) {
+        if progress.proven > 0 && (progress.proven == progress.desired || stable.is_none()) {
             self.mark_stable();
             self.log(now_ms, &format!("version {version} is healthy"));
             return false;

@@ -43,6 +43,31 @@ fn a_rollout_keeps_its_capacity_across_a_restart_and_can_be_rolled_back() {
 }
 
 #[test]
+fn an_update_that_fits_on_no_agent_is_rolled_back_after_the_last_instance_has_left() {
+    let mut cluster = TestCluster::new(1, 4);
+    let mut spec = JobSpec { per_agent: true, ..web(1, "one") };
+    cluster.run(&spec);
+    cluster.advance(3_000);
+    spec.task.resources.insert("cpus".to_owned(), 5.0);
+    spec.update.healthy_deadline_ms = 10_000;
+    cluster.run(&spec);
+
+    cluster.closed.insert("h0".to_owned());
+    cluster.input(Input::InverseOffers(vec![v1::InverseOffer {
+        agent_id: Some(v1::AgentId { value: Some("h0".to_owned()) }),
+        unavailability: Some(Default::default()),
+        ..Default::default()
+    }]));
+    cluster.advance(3_000);
+    assert_eq!(cluster.status("web").summary.counts.desired, 0);
+
+    cluster.closed.clear();
+    cluster.advance(20_000);
+    assert_eq!(cluster.status("web").failed_version, Some(2));
+    assert_eq!(cluster.running(), ["web.1.0"]);
+}
+
+#[test]
 fn a_version_that_crashes_or_stays_unhealthy_is_rolled_back() {
     let mut cluster = TestCluster::new(1, 4);
     cluster.run(&web(2, "one"));
