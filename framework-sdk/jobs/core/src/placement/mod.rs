@@ -92,6 +92,11 @@ impl Job {
         }
 
         self.unpin_excluded_agents(pool);
+        // An index whose agent makes offers again no longer pauses a rollout, which may not fit there.
+        let is_offered =
+            |index: &u32| self.pins.get(index).is_some_and(|pin| pool.agents.contains_key(&pin.agent));
+        self.service.evicted.retain(|index| !is_offered(index));
+
         let placed = self.plan_and_launch(context, pool, limit, None);
 
         // The limit was not the obstacle, so these offers have nothing more for this job.

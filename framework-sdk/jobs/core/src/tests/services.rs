@@ -68,6 +68,27 @@ fn an_update_that_fits_on_no_agent_is_rolled_back_after_the_last_instance_has_le
 }
 
 #[test]
+fn an_update_that_does_not_fit_on_a_returned_agent_is_rolled_back() {
+    let mut cluster = TestCluster::new(2, 4);
+    let mut spec = JobSpec { per_agent: true, max_unavailable: Some(1), ..web(1, "one") };
+    cluster.run(&spec);
+    cluster.advance(3_000);
+    spec.task.resources.insert("cpus".to_owned(), 5.0);
+    spec.update.healthy_deadline_ms = 10_000;
+    cluster.run(&spec);
+
+    cluster.closed.insert("h0".to_owned());
+    cluster.end("web.1.0", TaskState::TaskGone);
+    cluster.advance(30_000);
+    assert_eq!(cluster.status("web").failed_version, None, "the rollout waits for the agent");
+
+    cluster.closed.clear();
+    cluster.advance(40_000);
+    assert_eq!(cluster.status("web").failed_version, Some(2));
+    assert_eq!(cluster.running(), ["web.1.0", "web.1.1"]);
+}
+
+#[test]
 fn a_version_that_crashes_or_stays_unhealthy_is_rolled_back() {
     let mut cluster = TestCluster::new(1, 4);
     cluster.run(&web(2, "one"));
