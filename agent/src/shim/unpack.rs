@@ -1,6 +1,7 @@
 //! Extracts a task's fetched archives. The file extension selects the format. Libraries do the extraction and keep
 //! entries from escaping the target directory.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -59,19 +60,53 @@ pub(super) fn unpack(path: &Path, format: &ArchiveFormat, dir: &Path) -> io::Res
             io::copy(&mut reader, &mut File::create(dir.join(name))?)?;
         }
         ArchiveFormat::Tar(compression) => {
-            let mut file = BufReader::new(file);
-            // As in Mesos, the content overrides the extension.
-            let compression = match Compression::detect(file.fill_buf()?) {
-                Compression::None => *compression,
-                detected => detected,
-            };
-
-            let mut archive = tar::Archive::new(compression.decode(file, MAX_WINDOW_LOG)?);
+            let volumes = list_volumes(dir);
+            let mut archive = open_tar(file, *compression)?;
             archive.set_preserve_permissions(true);
-            archive.unpack(dir)?;
+            archive.unpack(dir).map_err(|error| match find_volume(path, *compression, &volumes) {
+                Some(volume) => io::Error::other(format!(
+                    "its entry `{}` collides with the volume of that name; rename one of them ({error})",
+                    volume.display()
+                )),
+                None => error,
+            })?;
         }
     }
     Ok(())
+}
+
+fn open_tar(file: File, compression: Compression) -> io::Result<tar::Archive<impl io::Read>> {
+    let mut file = BufReader::new(file);
+    // As in Mesos, the content overrides the extension.
+    let compression = match Compression::detect(file.fill_buf()?) {
+        Compression::None => compression,
+        detected => detected,
+    };
+    Ok(tar::Archive::new(compression.decode(file, MAX_WINDOW_LOG)?))
+}
+
+/// Returns the names of the volumes in a sandbox, which are links to directories outside it.
+fn list_volumes(sandbox: &Path) -> Vec<OsString> {
+    let entries = sandbox.read_dir().into_iter().flatten().flatten();
+    let links = entries.filter(|entry| entry.path().read_link().is_ok_and(|target| target.is_absolute()));
+    links.map(|entry| entry.file_name()).collect()
+}
+
+/// Returns the first of `volumes` in which a tar file has an entry.
+fn find_volume(path: &Path, compression: Compression, volumes: &[OsString]) -> Option<OsString> {
+    if volumes.is_empty() {
+        return None;
+    }
+
+    let mut archive = open_tar(File::open(path).ok()?, compression).ok()?;
+    for entry in archive.entries().ok()? {
+        let name = entry.ok()?.path().ok()?.into_owned();
+        let name = name.strip_prefix(".").unwrap_or(&name);
+        if let Some(volume) = volumes.iter().find(|volume| name.starts_with(volume)) {
+            return Some(volume.clone());
+        }
+    }
+    None
 }
 
 #[cfg(test)]
@@ -89,6 +124,25 @@ mod tests {
         assert_eq!(ArchiveFormat::from_name("a.txz"), Some(ArchiveFormat::Tar(Compression::Xz)));
         assert_eq!(ArchiveFormat::from_name("a/b.gz"), Some(ArchiveFormat::Gzip("a/b".into())));
         assert_eq!((ArchiveFormat::from_name("a.jar"), ArchiveFormat::from_name(".gz")), (None, None));
+    }
+
+    #[test]
+    fn a_tar_file_that_collides_with_a_volume_names_it() {
+        let volume = tempfile::tempdir().unwrap();
+        let sandbox = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink(volume.path(), sandbox.path().join("data")).unwrap();
+
+        let mut header = tar::Header::new_gnu();
+        header.set_size(0);
+        header.set_mode(0o644);
+        let mut builder = tar::Builder::new(Vec::new());
+        builder.append_data(&mut header, "data/seed", io::empty()).unwrap();
+        let path = sandbox.path().join("a.tar");
+        fs::write(&path, builder.into_inner().unwrap()).unwrap();
+
+        let error = unpack(&path, &ArchiveFormat::Tar(Compression::None), sandbox.path()).unwrap_err();
+        assert!(error.to_string().starts_with("its entry `data` collides with the volume"), "{error}");
+        assert!(!volume.path().join("seed").exists());
     }
 
     /// Archives created by the tools installed on this host can be extracted.
