@@ -5,7 +5,7 @@ use tepui_proto::resources::{Millis, Resources};
 use tepui_proto::stream_status::StallCause;
 use tepui_proto::tepui::operator::DriverState;
 use tepui_scheduler_core::ids::{AgentId, FrameworkId};
-use tepui_scheduler_core::master::QueueEntry;
+use tepui_scheduler_core::master::{DemandState, QueueEntry, WaitReason};
 use tepui_scheduler_core::registry::{DriverRecord, FrameworkRecord};
 use tepui_std_ext::duration::DurationStyle;
 
@@ -335,7 +335,12 @@ impl Detector<'_> {
             per_agent: demand.per_agent,
             ..Need::new(role_of(driver), &Resources::from_scalars(amounts))
         };
-        let entry = self.demands.find_for_job(driver, &job.name);
+
+        // The queue does not know why a job excludes agents, such as for a fixed port. The job's own reason says that.
+        let has_own_reason = matches!(job.waiting(), Some((WaitingCause::Other, _)));
+        let entry = self.demands.find_for_job(driver, &job.name).filter(|entry| {
+            !has_own_reason || !matches!(entry.state, DemandState::Waiting(WaitReason::NeverFits))
+        });
         let cause = self.explain(&need, entry).map(|cause| match entry {
             Some(entry) if self.demands.is_behind_timed_claim(entry) => advise_timeout(cause, entry, job),
             _ => cause,

@@ -233,3 +233,28 @@ fn a_framework_is_named_if_it_keeps_one_offer_while_another_gets_none() {
     assert_eq!(problem.what, "Framework f-name holds idle offers");
     assert!(problem.cause.why.contains("1 offer with 4 cpus and 64 MiB of mem"), "{}", problem.cause.why);
 }
+
+#[test]
+fn a_job_that_excludes_the_agents_with_room_gives_its_own_reason() {
+    let mut registry = build_cluster().0;
+    registry.charges.insert("a0".into(), Arc::new(AgentCharges::default()));
+    let mut job = build_cluster().1["tepui-jobs"].jobs[0].clone();
+    job.waiting_reason = Some("fixed port 80 is taken by job 'web'".to_owned());
+    let mut list = JobList::default();
+    list.jobs = [job].into();
+    let jobs: JobLists = [("tepui-jobs".to_owned(), list)].into();
+
+    let entries = vec![demand(JOB_FRAMEWORK, "web", DemandState::Waiting(WaitReason::NeverFits))];
+    let queue = Arc::new(QueueView { entries, ..QueueView::default() });
+    let local = LocalView { queue, ..LocalView::default() };
+    let problems = detect::find_problems(Inputs {
+        registry: &registry,
+        local: Some(&local),
+        jobs: &jobs,
+        now_ms: 1_000,
+    });
+
+    let problem = problems.iter().find(|problem| problem.kind.name == "job_waiting").unwrap();
+    assert_eq!(problem.cause.why, "Fixed port 80 is taken by job 'web'.");
+    assert_eq!(problem.cause.remedy, "Change the job, or add agents that suit it.");
+}
