@@ -270,13 +270,15 @@ impl Job {
         Ok(before != count)
     }
 
+    pub(crate) fn find_rollback_target(&self) -> Option<u64> {
+        let record = &self.record;
+        record.stable_version.filter(|stable| *stable != record.version).or(record.previous_version)
+    }
+
     fn roll_back(&mut self, now_ms: u64) -> Result<bool, Rejection> {
         self.require_running_service()?;
-        let record = &self.record;
         let current = self.record.version;
-        let Some(target) =
-            record.stable_version.filter(|stable| *stable != current).or(record.previous_version)
-        else {
+        let Some(target) = self.find_rollback_target() else {
             return Err(Rejection::Conflict(format!(
                 "job '{}' has no earlier version that was healthy",
                 self.name

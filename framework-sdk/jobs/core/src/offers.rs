@@ -277,7 +277,8 @@ pub(crate) fn select_resources(
             missing -= part;
         }
         if !missing.is_zero() {
-            return Err(format!("not enough {name} (a task needs {needed})"));
+            let unit = if matches!(name, "mem" | "disk") { " MiB" } else { "" };
+            return Err(format!("not enough {name} (a task needs {needed}{unit})"));
         }
     }
 

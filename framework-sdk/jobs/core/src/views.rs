@@ -180,8 +180,17 @@ impl Job {
             endpoints: endpoints.take(MAX_LISTED_ITEMS).collect(),
             events: self.record.events.iter().cloned().collect(),
             uploads: self.spec().list_uploads(),
-            secrets: self.spec().task.list_secrets().map(|(_, name)| name.to_owned()).collect(),
+            secrets: self.list_secret_names(self.record.version),
+            rollback_secrets: self
+                .find_rollback_target()
+                .map(|version| self.list_secret_names(version))
+                .unwrap_or_default(),
         }
+    }
+
+    fn list_secret_names(&self, version: u64) -> Vec<String> {
+        let secrets = self.specs.get(&version).into_iter().flat_map(|spec| spec.task.list_secrets());
+        secrets.map(|(_, name)| name.to_owned()).collect()
     }
 
     /// Describes what submitting `spec` would do. The job may have no version yet.

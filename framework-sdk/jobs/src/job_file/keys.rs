@@ -260,7 +260,7 @@ fn read_health(section: &mut Section<'_>) -> HealthCheck {
     HealthCheck {
         command: section.optional_text("command"),
         http: section.optional_text("http"),
-        port: section.optional_text("port"),
+        port: read_port_name(section),
         interval_ms: read_ms(section, "interval").unwrap_or(default.interval_ms),
         timeout_ms: read_ms(section, "timeout").unwrap_or(default.timeout_ms),
         grace_period_ms: read_ms(section, "grace_period").unwrap_or(default.grace_period_ms),
@@ -278,11 +278,20 @@ fn read_readiness(section: &mut Section<'_>) -> ReadinessCheck {
     ReadinessCheck {
         command: section.optional_text("command"),
         http: section.optional_text("http"),
-        port: section.optional_text("port"),
+        port: read_port_name(section),
         interval_ms: read_ms(section, "interval").unwrap_or(default.interval_ms),
         timeout_ms: read_ms(section, "timeout").unwrap_or(default.timeout_ms),
         failures: read_count(section, "failures").unwrap_or(default.failures),
     }
+}
+
+fn read_port_name(section: &mut Section<'_>) -> Option<String> {
+    if let Some(number) = section.peek("port").and_then(Value::as_integer) {
+        let remedy =
+            format!("write \"http\", with fixed_ports = {{ http = {number} }} or ports = [\"http\"]");
+        section.reject("port", &format!("expected the name of a port; {remedy}"));
+    }
+    section.optional_text("port")
 }
 
 fn read_port_numbers(section: &mut Section<'_>) -> BTreeMap<String, u16> {
@@ -374,6 +383,9 @@ fn is_text(section: &Section<'_>, key: &str) -> bool {
 fn read_count(section: &mut Section<'_>, key: &str) -> Option<u32> {
     if section.peek(key).and_then(Value::as_integer).is_some_and(i64::is_negative) {
         section.reject(key, "must not be negative");
+    }
+    if section.peek(key).and_then(Value::as_str).is_some_and(|text| text.trim_end().ends_with('%')) {
+        section.reject(key, &format!("a percentage is not supported; write a number, such as {key} = 1"));
     }
     section.has(key).then(|| section.integer(key, 1, 0, u64::MAX).try_into().unwrap_or(u32::MAX))
 }

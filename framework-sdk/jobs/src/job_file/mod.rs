@@ -1,5 +1,7 @@
 //! Job files: parses TOML into a validated job, and reports all mistakes together, each with its key and line.
 
+mod collisions;
+mod denials;
 mod keys;
 mod lines;
 mod local_files;
@@ -12,6 +14,7 @@ use tepui_job_file::Problem;
 use tepui_job_file::section::Section;
 use tepui_jobs_core::spec::JobSpec;
 
+use self::collisions::Collision;
 use self::lines::{KeyLines, locate_syntax_error};
 pub use self::local_files::Upload;
 
@@ -61,6 +64,13 @@ impl JobFile {
             problems
                 .extend(spec.find_errors().into_iter().map(|error| Problem::new(error.key, &error.message)));
         }
+        if problems.is_empty() {
+            for collision in collisions::find_in_fetch(&spec.task, &uploads) {
+                if let Collision::Refused(problem) = collision {
+                    problems.push(problem);
+                }
+            }
+        }
 
         let lines = KeyLines::new(text);
         if problems.is_empty() {
@@ -79,6 +89,11 @@ impl JobFile {
         let mut warnings: Vec<String> = self.spec.find_warnings().iter().map(ToString::to_string).collect();
         for name in self.spec.task.env.keys().filter(|name| keys::is_top_level(name)) {
             warnings.push(self.add_line(&format!("env.{name}: this sets a variable; {}", keys::MOVE_UP)));
+        }
+        for collision in collisions::find_in_fetch(&self.spec.task, &self.uploads) {
+            if let Collision::Tolerated(problem) = collision {
+                warnings.push(self.add_line(&problem.to_string()));
+            }
         }
         warnings
     }

@@ -130,6 +130,9 @@ fn a_mistake_in_a_service_has_its_key_line_and_remedy() {
         ("[resources]\ncount = 3", "line 5: resources.count", "above the first [table]"),
         ("[env]\nN = 3", "line 5: env.N", "in quotes"),
         ("[env]\na.b = 'c'", "line 5: env.a", "a name with dots"),
+        ("max_unavailable = '25%'", "line 4: max_unavailable", "max_unavailable = 1"),
+        ("readiness = { port = 7000 }", "line 4: readiness.port", "{ http = 7000 }"),
+        ("health = { port = 7000 }", "line 4: health.port", "{ http = 7000 }"),
         ("zzz = 1", "line 4: zzz", "lists the keys"),
         ("init = [['a', 'b']]", "line 4: init", "shell commands"),
         ("init = ['a',\n'']", "line 5: init[1]", "a shell command"),
@@ -227,4 +230,52 @@ fn a_message_about_a_key_gets_its_line() {
     assert_eq!(file.add_line("cannot run job 'a': kind: no"), "line 2: cannot run job 'a': kind: no");
     assert_eq!(file.add_line("cannot run job 'a': it is full"), "cannot run job 'a': it is full");
     assert!(file.find_warnings()[0].starts_with("line 6: env.user: this sets a variable"));
+}
+
+#[test]
+fn a_fetched_file_in_a_volume_is_refused_unless_an_earlier_release_ran_it() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("seed"), "seed").unwrap();
+    let parse = |uri: &str, name: &str| {
+        let text = format!(
+            "{HEAD}persistent_volumes = [{{ path = 'd', size = 1 }}]\n\
+             fetch = [{{ uri = '{uri}', output_file = '{name}' }}]"
+        );
+        JobFile::parse_in(&text, dir.path()).map_err(|error| error.to_string())
+    };
+
+    let overwrites = "line 5: fetch[0].output_file: \"d/a\" is in the volume \"d\", where it is overwritten";
+    assert!(parse("./seed", "d/a").unwrap_err().starts_with(overwrites));
+    assert!(parse("http://h/a", "d/a").unwrap().find_warnings()[0].starts_with(overwrites));
+    assert!(parse("http://h/a", "d").unwrap_err().contains("collides with the volume \"d\"; choose"));
+
+    let file = parse("./seed", "data").unwrap();
+    assert_eq!(file.find_warnings(), [""; 0]);
+    for (name, is_refused) in [("d", true), ("d/a", true), ("data", false)] {
+        let mut upload = file.spec.task.fetch[0].clone();
+        upload.output_file = Some(name.to_owned());
+        let error = file.check_upload("--file", &upload).err();
+        assert_eq!(error.is_some_and(|error| error.starts_with("--file: ")), is_refused, "{name}");
+    }
+}
+
+#[test]
+fn a_denial_gets_its_key_and_line() {
+    let text = format!(
+        "{HEAD}user = 'root'\nrole = 'db'\nvolumes = [{{ path = 'v', host_path = '/srv' }}]\n\
+         persistent_volumes = [{{ path = 'd', size = 1, mount = '/var/db' }}]"
+    );
+    let file = JobFile::parse(&text).unwrap();
+    let explain = |denied: &str| file.explain_denial(&format!("principal 'a' is not authorized to {denied}"));
+
+    for (denied, start) in [
+        ("run_tasks for user 'root', role 'db'", "line 4: user: choose"),
+        ("submit_drivers for driver 'x', role 'db'", "line 5: role: choose"),
+        ("submit_drivers for driver 'x', role '*'", "--role: choose"),
+        ("access_host_paths for path '/srv'", "line 6: volumes[0].host_path: "),
+        ("access_host_paths for path '/var/db'", "line 7: persistent_volumes[0].mount: "),
+    ] {
+        assert!(explain(denied).unwrap().starts_with(start), "{denied}");
+    }
+    assert_eq!(explain("use_secrets for role 'db'"), None);
 }

@@ -167,6 +167,9 @@ pub struct JobStatus {
     /// The names of the secrets of the current version.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<String>,
+    /// Those of the version that a rollback would return to.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rollback_secrets: Vec<String>,
 }
 
 /// A file of `--file` or `--archive`.

@@ -67,8 +67,8 @@ impl ChangeArgs {
     pub(super) async fn change(&self, name: &str, command: Command) -> anyhow::Result<()> {
         stream::select::ensure_not_selected(&self.driver, name).await?;
         let job = self.driver.find_job(name).await?;
-        if matches!(command, Command::Restart { .. }) {
-            Box::pin(secrets::check_restart(&self.driver.client, &job)).await?;
+        if matches!(command, Command::Restart { .. } | Command::Rollback { .. }) {
+            Box::pin(secrets::check_stored(&self.driver.client, &job, &command)).await?;
         }
         self.apply(&job, &command).await
     }

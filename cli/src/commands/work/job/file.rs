@@ -16,6 +16,7 @@ use tepui_streaming::job::read_job_text;
 use super::target::{DriverArgs, UNEXPECTED_RESPONSE};
 use super::uploads::{UploadFlags, describe_kept};
 use super::{secrets, support};
+use crate::api;
 use crate::commands::work::workload_file::WorkloadFile;
 use crate::output::{self, Format, print_status};
 
@@ -28,8 +29,14 @@ pub(super) fn parse(file: &WorkloadFile<'_>, uploads: &UploadFlags) -> anyhow::R
     Ok(job)
 }
 
-/// Adds the line in the job file to a driver's rejection of one of its keys.
+/// Adds the line in the job file to a driver's rejection of one of its keys, and the key to a denial by the masters.
 pub(super) fn locate_rejection(file: &JobFile, error: anyhow::Error) -> anyhow::Error {
+    if api::rejection_status(&error) == Some(403)
+        && let Some(advice) = file.explain_denial(&format!("{error:#}"))
+    {
+        return anyhow!("{error:#}\n{advice}");
+    }
+
     let located = match error.downcast_ref() {
         Some(JobClientError::Rejected(Rejection::Invalid(text))) => Rejection::Invalid(file.add_line(text)),
         Some(JobClientError::Rejected(Rejection::Conflict(text))) => Rejection::Conflict(file.add_line(text)),

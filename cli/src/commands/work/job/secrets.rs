@@ -1,9 +1,10 @@
-//! The check of a job's secrets before its submission or restart. Otherwise only an agent would find a missing one,
-//! after an instance has been stopped.
+//! The check of a job's secrets before its submission, restart or rollback. Otherwise only an agent would find a
+//! missing one, after an instance has been stopped.
 
 use anyhow::ensure;
 use tepui_http::secrets::{SECRETS_PATH, SecretInfo};
 use tepui_jobs::job_file::JobFile;
+use tepui_jobs_core::Command;
 use tepui_jobs_core::spec::JobKind;
 
 use super::target::JobHandle;
@@ -37,19 +38,26 @@ pub(super) async fn check(args: &ClientArgs, job: &JobHandle, file: &JobFile) ->
     Ok(())
 }
 
-/// Refuses the restart of a service with a secret that has been deleted.
-pub(super) async fn check_restart(args: &ClientArgs, job: &JobHandle) -> anyhow::Result<()> {
+/// Refuses the restart or the rollback of a service with a secret that has been deleted.
+pub(super) async fn check_stored(
+    args: &ClientArgs,
+    job: &JobHandle,
+    command: &Command,
+) -> anyhow::Result<()> {
     let Some(status) = job.find_status(Some(0)).await? else { return Ok(()) };
-    if status.secrets.is_empty() {
+    let is_rollback = matches!(command, Command::Rollback { .. });
+    let wanted = if is_rollback { &status.rollback_secrets } else { &status.secrets };
+    let action = if is_rollback { "rolled back" } else { "restarted" };
+    if wanted.is_empty() {
         return Ok(());
     }
 
     let role = job.driver.role();
     let Some(visible) = list_visible(args, job).await else { return Ok(()) };
-    for name in status.secrets.iter().filter(|name| visible.iter().all(|secret| secret.name != **name)) {
+    for name in wanted.iter().filter(|name| visible.iter().all(|secret| secret.name != **name)) {
         ensure!(
             visible.is_empty(),
-            "job {} was not restarted: role {role} has no secret {name}; use `tepui secret set`",
+            "job {} was not {action}: role {role} has no secret {name}; use `tepui secret set`",
             job.name
         );
         print_status(&format!(

@@ -40,7 +40,10 @@ impl UploadFlags {
                 upload.file.name
             );
 
-            job.spec.task.uploads.push(upload.to_fetch(extract));
+            let entry = upload.to_fetch(extract);
+            job.check_upload(if extract { "--archive" } else { "--file" }, &entry)
+                .map_err(anyhow::Error::msg)?;
+            job.spec.task.uploads.push(entry);
             job.uploads.push(upload);
         }
 

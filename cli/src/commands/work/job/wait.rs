@@ -168,9 +168,12 @@ fn find_result(status: &JobStatus, goal: WaitGoal) -> Option<(bool, String)> {
 }
 
 fn format_progress(status: &JobStatus, goal: WaitGoal) -> String {
-    let Counts { desired, active, updated, succeeded, failed, .. } = status.summary.counts;
+    let Counts { desired, active, healthy, updated, succeeded, failed, .. } = status.summary.counts;
     let (done, details) = match goal {
         WaitGoal::Run(_) => (succeeded + failed, format!("done, {active} running, {failed} failed")),
+        WaitGoal::Version(_) | WaitGoal::Restart(_) if status.summary.state == JobState::Updating => {
+            (updated, format!("updated, {healthy} healthy in all"))
+        }
         WaitGoal::Version(_) | WaitGoal::Restart(_) => (updated, "healthy".to_owned()),
         WaitGoal::Stopped { .. } => return format!("{active} still running"),
     };

@@ -151,9 +151,10 @@ impl Need {
         for (name, needed) in &self.scalars {
             if !self.select_scalar(name, *needed, free, &mut selection) {
                 let is_whole = task.scalars().any(|whole| whole == (name.as_str(), *needed));
+                let unit = if matches!(name.as_str(), "mem" | "disk") { " MiB" } else { "" };
                 return Err(match is_whole {
-                    true => format!("not enough {name} (a task needs {needed})"),
-                    false => format!("not enough {name} (the instance needs {needed} more)"),
+                    true => format!("not enough {name} (a task needs {needed}{unit})"),
+                    false => format!("not enough {name} (the instance needs {needed}{unit} more)"),
                 });
             }
         }

@@ -113,8 +113,11 @@ pub(super) fn allot_reservation(
     free: &mut Resources,
     next_port: u16,
 ) -> Result<Allotment, String> {
-    let problem =
-        if may_create { "not enough unreserved disk for the volumes" } else { "a volume is not offered" };
+    let problem = if may_create {
+        "not enough unreserved disk for the volumes"
+    } else {
+        "waiting for an offer of the instance's volumes"
+    };
     let (volumes, mut operations) =
         take_volumes(free, config, &task.persistent_volumes, &record.volume_id, may_create).ok_or(problem)?;
 

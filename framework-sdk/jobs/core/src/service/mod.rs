@@ -104,6 +104,7 @@ impl Job {
 
         let restored = self.service.restored.clone();
         let (mut step, progress) = self.plan_service(context, deadlines);
+        self.record_failed_check();
         if context.subscribed_at_ms.is_some() {
             let has_failed = self.check_rollout(context, progress, deadlines)
                 || self.check_restart(context, progress, deadlines);
@@ -136,6 +137,27 @@ impl Job {
 
         self.service.wanted = step.start;
         self.service.wanted.len() as u32
+    }
+
+    /// Puts the report of a new instance that does not pass its checks before the reason why a rollout waits.
+    fn record_failed_check(&mut self) {
+        if self.record.stable_version == Some(self.record.version) && self.restart_through.is_none() {
+            return;
+        }
+
+        let failing = self.tasks.values().find(|task| {
+            let record = &task.record;
+            let is_unhealthy = record.running_at_ms.is_some() && record.healthy_at_ms.is_none();
+            let has_report = !task.message.is_empty() && !task.is_unheard();
+            is_unhealthy && has_report && record.stop.is_none() && self.is_current(record)
+        });
+        let Some(task) = failing else { return };
+
+        let report = format!("instance {} on {}: {}", task.record.index, task.record.host, task.message);
+        self.blocked_reason = Some(match self.blocked_reason.take() {
+            Some(held) => WaitingReason::new(held.cause, format!("{report}; {}", held.text)),
+            None => WaitingReason::other(report),
+        });
     }
 
     /// Applies the availability rule to the tasks as they are, and records what it holds back.

@@ -25,7 +25,7 @@ pub struct ConfigFile {
 
 impl FetchUri {
     /// Returns the name under which the agent stores the file.
-    pub(super) fn file_name(&self) -> &str {
+    pub fn file_name(&self) -> &str {
         let path = self.uri.trim().split(['?', '#']).next().unwrap_or_default();
         self.output_file.as_deref().unwrap_or_else(|| path.rsplit('/').next().unwrap_or_default())
     }

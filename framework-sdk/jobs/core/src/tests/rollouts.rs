@@ -482,3 +482,33 @@ fn a_service_starts_once_it_no_longer_names_its_dependency() {
     assert!(!cluster.registers.contains_key("gate.web"));
     assert_eq!(cluster.cause(), Some(WaitingCause::NoOffers));
 }
+
+#[test]
+fn a_rollout_that_fails_on_a_check_names_its_result() {
+    let mut cluster = start_checked(&checked(3, "one"));
+    cluster.run(&with_deadline(checked(3, "two"), 2 * STEP_MS));
+    cluster.advance(STEP_MS);
+
+    let message = Some("readiness check: HTTP status 404".to_owned());
+    let id = cluster.instance(0).0;
+    cluster.update(&id, v1::TaskStatus { healthy: Some(false), message, ..Default::default() });
+    cluster.advance(2 * STEP_MS);
+    let failure = cluster.status("web").rollout_failure.unwrap();
+    assert!(failure.contains("(instance 0 on h0: readiness check: HTTP status 404"), "{failure}");
+}
+
+#[test]
+fn the_status_names_the_secrets_that_a_rollback_needs() {
+    let mut spec = web(1, "one");
+    spec.task.secrets = vec!["old,env=KEY".to_owned()];
+    let mut cluster = start(1, &spec);
+    assert_eq!(cluster.status("web").rollback_secrets, [""; 0]);
+
+    cluster.run(&web(1, "two"));
+    for _ in 0..2 {
+        let status = cluster.status("web");
+        assert_eq!(status.secrets, [""; 0]);
+        assert_eq!(status.rollback_secrets, ["old"]);
+        cluster.advance(STEP_MS);
+    }
+}
