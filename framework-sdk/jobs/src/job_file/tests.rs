@@ -260,22 +260,24 @@ fn a_fetched_file_in_a_volume_is_refused_unless_an_earlier_release_ran_it() {
 }
 
 #[test]
-fn a_denial_gets_its_key_and_line() {
+fn a_denial_lists_the_keys_that_need_a_permission() {
     let text = format!(
         "{HEAD}user = 'root'\nrole = 'db'\nvolumes = [{{ path = 'v', host_path = '/srv' }}]\n\
          persistent_volumes = [{{ path = 'd', size = 1, mount = '/var/db' }}]"
     );
     let file = JobFile::parse(&text).unwrap();
-    let explain = |denied: &str| file.explain_denial(&format!("principal 'a' is not authorized to {denied}"));
+    let advice = file.explain_denial().unwrap();
 
-    for (denied, start) in [
-        ("run_tasks for user 'root', role 'db'", "line 4: user: choose"),
-        ("submit_drivers for driver 'x', role 'db'", "line 5: role: choose"),
-        ("submit_drivers for driver 'x', role '*'", "--role: choose"),
-        ("access_host_paths for path '/srv'", "line 6: volumes[0].host_path: "),
-        ("access_host_paths for path '/var/db'", "line 7: persistent_volumes[0].mount: "),
-    ] {
-        assert!(explain(denied).unwrap().starts_with(start), "{denied}");
+    let lines: Vec<&str> = advice.lines().skip(1).map(str::trim_start).collect();
+    let starts = [
+        "line 4: user: choose",
+        "line 5: role: choose",
+        "line 6: volumes[0].host_path: ",
+        "line 7: persistent_volumes[0].mount: ",
+    ];
+    assert_eq!(lines.len(), starts.len(), "{advice}");
+    for (line, start) in lines.iter().zip(starts) {
+        assert!(line.starts_with(start), "{advice}");
     }
-    assert_eq!(explain("use_secrets for role 'db'"), None);
+    assert_eq!(JobFile::parse(HEAD).unwrap().explain_denial(), None);
 }
