@@ -29,7 +29,7 @@ pub(super) fn parse(file: &WorkloadFile<'_>, uploads: &UploadFlags) -> anyhow::R
     Ok(job)
 }
 
-/// Adds the line in the job file to a driver's rejection of one of its keys, and the likely keys to a denial by the masters.
+/// Adds the line in the job file to a driver's rejection of one of its keys, and the likely keys to a denial.
 pub(super) fn locate_rejection(file: &JobFile, error: anyhow::Error) -> anyhow::Error {
     if api::rejection_status(&error) == Some(403)
         && let Some(advice) = file.explain_denial()
