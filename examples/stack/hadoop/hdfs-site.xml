@@ -8,9 +8,8 @@
 
   <!-- Otherwise a power cut of all hosts loses files that were closed just before it. -->
   <property><name>dfs.datanode.synconclose</name><value>true</value></property>
-  <!-- Leave out a DataNode that has been silent for 30 s, not only after ten minutes. -->
-  <property><name>dfs.namenode.avoid.read.stale.datanode</name><value>true</value></property>
-  <property><name>dfs.namenode.avoid.write.stale.datanode</name><value>true</value></property>
+  <!-- With three DataNodes, each write waits for a silent one until it counts as dead: after one minute, not ten. -->
+  <property><name>dfs.namenode.heartbeat.recheck-interval</name><value>15000</value></property>
   <!-- Without Kerberos, a client can claim to be any user anyway. -->
   <property><name>dfs.permissions.enabled</name><value>false</value></property>
 </configuration>
