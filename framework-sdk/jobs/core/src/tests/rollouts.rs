@@ -381,8 +381,8 @@ fn start_with_vacancy(spec: fn(&str) -> JobSpec) -> TestCluster {
 fn a_missing_instance_holds_back_all_but_the_rollback_of_a_job_without_a_limit() {
     let limited = |command: &str| JobSpec { max_unavailable: Some(1), ..daemon(command) };
     let rollback = Command::Rollback { name: "web".to_owned() };
-    let cases: [(fn(&str) -> JobSpec, Command); 3] = [
-        (limited, rollback),
+    let cases = [
+        (limited as fn(&str) -> JobSpec, rollback),
         (daemon, Command::Run { spec: Box::new(daemon("three")) }),
         (daemon, Command::Restart { name: "web".to_owned() }),
     ];

@@ -63,7 +63,7 @@ impl Master {
 
     /// Copies the fault of a registered agent to the view. Returns whether it has one.
     pub(super) fn publish_disk_fault(&mut self, id: &AgentId) -> bool {
-        if self.agents.get(id).is_none() {
+        if !self.agents.contains_key(id) {
             self.on_volume_alerts(id, Vec::new());
         }
 
