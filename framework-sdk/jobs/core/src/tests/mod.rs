@@ -28,6 +28,8 @@ use crate::{Command, Config, Effect, Input, JobScheduler, JobState, JobStatus, R
 
 /// On a full hour.
 const START_MS: u64 = 1_800_000_000_000;
+/// Without time passing.
+const MAX_POLLS: usize = 5_000;
 
 /// Agent `hN` is in zone `b` if N is 0, and otherwise in `a`. Tasks start and die at once.
 #[derive(Default)]
@@ -111,7 +113,7 @@ impl TestCluster {
     }
 
     fn settle(&mut self) {
-        loop {
+        for _ in 0..MAX_POLLS {
             let effects = self.scheduler.poll(self.now_ms);
             if effects.is_empty() && self.scheduler.next_deadline_ms().is_none_or(|at_ms| at_ms > self.now_ms)
             {
@@ -119,6 +121,7 @@ impl TestCluster {
             }
             effects.into_iter().for_each(|effect| self.perform(effect));
         }
+        panic!("the scheduler does not come to rest");
     }
 
     fn perform(&mut self, effect: Effect) {

@@ -512,3 +512,18 @@ fn the_status_names_the_secrets_that_a_rollback_needs() {
         cluster.advance(STEP_MS);
     }
 }
+
+#[test]
+fn only_the_report_of_a_new_instance_that_fails_its_check_is_a_reason() {
+    let mut cluster = start_checked(&checked(3, "one"));
+    cluster.run(&checked(3, "two"));
+    cluster.advance(STEP_MS);
+    assert!(cluster.reason("web").starts_with("instance 1 on h1 keeps running"), "{}", cluster.reason("web"));
+
+    let (id, _) = cluster.instance(0);
+    for healthy in [false, true] {
+        let message = Some("the report".to_owned());
+        cluster.update(&id, v1::TaskStatus { healthy: Some(healthy), message, ..Default::default() });
+        assert_eq!(cluster.reason("web").contains("the report"), !healthy);
+    }
+}

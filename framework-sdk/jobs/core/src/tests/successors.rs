@@ -3,7 +3,7 @@
 use super::availability::{STEP_MS, quorum, start};
 use super::services::web;
 use super::trials::with_cpus;
-use super::volumes::database;
+use super::volumes::{database, with_command};
 use super::*;
 use crate::WaitingCause;
 use crate::spec::Constraint;
@@ -30,7 +30,10 @@ fn a_finding_counts_for_five_seconds_and_within_its_subscription() {
         cluster.withholds_offers = true;
         cluster.advance(wait_ms);
         if resubscribes {
+            cluster.advance(50);
             cluster.input(Input::Subscribed);
+            // Confirmed before the next decision, so that its inquiry stays open.
+            cluster.report(&cluster.instance(0).0, TaskState::TaskRunning, "");
         }
 
         cluster.hear(&silent);
@@ -109,7 +112,7 @@ fn only_a_new_fixed_port_needs_the_response_to_a_probe() {
         cluster.roll_out(&database(1.0, 10));
         let mut update = database(2.0, 10);
         update.task.fixed_ports.extend(fixed_ports);
-        cluster.roll_out(&update);
+        cluster.run(&update);
         assert_eq!(cluster.running(), [task]);
 
         // The offers that were declined meanwhile are needed again.
@@ -156,7 +159,101 @@ fn what_is_reserved_for_a_successor_is_recorded_first() {
     let mut cluster = TestCluster::new(1, 4);
     cluster.roll_out(&database(1.0, 10));
     let before = cluster.registers["reservation.db.0"].clone();
-    cluster.loses_accepts = true;
+    cluster.withholds_offers = true;
     cluster.run(&database(2.0, 10));
+    cluster.withholds_offers = false;
+    cluster.advance(50);
+    assert_eq!(cluster.reserved(), (2.0, 10.0, 1));
     assert_ne!(cluster.registers["reservation.db.0"], before);
+}
+
+#[test]
+fn a_finding_does_not_count_for_the_next_version() {
+    let (mut cluster, silent) = hold_update(1.0, false);
+    cluster.ignores_probes = true;
+    cluster.withholds_offers = true;
+    let mut mistaken = exclusive(2, "three");
+    mistaken.task.constraints.push(Constraint::parse("zone == typo").unwrap());
+    cluster.run(&mistaken);
+
+    cluster.hear(&silent);
+    cluster.advance(STEP_MS);
+    assert_eq!(cluster.running(), ["web.1.0", "web.1.1"]);
+}
+
+#[test]
+fn probes_continue_after_the_clock_was_set_back() {
+    let mut cluster = TestCluster::new(1, 4);
+    cluster.roll_out(&database(1.0, 10));
+    cluster.closed.insert("h0".to_owned());
+    cluster.withholds_offers = true;
+    cluster.roll_out(&with_command(database(1.0, 10), "two"));
+
+    cluster.advance(30_000);
+    cluster.now_ms -= 30_000;
+    cluster.update("db.1.0.1", v1::TaskStatus::default());
+    cluster.closed.clear();
+    cluster.advance(2_500);
+    assert_eq!(cluster.status("db").tasks[0].state, "stopped");
+}
+
+#[test]
+fn a_probe_that_changes_nothing_asks_for_no_offers() {
+    let mut cluster = TestCluster::new(1, 4);
+    cluster.roll_out(&database(1.0, 10));
+    cluster.roll_out(&database(512.0, 10));
+    let revives = cluster.revives;
+    cluster.advance(2 * STEP_MS);
+    assert_eq!(cluster.revives, revives);
+}
+
+#[test]
+fn a_successor_leaves_the_room_of_those_whose_predecessors_are_stopping_on_its_agent() {
+    for (agents, cpus) in [(1, 2.0), (2, 2.5)] {
+        let spec = |cpus, max_unavailable| JobSpec {
+            max_per_agent: Some(2),
+            max_unavailable: Some(max_unavailable),
+            shutdown_delay_ms: 20_000,
+            ..with_cpus(web(2 * agents, "one"), cpus)
+        };
+        let mut cluster = start(agents, &spec(1.0, agents));
+        cluster.run(&spec(cpus, agents));
+        cluster.run(&spec(cpus, 2 * agents));
+        cluster.advance(STEP_MS);
+
+        let tasks = cluster.status("web").tasks;
+        assert_eq!(tasks.iter().filter(|task| task.state == "stopping").count(), 2, "{agents}");
+    }
+}
+
+#[test]
+fn a_plan_names_no_obstacle_of_an_instance_that_it_scales_down() {
+    let mut rival = job("rival", JobKind::Service, 1, 1.0);
+    rival.task.constraints.push(Constraint::parse("zone == a").unwrap());
+    let mut update = quorum("two");
+    for spec in [&mut rival, &mut update] {
+        spec.task.ports = vec!["http".to_owned()];
+        spec.task.fixed_ports.insert("http".to_owned(), 80);
+    }
+    let mut cluster = start(2, &JobSpec { count: 2, ..quorum("one") });
+    cluster.run(&rival);
+
+    for count in [1, 2] {
+        let spec = Box::new(JobSpec { count, ..update.clone() });
+        let Ok(Response::Plan(plan)) = cluster.send("", Command::Plan { spec }) else { panic!("no plan") };
+        assert_eq!(plan.blocked.is_some(), count == 2);
+    }
+}
+
+#[test]
+fn a_probe_without_a_response_is_repeated() {
+    let mut cluster = start(3, &quorum("one"));
+    cluster.ignores_probes = true;
+    cluster.withholds_offers = true;
+    cluster.run(&quorum("two"));
+    cluster.advance(2 * STEP_MS);
+
+    cluster.ignores_probes = false;
+    cluster.advance(3_500);
+    assert_eq!(cluster.running(), ["web.1.1", "web.1.2"]);
 }

@@ -169,6 +169,7 @@ fn unhealthy_instances_are_replaced_together_if_there_is_nothing_to_protect() {
     never_healthy.run(&checked(3, "fix"));
     never_healthy.advance(STEP_MS);
     assert_eq!(never_healthy.running(), ["web.2.0", "web.2.1", "web.2.2"]);
+    assert!(!never_healthy.registers.contains_key("repair.web"));
 
     let stateless = |command| {
         let mut spec = checked(3, command);
@@ -426,4 +427,37 @@ fn a_service_that_has_never_served_holds_no_drain() {
     let mut cluster = start_broken(&checked(3, "one"));
     cluster.drain("h1");
     assert!(cluster.declines_drain);
+}
+
+#[test]
+fn a_restart_lasts_until_its_last_successor_is_proven() {
+    let mut cluster = start_checked(&checked(1, "one"));
+    cluster.apply(Command::Restart { name: "web".to_owned() });
+    cluster.advance(STEP_MS);
+    assert_eq!(cluster.state("web"), JobState::Updating);
+
+    cluster.set_all(0..1, true);
+    cluster.advance(STEP_MS);
+    assert_eq!(cluster.state("web"), JobState::Running);
+}
+
+#[test]
+fn a_successor_without_a_volume_keeps_its_turn_between_its_tasks() {
+    let spec = |command| {
+        let mut spec = JobSpec { max_unavailable: Some(1), max_per_agent: None, ..checked(3, command) };
+        spec.task.persistent_volumes.clear();
+        spec.restart.delay_ms = 30_000;
+        spec
+    };
+    let mut cluster = start_broken(&spec("one"));
+    cluster.withholds_offers = true;
+    cluster.run(&spec("bad"));
+    cluster.advance(STEP_MS);
+    assert_eq!(cluster.running(), ["web.1.1", "web.1.2"]);
+
+    cluster.withholds_offers = false;
+    cluster.advance(1_000);
+    cluster.end("web.2", TaskState::TaskFailed);
+    cluster.advance(3 * STEP_MS);
+    assert_eq!(cluster.running(), ["web.1.1", "web.1.2"]);
 }
