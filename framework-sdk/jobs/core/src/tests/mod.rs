@@ -166,7 +166,9 @@ impl TestCluster {
         if let Some(agent) = accepted_agent {
             operations.into_iter().for_each(|operation| self.operate(&agent, operation));
         }
-        if let Some(kill) = call.kill.filter(|_| !self.loses_kills) {
+        if let Some(kill) = call.kill
+            && !self.loses_kills
+        {
             self.report(kill.task_id.unwrap().value(), TaskState::TaskKilled, "");
         }
         for task in call.reconcile.unwrap_or_default().tasks {
