@@ -20,13 +20,14 @@ const COPIES: [(&str, &str); 9] = [
 const RENAME: &str = "fs::rename(";
 
 /// The files that rename something which they have not just written in one step.
-const MAY_RENAME: [&str; 16] = [
+const MAY_RENAME: [&str; 17] = [
     // Directories and symlinks.
     "containerizer/cgroups/mod.rs",
     "isolators/posix.rs",
     "images/cache.rs",
     "runtime_dir/records.rs",
     "agent/src/volumes.rs",
+    "security/parent_dirs.rs",
     "savepoint/take.rs",
     "raft-store/src/recovery.rs",
     // Files that exist already, or that a library writes.
