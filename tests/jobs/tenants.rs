@@ -106,3 +106,25 @@ async fn a_user_cannot_reach_anothers_jobs_secrets_or_unix_user() -> Result<()> 
     assert!(matches!(managed.send(&stop).await?, Some(Response::Applied(applied)) if applied.changed));
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_is_not_restarted_or_updated_without_the_only_secret_of_its_role() -> Result<()> {
+    let test = harness::start(Options { secure: true, ..harness::stable_options(TEPUI, 1, 1) }).await?;
+    let input = tempfile::NamedTempFile::new()?;
+    fs::write(&input, "hunter2")?;
+    let mut set = test.cluster.command();
+    set.args(["secret", "set", "db", "--role", "etl"]).stdin(input.reopen()?);
+    assert!(set.output().await?.status.success());
+
+    let job = "name = 'db'\nkind = 'service'\nrole = 'etl'\ncommand = 'exec sleep 1000'
+        secrets = ['db,env=DB']\nupdate.min_healthy_time = '0s'";
+    fs::write(test.cluster.dir().join("db.toml"), job)?;
+    test.run(&["job", "run", "db.toml", "--wait"]).await?;
+    test.run(&["secret", "delete", "db", "--role", "etl"]).await?;
+
+    for command in [&["job", "restart", "db", "--role", "etl"][..], &["job", "run", "db.toml"]] {
+        let error = test.run(command).await.unwrap_err();
+        assert_mentions(error, "role etl has no secret db;");
+    }
+    Ok(())
+}

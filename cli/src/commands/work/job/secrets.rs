@@ -2,6 +2,8 @@
 //! missing one, after an instance has been stopped.
 
 use anyhow::ensure;
+use serde_json::{Value, json};
+use tepui_http::auth::CAN_I_PATH;
 use tepui_http::secrets::{SECRETS_PATH, SecretInfo};
 use tepui_jobs::job_file::JobFile;
 use tepui_jobs_core::Command;
@@ -25,13 +27,13 @@ pub(super) async fn check(args: &ClientArgs, job: &JobHandle, file: &JobFile) ->
     wanted.retain(|(_, name)| visible.iter().all(|secret| secret.name != *name));
 
     for (key, name) in wanted {
-        // The list is also empty for a user who may use the role's secrets, but not list them.
-        let doubt = if visible.is_empty() { " that you may list" } else { "" };
+        let is_complete = is_list_complete(args, job, &visible).await;
+        let doubt = if is_complete { "" } else { " that you may list" };
         let message = file.add_line(&format!(
             "{key}: role {role} has no secret {name}{doubt}; correct the name, or use `tepui secret set`"
         ));
 
-        let is_certain = !visible.is_empty() && file.spec.kind == JobKind::Service;
+        let is_certain = is_complete && file.spec.kind == JobKind::Service;
         ensure!(!is_certain || job.find_status(None).await?.is_none(), message);
         print_status(&format!("warning: {message}"));
     }
@@ -56,7 +58,7 @@ pub(super) async fn check_stored(
     let Some(visible) = list_visible(args, job).await else { return Ok(()) };
     for name in wanted.iter().filter(|name| visible.iter().all(|secret| secret.name != **name)) {
         ensure!(
-            visible.is_empty(),
+            !is_list_complete(args, job, &visible).await,
             "job {} was not {action}: role {role} has no secret {name}; use `tepui secret set`",
             job.name
         );
@@ -72,4 +74,15 @@ async fn list_visible(args: &ClientArgs, job: &JobHandle) -> Option<Vec<SecretIn
     let mut visible = api::get::<Vec<SecretInfo>>(args, SECRETS_PATH).await.ok()?;
     visible.retain(|secret| secret.role == job.driver.role());
     Some(visible)
+}
+
+/// The list is also empty for a user who may use the role's secrets, but not list them.
+async fn is_list_complete(args: &ClientArgs, job: &JobHandle, visible: &[SecretInfo]) -> bool {
+    if !visible.is_empty() {
+        return true;
+    }
+
+    let request = json!({"action": "list_secrets", "object": job.driver.role()});
+    let decision = Box::pin(api::post::<Value>(args, CAN_I_PATH, &request)).await;
+    decision.is_ok_and(|decision| decision["allowed"] == true)
 }
