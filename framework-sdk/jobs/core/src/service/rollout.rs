@@ -180,7 +180,7 @@ impl Job {
         }
 
         // There is nothing to roll out. But a service on each agent may have no index because its update fits on none.
-        let lacks_places = self.spec().per_agent && !self.record.stopped && stable.is_some();
+        let lacks_places = self.spec().per_agent && !self.record.stopped && self.asks_for_other_places();
         if stable == Some(version) || (progress.desired == 0 && !lacks_places) {
             self.service.clock = RolloutClock { is_paused: true, ..RolloutClock::starting_at(now_ms) };
             return false;
@@ -205,6 +205,21 @@ impl Job {
         };
         self.fail_rollout(now_ms, &reason);
         true
+    }
+
+    /// Returns whether the current version may fit on other agents than the stable one.
+    fn asks_for_other_places(&self) -> bool {
+        let Some(stable) = self.record.stable_version.and_then(|version| self.specs.get(&version)) else {
+            return false;
+        };
+
+        let old = &stable.task;
+        let new = &self.spec().task;
+        old.resources != new.resources
+            || old.constraints != new.constraints
+            || old.ports != new.ports
+            || old.fixed_ports != new.fixed_ports
+            || old.persistent_volumes != new.persistent_volumes
     }
 
     fn explain_failure(&self, context: &Context, failures: u32, is_overdue: bool) -> Option<String> {

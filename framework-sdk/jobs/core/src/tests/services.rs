@@ -43,6 +43,31 @@ fn a_rollout_keeps_its_capacity_across_a_restart_and_can_be_rolled_back() {
 }
 
 #[test]
+fn an_update_that_needs_the_same_places_waits_for_absent_agents() {
+    let mut cluster = TestCluster::new(1, 4);
+    cluster.run(&JobSpec { per_agent: true, ..web(1, "one") });
+    cluster.advance(3_000);
+    cluster.closed.insert("h0".to_owned());
+    cluster.input(Input::InverseOffers(vec![v1::InverseOffer {
+        agent_id: Some(v1::AgentId { value: Some("h0".to_owned()) }),
+        unavailability: Some(Default::default()),
+        ..Default::default()
+    }]));
+    cluster.advance(3_000);
+    assert_eq!(cluster.status("web").summary.counts.desired, 0);
+
+    let mut update = JobSpec { per_agent: true, ..web(1, "two") };
+    update.update.healthy_deadline_ms = 10_000;
+    cluster.run(&update);
+    cluster.advance(20_000);
+    assert_eq!(cluster.status("web").failed_version, None);
+
+    cluster.closed.clear();
+    cluster.advance(20_000);
+    assert_eq!(cluster.running(), ["web.2.0"]);
+}
+
+#[test]
 fn an_update_that_fits_on_no_agent_is_rolled_back_after_the_last_instance_has_left() {
     let mut cluster = TestCluster::new(1, 4);
     let mut spec = JobSpec { per_agent: true, ..web(1, "one") };
