@@ -6,6 +6,7 @@ use sqlparser::ast::{
     UnaryOperator,
 };
 
+use super::bind_aggregate::AGGREGATES;
 use super::bound_expr::{Node, Precedence, Scalar};
 use super::literal::{Interval, read_string, read_type, to_plain_number, to_utc_timestamp};
 use super::relation::{Item, Relation};
@@ -13,7 +14,6 @@ use super::{invalid, unsupported, window};
 use crate::language::job::{JobError, STREAM_JOIN_HINT};
 use crate::language::value::Type;
 
-const AGGREGATES: [&str; 8] = ["count", "count_distinct", "sum", "min", "max", "avg", "first", "last"];
 /// More than any job file expression can have.
 const MAX_DEPTH: usize = 128;
 /// An `IN` list becomes a chain of `or`, as in release 0.1.0, if it fits in an expression of that release.
@@ -33,7 +33,7 @@ pub(super) fn normalize_object(name: &ObjectName) -> Result<String, JobError> {
 
 #[derive(Clone, Copy)]
 pub(super) struct Binder<'a> {
-    input: &'a Relation,
+    pub(super) input: &'a Relation,
     /// Items of the `SELECT` list that can be used by name. An input column of the same name wins.
     aliases: &'a [Item],
     depth: usize,
@@ -270,23 +270,19 @@ impl<'a> Binder<'a> {
             return self.bind_name(&name);
         }
 
+        if let Some(aggregate) = self.try_bind_aggregate(function, &name)? {
+            return Ok(aggregate);
+        }
+
         let list = read_arguments(function)?;
-        let is_distinct = matches!(list.duplicate_treatment, Some(DuplicateTreatment::Distinct));
-        let counts_rows = name == "count" && !is_distinct;
         let arguments = list.args.iter().map(|argument| match argument {
             FunctionArg::Unnamed(FunctionArgExpr::Expr(expr)) => self.bind(expr),
-            FunctionArg::Unnamed(FunctionArgExpr::Wildcard) if counts_rows => Ok(Node::Bool(true).into()),
-            FunctionArg::Unnamed(FunctionArgExpr::QualifiedWildcard(table)) if counts_rows => {
-                self.input.expand_wildcard(Some(&normalize_object(table)?)).map(|_| Node::Bool(true).into())
-            }
             _ => Err(unsupported(function, "expected expressions as arguments, without names")),
         });
         let arguments = arguments.collect::<Result<Vec<_>, _>>()?;
 
-        if let Some(name) = AGGREGATES.into_iter().find(|known| *known == name) {
-            return self.bind_aggregate(function, name, is_distinct, &arguments);
-        }
-        if is_distinct || function.filter.is_some() {
+        if matches!(list.duplicate_treatment, Some(DuplicateTreatment::Distinct)) || function.filter.is_some()
+        {
             return Err(unsupported(
                 function,
                 format!("DISTINCT and FILTER require one of {}", AGGREGATES.join(", ")),
@@ -298,32 +294,6 @@ impl<'a> Binder<'a> {
 
         let window = window::FUNCTIONS.into_iter().find(|known| *known == name);
         Ok(Scalar::new(window.map_or(Node::Function(name), Node::Window), arguments))
-    }
-
-    fn bind_aggregate(
-        self,
-        function: &ast::Function,
-        name: &'static str,
-        is_distinct: bool,
-        arguments: &[Scalar],
-    ) -> Result<Scalar, JobError> {
-        let name = match (name, is_distinct) {
-            (_, false) => name,
-            ("count", true) => "count_distinct",
-            _ => return Err(unsupported(function, "only count takes DISTINCT")),
-        };
-        let [argument] = arguments else { return Err(unsupported(function, "expected one argument")) };
-
-        let operands = match &function.filter {
-            // Every aggregate skips nulls.
-            Some(filter) => vec![Scalar::new(
-                Node::Case { has_subject: false },
-                vec![self.bind(filter)?, argument.clone()],
-            )],
-            None if name == "count" && argument.is_literal() => Vec::new(),
-            None => vec![argument.clone()],
-        };
-        Ok(Scalar::new(Node::Aggregate(name), operands))
     }
 }
 

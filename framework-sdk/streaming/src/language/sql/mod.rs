@@ -19,6 +19,7 @@
 //! The syntax tree is only borrowed. Using its `Clone`, `Debug` or `PartialEq` adds minutes to a release build.
 
 mod bind;
+mod bind_aggregate;
 mod bound_expr;
 mod from;
 mod grouping;
