@@ -17,6 +17,7 @@
 //!   bucket.rs, shared_client.rs         the keys of a path in S3; the client that clones of a job share
 //! expr/        predicates, value expressions and their parser
 //! file.rs      the text of a job file, in any Unicode encoding
+//! rules.rs     the version of the rules by which a job computes
 //! topology.rs  the hash of the settings that committed state depends on
 //! explain.rs   the human-readable plan
 //! error.rs     validation errors
@@ -29,6 +30,7 @@ mod explain;
 pub(crate) mod expr;
 mod file;
 mod parse;
+mod rules;
 mod spec;
 #[cfg(test)]
 mod tests;
@@ -43,6 +45,7 @@ pub use file::read_job_text;
 pub use parse::edit::edit;
 pub use parse::inputs::Inputs;
 pub(crate) use parse::validate::{MAX_BATCH_RECORDS, MAX_COLUMNS};
+pub(crate) use rules::Rules;
 pub(crate) use spec::artifact::JobArtifact;
 pub use spec::bucket::BucketAccess;
 pub(crate) use spec::bucket::{BucketConfig, BucketUse, is_valid_segment};

@@ -34,7 +34,7 @@ use super::expr::term::Term;
 use super::parse::validate;
 use super::{
     Call, Checkpoint, FunctionRegistry, Guarantee, Input, JobError, Join, OnBadRecord, OnLate, RestartPolicy,
-    Sink, SinkTarget, Source, Split, edit, topology,
+    Rules, Sink, SinkTarget, Source, Split, edit, topology,
 };
 use crate::language::digest::hex_sha256;
 use crate::language::value::{Column, Type};
@@ -77,6 +77,8 @@ pub struct Job {
     pub(crate) functions: FunctionRegistry,
     /// The client of the receivers' WALs, if the job has any.
     pub(crate) wal_client: shared_client::SharedClient,
+    /// The current rules after parsing. Drivers and executors replace them with those of the job's position.
+    pub(crate) rules: Rules,
     /// The TOML source. It is passed to drivers and executors, which validate it again.
     pub(crate) text: String,
 }
@@ -103,7 +105,12 @@ impl Job {
 
         let mut job = Self::from_toml_str(&edit(&self.text, &changes)?)?;
         job.checkpoint.local_dir = base.join(&self.checkpoint.local_dir);
-        Ok(Self { functions: self.functions.clone(), ..job })
+        Ok(Self { functions: self.functions.clone(), rules: self.rules, ..job })
+    }
+
+    /// Returns the job under `rules`.
+    pub(crate) fn with_rules(&self, rules: Rules) -> Self {
+        Self { rules, ..self.clone() }
     }
 
     /// Returns the job with another `executors.count`, and without its user-defined functions.

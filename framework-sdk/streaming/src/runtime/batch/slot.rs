@@ -87,6 +87,10 @@ impl SlotRunner {
     /// # Errors
     /// Transient failures may be retried. Others are caused by the data or the job.
     pub(crate) fn run(&mut self, task: &SlotTask) -> Result<SlotResult, SlotFailure> {
+        if task.rules != self.job.rules {
+            *self = Self::new(&self.job.with_rules(task.rules), self.disk);
+        }
+
         let mut progress = SlotProgress::default();
         self.pipeline
             .refresh()

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use tepui_proto::stream_status::RecordSample;
 
+use crate::language::job::Rules;
 use crate::storage::FileRef;
 use crate::storage::file_index::Fingerprint;
 use crate::storage::position::Range;
@@ -28,6 +29,9 @@ pub(crate) struct SlotTask {
     /// The job was begun by release 0.1.0, so plausibility checks that came later must not stop it.
     #[serde(default = "is_from_released_driver")]
     pub(crate) legacy: bool,
+    /// The rules of the job's position.
+    #[serde(default = "Rules::released")]
+    pub(crate) rules: Rules,
     /// The current names of files that were renamed after planning.
     #[serde(default)]
     pub(crate) moved: BTreeMap<String, String>,

@@ -141,6 +141,19 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         }
     }
 
+    /// Continues with the job under the rules of the claimed register.
+    fn apply_stored_rules(&mut self) {
+        if self.setup.job.rules == self.extension.rules {
+            return;
+        }
+
+        self.setup.job = self.setup.job.with_rules(self.extension.rules);
+        let job = &self.setup.job;
+        self.sink = FileSink::new(job, self.setup.disk);
+        self.publisher = Publisher::new(job, &self.sink, self.setup.disk);
+        self.enumerator = SplitEnumerator::new(job);
+    }
+
     /// Runs until the input has ended and everything is published. In publish-only mode, just publishes. Call
     /// [`Engine::claim`] first.
     ///
@@ -435,6 +448,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             batch_time_ms: Some(plan.batch_time_ms),
             watermark_ms: self.register.committed.watermark_ms,
             legacy: self.extension.legacy,
+            rules: self.extension.rules,
             moved: BTreeMap::new(),
             heads: ranges.iter().map(|range| self.enumerator.files()?.head(&range.file)).collect(),
         };

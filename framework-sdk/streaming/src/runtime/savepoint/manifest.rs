@@ -7,11 +7,12 @@ use serde_json::value::{RawValue, to_raw_value};
 
 use super::SavepointError;
 use crate::language::digest::hex_sha256;
+use crate::language::job::Rules;
 use crate::storage::register::{Register, RegisterExtension};
 use crate::storage::{Disk, FileFault, FileRef, StorageLocation};
 
 /// Format version of the file. It increases with that of the register, which the file contains.
-const FORMAT: u32 = 3;
+const FORMAT: u32 = 4;
 pub(super) const FILE_NAME: &str = "savepoint.json";
 
 /// The on-disk envelope. The checksum covers the exact text of `savepoint`, so any modification is detected.
@@ -66,6 +67,9 @@ impl Manifest {
 
         let mut manifest: Self = serde_json::from_str(envelope.savepoint.get()).map_err(invalid)?;
         manifest.extension.legacy |= envelope.format < 3;
+        if envelope.format < 4 {
+            manifest.extension.rules = Rules::V2;
+        }
         Ok(manifest)
     }
 }

@@ -10,9 +10,9 @@ use super::document::Register;
 use super::extension::RegisterExtension;
 use crate::storage::{FileFault, FileRef, StorageLocation, read_verified};
 
-/// Format version of the document. Older versions can still be read. Version 2 has sharded state, and version 3 the
-/// fingerprints of files.
-pub const FORMAT: u32 = 3;
+/// Format version of the document. Older versions can still be read. Version 2 has sharded state, version 3 the
+/// fingerprints of files, and version 4 the rules.
+pub const FORMAT: u32 = 4;
 /// The masters' limit for a register's value.
 pub const MAX_REGISTER_BYTES: usize = 64 * 1024;
 /// Above this size, parts are spilled to files.

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::Register;
-use crate::language::job::{Input, Job};
+use crate::language::job::{Input, Job, Rules};
 use crate::storage::FileRef;
 use crate::storage::file_index::IndexSnapshot;
 use crate::storage::wal::endpoint::WalEndpoint;
@@ -19,6 +19,9 @@ pub(crate) struct RegisterExtension {
     /// The job's position was begun by release 0.1.0, whose rules it keeps.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) legacy: bool,
+    /// The rules that the job's position was begun with.
+    #[serde(default = "Rules::released")]
+    pub(crate) rules: Rules,
     /// The job has no watermark before the end of its input, so no record is late.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) holds_watermark: bool,
@@ -62,6 +65,9 @@ impl RegisterExtension {
         let can_hold = source.finite && matches!(source.input, Input::Files(_)) && !has_delay;
         self.planned_files.take_if(|_| register.plan.is_none());
         self.legacy &= !is_new;
+        if is_new {
+            self.rules = job.rules;
+        }
         self.holds_watermark = can_hold && (is_new || self.holds_watermark);
     }
 

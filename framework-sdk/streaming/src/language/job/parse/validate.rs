@@ -140,6 +140,7 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
         artifacts,
         functions: FunctionRegistry::default(),
         wal_client: Default::default(),
+        rules: crate::language::job::Rules::default(),
         text: text.to_owned(),
     }
 }

@@ -79,6 +79,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 CasOutcome::Ok { version } => {
                     info!(generation = own_generation, batch = register.committed.batch, "register claimed");
                     self.set_register(register, extension, version, spilled);
+                    self.apply_stored_rules();
                     if !self.register.finished {
                         self.release_cluster_files();
                     }
