@@ -19,6 +19,15 @@ async fn a_checkpoint_that_hosts_do_not_share_is_reported_on_spark3() -> anyhow:
     run(Engine::Spark3).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: .ci/full engines"]
+async fn a_job_fails_even_if_its_stream_with_an_unshared_checkpoint_is_short() -> anyhow::Result<()> {
+    if !require(Prerequisite::Containers(&["unshare"])) {
+        return Ok(());
+    }
+    harness::run_with(Engine::Spark4, separate_hosts, run_a_short_stream).await
+}
+
 async fn run(engine: Engine) -> anyhow::Result<()> {
     if !require(Prerequisite::Containers(&["unshare"])) {
         return Ok(());
@@ -71,6 +80,32 @@ async fn move_the_driver(cluster: &mut Cluster) -> anyhow::Result<()> {
     let is_reported =
         async || Ok(cluster.tepui(&["drivers", job.name]).await?.contains("of an earlier submission"));
     cluster.wait_until("a warning about the new start", is_reported).await
+}
+
+async fn run_a_short_stream(cluster: &mut Cluster) -> anyhow::Result<()> {
+    cluster.allow_failures("");
+    let job = Job::new(cluster, "short")?;
+    job.write("input", "a line")?;
+
+    let sources = harness::source("tests/engines/spark");
+    let text = format!(
+        "name = 'short'\nkind = 'batch'\nconstraints = ['agent == 1']\n[spark]\nexecutors = 1\n\
+         application = '{sources}/short_stream.py'\narguments = ['{}', '{}']\n\
+         properties_file = '{sources}/spark.conf'\nconf = {{ 'spark.mesos.constraints' = 'agent:2' }}\n",
+        job.dir.display(),
+        cluster.path("disk/query")
+    );
+    job.write("job.toml", &text)?;
+    cluster.tepui(&["job", "run", "short/job.toml"]).await?;
+
+    let has_ended = async || {
+        let status = cluster.tepui(&["job", "status", job.name, "-o", "json"]).await?;
+        let status: serde_json::Value = serde_json::from_str(&status)?;
+        Ok(matches!(status["summary"]["state"].as_str(), Some("failed" | "succeeded")))
+    };
+    cluster.wait_until("the job's end", has_ended).await?;
+    assert_contains(&cluster.tepui(&["job", "status", job.name]).await?, "but an executor on second");
+    Ok(())
 }
 
 /// Submits or replaces the driver. Its executor runs on the second host.

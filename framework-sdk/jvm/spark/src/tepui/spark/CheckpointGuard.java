@@ -146,6 +146,9 @@ final class CheckpointGuard {
                 dir.blindPlaces.add(place);
             }
         });
+
+        // A short stream could end before the next poll.
+        listWarnings().forEach(this::haltIfJob);
         return List.copyOf(watched.keySet());
     }
 
