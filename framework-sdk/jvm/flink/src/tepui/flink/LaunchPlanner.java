@@ -88,9 +88,6 @@ public final class LaunchPlanner {
         var jobManager = ReleaseAdapter.computeJobManagerMemory(configuration);
         var taskManager = TaskExecutorProcessUtils.processSpecFromConfig(configuration);
         String storage = findStorage(submission, configuration);
-        if (FastFailover.suitsStorage(new Path(storage))) {
-            warnings.add(FastFailover.SINK_WARNING);
-        }
 
         return submission.with("settings", configuration.toMap())
                 .with("driver", deployment.toDriverSettings())
@@ -152,6 +149,11 @@ public final class LaunchPlanner {
         Configuration configuration = Configuration.fromMap(settings);
         if (configuration.contains(StateRecoveryOptions.SAVEPOINT_PATH)) {
             throw new IllegalArgumentException("config.yaml names a savepoint; use --from-savepoint instead");
+        }
+
+        boolean hasOwnLogging = settings.values().stream().anyMatch(value -> value.contains("log4j.configurationFile"));
+        if (submission.get("conf_dir").exists() && !hasOwnLogging) {
+            LoggingFile.warnOfChanges(Paths.get(submission.get("conf_dir").string()), warnings);
         }
         return configuration;
     }

@@ -23,10 +23,22 @@ public final class LaunchPlannerTest {
         return LaunchPlan.toStrings(plan.get("driver", "warnings"));
     }
 
-    static void storageThatAllowsAnEarlyRestoreCausesAWarningAboutFileSinks() {
-        Check.equal(List.of(), listWarnings(LaunchPlanner.plan(submission())));
-        Json plan = LaunchPlanner.plan(submission().with("storage_dir", "s3://state/flink"));
-        Check.equal(List.of(FastFailover.SINK_WARNING), listWarnings(plan));
+    static void aChangedLoggingFileCausesAWarning() throws IOException {
+        var directory = Files.createTempDirectory("conf");
+        try {
+            var file = directory.resolve("log4j.properties");
+            Json submission = submission().with("conf_dir", directory.toString());
+            String stock = "rootLogger.level = INFO\nlogger.netty.level = OFF\nappender.main.type = RollingFile\n";
+            Files.writeString(directory.resolve("config.yaml"), "parallelism.default: 1");
+            Files.writeString(file, stock);
+            Check.equal(List.of(), listWarnings(LaunchPlanner.plan(submission)));
+
+            Files.writeString(file, stock + "logger.orders.level = DEBUG\nappender.syslog.type = Socket\n");
+            String warning = listWarnings(LaunchPlanner.plan(submission)).get(0);
+            Check.that(warning.contains("does not get appender.syslog.type, logger.orders.level;"), warning);
+        } finally {
+            FileUtils.deleteDirectory(directory.toFile());
+        }
     }
 
     static void theSettingsOfYarnAreTranslated() {
@@ -103,7 +115,6 @@ public final class LaunchPlannerTest {
             Check.equal(false, plan.get("settings", "parallelism.default").exists());
             Check.equal(List.of("a", "b c"), LaunchPlan.toStrings(plan.get("driver", "ship_files")));
             Check.equal(List.of("Tepui manages these settings of the configuration file: high-availability.type",
-                    FastFailover.SINK_WARNING,
                     "kubernetes.cluster-id of the configuration file is ignored; use --name",
                     "kubernetes.container.image.ref of the configuration file is ignored; use --image"),
                     listWarnings(plan));
