@@ -56,14 +56,50 @@ async fn a_job_recovers_from_s3_with_an_uploaded_plugin() -> Result<()> {
     job::run_small(1, async |cluster| {
         job::build_jar(cluster, "CountJob").await?;
         fs::create_dir(cluster.path("hadoop"))?;
-        let plugin =
-            format!("--plugin={}/flink-s3-fs-presto.jar", job::find_installed("flink-storage", "--storage")?);
-        let secret = format!("-Ds3.secret-key={}", Minio::SECRET);
-        let endpoint = s3_flags(&server);
-        let flags = endpoint.iter().map(String::as_str).chain([&*plugin, "-Ds3.access-key=tepui", &*secret]);
-        check_recovery(cluster, &flags.collect::<Vec<_>>(), "s3://streams/flink/count/").await
+        let flags = flags_with_plugin(&server)?;
+        let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+        check_recovery(cluster, &flags, "s3://streams/flink/count/").await
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long; run by .ci/full engines"]
+async fn a_job_manager_that_is_cut_off_is_replaced_before_its_lease_ends() -> Result<()> {
+    let Some(server) = tokio::task::block_in_place(|| Minio::start(false)) else { return Ok(()) };
+    job::run_small(2, async |cluster| {
+        job::build_jar(cluster, "CountJob").await?;
+        let mut command = cluster.tepui_command();
+        command.args(["flink", "submit", "--name", NAME, "--task-managers", "2"]).args(job::SETTINGS);
+        command.args(flags_with_plugin(&server)?).args(["job.jar", "--", &cluster.path("out")]);
+        cluster.output(&mut command).await?;
+        wait_for_progress(cluster, 2).await?;
+
+        let first = cluster.wait_for_driver(NAME, 1).await?;
+        cluster.cut_off(first.agent).await?;
+        cluster.wait_for_driver(NAME, 2).await?;
+        ensure!(!cluster.pids(&first).is_empty(), "the generations did not overlap");
+
+        cluster
+            .wait_until("the old JobManager to exit", async || Ok(cluster.pids(&first).is_empty()))
+            .await?;
+        cluster.heal()?;
+        wait_for_progress(cluster, 2).await?;
+        cluster.tepui(&["flink", "stop", NAME]).await?;
+        job::recount(cluster).map(drop)
+    })
+    .await
+}
+
+fn flags_with_plugin(server: &Minio) -> Result<Vec<String>> {
+    let mut flags = s3_flags(server).to_vec();
+    flags.push(format!(
+        "--plugin={}/flink-s3-fs-presto.jar",
+        job::find_installed("flink-storage", "--storage")?
+    ));
+    flags.push("-Ds3.access-key=tepui".to_owned());
+    flags.push(format!("-Ds3.secret-key={}", Minio::SECRET));
+    Ok(flags)
 }
 
 /// Starts a NameNode and a DataNode, and writes the clients' configuration to `hadoop/`.

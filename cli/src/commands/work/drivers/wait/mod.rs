@@ -221,7 +221,7 @@ impl<'a> Waiter<'a> {
         let spec = self.tracker.last_view().and_then(|driver| driver.spec.as_ref());
         let outcome = TaskOutcome::of_attempt(run);
         let error = if spec.is_some_and(|spec| transient_exit::is_transient(&spec.labels, &outcome)) {
-            Some("the exit code for a lost lease".to_owned())
+            Some("the exit code for a lost lease or another interruption".to_owned())
         } else {
             self.read_failure(run).await.and_then(|failure| failure.error)
         };

@@ -37,6 +37,8 @@ import org.apache.flink.runtime.resourcemanager.StandaloneResourceManagerFactory
 import org.apache.flink.runtime.rest.JobRestEndpointFactory;
 import org.apache.flink.runtime.state.filesystem.AbstractFileStateBackend;
 import org.apache.flink.runtime.state.storage.FileSystemCheckpointStorage;
+import org.apache.flink.streaming.api.graph.StreamConfig;
+import org.apache.flink.streaming.api.graph.StreamGraph;
 import org.apache.flink.util.ExceptionUtils;
 import org.apache.flink.util.SerializedValue;
 
@@ -100,6 +102,8 @@ final class ApplicationCluster extends AbstractApplicationCluster {
 
     private JobManagerRunnerFactory createRunnerFactory() {
         return (plan, cluster, rpc, ha, heartbeats, shared, metrics, errors, enrichers, timestamp) -> {
+            application.inspectSinks(() -> listFactories(plan, program.getUserCodeClassLoader()));
+
             Configuration settings = plan.getJobType() == JobType.BATCH
                     ? application.prepareBatchJob(cluster)
                     : application.prepareStreamingJob(cluster, plan.getJobID(), findJobSettings(plan),
@@ -145,6 +149,20 @@ final class ApplicationCluster extends AbstractApplicationCluster {
         } catch (ClassNotFoundException e) {
             return null;
         }
+    }
+
+    /** For tests, which are shared with the newer release. */
+    static List<Object> listFactories(StreamGraph graph) {
+        return listFactories(graph.getJobGraph(), ApplicationCluster.class.getClassLoader());
+    }
+
+    private static List<Object> listFactories(JobGraph graph, ClassLoader loader) {
+        List<Object> factories = new ArrayList<>();
+        for (JobVertex vertex : graph.getVertices()) {
+            var chain = new StreamConfig(vertex.getConfiguration()).getTransitiveChainedTaskConfigsWithSelf(loader);
+            chain.values().forEach(operator -> factories.add(operator.getStreamOperatorFactory(loader)));
+        }
+        return factories;
     }
 
     private static List<Parallelism.Operator> listOperators(JobGraph graph) {

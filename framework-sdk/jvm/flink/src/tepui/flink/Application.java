@@ -6,6 +6,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Optional;
 import java.util.Set;
+import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executor;
@@ -99,6 +100,11 @@ final class Application {
         return settings;
     }
 
+    /** Call this before {@link #prepareStreamingJob} for a job whose operators are known. */
+    void inspectSinks(Callable<List<Object>> factories) {
+        taskManagers.fastFailover().noteContinuedFiles(ContinuedFiles.mayExist(factories));
+    }
+
     /** Returns the settings for the job's scheduler. The operators of a recovered job may be unknown. */
     Configuration prepareStreamingJob(Configuration cluster, JobID id, Configuration job, boolean hasCheckpoints,
             Optional<List<Parallelism.Operator>> operators) throws IOException {
@@ -107,7 +113,7 @@ final class Application {
         attachCheckpointDirectory(job.getOptional(CheckpointingOptions.CHECKPOINTS_DIRECTORY)
                 .orElse(cluster.get(CheckpointingOptions.CHECKPOINTS_DIRECTORY)));
 
-        if (hasCheckpoints) {
+        if (hasCheckpoints && taskManagers.fastFailover().isSuitable()) {
             taskManagers.fastFailover().allow();
         } else {
             taskManagers.fastFailover().ruleOut();
@@ -168,6 +174,8 @@ final class Application {
 
     /** Flink exits after such an error, and the next generation recovers. */
     void reportFatalError(Throwable error) {
+        record.haltIfEnded(error);
+
         String cause = Exit.describeWithClasses(error);
         record.set("cause", cause);
         Exit.report(cause);
@@ -223,7 +231,9 @@ final class Application {
     private void attachCheckpointDirectory(String directory) throws IOException {
         if (!sharing.attachCheckpointDirectory(new Path(directory))) {
             String marker = record.get(JobRecord.CHECKPOINT_MARKER).string();
-            throw record.giveUp(Exit.FAILED, SharingCheck.describeUnsharedCheckpoints(marker, LaunchPlan.findHost()));
+            String cause = SharingCheck.describeUnsharedCheckpoints(marker, LaunchPlan.findHost());
+            record.failBeforeRestore(cause);
+            throw Exit.fail(Exit.FAILED, cause);
         }
     }
 

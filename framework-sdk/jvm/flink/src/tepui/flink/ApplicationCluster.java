@@ -8,6 +8,7 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.stream.Collectors;
 import org.apache.flink.api.common.ApplicationState;
 import org.apache.flink.api.common.JobID;
 import org.apache.flink.client.deployment.application.ApplicationDispatcherLeaderProcessFactoryFactory;
@@ -91,13 +92,22 @@ final class ApplicationCluster extends AbstractApplicationCluster {
 
     private JobManagerRunnerFactory createRunnerFactory() {
         return (plan, cluster, rpc, ha, heartbeats, shared, metrics, errors, enrichers, listener, timestamp) -> {
+            Optional<List<Parallelism.Operator>> operators = listOperators(plan);
+            if (operators.isPresent()) {
+                application.inspectSinks(() -> listFactories((StreamGraph) plan));
+            }
+
             Configuration settings = plan.getJobType() == JobType.BATCH
                     ? application.prepareBatchJob(cluster)
                     : application.prepareStreamingJob(cluster, plan.getJobID(), plan.getJobConfiguration(),
-                            hasCheckpoints(plan), listOperators(plan));
+                            hasCheckpoints(plan), operators);
             return application.observe(JobMasterServiceLeadershipRunnerFactory.INSTANCE.createJobManagerRunner(
                     plan, settings, rpc, ha, heartbeats, shared, metrics, errors, enrichers, listener, timestamp));
         };
+    }
+
+    static List<Object> listFactories(StreamGraph graph) {
+        return graph.getStreamNodes().stream().map(StreamNode::getOperatorFactory).collect(Collectors.toList());
     }
 
     /** A stream graph would answer this from its operators, which a recovered one lacks so far. */

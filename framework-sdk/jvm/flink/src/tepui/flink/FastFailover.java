@@ -2,7 +2,8 @@ package tepui.flink;
 
 import java.io.IOException;
 import java.time.Duration;
-import org.apache.flink.core.fs.Path;
+import org.slf4j.Logger;
+import org.slf4j.LoggerFactory;
 import tepui.client.LeaseKeeper;
 import tepui.client.Scheduler;
 
@@ -13,10 +14,8 @@ import tepui.client.Scheduler;
  * commit without either, so they first rule it out for this generation.
  */
 final class FastFailover {
-    static final String SINK_WARNING = "a streaming job is restored within seconds if a host goes silent, although "
-            + "tasks there may still write. That can corrupt a file that a sink continues across checkpoints on S3 or "
-            + "NFS; let such a sink roll at each checkpoint, or set --lease above 30secs";
-
+    private static final Logger LOG = LoggerFactory.getLogger(FastFailover.class);
+    private static final String CONTINUES_FILES = "continues_files";
     /** The default. A longer lease was chosen to outlast outages. */
     private static final long MAX_LEASE_MS = 30_000;
     private static final String FENCED_LABEL = "tepui.fenced";
@@ -25,25 +24,28 @@ final class FastFailover {
 
     private final LeaseKeeper lease;
     private final Scheduler scheduler;
-    private final JobRun run;
+    private final JobRecord record;
     private boolean isRuledOut;
 
-    FastFailover(LeaseKeeper lease, Scheduler scheduler, JobRun run) {
+    FastFailover(LeaseKeeper lease, Scheduler scheduler, JobRecord record) {
         this.lease = lease;
         this.scheduler = scheduler;
-        this.run = run;
+        this.record = record;
     }
 
-    /**
-     * Returns whether the job may be restored while tasks on a silent host could still run. A shared directory does not
-     * keep those from writing to a file that the restored job continues.
-     */
+    /** Returns whether the job may be restored while tasks on a silent host could still run. */
     boolean isSuitable() {
-        return suitsStorage(run.directory) && lease.durationMs() > 0 && lease.durationMs() <= MAX_LEASE_MS;
+        boolean isSharedDirectory = "file".equals(record.run().directory.toUri().getScheme());
+        boolean continuesFiles = record.get(CONTINUES_FILES).bool(true);
+        return !isSharedDirectory && !continuesFiles && lease.durationMs() > 0 && lease.durationMs() <= MAX_LEASE_MS;
     }
 
-    static boolean suitsStorage(Path storage) {
-        return !"file".equals(storage.toUri().getScheme());
+    /** Records what {@link ContinuedFiles} has found. Later generations cannot inspect the job that they recover. */
+    void noteContinuedFiles(boolean mayExist) {
+        if (mayExist) {
+            LOG.info("A file sink may continue files across checkpoints, so the job is not restored early");
+        }
+        record.set(CONTINUES_FILES, mayExist);
     }
 
     synchronized void allow() {

@@ -69,6 +69,8 @@ public final class JobManagerMain {
                 runApplication();
             } catch (Exception e) {
                 LOG.error("The JobManager failed", e);
+                record.haltIfEnded(e);
+
                 // Storage that has worked before may only be unavailable.
                 int code = record.get("has_storage").bool(false) ? Exit.RETRY : Exit.FAILED;
                 throw record.giveUp(code, Exit.describeWithClasses(e));

@@ -17,6 +17,7 @@ import org.apache.flink.runtime.state.filesystem.AbstractFsCheckpointStorageAcce
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
 import tepui.client.Json;
+import tepui.client.LeaseKeeper;
 
 /**
  * Durable life cycle of a job, in the register that {@code tepui flink} reads.
@@ -206,6 +207,16 @@ final class JobRecord {
     Error giveUp(int code, String cause) {
         set("cause", cause);
         return Exit.fail(code, cause);
+    }
+
+    /**
+     * Halts if the run's end is recorded. An error in Flink's shutdown must neither change that result nor use up the
+     * last attempt, so the exit code is the transient one. The next generation only cleans up and reports the result.
+     */
+    void haltIfEnded(Throwable error) {
+        if (state() != State.ACTIVE) {
+            throw Exit.halt(LeaseKeeper.EXIT_CODE, "Flink failed after the job's end: " + Exit.describe(error));
+        }
     }
 
     /** Deletes what an ended run no longer needs. Repeatable. Flink must not be running. */

@@ -65,7 +65,7 @@ final class TaskManagerScheduler implements Scheduler.Listener {
         Framework framework = new Framework(driver.name()).user(user).supervised(driver).watchHosts();
         scheduler = new Scheduler(masters, framework, this);
         this.heartbeats = new HostAwareHeartbeats(heartbeats);
-        fastFailover = new FastFailover(LeaseKeeper.start(driver), scheduler, record.run());
+        fastFailover = new FastFailover(LeaseKeeper.start(driver), scheduler, record);
     }
 
     HeartbeatServices heartbeats() {
