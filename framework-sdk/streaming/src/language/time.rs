@@ -14,31 +14,60 @@ use jiff::SignedDuration;
 use jiff::civil::Date;
 
 pub(crate) use self::format::{TimeParser, format_with_pattern, infer_epoch_format};
-pub(crate) use self::spelling::parse_timestamp;
+pub(crate) use self::spelling::{parse_date, parse_date_of_timestamp, parse_precise, parse_timestamp};
 pub(crate) use self::zone::Zone;
 
 pub(crate) const DAY_MS: i64 = 86_400_000;
+pub(crate) const DAY_US: i64 = DAY_MS * 1000;
 const EPOCH: Date = Date::constant(1970, 1, 1);
 /// The years that date arithmetic accepts.
 const CALENDAR_YEARS: RangeInclusive<i64> = -262_143..=262_142;
 /// The Gregorian calendar repeats after an era of 400 years.
 const ERA_DAYS: i64 = 146_097;
 
+/// A parsed time with the digits that milliseconds cannot hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PreciseTime {
+    /// Milliseconds since the Unix epoch, rounded down.
+    pub(crate) ms: i64,
+    /// Nanoseconds after `ms`, below one million.
+    pub(crate) nanos: u32,
+}
+
+impl PreciseTime {
+    /// Returns the time that is the fraction of a second with these `digits` after `ms`.
+    #[inline]
+    fn with_fraction(ms: i64, digits: &[u8]) -> Self {
+        let digit = |index| digits.get(index).map_or(0, |digit: &u8| u32::from(digit - b'0'));
+        let nanos = (0..9).fold(0, |sum, index| sum * 10 + digit(index));
+        Self { ms: ms + i64::from(nanos / 1_000_000), nanos: nanos % 1_000_000 }
+    }
+
+    /// Returns the microseconds since the Unix epoch, rounded down, or `None` if they overflow.
+    pub(crate) fn micros(self) -> Option<i64> {
+        (i128::from(self.ms) * 1000 + i128::from(self.nanos / 1000)).try_into().ok()
+    }
+}
+
 /// Parses `2013-01-01T10:00:00Z`, with an optional fraction, a `Z` or `±HH:MM` offset, and `T`, `t` or a space between
 /// date and time. Returns `None` for anything else. A leap second maps to the following second.
 pub(crate) fn parse_rfc3339_ms(text: &str) -> Option<i64> {
+    parse_rfc3339(text).map(|time| time.ms)
+}
+
+fn parse_rfc3339(text: &str) -> Option<PreciseTime> {
     let (local, rest) = parse_date_time(text)?;
     let offset_minutes = match rest {
         "Z" | "z" => 0,
         _ => parse_offset(rest)?,
     };
-    local.checked_sub(i64::from(offset_minutes) * 60_000)
+    Some(PreciseTime { ms: local.ms - i64::from(offset_minutes) * 60_000, ..local })
 }
 
 /// Parses a date and time without an offset, as UTC.
 pub(crate) fn parse_date_time_utc_ms(text: &str) -> Option<i64> {
     match parse_date_time(text)? {
-        (ms, "") => Some(ms),
+        (time, "") => Some(time.ms),
         _ => None,
     }
 }
@@ -52,37 +81,53 @@ pub(crate) fn format_rfc3339_ms(ms: i64) -> String {
 
 /// Appends the text of `format_rfc3339_ms` to `out`.
 pub(crate) fn write_rfc3339_ms(ms: i64, out: &mut String) {
-    let days = ms.div_euclid(86_400_000);
-    let in_day = ms.rem_euclid(86_400_000);
-    let (year, month, day) = civil_of_days(days);
+    write_rfc3339(ms, 0, out);
+}
 
-    let mut number = itoa::Buffer::new();
+/// Like `write_rfc3339_ms`, with six digits after the point if the last three are not zeros.
+pub(crate) fn write_rfc3339_us(us: i64, out: &mut String) {
+    write_rfc3339(us.div_euclid(1000), us.rem_euclid(1000), out);
+}
+
+/// Appends a day since 1970 as `2013-01-01`.
+pub(crate) fn write_date(days: i64, out: &mut String) {
+    let (year, month, day) = civil_of_days(days);
     if year >= 1000 {
-        out.push_str(number.format(year));
+        out.push_str(itoa::Buffer::new().format(year));
     } else {
         // Writing to a String cannot fail.
         let _ = write!(out, "{year:04}");
     }
+    write_pairs(&mut { *b"-00-00" }, &[month, day], out);
+}
 
-    let mut rest = *b"-00-00T00:00:00";
-    let parts = [month, day, in_day / 3_600_000, in_day / 60_000 % 60, in_day / 1000 % 60];
-    for (digits, part) in rest.chunks_exact_mut(3).zip(parts) {
-        let part = u8::try_from(part).unwrap_or_default();
-        digits[1] += part / 10;
-        digits[2] += part % 10;
-    }
-    out.push_str(str::from_utf8(&rest).unwrap_or_default());
+fn write_rfc3339(ms: i64, micros: i64, out: &mut String) {
+    let in_day = ms.rem_euclid(DAY_MS);
+    write_date(ms.div_euclid(DAY_MS), out);
+    write_pairs(&mut { *b"T00:00:00" }, &[in_day / 3_600_000, in_day / 60_000 % 60, in_day / 1000 % 60], out);
 
-    let milli = (in_day % 1000).unsigned_abs();
-    if milli != 0 {
-        out.push('.');
+    let milli = in_day % 1000;
+    if milli != 0 || micros != 0 {
         // The leading 1 preserves leading zeros.
-        out.push_str(&number.format(1000 + milli)[1..]);
+        let padded = if micros == 0 { 1000 + milli } else { 1_000_000 + milli * 1000 + micros };
+        out.push('.');
+        out.push_str(&itoa::Buffer::new().format(padded)[1..]);
     }
     out.push('Z');
 }
 
-fn parse_date_time(text: &str) -> Option<(i64, &str)> {
+/// Appends `template`, in which each separator is followed by two places for the digits of one of `parts`.
+#[inline(always)]
+fn write_pairs(template: &mut [u8], parts: &[i64], out: &mut String) {
+    for (digits, part) in template.chunks_exact_mut(3).zip(parts) {
+        let part = u8::try_from(*part).unwrap_or_default();
+        digits[1] = b'0' + part / 10;
+        digits[2] = b'0' + part % 10;
+    }
+    out.push_str(str::from_utf8(template).unwrap_or_default());
+}
+
+fn parse_date_time(text: &str) -> Option<(PreciseTime, &str)> {
     let bytes = text.as_bytes();
     if bytes.len() < 16 || bytes[4] != b'-' || bytes[7] != b'-' || !matches!(bytes[10], b'T' | b't' | b' ') {
         return None;
@@ -99,7 +144,7 @@ fn parse_date_time(text: &str) -> Option<(i64, &str)> {
 
     let mut end = 16;
     let mut second = 0;
-    let mut milli = 0;
+    let mut fraction: &[u8] = &[];
     if bytes.get(end) == Some(&b':') {
         second = parse_digits(bytes, end + 1, 2)?;
         end += 3;
@@ -108,10 +153,7 @@ fn parse_date_time(text: &str) -> Option<(i64, &str)> {
             if digits == 0 || digits > 9 {
                 return None;
             }
-            for index in 0..3 {
-                milli =
-                    milli * 10 + if index < digits { i64::from(bytes[end + 1 + index] - b'0') } else { 0 };
-            }
+            fraction = &bytes[end + 1..][..digits];
             end += 1 + digits;
         }
     }
@@ -120,8 +162,13 @@ fn parse_date_time(text: &str) -> Option<(i64, &str)> {
         return None;
     }
     let days = days_of_civil(year, month, day)?;
-    let ms = days * 86_400_000 + hour * 3_600_000 + minute * 60_000 + second * 1000 + milli;
-    Some((ms, text.get(end..)?))
+    let ms = days * 86_400_000 + hour * 3_600_000 + minute * 60_000 + second * 1000;
+    let time = if fraction.is_empty() {
+        PreciseTime { ms, nanos: 0 }
+    } else {
+        PreciseTime::with_fraction(ms, fraction)
+    };
+    Some((time, text.get(end..)?))
 }
 
 fn parse_offset(text: &str) -> Option<i32> {

@@ -3,6 +3,8 @@
 //! Parsing an `int` or a `decimal` never rounds: text with a digit that the type cannot hold is rejected.
 
 mod float;
+mod interval;
+mod json;
 pub(crate) mod number;
 
 use std::borrow::Cow;
@@ -12,6 +14,8 @@ use std::fmt::{self, Write as _};
 use serde::{Deserialize, Serialize};
 
 pub use self::float::Float;
+pub use self::interval::Interval;
+pub(crate) use self::json::write_json_string;
 use self::number::ScaledNumber;
 use crate::language::time;
 
@@ -35,12 +39,22 @@ pub enum Type {
     Time,
     /// A finite IEEE 754 double.
     Float,
+    /// A day of the calendar, which belongs to no time zone.
+    Date,
+    /// Microseconds since the Unix epoch, formatted as RFC 3339.
+    #[serde(rename = "time_us")]
+    TimeMicros,
+    /// Months, days and microseconds.
+    Interval,
+    /// Any JSON value.
+    Json,
 }
 
 impl Type {
     /// The type names that a job file may use.
-    pub const ALL_NAMES: &'static [&'static str] = &["text", "int", "decimal", "float", "bool", "time"];
-    /// The names of the exact types: [`Self::ALL_NAMES`] without `float`.
+    pub const ALL_NAMES: &'static [&'static str] =
+        &["text", "int", "decimal", "float", "bool", "time", "time_us", "date", "interval", "json"];
+    /// The names of the types of release 0.1.0. See [`Self::ALL_NAMES`].
     pub const NAMES: [&'static str; 5] = ["text", "int", "decimal", "bool", "time"];
 
     /// Returns the type with this name in a job file.
@@ -52,12 +66,26 @@ impl Type {
             "float" => Self::Float,
             "bool" => Self::Bool,
             "time" => Self::Time,
+            "time_us" => Self::TimeMicros,
+            "date" => Self::Date,
+            "interval" => Self::Interval,
+            "json" => Self::Json,
             _ => return None,
         })
     }
 
     pub(crate) fn is_number(self) -> bool {
         matches!(self, Self::Int | Self::Decimal | Self::Float)
+    }
+
+    /// Returns whether this is `time` or `time_us`.
+    pub(crate) fn is_time(self) -> bool {
+        matches!(self, Self::Time | Self::TimeMicros)
+    }
+
+    /// Returns whether this is `time`, `time_us` or `date`, which compare with each other.
+    pub(crate) fn is_time_or_date(self) -> bool {
+        self.is_time() || self == Self::Date
     }
 
     /// Parses one field. Returns `None` if the text is not a valid value of this type.
@@ -70,6 +98,10 @@ impl Type {
             Self::Float => text.trim().parse().ok().and_then(Value::float),
             Self::Bool => parse_bool(text.trim()).map(Value::Bool),
             Self::Time => time::parse_timestamp(text.trim(), None).map(Value::Time),
+            Self::TimeMicros => time::parse_precise(text.trim(), None)?.micros().map(Value::TimeMicros),
+            Self::Date => time::parse_date(text.trim()).map(Value::Date),
+            Self::Interval => Interval::parse(text).map(Value::Interval),
+            Self::Json => Value::parse_json(text),
         }
     }
 }
@@ -83,6 +115,10 @@ impl fmt::Display for Type {
             Self::Float => "float",
             Self::Bool => "bool",
             Self::Time => "time",
+            Self::TimeMicros => "time_us",
+            Self::Date => "date",
+            Self::Interval => "interval",
+            Self::Json => "json",
         })
     }
 }
@@ -99,6 +135,13 @@ pub enum Value {
     Time(i64),
     Text(String),
     Float(Float),
+    /// Days since 1970-01-01.
+    Date(i32),
+    /// Microseconds since the Unix epoch.
+    TimeMicros(i64),
+    Interval(Interval),
+    /// Valid JSON other than `null`, without white space between its tokens.
+    Json(String),
 }
 
 impl Value {
@@ -134,7 +177,18 @@ impl Value {
         }
     }
 
-    /// Compares two values. Unlike `Ord`, it compares numbers of different types numerically.
+    /// Returns a time in microseconds since the Unix epoch, `None` for anything else. A date is its midnight in UTC.
+    pub(crate) fn epoch_micros(&self) -> Option<i128> {
+        match self {
+            Self::Time(ms) => Some(i128::from(*ms) * 1000),
+            Self::TimeMicros(us) => Some(i128::from(*us)),
+            Self::Date(days) => Some(i128::from(*days) * i128::from(time::DAY_US)),
+            _ => None,
+        }
+    }
+
+    /// Compares two values. Unlike `Ord`, it compares numbers of different types numerically, dates and times
+    /// chronologically, and intervals by their length.
     pub(crate) fn compare(&self, other: &Self) -> Ordering {
         match (self, other) {
             (Self::Int(_), Self::Decimal(_)) | (Self::Decimal(_), Self::Int(_)) => {
@@ -144,6 +198,11 @@ impl Value {
             | (Self::Int(_) | Self::Decimal(_), Self::Float(_)) => {
                 self.to_f64().and_then(Float::new).cmp(&other.to_f64().and_then(Float::new))
             }
+            (Self::Time(_), Self::TimeMicros(_) | Self::Date(_))
+            | (Self::TimeMicros(_) | Self::Date(_), Self::Time(_) | Self::TimeMicros(_) | Self::Date(_)) => {
+                self.epoch_micros().cmp(&other.epoch_micros())
+            }
+            (Self::Interval(left), Self::Interval(right)) => left.span_micros().cmp(&right.span_micros()),
             _ => self.cmp(other),
         }
     }
@@ -160,13 +219,18 @@ impl Value {
                 let _ = write!(out, "{v}");
             }
             Self::Time(v) => time::write_rfc3339_ms(*v, out),
-            Self::Text(v) => out.push_str(v),
+            Self::TimeMicros(v) => time::write_rfc3339_us(*v, out),
+            Self::Date(v) => time::write_date((*v).into(), out),
+            Self::Interval(v) => {
+                let _ = write!(out, "{v}");
+            }
+            Self::Text(v) | Self::Json(v) => out.push_str(v),
         }
     }
 
     /// Returns the text form, which is empty for null.
     pub(crate) fn to_text(&self) -> Cow<'_, str> {
-        if let Self::Text(text) = self {
+        if let Self::Text(text) | Self::Json(text) = self {
             return Cow::Borrowed(text);
         }
         let mut text = String::new();
@@ -214,6 +278,25 @@ impl Value {
                 let scaled = ScaledNumber::parse(&self.to_text(), DECIMAL_DIGITS + 1)?;
                 Self::Decimal(divide_rounded(scaled.value, 10).filter(|v| v.abs() < DECIMAL_LIMIT)?)
             }
+            (Self::Int(v) | Self::TimeMicros(v), Type::TimeMicros) => Self::TimeMicros(*v),
+            (Self::TimeMicros(v), Type::Int) => Self::Int(*v),
+            (Self::TimeMicros(_) | Self::Date(_), Type::Time) => {
+                Self::Time(self.epoch_micros()?.div_euclid(1000).try_into().ok()?)
+            }
+            (Self::Time(_) | Self::Date(_), Type::TimeMicros) => {
+                Self::TimeMicros(self.epoch_micros()?.try_into().ok()?)
+            }
+            (Self::Time(_) | Self::TimeMicros(_) | Self::Date(_), Type::Date) => {
+                Self::Date(self.epoch_micros()?.div_euclid(time::DAY_US.into()).try_into().ok()?)
+            }
+            (Self::Text(v), Type::Date) => Self::Date(time::parse_date_of_timestamp(v.trim())?),
+            (Self::Interval(_), Type::Interval) | (Self::Json(_), Type::Json) => self.clone(),
+            (Self::Time(_) | Self::TimeMicros(_) | Self::Date(_) | Self::Interval(_), Type::Json) => {
+                let mut json = String::new();
+                self.write_json(&mut json);
+                Self::Json(json)
+            }
+            (Self::Json(v), to) if to != Type::Text => return json::cast_scalar(v, to),
             (other, to) => return to.parse(&other.to_text()),
         })
     }

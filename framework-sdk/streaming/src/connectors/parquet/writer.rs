@@ -4,7 +4,9 @@ use std::io;
 use std::sync::Arc;
 
 use parquet::basic::{Compression, LogicalType, Repetition, TimeUnit, Type as PhysicalType};
-use parquet::data_type::{BoolType, ByteArrayType, DataType, DoubleType, FixedLenByteArrayType, Int64Type};
+use parquet::data_type::{
+    BoolType, ByteArrayType, DataType, DoubleType, FixedLenByteArrayType, Int32Type, Int64Type,
+};
 use parquet::errors::ParquetError;
 use parquet::file::properties::WriterProperties;
 use parquet::file::writer::{SerializedColumnWriter, SerializedFileWriter};
@@ -58,13 +60,20 @@ pub(crate) fn write_file(
     for (column, buffer) in columns.iter().zip(&rows.0) {
         let Some(writer) = group.next_column()? else { break };
         match column.kind {
-            Type::Text => write_column::<ByteArrayType>(writer, column, buffer, |value| match value {
-                Value::Text(text) => Some(text.into_bytes().into()),
+            Type::Text | Type::Json | Type::Interval => {
+                write_column::<ByteArrayType>(writer, column, buffer, |value| match value {
+                    Value::Text(text) | Value::Json(text) => Some(text.into_bytes().into()),
+                    Value::Interval(interval) => Some(interval.to_string().into_bytes().into()),
+                    _ => None,
+                })
+            }
+            Type::Date => write_column::<Int32Type>(writer, column, buffer, |value| match value {
+                Value::Date(days) => Some(days),
                 _ => None,
             }),
-            Type::Int | Type::Time => {
+            Type::Int | Type::Time | Type::TimeMicros => {
                 write_column::<Int64Type>(writer, column, buffer, |value| match value {
-                    Value::Int(number) | Value::Time(number) => Some(number),
+                    Value::Int(number) | Value::Time(number) | Value::TimeMicros(number) => Some(number),
                     _ => None,
                 })
             }
@@ -88,11 +97,13 @@ fn describe_column(column: &Column) -> Result<SchemaNode, ParquetError> {
         SchemaNode::primitive_type_builder(&column.name, physical).with_logical_type(logical)
     };
     let node = match column.kind {
-        Type::Text => node(PhysicalType::BYTE_ARRAY, Some(LogicalType::String)),
+        Type::Text | Type::Json | Type::Interval => node(PhysicalType::BYTE_ARRAY, Some(LogicalType::String)),
         Type::Int => node(PhysicalType::INT64, None),
         Type::Bool => node(PhysicalType::BOOLEAN, None),
         Type::Float => node(PhysicalType::DOUBLE, None),
         Type::Time => node(PhysicalType::INT64, Some(LogicalType::timestamp(true, TimeUnit::MILLIS))),
+        Type::TimeMicros => node(PhysicalType::INT64, Some(LogicalType::timestamp(true, TimeUnit::MICROS))),
+        Type::Date => node(PhysicalType::INT32, Some(LogicalType::Date)),
         Type::Decimal => node(
             PhysicalType::FIXED_LEN_BYTE_ARRAY,
             Some(LogicalType::decimal(DECIMAL_DIGITS, DECIMAL_PRECISION)),

@@ -3,7 +3,7 @@
 
 use crate::connectors::parquet::ColumnBuffers;
 use crate::language::job::SinkFormat;
-use crate::language::value::{Column, Value};
+use crate::language::value::{Column, Value, write_json_string};
 
 /// The rows of one output file, as encoded so far.
 #[derive(Debug, Default)]
@@ -97,7 +97,7 @@ fn write_csv_line(row: &[Value], delimiter: u8, escapes_formulas: bool, file: &m
         let is_escaped = escapes_formulas && matches!(value, Value::Text(field) if is_formula(field));
         let needs_quotes = |byte| byte == delimiter || matches!(byte, b'"' | b'\r' | b'\n');
         match value {
-            Value::Text(field) if is_escaped || field.bytes().any(needs_quotes) => {
+            Value::Text(field) | Value::Json(field) if is_escaped || field.bytes().any(needs_quotes) => {
                 text.push_str(if is_escaped { "\"'" } else { "\"" });
                 text.push_str(&field.replace('"', "\"\""));
                 text.push('"');
@@ -134,16 +134,7 @@ fn write_json_line(names: &[String], row: &[Value], text: &mut String) {
             text.push(',');
         }
         text.push_str(name);
-        match value {
-            Value::Null => text.push_str("null"),
-            Value::Bool(_) | Value::Int(_) | Value::Decimal(_) | Value::Float(_) => value.write_text(text),
-            Value::Time(_) => {
-                text.push('"');
-                value.write_text(text);
-                text.push('"');
-            }
-            Value::Text(plain) => text.push_str(&quoted(plain)),
-        }
+        value.write_json(text);
     }
     text.push_str("}\n");
 }
@@ -155,7 +146,7 @@ fn write_copy_line(row: &[Value], text: &mut String) {
         }
         match value {
             Value::Null => text.push_str("\\N"),
-            Value::Text(plain) => {
+            Value::Text(plain) | Value::Json(plain) => {
                 for character in plain.chars() {
                     match character {
                         '\\' => text.push_str("\\\\"),
@@ -173,7 +164,9 @@ fn write_copy_line(row: &[Value], text: &mut String) {
 }
 
 fn quoted(text: &str) -> String {
-    serde_json::Value::from(text).to_string()
+    let mut json = String::new();
+    write_json_string(text, &mut json);
+    json
 }
 
 #[cfg(test)]

@@ -171,8 +171,8 @@ impl<'a> FieldParser<'a> {
         let Column { name, kind } = self.columns()[index].clone();
         let hint = hint::suggest_null(text).or_else(|| match kind {
             Type::Int | Type::Decimal | Type::Float => hint::suggest_for_number(text, kind, separators),
-            Type::Time => hint::suggest_for_time(text, &self.time_parsers[index]),
-            Type::Text | Type::Bool => None,
+            Type::Time | Type::TimeMicros => hint::suggest_for_time(text, &self.time_parsers[index]),
+            Type::Text | Type::Bool | Type::Date | Type::Interval | Type::Json => None,
         });
         Box::new(DecodeError::InvalidValue { column: name, text: truncate(text), kind, hint })
     }

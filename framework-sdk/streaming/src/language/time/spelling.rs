@@ -2,7 +2,7 @@
 //!
 //! `01/03/2024` and zone abbreviations such as `CST` have several, and are rejected.
 
-use super::{DAY_MS, Zone, days_of_civil, parse_date_time_utc_ms, parse_rfc3339_ms};
+use super::{DAY_MS, PreciseTime, Zone, days_of_civil, parse_date_time, parse_offset};
 use crate::language::value::number::split_digits;
 
 const MONTHS: [&str; 12] = [
@@ -23,26 +23,53 @@ const WEEKDAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "frid
 
 /// Parses a timestamp. One without an offset is in `zone`, and is rejected if there is no zone.
 pub(crate) fn parse_timestamp(text: &str, zone: Option<&Zone>) -> Option<i64> {
-    if let Some(zone) = zone
-        && let Some(local) = parse_date_time_utc_ms(text)
-    {
-        return Some(zone.to_utc_ms(local));
-    }
-    parse_rfc3339_ms(text).or_else(|| parse_other_spelling(text.trim(), zone))
+    parse_precise(text, zone).map(|time| time.ms)
 }
 
-fn parse_other_spelling(text: &str, zone: Option<&Zone>) -> Option<i64> {
+/// Like `parse_timestamp`, but keeps nine digits after the point.
+pub(crate) fn parse_precise(text: &str, zone: Option<&Zone>) -> Option<PreciseTime> {
+    let (local, offset) = match parse_date_time(text) {
+        Some((time, "Z")) => return Some(time),
+        Some((local, rest)) if rest.is_empty() || parse_offset(rest).is_some() => {
+            (local, parse_offset(rest).map(|minutes| i64::from(minutes) * 60_000))
+        }
+        _ => parse_other_spelling(text.trim())?,
+    };
+
+    let ms = match offset {
+        Some(offset) => local.ms - offset,
+        None => zone?.to_utc_ms(local.ms),
+    };
+    Some(PreciseTime { ms, ..local })
+}
+
+/// Parses a date into days since 1970. A time of day may follow only if it is midnight, and its offset is ignored.
+pub(crate) fn parse_date(text: &str) -> Option<i32> {
+    let (local, _) = parse_other_spelling(text)?;
+    if local.ms % DAY_MS != 0 || local.nanos != 0 {
+        return None;
+    }
+    (local.ms / DAY_MS).try_into().ok()
+}
+
+/// Returns the date that a timestamp is written with, whatever its time of day and offset are.
+pub(crate) fn parse_date_of_timestamp(text: &str) -> Option<i32> {
+    parse_other_spelling(text)?.0.ms.div_euclid(DAY_MS).try_into().ok()
+}
+
+/// Returns the local time, and the offset in milliseconds if there is one.
+fn parse_other_spelling(text: &str) -> Option<(PreciseTime, Option<i64>)> {
     let mut cursor = Cursor(text);
-    let mut local = cursor.read_date()? * DAY_MS;
+    let mut local = PreciseTime { ms: cursor.read_date()? * DAY_MS, nanos: 0 };
     if !cursor.0.is_empty() {
         cursor.skip(&[',']);
         cursor.expect(&['T', 't', ' ', ':'])?;
-        local += cursor.read_time_of_day()?;
+        local = cursor.read_time_of_day(local.ms)?;
     }
 
     match cursor.0 {
-        "" => Some(zone?.to_utc_ms(local)),
-        offset => Some(local - parse_offset_ms(offset)?),
+        "" => Some((local, None)),
+        offset => Some((local, Some(parse_offset_ms(offset)?))),
     }
 }
 
@@ -105,8 +132,8 @@ impl Cursor<'_> {
         days_of_civil(self.read_number(4, 4)?, month, day)
     }
 
-    /// Returns the milliseconds since midnight.
-    fn read_time_of_day(&mut self) -> Option<i64> {
+    /// Returns the time on the day that begins at `midnight_ms`.
+    fn read_time_of_day(&mut self, midnight_ms: i64) -> Option<PreciseTime> {
         let (mut hour, minute, second) = if let Some(all) = self.read_number(6, 6) {
             (all / 10_000, all / 100 % 100, Some(all % 100))
         } else {
@@ -119,11 +146,10 @@ impl Cursor<'_> {
             )
         };
 
-        let mut milli = 0;
+        let mut fraction = "";
         if second.is_some() && self.skip(&['.', ',']) {
             let (digits, rest) = Some(split_digits(self.0)).filter(|(digits, _)| !digits.is_empty())?;
-            milli =
-                digits.bytes().zip([100, 10, 1]).map(|(digit, unit)| i64::from(digit - b'0') * unit).sum();
+            fraction = digits;
             self.0 = rest;
         }
 
@@ -136,8 +162,9 @@ impl Cursor<'_> {
         }
 
         let second = second.unwrap_or(0);
+        let ms = midnight_ms + ((hour * 60 + minute) * 60 + second) * 1000;
         (hour < 24 && minute < 60 && second <= 60)
-            .then_some(((hour * 60 + minute) * 60 + second) * 1000 + milli)
+            .then(|| PreciseTime::with_fraction(ms, fraction.as_bytes()))
     }
 
     /// Reads a run of digits if its length is within the bounds.

@@ -1,6 +1,6 @@
 //! The postcard encoding of integers and values, written and read without allocation. Keys stay in this form in memory.
 
-use crate::language::value::{Float, Value};
+use crate::language::value::{Float, Interval, Value};
 
 /// A [`Value`] that borrows its text, which is not yet checked to be UTF-8.
 #[derive(Clone, Copy)]
@@ -12,6 +12,10 @@ pub(super) enum PackedValue<'a> {
     Time(i64),
     Text(&'a [u8]),
     Float(Float),
+    Date(i32),
+    TimeMicros(i64),
+    Interval(Interval),
+    Json(&'a [u8]),
 }
 
 impl PackedValue<'_> {
@@ -24,6 +28,12 @@ impl PackedValue<'_> {
             Self::Decimal(v) => Value::Decimal(v),
             Self::Time(v) => Value::Time(v),
             Self::Float(v) => Value::Float(v),
+            Self::Date(v) => Value::Date(v),
+            Self::TimeMicros(v) => Value::TimeMicros(v),
+            Self::Interval(v) => Value::Interval(v),
+            Self::Json(bytes) => {
+                Value::Json(str::from_utf8(bytes).expect("keys are checked when they are read").to_owned())
+            }
             Self::Text(bytes) => {
                 let mut text =
                     if let Value::Text(text) = value { std::mem::take(text) } else { String::new() };
@@ -70,6 +80,19 @@ pub(super) fn write_value(value: &Value, out: &mut Vec<u8>) {
         Value::Float(v) => {
             out.push(6);
             return out.extend(v.get().to_le_bytes());
+        }
+        Value::Date(v) => (7, i128::from(*v)),
+        Value::TimeMicros(v) => (8, i128::from(*v)),
+        Value::Interval(v) => {
+            out.push(9);
+            write_signed(v.months.into(), out);
+            write_signed(v.days.into(), out);
+            return write_signed(v.micros.into(), out);
+        }
+        Value::Json(text) => {
+            out.push(10);
+            write_unsigned(text.len() as u64, out);
+            return out.extend_from_slice(text.as_bytes());
         }
     };
 
@@ -122,8 +145,19 @@ impl<'a> Reader<'a> {
                 PackedValue::Text(self.0.split_off(..length)?)
             }
             6 => PackedValue::Float(Float::new(f64::from_le_bytes(self.0.split_off(..8)?.try_into().ok()?))?),
+            7 => PackedValue::Date(self.read_i32()?),
+            8 => PackedValue::TimeMicros(self.read_i64()?),
+            9 => PackedValue::Interval(Interval::new(self.read_i32()?, self.read_i32()?, self.read_i64()?)),
+            10 => {
+                let length = usize::try_from(self.read_unsigned()?).ok()?;
+                PackedValue::Json(self.0.split_off(..length)?)
+            }
             _ => return None,
         })
+    }
+
+    fn read_i32(&mut self) -> Option<i32> {
+        self.read_signed()?.try_into().ok()
     }
 
     pub(super) fn read_bool(&mut self) -> Option<bool> {
@@ -138,7 +172,9 @@ impl<'a> Reader<'a> {
     #[inline]
     pub(super) fn skip_value(&mut self) -> Option<()> {
         match self.read_value()? {
-            PackedValue::Text(text) if !text.is_ascii() => str::from_utf8(text).ok().map(drop),
+            PackedValue::Text(text) | PackedValue::Json(text) if !text.is_ascii() => {
+                str::from_utf8(text).ok().map(drop)
+            }
             _ => Some(()),
         }
     }

@@ -58,13 +58,21 @@ impl GroupTable {
             match value {
                 PackedValue::Null => {}
                 PackedValue::Bool(v) => out.push(v.into()),
-                PackedValue::Int(v) | PackedValue::Time(v) => out.extend(normalize(v)),
+                PackedValue::Int(v) | PackedValue::Time(v) | PackedValue::TimeMicros(v) => {
+                    out.extend(normalize(v))
+                }
+                PackedValue::Date(v) => out.extend(normalize(v.into())),
+                PackedValue::Interval(v) => {
+                    out.extend((v.span_micros() ^ i128::MIN).to_be_bytes());
+                    out.extend(normalize(v.months.into()));
+                    out.extend(normalize(v.days.into()));
+                }
                 PackedValue::Decimal(v) => out.extend((v ^ i128::MIN).to_be_bytes()),
                 PackedValue::Float(v) => {
                     let bits = v.get().to_bits().cast_signed();
                     out.extend(normalize(if bits < 0 { bits ^ i64::MAX } else { bits }));
                 }
-                PackedValue::Text(text) => {
+                PackedValue::Text(text) | PackedValue::Json(text) => {
                     // UTF-8 has no byte 0xff, so adding one frees 0 to be the terminator.
                     out.extend(text.iter().map(|byte| byte + 1));
                     out.push(0);

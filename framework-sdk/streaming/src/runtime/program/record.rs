@@ -110,6 +110,10 @@ fn sample_value(kind: Type) -> Value {
         Type::Float => Value::float(0.0).unwrap_or(Value::Null),
         Type::Bool => Value::Bool(false),
         Type::Time => Value::Time(0),
+        Type::TimeMicros => Value::TimeMicros(0),
+        Type::Date => Value::Date(0),
+        Type::Interval => Value::Interval(Default::default()),
+        Type::Json => Value::Null,
     }
 }
 
@@ -225,7 +229,12 @@ impl<'de> Deserializer<'de> for FieldDeserializer {
             Value::Int(value) => visitor.visit_i64(value),
             Value::Float(value) => visitor.visit_f64(value.get()),
             Value::Text(text) => visitor.visit_string(text),
-            Value::Decimal(_) | Value::Time(_) => visitor.visit_string(self.text()),
+            Value::Decimal(_)
+            | Value::Time(_)
+            | Value::TimeMicros(_)
+            | Value::Date(_)
+            | Value::Interval(_)
+            | Value::Json(_) => visitor.visit_string(self.text()),
         }
     }
 

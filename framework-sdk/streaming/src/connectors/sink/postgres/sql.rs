@@ -168,7 +168,10 @@ fn sql_type(kind: Type) -> &'static str {
         Type::Decimal => "numeric",
         Type::Float => "double precision",
         Type::Bool => "boolean",
-        Type::Time => "timestamptz",
+        Type::Time | Type::TimeMicros => "timestamptz",
+        Type::Date => "date",
+        Type::Interval => "interval",
+        Type::Json => "jsonb",
     }
 }
 
