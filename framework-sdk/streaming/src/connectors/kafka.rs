@@ -221,7 +221,14 @@ mod tests {
         let cause = KrafkaError::protocol_kind(ProtocolErrorKind::InvalidLength, "reworded".to_owned());
         let error = KrafkaError::network(std::io::Error::other(NoBroker(cause)));
         for tls in [false, true] {
-            let cluster = KafkaCluster { brokers: String::new(), tls, ca_file: None, login: None };
+            let cluster = KafkaCluster {
+                brokers: String::new(),
+                tls,
+                ca_file: None,
+                login: None,
+                client_certificate: None,
+                oauth: None,
+            };
             assert_eq!(explain_connect_error(&cluster, &error).contains("`tls = true`"), !tls);
         }
     }

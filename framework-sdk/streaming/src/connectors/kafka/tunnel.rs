@@ -261,6 +261,8 @@ mod tests {
                 tls: true,
                 ca_file: trusted.map(certificate_path),
                 login: Some(login.clone()),
+                client_certificate: None,
+                oauth: None,
             };
             match connect(&cluster, "test").await {
                 Ok(kafka) => {
@@ -293,6 +295,8 @@ mod tests {
                 tls: true,
                 ca_file: Some(certificate_path(trusted)),
                 login: None,
+                client_certificate: None,
+                oauth: None,
             };
 
             assert_eq!(is_needed(&cluster).await, needs_tunnel, "{presented}");
@@ -331,6 +335,8 @@ mod tests {
             tls: true,
             ca_file: Some(file.path().into()),
             login: None,
+            client_certificate: None,
+            oauth: None,
         };
         assert_eq!(connect(&cluster, "test").await.err().map(|fault| fault.message), None);
     }

@@ -153,7 +153,11 @@ fn describe_source(source: &Source) -> String {
                 MessageFormat::Json => "JSON",
                 MessageFormat::Csv => "CSV",
             };
-            let from = if topic.from == Begin::Latest { ", from the latest offset" } else { "" };
+            let from = match &topic.start {
+                Some(start) => format!(", from {}", start.point.describe()),
+                None if topic.from == Begin::Latest => ", from the latest offset".to_owned(),
+                None => String::new(),
+            };
             format!("{format} in Kafka topic {}{from}, {}", topic.topic, describe_cluster(&topic.cluster))
         }
         Input::Received(receiver) => {
@@ -191,7 +195,10 @@ fn describe_generator(generator: &Generator) -> String {
 }
 
 fn describe_cluster(cluster: &KafkaCluster) -> String {
-    format!("brokers {}{}", cluster.brokers, if cluster.tls { " with TLS" } else { "" })
+    let tls = if cluster.tls { " with TLS" } else { "" };
+    let certificate = if cluster.client_certificate.is_some() { " and a client certificate" } else { "" };
+    let oauth = if cluster.oauth.is_some() { ", OAuth" } else { "" };
+    format!("brokers {}{tls}{certificate}{oauth}", cluster.brokers)
 }
 
 fn describe_columns(columns: &[Column]) -> String {

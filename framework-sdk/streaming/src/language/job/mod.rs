@@ -59,7 +59,8 @@ pub(crate) use spec::generator::NEXMARK_COLUMNS;
 pub use spec::guarantee::Guarantee;
 pub use spec::join::{Join, LookupTable, Missing};
 pub use spec::kafka::{
-    Begin, KafkaCluster, KafkaLogin, KafkaMechanism, KafkaTopic, MessageFormat, OnGap, Taken,
+    Begin, KafkaCluster, KafkaCompression, KafkaLogin, KafkaMechanism, KafkaOauth, KafkaStart, KafkaTopic,
+    MessageFormat, OnGap, StartPoint, Taken, TokenEndpoint, TokenSource,
 };
 pub use spec::receiver::{Protocol, Receiver, TlsFiles};
 pub use spec::restart::{OnExhausted, RestartPolicy, Strategy};

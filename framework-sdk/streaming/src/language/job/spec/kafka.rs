@@ -1,12 +1,43 @@
 //! Kafka settings of a job file, shared by source and sink: clusters, credentials and topics.
 
+mod oauth;
+mod start;
+#[cfg(test)]
+mod tests;
+
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use super::secrets::read_password_path;
+pub use self::oauth::{KafkaOauth, TokenEndpoint, TokenSource};
+pub use self::start::{KafkaStart, StartPoint};
+use super::receiver::{TlsFiles, read_tls};
+use super::secrets::{read_password_path, secret_name};
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::read_path;
+
+const MAX_GROUP_BYTES: usize = 255;
+
+/// The keys of the files that [`KafkaCluster::list_files`] returns, in its order.
+type FileKeys = [&'static str; 7];
+const SOURCE_FILE_KEYS: FileKeys = [
+    "source.ca_file",
+    "source.password_file",
+    "source.tls_cert_file",
+    "source.tls_key_file",
+    "source.oauth.token_file",
+    "source.oauth.client_secret_file",
+    "source.oauth.ca_file",
+];
+const SINK_FILE_KEYS: FileKeys = [
+    "sink.ca_file",
+    "sink.password_file",
+    "sink.tls_cert_file",
+    "sink.tls_key_file",
+    "sink.oauth.token_file",
+    "sink.oauth.client_secret_file",
+    "sink.oauth.ca_file",
+];
 
 /// Connection settings of a Kafka cluster.
 #[derive(Clone, Debug)]
@@ -17,6 +48,9 @@ pub struct KafkaCluster {
     /// PEM file with the CA certificates to trust. Defaults to the host's and the public web CAs.
     pub ca_file: Option<PathBuf>,
     pub login: Option<KafkaLogin>,
+    /// The certificate that the client presents. Read on every connect, so it can be renewed while the job runs.
+    pub client_certificate: Option<TlsFiles>,
+    pub oauth: Option<KafkaOauth>,
 }
 
 /// SASL credentials.
@@ -35,7 +69,18 @@ pub enum KafkaMechanism {
     ScramSha512,
 }
 
-/// A source topic, read from its earliest offset or from its end at the time the job first starts.
+/// The codec of the record batches that the sink writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum KafkaCompression {
+    None,
+    Gzip,
+    Snappy,
+    Lz4,
+    Zstd,
+}
+
+/// A source topic.
 #[derive(Clone, Debug)]
 pub struct KafkaTopic {
     pub cluster: KafkaCluster,
@@ -44,6 +89,10 @@ pub struct KafkaTopic {
     /// The message part that each declared column is read from.
     pub taken: Vec<Taken>,
     pub from: Begin,
+    /// Takes precedence over `from`.
+    pub start: Option<KafkaStart>,
+    /// The consumer group that gets a copy of the committed position, for lag monitors.
+    pub mirror_group: Option<String>,
     pub on_gap: OnGap,
     /// Filter out messages without a value, instead of reading their value columns as null.
     pub skip_tombstones: bool,
@@ -97,7 +146,11 @@ impl KafkaCluster {
         }
 
         let ca_file = section.has("ca_file").then(|| read_path(section, "ca_file"));
-        let tls = section.boolean("tls", ca_file.is_some());
+        let client_certificate = read_tls(section);
+        let tls = section.boolean("tls", ca_file.is_some() || client_certificate.is_some());
+        if client_certificate.is_some() && !tls {
+            section.report("tls", "must not be false with a client certificate");
+        }
         if ca_file.is_some() && !tls {
             section.report("ca_file", "cannot be combined with `tls = false`");
         }
@@ -115,20 +168,70 @@ impl KafkaCluster {
             user: section.text("user"),
             password_file: read_password_path(section).unwrap_or_else(|| read_path(section, "password_file")),
         });
-        Self { brokers, tls, ca_file, login }
+
+        let oauth = section.has("oauth").then(|| section.section("oauth", oauth::read_oauth));
+        if oauth.is_some() && login.is_some() {
+            section.report("oauth", "cannot be combined with `user`");
+        }
+        Self { brokers, tls, ca_file, login, client_certificate, oauth }
     }
 
-    /// Returns the configured file paths, each with its key under `source` or `sink`.
-    pub(crate) fn paths(&self, [ca_file, password_file]: [&'static str; 2]) -> Vec<(&'static str, &Path)> {
-        let ca = self.ca_file.as_deref().map(|path| (ca_file, path));
-        let password = self.login.as_ref().map(|login| (password_file, login.password_file.as_path()));
-        ca.into_iter().chain(password).collect()
+    /// Returns the configured file paths of a sink, each with its key.
+    pub(crate) fn sink_paths(&self) -> Vec<(&'static str, &Path)> {
+        self.paths(SINK_FILE_KEYS)
+    }
+
+    /// Returns the files in the sandbox that stand for secrets.
+    pub(super) fn secret_paths(&self) -> Vec<&Path> {
+        self.list_files().into_iter().flatten().filter(|path| secret_name(path).is_some()).collect()
+    }
+
+    fn paths(&self, keys: FileKeys) -> Vec<(&'static str, &Path)> {
+        let files = keys.into_iter().zip(self.list_files()).filter_map(|(key, path)| Some((key, path?)));
+        files.filter(|(_, path)| secret_name(path).is_none()).collect()
+    }
+
+    fn list_files(&self) -> [Option<&Path>; 7] {
+        let certificate = self.client_certificate.as_ref();
+        let (token_file, endpoint) = match self.oauth.as_ref().map(|oauth| &oauth.tokens) {
+            Some(TokenSource::File(path)) => (Some(path.as_path()), None),
+            Some(TokenSource::Endpoint(endpoint)) => (None, Some(endpoint)),
+            None => (None, None),
+        };
+        [
+            self.ca_file.as_deref(),
+            self.login.as_ref().map(|login| login.password_file.as_path()),
+            certificate.map(|files| files.cert.as_path()),
+            certificate.map(|files| files.key.as_path()),
+            token_file,
+            endpoint.map(|endpoint| endpoint.client_secret_file.as_path()),
+            endpoint.and_then(|endpoint| endpoint.ca_file.as_deref()),
+        ]
+    }
+}
+
+impl KafkaCompression {
+    pub(crate) fn read(section: &mut Section<'_>) -> Self {
+        let codecs = [
+            ("none", Self::None),
+            ("gzip", Self::Gzip),
+            ("snappy", Self::Snappy),
+            ("lz4", Self::Lz4),
+            ("zstd", Self::Zstd),
+        ];
+        section.choice("compression", &codecs, Some(Self::None))
     }
 }
 
 impl KafkaTopic {
+    /// Returns the configured file paths, each with its key.
+    pub(crate) fn paths(&self) -> Vec<(&'static str, &Path)> {
+        self.cluster.paths(SOURCE_FILE_KEYS)
+    }
+
     /// Reads every setting except the columns.
     pub(crate) fn read(section: &mut Section<'_>) -> Self {
+        let (from, start) = start::read_from(section);
         Self {
             cluster: KafkaCluster::read(section),
             topic: read_topic(section),
@@ -139,11 +242,9 @@ impl KafkaTopic {
             ),
             taken: Vec::new(),
             skip_tombstones: section.boolean("skip_tombstones", false),
-            from: section.choice(
-                "from",
-                &[("earliest", Begin::Earliest), ("latest", Begin::Latest)],
-                Some(Begin::Earliest),
-            ),
+            from,
+            start,
+            mirror_group: read_group(section, "mirror_group"),
             on_gap: section.choice(
                 "on_gap",
                 &[("fail", OnGap::Fail), ("skip", OnGap::Skip)],
@@ -151,6 +252,15 @@ impl KafkaTopic {
             ),
         }
     }
+}
+
+/// Reads the name of a consumer group, if `key` is set.
+fn read_group(section: &mut Section<'_>, key: &str) -> Option<String> {
+    let group = section.optional_text(key)?;
+    if group.is_empty() || group.len() > MAX_GROUP_BYTES || group.contains(char::is_control) {
+        section.report(key, format!("must be 1 to {MAX_GROUP_BYTES} bytes without control characters"));
+    }
+    Some(group)
 }
 
 /// Reads a topic name and validates it by Kafka's rules.

@@ -127,7 +127,7 @@ impl Receiver {
     }
 }
 
-fn read_tls(section: &mut Section<'_>) -> Option<TlsFiles> {
+pub(super) fn read_tls(section: &mut Section<'_>) -> Option<TlsFiles> {
     let cert = read_secret_path(section, "tls_cert");
     let key = read_secret_path(section, "tls_key");
 

@@ -11,7 +11,7 @@ use toml::Value;
 
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::read_path;
-use crate::language::job::{Input, Job, JobError, KafkaCluster, SinkTarget, edit};
+use crate::language::job::{Input, Job, JobError, SinkTarget, edit};
 
 /// The directory of password secrets, relative to the working directory.
 const SECRETS_DIR: &str = ".tepui-secrets";
@@ -67,10 +67,6 @@ pub(crate) async fn load_password(path: &Path) -> io::Result<String> {
     Ok(text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).to_owned())
 }
 
-fn kafka_password(cluster: &KafkaCluster) -> Option<&Path> {
-    Some(&cluster.login.as_ref()?.password_file)
-}
-
 impl Job {
     /// Returns the job with another `user`, if one is given, and with more entries in `secrets`.
     ///
@@ -94,14 +90,14 @@ impl Job {
         command.user = self.user.clone().or(command.user.take());
 
         let source = match &self.source.input {
-            Input::Kafka(topic) => kafka_password(&topic.cluster),
-            _ => None,
+            Input::Kafka(topic) => topic.cluster.secret_paths(),
+            _ => Vec::new(),
         };
         let sink = match &self.sink.target {
-            SinkTarget::Kafka(target) => kafka_password(&target.cluster),
-            SinkTarget::Postgres(table) => table.password_file.as_deref(),
-            SinkTarget::Webhook(webhook) => webhook.password_file.as_deref(),
-            _ => None,
+            SinkTarget::Kafka(target) => target.cluster.secret_paths(),
+            SinkTarget::Postgres(table) => Vec::from_iter(table.password_file.as_deref()),
+            SinkTarget::Webhook(webhook) => Vec::from_iter(webhook.password_file.as_deref()),
+            _ => Vec::new(),
         };
         let receiver = match &self.source.input {
             Input::Received(receiver) => receiver.credential_paths(),

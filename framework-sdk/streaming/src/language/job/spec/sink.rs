@@ -10,7 +10,7 @@ use std::str::FromStr as _;
 use serde::Serialize;
 
 use super::bucket::{BucketAccess, BucketUse, read_files_path};
-use super::kafka::{KafkaCluster, read_topic};
+use super::kafka::{KafkaCluster, KafkaCompression, read_topic};
 use super::secrets::{read_password_path, sink_password_key};
 use crate::language::job::expr;
 use crate::language::job::parse::section::Section;
@@ -81,6 +81,7 @@ pub struct KafkaTarget {
     pub key: Vec<String>,
     /// Size limit of a message, in addition to the topic's own.
     pub max_message_bytes: Option<u64>,
+    pub compression: KafkaCompression,
 }
 
 /// A PostgreSQL table and its connection settings.
@@ -175,7 +176,7 @@ impl Sink {
                 Vec::from_iter(webhook.password_file.as_deref().map(|path| ("sink.password_file", path)))
             }
             SinkTarget::Table(_) | SinkTarget::Stdout => Vec::new(),
-            SinkTarget::Kafka(target) => target.cluster.paths(["sink.ca_file", "sink.password_file"]),
+            SinkTarget::Kafka(target) => target.cluster.sink_paths(),
         }
     }
 }
@@ -219,6 +220,7 @@ pub(crate) fn read_sink(section: &mut Section<'_>, columns: &[Column], checkpoin
             max_message_bytes: section
                 .has("max_message_bytes")
                 .then(|| section.bytes("max_message_bytes", 1 << 20, 1 << 10, 1 << 30)),
+            compression: KafkaCompression::read(section),
         })),
     };
 

@@ -120,7 +120,7 @@ impl Source {
             Input::Files(Directory { bucket: Some(bucket), .. }) => bucket.config.paths(),
             Input::Files(dir) => vec![("source.path", &dir.path)],
             Input::Generator(_) => Vec::new(),
-            Input::Kafka(topic) => topic.cluster.paths(["source.ca_file", "source.password_file"]),
+            Input::Kafka(topic) => topic.paths(),
             Input::Received(receiver) => {
                 let mut paths = vec![("source.wal", receiver.wal.as_path())];
                 paths.extend(receiver.credential_paths());
