@@ -1,19 +1,28 @@
 //! Kafka client helpers shared by source and sink: connecting, and classifying errors as transient or permanent.
 
+mod client_certificate;
+mod fetch;
+mod oauth;
+mod runtime;
 mod tunnel;
 
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::time::Duration;
 
 use krafka::admin::{
     AdminClient, DescribeTopicsOptions, ListOffsetsOptions, OffsetSpec, TopicDescription, TopicPartition,
 };
-use krafka::auth::{AuthConfig, TlsConfig};
+use krafka::auth::{AuthConfig, OAuthBearerToken, TlsConfig};
 use krafka::error::{ErrorCode, KrafkaError};
 use krafka::{Kafka, ProtocolErrorKind};
 use tepui_tls::{install_crypto, is_certificate_error, normalize_pem};
 
-use crate::language::job::{KafkaCluster, KafkaMechanism, load_password};
+use self::client_certificate::ClientCertificate;
+pub(crate) use self::fetch::{FetchError, PartitionCursor};
+use self::oauth::Token;
+pub(crate) use self::runtime::ClientRuntime;
+use crate::language::job::{KafkaCluster, KafkaMechanism, TokenSource, load_password};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -27,6 +36,16 @@ pub struct KafkaFault {
     pub(crate) transient: bool,
 }
 
+impl KafkaFault {
+    pub(crate) fn transient(message: impl Into<String>) -> Self {
+        Self { message: message.into(), transient: true }
+    }
+
+    pub(crate) fn permanent(message: impl Into<String>) -> Self {
+        Self { message: message.into(), transient: false }
+    }
+}
+
 impl From<KrafkaError> for KafkaFault {
     fn from(error: KrafkaError) -> Self {
         let mut message = error.to_string();
@@ -37,11 +56,75 @@ impl From<KrafkaError> for KafkaFault {
     }
 }
 
+/// A client of one cluster.
+pub(crate) struct Connection {
+    kafka: Kafka,
+    /// The token with which the client opens every socket, and where it comes from.
+    token: Option<(Token, TokenSource)>,
+}
+
+impl Connection {
+    /// Returns whether the client's token is still the current one. Its owner must check this before each unit of
+    /// work, and otherwise connect again.
+    pub(crate) async fn is_current(&self) -> bool {
+        let Some((own, source)) = &self.token else { return true };
+        oauth::load_token(source).await.is_ok_and(|current| current.value == own.value)
+    }
+
+    /// Returns the connection in `slot`, which is replaced first if it is missing or not current.
+    pub(crate) async fn ensure<'a>(
+        slot: &'a mut Option<Self>,
+        cluster: &KafkaCluster,
+        job: &str,
+    ) -> Result<&'a Self, KafkaFault> {
+        if let Some(connection) = slot.take()
+            && connection.is_current().await
+        {
+            return Ok(slot.insert(connection));
+        }
+        Ok(slot.insert(Box::pin(connect(cluster, job)).await?))
+    }
+}
+
+impl Deref for Connection {
+    type Target = Kafka;
+
+    fn deref(&self) -> &Kafka {
+        &self.kafka
+    }
+}
+
 /// Connects to the cluster, with the job's name in the client ID.
-pub(crate) async fn connect(cluster: &KafkaCluster, job: &str) -> Result<Kafka, KafkaFault> {
+pub(crate) async fn connect(cluster: &KafkaCluster, job: &str) -> Result<Connection, KafkaFault> {
     install_crypto();
-    let sasl = load_sasl(cluster).await?;
-    let security = Box::pin(add_tls(cluster, sasl.clone())).await?;
+    let Some(settings) = &cluster.oauth else {
+        return Ok(Connection { kafka: Box::pin(open_client(cluster, job, None)).await?, token: None });
+    };
+
+    let token = oauth::load_token(&settings.tokens).await?;
+    let mut fault = match Box::pin(open_client(cluster, job, Some(&token))).await {
+        Ok(kafka) => return Ok(Connection { kafka, token: Some((token, settings.tokens.clone())) }),
+        Err(fault) => fault,
+    };
+
+    // The token may have been revoked, so only the failure of a new one is final.
+    if !fault.transient && token.is_reused {
+        oauth::discard_token(&settings.tokens, &token).await;
+        fault.transient = true;
+    }
+    fault.message = fault.message.replace(&token.value, "<token>");
+    Err(fault)
+}
+
+async fn open_client(cluster: &KafkaCluster, job: &str, token: Option<&Token>) -> Result<Kafka, KafkaFault> {
+    let certificate = match &cluster.client_certificate {
+        Some(files) => Some(ClientCertificate::load(&files.cert, &files.key).await?),
+        None => None,
+    };
+    let needs_tunnel = certificate.as_ref().is_some_and(|certificate| certificate.needs_tunnel);
+
+    let sasl = load_sasl(cluster, token).await?;
+    let security = Box::pin(add_tls(cluster, sasl.clone(), certificate)).await?;
     let builder = |security: Option<AuthConfig>| {
         let builder = Kafka::builder(&cluster.brokers)
             .client_id(format!("tepui-{job}"))
@@ -54,7 +137,7 @@ pub(crate) async fn connect(cluster: &KafkaCluster, job: &str) -> Result<Kafka, 
     };
 
     // The client's own verifier accepts a subset of what ours does, and saves the hop through the tunnel.
-    let direct = if cluster.tls && Box::pin(tunnel::is_needed(cluster)).await {
+    let direct = if needs_tunnel || (cluster.tls && Box::pin(tunnel::is_needed(cluster)).await) {
         None
     } else {
         Some(builder(security).connect().await)
@@ -68,14 +151,20 @@ pub(crate) async fn connect(cluster: &KafkaCluster, job: &str) -> Result<Kafka, 
         }
     };
 
-    connected.map_err(|error| {
-        // Authentication errors are permanent only here, for a new client. An older one may have a rotated password and
-        // is rebuilt.
-        let rejected = matches!(error, KrafkaError::Auth { .. }) || error.is_fatal();
-        KafkaFault {
-            transient: !rejected && !is_permanent(&error),
-            message: explain_connect_error(cluster, &error),
-        }
+    let error = match connected {
+        Ok(kafka) => return Ok(kafka),
+        Err(error) => error,
+    };
+    if cluster.tls {
+        Box::pin(tunnel::check_admission(cluster)).await?;
+    }
+
+    // Authentication errors are permanent only here, for a new client. An older one may have a rotated password and is
+    // rebuilt.
+    let rejected = matches!(error, KrafkaError::Auth { .. }) || error.is_fatal();
+    Err(KafkaFault {
+        transient: !rejected && !is_permanent(&error),
+        message: explain_connect_error(cluster, &error),
     })
 }
 
@@ -84,6 +173,11 @@ fn explain_connect_error(cluster: &KafkaCluster, error: &KrafkaError) -> String 
         // The client reads the start of a TLS alert as the length of a response.
         _ if !cluster.tls && has_invalid_length(error) => {
             format!("{error}; if this port expects TLS, set `tls = true` or `ca_file`")
+        }
+        (KrafkaError::Auth { .. }, _) if cluster.oauth.is_some() => {
+            format!(
+                "{error}; check that the brokers accept this token's issuer, audience, scope and extensions"
+            )
         }
         // The client gets only the contents of the file, so it cannot name it.
         (KrafkaError::Config { .. }, Some(path)) => format!("{error} (`ca_file` is {})", path.display()),
@@ -98,7 +192,11 @@ fn has_invalid_length(error: &(dyn std::error::Error + 'static)) -> bool {
     }
 }
 
-async fn add_tls(cluster: &KafkaCluster, sasl: Option<AuthConfig>) -> Result<Option<AuthConfig>, KafkaFault> {
+async fn add_tls(
+    cluster: &KafkaCluster,
+    sasl: Option<AuthConfig>,
+    certificate: Option<ClientCertificate>,
+) -> Result<Option<AuthConfig>, KafkaFault> {
     if !cluster.tls {
         return Ok(sasl);
     }
@@ -113,13 +211,28 @@ async fn add_tls(cluster: &KafkaCluster, sasl: Option<AuthConfig>) -> Result<Opt
         }
         None => TlsConfig::new(),
     };
+    let tls = match certificate {
+        Some(certificate) => {
+            tls.with_client_cert_pem(certificate.chain_pem, certificate.key_pem.into_bytes())
+        }
+        None => tls,
+    };
+
     Ok(Some(match sasl {
         Some(sasl) => sasl.with_tls(tls),
         None => AuthConfig::ssl(tls),
     }))
 }
 
-async fn load_sasl(cluster: &KafkaCluster) -> Result<Option<AuthConfig>, KafkaFault> {
+async fn load_sasl(cluster: &KafkaCluster, token: Option<&Token>) -> Result<Option<AuthConfig>, KafkaFault> {
+    if let Some((oauth, token)) = cluster.oauth.as_ref().zip(token) {
+        let mut token = OAuthBearerToken::new(&token.value);
+        for (name, value) in &oauth.extensions {
+            token = token.with_extension(name, value);
+        }
+        return Ok(Some(AuthConfig::sasl_oauthbearer_token(token)));
+    }
+
     let Some(login) = &cluster.login else { return Ok(None) };
 
     let password = load_password(&login.password_file)
@@ -135,13 +248,15 @@ async fn load_sasl(cluster: &KafkaCluster) -> Result<Option<AuthConfig>, KafkaFa
 }
 
 /// Broker error codes that need an operator's action, each with that action.
-const PERMANENT_ERRORS: [(ErrorCode, &str); 10] = [
+const PERMANENT_ERRORS: [(ErrorCode, &str); 12] = [
     (ErrorCode::InvalidTopic, "correct `topic`"),
     (ErrorCode::MessageTooLarge, "raise the topic's `max.message.bytes`"),
     (ErrorCode::RecordListTooLarge, "raise the topic's `segment.bytes`"),
     (ErrorCode::InvalidRecord, "if the topic is compacted, set `sink.key` to columns that are never null"),
     (ErrorCode::PolicyViolation, "create the marker topic in advance"),
     (ErrorCode::TopicAuthorizationFailed, "grant this user access to the topic"),
+    (ErrorCode::GroupAuthorizationFailed, "grant this user access to the consumer group"),
+    (ErrorCode::UnsupportedCompressionType, "choose another `sink.compression`"),
     (ErrorCode::ClusterAuthorizationFailed, "check this user's ACLs"),
     (ErrorCode::TransactionalIdAuthorizationFailed, "grant this user the transactional ID `tepui-<job>`"),
     (ErrorCode::UnsupportedSaslMechanism, "correct `mechanism`"),

@@ -1,4 +1,5 @@
-//! TLS tunnel to Kafka brokers whose certificates only the shared verifier accepts.
+//! TLS tunnel to Kafka brokers whose certificates only the shared verifier accepts, or for a client certificate
+//! that the client library rejects.
 //!
 //! `krafka` takes no verifier and no connector, but it does take a proxy:
 //!
@@ -18,15 +19,21 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use krafka::__private::tls::connect_tls;
 use krafka::ProxyConfig;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use socket2::{SockRef, TcpKeepalive};
 use tepui_std_ext::sync::lock;
-use tepui_tls::{MaybeTls, TrustRoots, constant_time_eq, is_certificate_error, random_token};
+use tepui_tls::{
+    HANDSHAKE_TIMEOUT, MaybeTls, TrustRoots, Verification, constant_time_eq, is_certificate_error,
+    random_token,
+};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::client_certificate::{ClientCertificate, find_refusal};
 use super::{CONNECT_TIMEOUT, KafkaFault};
 use crate::language::job::KafkaCluster;
 
@@ -34,6 +41,8 @@ const MAX_CONNECTIONS: usize = 4096;
 /// As on the client's direct connections, so that a NAT gateway keeps an idle one.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long after a handshake a broker may take to refuse the client.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 // Messages and address types of RFC 1928 and RFC 1929.
 const USE_PASSWORD: [u8; 2] = [5, 2];
@@ -44,8 +53,28 @@ const IPV4: u8 = 1;
 const DOMAIN_NAME: u8 = 3;
 const IPV6: u8 = 4;
 
-/// The tunnels of this process, by `ca_file`.
-static TUNNELS: Mutex<BTreeMap<Option<PathBuf>, ProxyConfig>> = Mutex::new(BTreeMap::new());
+/// The tunnels of this process.
+static TUNNELS: Mutex<BTreeMap<TlsPaths, ProxyConfig>> = Mutex::new(BTreeMap::new());
+
+/// The files that a handshake needs.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct TlsPaths {
+    ca_file: Option<PathBuf>,
+    /// The client's certificate and its key.
+    certificate: Option<(PathBuf, PathBuf)>,
+}
+
+impl TlsPaths {
+    fn of(cluster: &KafkaCluster) -> Self {
+        let files = cluster.client_certificate.clone();
+        Self { ca_file: cluster.ca_file.clone(), certificate: files.map(|files| (files.cert, files.key)) }
+    }
+
+    async fn load_certificate(&self) -> io::Result<Option<Arc<CertifiedKey>>> {
+        let Some((cert, key)) = &self.certificate else { return Ok(None) };
+        Ok(Some(ClientCertificate::load(cert, key).await.map_err(io::Error::other)?.certified))
+    }
+}
 
 /// Returns whether the client's own verifier rejects the first broker that completes or fails a handshake. If the
 /// client found that out itself, it would log a warning. Without `ca_file`, its roots differ from ours.
@@ -53,10 +82,11 @@ pub(super) async fn is_needed(cluster: &KafkaCluster) -> bool {
     let Some(ca_file) = &cluster.ca_file else { return false };
     let Ok(roots) = load_roots(Some(ca_file.clone())).await else { return false };
     let roots = roots.without_own_anchors();
+    let Ok(certificate) = TlsPaths::of(cluster).load_certificate().await else { return false };
 
     let mut handshakes = FuturesUnordered::new();
     for (_, host, port) in parse_brokers(cluster) {
-        handshakes.push(connect_with_roots(roots.clone(), host, port));
+        handshakes.push(connect_with_roots(roots.clone(), certificate.clone(), host, port));
     }
     while let Some(result) = handshakes.next().await {
         match result {
@@ -81,26 +111,28 @@ fn parse_brokers(cluster: &KafkaCluster) -> Vec<(&str, &str, u16)> {
 pub(super) async fn open(cluster: &KafkaCluster) -> Result<ProxyConfig, KafkaFault> {
     verify_any_broker(cluster).await?;
 
+    let paths = TlsPaths::of(cluster);
     let mut tunnels = lock(&TUNNELS);
-    if let Some(proxy) = tunnels.get(&cluster.ca_file) {
+    if let Some(proxy) = tunnels.get(&paths) {
         return Ok(proxy.clone());
     }
 
-    let tunnel = Tunnel { ca_file: cluster.ca_file.clone(), password: random_token() };
+    let tunnel = Tunnel { paths: paths.clone(), password: random_token() };
     let proxy = tunnel.start().map_err(|error| KafkaFault {
         message: format!("failed to start the TLS tunnel: {error}"),
         transient: true,
     })?;
-    tunnels.insert(cluster.ca_file.clone(), proxy.clone());
+    tunnels.insert(paths, proxy.clone());
     Ok(proxy)
 }
 
 /// Reports a rejected certificate as a permanent fault. Through the tunnel, it would look like a network error.
 async fn verify_any_broker(cluster: &KafkaCluster) -> Result<(), KafkaFault> {
     const REMEDY: &str = "set `ca_file` to the brokers' CA or certificates, and use hosts that they name";
+    let paths = TlsPaths::of(cluster);
     let mut outcome = Ok(());
     for (address, host, port) in parse_brokers(cluster) {
-        match connect_to_broker(cluster.ca_file.clone(), host, port).await {
+        match connect_to_broker(&paths, host, port).await {
             Ok(_) => return Ok(()),
             Err(error) if is_certificate_error(&error) => {
                 let message = format!("TLS handshake failed with {address}: {error}; {REMEDY}");
@@ -112,12 +144,45 @@ async fn verify_any_broker(cluster: &KafkaCluster) -> Result<(), KafkaFault> {
     outcome
 }
 
-async fn connect_to_broker(ca_file: Option<PathBuf>, host: &str, port: u16) -> io::Result<MaybeTls> {
-    // Read for each connection, because the tunnel outlives a renewal of the certificates.
-    connect_with_roots(load_roots(ca_file).await?, host, port).await
+/// Reports a permanent fault if the brokers that respond all refuse the client's certificate, or the lack of one. In
+/// TLS 1.3 they do so only after the handshake, which looks like a network error to the client.
+pub(super) async fn check_admission(cluster: &KafkaCluster) -> Result<(), KafkaFault> {
+    let remedy = match cluster.client_certificate {
+        Some(_) => "check that the client certificate is current, and that the brokers trust its issuer",
+        None => "if it requires a client certificate, set `tls_cert_file` and `tls_key_file`",
+    };
+
+    let paths = TlsPaths::of(cluster);
+    let mut probes = FuturesUnordered::new();
+    for (address, host, port) in parse_brokers(cluster) {
+        let paths = &paths;
+        probes.push(async move { (address, wait_for_refusal(paths, host, port).await) });
+    }
+
+    let mut outcome = Ok(());
+    while let Some((address, result)) = probes.next().await {
+        let Err(error) = result else { return Ok(()) };
+        if let Some(alert) = find_refusal(&error) {
+            outcome =
+                Err(KafkaFault::permanent(format!("{address} refused the client with {alert:?}; {remedy}")));
+        }
+    }
+    outcome
 }
 
-async fn load_roots(ca_file: Option<PathBuf>) -> io::Result<TrustRoots> {
+/// A broker that admits a client sends nothing before the first request.
+async fn wait_for_refusal(paths: &TlsPaths, host: &str, port: u16) -> io::Result<()> {
+    let mut broker = connect_to_broker(paths, host, port).await?;
+    timeout(REFUSAL_TIMEOUT, broker.read_u8()).await.unwrap_or(Ok(0)).map(drop)
+}
+
+async fn connect_to_broker(paths: &TlsPaths, host: &str, port: u16) -> io::Result<MaybeTls> {
+    // Read for each connection, because the tunnel outlives a renewal of the certificates.
+    let roots = load_roots(paths.ca_file.clone()).await?;
+    connect_with_roots(roots, paths.load_certificate().await?, host, port).await
+}
+
+pub(super) async fn load_roots(ca_file: Option<PathBuf>) -> io::Result<TrustRoots> {
     let load = move || match ca_file {
         Some(path) => TrustRoots::read_file(&path),
         None => Ok(TrustRoots::host_and_bundled()),
@@ -125,15 +190,26 @@ async fn load_roots(ca_file: Option<PathBuf>) -> io::Result<TrustRoots> {
     tokio::task::spawn_blocking(load).await?
 }
 
-async fn connect_with_roots(roots: TrustRoots, host: &str, port: u16) -> io::Result<MaybeTls> {
+async fn connect_with_roots(
+    roots: TrustRoots,
+    certificate: Option<Arc<CertifiedKey>>,
+    host: &str,
+    port: u16,
+) -> io::Result<MaybeTls> {
     let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await??;
     stream.set_nodelay(true)?;
     SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME))?;
-    roots.connect(stream, host).await
+    let Some(certificate) = certificate else { return roots.connect(stream, host).await };
+
+    let mut config = roots.into_client_config(Verification::Full);
+    config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certificate));
+    let connector = Arc::new(config).into();
+    let stream = timeout(HANDSHAKE_TIMEOUT, Box::pin(connect_tls(stream, host, None, &connector))).await?;
+    Ok(MaybeTls::Tls(Box::new(stream.map_err(io::Error::other)?.into())))
 }
 
 struct Tunnel {
-    ca_file: Option<PathBuf>,
+    paths: TlsPaths,
     password: String,
 }
 
@@ -181,7 +257,7 @@ impl Tunnel {
         client.set_nodelay(true)?;
         let (host, port) = timeout(CONNECT_TIMEOUT, self.read_destination(&mut client)).await??;
 
-        let broker = match connect_to_broker(self.ca_file.clone(), &host, port).await {
+        let broker = match connect_to_broker(&self.paths, &host, port).await {
             Ok(broker) => broker,
             Err(error) => {
                 tracing::warn!(?host, port, %error, "failed to connect to a Kafka broker");
@@ -306,6 +382,41 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_broker_that_requires_a_certificate_is_a_permanent_fault() {
+        use rustls::pki_types::pem::PemObject as _;
+        use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+        tepui_tls::install_crypto();
+        let read = |name: &str| CertificateDer::from_pem_file(certificate_path(name)).unwrap();
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add(read("ca.pem")).unwrap();
+        let verifier = rustls::server::WebPkiClientVerifier::builder(Arc::new(roots)).build().unwrap();
+        let key = PrivateKeyDer::from_pem_file(certificate_path("server.key")).unwrap();
+        let config = rustls::ServerConfig::builder().with_client_cert_verifier(verifier);
+        let config = Arc::new(config.with_single_cert(vec![read("server.pem")], key).unwrap());
+
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let cluster = KafkaCluster {
+            brokers: listener.local_addr().unwrap().to_string(),
+            tls: true,
+            ca_file: Some(certificate_path("ca.pem")),
+            login: None,
+            client_certificate: None,
+            oauth: None,
+        };
+        let broker = std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            rustls::ServerConnection::new(config).unwrap().complete_io(&mut stream).unwrap_err();
+            // Closing first could reset the connection before the client has read the alert.
+            drop(io::copy(&mut stream, &mut io::sink()));
+        });
+
+        let fault = check_admission(&cluster).await.unwrap_err();
+        assert!(!fault.transient && fault.message.contains("set `tls_cert_file`"), "{fault}");
+        broker.join().unwrap();
+    }
+
+    #[tokio::test]
     async fn only_a_client_with_the_password_can_name_a_destination() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         for (password, expected) in [("p", Some(("broker".to_owned(), 9092))), ("other", None)] {
@@ -315,7 +426,7 @@ mod tests {
             client.write_all(&messages.concat()).await.unwrap();
 
             let (mut accepted, _) = listener.accept().await.unwrap();
-            let tunnel = Tunnel { ca_file: None, password: password.to_owned() };
+            let tunnel = Tunnel { paths: TlsPaths::default(), password: password.to_owned() };
             assert_eq!(tunnel.read_destination(&mut accepted).await.ok(), expected);
         }
     }
