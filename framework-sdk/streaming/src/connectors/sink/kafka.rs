@@ -7,6 +7,7 @@
 //! successor then takes the ID back.
 
 mod limits;
+mod producer;
 mod topics;
 
 use std::time::Duration;
@@ -14,20 +15,20 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
 use krafka::admin::OffsetSpec;
-use krafka::consumer::{AutoOffsetReset, IsolationLevel};
 use krafka::producer::TransactionalProducer;
 use krafka::{Kafka, Record};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::PublishError;
-use crate::connectors::kafka::{KafkaFault, connect, list_offsets};
+use crate::connectors::kafka::{Connection, KafkaFault, PartitionCursor, connect, list_offsets};
 use crate::language::job::{Job, KafkaTarget};
 use crate::storage::register::{OutputFile, Register};
 use crate::storage::{StorageLocation, fetch_verified};
 
 pub(crate) use limits::MessageLimits;
-use limits::message_key;
+use limits::{message_key, to_codec};
+use producer::SinkProducer;
 use topics::{TopicConfig, create_marker_topic};
 
 /// Name prefix of a job's marker topic. Jobs do not share the topic, because one job's open transaction would block
@@ -38,7 +39,6 @@ const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 /// Maximum number of messages in flight.
 const MAX_IN_FLIGHT: usize = 10_000;
-const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How many offsets at the end of the marker topic are read first, and the factor by which that range grows.
 const MARKER_TAIL_OFFSETS: u64 = 16;
 /// Timeout for reading the last marker.
@@ -50,9 +50,9 @@ pub(crate) struct KafkaPublisher {
     marker_topic: String,
     target: KafkaTarget,
     staging: StorageLocation,
-    producer: Option<TransactionalProducer>,
+    producer: Option<SinkProducer>,
     /// The client that reads the topic's configuration before each commit.
-    config_client: Option<Kafka>,
+    config_client: Option<Connection>,
     /// The newest batch that this driver knows to be published.
     published_batch: u64,
     /// False only in negative-control tests.
@@ -88,13 +88,12 @@ impl KafkaPublisher {
 
     /// Returns what the topic currently accepts.
     pub(crate) async fn read_limits(&mut self) -> Result<MessageLimits, PublishError> {
-        let kafka = match self.config_client.take() {
-            Some(kafka) => kafka,
-            None => connect(&self.target.cluster, &self.job).await?,
-        };
-        let mut limits = TopicConfig::read(&kafka, &self.target.topic).await?.to_limits(&self.target)?;
+        // The client is kept only on success.
+        let mut client = self.config_client.take();
+        let kafka = Connection::ensure(&mut client, &self.target.cluster, &self.job).await?;
+        let mut limits = TopicConfig::read(kafka, &self.target.topic).await?.to_limits(&self.target)?;
         limits.legacy = self.legacy;
-        self.config_client = Some(kafka);
+        self.config_client = client;
         Ok(limits)
     }
 
@@ -105,6 +104,11 @@ impl KafkaPublisher {
             return Ok(false);
         }
 
+        if let Some(producer) = &self.producer
+            && !producer.is_current().await
+        {
+            self.producer = None;
+        }
         let producer = match self.producer.take() {
             Some(producer) => producer,
             None => self.open(register).await?,
@@ -195,7 +199,7 @@ impl KafkaPublisher {
 
     /// Takes over the job's transactional ID, which aborts open transactions of other drivers, and reads the last
     /// marker.
-    async fn open(&mut self, register: &Register) -> Result<TransactionalProducer, PublishError> {
+    async fn open(&mut self, register: &Register) -> Result<SinkProducer, PublishError> {
         let kafka = connect(&self.target.cluster, &self.job).await?;
         let config = TopicConfig::read(&kafka, &self.target.topic).await?;
         create_marker_topic(&kafka, &self.marker_topic, &self.target.topic, &config).await?;
@@ -203,15 +207,18 @@ impl KafkaPublisher {
         let producer = kafka
             .producer()
             .batch_size(config.to_limits(&self.target)?.batch_bytes())
+            .compression(to_codec(self.target.compression))
             .transaction_timeout(TRANSACTION_TIMEOUT)
             .delivery_timeout(DELIVERY_TIMEOUT)
             .metrics_push(false)
             .build_transactional(format!("tepui-{}", self.job))
             .await
             .map_err(KafkaFault::from)?;
+        let producer = SinkProducer::new(producer, kafka);
 
         // The marker is read only now, when no earlier driver can still commit a later one.
-        let marker = if self.uses_marker { read_marker(&kafka, &self.marker_topic).await? } else { None };
+        let kafka = producer.connection();
+        let marker = if self.uses_marker { read_marker(kafka, &self.marker_topic).await? } else { None };
         self.published_batch = match marker {
             Some(marker) if marker.run != register.run() => {
                 return Err(PublishError::permanent(
@@ -242,36 +249,26 @@ impl From<KafkaFault> for PublishError {
 
 /// Reads the newest marker. It searches from the end, because the topic holds every marker since its last compaction.
 async fn read_marker(kafka: &Kafka, marker_topic: &str) -> Result<Option<CommitMarker>, PublishError> {
-    let consumer = kafka
-        .consumer_without_group()
-        .isolation_level(IsolationLevel::ReadCommitted)
-        .auto_offset_reset(AutoOffsetReset::Earliest)
-        .enable_auto_commit(false)
-        .max_poll_records(10_000)
-        .max_buffered_records(20_000)
-        .metrics_push(false);
-
     let read = async {
+        let admin = kafka.admin();
+        let firsts = list_offsets(&admin, marker_topic, &[0], OffsetSpec::Earliest, false).await?;
+        let first = firsts.get(&0).copied().unwrap_or_default();
         // Read up to the high watermark: the newest marker may follow an open transaction.
-        let ends = list_offsets(&kafka.admin(), marker_topic, &[0], OffsetSpec::Latest, false).await?;
-        let end = ends.get(&0).copied().unwrap_or_default();
-        let consumer = consumer.build().await?;
-        consumer.assign(marker_topic, vec![0]).await?;
+        let ends = list_offsets(&admin, marker_topic, &[0], OffsetSpec::Latest, false).await?;
+        let mut end = ends.get(&0).copied().unwrap_or_default();
 
         let mut newest = None;
-        let mut start = end;
         let mut tail = 1_u64;
-        while newest.is_none() && start > 0 {
+        while newest.is_none() && end > first {
             tail = tail.saturating_mul(MARKER_TAIL_OFFSETS);
-            start = end.saturating_sub(tail);
-            consumer.seek(marker_topic, 0, start.cast_signed()).await?;
+            let start = end.saturating_sub(tail).max(first);
 
-            let mut at = start;
-            while at < end {
-                newest = consumer.poll(POLL_TIMEOUT).await?.pop().and_then(|record| record.value).or(newest);
-                let position = consumer.position(marker_topic, 0).await;
-                at = position.and_then(|next| u64::try_from(next).ok()).unwrap_or(at);
+            let mut cursor = PartitionCursor::new(marker_topic, 0, start..end);
+            while !cursor.is_done() {
+                let messages = cursor.read(kafka).await?;
+                newest = messages.into_iter().rfind(|message| !message.is_tombstone()).or(newest);
             }
+            end = start;
         }
         Ok::<_, KafkaFault>(newest)
     };
@@ -286,7 +283,7 @@ async fn read_marker(kafka: &Kafka, marker_topic: &str) -> Result<Option<CommitM
     let invalid = |error: serde_json::Error| {
         PublishError::permanent("sink.brokers", format!("{marker_topic}: {error}"))
     };
-    newest.map(|marker| serde_json::from_slice(&marker).map_err(invalid)).transpose()
+    newest.map(|marker| serde_json::from_slice(marker.text()).map_err(invalid)).transpose()
 }
 
 #[cfg(test)]

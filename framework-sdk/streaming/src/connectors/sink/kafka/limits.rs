@@ -2,22 +2,30 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+use krafka::__private::protocol::{Record, RecordBatch};
+use krafka::Compression;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::language::job::KafkaTarget;
+use crate::language::job::{KafkaCompression, KafkaTarget};
 
 /// The producer's buffer, less room for its own accounting.
 const MAX_MESSAGE_BYTES: u64 = (32 << 20) - 1024;
 /// The producer's default size of a record batch.
 const BATCH_BYTES: u64 = 16 << 10;
 const BATCH_HEADER_BYTES: u64 = 61;
+/// More than the fixed part of any codec's framing.
+const FRAME_BYTES: u64 = 128;
 
 /// The messages that a topic accepts.
 pub(crate) struct MessageLimits {
     key: Vec<String>,
-    /// Brokers apply this limit to a whole record batch.
+    /// Brokers apply this limit to a whole record batch, as it is sent and as it is stored.
     pub(super) max_bytes: u64,
+    pub(super) sent_codec: Compression,
+    /// Differs from `sent_codec` if the topic has a `compression.type` of its own.
+    pub(super) stored_codec: Compression,
     /// The topic is compacted.
     pub(super) needs_key: bool,
     /// See [`message_key`].
@@ -28,17 +36,26 @@ impl MessageLimits {
     /// Returns the limits that are known without asking a broker.
     pub(crate) fn new(target: &KafkaTarget) -> Self {
         let max_bytes = target.max_message_bytes.unwrap_or(u64::MAX).min(MAX_MESSAGE_BYTES);
-        Self { key: target.key.clone(), max_bytes, needs_key: false, legacy: false }
+        Self {
+            key: target.key.clone(),
+            max_bytes,
+            sent_codec: to_codec(target.compression),
+            stored_codec: Compression::None,
+            needs_key: false,
+            legacy: false,
+        }
     }
 
     /// Returns the size up to which the producer may combine messages.
     pub(super) fn batch_bytes(&self) -> usize {
-        usize::try_from((self.max_bytes / 2).clamp(1, BATCH_BYTES)).unwrap_or(1)
+        usize::try_from((self.max_bytes.saturating_sub(2 * FRAME_BYTES) / 2).clamp(1, BATCH_BYTES))
+            .unwrap_or(1)
     }
 
     /// Returns whether staged rows of this total size need to be checked.
     pub(crate) fn may_reject(&self, bytes: u64) -> bool {
-        self.needs_key || measure_batch(bytes * self.key.len() as u64, bytes) > self.max_bytes
+        self.needs_key
+            || self.add_codec_overhead(measure_batch(bytes * self.key.len() as u64, bytes)) > self.max_bytes
     }
 
     /// Returns why the topic would reject the row in `line`, if so.
@@ -52,9 +69,51 @@ impl MessageLimits {
             return Some("the column of `sink.key` is null, which a compacted topic rejects");
         }
 
-        let bytes = measure_batch(key.map_or(0, |key| key.len() as u64), line.len() as u64);
-        (bytes > self.max_bytes)
-            .then_some("the row exceeds the topic's `max.message.bytes` or `sink.max_message_bytes`")
+        if !self.fits(key.as_ref().map(String::as_bytes), line) {
+            return Some("the row exceeds the topic's `max.message.bytes` or `sink.max_message_bytes`");
+        }
+        None
+    }
+
+    /// Returns whether a batch of only this message is within the limit. Only one that is near or above it is compressed.
+    fn fits(&self, key: Option<&[u8]>, value: &[u8]) -> bool {
+        let plain_bytes = measure_batch(key.map_or(0, |key| key.len() as u64), value.len() as u64);
+        if self.add_codec_overhead(plain_bytes) <= self.max_bytes {
+            return true;
+        }
+
+        let fits_with = |codec: Compression| {
+            if codec == Compression::None {
+                return plain_bytes <= self.max_bytes;
+            }
+            let mut batch = RecordBatch::new().with_compression(codec);
+            batch.add_record(Record::new(
+                key.map(Bytes::copy_from_slice),
+                Some(Bytes::copy_from_slice(value)),
+            ));
+            batch.encode().is_ok_and(|encoded| encoded.len() as u64 <= self.max_bytes)
+        };
+        plain_bytes <= MAX_MESSAGE_BYTES
+            && fits_with(self.sent_codec)
+            && (self.stored_codec == self.sent_codec || fits_with(self.stored_codec))
+    }
+
+    /// Returns the most that a batch of `bytes` can grow to. Snappy has the worst bound, a sixth.
+    fn add_codec_overhead(&self, bytes: u64) -> u64 {
+        if self.sent_codec == Compression::None && self.stored_codec == Compression::None {
+            return bytes;
+        }
+        bytes + bytes / 6 + FRAME_BYTES
+    }
+}
+
+pub(super) fn to_codec(compression: KafkaCompression) -> Compression {
+    match compression {
+        KafkaCompression::None => Compression::None,
+        KafkaCompression::Gzip => Compression::Gzip,
+        KafkaCompression::Snappy => Compression::Snappy,
+        KafkaCompression::Lz4 => Compression::Lz4,
+        KafkaCompression::Zstd => Compression::Zstd,
     }
 }
 
@@ -103,7 +162,33 @@ pub(super) fn message_key(
 
 #[cfg(test)]
 mod tests {
+    use rand::rngs::SmallRng;
+    use rand::{Rng as _, SeedableRng as _};
+
     use super::*;
+
+    #[test]
+    fn the_limit_applies_to_a_message_as_it_is_sent_and_as_it_is_stored() {
+        let limits = |sent_codec, stored_codec| MessageLimits {
+            key: Vec::new(),
+            max_bytes: 1000,
+            sent_codec,
+            stored_codec,
+            needs_key: false,
+            legacy: false,
+        };
+        let repetitive = [b'x'; 5000];
+        let mut random = [0_u8; 930];
+        SmallRng::seed_from_u64(0).fill(&mut random[..]);
+        assert!(limits(Compression::None, Compression::None).rejection_reason(&random).is_none());
+
+        for codec in [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd] {
+            assert!(limits(codec, codec).rejection_reason(&repetitive).is_none(), "{codec:?}");
+            assert!(limits(codec, codec).rejection_reason(&random).is_some(), "{codec:?} makes it larger");
+            assert!(limits(codec, Compression::None).rejection_reason(&repetitive).is_some(), "{codec:?}");
+            assert!(limits(Compression::None, codec).rejection_reason(&repetitive).is_some(), "{codec:?}");
+        }
+    }
 
     #[test]
     fn a_legacy_job_keeps_the_bytes_of_its_keys() {

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use krafka::Kafka;
 use krafka::admin::{ConfigResource, CreateTopicsOptions, DescribeConfigsOptions, NewTopic};
 use krafka::error::{ErrorCode, KrafkaError};
+use krafka::{Compression, Kafka};
 use tracing::{debug, warn};
 
 use super::MessageLimits;
@@ -45,6 +45,15 @@ impl TopicConfig {
         if let Some(max_bytes) = self.0.get("max.message.bytes").and_then(|text| text.parse().ok()) {
             limits.max_bytes = limits.max_bytes.min(max_bytes);
         }
+
+        limits.stored_codec = match self.0.get("compression.type").map(String::as_str) {
+            Some("producer") => limits.sent_codec,
+            Some("gzip") => Compression::Gzip,
+            Some("snappy") => Compression::Snappy,
+            Some("lz4") => Compression::Lz4,
+            Some("zstd") => Compression::Zstd,
+            _ => Compression::None,
+        };
 
         limits.needs_key = self.0.get("cleanup.policy").is_some_and(|policy| policy.contains("compact"));
         if limits.needs_key && target.key.is_empty() {
