@@ -31,7 +31,7 @@ impl SplitEnumerator {
         match &job.source.input {
             Input::Files(dir) => Self::Files(Some(Box::new(FileEnumerator::new(job, dir)))),
             Input::Generator(generator) => Self::Generator(GeneratorEnumerator::new(*generator)),
-            Input::Kafka(topic) => Self::Kafka(Box::new(KafkaEnumerator::new(&job.name, topic))),
+            Input::Kafka(topic) => Self::Kafka(Box::new(KafkaEnumerator::new(job, topic))),
             Input::Received(receiver) => Self::Received(Box::new(WalEnumerator::new(job, receiver))),
         }
     }
@@ -97,10 +97,10 @@ impl SplitEnumerator {
         }
     }
 
-    /// Updates size estimates from the number and total size of the records in a batch.
-    pub(crate) fn update_estimates(&mut self, records: u64, bytes: u64) {
+    /// Updates size estimates from the number of records and of absent offsets in a batch, and from its size.
+    pub(crate) fn update_estimates(&mut self, records: u64, absent: u64, bytes: u64) {
         if let Self::Kafka(kafka) = self {
-            kafka.update_message_size(records, bytes);
+            kafka.update_estimates(records, absent, bytes);
         }
     }
 }

@@ -36,6 +36,8 @@ pub(crate) struct Scan {
     pub(crate) has_backlog: bool,
     /// The position must be committed even if the scan has no records.
     pub(crate) must_commit: bool,
+    /// The position after this scan holds the offsets at which a finite Kafka job ends.
+    pub(crate) fixes_end: bool,
     /// Unique ID of the source, if it has one. Distinguishes it from another with the same name.
     pub(crate) source: Option<String>,
     /// Backlog after the position, regardless of the limits. Only for sources measured in bytes.

@@ -45,7 +45,7 @@ pub(crate) fn validate_results(plan: &Plan, results: &[SlotResult]) -> Result<()
         };
 
         let planned: u64 = ranges.iter().map(|range| range.records).sum();
-        if result.records + result.absent != planned {
+        if result.records + result.absent != planned + result.surplus {
             return inconsistent(format!(
                 "slot {} read {} records, {planned} were planned",
                 result.slot, result.records
@@ -156,6 +156,7 @@ mod tests {
             attempt: format!("a{slot}"),
             records,
             absent: 0,
+            surplus: 0,
             bytes: 0,
             filtered: 1,
             late: 2,

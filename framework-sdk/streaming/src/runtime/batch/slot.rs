@@ -46,6 +46,7 @@ pub(crate) struct SlotRunner {
 pub(super) struct SlotProgress {
     records: u64,
     absent: u64,
+    surplus: u64,
     pub(super) bytes: u64,
     pub(super) filtered: u64,
     late: u64,
@@ -114,6 +115,9 @@ impl SlotRunner {
 
             progress.records += records;
             progress.absent += range.records.saturating_sub(records);
+            if matches!(self.reader, RangeReader::Kafka(_)) {
+                progress.surplus += records.saturating_sub(range.records);
+            }
         }
 
         progress
@@ -147,6 +151,7 @@ impl SlotRunner {
             attempt: task.attempt.clone(),
             records: progress.records,
             absent: progress.absent,
+            surplus: progress.surplus,
             bytes: progress.bytes,
             filtered: progress.filtered,
             late: progress.late,

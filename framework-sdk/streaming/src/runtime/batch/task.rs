@@ -67,6 +67,9 @@ pub(crate) struct SlotResult {
     /// Planned offsets that turned out to hold no record.
     #[serde(default)]
     pub(crate) absent: u64,
+    /// Kafka messages beyond the planned number, from a replica that is less compacted than the one that was surveyed.
+    #[serde(default)]
+    pub(crate) surplus: u64,
     /// Total size of the messages read, which cannot be derived from their offsets.
     #[serde(default)]
     pub(crate) bytes: u64,

@@ -10,6 +10,7 @@
 //! It has no knowledge of sockets or masters: the register, the executors and the probe are injected.
 
 mod early_merge;
+mod kafka;
 mod notes;
 mod planning;
 mod storage;
@@ -204,6 +205,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 None => self.plan_first().await?,
             }
             Box::pin(self.details.flush(&self.setup.store, self.register.finished)).await;
+            self.report_mirror().await?;
 
             due = started + self.setup.job.batch.interval;
             let runs_at_once = match &self.register.plan {
@@ -218,6 +220,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             is_resuming = false;
         }
 
+        self.flush_mirror().await?;
         self.sweep().await;
         for note in &self.extension.notes {
             info!(note, "note on the job");
@@ -252,6 +255,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             }
         }
 
+        self.resume_end_offsets();
         self.load_state().await?;
         self.stalls.set(StallReason::Checkpoint, None);
 
@@ -264,6 +268,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     async fn run_publish_only(&mut self) -> Result<(), EngineError> {
         self.publish().await?;
         self.mark_published().await?;
+        self.flush_mirror().await?;
         info!(batch = self.register.committed.batch, "all committed output is published; stopping");
         Ok(())
     }
@@ -313,6 +318,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.update_status(&mut register, &mut extension, plan.records, ms);
         register.limit_records =
             backpressure::next_limit(&self.setup.job, register.limit_records, &register.stats);
+        // Back-pressure limits the planned number, which includes offsets without a record. The status must not.
+        if let Some(stats) = register.stats.last_mut() {
+            stats.records = register.totals.records - self.register.totals.records;
+        }
 
         // The commit point: one fenced write holds the position, the state, the list of outputs and the next plan.
         self.setup.probe.reach(Point::BeforeCommit, batch).await?;
@@ -382,11 +391,13 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     ) -> Result<RegisterExtension, EngineError> {
         let records = results.iter().map(|result| result.records).sum();
         let bytes = results.iter().map(|result| result.bytes).sum();
-        self.enumerator.update_estimates(records, bytes);
+        let absent = results.iter().map(|result| result.absent).sum();
+        self.enumerator.update_estimates(records, absent, bytes);
         batch::validate_results(plan, results)?;
 
         let mut extension = self.extension.clone();
         extension.files = extension.planned_files.take();
+        extension.end_offsets = extension.end_offsets.after_commit(plan.end_of_input);
         extension.paths = shared_dirs::list_paths(&self.setup.job);
 
         // A column is absent only while no slot of any batch has seen it.
@@ -419,8 +430,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             ..register.batch_stats(unix_time_ms().cast_signed())
         };
         register.push_stats(stats);
-        register.warning =
-            self.setup.slots.warning().map(|text| text.chars().take(MAX_ERROR_CHARS).collect());
+        register.warning = self.find_warning();
     }
 
     fn record_commit(&mut self, records: u64, commit_ms: u64) {
@@ -523,6 +533,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         }
         self.publisher.publish(&self.register, &self.setup.store, &self.setup.probe, &self.stalls).await?;
         self.stalls.set_published(self.register.committed.batch);
+        self.mirror_position();
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::Register;
+use super::{EndOffsets, Register};
 use crate::language::job::{Input, Job, Rules};
 use crate::storage::FileRef;
 use crate::storage::file_index::IndexSnapshot;
@@ -25,6 +25,8 @@ pub(crate) struct RegisterExtension {
     /// The job has no watermark before the end of its input, so no record is late.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) holds_watermark: bool,
+    #[serde(skip_serializing_if = "EndOffsets::is_open")]
+    pub(crate) end_offsets: EndOffsets,
     /// The file index as of the last commit. `None` for other sources, and until a released position is migrated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) files: Option<IndexSnapshot>,
@@ -62,7 +64,9 @@ impl RegisterExtension {
         let is_new = register.committed.batch == 0 && register.plan.is_none() && register.from.is_none();
         let source = &job.source;
         let has_delay = source.event_time.as_ref().is_none_or(|time| time.has_watermark_delay);
-        let can_hold = source.finite && matches!(source.input, Input::Files(_)) && !has_delay;
+        let can_hold =
+            source.finite && matches!(source.input, Input::Files(_) | Input::Kafka(_)) && !has_delay;
+        self.end_offsets = self.end_offsets.after_restart(source.finite, register.plan.is_some());
         self.planned_files.take_if(|_| register.plan.is_none());
         self.legacy &= !is_new;
         if is_new {

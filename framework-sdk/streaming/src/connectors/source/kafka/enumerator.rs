@@ -1,64 +1,100 @@
 //! Kafka split enumerator: finds how far each partition can be read, and divides a batch among the partitions.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use krafka::admin::{AdminClient, OffsetSpec};
+use tepui_std_ext::clock::unix_time_ms;
 use tokio::time::Instant;
-use tracing::warn;
+use tracing::{debug, warn};
 
-use super::partition_name;
-use crate::connectors::kafka::{KafkaFault, connect, describe_topic, list_offsets};
+use super::backlog::{self, PartitionBacklog};
+use super::mirror::GroupMirror;
+use super::offsets::{TopicOffsets, fetch_offsets};
+use super::start::{self, Offsets};
+use super::survey::survey_backlogs;
+use crate::connectors::kafka::{Connection, KafkaFault};
 use crate::connectors::source::SourceError;
-use crate::connectors::source::scan::{Chunk, Scan, ScanLimits};
-use crate::language::job::{Begin, KafkaTopic, OnGap};
-use crate::storage::position::{FilePosition, Position};
+use crate::connectors::source::scan::{Scan, ScanLimits};
+use crate::language::job::{Begin, Job, KafkaTopic};
+use crate::storage::position::Position;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The start and end offsets of a partition.
-#[derive(Clone, Copy, Debug)]
-struct PartitionOffsets {
-    first: u64,
-    /// Last stable offset: messages after an open transaction cannot be read yet.
-    stable: u64,
-    /// High watermark: the offset after the last message.
-    high: u64,
-}
-
 /// Assumed message size in bytes, until one has been measured.
 const DEFAULT_MESSAGE_BYTES: u64 = 32 << 10;
+/// With more offsets than this for each message, a survey is worth its second fetch.
+const MAX_DENSE_OFFSETS: u64 = 3;
+/// How long a survey goes on before its batch is planned with what it has found.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Where the input ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum InputEnd {
+    Never,
+    /// At the high watermarks that the next scan sees.
+    Pending,
+    /// At the `size` of each partition in the position.
+    Fixed,
+}
 
 /// Split enumerator for one topic.
 pub(crate) struct KafkaEnumerator {
     job: String,
     topic: KafkaTopic,
-    client: Option<AdminClient>,
+    connection: Option<Connection>,
     warned_at: Option<Instant>,
     /// Average size of recent messages in bytes.
-    message_bytes: u64,
+    message_bytes: Option<u64>,
+    /// Most of the recent offsets held no message.
+    is_sparse: bool,
+    end: InputEnd,
+    /// Started by the first commit, if the job has a `mirror_group`.
+    mirror: Option<GroupMirror>,
 }
 
 impl KafkaEnumerator {
-    pub(crate) fn new(job: &str, topic: &KafkaTopic) -> Self {
+    pub(crate) fn new(job: &Job, topic: &KafkaTopic) -> Self {
         Self {
-            job: job.to_owned(),
+            job: job.name.clone(),
             topic: topic.clone(),
-            client: None,
+            connection: None,
             warned_at: None,
-            message_bytes: DEFAULT_MESSAGE_BYTES,
+            message_bytes: None,
+            is_sparse: false,
+            end: if job.source.finite { InputEnd::Pending } else { InputEnd::Never },
+            mirror: None,
         }
     }
 
-    /// Updates the average message size, which cannot be derived from offsets.
-    pub(crate) fn update_message_size(&mut self, messages: u64, bytes: u64) {
+    /// Takes the end of the input from the position, where an earlier driver has put it.
+    pub(crate) fn keep_end(&mut self) {
+        self.end = InputEnd::Fixed;
+    }
+
+    /// Learns from a batch what offsets do not tell: how many of them are `absent`, and how large messages are.
+    pub(crate) fn update_estimates(&mut self, messages: u64, absent: u64, bytes: u64) {
         if let Some(average) = bytes.checked_div(messages) {
-            self.message_bytes = average.max(1);
+            self.message_bytes = Some(average.max(1));
         }
+        // A surveyed batch has no absent offsets, so only a survey can tell that the messages are dense again.
+        self.is_sparse |= messages + absent > messages * MAX_DENSE_OFFSETS;
+    }
+
+    /// Hands a committed position to the job's mirror, if it has one. It does not wait.
+    pub(crate) fn mirror_position(&mut self, position: &Position) {
+        match (&self.mirror, &self.topic.mirror_group) {
+            (Some(mirror), _) => mirror.update(position),
+            (None, Some(group)) if !position.is_empty() => {
+                self.mirror = Some(GroupMirror::start(&self.job, &self.topic, group, position));
+            }
+            (None, _) => {}
+        }
+    }
+
+    pub(crate) fn mirror(&self) -> Option<&GroupMirror> {
+        self.mirror.as_ref()
     }
 
     /// Returns the input after `position`. While the cluster is unreachable, warns and returns an empty scan, so the
-    /// stream waits.
+    /// stream waits. The caller must plan a scan that it must commit, and give the resulting position to the next.
     ///
     /// # Errors
     /// If the topic cannot be read, or no longer contains the next offsets.
@@ -67,241 +103,115 @@ impl KafkaEnumerator {
         position: &Position,
         limits: ScanLimits,
     ) -> Result<Scan, SourceError> {
-        let (source, offsets) = match self.fetch_offsets().await {
-            Ok(offsets) => offsets,
-            Err(error) if error.transient => {
-                self.client = None;
+        match Box::pin(self.try_scan(position, limits)).await {
+            Err(SourceError::Kafka(fault)) if fault.transient => {
+                self.connection = None;
                 if self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
                     warn!(
                         topic = self.topic.topic,
-                        reason = error.message,
+                        reason = fault.message,
                         "Kafka is unavailable; the stream waits for its source"
                     );
                     self.warned_at = Some(Instant::now());
                 }
-                return Ok(Scan { stall_reason: Some(error.to_string()), ..Scan::default() });
+                Ok(Scan { stall_reason: Some(fault.to_string()), ..Scan::default() })
             }
-            Err(error) => return Err(error.into()),
-        };
-
-        self.warned_at = None;
-        let records = limits.records.min(limits.bytes / self.message_bytes).max(1);
-        Ok(Scan { source: Some(source), ..plan(&self.topic, position, &offsets, records)? })
+            result => {
+                self.warned_at = None;
+                result
+            }
+        }
     }
 
     /// Returns the error if the cluster is unreachable.
     pub(crate) async fn check_availability(&mut self) -> Option<String> {
         let error = self.fetch_offsets().await.err()?;
-        self.client = None;
+        self.connection = None;
         Some(error.to_string())
     }
 
+    async fn try_scan(&mut self, position: &Position, limits: ScanLimits) -> Result<Scan, SourceError> {
+        let is_first_scan = position.is_empty();
+        let found = if is_first_scan { self.look_up_start().await? } else { Offsets::new() };
+
+        // These follow the lookup, so that a consumer that still runs cannot have committed beyond them.
+        let (source, mut offsets) = self.fetch_offsets().await?;
+        let starts =
+            if is_first_scan { start::choose(&self.topic, &found, &offsets)? } else { Offsets::new() };
+        if self.end == InputEnd::Fixed {
+            offsets = backlog::limit_to_end(&self.topic, position, &offsets)?;
+        }
+
+        let mut backlogs = backlog::list_backlogs(&self.topic, position, &starts, &offsets)?;
+        let stall_reason = match self.end {
+            InputEnd::Never => None,
+            InputEnd::Pending | InputEnd::Fixed => backlog::describe_open_transaction(&backlogs),
+        };
+        self.divide(&mut backlogs, limits).await;
+        let mut scan = Scan { source: Some(source), stall_reason, ..backlog::into_scan(backlogs) };
+
+        // A later driver would find another start or end, so they are stored even if there is nothing to read.
+        scan.must_commit |= is_first_scan && (self.topic.from == Begin::Latest || self.topic.start.is_some());
+        if self.end == InputEnd::Pending {
+            self.end = InputEnd::Fixed;
+            scan.fixes_end = true;
+            scan.must_commit = true;
+        }
+        Ok(scan)
+    }
+
+    async fn look_up_start(&mut self) -> Result<Offsets, KafkaFault> {
+        let Some(start) = &self.topic.start else { return Ok(Offsets::new()) };
+        let kafka = Connection::ensure(&mut self.connection, &self.topic.cluster, &self.job).await?;
+        let (_, offsets) = fetch_offsets(kafka, &self.topic.topic).await?;
+        start::look_up(kafka, &self.topic.topic, &start.point, &offsets, unix_time_ms().cast_signed()).await
+    }
+
     /// Returns the topic ID and the offsets of its partitions.
-    async fn fetch_offsets(&mut self) -> Result<(String, BTreeMap<i32, PartitionOffsets>), KafkaFault> {
-        let client = match self.client.take() {
-            Some(client) => client,
-            None => connect(&self.topic.cluster, &self.job).await?.admin(),
-        };
-        let client = &*self.client.insert(client);
-
-        let topic = &self.topic.topic;
-        let described = describe_topic(client, topic).await?;
-        let partitions: Vec<i32> = described.partitions.iter().map(|found| found.partition).collect();
-
-        let fetch = |spec, committed| list_offsets(client, topic, &partitions, spec, committed);
-        // Fetch the last stable offset first, so that timing cannot put it past the high watermark.
-        let (first, stable) =
-            tokio::try_join!(fetch(OffsetSpec::Earliest, false), fetch(OffsetSpec::Latest, true))?;
-        let high = fetch(OffsetSpec::Latest, false).await?;
-
-        let offsets = partitions.iter().filter_map(|partition| {
-            let first = *first.get(partition)?;
-            let stable = *stable.get(partition)?;
-            Some((*partition, PartitionOffsets { first, stable, high: (*high.get(partition)?).max(stable) }))
-        });
-        Ok((uuid::Uuid::from_bytes(described.topic_id).to_string(), offsets.collect()))
+    async fn fetch_offsets(&mut self) -> Result<(String, TopicOffsets), KafkaFault> {
+        let kafka = Connection::ensure(&mut self.connection, &self.topic.cluster, &self.job).await?;
+        fetch_offsets(kafka, &self.topic.topic).await
     }
-}
 
-/// What one partition has to read.
-struct PartitionBacklog {
-    name: String,
-    start: u64,
-    /// Number of offsets from `start` to the last stable offset.
-    readable: u64,
-    high: u64,
-    /// The partition's entry in the position.
-    at: Option<FilePosition>,
-}
+    /// Gives each backlog its share of a batch, with a survey if the offsets say too little.
+    async fn divide(&mut self, backlogs: &mut [PartitionBacklog], limits: ScanLimits) {
+        let estimate = limits.bytes / self.message_bytes.unwrap_or(DEFAULT_MESSAGE_BYTES);
+        let records = limits.records.min(estimate).max(1);
+        let readable: u64 = backlogs.iter().map(|backlog| backlog.readable).sum();
 
-/// Divides `records` among the partitions. Those with a small backlog are read in full, and the others get equal
-/// shares.
-fn plan(
-    topic: &KafkaTopic,
-    position: &Position,
-    offsets: &BTreeMap<i32, PartitionOffsets>,
-    records: u64,
-) -> Result<Scan, SourceError> {
-    let is_first_scan = position.is_empty();
-    let mut backlogs = Vec::new();
-    for (partition, PartitionOffsets { first, stable, high }) in offsets {
-        let name = partition_name(&topic.topic, *partition);
-        let at = position.get(&name).cloned();
-        let mut start = match &at {
-            Some(at) => at.offset,
-            None if is_first_scan && topic.from == Begin::Latest => *stable,
-            None => *first,
-        };
-
-        if start < *first {
-            if topic.on_gap == OnGap::Fail {
-                return Err(SourceError::Gap { partition: name, from: start, to: *first });
+        if readable > records && (self.is_sparse || self.message_bytes.is_none()) {
+            // The survey measures the messages, so it needs no assumption about their size.
+            backlog::divide(backlogs, if self.message_bytes.is_some() { records } else { limits.records });
+            match self.survey(backlogs, limits.bytes).await {
+                Ok(()) => return,
+                // The slots retry, and report what is wrong with the topic.
+                Err(fault) => {
+                    debug!(reason = fault.message, "survey failed; planning by offsets");
+                    self.connection = None;
+                }
             }
-            warn!(partition = name, from = start, to = first, "messages were deleted before they were read");
-            start = *first;
         }
-        if start > *stable {
-            let detail = format!("it ends at offset {stable}, but offsets up to {start} have been read");
-            return Err(SourceError::Changed { file: name, detail });
+        backlog::divide(backlogs, records);
+    }
+
+    async fn survey(&mut self, backlogs: &mut [PartitionBacklog], max_bytes: u64) -> Result<(), KafkaFault> {
+        let kafka = Connection::ensure(&mut self.connection, &self.topic.cluster, &self.job).await?;
+        survey_backlogs(kafka, &self.topic.topic, backlogs, max_bytes, Instant::now() + SURVEY_TIMEOUT)
+            .await?;
+
+        let mut offsets = 0;
+        let mut messages = 0;
+        let mut bytes = 0;
+        for backlog in backlogs {
+            if let Some(survey) = &backlog.survey {
+                offsets += survey.end - backlog.start;
+                messages += survey.offsets.len() as u64;
+                bytes += survey.bytes;
+            }
         }
 
-        backlogs.push(PartitionBacklog { name, start, readable: stable - start, high: *high, at });
-    }
-
-    // Messages held back by an open transaction may still be committed.
-    let is_stable = backlogs.iter().all(|backlog| backlog.readable == backlog.high - backlog.start);
-    let exhausted = is_stable && backlogs.iter().map(|backlog| backlog.readable).sum::<u64>() <= records;
-
-    // Smallest first, so that the larger ones share what those leave.
-    backlogs.sort_by(|a, b| (a.readable, &a.name).cmp(&(b.readable, &b.name)));
-    let count = backlogs.len() as u64;
-    let mut left = records;
-    let mut chunks = Vec::new();
-    for (PartitionBacklog { name, start, readable, high, at }, number) in backlogs.into_iter().zip(0..) {
-        let taken = readable.min(left.div_ceil(count - number));
-        left -= taken;
-        let end = start + taken;
-
-        let is_known = at.as_ref().is_some_and(|at| at.offset == end && at.done == (end == high));
-        // Record a partition's start even if it has nothing to read, so that later deletions are detected as gaps.
-        if is_known {
-            continue;
-        }
-        chunks.push(Chunk {
-            file: name,
-            start,
-            data: Vec::new(),
-            blocks: Vec::new(),
-            ends: (1..=usize::try_from(taken).unwrap_or(usize::MAX)).collect(),
-            after: FilePosition {
-                offset: end,
-                records: at.as_ref().map_or(0, |at| at.records) + taken,
-                size: high,
-                done: end == high,
-                event_ms: at.and_then(|at| at.event_ms),
-            },
-        });
-    }
-
-    let must_commit = is_first_scan && topic.from == Begin::Latest && !chunks.is_empty();
-    Ok(Scan { chunks, exhausted, has_backlog: left == 0, must_commit, ..Scan::default() })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::language::job::{Input, Job};
-
-    fn topic(extra: &str) -> KafkaTopic {
-        let text = format!(
-            "name = 'a'\n[source]\nkind = 'kafka'\nbrokers = 'h:1'\ntopic = 't'\ncolumns = [{{ name = 'x' }}]\n{extra}\n\
-             [sink]\nkind = 'files'\npath = '/out'\n[checkpoint]\npath = '/state'\n"
-        );
-        let Input::Kafka(topic) = Job::from_toml_str(&text).unwrap().source.input else {
-            panic!("unexpected input kind")
-        };
-        *topic
-    }
-
-    fn partition_offsets<const N: usize>(all: [(i32, (u64, u64)); N]) -> BTreeMap<i32, PartitionOffsets> {
-        all.map(|(partition, (first, stable))| (partition, PartitionOffsets { first, stable, high: stable }))
-            .into()
-    }
-
-    fn ranges(scan: &Scan) -> Vec<(&str, u64, u64)> {
-        scan.chunks.iter().map(|chunk| (&*chunk.file, chunk.start, chunk.after.offset)).collect()
-    }
-
-    #[test]
-    fn partitions_share_a_batch() {
-        let offsets = partition_offsets([(0, (0, 100)), (1, (5, 8)), (2, (0, 0)), (10, (0, 100))]);
-        let scan = plan(&topic(""), &Position::new(), &offsets, 43).unwrap();
-        assert_eq!(ranges(&scan), [("t-2", 0, 0), ("t-1", 5, 8), ("t-0", 0, 20), ("t-10", 0, 20)]);
-        assert!(!scan.exhausted && !scan.must_commit);
-        let position: Position = scan.chunks.into_iter().map(|chunk| (chunk.file, chunk.after)).collect();
-        let rest = plan(&topic(""), &position, &offsets, 1000).unwrap();
-        assert_eq!(ranges(&rest), [("t-0", 20, 100), ("t-10", 20, 100)]);
-        assert!(rest.exhausted);
-        let small = plan(&topic(""), &position, &offsets, 1).unwrap();
-        assert_eq!(ranges(&small), [("t-0", 20, 21)]);
-        let mut position = position;
-        position.get_mut("t-10").unwrap().done = true;
-        let small = plan(&topic(""), &position, &offsets, 1).unwrap();
-        assert_eq!(
-            ranges(&small),
-            [("t-0", 20, 21), ("t-10", 20, 20)],
-            "a new backlog is recorded even if nothing is read"
-        );
-    }
-
-    #[test]
-    fn an_open_transaction_delays_the_end_of_input() {
-        let at = FilePosition { offset: 5, records: 5, size: 5, done: true, event_ms: None };
-        let position = Position::from([("t-0".to_owned(), at)]);
-        let open = BTreeMap::from([(0, PartitionOffsets { first: 0, stable: 5, high: 10 })]);
-        assert!(!plan(&topic(""), &position, &open, 100).unwrap().exhausted);
-        assert!(plan(&topic(""), &position, &partition_offsets([(0, (0, 5))]), 100).unwrap().exhausted);
-    }
-
-    #[test]
-    fn a_gap_is_detected_in_a_partition_that_was_never_read() {
-        let scan =
-            plan(&topic(""), &Position::new(), &partition_offsets([(0, (0, 3)), (1, (0, 0))]), 100).unwrap();
-        let position: Position = scan.chunks.into_iter().map(|chunk| (chunk.file, chunk.after)).collect();
-        let error =
-            plan(&topic(""), &position, &partition_offsets([(0, (0, 3)), (1, (20, 30))]), 100).unwrap_err();
-        assert!(error.to_string().starts_with("offsets 0 to 20 of t-1 were deleted"), "{error}");
-    }
-
-    #[test]
-    fn the_start_offset_of_from_latest_is_recorded_immediately() {
-        let latest = topic("from = 'latest'");
-        let scan = plan(&latest, &Position::new(), &partition_offsets([(0, (0, 7))]), 9).unwrap();
-        assert_eq!((ranges(&scan), scan.must_commit), (vec![("t-0", 7, 7)], true));
-        let position: Position = scan.chunks.into_iter().map(|chunk| (chunk.file, chunk.after)).collect();
-        let offsets = partition_offsets([(0, (0, 9)), (1, (0, 2))]);
-        let scan = plan(&latest, &position, &offsets, 9).unwrap();
-        assert_eq!(
-            ranges(&scan),
-            [("t-0", 7, 9), ("t-1", 0, 2)],
-            "a partition added later is read from its beginning"
-        );
-        assert!(!scan.must_commit);
-    }
-
-    #[test]
-    fn a_gap_is_an_error_unless_on_gap_is_skip() {
-        let at = |offset| FilePosition { offset, records: 0, size: 9, done: false, event_ms: None };
-        let offsets = partition_offsets([(0, (20, 30))]);
-        let position = Position::from([("t-0".to_owned(), at(5))]);
-        let error = plan(&topic(""), &position, &offsets, 100).unwrap_err().to_string();
-        assert!(error.starts_with("offsets 5 to 20 of t-0 were deleted before they were read"), "{error}");
-        let skipping = plan(&topic("on_gap = 'skip'"), &position, &offsets, 100).unwrap();
-        assert_eq!(ranges(&skipping), [("t-0", 20, 30)]);
-        let gone = BTreeMap::from([(0, PartitionOffsets { first: 30, stable: 30, high: 30 })]);
-        let skipped = plan(&topic("on_gap = 'skip'"), &position, &gone, 100).unwrap();
-        assert!(skipped.chunks[0].after.done, "nothing is left to wait for");
-        let error = plan(&topic(""), &Position::from([("t-0".to_owned(), at(31))]), &offsets, 9).unwrap_err();
-        assert!(error.to_string().contains("it ends at offset 30"), "{error}");
+        self.is_sparse = false;
+        self.update_estimates(messages, offsets.saturating_sub(messages), bytes);
+        Ok(())
     }
 }

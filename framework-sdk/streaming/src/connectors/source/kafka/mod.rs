@@ -1,24 +1,39 @@
 //! The Kafka source. A position is the next offset of each partition, and a range can be replayed.
 //!
-//! Reads use `read_committed` isolation. A planned range counts offsets, not messages: some offsets hold transaction
-//! markers or were removed by compaction, and how many is known only after reading the range. No consumer group is read
-//! or written. The position lives only in the job's register, so no other client can move it.
+//! Reads use `read_committed` isolation. A planned range is a span of offsets, and its number of records is an
+//! estimate: some offsets hold transaction markers or were removed by compaction. The position lives only in the job's
+//! register, so no other client can move it. A consumer group may give the start or get a copy, but is not used for
+//! recovery.
 //!
 //! ```text
 //! enumerator.rs  split enumerator: partition offsets → input of the next batch (driver)
+//!   offsets.rs   how far each partition can be read
+//!   start.rs     where a job without a position starts
+//!   backlog.rs   the end of a finite job, and each partition's share of a batch
+//!   survey.rs    which offsets of a sparse partition hold messages
+//! mirror.rs      copies the committed position to a consumer group (driver)
 //! reader.rs      reads exactly one range (executors)
-//! append_time.rs the broker's timestamps of a LogAppendTime topic
 //! message.rs     a message → typed values
+//! sample.rs      some messages, from which columns are inferred
 //! ```
 
-mod append_time;
+mod backlog;
 mod enumerator;
 mod message;
+mod mirror;
+mod offsets;
 mod reader;
+mod sample;
+mod start;
+mod survey;
 
 pub(crate) use enumerator::KafkaEnumerator;
 pub(crate) use message::{Message, MessageDecoder};
 pub(crate) use reader::KafkaRangeReader;
+pub(crate) use sample::sample_messages;
+
+/// Maximum number of partitions that the driver searches or fetches at a time.
+const MAX_CONCURRENT_PARTITIONS: usize = 8;
 
 /// Returns the name of a partition, as used in positions, ranges and errors.
 fn partition_name(topic: &str, partition: i32) -> String {

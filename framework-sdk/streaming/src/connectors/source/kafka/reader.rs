@@ -2,26 +2,20 @@
 
 use std::time::Duration;
 
-use krafka::consumer::{AutoOffsetReset, Consumer, ConsumerRecord, IsolationLevel};
-use krafka::{Kafka, KrafkaError};
+use krafka::admin::OffsetSpec;
 use tepui_sdk::backoff::Backoff;
-use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::append_time::apply_append_times;
 use super::message::Message;
 use super::parse_partition;
-use crate::connectors::kafka::{KafkaFault, connect};
+use crate::connectors::kafka::{
+    ClientRuntime, Connection, FetchError, KafkaFault, PartitionCursor, list_offsets,
+};
 use crate::connectors::source::SourceError;
-use crate::language::job::{KafkaTopic, OnGap, Taken};
+use crate::language::job::{KafkaTopic, OnGap};
 use crate::storage::position::Range;
 
-/// Maximum number of messages per chunk.
-const MAX_CHUNK_MESSAGES: i32 = 10_000;
-/// Initial poll timeout. It is short because planned offsets already exist, and doubles after each poll without
-/// progress.
-const INITIAL_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to retry an unresponsive cluster before the slot fails.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -29,20 +23,28 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Reads ranges of one topic.
 pub(crate) struct KafkaRangeReader {
+    fetcher: RangeFetcher,
+    /// Started by the first read.
+    runtime: Option<ClientRuntime>,
+}
+
+struct RangeFetcher {
     job: String,
     topic: KafkaTopic,
-    consumer: Option<(Consumer, Kafka)>,
-    /// The consumer's current partition and offset.
-    position: Option<(i32, u64)>,
+    connection: Option<Connection>,
+    /// The rest of the range that is being read.
+    cursor: Option<PartitionCursor>,
 }
 
 impl KafkaRangeReader {
     pub(crate) fn new(job: &str, topic: &KafkaTopic) -> Self {
-        Self { job: job.to_owned(), topic: topic.clone(), consumer: None, position: None }
+        let fetcher =
+            RangeFetcher { job: job.to_owned(), topic: topic.clone(), connection: None, cursor: None };
+        Self { fetcher, runtime: None }
     }
 
     /// Returns the next messages of `range` from offset `at`, and advances `at` past them. There may be none, because
-    /// not every offset holds a message. Blocking: call it from a runtime's blocking thread.
+    /// not every offset holds a message. Blocking.
     ///
     /// # Errors
     /// If the messages can no longer be read.
@@ -53,48 +55,57 @@ impl KafkaRangeReader {
         };
         let partition = parse_partition(&range.file).ok_or_else(invalid_name)?;
 
-        Handle::current().block_on(async {
-            let start = Instant::now();
-            let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-            let before = *at;
-            let mut poll_timeout = INITIAL_POLL_TIMEOUT;
-            loop {
-                match self.fetch_chunk(partition, range, at, poll_timeout).await {
-                    Ok(messages) if *at > before => return Ok(messages),
-                    // A client that has seen errors keeps increasing its backoff, so use a new one.
-                    Ok(_) if start.elapsed() < RETRY_TIMEOUT => {
-                        self.consumer = None;
-                        poll_timeout *= 2;
-                    }
-                    Ok(_) => {
-                        let message = format!(
-                            "timed out fetching offset {at} of {}; check this user's read access",
-                            range.file
-                        );
-                        return Err(KafkaFault { message, transient: true }.into());
-                    }
-                    // This is longer than any leader election, so the topic was recreated or truncated.
-                    Err(FetchError::OutOfRange) if start.elapsed() >= RETRY_TIMEOUT => {
-                        let detail = format!("offset {at} was planned but no longer exists");
-                        return Err(SourceError::Changed { file: range.file.clone(), detail });
-                    }
-                    Err(FetchError::OutOfRange) => self.handle_gap(partition, range, at).await?,
-                    Err(FetchError::Kafka(error)) if error.transient && start.elapsed() < RETRY_TIMEOUT => {
-                        debug!(partition = range.file, reason = error.message, "fetch failed; retrying");
-                        self.consumer = None;
-                        tokio::time::sleep(backoff.next(rand::random())).await;
-                    }
-                    Err(FetchError::Kafka(error)) => {
-                        self.consumer = None;
-                        return Err(error.into());
-                    }
-                }
+        let runtime = match self.runtime.take() {
+            Some(runtime) => runtime,
+            None => ClientRuntime::start()?,
+        };
+        self.runtime.insert(runtime).block_on(Box::pin(self.fetcher.read(partition, range, at)))
+    }
+}
 
-                if *at >= range.end {
-                    return Ok(Vec::new());
+impl RangeFetcher {
+    async fn read(
+        &mut self,
+        partition: i32,
+        range: &Range,
+        at: &mut u64,
+    ) -> Result<Vec<Message>, SourceError> {
+        let start = Instant::now();
+        let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        let before = *at;
+        loop {
+            let fault = match self.fetch_chunk(partition, range, at).await {
+                Ok(messages) if *at > before => return Ok(messages),
+                Ok(_) => KafkaFault::transient(format!(
+                    "the brokers have no data at offset {at} of {}",
+                    range.file
+                )),
+                // This is longer than any leader election, so the topic was recreated or truncated.
+                Err(FetchError::OutOfRange) if start.elapsed() >= RETRY_TIMEOUT => {
+                    let detail = format!("offset {at} was planned but no longer exists");
+                    return Err(SourceError::Changed { file: range.file.clone(), detail });
                 }
+                Err(FetchError::OutOfRange) => match self.find_first_offset(partition).await {
+                    Ok(first) if first > *at => return self.skip_gap(range, at, first).map(|()| Vec::new()),
+                    // A lagging broker does not have the offset yet.
+                    Ok(_) => {
+                        self.connection = None;
+                        tokio::time::sleep(MAX_RETRY_DELAY).await;
+                        continue;
+                    }
+                    Err(fault) => fault,
+                },
+                Err(FetchError::Kafka(fault)) => fault,
+            };
+
+            // A new client also finds the partition's current leader.
+            self.connection = None;
+            if !fault.transient || start.elapsed() >= RETRY_TIMEOUT {
+                return Err(fault.into());
             }
-        })
+            debug!(partition = range.file, reason = fault.message, "fetch failed; retrying");
+            tokio::time::sleep(backoff.next(rand::random())).await;
+        }
     }
 
     async fn fetch_chunk(
@@ -102,85 +113,38 @@ impl KafkaRangeReader {
         partition: i32,
         range: &Range,
         at: &mut u64,
-        poll_timeout: Duration,
     ) -> Result<Vec<Message>, FetchError> {
-        let topic = self.topic.topic.clone();
-        if self.consumer.is_none() {
-            self.position = None;
-            let kafka = connect(&self.topic.cluster, &self.job).await?;
-            let consumer = kafka
-                .consumer_without_group()
-                .isolation_level(IsolationLevel::ReadCommitted)
-                .auto_offset_reset(AutoOffsetReset::None)
-                .enable_auto_commit(false)
-                .max_poll_records(MAX_CHUNK_MESSAGES)
-                .max_buffered_records(2 * MAX_CHUNK_MESSAGES)
-                .metrics_push(false);
-            self.consumer = Some((consumer.build().await?, kafka));
-        }
-        let Some((consumer, kafka)) = &self.consumer else { return Ok(Vec::new()) };
+        let connection = Connection::ensure(&mut self.connection, &self.topic.cluster, &self.job);
+        let kafka = connection.await.map_err(FetchError::Kafka)?;
 
-        if self.position != Some((partition, *at)) {
-            self.position = None;
-            consumer.assign(&topic, vec![partition]).await?;
-            consumer.seek(&topic, partition, i64::try_from(*at).unwrap_or(i64::MAX)).await?;
-        }
-
-        let mut records = match consumer.poll(poll_timeout).await {
-            Err(KrafkaError::NoOffset { .. }) => return Err(FetchError::OutOfRange),
-            records => records?,
+        let unread = *at..range.end;
+        let mut cursor = match self.cursor.take() {
+            Some(cursor) if cursor.is_at(partition, &unread) => cursor,
+            _ => PartitionCursor::new(&self.topic.topic, partition, unread),
         };
+        let messages = cursor.read(kafka).await?;
 
-        // Offsets without a message may follow the last message.
-        let last = records.last().map(|record| offset(record) + 1);
-        let position = consumer.position(&topic, partition).await.and_then(|next| u64::try_from(next).ok());
-        let next = last.max(position).unwrap_or(*at);
-        records.retain(|record| offset(record) < range.end);
-        if self.topic.taken.contains(&Taken::Timestamp) {
-            apply_append_times(kafka, &mut records).await?;
+        *at = cursor.offset();
+        if !cursor.is_done() {
+            self.cursor = Some(cursor);
         }
-
-        self.position = Some((partition, next));
-        *at = next.min(range.end);
-        Ok(records.into_iter().map(Message::from).collect())
+        Ok(messages)
     }
 
-    /// Handles an out-of-range offset. It was either deleted, or a lagging broker does not have it yet.
-    async fn handle_gap(&mut self, partition: i32, range: &Range, at: &mut u64) -> Result<(), SourceError> {
-        self.position = None;
-        let Some((consumer, _)) = &self.consumer else { return Ok(()) };
-        let watermarks =
-            consumer.fetch_watermarks(&self.topic.topic, partition).await.map_err(KafkaFault::from)?;
-        let first = u64::try_from(watermarks.0).unwrap_or_default();
-        if first <= *at {
-            tokio::time::sleep(MAX_RETRY_DELAY).await;
-            return Ok(());
-        }
+    async fn find_first_offset(&mut self, partition: i32) -> Result<u64, KafkaFault> {
+        let admin = Connection::ensure(&mut self.connection, &self.topic.cluster, &self.job).await?.admin();
+        let firsts =
+            list_offsets(&admin, &self.topic.topic, &[partition], OffsetSpec::Earliest, false).await?;
+        Ok(firsts.get(&partition).copied().unwrap_or_default())
+    }
 
+    /// Handles the deletion of the offsets from `at` to `first`.
+    fn skip_gap(&self, range: &Range, at: &mut u64, first: u64) -> Result<(), SourceError> {
+        let to = first.min(range.end);
         if self.topic.on_gap == OnGap::Fail {
-            return Err(SourceError::Gap {
-                partition: range.file.clone(),
-                from: *at,
-                to: first.min(range.end),
-            });
+            return Err(SourceError::Gap { partition: range.file.clone(), from: *at, to });
         }
-        *at = first.min(range.end);
+        *at = to;
         Ok(())
     }
-}
-
-enum FetchError {
-    /// The offset is out of the partition's range.
-    OutOfRange,
-    Kafka(KafkaFault),
-}
-
-impl<E: Into<KafkaFault>> From<E> for FetchError {
-    fn from(error: E) -> Self {
-        Self::Kafka(error.into())
-    }
-}
-
-fn offset(record: &ConsumerRecord) -> u64 {
-    u64::try_from(record.offset).unwrap_or_default()
 }

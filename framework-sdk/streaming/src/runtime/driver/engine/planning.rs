@@ -16,7 +16,7 @@ use crate::runtime::batch::{SlotFailure, SlotResult, plan_next};
 use crate::runtime::driver::EngineError;
 use crate::runtime::probe::Probe;
 use crate::storage::names;
-use crate::storage::register::{Plan, Register, RegisterExtension, RegisterStore};
+use crate::storage::register::{EndOffsets, Plan, Register, RegisterExtension, RegisterStore};
 
 /// Maximum number of times that one batch follows renamed files.
 const MAX_RELOCATIONS: u32 = 10;
@@ -92,6 +92,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             return Ok(None);
         };
 
+        if scan.fixes_end {
+            extension.end_offsets = EndOffsets::Planned;
+        }
+
         let disk = self.setup.disk;
         let name = names::unique(batch, self.setup.generation, "files");
         extension.planned_files =
@@ -102,7 +106,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     /// Returns the watermark that closes the windows of an idle source, if there are any to close. They must have ended
     /// by the wall clock, so that a pause does not make the rest of the current window late.
     fn idle_watermark(&mut self, scan: &Scan) -> Option<i64> {
-        if scan.stall_reason.is_some() || scan.chunks.iter().any(|chunk| !chunk.ends.is_empty()) {
+        let has_input = scan.has_backlog || scan.chunks.iter().any(|chunk| !chunk.ends.is_empty());
+        if scan.stall_reason.is_some() || has_input {
             self.active_at = Instant::now();
             return None;
         }

@@ -289,6 +289,7 @@ mod tests {
             attempt: attempt.into(),
             records: 0,
             absent: 0,
+            surplus: 0,
             bytes: 0,
             filtered: 0,
             late: 0,

@@ -7,6 +7,7 @@
 //! rule (which alone stops most stale drivers); for tables and topics, the commit markers. Both the recount and
 //! `recount.py` must then find errors.
 
+mod bounded_topic;
 mod cluster;
 mod objects;
 mod stateful;
@@ -312,6 +313,15 @@ async fn run_with_faults(
     scenario: &Scenario,
     build_job: impl Fn(&mut SmallRng) -> Job,
 ) -> (MemoryRegister, SeedReport) {
+    run_observed_with_faults(rng, scenario, move |rng, _| build_job(rng)).await
+}
+
+/// Like [`run_with_faults`], but `build_job` also gets the register as the last generation left it.
+async fn run_observed_with_faults(
+    rng: &mut SmallRng,
+    scenario: &Scenario,
+    build_job: impl Fn(&mut SmallRng, &MemoryRegister) -> Job,
+) -> (MemoryRegister, SeedReport) {
     let register = if scenario.fenced { MemoryRegister::default() } else { MemoryRegister::without_fence() };
     let (mut tasks, outcomes) = (JoinSet::new(), Outcomes::default());
     let mut stale_drivers: Vec<(u64, Arc<Notify>)> = Vec::new();
@@ -335,7 +345,7 @@ async fn run_with_faults(
         let resume = Arc::new(Notify::new());
         let probe =
             ChaosProbe { fault, remaining: Arc::new(AtomicU32::new(count)), paused, resume: resume.clone() };
-        let (job, writer) = (build_job(rng), register.clone());
+        let (job, writer) = (build_job(rng, &register), register.clone());
         let job = if scenario.is_in_cluster { cluster.keep(&job) } else { job };
         let (all_outcomes, disk) = (outcomes.clone(), scenario.disk);
         tasks.spawn(async move {

@@ -1,5 +1,7 @@
 //! Tests of connector settings, and of Kafka's timestamps, tombstones and message limits.
 
+mod kafka_source;
+
 use krafka::Record;
 use krafka::admin::{CreateTopicsOptions, NewTopic};
 use serde_json::{Value, json};

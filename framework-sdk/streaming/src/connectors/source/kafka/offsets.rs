@@ -1,0 +1,41 @@
+//! The offsets between which the partitions of a topic can be read.
+
+use std::collections::BTreeMap;
+
+use krafka::Kafka;
+use krafka::admin::OffsetSpec;
+
+use crate::connectors::kafka::{KafkaFault, describe_topic, list_offsets};
+
+/// The start and end offsets of a partition.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PartitionOffsets {
+    pub(super) first: u64,
+    /// Last stable offset: messages after an open transaction cannot be read yet.
+    pub(super) stable: u64,
+    /// High watermark: the offset after the last message.
+    pub(super) high: u64,
+}
+
+/// The offsets of every partition.
+pub(super) type TopicOffsets = BTreeMap<i32, PartitionOffsets>;
+
+/// Returns the topic's ID and the offsets of all its partitions. It fails if those of any partition are unknown.
+pub(super) async fn fetch_offsets(kafka: &Kafka, topic: &str) -> Result<(String, TopicOffsets), KafkaFault> {
+    let admin = kafka.admin();
+    let described = describe_topic(&admin, topic).await?;
+    let partitions: Vec<i32> = described.partitions.iter().map(|found| found.partition).collect();
+
+    let fetch = |spec, committed| list_offsets(&admin, topic, &partitions, spec, committed);
+    // Fetch the last stable offset first, so that timing cannot put it past the high watermark.
+    let (first, stable) =
+        tokio::try_join!(fetch(OffsetSpec::Earliest, false), fetch(OffsetSpec::Latest, true))?;
+    let high = fetch(OffsetSpec::Latest, false).await?;
+
+    let offsets = partitions.iter().filter_map(|partition| {
+        let first = *first.get(partition)?;
+        let stable = *stable.get(partition)?;
+        Some((*partition, PartitionOffsets { first, stable, high: (*high.get(partition)?).max(stable) }))
+    });
+    Ok((uuid::Uuid::from_bytes(described.topic_id).to_string(), offsets.collect()))
+}

@@ -1,0 +1,64 @@
+//! The engine's part in a Kafka source: the stored end of a finite job, and the consumer group that mirrors the
+//! position.
+
+use super::{Engine, MAX_ERROR_CHARS, SlotExecutor};
+use crate::connectors::source::SplitEnumerator;
+use crate::runtime::driver::EngineError;
+use crate::runtime::probe::Probe;
+use crate::storage::register::{EndOffsets, Register, RegisterStore};
+
+impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
+    /// Makes the enumerator keep the end offsets that an earlier driver has stored.
+    pub(super) fn resume_end_offsets(&mut self) {
+        if let SplitEnumerator::Kafka(kafka) = &mut self.enumerator
+            && self.extension.end_offsets != EndOffsets::Open
+        {
+            kafka.keep_end();
+        }
+    }
+
+    /// Call it after the last commit is published, so that a consumer that takes over from the group misses nothing.
+    pub(super) fn mirror_position(&mut self) {
+        if let SplitEnumerator::Kafka(kafka) = &mut self.enumerator {
+            kafka.mirror_position(&self.register.committed.position);
+        }
+    }
+
+    /// Returns the warning for the job's status.
+    pub(super) fn find_warning(&self) -> Option<String> {
+        let of_mirror = match &self.enumerator {
+            SplitEnumerator::Kafka(kafka) => kafka.mirror().and_then(|mirror| mirror.warning()),
+            _ => None,
+        };
+        self.combine_warnings(of_mirror)
+    }
+
+    /// Keeps the mirror's warning in the status current while no batch is committed.
+    pub(super) async fn report_mirror(&mut self) -> Result<(), EngineError> {
+        if !matches!(&self.enumerator, SplitEnumerator::Kafka(kafka) if kafka.mirror().is_some()) {
+            return Ok(());
+        }
+        self.store_warning(self.find_warning()).await
+    }
+
+    /// Waits a short time for the last position to reach the group, and reports in the status if it does not.
+    pub(super) async fn flush_mirror(&mut self) -> Result<(), EngineError> {
+        let SplitEnumerator::Kafka(kafka) = &self.enumerator else { return Ok(()) };
+        let Some(mirror) = kafka.mirror() else { return Ok(()) };
+        let of_mirror = mirror.flush().await;
+        self.store_warning(self.combine_warnings(of_mirror)).await
+    }
+
+    fn combine_warnings(&self, of_mirror: Option<String>) -> Option<String> {
+        let all = self.setup.slots.warning().into_iter().chain(of_mirror);
+        let text = all.reduce(|first, second| format!("{first}; {second}"))?;
+        Some(text.chars().take(MAX_ERROR_CHARS).collect())
+    }
+
+    async fn store_warning(&mut self, warning: Option<String>) -> Result<(), EngineError> {
+        if warning == self.register.warning {
+            return Ok(());
+        }
+        Box::pin(self.write_register(Register { warning, ..self.register.clone() })).await.map(drop)
+    }
+}
