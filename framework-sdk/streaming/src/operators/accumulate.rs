@@ -1,13 +1,24 @@
 //! Accumulators for the aggregate functions. They are exact, and independent of the order of merging, except that
-//! `first` and `last` break ties in time by that order.
+//! `first`, `last` and `string_agg` break ties in time by that order.
+
+mod histogram;
+mod interval_sum;
+mod moments;
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use self::histogram::Histogram;
+use self::interval_sum::IntervalSum;
+use self::moments::Moments;
 use super::float_sum::FloatSum;
-use crate::language::job::{AggregateFunction, AggregateValue};
+use super::sort::SortBuffer;
+use crate::language::job::{AggregateFunction, AggregateValue, Rules};
 use crate::language::value::{self, Type, Value};
+
+/// The scale of a computed decimal that is aggregated before it is rounded to a column's six places.
+pub(super) const PRECISE_SCALE: i128 = 1_000_000_000_000_000_000;
 
 /// A sum overflowed 128 bits, or the range of a float.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -18,10 +29,11 @@ pub struct Overflow;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Accumulator {
     Count(u64),
-    /// In the column's unit: ones for integers, millionths for decimals.
+    /// A sum under [`Rules::V2`], in the column's unit: ones for integers, millionths for decimals.
     Sum(i128),
     Min(Value),
     Max(Value),
+    /// An exact average, or an exact sum that is null without values.
     Avg {
         sum: i128,
         count: u64,
@@ -32,28 +44,74 @@ pub(crate) enum Accumulator {
     /// A time and a value. They are boxed so that the other variants do not grow.
     First(Option<Box<(i64, Value)>>),
     Last(Option<Box<(i64, Value)>>),
+    // The variants from here on need format 3 of the state files.
+    Moments(Box<Moments>),
+    Histogram(Histogram),
+    Intervals(Box<IntervalSum>),
+    /// What orders a record, and its value.
+    MinBy(Option<Box<(Value, Value)>>),
+    MaxBy(Option<Box<(Value, Value)>>),
+    /// Like these, for every record in input order.
+    List(Vec<(Value, Value)>),
+    /// The rows of a job that sorts without aggregating.
+    Rows(Box<SortBuffer>),
 }
 
 impl Accumulator {
     /// Returns the accumulator for no values.
-    pub(crate) fn empty(spec: &AggregateValue) -> Self {
+    pub(crate) fn empty(spec: &AggregateValue, rules: Rules) -> Self {
+        use AggregateFunction as Function;
         match spec.function {
-            AggregateFunction::Sum | AggregateFunction::Avg if spec.output == Type::Float => {
-                Self::Floats(Box::default())
+            Function::Count => Self::Count(0),
+            Function::Sum if rules < Rules::V3 && matches!(spec.output, Type::Int | Type::Decimal) => {
+                Self::Sum(0)
             }
-            AggregateFunction::Count => Self::Count(0),
-            AggregateFunction::Sum => Self::Sum(0),
-            AggregateFunction::Min => Self::Min(Value::Null),
-            AggregateFunction::Max => Self::Max(Value::Null),
-            AggregateFunction::Avg => Self::Avg { sum: 0, count: 0 },
-            AggregateFunction::CountDistinct => Self::Distinct(BTreeSet::new()),
-            AggregateFunction::First => Self::First(None),
-            AggregateFunction::Last => Self::Last(None),
+            Function::Sum | Function::Avg => Self::empty_sum(spec.output),
+            Function::Min | Function::BoolAnd => Self::Min(Value::Null),
+            Function::Max | Function::BoolOr => Self::Max(Value::Null),
+            Function::CountDistinct
+            | Function::SumDistinct
+            | Function::AvgDistinct
+            | Function::StringAggDistinct => Self::Distinct(BTreeSet::new()),
+            Function::First => Self::First(None),
+            Function::Last => Self::Last(None),
+            Function::StddevSamp | Function::StddevPop | Function::VarSamp | Function::VarPop => {
+                Self::Moments(Box::default())
+            }
+            Function::PercentileCont | Function::PercentileDisc | Function::Mode => {
+                Self::Histogram(Histogram::default())
+            }
+            Function::MinBy => Self::MinBy(None),
+            Function::MaxBy => Self::MaxBy(None),
+            Function::StringAgg => Self::List(Vec::new()),
         }
     }
 
-    /// Adds one value; nulls are ignored. `None` stands for the record itself, as in a plain count.
-    pub(crate) fn add(&mut self, value: Option<&Value>, time_ms: i64) -> Result<(), Overflow> {
+    fn empty_sum(kind: Type) -> Self {
+        match kind {
+            Type::Float => Self::Floats(Box::default()),
+            Type::Interval => Self::Intervals(Box::default()),
+            _ => Self::Avg { sum: 0, count: 0 },
+        }
+    }
+
+    /// Returns whether release 0.2.0 can read this variant.
+    pub(super) fn is_released(&self) -> bool {
+        !matches!(
+            self,
+            Self::Moments(_)
+                | Self::Histogram(_)
+                | Self::Intervals(_)
+                | Self::MinBy(_)
+                | Self::MaxBy(_)
+                | Self::List(_)
+                | Self::Rows(_)
+        )
+    }
+
+    /// Adds one value; nulls are ignored. `None` stands for the record itself, as in a plain count. `time` may have any
+    /// unit.
+    pub(crate) fn add(&mut self, value: Option<&Value>, time: i64) -> Result<(), Overflow> {
         if value.is_some_and(Value::is_null) {
             return Ok(());
         }
@@ -63,54 +121,79 @@ impl Accumulator {
             Some(Value::Decimal(v)) => *v,
             _ => 0,
         };
-        match self {
-            Self::Count(count) => *count = count.checked_add(1).ok_or(Overflow)?,
-            Self::Sum(sum) => *sum = sum.checked_add(addend).ok_or(Overflow)?,
-            Self::Avg { sum, count } => {
+        match (self, value) {
+            (Self::Count(count), _) => *count = count.checked_add(1).ok_or(Overflow)?,
+            (Self::Sum(sum), _) => *sum = sum.checked_add(addend).ok_or(Overflow)?,
+            (Self::Avg { sum, count }, _) => {
                 *sum = sum.checked_add(addend).ok_or(Overflow)?;
                 *count = count.checked_add(1).ok_or(Overflow)?;
             }
-            Self::Min(min) => update_min(min, value),
-            Self::Max(max) => update_max(max, value),
-            Self::Floats(sum) => sum.add(value.and_then(Value::to_f64).unwrap_or_default())?,
-            Self::Distinct(values) => {
-                if let Some(value) = value {
-                    insert_distinct(values, value);
-                }
+            (Self::Min(min), Some(value)) => update_min(min, value),
+            (Self::Max(max), Some(value)) => update_max(max, value),
+            (Self::Floats(sum), Some(value)) => sum.add(value.to_f64().unwrap_or_default())?,
+            (Self::Distinct(values), Some(value)) => insert_distinct(values, value),
+            (Self::First(first), Some(value)) if first.as_ref().is_none_or(|first| time < first.0) => {
+                assign_timed(first, time, value)
             }
-            Self::First(first) if first.as_ref().is_none_or(|first| time_ms < first.0) => {
-                assign_timed(first, time_ms, value)
+            (Self::Last(last), Some(value)) if last.as_ref().is_none_or(|last| time >= last.0) => {
+                assign_timed(last, time, value)
             }
-            Self::Last(last) if last.as_ref().is_none_or(|last| time_ms >= last.0) => {
-                assign_timed(last, time_ms, value)
-            }
-            Self::First(_) | Self::Last(_) => {}
+            (Self::Moments(moments), Some(value)) => moments.add(value)?,
+            (Self::Histogram(histogram), Some(value)) => histogram.add(value, 1)?,
+            (Self::Intervals(sum), Some(Value::Interval(interval))) => sum.add(*interval)?,
+            (Self::List(list), Some(value)) => list.push((Value::Int(time), value.clone())),
+            _ => {}
         }
         Ok(())
     }
 
+    /// Adds a value that is not null, for a function that orders its records by a column, which has the value `by`.
+    pub(super) fn add_ordered(&mut self, value: &Value, by: &Value) {
+        let (best, wanted) = match self {
+            Self::List(list) => return list.push((by.clone(), value.clone())),
+            Self::MinBy(best) if !by.is_null() => (best, std::cmp::Ordering::Less),
+            Self::MaxBy(best) if !by.is_null() => (best, std::cmp::Ordering::Greater),
+            _ => return,
+        };
+
+        match best {
+            None => *best = Some(Box::new((by.clone(), value.clone()))),
+            Some(best) if by.cmp(&best.0) == wanted || (*by == best.0 && *value < best.1) => {
+                best.0.assign(by);
+                best.1.assign(value);
+            }
+            Some(_) => {}
+        }
+    }
+
     /// Merges an accumulator of the same function, whose records come later in the input.
-    pub(crate) fn merge(&mut self, other: &Self) -> Result<(), Overflow> {
+    pub(crate) fn merge(&mut self, other: Self) -> Result<(), Overflow> {
         match (self, other) {
-            (Self::Count(a), Self::Count(b)) => *a = a.checked_add(*b).ok_or(Overflow)?,
-            (Self::Sum(a), Self::Sum(b)) => *a = a.checked_add(*b).ok_or(Overflow)?,
+            (Self::Count(a), Self::Count(b)) => *a = a.checked_add(b).ok_or(Overflow)?,
+            (Self::Sum(a), Self::Sum(b)) => *a = a.checked_add(b).ok_or(Overflow)?,
             (Self::Avg { sum, count }, Self::Avg { sum: b, count: n }) => {
-                *sum = sum.checked_add(*b).ok_or(Overflow)?;
-                *count = count.checked_add(*n).ok_or(Overflow)?;
+                *sum = sum.checked_add(b).ok_or(Overflow)?;
+                *count = count.checked_add(n).ok_or(Overflow)?;
             }
-            (Self::Min(a), Self::Min(b)) => update_min(a, Some(b)),
-            (Self::Max(a), Self::Max(b)) => update_max(a, Some(b)),
-            (Self::Floats(a), Self::Floats(b)) => a.merge(b)?,
-            (Self::Distinct(a), Self::Distinct(b)) => {
-                for value in b.iter() {
-                    insert_distinct(a, value);
-                }
-            }
+            (Self::Min(a), Self::Min(b)) => update_min(a, &b),
+            (Self::Max(a), Self::Max(b)) => update_max(a, &b),
+            (Self::Floats(a), Self::Floats(b)) => a.merge(&b)?,
+            (Self::Distinct(a), Self::Distinct(b)) => a.extend(b),
             (a @ Self::First(_), Self::First(b)) | (a @ Self::Last(_), Self::Last(b)) => {
-                if let Some((time_ms, value)) = b.as_deref() {
-                    a.add(Some(value), *time_ms)?;
+                if let Some((time, value)) = b.as_deref() {
+                    a.add(Some(value), *time)?;
                 }
             }
+            (Self::Moments(a), Self::Moments(b)) => a.merge(&b)?,
+            (Self::Histogram(a), Self::Histogram(b)) => a.merge(&b)?,
+            (Self::Intervals(a), Self::Intervals(b)) => a.merge(&b)?,
+            (a @ Self::MinBy(_), Self::MinBy(b)) | (a @ Self::MaxBy(_), Self::MaxBy(b)) => {
+                if let Some((by, value)) = b.as_deref() {
+                    a.add_ordered(value, by);
+                }
+            }
+            (Self::List(a), Self::List(b)) => a.extend(b),
+            (Self::Rows(a), Self::Rows(b)) => a.merge(*b),
             // The topology hash rules out state from a different aggregation. If some gets through, fail rather than
             // ignore it.
             _ => return Err(Overflow),
@@ -120,43 +203,154 @@ impl Accumulator {
 
     /// Returns an estimate of the memory that the accumulator points to.
     pub(super) fn heap_bytes(&self) -> usize {
-        let text = |value: &Value| if let Value::Text(text) = value { text.len() } else { 0 };
+        let text = |value: &Value| match value {
+            Value::Text(text) | Value::Json(text) => text.len(),
+            _ => 0,
+        };
+        let pair = |pair: &(Value, Value)| size_of_val(pair) + text(&pair.0) + text(&pair.1);
+        // A B-tree node has room for 11 entries, and all but the root are at least half full.
+        let tree = |entries: usize, entry_bytes: usize| (2 * entries).max(11) * entry_bytes;
+
         match self {
             Self::Min(value) | Self::Max(value) => text(value),
             Self::Floats(sum) => sum.memory_bytes(),
-            // A B-tree node has room for 11 values, and all but the root are at least half full.
             Self::Distinct(values) => {
-                (2 * values.len()).max(11) * size_of::<Value>() + values.iter().map(text).sum::<usize>()
+                tree(values.len(), size_of::<Value>()) + values.iter().map(text).sum::<usize>()
             }
             Self::First(Some(timed)) | Self::Last(Some(timed)) => size_of_val(&**timed) + text(&timed.1),
+            Self::Moments(moments) => moments.memory_bytes(),
+            Self::Histogram(histogram) => {
+                tree(histogram.values().len(), size_of::<Value>() + size_of::<u64>())
+                    + histogram.values().map(text).sum::<usize>()
+            }
+            Self::Intervals(sum) => size_of_val(&**sum),
+            Self::MinBy(Some(best)) | Self::MaxBy(Some(best)) => pair(best),
+            Self::List(list) => list.iter().map(pair).sum(),
+            Self::Rows(rows) => rows.memory_bytes(),
             _ => 0,
         }
     }
 
-    /// Returns the final result.
-    pub(crate) fn result(&self, spec: &AggregateValue) -> Result<Value, Overflow> {
-        let kind = spec.column.as_ref().map_or(Type::Int, |c| c.kind);
-        Ok(match self {
+    /// Returns the final result. Exact numbers were added in units of `1 / scale`.
+    pub(crate) fn result(&self, spec: &AggregateValue, scale: i128, rules: Rules) -> Result<Value, Overflow> {
+        let is_average = is_average(spec);
+        let value = match self {
             Self::Count(count) => Value::Int(i64::try_from(*count).unwrap_or(i64::MAX)),
-            Self::Sum(sum) if kind == Type::Decimal => Value::Decimal(*sum),
-            Self::Sum(sum) => match i64::try_from(*sum) {
-                Ok(sum) => Value::Int(sum),
-                // A sum beyond 64 bits is returned as a decimal, which prints the same digits.
-                Err(_) => sum.checked_mul(value::scale_of(Type::Decimal)).map_or(Value::Null, Value::Decimal),
-            },
+            Self::Avg { count: 0, .. } => Value::Null,
+            Self::Avg { sum, count } if is_average => return Ok(average(*sum, *count, scale)),
+            Self::Sum(sum) | Self::Avg { sum, .. } => to_sum(*sum, spec.output),
             Self::Min(value) | Self::Max(value) => value.clone(),
-            Self::Avg { sum, count } => value::average_millionths(*sum, value::scale_of(kind), *count)
-                .map_or(Value::Null, Value::Decimal),
-            Self::Floats(sum) if spec.function == AggregateFunction::Sum => {
-                Value::float(sum.sum()).ok_or(Overflow)?
-            }
-            Self::Floats(sum) => sum.mean().and_then(Value::float).unwrap_or(Value::Null),
-            Self::Distinct(values) => Value::Int(i64::try_from(values.len()).unwrap_or(i64::MAX)),
+            Self::Floats(sum) if is_average => sum.mean().and_then(Value::float).unwrap_or(Value::Null),
+            Self::Floats(sum) if sum.is_empty() && rules >= Rules::V3 => Value::Null,
+            Self::Floats(sum) => Value::float(sum.sum()).ok_or(Overflow)?,
+            Self::Distinct(values) => match spec.function {
+                AggregateFunction::CountDistinct => {
+                    Value::Int(i64::try_from(values.len()).unwrap_or(i64::MAX))
+                }
+                AggregateFunction::StringAggDistinct => join(values.iter().collect(), spec, scale),
+                _ => return Self::sum_of(values, spec)?.result(spec, scale, Rules::V3),
+            },
             Self::First(timed) | Self::Last(timed) => {
                 timed.as_ref().map_or(Value::Null, |timed| timed.1.clone())
             }
+            Self::Moments(moments) => moments.result(spec.function, scale)?,
+            Self::Histogram(histogram) if histogram.values().len() == 0 => Value::Null,
+            Self::Histogram(histogram) => {
+                let parameters = spec.parameters.as_ref().ok_or(Overflow)?;
+                histogram.result(spec.function, parameters, scale).ok_or(Overflow)?
+            }
+            Self::Intervals(sum) => sum.result(is_average)?,
+            Self::MinBy(best) | Self::MaxBy(best) => best.as_ref().map_or(Value::Null, |best| best.1.clone()),
+            Self::List(list) => join(sort_list(list, spec), spec, scale),
+            Self::Rows(_) => return Err(Overflow),
+        };
+
+        Ok(round_to_column(value, scale))
+    }
+
+    /// Returns a decimal result before it is rounded, as a dividend and a divisor. Returns `None` if it is null.
+    pub(super) fn to_ratio(
+        &self,
+        spec: &AggregateValue,
+        scale: i128,
+    ) -> Result<Option<(i128, i128)>, Overflow> {
+        Ok(match self {
+            Self::Distinct(values) => Self::sum_of(values, spec)?.to_ratio(spec, scale)?,
+            Self::Avg { count: 0, .. } => None,
+            Self::Avg { sum, count } if is_average(spec) => {
+                Some((*sum, i128::from(*count).checked_mul(scale).ok_or(Overflow)?))
+            }
+            // With the scale of a column, nothing is rounded.
+            _ => match self.result(spec, value::scale_of(Type::Decimal), Rules::V3)? {
+                Value::Decimal(units) => Some((units, scale)),
+                _ => None,
+            },
         })
     }
+
+    fn sum_of(values: &BTreeSet<Value>, spec: &AggregateValue) -> Result<Self, Overflow> {
+        let mut sum = Self::empty_sum(spec.output);
+        values.iter().try_for_each(|value| sum.add(Some(value), 0))?;
+        Ok(sum)
+    }
+}
+
+pub(super) fn is_average(spec: &AggregateValue) -> bool {
+    matches!(spec.function, AggregateFunction::Avg | AggregateFunction::AvgDistinct)
+}
+
+/// Rounds a decimal in units of `1 / scale` to millionths.
+#[inline]
+fn round_to_column(value: Value, scale: i128) -> Value {
+    match value {
+        Value::Decimal(units) if scale == PRECISE_SCALE => {
+            value::divide_rounded(units, scale / value::scale_of(Type::Decimal))
+                .map_or(Value::Null, Value::Decimal)
+        }
+        value => value,
+    }
+}
+
+fn to_sum(sum: i128, kind: Type) -> Value {
+    match i64::try_from(sum) {
+        _ if kind == Type::Decimal => Value::Decimal(sum),
+        Ok(sum) => Value::Int(sum),
+        // A sum beyond 64 bits is returned as a decimal, which prints the same digits.
+        Err(_) => sum.checked_mul(value::scale_of(Type::Decimal)).map_or(Value::Null, Value::Decimal),
+    }
+}
+
+fn average(sum: i128, count: u64, scale: i128) -> Value {
+    let millionths = if scale == PRECISE_SCALE {
+        value::divide_rounded(sum, i128::from(count) * (scale / value::scale_of(Type::Decimal)))
+    } else {
+        value::average_millionths(sum, scale, count)
+    };
+    millionths.map_or(Value::Null, Value::Decimal)
+}
+
+/// Returns the values in ascending order, with nulls last. Ties in time stay in input order. Ties in a column are
+/// sorted by value, because the order in which sessions are merged depends on the slots.
+fn sort_list<'a>(list: &'a [(Value, Value)], spec: &AggregateValue) -> Vec<&'a Value> {
+    let has_column = spec.order_column().is_some();
+    let mut entries: Vec<&(Value, Value)> = list.iter().collect();
+    entries.sort_by_key(|&(by, value)| (by.is_null(), by, has_column.then_some(value)));
+    entries.into_iter().map(|(_, value)| value).collect()
+}
+
+/// Returns the result of `string_agg` for values in ascending order.
+fn join(mut values: Vec<&Value>, spec: &AggregateValue, scale: i128) -> Value {
+    let Some(parameters) = &spec.parameters else { return Value::Null };
+    if values.is_empty() {
+        return Value::Null;
+    }
+    if parameters.descending {
+        values.reverse();
+    }
+
+    let to_text = |value: &Value| round_to_column(value.clone(), scale).to_text().into_owned();
+    let texts: Vec<_> = values.into_iter().map(to_text).collect();
+    Value::Text(texts.join(parameters.separator.as_str()))
 }
 
 fn insert_distinct(values: &mut BTreeSet<Value>, value: &Value) {
@@ -165,27 +359,20 @@ fn insert_distinct(values: &mut BTreeSet<Value>, value: &Value) {
     }
 }
 
-fn assign_timed(timed: &mut Option<Box<(i64, Value)>>, time_ms: i64, value: Option<&Value>) {
-    let Some(value) = value else { return };
-    let timed = timed.get_or_insert_with(|| Box::new((time_ms, Value::Null)));
-    timed.0 = time_ms;
+fn assign_timed(timed: &mut Option<Box<(i64, Value)>>, time: i64, value: &Value) {
+    let timed = timed.get_or_insert_with(|| Box::new((time, Value::Null)));
+    timed.0 = time;
     timed.1.assign(value);
 }
 
-fn update_min(min: &mut Value, value: Option<&Value>) {
-    if let Some(value) = value
-        && !value.is_null()
-        && (min.is_null() || value < min)
-    {
+fn update_min(min: &mut Value, value: &Value) {
+    if !value.is_null() && (min.is_null() || value < min) {
         min.assign(value);
     }
 }
 
-fn update_max(max: &mut Value, value: Option<&Value>) {
-    if let Some(value) = value
-        && !value.is_null()
-        && (max.is_null() || value > max)
-    {
+fn update_max(max: &mut Value, value: &Value) {
+    if !value.is_null() && (max.is_null() || value > max) {
         max.assign(value);
     }
 }

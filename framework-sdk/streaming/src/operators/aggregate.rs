@@ -6,16 +6,23 @@
 //!
 //! A running aggregate is a single window without an end. With expiry it is stored as sessions, of which a key's latest
 //! is its current value. A record behind the watermark is then not late, but keeps its key alive from the watermark on.
+//!
+//! A job that sorts without aggregating keeps its rows in the one group of a running aggregate without keys.
 
 use std::iter;
 
-use super::accumulate::{Accumulator, Overflow};
+use super::accumulate::{Accumulator, Overflow, PRECISE_SCALE, is_average};
 use super::calendar_windows::{CALENDAR_RANGE_MS, CalendarWindows};
 use super::fixed_windows::FixedWindows;
-use super::groups::{Group, GroupLayout, GroupTable};
-use crate::language::job::{Aggregate, Job, Selection, Window};
+use super::groups::{Group, GroupLayout, GroupTable, InputColumns};
+use super::output::OutputOperators;
+use super::pipeline::index_of;
+use super::sort::Sorter;
+use crate::language::job::{
+    Aggregate, AggregateFunction, AggregateValue, Job, Rules, Selection, TimeFormat, Window,
+};
 use crate::language::time::Zone;
-use crate::language::value::{Column, Value};
+use crate::language::value::{Column, Type, Value, scale_of};
 
 /// Whether a record was aggregated or dropped as late.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,26 +68,121 @@ pub(crate) struct Aggregator {
     spec: Aggregate,
     windows: Windows,
     keys: Vec<usize>,
-    inputs: Vec<Option<usize>>,
+    inputs: Vec<InputColumns>,
+    /// The units per one in which each value accumulates exact numbers.
+    scales: Vec<i128>,
+    /// See [`GroupLayout::precise_values`].
+    precise_values: u64,
+    /// The positions of the values that [`OutputOperators`] get unrounded.
+    unrounded: Vec<usize>,
+    rules: Rules,
+    precise_time: Option<PreciseTime>,
+    /// Set if the job sorts without aggregating.
+    sorter: Option<Sorter>,
+    output: OutputOperators,
+}
+
+/// An event time that is finer than milliseconds, in a job whose results depend on the order of its records.
+#[derive(Clone, Copy)]
+struct PreciseTime {
+    /// Index in the source's columns.
+    column: usize,
+    ticks_per_ms: i64,
+}
+
+impl PreciseTime {
+    fn find(job: &Job, spec: &Aggregate) -> Option<Self> {
+        let event_time = job.source.event_time.as_ref()?;
+        let column = job.source.columns.iter().position(|column| column.name == event_time.column)?;
+        let ticks_per_ms = match (job.source.columns[column].kind, event_time.format) {
+            (Type::TimeMicros, _) | (Type::Int, TimeFormat::UnixUs) => 1000,
+            (Type::Int, TimeFormat::UnixNs) => 1_000_000,
+            _ => return None,
+        };
+
+        let is_ordered = |value: &AggregateValue| {
+            use AggregateFunction::{First, Last, StringAgg};
+            matches!(value.function, First | Last | StringAgg)
+        };
+        (job.rules >= Rules::V3 && spec.values.iter().any(is_ordered))
+            .then_some(Self { column, ticks_per_ms })
+    }
 }
 
 impl Aggregator {
-    /// Returns `None` for a job without aggregation.
+    /// Returns `None` for a job that neither aggregates nor sorts.
     pub(crate) fn new(job: &Job) -> Option<Self> {
-        let spec = job.aggregate.clone()?;
         let columns = job.pipeline_columns();
-        let index_of = |name: &str| {
-            columns.iter().position(|c: &Column| c.name == name).expect("validated with the job")
+        let (spec, sorter) = match &job.aggregate {
+            Some(spec) => (spec.clone(), None),
+            None => (plan_sole_group(), Some(Sorter::new(job.order.as_ref()?, &columns))),
         };
 
-        let keys = spec.keys.iter().map(|key| index_of(key)).collect();
-        let inputs = spec.values.iter().map(|v| v.column.as_ref().map(|c| index_of(&c.name))).collect();
-        Some(Self { windows: Windows::new(&spec), spec, keys, inputs })
+        // The pipeline appends these columns to each row, with more places.
+        let precise_inputs = Vec::<String>::new();
+        let locate = |column: &Column| match precise_inputs.iter().position(|name| *name == column.name) {
+            Some(index) => columns.len() + index,
+            None => index_of(&columns, &column.name),
+        };
+        let is_precise = |index: Option<usize>| index.is_some_and(|index| index >= columns.len());
+
+        let mut inputs = Vec::new();
+        let mut scales = Vec::new();
+        let mut precise_values = 0;
+        for (position, spec) in spec.values.iter().enumerate() {
+            let value = spec.column.as_ref().map(locate);
+            let by = spec.order_column().map(locate);
+            inputs.push(InputColumns { value, by });
+
+            let kind = spec.column.as_ref().map_or(Type::Int, |column| column.kind);
+            scales.push(if is_precise(value) { PRECISE_SCALE } else { scale_of(kind) });
+            if spec.function != AggregateFunction::Count && (is_precise(value) || is_precise(by)) {
+                precise_values |= 1 << position;
+            }
+        }
+
+        let is_rounded = |position: &usize| {
+            let value = &spec.values[*position];
+            value.output == Type::Decimal && (is_average(value) || scales[*position] == PRECISE_SCALE)
+        };
+        let candidates = if spec.selection.expressions.is_empty() { 0 } else { spec.values.len() };
+        let unrounded: Vec<usize> = (0..candidates).filter(is_rounded).collect();
+        let output = job.aggregate.as_ref().map(|spec| OutputOperators::new(job, spec, &unrounded));
+
+        Some(Self {
+            windows: Windows::new(&spec),
+            keys: spec.keys.iter().map(|key| index_of(&columns, key)).collect(),
+            inputs,
+            scales,
+            precise_values,
+            unrounded,
+            rules: job.rules,
+            precise_time: PreciseTime::find(job, &spec),
+            sorter,
+            output: output.unwrap_or_default(),
+            spec,
+        })
     }
 
-    /// Returns the indices of the columns that the aggregation reads.
+    /// Returns the indices of the columns whose values can reach the output.
     pub(crate) fn input_columns(&self) -> impl Iterator<Item = usize> {
-        self.keys.iter().copied().chain(self.inputs.iter().flatten().copied())
+        let sorted = self.sorter.iter().flat_map(Sorter::output_columns);
+        self.keys.iter().chain(sorted).copied().chain(self.inputs.iter().filter_map(|input| input.value))
+    }
+
+    /// Returns the event time of a source record in the unit that [`Self::observe`] takes, unless that is milliseconds.
+    #[inline]
+    pub(crate) fn read_precise_time(&self, record: &[Value]) -> Option<i64> {
+        match record.get(self.precise_time?.column)? {
+            Value::TimeMicros(ticks) | Value::Int(ticks) => Some(*ticks),
+            _ => None,
+        }
+    }
+
+    /// Converts a time from the unit that [`Self::observe`] takes.
+    #[inline]
+    pub(super) fn to_millis(&self, time: i64) -> i64 {
+        self.precise_time.map_or(time, |precise| time.div_euclid(precise.ticks_per_ms))
     }
 
     pub(crate) fn is_running(&self) -> bool {
@@ -91,8 +193,18 @@ impl Aggregator {
         matches!(self.windows, Windows::Sessions { .. })
     }
 
-    pub(crate) fn selection(&self) -> &Selection {
-        &self.spec.selection
+    pub(crate) fn output(&self) -> &OutputOperators {
+        &self.output
+    }
+
+    /// Returns the time after which an idle key of a running aggregate is dropped.
+    pub(super) fn expiry_ms(&self) -> Option<i64> {
+        if let Window::Running { expire_after_ms } = self.spec.window { expire_after_ms } else { None }
+    }
+
+    /// Returns whether there is one group, even without any record.
+    pub(super) fn has_sole_group(&self) -> bool {
+        self.is_running() && self.keys.is_empty()
     }
 
     /// Returns whether windows are defined at `event_ms`.
@@ -112,34 +224,49 @@ impl Aggregator {
     }
 
     pub(crate) fn new_table(&self) -> GroupTable {
-        let accumulators = self.spec.values.iter().map(Accumulator::empty).collect();
+        let accumulators = match &self.sorter {
+            Some(sorter) => vec![Accumulator::Rows(Box::new(sorter.new_buffer()))],
+            None => self.spec.values.iter().map(|value| Accumulator::empty(value, self.rules)).collect(),
+        };
+        let mut layout = GroupLayout::new(self.keys.len(), accumulators, self.has_sessions());
+        layout.precise_values = self.precise_values;
+
         let gap_ms = if let Windows::Sessions { gap_ms } = self.windows { gap_ms } else { 0 };
-        GroupTable::new(GroupLayout::new(self.keys.len(), accumulators, self.has_sessions()), gap_ms)
+        GroupTable::new(layout, gap_ms)
     }
 
-    /// Adds one row to `groups`, unless it is late at `watermark_ms`.
+    /// Adds one row to `groups`, unless it is late at `watermark_ms`. `time` is that of [`Self::read_precise_time`], or
+    /// else in milliseconds.
     pub(crate) fn observe(
         &self,
         groups: &mut GroupTable,
         row: &[Value],
-        event_ms: i64,
+        time: i64,
         watermark_ms: Option<i64>,
     ) -> Result<Observed, Overflow> {
+        if let Some(sorter) = &self.sorter {
+            if let [Accumulator::Rows(buffer)] = groups.open_sole_group()? {
+                sorter.add(buffer, row);
+            }
+            return Ok(Observed::Added);
+        }
+
+        let event_ms = self.to_millis(time);
         let keys = &self.keys;
         let inputs = &self.inputs;
         let is_added = match &self.windows {
             Windows::Fixed(windows) => {
                 let is_open = |start: &i64| watermark_ms.is_none_or(|at| windows.end(*start) > at);
-                groups.add(windows.covering(event_ms).take_while(is_open), keys, inputs, row, event_ms)?
+                groups.add(windows.covering(event_ms).take_while(is_open), keys, inputs, row, time)?
             }
             Windows::Calendar(windows) => {
-                groups.add(windows.covering(event_ms, watermark_ms), keys, inputs, row, event_ms)?
+                groups.add(windows.covering(event_ms, watermark_ms), keys, inputs, row, time)?
             }
             _ if watermark_ms.is_some_and(|at| self.is_late(event_ms, at)) => false,
             Windows::Global | Windows::Sessions { .. } => {
                 let active_ms = watermark_ms.map_or(event_ms, |at| at.max(event_ms));
                 let start_ms = if self.has_sessions() { active_ms } else { 0 };
-                groups.add(iter::once(start_ms), keys, inputs, row, event_ms)?
+                groups.add(iter::once(start_ms), keys, inputs, row, time)?
             }
         };
         Ok(if is_added { Observed::Added } else { Observed::Late })
@@ -165,7 +292,29 @@ impl Aggregator {
         Some(cutoff_ms)
     }
 
-    /// Overwrites `row`, which is empty or an earlier output row, with that of a group.
+    /// Passes the row of a group to `emit`, or the rows that it holds if the job only sorts. `row` is a buffer.
+    #[inline]
+    pub(super) fn emit_group<E>(
+        &self,
+        layout: &GroupLayout,
+        group: &Group<'_>,
+        row: &mut Vec<Value>,
+        emit: &mut impl FnMut(&[Value]) -> Result<(), E>,
+        to_error: fn(Overflow) -> E,
+    ) -> Result<(), E> {
+        let Some(sorter) = &self.sorter else {
+            self.fill_row(layout, group, row).map_err(to_error)?;
+            return emit(row);
+        };
+
+        layout.with_accumulator(group, 0, |accumulator| {
+            let Accumulator::Rows(buffer) = accumulator else { return Err(to_error(Overflow)) };
+            sorter.list_rows(buffer).try_for_each(|row| emit(&row.map_err(to_error)?))
+        })
+    }
+
+    /// Overwrites `row`, which is empty or an earlier row, with the columns of a group and then the dividend and the
+    /// divisor of each unrounded value.
     pub(crate) fn fill_row(
         &self,
         layout: &GroupLayout,
@@ -173,7 +322,7 @@ impl Aggregator {
         row: &mut Vec<Value>,
     ) -> Result<(), Overflow> {
         let bounds = if self.is_running() { 0 } else { 2 };
-        row.resize(bounds + self.keys.len() + self.inputs.len(), Value::Null);
+        row.resize(bounds + self.keys.len() + self.inputs.len() + 2 * self.unrounded.len(), Value::Null);
 
         // The end of a calendar window is costly, so it is computed once per window.
         if bounds > 0 && (self.has_sessions() || row[0] != Value::Time(group.start_ms)) {
@@ -183,10 +332,32 @@ impl Aggregator {
 
         let (keys, values) = row[bounds..].split_at_mut(self.keys.len());
         group.unpack_key(keys);
+        let (values, ratios) = values.split_at_mut(self.inputs.len());
         for (position, (value, spec)) in values.iter_mut().zip(&self.spec.values).enumerate() {
-            *value = layout.with_accumulator(group, position, |accumulator| accumulator.result(spec))?;
+            let scale = self.scales[position];
+            *value = layout
+                .with_accumulator(group, position, |partial| partial.result(spec, scale, self.rules))?;
+        }
+
+        for (position, ratio) in self.unrounded.iter().copied().zip(ratios.chunks_exact_mut(2)) {
+            let spec = &self.spec.values[position];
+            let scale = self.scales[position];
+            let terms = layout.with_accumulator(group, position, |partial| partial.to_ratio(spec, scale))?;
+            ratio[0] = terms.map_or(Value::Null, |(dividend, _)| Value::Decimal(dividend));
+            ratio[1] = terms.map_or(Value::Null, |(_, divisor)| Value::Decimal(divisor));
         }
         Ok(())
+    }
+}
+
+/// Returns the aggregation that holds the rows of a job that only sorts.
+fn plan_sole_group() -> Aggregate {
+    Aggregate {
+        window: Window::Running { expire_after_ms: None },
+        zone: None,
+        keys: Vec::new(),
+        values: Vec::new(),
+        selection: Selection::default(),
     }
 }
 
@@ -274,16 +445,15 @@ mod tests {
     }
 
     #[test]
-    fn no_values_give_a_zero_sum_and_null_min_and_max() {
-        let job = Job::from_toml_str(JOB).unwrap();
-        let aggregator = Aggregator::new(&job).unwrap();
-        let mut partials = aggregator.new_table();
-        aggregator.observe(&mut partials, &row(1, None), 50, None).unwrap();
-        let result = &close(&aggregator, &mut partials, i64::MAX)[0][3..];
-        assert_eq!(
-            result,
-            [Value::Int(1), Value::Int(0), Value::Int(0), Value::Null, Value::Null, Value::Null]
-        );
+    fn the_sum_of_no_values_is_null_unless_a_release_began_the_job() {
+        for (rules, sum) in [(Rules::V3, Value::Null), (Rules::V2, Value::Int(0))] {
+            let job = Job::from_toml_str(JOB).unwrap().with_rules(rules);
+            let aggregator = Aggregator::new(&job).unwrap();
+            let mut partials = aggregator.new_table();
+            aggregator.observe(&mut partials, &row(1, None), 50, None).unwrap();
+            let result = &close(&aggregator, &mut partials, i64::MAX)[0][3..];
+            assert_eq!(result, [Value::Int(1), Value::Int(0), sum, Value::Null, Value::Null, Value::Null]);
+        }
     }
 
     proptest! {

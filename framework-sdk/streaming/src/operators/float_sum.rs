@@ -48,6 +48,10 @@ impl FloatSum {
         (self.count > 0).then(|| self.divide(self.count))
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
     pub(super) fn memory_bytes(&self) -> usize {
         size_of::<Self>() + size_of_val(self.limbs.as_slice())
     }

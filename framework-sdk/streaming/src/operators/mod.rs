@@ -1,5 +1,5 @@
-//! Layer 2, operators and state: filter, map, split, call, project, join, deduplicate, window and aggregate, compiled
-//! from a job, and their keyed state in memory. No I/O.
+//! Layer 2, operators and state: filter, map, split, call, project, join, deduplicate, window, aggregate and sort,
+//! compiled from a job, and their keyed state in memory. No I/O.
 //!
 //! Operators are pure: rows in, rows or mergeable partial aggregates out. All results are exact and ordered, so a slot
 //! is deterministic wherever and however often it runs.
@@ -11,7 +11,9 @@ mod deduplicate;
 mod fixed_windows;
 mod float_sum;
 mod groups;
+mod output;
 mod pipeline;
+mod sort;
 pub(crate) mod state;
 mod stateful;
 #[cfg(test)]
@@ -22,5 +24,6 @@ pub use accumulate::Overflow;
 pub(crate) use aggregate::{Aggregator, Observed, watermark_ms};
 pub(crate) use deduplicate::{Deduplicator, SeenKey, SeenKeys};
 pub(crate) use groups::{GroupId, GroupLayout, GroupTable, StoredGroup, merge_sorted};
+pub(crate) use output::{BadGroup, GroupOutput};
 pub(crate) use pipeline::{LookupRows, OperatorError, Pipeline};
 pub(crate) use stateful::StatefulOperators;

@@ -10,7 +10,7 @@ use crate::language::job::Job;
 enum Clock {
     EventTime,
     BatchTime,
-    /// There is no event time and nothing expires.
+    /// There is no event time and nothing expires, or the job only sorts.
     Unused,
 }
 
@@ -19,6 +19,10 @@ enum Clock {
 pub(crate) struct StatefulOperators {
     pub(crate) deduplicator: Option<Deduplicator>,
     pub(crate) aggregator: Option<Aggregator>,
+    /// Whether the job writes its rows only at the end of its input.
+    pub(crate) writes_final_rows: bool,
+    /// Whether it did so at its last commit, so that the stored state has results that no batch has written.
+    pub(crate) withholds_rows: bool,
     clock: Clock,
 }
 
@@ -26,6 +30,7 @@ impl StatefulOperators {
     /// Returns `None` for a job without keyed state.
     pub(crate) fn new(job: &Job) -> Option<Self> {
         let clock = match job.source.event_time {
+            _ if job.aggregate.is_none() && job.deduplicate.is_none() => Clock::Unused,
             Some(_) => Clock::EventTime,
             None if job.has_timed_state() => Clock::BatchTime,
             None => Clock::Unused,
@@ -33,7 +38,12 @@ impl StatefulOperators {
 
         let deduplicator = Deduplicator::new(job);
         let aggregator = Aggregator::new(job);
-        (deduplicator.is_some() || aggregator.is_some()).then_some(Self { deduplicator, aggregator, clock })
+        if deduplicator.is_none() && aggregator.is_none() {
+            return None;
+        }
+
+        let writes_final_rows = job.writes_final_rows();
+        Some(Self { deduplicator, aggregator, writes_final_rows, withholds_rows: false, clock })
     }
 
     /// Returns an empty table, which stays empty in a job without aggregation.

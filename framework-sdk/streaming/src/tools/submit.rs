@@ -70,7 +70,9 @@ pub fn driver_spec(job: &Job) -> Result<DriverSpec, JobError> {
 }
 
 fn default_mem_mib(job: &Job) -> u64 {
-    let has_keys = job.deduplicate.is_some() || job.aggregate.as_ref().is_some_and(|a| !a.keys.is_empty());
+    let has_keys = job.deduplicate.is_some()
+        || job.order.is_some()
+        || job.aggregate.as_ref().is_some_and(|a| !a.keys.is_empty());
     if has_keys { job.driver_max_mem_mib.clamp(DRIVER_MEM_MIB, KEYED_DRIVER_MEM_MIB) } else { DRIVER_MEM_MIB }
 }
 

@@ -47,18 +47,22 @@ impl Job {
         }
 
         if let Some(aggregate) = &self.aggregate {
-            add("window", describe_window(aggregate));
-            let values: Vec<String> = aggregate.values.iter().map(describe_value).collect();
+            add("window", describe_window(aggregate, self.writes_final_rows()));
+            let values: Vec<String> = aggregate.values.iter().map(AggregateValue::describe).collect();
             let by =
                 if aggregate.keys.is_empty() { "all records".to_owned() } else { aggregate.keys.join(", ") };
-            add("aggregate", format!("{} by {by}", values.join(", ")));
+            add("aggregate", format!("{} by {by}", values.join(", ")).trim_start().to_owned());
             if aggregate.selection.having.is_some() {
                 add("having", self.text_of(|job| job.get("aggregate")?.get("having")));
             }
-            if let Some(top) = aggregate.selection.top {
-                let by = &self.output_columns()[top.by].name;
-                add("top", format!("{} per window, largest {by} first", top.groups));
+            for (part, text) in
+                aggregate.selection.describe(&aggregate.group_columns(self.pipeline_columns()))
+            {
+                add(part, text);
             }
+        }
+        if let Some(order) = &self.order {
+            add("order", order.describe());
         }
 
         add("sink", describe_sink(&self.sink));
@@ -206,7 +210,7 @@ fn describe_columns(columns: &[Column]) -> String {
     each.collect::<Vec<_>>().join(", ")
 }
 
-fn describe_window(aggregate: &Aggregate) -> String {
+fn describe_window(aggregate: &Aggregate, writes_final_rows: bool) -> String {
     let time = format_millis;
     let shift = |offset_ms: i64| match offset_ms {
         0 => String::new(),
@@ -229,26 +233,14 @@ fn describe_window(aggregate: &Aggregate) -> String {
             let zone = aggregate.zone.as_ref().map_or("UTC", |zone| zone.name());
             format!("{} in {zone}{hop}{}", length(size), shift(offset_ms))
         }
+        Window::Running { .. } if writes_final_rows => {
+            "none; a key is emitted once, at the end of the input".to_owned()
+        }
         Window::Running { expire_after_ms } => {
             let expiry = expire_after_ms.map(|ms| format!(", and expires after {} without one", time(ms)));
             format!("none; a key is emitted after each update{}", expiry.unwrap_or_default())
         }
     }
-}
-
-fn describe_value(value: &AggregateValue) -> String {
-    let function = match value.function {
-        AggregateFunction::Count => "count",
-        AggregateFunction::Sum => "sum",
-        AggregateFunction::Min => "min",
-        AggregateFunction::Max => "max",
-        AggregateFunction::Avg => "avg",
-        AggregateFunction::CountDistinct => "count_distinct",
-        AggregateFunction::First => "first",
-        AggregateFunction::Last => "last",
-    };
-    let column = value.column.as_ref().map_or("records", |column| &column.name);
-    format!("{function}({column}) as {}", value.name)
 }
 
 fn describe_sink(sink: &Sink) -> String {

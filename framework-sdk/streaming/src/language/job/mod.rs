@@ -12,7 +12,7 @@
 //!   join.rs, split.rs, call.rs          lookup joins, the split operator, user-defined functions
 //!   directory.rs, deduplicate.rs        file formats and dialects; deduplication
 //!   window.rs, aggregate.rs             windows; keys and aggregate functions
-//!   selection.rs, guarantee.rs          `having` and `top`; exactly-once or at-least-once
+//!   selection.rs, guarantee.rs          `having`, `top`, `select` and `[order]`; exactly-once or at-least-once
 //!   artifact.rs, secrets.rs             uploaded files; the Unix user and secrets
 //!   bucket.rs, shared_client.rs         the keys of a path in S3; the client that clones of a job share
 //! expr/        predicates, value expressions and their parser
@@ -65,15 +65,16 @@ pub use spec::kafka::{
 pub use spec::receiver::{Protocol, Receiver, TlsFiles};
 pub use spec::restart::{OnExhausted, RestartPolicy, Strategy};
 pub(crate) use spec::secrets::{load_password, sink_password_key};
-pub use spec::selection::{Selection, Top};
+pub(crate) use spec::selection::order::{Order, SortKey};
+pub use spec::selection::{Selection, SelectionExpressions, Top};
 pub use spec::sink::{
     KafkaTarget, PostgresTable, Sink, SinkCompression, SinkFormat, SinkTarget, SslMode, Webhook,
 };
 pub use spec::source::{EventTime, Input, Notation, OnBadRecord, OnLate, Source, TimeFormat};
 pub use spec::split::Split;
 pub use spec::{
-    Aggregate, AggregateFunction, AggregateValue, BackPressure, Batch, CalendarUnit, Deduplicate, Executors,
-    Job, Operator, Projection, Window,
+    Aggregate, AggregateFunction, AggregateParameters, AggregateValue, BackPressure, Batch, CalendarUnit,
+    Deduplicate, Executors, Job, Operator, Projection, Window,
 };
 pub(crate) use user_functions::{CallError, CallResult, Function, FunctionRegistry};
 

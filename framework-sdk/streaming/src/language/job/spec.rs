@@ -26,8 +26,9 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-pub use self::aggregate::{Aggregate, AggregateFunction, AggregateValue};
+pub use self::aggregate::{Aggregate, AggregateFunction, AggregateParameters, AggregateValue};
 pub use self::deduplicate::Deduplicate;
+pub(crate) use self::selection::order::Order;
 pub use self::window::{CalendarUnit, Window};
 use super::expr::Expr;
 use super::expr::term::Term;
@@ -56,6 +57,7 @@ pub struct Job {
     pub operators: Vec<Operator>,
     pub deduplicate: Option<Deduplicate>,
     pub aggregate: Option<Aggregate>,
+    pub(crate) order: Option<Order>,
     pub sink: Sink,
     pub checkpoint: Checkpoint,
     pub batch: Batch,
@@ -153,7 +155,10 @@ impl Job {
 
     /// Returns the columns of the output, in order.
     pub fn output_columns(&self) -> Vec<Column> {
-        output_columns(self.pipeline_columns(), self.aggregate.as_ref())
+        Order::apply_schema(
+            self.order.as_ref(),
+            output_columns(self.pipeline_columns(), self.aggregate.as_ref()),
+        )
     }
 
     /// Returns whether the job file or a program has set the interval, which then also holds with a backlog.
@@ -232,7 +237,7 @@ impl Job {
     }
 }
 
-/// Returns the columns of the output, given those that reach the sink or the aggregation.
+/// Returns the columns before `[order]`, given those that reach the sink or the aggregation.
 pub(super) fn output_columns(columns: Vec<Column>, aggregate: Option<&Aggregate>) -> Vec<Column> {
     let Some(aggregate) = aggregate else { return columns };
     let mut output = Vec::new();
@@ -243,7 +248,7 @@ pub(super) fn output_columns(columns: Vec<Column>, aggregate: Option<&Aggregate>
     }
     output.extend(aggregate.keys.iter().filter_map(|key| columns.iter().find(|c| c.name == *key).cloned()));
     output.extend(aggregate.values.iter().map(|v| Column { name: v.name.clone(), kind: v.output }));
-    output
+    aggregate.selection.apply_schema(output)
 }
 
 /// One step of the pipeline.

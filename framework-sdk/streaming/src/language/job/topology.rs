@@ -41,6 +41,8 @@ struct Topology<'a> {
     zone: Option<&'a Zone>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expire_after_ms: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    order: Option<&'a Order>,
 }
 
 #[derive(Serialize)]
@@ -81,7 +83,7 @@ pub(super) fn differences(left: &Job, right: &Job) -> Vec<&'static str> {
 }
 
 /// Fields of [`Topology`], and the corresponding job file keys.
-const KEYS: [(&str, &str); 15] = [
+const KEYS: [(&str, &str); 16] = [
     ("generator", "source"),
     ("kafka", "source.topic"),
     ("received", "source.kind"),
@@ -97,6 +99,7 @@ const KEYS: [(&str, &str); 15] = [
     ("deduplicate", "deduplicate"),
     ("zone", "window.zone"),
     ("expire_after_ms", "aggregate.expire_after"),
+    ("order", "order"),
 ];
 
 fn hash_with(job: &Job, on_bad_record: OnBadRecord) -> String {
@@ -157,6 +160,7 @@ fn serialize(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
         deduplicate: job.deduplicate.as_ref(),
         zone: job.aggregate.as_ref().and_then(|a| a.zone.as_ref()),
         expire_after_ms,
+        order: job.order.as_ref(),
     };
     serde_json::to_vec(&topology).expect("plain data with string keys always serializes to JSON")
 }

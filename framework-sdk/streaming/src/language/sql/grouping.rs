@@ -1,7 +1,8 @@
 //! Translation of `GROUP BY`, `HAVING` and `QUALIFY` to a job's window and aggregation.
 //!
-//! These come last in a job, and their output has a fixed column order: the window's bounds, the keys, the values. A
-//! `SELECT` list in another order is rejected, because the output would not match it.
+//! A group has the columns that the state holds: the window's bounds, the keys, the values. The selected keys and
+//! aggregates come first, under their own names, and the others follow as they are met. So a `SELECT` list in that
+//! order needs no `aggregate.select`, and a new expression over the same aggregates keeps the state.
 
 use sqlparser::ast::{
     BinaryOperator, Distinct, Expr, GroupByExpr, OrderByExpr, OrderByOptions, OrderBySort, Select,
@@ -10,11 +11,15 @@ use sqlparser::ast::{
 use toml::{Table, Value};
 
 use super::bind::{Binder, normalize_object, read_arguments, strip_parentheses};
+use super::bind_aggregate::{Parameters, read_fraction};
 use super::bound_expr::{Node, Scalar};
 use super::literal::Interval;
-use super::relation::{Field, Item, Relation, make_unique};
+use super::order::Ordering;
+use super::output::{Aggregation, Output, divide_sums};
+use super::relation::{Item, Relation, make_unique};
 use super::{build_table, unsupported, window};
 use crate::language::job::JobError;
+use crate::language::value::Type;
 
 /// The bound items of `GROUP BY`.
 #[derive(Default)]
@@ -25,40 +30,70 @@ struct Grouping {
     expire_after: Option<Interval>,
 }
 
-/// Adds the aggregation of `select`, whose `SELECT` list is `items`.
-pub(super) fn plan(select: &Select, items: &[Item], mut relation: Relation) -> Result<Relation, JobError> {
-    if !matches!(select.distinct, None | Some(Distinct::All)) {
-        return Err(unsupported("DISTINCT", "cannot be combined with GROUP BY; move it to a subquery"));
+/// The columns of a group, each with the expression over the input that it stands for.
+struct GroupColumns<'a> {
+    input: &'a Relation,
+    grouping: &'a Grouping,
+    items: Vec<Item>,
+    first_key: usize,
+    first_value: usize,
+}
+
+/// Adds the aggregation of `select`, whose `SELECT` list is `items`, and then applies `ordering`.
+pub(super) fn plan(
+    select: &Select,
+    items: &[Item],
+    ordering: Ordering,
+    input: Relation,
+    is_finite: bool,
+) -> Result<Relation, JobError> {
+    if let Some(output) = &input.output {
+        return Err(output.reject("GROUP BY"));
+    }
+    let grouping = Grouping::bind(&select.group_by, items, &input, is_finite)?;
+    grouping.check_distinct(select.distinct.as_ref(), items)?;
+
+    let mut columns = GroupColumns::new(&input, &grouping, items);
+    let selected = grouping.add_bounds(items);
+    let selected = selected.iter().map(|item| columns.rebase_item(item)).collect::<Result<Vec<_>, _>>()?;
+
+    let binder = Binder::new(&input, items);
+    let having =
+        select.having.as_ref().map(|condition| columns.rebase(&binder.bind(condition)?, Some(items)));
+    let having = having.transpose()?;
+    let top = match &select.qualify {
+        Some(condition) => {
+            let (rank, count) = bind_top(condition, binder, &grouping)?;
+            Some((columns.rebase(&rank, Some(items))?, count))
+        }
+        None => None,
+    };
+    let ordering = ordering.rewrite(&mut |key| columns.rebase(key, Some(items)))?;
+
+    // A job needs a key or a value, even if only the window is selected.
+    if columns.items.len() == columns.first_key {
+        columns.rebase(&Node::Aggregate("count").into(), None)?;
     }
 
-    let grouping = Grouping::bind(&select.group_by, items, &relation)?;
-    let (keys, aggregates) = grouping.partition(items)?;
-    let mut inputs = keys.to_vec();
-    let values = aggregates.iter().map(|item| translate_aggregate(item, &relation, &mut inputs));
-    let values = values.collect::<Result<Vec<_>, _>>()?;
-
-    let names: Vec<&str> = keys.iter().map(|key| key.name.as_str()).collect();
-    let mut section = build_table([("keys", names.into()), ("values", values.into())]);
-    section
-        .extend(grouping.expire_after.map(|length| ("expire_after".to_owned(), length.to_string().into())));
-
-    let outputs = [grouping.list_bounds().as_slice(), keys, aggregates].concat();
-    let binder = Binder::new(&relation, items);
-    if let Some(condition) = &select.having {
-        let fields: Vec<Field> = outputs.iter().map(|item| Field::new(None, &item.name)).collect();
-        let Some(predicate) = rebase(&binder.bind(condition)?, &outputs, &relation) else {
-            let reason = "HAVING can use only the keys and aggregates of the SELECT list";
-            return Err(unsupported(condition, reason));
+    let (mut section, inputs) = columns.translate()?;
+    let base = columns.to_relation()?;
+    let integer_sums = columns.list_integer_sums(&base);
+    if let Some((rank, count)) = top {
+        let by = match rank.as_field() {
+            Some(index) => base.fields[index].name.clone(),
+            None => divide_sums(&rank, &base, &integer_sums).render_value(&base.fields)?,
         };
-        section.insert("having".to_owned(), predicate.render_predicate(&fields)?.into());
-    }
-    if let Some(condition) = &select.qualify {
-        section.insert("top".to_owned(), translate_top(condition, binder, &outputs, &grouping)?.into());
-    }
-    if inputs.iter().any(|item| item.value.as_call("unnest").is_some()) {
-        return Err(unsupported("unnest", "cannot be combined with GROUP BY; move it to a subquery"));
+        section.insert("top".to_owned(), build_table([("by", by.into()), ("n", count.into())]).into());
     }
 
+    let mut job_keys = compute_inputs(input, inputs)?;
+    job_keys.extend(grouping.window.map(|(_, section)| ("window".to_owned(), section.into())));
+    let aggregation = Aggregation { job_keys, section, having, filter: None, integer_sums };
+    Output::create(base, Some(aggregation), &selected, ordering)
+}
+
+/// Returns the job's keys before the aggregation, which make `inputs` available.
+fn compute_inputs(mut relation: Relation, mut inputs: Vec<Item>) -> Result<Table, JobError> {
     // A job deduplicates after its operators. Computing the inputs first gives the same rows if the keys are kept.
     let mut distinct = relation.distinct.take();
     for key in distinct.iter_mut().flat_map(|distinct| &mut distinct.keys) {
@@ -67,34 +102,43 @@ pub(super) fn plan(select: &Select, items: &[Item], mut relation: Relation) -> R
     }
     relation.provide(&inputs)?;
     relation.distinct = distinct;
-
-    relation.aggregation = build_table([("aggregate", section.into())]);
-    relation.aggregation.extend(grouping.window.map(|(_, section)| ("window".to_owned(), section.into())));
-    Ok(relation)
+    relation.into_job_keys()
 }
 
 impl Grouping {
-    fn bind(group_by: &GroupByExpr, items: &[Item], input: &Relation) -> Result<Self, JobError> {
-        let mut grouping = Self::default();
-        let GroupByExpr::Expressions(exprs, _) = group_by else {
-            for item in items.iter().filter(|item| !item.value.has_aggregate()) {
-                grouping.add(item.value.clone(), input)?;
-            }
-            return Ok(grouping);
+    fn bind(
+        group_by: &GroupByExpr,
+        items: &[Item],
+        input: &Relation,
+        is_finite: bool,
+    ) -> Result<Self, JobError> {
+        let keys = match group_by {
+            GroupByExpr::All(_) => items
+                .iter()
+                .filter(|item| !item.value.has_aggregate())
+                .map(|item| item.value.clone())
+                .collect(),
+            GroupByExpr::Expressions(exprs, _) => exprs
+                .iter()
+                .map(|expr| Binder::new(input, items).bind_group_key(expr))
+                .collect::<Result<Vec<_>, _>>()?,
         };
 
-        for expr in exprs {
-            grouping.add(Binder::new(input, items).bind_group_key(expr)?, input)?;
-            if grouping.keys.last().is_some_and(|key| items.iter().all(|item| item.value != *key)) {
-                return Err(unsupported(expr, "every GROUP BY column is in the output and must be selected"));
-            }
+        let mut grouping = Self::default();
+        for key in keys {
+            grouping.add(key, input, is_finite)?;
         }
         Ok(grouping)
     }
 
-    fn add(&mut self, key: Scalar, input: &Relation) -> Result<(), JobError> {
+    fn add(&mut self, key: Scalar, input: &Relation, is_finite: bool) -> Result<(), JobError> {
+        let bins_other_time = |time: &Scalar| is_finite && !window::is_event_time(time, &input.fields);
         match (&key.node, key.as_call("expire_after")) {
             _ if self.is_window(&key) => {}
+            // A finite job needs no watermark to finish its groups.
+            (Node::Window("date_bin"), _) if key.operands.get(1).is_some_and(bins_other_time) => {
+                self.keys.push(key)
+            }
             (Node::Window(name), _) if self.window.is_some() => {
                 return Err(unsupported(name, "only one window is allowed"));
             }
@@ -111,68 +155,200 @@ impl Grouping {
         Ok(())
     }
 
-    /// Returns whether `value` is the window or one of its bounds.
-    fn is_window(&self, value: &Scalar) -> bool {
-        self.window
-            .as_ref()
-            .is_some_and(|(call, _)| call == value || matches!(value.node, Node::WindowBound(_)))
-    }
-
-    /// Returns the expressions for the window's bounds, in output order.
-    fn list_bounds(&self) -> Vec<Item> {
-        let Some((call, _)) = &self.window else { return Vec::new() };
-        let [start, end] =
-            window::BOUNDS.map(|name| Item { name: name.to_owned(), value: Node::WindowBound(name).into() });
-        vec![Item { name: start.name.clone(), value: call.clone() }, start, end]
-    }
-
-    /// Checks the order of the `SELECT` list, and returns its keys and its aggregates.
-    fn partition<'a>(&self, mut items: &'a [Item]) -> Result<(&'a [Item], &'a [Item]), JobError> {
-        for bound in self.list_bounds() {
-            if items.first().is_some_and(|item| item.name == bound.name && item.value == bound.value) {
-                items = &items[1..];
+    /// Accepts a `DISTINCT` that has no effect, because the rows differ in their keys.
+    fn check_distinct(&self, distinct: Option<&Distinct>, items: &[Item]) -> Result<(), JobError> {
+        let is_selected = |key: &Scalar| items.iter().any(|item| item.value == *key);
+        match distinct {
+            None | Some(Distinct::All) => Ok(()),
+            Some(Distinct::Distinct) if self.window.is_none() && self.keys.iter().all(is_selected) => Ok(()),
+            Some(_) => {
+                Err(unsupported("DISTINCT", "cannot be combined with GROUP BY; move it to a subquery"))
             }
         }
+    }
 
-        let is_aggregate = |item: &Item| matches!(item.value.node, Node::Aggregate(_));
-        let first_aggregate = items.iter().position(is_aggregate).unwrap_or(items.len());
-        for (index, item) in items.iter().enumerate().filter(|(_, item)| !is_aggregate(item)) {
-            let reason = if self.is_window(&item.value) {
-                "the window must be selected first, AS window_start, or omitted"
-            } else if item.value.has_aggregate() {
-                "expressions over aggregates are not supported"
-            } else if !self.keys.contains(&item.value) {
-                "must be in GROUP BY, or be one of count, sum, min, max, avg, first and last"
-            } else if index > first_aggregate {
-                "keys must be selected before the aggregates"
-            } else {
-                continue;
-            };
-            return Err(unsupported(&item.name, reason));
-        }
+    /// Returns whether `value` is the window or one of its bounds.
+    fn is_window(&self, value: &Scalar) -> bool {
+        self.find_bound(value).is_some()
+    }
 
-        if first_aggregate == items.len() {
-            return Err(unsupported("GROUP BY", "select at least one aggregate, or use DISTINCT"));
+    /// Returns the index of the window's bound that `value` is.
+    fn find_bound(&self, value: &Scalar) -> Option<usize> {
+        let (call, _) = self.window.as_ref()?;
+        match value.node {
+            Node::WindowBound(name) => window::BOUNDS.iter().position(|bound| *bound == name),
+            _ => (call == value).then_some(0),
         }
-        Ok(items.split_at(first_aggregate))
+    }
+
+    fn uses_window(&self, value: &Scalar) -> bool {
+        self.is_window(value) || value.operands.iter().any(|operand| self.uses_window(operand))
+    }
+
+    /// Returns the window's bounds, in output order.
+    fn list_bounds(&self) -> Vec<Item> {
+        let bounds = if self.window.is_some() { &window::BOUNDS[..] } else { &[] };
+        bounds
+            .iter()
+            .map(|&name| Item { name: name.to_owned(), value: Node::WindowBound(name).into() })
+            .collect()
+    }
+
+    /// Returns the output for a `SELECT` list. It starts with both bounds, unless the list has its own use for them.
+    fn add_bounds(&self, items: &[Item]) -> Vec<Item> {
+        let bounds = self.list_bounds();
+        let is_plain_bound =
+            |item: &&Item| self.find_bound(&item.value).is_some_and(|index| item.name == bounds[index].name);
+        let rest = &items[items.iter().take_while(is_plain_bound).count()..];
+        let starts_with_end = items.len() - rest.len() > 1 && items[0].name == window::BOUNDS[1];
+
+        if starts_with_end || rest.iter().any(|item| self.uses_window(&item.value)) {
+            items.to_vec()
+        } else {
+            [bounds.as_slice(), rest].concat()
+        }
     }
 }
 
-/// Translates one aggregate function, and adds its argument to `inputs`.
+impl<'a> GroupColumns<'a> {
+    /// Starts with all keys, and with the aggregates that are items of the `SELECT` list.
+    fn new(input: &'a Relation, grouping: &'a Grouping, selected: &[Item]) -> Self {
+        let is_aggregate = |item: &&Item| matches!(item.value.node, Node::Aggregate(_));
+        let is_key = |item: &&Item| !is_aggregate(item) && grouping.keys.contains(&item.value);
+        let values: Vec<Item> = selected.iter().filter(is_aggregate).cloned().collect();
+        let mut items = grouping.list_bounds();
+        let first_key = items.len();
+        items.extend(selected.iter().filter(is_key).cloned());
+
+        for key in &grouping.keys {
+            if items.iter().chain(&values).all(|item| item.value != *key) {
+                let name = key.as_field().map_or("key", |index| &input.fields[index].name);
+                let name =
+                    make_unique(name, |name| items.iter().chain(&values).any(|item| item.name == name));
+                items.push(Item { name, value: key.clone() });
+            }
+        }
+
+        let first_value = items.len();
+        items.extend(values);
+        Self { input, grouping, items, first_key, first_value }
+    }
+
+    fn rebase_item(&mut self, Item { name, value }: &Item) -> Result<Item, JobError> {
+        let value = match self.items.iter().position(|own| own.name == *name && own.value == *value) {
+            Some(index) => Node::Field(index).into(),
+            None => self.rebase(value, None)?,
+        };
+        Ok(Item { name: name.clone(), value })
+    }
+
+    /// Rewrites an expression over the input as one over these columns, to which it adds the aggregates that are
+    /// missing. `aliases` is the `SELECT` list, in the clauses that can use its names.
+    fn rebase(&mut self, value: &Scalar, aliases: Option<&[Item]>) -> Result<Scalar, JobError> {
+        let known = self.grouping.find_bound(value);
+        let index =
+            match (known.or_else(|| self.items.iter().position(|item| item.value == *value)), &value.node) {
+                _ if value.is_literal() => return Ok(value.clone()),
+                (Some(index), _) => index,
+                (None, Node::Field(index)) => return self.rebase_name(*index, aliases),
+                (None, Node::Aggregate(function)) => {
+                    let name = make_unique(function, |name| self.items.iter().any(|item| item.name == name));
+                    self.items.push(Item { name, value: value.clone() });
+                    self.items.len() - 1
+                }
+                (None, Node::WindowBound(name)) => {
+                    return Err(unsupported(name, "requires a window in GROUP BY"));
+                }
+                (None, node) => {
+                    let operands = value.operands.iter().map(|operand| self.rebase(operand, aliases));
+                    return Ok(Scalar::new(node.clone(), operands.collect::<Result<_, _>>()?));
+                }
+            };
+        Ok(Node::Field(index).into())
+    }
+
+    /// An input column that is no key has no value here, so its name means the output column: `sum(fare) AS fare`.
+    fn rebase_name(&mut self, field: usize, aliases: Option<&[Item]>) -> Result<Scalar, JobError> {
+        let name = &self.input.fields[field].name;
+        let bounds = self.grouping.list_bounds();
+        match aliases.and_then(|items| items.iter().chain(&bounds).find(|item| item.name == *name)) {
+            Some(item) => self.rebase_item(item).map(|item| item.value),
+            None => {
+                Err(unsupported(name, "must be in GROUP BY, or inside an aggregate such as min or any_value"))
+            }
+        }
+    }
+
+    /// Returns the job's `aggregate` section without its selection, and the columns that it reads.
+    fn translate(&self) -> Result<(Table, Vec<Item>), JobError> {
+        let keys = &self.items[self.first_key..self.first_value];
+        let mut inputs = keys.to_vec();
+        let values = self.items[self.first_value..].iter();
+        let values = values.map(|item| translate_aggregate(item, self.input, &mut inputs));
+        let values = values.collect::<Result<Vec<_>, _>>()?;
+
+        if inputs.iter().any(|item| item.value.as_call("unnest").is_some()) {
+            return Err(unsupported("unnest", "cannot be combined with GROUP BY; move it to a subquery"));
+        }
+
+        let names: Vec<&str> = keys.iter().map(|key| key.name.as_str()).collect();
+        let mut section = build_table([("keys", names.into())]);
+        if !values.is_empty() {
+            section.insert("values".to_owned(), values.into());
+        }
+        let expiry = self.grouping.expire_after;
+        section.extend(expiry.map(|length| ("expire_after".to_owned(), length.to_string().into())));
+        Ok((section, inputs))
+    }
+
+    /// Returns a relation with these columns, for the expressions over them.
+    fn to_relation(&self) -> Result<Relation, JobError> {
+        let mut relation = Relation::default();
+        for Item { name, value } in &self.items {
+            if relation.has_column(name) {
+                return Err(unsupported(name, "two columns have this name; rename one with AS"));
+            }
+            relation.add_column(name, self.input.infer_type(value)?);
+        }
+        Ok(relation)
+    }
+
+    fn list_integer_sums(&self, relation: &Relation) -> Vec<usize> {
+        let is_integer_sum = |index: &usize| {
+            matches!(self.items[*index].value.node, Node::Aggregate("sum" | "sum_distinct"))
+                && relation.columns[*index].kind == Type::Int
+        };
+        (self.first_value..self.items.len()).filter(is_integer_sum).collect()
+    }
+}
+
+/// Translates one aggregate function, and adds its arguments to `inputs`.
 fn translate_aggregate(item: &Item, relation: &Relation, inputs: &mut Vec<Item>) -> Result<Value, JobError> {
     let Node::Aggregate(function) = item.value.node else {
         return Err(unsupported(&item.name, "expected an aggregate"));
     };
-    if relation.has_order_by && matches!(function, "first" | "last") {
+    let Parameters { constant, descending, by } = Parameters::of(&item.value);
+    if relation.has_order_by && by.is_none() && matches!(function, "first" | "last" | "string_agg") {
         return Err(unsupported(
             "ORDER BY",
-            format!("a stream cannot be sorted; {function} goes by event time"),
+            format!("a subquery is not sorted; {function} goes by event time"),
         ));
     }
 
     let mut entry = build_table([("function", function.into()), ("as", item.name.as_str().into())]);
-    if let Some(argument) = item.value.operands.first() {
-        entry.insert("column".to_owned(), add_input(argument, &item.name, relation, inputs).into());
+    for (key, argument) in [("column", item.value.operands.first()), ("by", by.as_ref())] {
+        if let Some(argument) = argument {
+            entry.insert(key.to_owned(), add_input(argument, &item.name, relation, inputs).into());
+        }
+    }
+
+    if let Some(fraction) = constant.as_ref().and_then(read_fraction) {
+        entry.insert("fraction".to_owned(), fraction.into());
+    } else if let Some(Scalar { node: Node::Text(separator), .. }) = constant {
+        entry.insert("separator".to_owned(), separator.into());
+    }
+    if descending {
+        entry.insert("descending".to_owned(), true.into());
     }
     Ok(entry.into())
 }
@@ -193,32 +369,10 @@ fn add_input(value: &Scalar, name: &str, relation: &Relation, inputs: &mut Vec<I
     name
 }
 
-/// Rewrites an expression over `input` as one over `outputs`, if these determine it.
-fn rebase(value: &Scalar, outputs: &[Item], input: &Relation) -> Option<Scalar> {
-    let index = match (outputs.iter().position(|item| item.value == *value), &value.node) {
-        _ if value.is_literal() => return Some(value.clone()),
-        (Some(index), _) => index,
-        // A column that is no key has no value here, so its name means the output column: `sum(fare) AS fare`.
-        (None, Node::Field(index)) => {
-            outputs.iter().position(|item| item.name == input.fields[*index].name)?
-        }
-        (None, Node::Aggregate(_) | Node::Window(_) | Node::WindowBound(_)) => return None,
-        (None, node) => {
-            let operands = value.operands.iter().map(|operand| rebase(operand, outputs, input));
-            return Some(Scalar::new(node.clone(), operands.collect::<Option<_>>()?));
-        }
-    };
-    Some(Node::Field(index).into())
-}
-
-fn translate_top(
-    condition: &Expr,
-    binder: Binder<'_>,
-    outputs: &[Item],
-    grouping: &Grouping,
-) -> Result<Table, JobError> {
+/// Returns what `QUALIFY` ranks by, and the number of groups that it keeps.
+fn bind_top(condition: &Expr, binder: Binder<'_>, grouping: &Grouping) -> Result<(Scalar, i64), JobError> {
     let usage = || {
-        let form = "row_number() OVER (PARTITION BY window_start ORDER BY <selected column> DESC) <= n";
+        let form = "row_number() OVER (PARTITION BY window_start ORDER BY <expression> DESC) <= n";
         unsupported("QUALIFY", format!("requires a window in GROUP BY, and the form {form}"))
     };
 
@@ -245,9 +399,7 @@ fn translate_top(
         }
     }
 
-    let order = bind(order)?;
-    let by = outputs.iter().find(|item| item.value == order).ok_or_else(usage)?;
-    Ok(build_table([("by", by.name.as_str().into()), ("n", count.into())]))
+    Ok((bind(order)?, count))
 }
 
 /// Returns the partition and the sort key of `row_number() OVER (PARTITION BY … ORDER BY key DESC)`.

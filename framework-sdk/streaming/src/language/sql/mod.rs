@@ -10,6 +10,9 @@
 //! from.rs        tables, lookup joins and table functions
 //! grouping.rs    GROUP BY, HAVING and QUALIFY
 //! window.rs      the window functions of GROUP BY
+//! order.rs       ORDER BY, LIMIT and OFFSET
+//! output.rs      the queries that follow an aggregation or a sort
+//! names.rs       the names of columns without AS
 //! relation.rs    the operators so far, and the columns in scope
 //! bind.rs        SQL expression → Scalar, with names resolved
 //! bound_expr.rs  Scalar → job file expression
@@ -24,6 +27,9 @@ mod bound_expr;
 mod from;
 mod grouping;
 mod literal;
+mod names;
+mod order;
+mod output;
 mod query;
 mod relation;
 mod statement;
@@ -38,7 +44,7 @@ use toml::{Table, Value};
 use crate::language::job::{Inputs, Job, JobError, Problem};
 
 /// Job keys that are generated from the statement, and so must not appear next to `sql`.
-const GENERATED_KEYS: [&str; 4] = ["operators", "deduplicate", "window", "aggregate"];
+const GENERATED_KEYS: [&str; 5] = ["operators", "deduplicate", "window", "aggregate", "order"];
 /// Length of the part of a statement that an error quotes.
 const MAX_EXCERPT_CHARS: usize = 120;
 

@@ -2,22 +2,27 @@
 //!
 //! Syntax nodes are destructured in full, so that a clause which a new parser version adds is a compile error.
 
+use std::collections::BTreeSet;
+
 use sqlparser::ast::{
-    Cte, Distinct, GroupByExpr, LimitClause, OrderBy, OrderByKind, Query, Select, SelectItem,
+    Cte, Distinct, GroupByExpr, OrderBy, OrderByKind, Query, Select, SelectItem,
     SelectItemQualifiedWildcardKind, SetExpr, WildcardAdditionalOptions, With,
 };
 use toml::Table;
 
 use super::bind::{Binder, normalize, normalize_object};
-use super::bound_expr::Node;
+use super::bound_expr::{Node, Scalar};
 use super::from::{STREAM, apply_alias};
+use super::order::{Ordering, RowRange};
+use super::output::Output;
 use super::relation::{Deduplication, Item, Relation};
-use super::{build_table, grouping, reject_clauses, unsupported, window};
+use super::{grouping, names, reject_clauses, unsupported, window};
 use crate::language::job::{Inputs, JobError};
 
 /// More than the source and all lookup tables can have together.
 const MAX_SELECTED_COLUMNS: usize = 5000;
-const TOP_HINT: &str = "for the top rows of each window, use QUALIFY row_number() OVER (…) <= n";
+const ENDLESS_HINT: &str = "set `source.finite = true`, or keep the top rows of each window with \
+                            QUALIFY row_number() OVER (…) <= n";
 
 pub(super) struct Planner<'a> {
     pub(super) inputs: &'a Inputs,
@@ -29,6 +34,36 @@ pub(super) struct Planner<'a> {
 enum Level {
     Outermost,
     Subquery,
+}
+
+/// The clauses that follow a `SELECT`.
+#[derive(Clone, Copy, Default)]
+struct Trailer<'q> {
+    order_by: Option<&'q OrderBy>,
+    range: RowRange,
+}
+
+impl<'q> Trailer<'q> {
+    /// Returns whether the rows are sorted. Without a limit, the order of a subquery has no effect.
+    fn sorts(self, level: Level) -> bool {
+        !self.range.keeps_all() || (self.order_by.is_some() && level == Level::Outermost)
+    }
+
+    /// Adds the clauses that follow a query in parentheses.
+    fn then(self, outer: Self, level: Level) -> Result<Self, JobError> {
+        if outer.order_by.is_some() && !self.range.keeps_all() {
+            return Err(unsupported(
+                "ORDER BY",
+                "cannot follow the LIMIT of a subquery; a job sorts only once",
+            ));
+        }
+        let order_by = if outer.sorts(level) {
+            outer.order_by.or(self.order_by)
+        } else {
+            self.order_by.or(outer.order_by)
+        };
+        Ok(Self { order_by, range: self.range.then(outer.range) })
+    }
 }
 
 impl<'a> Planner<'a> {
@@ -43,12 +78,12 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn plan_statement(mut self, query: &Query) -> Result<Table, JobError> {
-        Ok(self.plan_query(query, Level::Outermost, None)?.into_job_keys())
+        self.plan_query(query, Level::Outermost, Trailer::default())?.into_job_keys()
     }
 
     pub(super) fn plan_subquery(&mut self, query: &Query) -> Result<Relation, JobError> {
         let outer_queries = self.named_queries.len();
-        let relation = self.plan_query(query, Level::Subquery, None);
+        let relation = self.plan_query(query, Level::Subquery, Trailer::default());
         self.named_queries.truncate(outer_queries);
         relation
     }
@@ -57,13 +92,8 @@ impl<'a> Planner<'a> {
         self.named_queries.iter().rfind(|(known, _)| known == name).map(|(_, relation)| relation)
     }
 
-    /// `outer_order` is the `ORDER BY` that follows a query in parentheses.
-    fn plan_query(
-        &mut self,
-        query: &Query,
-        level: Level,
-        outer_order: Option<&OrderBy>,
-    ) -> Result<Relation, JobError> {
+    /// `outer` is what follows a query in parentheses.
+    fn plan_query(&mut self, query: &Query, level: Level, outer: Trailer<'_>) -> Result<Relation, JobError> {
         // Records are immutable, so locks have no effect.
         let Query {
             with,
@@ -78,32 +108,29 @@ impl<'a> Planner<'a> {
             pipe_operators,
         } = query;
         reject_clauses(&[
-            ("FETCH", fetch.is_some()),
             ("FOR", for_clause.is_some()),
             ("SETTINGS", settings.is_some()),
             ("FORMAT", format_clause.is_some()),
             ("|>", !pipe_operators.is_empty()),
         ])?;
-        match limit_clause {
-            None => {}
-            Some(LimitClause::LimitOffset { limit: None, offset: None, limit_by }) if limit_by.is_empty() => {
-            }
-            Some(LimitClause::LimitOffset { limit: None, .. }) => {
-                return Err(unsupported("OFFSET", "not supported on a stream"));
-            }
-            Some(_) => return Err(unsupported("LIMIT", format!("not supported on a stream; {TOP_HINT}"))),
-        }
-        if order_by.is_some() && level == Level::Outermost {
-            return Err(unsupported("ORDER BY", format!("a stream cannot be sorted; {TOP_HINT}")));
+        let range = RowRange::read(limit_clause.as_ref(), fetch.as_ref())?;
+        let trailer = Trailer { order_by: order_by.as_ref(), range }.then(outer, level)?;
+        if trailer.sorts(level) && !self.inputs.source.finite {
+            let (clause, verb) = match range {
+                _ if order_by.is_some() => ("ORDER BY", "sorted"),
+                _ if fetch.is_some() => ("FETCH", "limited"),
+                RowRange { limit: Some(_), .. } => ("LIMIT", "limited"),
+                RowRange { limit: None, .. } => ("OFFSET", "limited"),
+            };
+            return Err(unsupported(clause, format!("an endless stream cannot be {verb}; {ENDLESS_HINT}")));
         }
 
         if let Some(with) = with {
             self.declare_named_queries(with)?;
         }
-        let order_by = order_by.as_ref().or(outer_order);
         match &**body {
-            SetExpr::Select(select) => self.plan_select(select, level, order_by),
-            SetExpr::Query(inner) => self.plan_query(inner, level, order_by),
+            SetExpr::Select(select) => self.plan_select(select, level, trailer),
+            SetExpr::Query(inner) => self.plan_query(inner, level, trailer),
             SetExpr::SetOperation { op, .. } => Err(unsupported(op, "a job has only one source")),
             other => Err(unsupported(other, "expected SELECT … FROM source")),
         }
@@ -134,25 +161,22 @@ impl<'a> Planner<'a> {
         &mut self,
         select: &Select,
         level: Level,
-        order_by: Option<&OrderBy>,
+        trailer: Trailer<'_>,
     ) -> Result<Relation, JobError> {
         reject_other_clauses(select)?;
         let mut relation = self.plan_from(&select.from)?;
         if let Some(condition) = &select.selection {
-            let text = Binder::new(&relation, &[]).bind(condition)?.render_predicate(&relation.fields)?;
-            relation.push_operator(build_table([("filter", text.into())]))?;
+            let condition = Binder::new(&relation, &[]).bind(condition)?;
+            relation.filter(&condition)?;
         }
 
         let items = bind_select_list(&select.projection, &relation)?;
-        let has_group_by = !matches!(&select.group_by, GroupByExpr::Expressions(keys, _) if keys.is_empty());
-        if has_group_by || items.iter().any(|item| item.value.has_aggregate()) {
-            if level == Level::Subquery {
-                return Err(unsupported(
-                    "GROUP BY",
-                    "only supported in the outermost SELECT; filter groups with HAVING",
-                ));
-            }
-            return grouping::plan(select, &items, relation);
+        // The groups of a finite subquery keep their order, for the `LIMIT` of an outer query.
+        let is_finite = self.inputs.source.finite;
+        let order_by = if is_finite { trailer.order_by } else { None };
+        if is_grouped(select, &items, &relation)? {
+            let ordering = Ordering::bind(order_by, trailer.range, &relation, &items)?;
+            return grouping::plan(select, &items, ordering, relation, is_finite);
         }
 
         if select.having.is_some() {
@@ -162,14 +186,63 @@ impl<'a> Planner<'a> {
             return Err(unsupported("QUALIFY", "requires GROUP BY; remove duplicates with DISTINCT ON (…)"));
         }
 
-        relation.has_order_by |= order_by.is_some();
+        if relation.output.is_some() || trailer.sorts(level) {
+            let ordering = Ordering::bind(order_by, trailer.range, &relation, &items)?;
+            return self.plan_ordered(select.distinct.as_ref(), items, ordering, relation);
+        }
+
+        relation.has_order_by |= trailer.order_by.is_some();
         let distinct = self.plan_distinct(select.distinct.as_ref(), &items, &relation)?;
-        match order_by {
+        match trailer.order_by {
             Some(order_by) => select_with_sort_keys(&mut relation, items, order_by)?,
             None => relation.select(&items)?,
         }
         relation.distinct = distinct.or(relation.distinct);
         Ok(relation)
+    }
+
+    /// Plans a `SELECT` without aggregation that sorts or limits its rows, or follows an aggregation or a sort.
+    fn plan_ordered(
+        &self,
+        distinct: Option<&Distinct>,
+        mut items: Vec<Item>,
+        ordering: Ordering,
+        mut relation: Relation,
+    ) -> Result<Relation, JobError> {
+        if let Some(output) = &mut relation.output {
+            if !matches!(distinct, None | Some(Distinct::All)) {
+                return Err(output.reject("DISTINCT"));
+            }
+            output.sort(ordering)?;
+            relation.select(&items)?;
+            return Ok(relation);
+        }
+        if relation.has_order_by && ordering.keys.is_empty() {
+            return Err(unsupported(
+                "LIMIT",
+                "a subquery is not sorted; put ORDER BY in the query with LIMIT",
+            ));
+        }
+
+        let distinct = self.plan_distinct(distinct, &items, &relation)?;
+        let selected = items.len();
+        ordering.add_missing_keys(&mut items, &relation);
+        let position_of =
+            |value: &Scalar| items.iter().position(|item| item.value == *value).unwrap_or_default();
+
+        // A database would keep the first row in this order, whereas a job keeps the first one of its input.
+        let mut names = ordering.keys.iter().map(|key| &items[position_of(&key.value)].name);
+        if distinct.as_ref().is_some_and(|distinct| names.any(|name| !distinct.keys.contains(name))) {
+            let reason = "after DISTINCT, only its keys can be sorted by; to choose one record of each key, use \
+                          GROUP BY with min_by or max_by";
+            return Err(unsupported("ORDER BY", reason));
+        }
+
+        let ordering = ordering.rewrite(&mut |value| Ok(Node::Field(position_of(value)).into()))?;
+        relation.select(&items)?;
+        relation.distinct = distinct.or(relation.distinct);
+        let items: Vec<Item> = (0..selected).map(|index| relation.select_field(index)).collect();
+        Output::create(relation, None, &items, ordering)
     }
 
     fn plan_distinct(
@@ -217,6 +290,17 @@ impl<'a> Planner<'a> {
         }
         Ok(Some(Deduplication { keys, within }))
     }
+}
+
+fn is_grouped(select: &Select, items: &[Item], input: &Relation) -> Result<bool, JobError> {
+    let has_group_by = !matches!(&select.group_by, GroupByExpr::Expressions(keys, _) if keys.is_empty());
+    if has_group_by || items.iter().any(|item| item.value.has_aggregate()) {
+        return Ok(true);
+    }
+    select
+        .having
+        .as_ref()
+        .map_or(Ok(false), |having| Ok(Binder::new(input, items).bind(having)?.has_aggregate()))
 }
 
 fn reject_other_clauses(select: &Select) -> Result<(), JobError> {
@@ -268,6 +352,7 @@ fn reject_other_clauses(select: &Select) -> Result<(), JobError> {
 fn bind_select_list(list: &[SelectItem], input: &Relation) -> Result<Vec<Item>, JobError> {
     let binder = Binder::new(input, &[]);
     let mut items = Vec::new();
+    let mut unnamed = BTreeSet::new();
     for item in list {
         match item {
             SelectItem::ExprWithAlias { expr, alias } => {
@@ -275,10 +360,11 @@ fn bind_select_list(list: &[SelectItem], input: &Relation) -> Result<Vec<Item>, 
             }
             SelectItem::UnnamedExpr(expr) => {
                 let value = binder.bind(expr)?;
+                unnamed.insert(items.len());
                 items.push(match value.node {
                     Node::Field(index) => input.select_field(index),
                     Node::WindowBound(name) => Item { name: name.to_owned(), value },
-                    _ => return Err(unsupported(expr, "this expression needs a name; add AS …")),
+                    _ => Item { name: names::choose_name(expr), value },
                 });
             }
             SelectItem::Wildcard(options) if is_plain_wildcard(options) => {
@@ -294,6 +380,12 @@ fn bind_select_list(list: &[SelectItem], input: &Relation) -> Result<Vec<Item>, 
         if items.len() > MAX_SELECTED_COLUMNS {
             return Err(unsupported("SELECT", "too many columns"));
         }
+    }
+
+    // Both sides of a join condition are one job column, if all columns are selected.
+    let columns = input.fields.iter().map(|field| field.column.as_deref());
+    if !columns.eq(items.iter().map(|item| Some(item.name.as_str()))) {
+        names::number_duplicates(&mut items, &unnamed);
     }
 
     // SQL would pair their elements, whereas two operators would multiply them.

@@ -6,9 +6,10 @@ use toml::{Table, Value};
 
 use super::bound_expr::{CONSTANTS, Node, Scalar};
 use super::literal::Interval;
+use super::output::Output;
 use super::{build_table, invalid, unsupported};
-use crate::language::job::JobError;
 use crate::language::job::expr::parser::parse_term;
+use crate::language::job::{AggregateFunction, JobError};
 use crate::language::value::{Column, Type};
 
 /// Number of columns that an error lists.
@@ -22,10 +23,10 @@ pub(super) struct Relation {
     /// The columns in scope.
     pub(super) fields: Vec<Field>,
     pub(super) distinct: Option<Deduplication>,
-    /// Whether a subquery has an `ORDER BY`. No operator sorts, so nothing may depend on that order.
+    /// Whether a subquery has an `ORDER BY` without `LIMIT`. It is not applied, so nothing may depend on that order.
     pub(super) has_order_by: bool,
-    /// The `window` and `aggregate` keys of the job.
-    pub(super) aggregation: Table,
+    /// Set after an aggregation or a sort. It then holds the whole job, and the fields are its expressions.
+    pub(super) output: Option<Box<Output>>,
 }
 
 /// A column as SQL sees it.
@@ -97,18 +98,32 @@ pub(super) fn make_unique(name: &str, is_taken: impl Fn(&str) -> bool) -> String
 }
 
 impl Relation {
-    pub(super) fn into_job_keys(self) -> Table {
-        let mut job = self.aggregation;
-        job.insert("operators".to_owned(), self.operators.into());
+    pub(super) fn into_job_keys(self) -> Result<Table, JobError> {
+        if let Some(output) = self.output {
+            return output.into_job_keys();
+        }
+
+        let mut job = build_table([("operators", self.operators.into())]);
         if let Some(Deduplication { keys, within }) = self.distinct {
             let mut section = build_table([("keys", keys.into())]);
             section.extend(within.map(|within| ("within".to_owned(), within.to_string().into())));
             job.insert("deduplicate".to_owned(), section.into());
         }
-        job
+        Ok(job)
+    }
+
+    pub(super) fn filter(&mut self, condition: &Scalar) -> Result<(), JobError> {
+        match &mut self.output {
+            Some(output) => output.filter(condition),
+            None => self
+                .push_operator(build_table([("filter", condition.render_predicate(&self.fields)?.into())])),
+        }
     }
 
     pub(super) fn push_operator(&mut self, operator: Table) -> Result<(), JobError> {
+        if let Some(output) = &self.output {
+            return Err(output.reject("JOIN or table function"));
+        }
         if self.distinct.is_some() {
             let reason = "only GROUP BY can follow it; filter, join and select columns in the same SELECT or before it";
             return Err(unsupported("DISTINCT", reason));
@@ -172,9 +187,54 @@ impl Relation {
         self.columns.iter().any(|column| column.name == name)
     }
 
+    /// Adds a column and its field to a relation that only serves to check expressions.
+    pub(super) fn add_column(&mut self, name: &str, kind: Type) {
+        self.fields.push(Field::new(None, name));
+        self.columns.push(Column { name: name.to_owned(), kind });
+    }
+
+    /// Returns the type of an expression, which may contain aggregates and the bounds of a window.
     pub(super) fn infer_type(&self, value: &Scalar) -> Result<Type, JobError> {
+        let column = value.as_field().and_then(|index| self.fields[index].column.as_ref());
+        if let Some(column) = self.columns.iter().find(|own| Some(&own.name) == column) {
+            return Ok(column.kind);
+        }
+
+        let is_of_group = |node: &Node| {
+            matches!(node, Node::Aggregate(_) | Node::WindowBound(_) | Node::Window("hop" | "session"))
+        };
+        if value.contains(&mut |node| is_of_group(node)) {
+            let mut extended =
+                Self { fields: self.fields.clone(), columns: self.columns.clone(), ..Self::default() };
+            let value = extended.replace_group_values(value)?;
+            return extended.infer_type(&value);
+        }
+
         let text = value.render_value(&self.fields)?;
         parse_term(&text, &self.columns).map(|(_, kind)| kind).map_err(|error| unsupported(&text, error))
+    }
+
+    /// Replaces the aggregates and window bounds in `value` by new columns of their types.
+    fn replace_group_values(&mut self, value: &Scalar) -> Result<Scalar, JobError> {
+        let kind = match &value.node {
+            Node::WindowBound(_) | Node::Window("hop" | "session") => Type::Time,
+            Node::Aggregate(name) => {
+                let input = value.operands.first().map_or(Ok(Type::Int), |input| self.infer_type(input))?;
+                let function =
+                    AggregateFunction::from_name(name).expect("the binder knows the same functions");
+                function
+                    .result_type(input)
+                    .map_err(|reason| unsupported(name, format!("{reason}; add a CAST")))?
+            }
+            node => {
+                let operands = value.operands.iter().map(|operand| self.replace_group_values(operand));
+                return Ok(Scalar::new(node.clone(), operands.collect::<Result<_, _>>()?));
+            }
+        };
+
+        let name = if let Node::Aggregate(name) = value.node { name } else { "window" };
+        self.add_column(&make_unique(name, |name| self.has_column(name)), kind);
+        Ok(Node::Field(self.fields.len() - 1).into())
     }
 
     /// Returns the job column and the cast of a value that `project` can produce without a `map`.
@@ -203,6 +263,12 @@ impl Relation {
 
     /// Makes `items` the only columns, in this order.
     pub(super) fn select(&mut self, items: &[Item]) -> Result<(), JobError> {
+        if let Some(output) = &mut self.output {
+            self.columns = output.select(items)?;
+            self.fields = items.iter().map(|item| self.derive_field(item)).collect();
+            return Ok(());
+        }
+
         let operators = self.operators.len();
         let projections = self.compute(items)?;
         let mut names: Vec<&str> = projections.iter().map(|projection| projection.name.as_str()).collect();

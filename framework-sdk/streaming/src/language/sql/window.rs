@@ -34,9 +34,7 @@ pub(super) fn translate(function: &str, arguments: &[Scalar], fields: &[Field]) 
         section.insert((*key).to_owned(), read_length(function, length)?.to_string().into());
     }
 
-    if !time.as_field().is_some_and(|index| fields[index].is_event_time)
-        && !matches!(time.as_call("event_time"), Some([]))
-    {
+    if !is_event_time(time, fields) {
         let reason = "the window's time column must be the one in `source.event_time`, or event_time()";
         return Err(unsupported(time.render_value(fields)?, reason));
     }
@@ -59,6 +57,11 @@ pub(super) fn translate(function: &str, arguments: &[Scalar], fields: &[Field]) 
         }
     }
     Ok(section)
+}
+
+pub(super) fn is_event_time(time: &Scalar, fields: &[Field]) -> bool {
+    time.as_field().is_some_and(|index| fields[index].is_event_time)
+        || matches!(time.as_call("event_time"), Some([]))
 }
 
 /// Reads an argument of `function` that must be a positive interval.

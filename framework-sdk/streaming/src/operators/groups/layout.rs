@@ -25,11 +25,22 @@ enum Cell {
     External(usize),
 }
 
+/// The columns of a row that an accumulator reads.
+#[derive(Clone, Copy)]
+pub(crate) struct InputColumns {
+    /// `None` for a count of records.
+    pub(crate) value: Option<usize>,
+    /// The column that orders the records, for the functions that have one.
+    pub(crate) by: Option<usize>,
+}
+
 /// The shape that all groups of a job share.
 #[derive(Clone, Default)]
 pub(crate) struct GroupLayout {
     pub(crate) keys: usize,
     pub(crate) has_sessions: bool,
+    /// A bit for each accumulator whose decimals have 18 places.
+    pub(crate) precise_values: u64,
     /// Each accumulator's tag in a file, and its place in memory.
     cells: Vec<(u8, Cell)>,
     pub(super) inline_bytes: usize,
@@ -71,17 +82,22 @@ impl GroupLayout {
         layout
     }
 
-    /// Adds a row. `inputs` has the column of each accumulator, as in [`Accumulator::add`].
+    /// Returns whether release 0.2.0 would read these groups correctly.
+    pub(crate) fn is_released(&self) -> bool {
+        self.precise_values == 0 && self.external.iter().all(Accumulator::is_released)
+    }
+
+    /// Adds a row. `inputs` has the columns of each accumulator, and `time` is as in [`Accumulator::add`].
     #[inline]
     pub(super) fn add(
         &self,
         Cells { inline, external }: Cells<'_>,
-        inputs: &[Option<usize>],
+        inputs: &[InputColumns],
         row: &[Value],
-        time_ms: i64,
+        time: i64,
     ) -> Result<(), Overflow> {
         for ((_, cell), input) in self.cells.iter().zip(inputs) {
-            let value = input.map(|index| &row[index]);
+            let value = input.value.map(|index| &row[index]);
             let addend = match value {
                 Some(Value::Null) => continue,
                 Some(Value::Int(v)) => i128::from(*v),
@@ -95,7 +111,10 @@ impl GroupLayout {
                     add_sum(inline, at, addend)?;
                     add_count(inline, at + SUM_BYTES, 1)?;
                 }
-                Cell::External(index) => external[index].add(value, time_ms)?,
+                Cell::External(index) => match (value, input.by) {
+                    (Some(value), Some(by)) => external[index].add_ordered(value, &row[by]),
+                    _ => external[index].add(value, time)?,
+                },
             }
         }
         Ok(())
@@ -122,7 +141,7 @@ impl GroupLayout {
                 Cell::External(index) => {
                     let (other, rest) = postcard::take_from_bytes(tagged).map_err(|_| Overflow)?;
                     reader.0 = rest;
-                    external[index].merge(&other)?;
+                    external[index].merge(other)?;
                 }
             }
         }
@@ -203,12 +222,13 @@ impl GroupLayout {
         reader.require(self.cells.len() + extra)?;
         let before = reader;
         for (tag, cell) in &self.cells {
+            let tagged = reader;
             reader.read_byte().filter(|found| found == tag)?;
             match *cell {
                 Cell::Count(_) => _ = reader.read_unsigned()?,
                 Cell::Sum(_) => _ = reader.read_signed()?,
                 Cell::Avg(_) => _ = (reader.read_signed()?, reader.read_unsigned()?),
-                Cell::External(index) => skip_external(&self.external[index], &mut reader)?,
+                Cell::External(index) => skip_external(&self.external[index], tagged, &mut reader)?,
             }
         }
         let accumulators = reader.since(before);
@@ -228,8 +248,8 @@ fn write_external(accumulator: &Accumulator, out: &mut Vec<u8>) {
     *out = postcard::to_extend(accumulator, std::mem::take(out)).expect("accumulators always serialize");
 }
 
-/// Checks and skips what follows the tag of an accumulator like `kind`.
-fn skip_external(kind: &Accumulator, reader: &mut Reader<'_>) -> Option<()> {
+/// Checks and skips what follows the tag of an accumulator like `kind`. `tagged` starts at that tag.
+fn skip_external<'a>(kind: &Accumulator, tagged: Reader<'a>, reader: &mut Reader<'a>) -> Option<()> {
     match kind {
         Accumulator::Min(_) | Accumulator::Max(_) => reader.skip_value()?,
         Accumulator::Distinct(_) => (0..reader.read_unsigned()?).try_for_each(|_| reader.skip_value())?,
@@ -245,6 +265,29 @@ fn skip_external(kind: &Accumulator, reader: &mut Reader<'_>) -> Option<()> {
                 reader.read_i64()?;
                 reader.skip_value()?;
             }
+        }
+        Accumulator::Histogram(_) => {
+            for _ in 0..reader.read_unsigned()? {
+                reader.skip_value()?;
+                reader.read_unsigned()?;
+            }
+        }
+        Accumulator::List(_) => {
+            (0..reader.read_unsigned()?.checked_mul(2)?).try_for_each(|_| reader.skip_value())?
+        }
+        Accumulator::Rows(_) => {
+            reader.read_unsigned()?;
+            for _ in 0..reader.read_unsigned()?.checked_mul(2)? {
+                let length = usize::try_from(reader.read_unsigned()?).ok()?;
+                reader.0.split_off(..length)?;
+            }
+        }
+        // These are small, so they are checked by decoding them.
+        Accumulator::Moments(_)
+        | Accumulator::Intervals(_)
+        | Accumulator::MinBy(_)
+        | Accumulator::MaxBy(_) => {
+            reader.0 = postcard::take_from_bytes::<Accumulator>(tagged.0).ok()?.1;
         }
         Accumulator::Count(_) | Accumulator::Sum(_) | Accumulator::Avg { .. } => return None,
     }

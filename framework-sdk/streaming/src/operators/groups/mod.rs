@@ -20,7 +20,7 @@ use std::hash::{BuildHasher, Hasher};
 use foldhash::quality::RandomState;
 use hashbrown::HashTable;
 
-pub(crate) use self::layout::{GroupLayout, StoredGroup};
+pub(crate) use self::layout::{GroupLayout, InputColumns, StoredGroup};
 pub(crate) use self::order::merge_sorted;
 pub(crate) use self::records::{Group, GroupId};
 use self::records::{Records, Status};
@@ -103,9 +103,9 @@ impl GroupTable {
         &mut self,
         starts: impl Iterator<Item = i64>,
         keys: &[usize],
-        inputs: &[Option<usize>],
+        inputs: &[InputColumns],
         row: &[Value],
-        time_ms: i64,
+        time: i64,
     ) -> Result<bool, Overflow> {
         let mut key = std::mem::take(&mut self.row_key);
         let mut is_added = false;
@@ -116,12 +116,42 @@ impl GroupTable {
 
         for start_ms in starts {
             let id = self.find_or_insert(self.hash(start_ms, &key), start_ms, start_ms, &key)?;
-            self.layout.add(self.records.cells(id), inputs, row, time_ms)?;
+            self.layout.add(self.records.cells(id), inputs, row, time)?;
             is_added = true;
         }
 
         self.row_key = key;
         Ok(is_added)
+    }
+
+    /// Returns the external accumulators of the only group in a table without keys and windows, which it adds if it is
+    /// missing.
+    pub(super) fn open_sole_group(&mut self) -> Result<&mut [Accumulator], Overflow> {
+        let id = self.find_or_insert(self.hash(0, &[]), 0, 0, &[])?;
+        Ok(self.records.cells(id).external)
+    }
+
+    /// Sets the gap between sessions. A longer one joins those that it spans, and a shorter one splits none.
+    pub(super) fn set_session_gap(&mut self, gap_ms: i64) -> Result<(), Overflow> {
+        if gap_ms <= self.session_gap_ms {
+            self.session_gap_ms = gap_ms;
+            return Ok(());
+        }
+
+        let mut joined = Self::new(self.layout.clone(), gap_ms);
+        let mut accumulators = Vec::new();
+        for group in self.groups() {
+            accumulators.clear();
+            self.layout.write_accumulators(&group, &mut accumulators);
+            let Group { start_ms, last_ms, key, .. } = group;
+            joined.merge(&[StoredGroup { start_ms, last_ms, key, accumulators: &accumulators }], false)?;
+        }
+        *self = joined;
+        Ok(())
+    }
+
+    pub(super) fn list_ids(&self) -> Vec<GroupId> {
+        self.records.ids().collect()
     }
 
     /// Merges groups whose records come later in the input. With `tracks_updates`, call [`Self::take_updated`] before

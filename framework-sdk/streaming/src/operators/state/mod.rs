@@ -1,12 +1,15 @@
 //! Keyed state in memory: the groups and the seen keys of a job, divided into shards by the hash of the key.
 //!
 //! `storage/state/` fills it from files and writes it back.
+//!
+//! While a job *withholds* its rows, no group is emitted, closed or expired. Expiry is stored as sessions, so their gap
+//! is then endless, which gives each key one group.
 
 pub(crate) mod parallel;
 
 use super::{
-    GroupId, GroupLayout, GroupTable, Overflow, SeenKey, SeenKeys, StatefulOperators, StoredGroup,
-    merge_sorted,
+    Aggregator, GroupId, GroupLayout, GroupTable, Overflow, SeenKey, SeenKeys, StatefulOperators,
+    StoredGroup, merge_sorted,
 };
 use crate::language::value::Value;
 
@@ -46,11 +49,51 @@ pub(crate) struct KeyedState {
 }
 
 impl KeyedState {
-    pub(crate) fn new(operators: StatefulOperators, shard_count: usize, watermark_ms: Option<i64>) -> Self {
+    pub(crate) fn new(
+        operators: StatefulOperators,
+        shard_count: usize,
+        watermark_ms: Option<i64>,
+    ) -> Result<Self, Overflow> {
         let shards = (0..shard_count)
             .map(|_| ShardContent { groups: operators.new_table(), seen: SeenKeys::new() })
             .collect();
-        Self { operators, shards, watermark_ms }
+        let withholds_rows = operators.withholds_rows;
+        let mut state = Self { operators, shards, watermark_ms };
+        state.set_withholding(withholds_rows)?;
+        Ok(state)
+    }
+
+    /// Starts or stops withholding rows. Returns whether deltas are merged differently from now on.
+    pub(crate) fn set_withholding(&mut self, withholds_rows: bool) -> Result<bool, Overflow> {
+        self.operators.withholds_rows = withholds_rows;
+        let Some(expiry_ms) = self.operators.aggregator.as_ref().and_then(Aggregator::expiry_ms) else {
+            return Ok(false);
+        };
+
+        for shard in &mut self.shards {
+            shard.groups.set_session_gap(if withholds_rows { i64::MAX } else { expiry_ms })?;
+        }
+        Ok(true)
+    }
+
+    /// Passes the rows of all groups to `emit` in output order, and returns the number of their windows. At the end of
+    /// the input, an aggregate without keys and windows has a row even if it had no record.
+    pub(crate) fn emit_all<E>(
+        &mut self,
+        end_of_input: bool,
+        emit: impl FnMut(&[Value]) -> Result<(), E>,
+        to_error: fn(Overflow) -> E,
+    ) -> Result<u64, E> {
+        if end_of_input
+            && self.operators.aggregator.as_ref().is_some_and(Aggregator::has_sole_group)
+            && self.shards.iter().all(|shard| shard.groups.is_empty())
+        {
+            self.shards[0].groups.open_sole_group().map_err(to_error)?;
+        }
+
+        let mut ids: Vec<_> = self.shards.iter().map(|shard| shard.groups.list_ids()).collect();
+        let windows = self.emit_sorted(&mut ids, emit, to_error)?;
+        Ok(if self.is_running() { 0 } else { windows })
     }
 
     pub(crate) fn operators(&self) -> &StatefulOperators {
@@ -83,16 +126,19 @@ impl KeyedState {
         self.shards[index].seen.insert(key);
     }
 
-    /// Records a row in `delta`, unless the state or `delta` already has its key.
+    /// Records a row in `delta`, unless the state or `delta` already has its key. `time` is as for
+    /// [`Aggregator::observe`].
     #[inline]
     pub(crate) fn deduplicate(
         &self,
         row: &[Value],
-        time_ms: i64,
+        time: i64,
         delta: &mut PendingDelta,
     ) -> Result<RowOutcome, Overflow> {
         let deduplicator =
             self.operators.deduplicator.as_ref().expect("only deduplicating jobs have row files");
+        let time_ms =
+            self.operators.aggregator.as_ref().map_or(time, |aggregator| aggregator.to_millis(time));
         let key = deduplicator.key_of(row, time_ms);
         let shard = &self.shards[self.shard_of(hash_seen_key(&key))];
         if deduplicator.is_duplicate(&shard.seen, &key) || deduplicator.is_duplicate(&delta.seen, &key) {
@@ -103,7 +149,7 @@ impl KeyedState {
         let Some(aggregator) = &self.operators.aggregator else { return Ok(RowOutcome::Output) };
         let groups = delta.groups.get_or_insert_with(|| aggregator.new_table());
         // The slot has already removed the late rows.
-        aggregator.observe(groups, row, time_ms, self.watermark_ms)?;
+        aggregator.observe(groups, row, time, self.watermark_ms)?;
         Ok(RowOutcome::Aggregated)
     }
 
@@ -149,6 +195,9 @@ impl KeyedState {
     }
 
     pub(crate) fn find_cutoff(&self) -> Option<i64> {
+        if self.operators.withholds_rows {
+            return None;
+        }
         self.operators.aggregator.as_ref()?.find_cutoff(self.watermark_ms?)
     }
 
@@ -205,8 +254,7 @@ impl KeyedState {
             }
             previous_start_ms = Some(group.start_ms);
 
-            aggregator.fill_row(layout, &group, &mut row).map_err(to_error)?;
-            emit(&row)?;
+            aggregator.emit_group(layout, &group, &mut row, &mut emit, to_error)?;
         }
         Ok(windows)
     }

@@ -28,6 +28,9 @@ pub(super) enum RecordError {
     Late(i64),
     #[error(transparent)]
     Overflow(Overflow),
+    /// A group of an aggregation has no row, for this reason.
+    #[error("{0}")]
+    Group(String),
 }
 
 /// A bad record that fails its slot.

@@ -23,6 +23,7 @@ pub(crate) struct BatchOutcome {
     /// Output of closed windows, in addition to that of the slots.
     pub(crate) closed_output: Vec<OutputFile>,
     pub(crate) windows_closed: u64,
+    pub(crate) bad_groups: u64,
     pub(crate) watermark_ms: Option<i64>,
 }
 
@@ -107,6 +108,7 @@ pub(crate) fn next_register(
         totals.dropped_late += result.late;
         totals.bad_records += result.bad;
     }
+    totals.bad_records += outcome.bad_groups;
     totals.windows_closed += outcome.windows_closed;
     totals.output_rows += updated.committed.outputs.iter().map(|file| file.rows).sum::<u64>();
     totals.output_files += updated.committed.outputs.len() as u64;
@@ -173,7 +175,14 @@ mod tests {
 
     fn outcome(results: Vec<SlotResult>) -> BatchOutcome {
         let state = StateRefs::default();
-        BatchOutcome { results, state, closed_output: Vec::new(), windows_closed: 3, watermark_ms: Some(90) }
+        BatchOutcome {
+            results,
+            state,
+            closed_output: Vec::new(),
+            windows_closed: 3,
+            bad_groups: 0,
+            watermark_ms: Some(90),
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! messages.rs      decodes the messages of a topic or receiver for a slot
 //! screen.rs        finds staged rows that the sink cannot take
 //! bad_record.rs    why a record is bad
+//! bad_groups.rs    the groups of an aggregation that have no row
 //! dead_letters.rs  stores a slot's bad and late records
 //! commit.rs        slot results → next register (pure)
 //! backpressure.rs  back-pressure: the size limit of the next batch (pure)
@@ -15,6 +16,7 @@
 //! ```
 
 pub(crate) mod backpressure;
+mod bad_groups;
 mod bad_record;
 mod commit;
 mod dead_letters;
@@ -27,6 +29,7 @@ pub(crate) mod screen;
 pub(crate) mod slot;
 mod task;
 
+pub(crate) use bad_groups::BadGroups;
 pub use commit::Inconsistent;
 pub(crate) use commit::{BatchOutcome, next_register, position_after, validate_results};
 pub(crate) use plan::plan_next;

@@ -100,7 +100,10 @@ fn estimate_record_bytes(job: &Job, input_bytes: u64) -> u64 {
         AggregateFunction::CountDistinct => 14 * VALUE_BYTES,
         AggregateFunction::Sum | AggregateFunction::Avg if value.output == Type::Float => 7 * VALUE_BYTES,
         AggregateFunction::First | AggregateFunction::Last => 3 * VALUE_BYTES,
-        _ => VALUE_BYTES,
+        AggregateFunction::Count | AggregateFunction::Min | AggregateFunction::Max => VALUE_BYTES,
+        AggregateFunction::Sum | AggregateFunction::Avg if value.output != Type::Interval => VALUE_BYTES,
+        // At most, the others start with the node of a B-tree.
+        _ => 20 * VALUE_BYTES,
     };
 
     windows * (2 * input_bytes + GROUP_BYTES + aggregate.values.iter().map(value_bytes).sum::<u64>())

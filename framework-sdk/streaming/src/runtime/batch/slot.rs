@@ -57,6 +57,8 @@ pub(super) struct SlotProgress {
     pub(super) absent_columns: Option<BTreeSet<String>>,
     dead_letters: DeadLetters,
     groups: Option<GroupTable>,
+    /// The event time of the current record, if the aggregation needs it finer than in milliseconds.
+    precise_time: Option<i64>,
     /// Rows for the driver to deduplicate.
     candidates: RowBuffer,
     pub(super) output: EncodedRows,
@@ -226,6 +228,9 @@ impl SlotRunner {
         task: &SlotTask,
         progress: &mut SlotProgress,
     ) -> Result<(), Box<RecordError>> {
+        if let Some(aggregator) = self.stateful.as_ref().and_then(|stateful| stateful.aggregator.as_ref()) {
+            progress.precise_time = aggregator.read_precise_time(values);
+        }
         if self.pipeline.is_empty() {
             return self.add_rows(std::slice::from_ref(values), event_ms, task, progress);
         }
@@ -325,6 +330,7 @@ impl SlotRunner {
             return Err(RecordError::NoEventTime.into());
         };
 
+        let time = progress.precise_time.unwrap_or(time_ms);
         let mut observed = Observed::Added;
         match &stateful.aggregator {
             Some(aggregator) if !aggregator.is_in_range(time_ms) => {
@@ -334,7 +340,7 @@ impl SlotRunner {
                 let groups = progress.groups.get_or_insert_with(|| aggregator.new_table());
                 for values in rows {
                     observed = aggregator
-                        .observe(groups, values, time_ms, task.watermark_ms)
+                        .observe(groups, values, time, task.watermark_ms)
                         .map_err(RecordError::Overflow)?;
                 }
             }
@@ -343,7 +349,7 @@ impl SlotRunner {
             }
             _ => {
                 for values in rows {
-                    progress.candidates.push(time_ms, values);
+                    progress.candidates.push(time, values);
                 }
             }
         }

@@ -399,6 +399,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         extension.files = extension.planned_files.take();
         extension.end_offsets = extension.end_offsets.after_commit(plan.end_of_input);
         extension.paths = shared_dirs::list_paths(&self.setup.job);
+        extension.withholds_rows = self.setup.job.writes_final_rows();
 
         // A column is absent only while no slot of any batch has seen it.
         let absent = results.iter().map(|result| &result.absent_columns).chain([&extension.absent_columns]);
@@ -490,17 +491,20 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 state,
                 closed_output: Vec::new(),
                 windows_closed: 0,
+                bad_groups: 0,
                 watermark_ms,
             });
         };
 
         let merger = Merger {
+            job: self.setup.job.clone(),
             sink: self.sink.clone(),
             disk: self.setup.disk,
             batch: plan.batch,
             generation: self.setup.generation,
             watermark_ms,
             batch_time_ms: plan.batch_time_ms,
+            end_of_input: plan.end_of_input,
         };
         let (outcome, shards) = blocking(move || (merger.merge(&mut shards, results), shards)).await?;
         self.shards = Some(shards);
@@ -516,7 +520,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             resumed => resumed.transpose()?,
         };
 
-        let Some(operators) = StatefulOperators::new(&self.setup.job) else { return Ok(()) };
+        let Some(mut operators) = StatefulOperators::new(&self.setup.job) else { return Ok(()) };
+        operators.withholds_rows = self.extension.withholds_rows;
         let checkpoint = self.setup.job.checkpoint.clone();
         let committed = self.register.committed.clone();
         let shards = match blocking(move || ShardedState::load(operators, &checkpoint, &committed)).await? {

@@ -2,12 +2,13 @@
 //! engine makes the decisions.
 
 use super::error::EngineError;
-use crate::connectors::sink::EncodedRows;
 use crate::connectors::sink::files::FileSink;
+use crate::connectors::sink::{EncodedRows, rejection_reason};
+use crate::language::job::{Job, SinkFormat};
 use crate::language::value::Value;
-use crate::operators::Aggregator;
 use crate::operators::state::PendingDelta;
-use crate::runtime::batch::{BatchOutcome, SlotResult};
+use crate::operators::{Aggregator, BadGroup, GroupOutput};
+use crate::runtime::batch::{BadGroups, BatchOutcome, SlotResult};
 use crate::storage::register::OutputFile;
 use crate::storage::state::ShardedState;
 use crate::storage::{Disk, FileFault};
@@ -18,17 +19,19 @@ const PART_GROWTH_DIVISOR: usize = 8;
 
 /// The parameters of one batch's merge.
 pub(crate) struct Merger {
+    pub(super) job: Job,
     pub(super) sink: FileSink,
     pub(super) disk: Disk,
     pub(super) batch: u64,
     pub(super) generation: u64,
     pub(super) watermark_ms: Option<i64>,
     pub(super) batch_time_ms: i64,
+    pub(super) end_of_input: bool,
 }
 
 impl Merger {
     /// Merges `results` into `shards`, advances the watermark, and stages the rows of closed windows and of updated
-    /// running aggregates.
+    /// running aggregates. A job that writes final rows stages all of them at the end of its input.
     pub(super) fn merge(
         &self,
         shards: &mut ShardedState,
@@ -46,17 +49,17 @@ impl Merger {
         }
 
         let watermark_ms = operators.watermark_after(self.batch_time_ms, self.watermark_ms);
-        let (closed_output, windows_closed) = match &operators.aggregator {
+        let Emitted { files: closed_output, windows_closed, bad_groups } = match &operators.aggregator {
             Some(aggregator) => self.emit(aggregator, shards, watermark_ms)?,
             None => {
                 shards.expire(watermark_ms);
-                (Vec::new(), 0)
+                Emitted::default()
             }
         };
 
         // The state is saved last, so that new bases omit the windows that have just closed.
         let state = shards.save(self.disk, self.batch, self.generation)?;
-        Ok(BatchOutcome { results, state, closed_output, windows_closed, watermark_ms })
+        Ok(BatchOutcome { results, state, closed_output, windows_closed, bad_groups, watermark_ms })
     }
 
     /// Completes the work of each slot: drops its duplicates, and aggregates or stages its other rows.
@@ -72,28 +75,74 @@ impl Merger {
         Ok(shards.add_pending(delta, self.disk, self.batch, self.generation)?)
     }
 
-    /// Advances the watermark. Returns the aggregation's staged output and the number of windows closed.
+    /// Advances the watermark, and stages the rows that are due.
     fn emit(
         &self,
         aggregator: &Aggregator,
         shards: &mut ShardedState,
         watermark_ms: Option<i64>,
-    ) -> Result<(Vec<OutputFile>, u64), EngineError> {
-        let mut parts =
+    ) -> Result<Emitted, EngineError> {
+        let parts =
             PartWriter { merger: self, rows: EncodedRows::default(), staged_bytes: 0, files: Vec::new() };
-        let mut written = Ok(());
-        let mut selector = aggregator.selection().selector(|row| {
-            if written.is_ok() {
-                written = parts.push(row);
-            }
-        });
+        let computes_values = self.job.aggregate.as_ref().is_some_and(|all| all.computes_output());
+        let checks_values =
+            computes_values && matches!(self.job.sink.format, SinkFormat::Copy | SinkFormat::Lines);
+        let mut output = StagedOutput { parts, bad_groups: BadGroups::default(), checks_values };
+        let mut selector = aggregator.output().start(self.batch_time_ms, &mut output);
+        let push = |group: &[Value]| selector.push(group);
 
-        let windows = shards.advance(watermark_ms, |row| selector.push(row).map_err(EngineError::from))?;
-        selector.finish();
-        written?;
+        let operators = shards.operators();
+        let windows_closed = if !operators.withholds_rows {
+            shards.advance(watermark_ms, push)?
+        } else if self.end_of_input || !operators.writes_final_rows {
+            // A finite job that is resumed as an endless one writes what it has withheld, and then continues.
+            let windows = shards.release(self.end_of_input, push)?;
+            shards.expire(watermark_ms);
+            windows
+        } else {
+            shards.expire(watermark_ms);
+            0
+        };
+        selector.finish()?;
 
+        let StagedOutput { mut parts, bad_groups, .. } = output;
         parts.stage()?;
-        Ok((parts.files, windows))
+        let bad_groups = bad_groups.publish(&self.job, self.batch, self.generation, self.disk)?;
+        Ok(Emitted { files: parts.files, windows_closed, bad_groups })
+    }
+}
+
+/// What the aggregation has emitted in a batch.
+#[derive(Default)]
+struct Emitted {
+    files: Vec<OutputFile>,
+    windows_closed: u64,
+    bad_groups: u64,
+}
+
+/// Takes the output rows of an aggregation, and the groups that have none.
+struct StagedOutput<'a> {
+    parts: PartWriter<'a>,
+    bad_groups: BadGroups,
+    /// Whether a row can have a value that the sink cannot write. The slots check only the input of the aggregation.
+    checks_values: bool,
+}
+
+impl GroupOutput for StagedOutput<'_> {
+    type Error = EngineError;
+
+    fn write(&mut self, row: &[Value]) -> Result<(), EngineError> {
+        let job = &self.parts.merger.job;
+        if self.checks_values
+            && let Some(reason) = row.iter().find_map(|value| rejection_reason(job.sink.format, value))
+        {
+            return self.reject(BadGroup::new(reason.to_owned(), &job.output_columns(), row));
+        }
+        Ok(self.parts.push(row)?)
+    }
+
+    fn reject(&mut self, group: BadGroup) -> Result<(), EngineError> {
+        Ok(self.bad_groups.add(&self.parts.merger.job, group)?)
     }
 }
 
@@ -156,8 +205,16 @@ mod tests {
             let operators = StatefulOperators::new(&job).unwrap();
             let mut shards = ShardedState::load(operators, &job.checkpoint, committed).unwrap();
             let watermark_ms = committed.watermark_ms;
-            let merger =
-                Merger { sink: sink.clone(), disk, batch: 1, generation: 1, watermark_ms, batch_time_ms };
+            let merger = Merger {
+                job: job.clone(),
+                sink: sink.clone(),
+                disk,
+                batch: 1,
+                generation: 1,
+                watermark_ms,
+                batch_time_ms,
+                end_of_input: false,
+            };
             merger.merge(&mut shards, results).unwrap()
         };
         let mut committed = Committed::default();

@@ -27,6 +27,9 @@ pub(crate) struct RegisterExtension {
     pub(crate) holds_watermark: bool,
     #[serde(skip_serializing_if = "EndOffsets::is_open")]
     pub(crate) end_offsets: EndOffsets,
+    /// The keyed state has results that no batch has written, because the job writes only final rows.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) withholds_rows: bool,
     /// The file index as of the last commit. `None` for other sources, and until a released position is migrated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) files: Option<IndexSnapshot>,

@@ -4,6 +4,9 @@
 //! SHA-256 is stored in the file's reference.
 //!
 //! Format 2 appends the keys that deduplication has seen. A file without such keys is written in format 1.
+//!
+//! Format 3 is for groups that the readers of those formats would not understand. It is like format 2, but the version
+//! is followed by the layout's `precise_values` (u64, little endian).
 
 use crate::operators::{GroupLayout, GroupTable, Overflow, SeenKey, SeenKeys, StoredGroup};
 use crate::storage::{Disk, FileFault, FileRef, StorageLocation};
@@ -11,13 +14,16 @@ use crate::storage::{Disk, FileFault, FileRef, StorageLocation};
 const MAGIC: &[u8; 4] = b"TPSD";
 const FORMAT: u32 = 1;
 const FORMAT_WITH_SEEN_KEYS: u32 = 2;
+const FORMAT_WITH_MORE_ACCUMULATORS: u32 = 3;
 
 /// An error reading or merging keyed state.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
     #[error(transparent)]
     File(#[from] FileFault),
-    #[error("state file {name} has unsupported format {found}, expected {FORMAT} or {FORMAT_WITH_SEEN_KEYS}")]
+    #[error(
+        "state file {name} has unsupported format {found}, expected {FORMAT} to {FORMAT_WITH_MORE_ACCUMULATORS}"
+    )]
     UnknownFormat { name: String, found: u32 },
     #[error("state file {name} is invalid: {detail}")]
     Unreadable { name: String, detail: String },
@@ -43,10 +49,18 @@ pub(super) fn write_with_seen(
     groups: &GroupTable,
     seen: &SeenKeys,
 ) -> Result<FileRef, StateError> {
-    let format = if seen.is_empty() { FORMAT } else { FORMAT_WITH_SEEN_KEYS };
+    let format = match (groups.layout().is_released(), seen.is_empty()) {
+        (true, true) => FORMAT,
+        (true, false) => FORMAT_WITH_SEEN_KEYS,
+        (false, _) => FORMAT_WITH_MORE_ACCUMULATORS,
+    };
     let mut content = [*MAGIC, format.to_le_bytes()].concat();
+    if format == FORMAT_WITH_MORE_ACCUMULATORS {
+        content.extend(groups.layout().precise_values.to_le_bytes());
+    }
+
     groups.write(&mut content);
-    if !seen.is_empty() {
+    if format != FORMAT {
         content = postcard::to_extend(seen, content).map_err(|error| unreadable(name, error))?;
     }
     Ok(disk.write_new(dir, name, &content)?)
@@ -57,6 +71,7 @@ pub(super) struct StateReader<'a> {
     name: &'a str,
     rest: &'a [u8],
     has_seen_keys: bool,
+    precise_values: u64,
     pub(super) groups_left: usize,
 }
 
@@ -64,14 +79,28 @@ impl<'a> StateReader<'a> {
     pub(super) fn new(name: &'a str, content: &'a [u8]) -> Result<Self, StateError> {
         let rest = content.strip_prefix(MAGIC).ok_or_else(|| unreadable(name, "wrong magic number"))?;
         let (format, body) = rest.split_first_chunk().ok_or_else(|| unreadable(name, "truncated header"))?;
-        let has_seen_keys = match u32::from_le_bytes(*format) {
-            FORMAT => false,
-            FORMAT_WITH_SEEN_KEYS => true,
+        let format = u32::from_le_bytes(*format);
+        let (precise_values, body) = match format {
+            FORMAT | FORMAT_WITH_SEEN_KEYS => (&[0; size_of::<u64>()], body),
+            FORMAT_WITH_MORE_ACCUMULATORS => {
+                body.split_first_chunk().ok_or_else(|| unreadable(name, "truncated header"))?
+            }
             found => return Err(StateError::UnknownFormat { name: name.to_owned(), found }),
         };
 
         let (groups_left, rest) = postcard::take_from_bytes(body).map_err(|error| unreadable(name, error))?;
-        Ok(Self { name, rest, has_seen_keys, groups_left })
+        let precise_values = u64::from_le_bytes(*precise_values);
+        Ok(Self { name, rest, has_seen_keys: format != FORMAT, precise_values, groups_left })
+    }
+
+    /// Checks that the decimals of the groups are in the units of `layout`.
+    pub(super) fn check_units(&self, layout: &GroupLayout) -> Result<(), StateError> {
+        if self.groups_left == 0 || self.precise_values == layout.precise_values {
+            return Ok(());
+        }
+        let detail =
+            "the job now computes an aggregated decimal with another precision; restore its `operators`";
+        Err(unreadable(self.name, detail))
     }
 
     #[inline]
@@ -209,6 +238,28 @@ mod tests {
         assert_eq!(std::fs::read(dir.path().join("d")).unwrap(), expected.concat());
         assert_eq!(read_as(groups.layout(), &location, &reference).unwrap(), (encode(&groups), seen));
         assert!(read(&location, &reference).unwrap_err().to_string().contains("does not match"));
+    }
+
+    #[test]
+    fn newer_accumulators_and_units_need_format_3() {
+        let best = Accumulator::MaxBy(Some(Box::new((Value::Int(1), Value::Bool(true)))));
+        let newer =
+            table(GroupLayout::new(0, vec![Accumulator::MaxBy(None)], false), [(0, Vec::new(), vec![best])]);
+        let dir = tempfile::tempdir().unwrap();
+        let location = StorageLocation::local(dir.path());
+        let reference = write(Disk::VOLATILE, &location, "d", &newer).unwrap();
+        let content = std::fs::read(dir.path().join("d")).unwrap();
+        let expected: [&[u8]; 5] = [b"TPSD\x03\0\0\0", &[0; 8], &[1, 0, 0, 1], &[13, 1, 2, 2, 1, 1], &[0]];
+        assert_eq!(content, expected.concat());
+        assert_eq!(
+            read_as(newer.layout(), &location, &reference).unwrap(),
+            (encode(&newer), SeenKeys::new())
+        );
+
+        let mut precise = groups().layout().clone();
+        precise.precise_values = 2;
+        assert!(!precise.is_released());
+        assert!(StateReader::new("d", &content).unwrap().check_units(&precise).is_err());
     }
 
     #[test]

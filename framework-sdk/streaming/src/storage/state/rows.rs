@@ -13,12 +13,12 @@ const MAGIC: &[u8; 4] = b"TPR1";
 pub(crate) struct RowBuffer(Vec<u8>);
 
 impl RowBuffer {
-    pub(crate) fn push(&mut self, time_ms: i64, row: &[Value]) {
+    pub(crate) fn push(&mut self, time: i64, row: &[Value]) {
         if self.0.is_empty() {
             self.0.extend_from_slice(MAGIC);
         }
-        self.0 = postcard::to_extend(&(time_ms, row), std::mem::take(&mut self.0))
-            .expect("values always serialize");
+        self.0 =
+            postcard::to_extend(&(time, row), std::mem::take(&mut self.0)).expect("values always serialize");
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -41,9 +41,9 @@ pub(super) fn read_rows(
     let mut rest = content.strip_prefix(MAGIC).ok_or_else(|| unreadable("wrong magic number".to_owned()))?;
 
     while !rest.is_empty() {
-        let ((time_ms, row), after) = postcard::take_from_bytes::<(i64, Vec<Value>)>(rest)
+        let ((time, row), after) = postcard::take_from_bytes::<(i64, Vec<Value>)>(rest)
             .map_err(|error| unreadable(error.to_string()))?;
-        visit(time_ms, &row)?;
+        visit(time, &row)?;
         rest = after;
     }
     Ok(())

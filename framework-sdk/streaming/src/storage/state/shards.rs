@@ -21,6 +21,8 @@ pub(crate) struct ShardedState {
     dir: StorageLocation,
     /// Has another number of shards than `memory` if the job was changed and no batch has been committed since.
     refs: StateRefs,
+    /// The deltas so far were merged under another session gap than a successor would use.
+    needs_new_bases: bool,
 }
 
 impl ShardedState {
@@ -31,8 +33,9 @@ impl ShardedState {
         committed: &Committed,
     ) -> Result<Self, StateError> {
         let refs = &committed.state;
-        let memory = KeyedState::new(operators, checkpoint.shards, committed.watermark_ms);
-        let mut state = Self { memory, dir: checkpoint.state_dir(), refs: refs.clone() };
+        let memory = KeyedState::new(operators, checkpoint.shards, committed.watermark_ms)?;
+        let mut state =
+            Self { memory, dir: checkpoint.state_dir(), refs: refs.clone(), needs_new_bases: false };
 
         let files: Vec<_> = refs.files().collect();
         let bases = files.len() - refs.deltas.len();
@@ -45,6 +48,9 @@ impl ShardedState {
         })?;
 
         state.expire(committed.watermark_ms);
+        if state.operators().writes_final_rows && !state.operators().withholds_rows {
+            state.needs_new_bases = state.memory.set_withholding(true)?;
+        }
         Ok(state)
     }
 
@@ -56,7 +62,8 @@ impl ShardedState {
     pub(crate) fn add(&mut self, reference: &FileRef) -> Result<(), StateError> {
         self.refs.deltas.push(reference.clone());
         let content = read_verified(&self.dir, reference)?;
-        self.merge_file(reference, &content, &[], self.memory.is_running())
+        let tracks_updates = self.memory.is_running() && !self.operators().withholds_rows;
+        self.merge_file(reference, &content, &[], tracks_updates)
     }
 
     /// Reads the row file of a slot and returns the number of duplicates. The other rows are recorded in `delta`, and
@@ -68,8 +75,8 @@ impl ShardedState {
         mut emit: impl FnMut(&[Value]),
     ) -> Result<u64, StateError> {
         let mut duplicates = 0;
-        read_rows(&self.dir, rows, |time_ms, row| {
-            match self.memory.deduplicate(row, time_ms, delta)? {
+        read_rows(&self.dir, rows, |time, row| {
+            match self.memory.deduplicate(row, time, delta)? {
                 RowOutcome::Duplicate => duplicates += 1,
                 RowOutcome::Aggregated => {}
                 RowOutcome::Output => emit(row),
@@ -108,6 +115,18 @@ impl ShardedState {
         self.memory.advance(watermark_ms, emit, |overflow| E::from(StateError::Overflow(overflow)))
     }
 
+    /// Passes the withheld rows to `emit`, and stops withholding. See [`KeyedState::emit_all`].
+    pub(crate) fn release<E: From<StateError>>(
+        &mut self,
+        end_of_input: bool,
+        emit: impl FnMut(&[Value]) -> Result<(), E>,
+    ) -> Result<u64, E> {
+        let windows =
+            self.memory.emit_all(end_of_input, emit, |overflow| E::from(StateError::Overflow(overflow)))?;
+        self.needs_new_bases |= self.memory.set_withholding(false).map_err(StateError::from)?;
+        Ok(windows)
+    }
+
     /// See [`KeyedState::expire`].
     pub(crate) fn expire(&mut self, watermark_ms: Option<i64>) {
         self.memory.expire(watermark_ms);
@@ -130,7 +149,8 @@ impl ShardedState {
         // With another number of shards, keys change their shard, so every base is written again.
         let is_resharded = !refs.shards.is_empty() && refs.shards.len() != shards.len();
         refs.shards.resize(shards.len(), Shard { base: None, batch: batch.saturating_sub(1), covers: 0 });
-        let due = if is_resharded { (0..shards.len()).collect() } else { refs.due_shards(batch) };
+        let rewrites_all = std::mem::take(&mut self.needs_new_bases) || is_resharded;
+        let due = if rewrites_all { (0..shards.len()).collect() } else { refs.due_shards(batch) };
 
         let groups = due.iter().map(|index| shards[*index].groups.len()).sum();
         let bases = parallel::map(due.iter(), groups, |index| {
@@ -161,6 +181,7 @@ impl ShardedState {
         let is_needed = |hash: u32| covered.is_empty() || !covered[hash as usize % covered.len()];
         let mut reader = StateReader::new(&reference.name, content)?;
         let layout = self.memory.layout().clone();
+        reader.check_units(&layout)?;
         let hash_key = shard_hasher(layout.keys);
         // Old files have windows that are closed by now. An ended session may be a part of one that is still open.
         let cutoff_ms = if layout.has_sessions { None } else { self.memory.find_cutoff() };

@@ -104,7 +104,9 @@ fn check_seed(seed: u64, batches: i64, rows: usize, spread: i64) {
             aggregator.observe(&mut table, &row, time_ms, committed.watermark_ms).unwrap();
             for groups in [&mut reference, &mut delta] {
                 let group = groups.entry((time_ms.div_euclid(10) * 10, key.to_vec()));
-                let accumulators = group.or_insert_with(|| specs.iter().map(Accumulator::empty).collect());
+                let accumulators = group.or_insert_with(|| {
+                    specs.iter().map(|spec| Accumulator::empty(spec, job.rules)).collect()
+                });
                 for (accumulator, (_, column)) in accumulators.iter_mut().zip(functions) {
                     accumulator.add(Some(&row[*column]), time_ms).unwrap();
                 }
@@ -120,7 +122,10 @@ fn check_seed(seed: u64, batches: i64, rows: usize, spread: i64) {
         let watermark_ms = if batch == batches { i64::MAX } else { now_ms + rng.random_range(9..=10) };
         let closed = reference.extract_if(.., |(start, _), _| start + 10 <= watermark_ms);
         let expected = closed.map(|((start, key), accumulators)| {
-            let values = accumulators.iter().zip(&specs).map(|(value, spec)| value.result(spec).unwrap());
+            let values = accumulators
+                .iter()
+                .zip(&specs)
+                .map(|(value, spec)| value.result(spec, 1, job.rules).unwrap());
             [vec![Value::Time(start), Value::Time(start + 10)], key, values.collect()].concat()
         });
         assert!(expected.eq(advance(&mut state, watermark_ms)), "seed {seed}, batch {batch}");

@@ -15,7 +15,7 @@ use super::file_register::FileRegister;
 use super::preview::{TextRow, read_output_rows, upsert_rows};
 use super::run_dir::{REGISTER_FILE, RunDir};
 use crate::connectors::sink::files::FileSink;
-use crate::language::job::{Input, Job, SinkTarget, Window};
+use crate::language::job::{Input, Job, SinkTarget};
 use crate::runtime::driver::{Engine, EngineError, EngineSetup, NoProbe, Point, Probe, Stopped};
 use crate::runtime::environment::DriverOptions;
 use crate::storage::register;
@@ -170,7 +170,7 @@ impl LocalRun {
 
     /// Reads rows of the batch that was just committed, while its files are still staged.
     async fn update_preview(&self) -> Result<(), EngineError> {
-        let running = self.job.aggregate.as_ref().filter(|all| matches!(all.window, Window::Running { .. }));
+        let running = self.job.list_updated_keys();
         let max_rows = self.max_preview_rows;
         let mut rows = self.preview();
         if max_rows == 0 || (running.is_none() && rows.len() == max_rows) {
@@ -191,8 +191,8 @@ impl LocalRun {
             });
             let read = Box::pin(read).await?;
 
-            match running {
-                Some(aggregate) => upsert_rows(&mut rows, read, aggregate.keys.len(), max_rows),
+            match &running {
+                Some(keys) => upsert_rows(&mut rows, read, keys, max_rows),
                 None => rows.extend(read),
             }
         }

@@ -45,16 +45,13 @@ pub(super) fn read_output_rows(job: &Job, file: InputFile, max_rows: usize) -> i
     }
 }
 
-/// Replaces the rows whose first `key_fields` match an update, and adds other keys while there is room. `rows` are
+/// Replaces the rows whose fields at `keys` match an update, and adds other keys while there is room. `rows` are
 /// sorted by key.
-pub(super) fn upsert_rows(
-    rows: &mut Vec<TextRow>,
-    updates: Vec<TextRow>,
-    key_fields: usize,
-    max_rows: usize,
-) {
+pub(super) fn upsert_rows(rows: &mut Vec<TextRow>, updates: Vec<TextRow>, keys: &[usize], max_rows: usize) {
     for update in updates {
-        match rows.binary_search_by(|row| row.get(..key_fields).cmp(&update.get(..key_fields))) {
+        match rows.binary_search_by(|row| {
+            keys.iter().map(|key| row.get(*key)).cmp(keys.iter().map(|key| update.get(*key)))
+        }) {
             Ok(index) => rows[index] = update,
             Err(index) if rows.len() < max_rows => rows.insert(index, update),
             Err(_) => {}

@@ -172,10 +172,8 @@ pub(crate) fn find_key_inputs(job: &Job) -> Vec<usize> {
     let SinkTarget::Postgres(table) = &job.sink.target else { return Vec::new() };
     let reaches_sink = |name: &&String| {
         job.aggregate.as_ref().is_none_or(|aggregate| {
-            // A selection may drop the group whose key is null.
-            aggregate.keys.contains(name)
-                && aggregate.selection.having.is_none()
-                && aggregate.selection.top.is_none()
+            // A selection may drop the group whose key is null, or replace that key.
+            aggregate.keys.contains(name) && aggregate.selection.expressions.is_empty()
         })
     };
 

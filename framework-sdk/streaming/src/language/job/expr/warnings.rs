@@ -36,7 +36,9 @@ impl Job {
             operator.apply_schema(&mut columns);
         }
 
-        check(file.get("aggregate"), "aggregate", "having", &self.output_columns());
+        if let Some(aggregate) = &self.aggregate {
+            check(file.get("aggregate"), "aggregate", "having", &aggregate.group_columns(columns));
+        }
         warnings
     }
 }

@@ -92,6 +92,8 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
 
     let checkpoint = root.section("checkpoint", |s| Checkpoint::read(s, &name));
     let output = output_columns(columns, aggregate.as_ref());
+    let order = Order::read(&mut root, &output, source.finite);
+    let output = Order::apply_schema(order.as_ref(), output);
     let sink = root.section("sink", |s| read_sink(s, &output, &checkpoint.path));
 
     let (has_batch_interval, has_max_records, batch) =
@@ -127,6 +129,7 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
         operators: operators.into_iter().flatten().collect(),
         deduplicate,
         aggregate,
+        order,
         sink,
         checkpoint,
         default_interval: (!has_batch_interval).then_some(batch.interval),

@@ -34,6 +34,22 @@ pub struct AggregateValue {
     pub column: Option<Column>,
     /// Type of the result.
     pub output: Type,
+    /// Omitted if `None`, so that the hashes of running jobs do not change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parameters: Option<AggregateParameters>,
+}
+
+/// The further arguments of an aggregate function that has any.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct AggregateParameters {
+    /// The column that orders the records of `min_by`, `max_by` and `string_agg`.
+    pub by: Option<Column>,
+    /// The position of a percentile, from 0 to 1.
+    pub fraction: f64,
+    /// What `string_agg` puts between two values.
+    pub separator: String,
+    pub descending: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -41,7 +57,7 @@ pub struct AggregateValue {
 pub enum AggregateFunction {
     /// Counts records, or the non-null values of a column.
     Count,
-    /// The sum of no values is zero.
+    /// The sum of no values is null, or zero in a job that release 0.2.0 or an earlier one began.
     Sum,
     Min,
     Max,
@@ -52,6 +68,136 @@ pub enum AggregateFunction {
     First,
     /// The last non-null value, by event time and then by input order.
     Last,
+    /// The sum of the different values.
+    SumDistinct,
+    /// The average of the different values.
+    AvgDistinct,
+    StddevSamp,
+    StddevPop,
+    VarSamp,
+    VarPop,
+    /// An exact percentile, interpolated between the two nearest values.
+    PercentileCont,
+    /// The first value whose position in the order reaches the fraction.
+    PercentileDisc,
+    /// The most frequent value. Of several, the first in the order.
+    Mode,
+    BoolAnd,
+    BoolOr,
+    /// The value of the record in which another column is least. Of several, the least value.
+    MinBy,
+    /// The value of the record in which another column is greatest. Of several, the least value.
+    MaxBy,
+    /// The texts of the values, joined by a separator.
+    StringAgg,
+    /// The texts of the different values in their order, joined by a separator.
+    StringAggDistinct,
+}
+
+/// The names of the functions in a job file. A function's first name is its main one.
+const FUNCTIONS: [(&str, AggregateFunction); 26] = [
+    ("count", AggregateFunction::Count),
+    ("sum", AggregateFunction::Sum),
+    ("min", AggregateFunction::Min),
+    ("max", AggregateFunction::Max),
+    ("avg", AggregateFunction::Avg),
+    ("count_distinct", AggregateFunction::CountDistinct),
+    ("first", AggregateFunction::First),
+    ("last", AggregateFunction::Last),
+    ("sum_distinct", AggregateFunction::SumDistinct),
+    ("avg_distinct", AggregateFunction::AvgDistinct),
+    ("stddev_samp", AggregateFunction::StddevSamp),
+    ("stddev", AggregateFunction::StddevSamp),
+    ("stddev_pop", AggregateFunction::StddevPop),
+    ("var_samp", AggregateFunction::VarSamp),
+    ("variance", AggregateFunction::VarSamp),
+    ("var_pop", AggregateFunction::VarPop),
+    ("percentile_cont", AggregateFunction::PercentileCont),
+    ("median", AggregateFunction::PercentileCont),
+    ("percentile_disc", AggregateFunction::PercentileDisc),
+    ("mode", AggregateFunction::Mode),
+    ("bool_and", AggregateFunction::BoolAnd),
+    ("bool_or", AggregateFunction::BoolOr),
+    ("min_by", AggregateFunction::MinBy),
+    ("max_by", AggregateFunction::MaxBy),
+    ("string_agg", AggregateFunction::StringAgg),
+    ("string_agg_distinct", AggregateFunction::StringAggDistinct),
+];
+
+impl AggregateFunction {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
+        FUNCTIONS.iter().find(|(known, _)| *known == name).map(|(_, function)| *function)
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        FUNCTIONS.iter().find(|(_, known)| *known == self).map_or("", |(name, _)| name)
+    }
+
+    /// Returns the type of the result for values of type `input`.
+    ///
+    /// # Errors
+    /// What the function needs, if it takes no such values.
+    pub(crate) fn result_type(self, input: Type) -> Result<Type, String> {
+        let expected = match self {
+            Self::Count | Self::CountDistinct => return Ok(Type::Int),
+            Self::StringAgg | Self::StringAggDistinct => return Ok(Type::Text),
+            Self::Min | Self::Max | Self::First | Self::Last => return Ok(input),
+            Self::PercentileDisc | Self::Mode | Self::MinBy | Self::MaxBy => return Ok(input),
+            Self::Avg | Self::AvgDistinct if input == Type::Int => return Ok(Type::Decimal),
+            Self::Sum | Self::SumDistinct | Self::Avg | Self::AvgDistinct => {
+                if input.is_number() || input == Type::Interval {
+                    return Ok(input);
+                }
+                return Err(format!("`sum` and `avg` need a numeric column, not {input}"));
+            }
+            Self::BoolAnd | Self::BoolOr if input == Type::Bool => return Ok(input),
+            Self::BoolAnd | Self::BoolOr => "a bool",
+            _ if input.is_number() => return Ok(Type::Float),
+            Self::StddevSamp | Self::StddevPop | Self::VarSamp | Self::VarPop => "a numeric",
+            Self::PercentileCont if input == Type::Interval => return Ok(input),
+            Self::PercentileCont if input.is_time_or_date() => return Ok(Type::TimeMicros),
+            Self::PercentileCont => "a numeric, time or interval",
+        };
+        Err(format!("`{}` needs {expected} column, not {input}", self.name()))
+    }
+}
+
+impl AggregateValue {
+    /// Returns the column that orders the records, if the function has one.
+    pub(crate) fn order_column(&self) -> Option<&Column> {
+        self.parameters.as_ref()?.by.as_ref()
+    }
+
+    /// Returns the call, for a job's plan.
+    pub(crate) fn describe(&self) -> String {
+        let mut arguments = self.column.as_ref().map_or("records", |column| &column.name).to_owned();
+        if let Some(AggregateParameters { by, fraction, descending, .. }) = &self.parameters {
+            if matches!(self.function, AggregateFunction::PercentileCont | AggregateFunction::PercentileDisc)
+            {
+                arguments += &format!(", {fraction}");
+            }
+            if let Some(by) = by {
+                arguments += &format!(" by {}", by.name);
+            }
+            if *descending {
+                arguments += " descending";
+            }
+        }
+        format!("{}({arguments}) as {}", self.function.name(), self.name)
+    }
+}
+
+impl Aggregate {
+    /// Returns whether the output can have texts and times that are not in the input.
+    pub(crate) fn computes_output(&self) -> bool {
+        !self.selection.expressions.select.is_empty()
+            || self.values.iter().any(|value| value.parameters.is_some())
+    }
+
+    /// Returns the columns of a group, given those that reach the aggregation: window bounds, keys and values.
+    pub(crate) fn group_columns(&self, input: Vec<Column>) -> Vec<Column> {
+        output_columns(input, Some(&Self { selection: Selection::default(), ..self.clone() }))
+    }
 }
 
 /// Reads `[window]` and `[aggregate]`.
@@ -82,13 +228,15 @@ pub(crate) fn read_aggregate(
 
         let (window, zone) = window.unwrap_or((Window::Running { expire_after_ms }, None));
         let keys = read_keys(s, columns, MAX_KEYS).unwrap_or_default();
+        let has_values = s.has("values");
         let values = s.sections("values", MAX_AGGREGATES, |s| read_aggregate_value(s, columns));
-        if values.is_empty() {
+        // An empty list is a mistake, whereas a job that only wants the keys omits it.
+        if values.is_empty() && (has_values || keys.is_empty()) {
             s.report("values", "must list at least one value");
         }
 
         let all = Aggregate { window, zone, keys, values, selection: Selection::default() };
-        let output = output_columns(columns.to_vec(), Some(&all));
+        let output = all.group_columns(columns.to_vec());
         let mut names = BTreeSet::new();
         for name in output.iter().map(|column| &column.name).filter(|name| !names.insert(*name)) {
             s.report("values", format!("output column `{name}` is defined twice"));
@@ -110,49 +258,71 @@ pub(super) fn read_keys(section: &mut Section<'_>, columns: &[Column], limit: us
 }
 
 fn read_aggregate_value(section: &mut Section<'_>, columns: &[Column]) -> AggregateValue {
-    let function = section.choice(
-        "function",
-        &[
-            ("count", AggregateFunction::Count),
-            ("sum", AggregateFunction::Sum),
-            ("min", AggregateFunction::Min),
-            ("max", AggregateFunction::Max),
-            ("avg", AggregateFunction::Avg),
-            ("count_distinct", AggregateFunction::CountDistinct),
-            ("first", AggregateFunction::First),
-            ("last", AggregateFunction::Last),
-        ],
-        None,
-    );
-
+    let is_median = section.peek("function").and_then(toml::Value::as_str) == Some("median");
+    let function = section.choice("function", &FUNCTIONS, None);
     let name = section.text("as");
-    let column_name = section.optional_text("column");
-    let column = column_name.as_ref().and_then(|name| columns.iter().find(|c| c.name == *name)).cloned();
-    match (&column_name, &column) {
-        (Some(name), None) => {
-            section.report("column", format!("unknown column `{name}`{}", expr::available_columns(columns)))
-        }
-        (None, _) if function != AggregateFunction::Count => {
-            section.report("column", "missing: every function except `count` needs a column")
-        }
-        _ => {}
+    if function != AggregateFunction::Count && !section.has("column") {
+        section.report("column", "missing: every function except `count` needs a column");
+    }
+    let column = read_column(section, "column", columns);
+
+    let output = function.result_type(column.as_ref().map_or(Type::Int, |column| column.kind));
+    if let (Err(message), Some(_)) = (&output, &column) {
+        section.report("column", format!("{message}; cast it with `project`"));
     }
 
-    let kind = column.as_ref().map_or(Type::Int, |c| c.kind);
-    if matches!(function, AggregateFunction::Sum | AggregateFunction::Avg)
-        && column.is_some()
-        && !kind.is_number()
-    {
-        section.report(
-            "column",
-            format!("`sum` and `avg` need a numeric column, not {kind}; cast it with `project`"),
-        );
-    }
-
-    let output = match function {
-        AggregateFunction::Count | AggregateFunction::CountDistinct => Type::Int,
-        AggregateFunction::Avg if kind != Type::Float => Type::Decimal,
-        _ => kind,
+    let parameters = if is_median {
+        Some(AggregateParameters { fraction: 0.5, ..AggregateParameters::default() })
+    } else {
+        read_parameters(section, function, columns)
     };
-    AggregateValue { name, function, column, output }
+    AggregateValue { name, function, column, output: output.unwrap_or(Type::Int), parameters }
+}
+
+/// Reads the keys that `function` takes. The others remain unknown keys.
+fn read_parameters(
+    section: &mut Section<'_>,
+    function: AggregateFunction,
+    columns: &[Column],
+) -> Option<AggregateParameters> {
+    let mut parameters = AggregateParameters::default();
+    match function {
+        AggregateFunction::MinBy | AggregateFunction::MaxBy => {
+            if !section.has("by") {
+                section.report("by", "missing: name the column that selects the record");
+            }
+            return Some(AggregateParameters { by: read_column(section, "by", columns), ..parameters });
+        }
+        AggregateFunction::PercentileCont | AggregateFunction::PercentileDisc => {
+            if !section.has("fraction") {
+                section.report("fraction", "missing: set a number from 0 to 1, such as 0.95");
+            }
+            parameters.fraction = section.number("fraction", 0.5, 0.0, 1.0);
+        }
+        AggregateFunction::StringAgg | AggregateFunction::StringAggDistinct => {
+            parameters.separator = section.optional_text("separator").unwrap_or_else(|| ",".to_owned());
+            if function == AggregateFunction::StringAgg {
+                parameters.by = read_column(section, "by", columns);
+            }
+        }
+        AggregateFunction::Mode => {}
+        _ => return None,
+    }
+
+    parameters.descending = section.boolean("descending", false);
+    Some(parameters)
+}
+
+/// Reads `key`, if it is present, as the name of one of `columns`.
+pub(in crate::language::job) fn read_column(
+    section: &mut Section<'_>,
+    key: &str,
+    columns: &[Column],
+) -> Option<Column> {
+    let name = section.optional_text(key)?;
+    let column = columns.iter().find(|column| column.name == name).cloned();
+    if column.is_none() {
+        section.report(key, format!("unknown column `{name}`{}", expr::available_columns(columns)));
+    }
+    column
 }

@@ -1,169 +1,214 @@
-//! The `having` and `top` settings, which select the groups to emit: types, validation and evaluation.
+//! The settings that turn groups into output rows: `having`, `top`, `filter` and `select`, which apply in this order.
 //!
 //! State holds all groups regardless of the selection, so these keys may change while a job runs.
 
-use super::Window;
-use crate::language::job::expr::term::Uncomputable;
-use crate::language::job::expr::{self, Expr};
+pub(in crate::language::job) mod order;
+
+use std::collections::BTreeSet;
+
+use super::aggregate::read_column;
+use super::{Job, Window};
+use crate::language::job::expr::parser::parse_term;
+use crate::language::job::expr::{Expr, quote_name};
 use crate::language::job::parse::section::Section;
-use crate::language::value::{Column, Value};
+use crate::language::job::{MAX_COLUMNS, Rules, Term};
+use crate::language::value::{Column, Type};
 
 const MAX_TOP: u64 = 10_000;
 
-/// Selects the groups to emit. The default emits all of them.
+/// Selects the groups to emit, and their columns. The default emits all of both.
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
-    /// Predicate over the output columns.
+    /// Predicate over the columns of a group: the window's bounds, the keys and the values.
     pub having: Option<Expr>,
     pub top: Option<Top>,
+    pub expressions: SelectionExpressions,
 }
 
-/// Top-N: the groups of each window with the largest values in one output column.
+/// Top-N: the groups of each window with the largest values in one column or expression.
 #[derive(Clone, Copy, Debug)]
 pub struct Top {
     pub groups: usize,
-    /// Index of the output column to rank by.
+    /// Index of the group's column to rank by. For an expression, it is the number of those columns.
     pub by: usize,
 }
 
+/// The valid expressions of a selection, as text. The driver parses them over the unrounded values of a group.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct SelectionExpressions {
+    pub(crate) having: Option<String>,
+    /// What `top` ranks by.
+    pub(crate) rank: Option<String>,
+    pub(crate) filter: Option<String>,
+    /// The output columns. If there are none, they are those of the group.
+    pub(crate) select: Vec<(Column, String)>,
+}
+
+impl SelectionExpressions {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.having.is_none() && self.rank.is_none() && self.filter.is_none() && self.select.is_empty()
+    }
+}
+
 impl Selection {
-    /// Reads `having` and `top`, which refer to the `output` columns.
-    pub(crate) fn read(section: &mut Section<'_>, output: &[Column], window: Window) -> Self {
-        let having = section.has("having").then(|| {
-            let text = section.text("having");
-            let parsed = Expr::parse(&text, output);
-            parsed.map_err(|error| section.report("having", error.to_string())).ok()
-        });
+    /// Reads the selection. Its expressions refer to `columns`, those of a group.
+    pub(crate) fn read(section: &mut Section<'_>, columns: &[Column], window: Window) -> Self {
+        let (having_text, having) = read_predicate(section, "having", columns).unzip();
+        let (rank, top) = read_top(section, columns, window).unzip();
+        let filter = read_predicate(section, "filter", columns).map(|(text, _)| text);
+        let select = read_select(section, columns);
+        Self { having, top, expressions: SelectionExpressions { having: having_text, rank, filter, select } }
+    }
 
-        let top = section.has("top").then(|| {
-            if matches!(window, Window::Session { .. }) {
-                section
-                    .report("top", "cannot be combined with `session_gap`: each session is its own window");
-            }
-            if matches!(window, Window::Running { .. }) {
-                section.report("top", "needs a [window]: it ranks the groups of a window when that closes");
-            }
+    /// Returns the output columns, given those of a group.
+    pub(crate) fn apply_schema(&self, columns: Vec<Column>) -> Vec<Column> {
+        let select = &self.expressions.select;
+        if select.is_empty() { columns } else { select.iter().map(|(column, _)| column.clone()).collect() }
+    }
 
-            section.section("top", |s| {
-                let groups = s.integer("n", 1, 1, MAX_TOP);
-                let name = s.text("by");
-                let by = output.iter().position(|column| column.name == name);
-                if by.is_none() && !name.is_empty() {
-                    s.report("by", format!("unknown column `{name}`{}", expr::available_columns(output)));
+    /// Returns the steps that follow `having`, for a job's plan. `columns` are those of a group.
+    pub(crate) fn describe(&self, columns: &[Column]) -> Vec<(&'static str, String)> {
+        let SelectionExpressions { rank, filter, select, .. } = &self.expressions;
+        let mut steps = Vec::new();
+        if let (Some(top), Some(rank)) = (self.top, rank) {
+            let by = columns.get(top.by).map_or(rank, |column| &column.name);
+            steps.push(("top", format!("{} per window, largest {by} first", top.groups)));
+        }
+        steps.extend(filter.clone().map(|filter| ("filter", filter)));
+
+        if !select.is_empty() {
+            let describe = |(Column { name, kind }, text): &(Column, String)| {
+                if *text == quote_name(name) {
+                    format!("{name} {kind}")
+                } else {
+                    format!("{text} as {name} {kind}")
                 }
-                Some(Top { groups: usize::try_from(groups).unwrap_or(usize::MAX), by: by? })
-            })
-        });
-
-        Self { having: having.flatten(), top: top.flatten() }
-    }
-
-    /// Returns a selector that passes the selected rows to `emit`.
-    pub(crate) fn selector<F: FnMut(&[Value])>(&self, emit: F) -> RowSelector<'_, F> {
-        RowSelector { selection: self, best: Vec::new(), emit }
+            };
+            steps.push(("select", select.iter().map(describe).collect::<Vec<_>>().join(", ")));
+        }
+        steps
     }
 }
 
-/// Applies a [`Selection`] to a sequence of rows, holding at most twice the rows that `top` keeps per window.
-pub(crate) struct RowSelector<'a, F> {
-    selection: &'a Selection,
-    /// The current window's candidates for `top`.
-    best: Vec<Vec<Value>>,
-    emit: F,
-}
+impl Job {
+    /// Returns whether the job writes all its rows at the end of its input, and none before.
+    pub(crate) fn writes_final_rows(&self) -> bool {
+        self.order.is_some() || (self.is_finite_without_windows() && self.rules >= Rules::V3)
+    }
 
-impl<F: FnMut(&[Value])> RowSelector<'_, F> {
-    /// Adds a row. Rows must be sorted by window and then by key; the key order breaks ties.
-    ///
-    /// # Errors
-    /// If `having` cannot be evaluated for the row.
-    pub(crate) fn push(&mut self, row: &[Value]) -> Result<(), Uncomputable> {
-        if !self.selection.having.as_ref().map_or(Ok(true), |having| having.accepts(row))? {
-            return Ok(());
+    /// Returns the output columns that identify a row which a later one can replace, as in a running aggregate.
+    pub(crate) fn list_updated_keys(&self) -> Option<Vec<usize>> {
+        let aggregate = self.aggregate.as_ref().filter(|all| matches!(all.window, Window::Running { .. }))?;
+        let select = &aggregate.selection.expressions.select;
+        if self.writes_final_rows() {
+            return None;
         }
-        let Some(top) = self.selection.top else {
-            (self.emit)(row);
-            return Ok(());
-        };
-
-        // The first column is the window start.
-        if self.best.first().is_some_and(|best| best.first() != row.first()) {
-            self.flush();
-        } else if self.best.len() / 2 >= top.groups {
-            self.rank();
+        if select.is_empty() {
+            return Some((0..aggregate.keys.len()).collect());
         }
-        self.best.push(row.to_vec());
-        Ok(())
-    }
-
-    /// Emits the rows of the last window.
-    pub(crate) fn finish(mut self) {
-        self.flush();
-    }
-
-    fn flush(&mut self) {
-        self.rank();
-        for row in self.best.drain(..) {
-            (self.emit)(&row);
-        }
-    }
-
-    fn rank(&mut self) {
-        let Some(Top { groups, by }) = self.selection.top else { return };
-        // The sort is stable, so ties stay in key order.
-        self.best.sort_by(|a, b| b[by].compare(&a[by]));
-        self.best.truncate(groups);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::language::value::Type;
-
-    /// Builds rows from (window, key, value).
-    fn rows(rows: &[(i64, &str, Value)]) -> Vec<Vec<Value>> {
-        rows.iter()
-            .map(|(at, key, value)| vec![Value::Time(*at), Value::Text((*key).into()), value.clone()])
+        aggregate
+            .keys
+            .iter()
+            .map(|key| select.iter().position(|(_, text)| *text == quote_name(key)))
             .collect()
     }
 
-    fn select(selection: &Selection, rows: &[Vec<Value>]) -> Result<Vec<Vec<Value>>, Uncomputable> {
-        let mut selected = Vec::new();
-        let mut selector = selection.selector(|row| selected.push(row.to_vec()));
-        rows.iter().try_for_each(|row| selector.push(row))?;
-        selector.finish();
-        Ok(selected)
+    /// Returns what an operator should know about the rows of a finite aggregation. `has_earlier_rows` says whether a
+    /// batch before the last one has written any.
+    pub(crate) fn describe_final_rows(&self, has_earlier_rows: bool) -> Vec<String> {
+        if !self.is_finite_without_windows() {
+            return Vec::new();
+        }
+        if !self.writes_final_rows() {
+            let note = "an earlier release began this job, so it writes a key again after each batch that changes it, \
+                        and `having` sees these partial results; only a key's last row is final. A new job writes \
+                        final rows only";
+            return vec![note.to_owned()];
+        }
+
+        let mut notes = Vec::new();
+        if self.aggregate.as_ref().is_some_and(|all| all.window != Window::Running { expire_after_ms: None })
+        {
+            notes.push("`expire_after` has no effect in a finite job: a key's row covers all its records");
+        }
+        if has_earlier_rows {
+            notes.push(
+                "this job wrote partial results before it became finite; its last batch has the final rows",
+            );
+        }
+        notes.into_iter().map(str::to_owned).collect()
     }
 
-    #[test]
-    fn top_keeps_the_largest_per_window_and_breaks_ties_by_key() {
-        let all = rows(&[
-            (0, "a", Value::Int(2)),
-            (0, "b", Value::Decimal(3_500_000)),
-            (0, "c", Value::Null),
-            (0, "d", Value::Int(3)),
-            (5, "a", Value::Null),
-            (5, "b", Value::Int(1)),
-            (5, "c", Value::Int(1)),
-        ]);
-        let top = |groups| Selection { having: None, top: Some(Top { groups, by: 2 }) };
-        let keys = |selection: &Selection| -> String {
-            let selected = select(selection, &all).unwrap();
-            selected
-                .iter()
-                .map(|row| if let Value::Text(key) = &row[1] { key.as_str() } else { "?" })
-                .collect()
-        };
-        assert_eq!(keys(&Selection::default()), "abcdabc");
-        assert_eq!(keys(&top(1)), "bb");
-        assert_eq!(keys(&top(2)), "bdbc");
-        assert_eq!(keys(&top(9)), "bdacbca");
-        let columns = [("window_start", Type::Time), ("k", Type::Text), ("v", Type::Int)]
-            .map(|(name, kind)| Column { name: name.to_owned(), kind });
-        let having = |text| Some(Expr::parse(text, &columns).unwrap());
-        assert_eq!(keys(&Selection { having: having("k != 'b' and v > 0"), ..top(1) }), "dc");
-        let faulty = Selection { having: having("1 / (v - 1) > 0"), top: None };
-        assert_eq!(select(&faulty, &all), Err(Uncomputable::DivisionByZero));
+    fn is_finite_without_windows(&self) -> bool {
+        let window = self.aggregate.as_ref().map(|aggregate| aggregate.window);
+        self.source.finite && matches!(window, Some(Window::Running { .. }))
     }
+}
+
+fn read_predicate(section: &mut Section<'_>, key: &str, columns: &[Column]) -> Option<(String, Expr)> {
+    let text = section.has(key).then(|| section.text(key))?;
+    let parsed = Expr::parse(&text, columns).map_err(|error| section.report(key, error.to_string()));
+    Some((text, parsed.ok()?))
+}
+
+/// Returns the expression to rank by, and the setting.
+fn read_top(section: &mut Section<'_>, columns: &[Column], window: Window) -> Option<(String, Top)> {
+    if !section.has("top") {
+        return None;
+    }
+    if matches!(window, Window::Session { .. }) {
+        section.report("top", "cannot be combined with `session_gap`: each session is its own window");
+    }
+    if matches!(window, Window::Running { .. }) {
+        section.report("top", "needs a [window]: it ranks the groups of a window when that closes");
+    }
+
+    section.section("top", |s| {
+        let groups = usize::try_from(s.integer("n", 1, 1, MAX_TOP)).unwrap_or(usize::MAX);
+        let text = Some(s.text("by")).filter(|text| !text.is_empty())?;
+        if let Some(by) = columns.iter().position(|column| column.name == text) {
+            return Some((quote_name(&text), Top { groups, by }));
+        }
+
+        let (term, _) = parse_term(&text, columns).map_err(|error| s.report("by", error.to_string())).ok()?;
+        if matches!(term, Term::Literal(_)) {
+            s.report("by", "is a constant; name a column, or write an expression over the columns");
+        }
+        Some((text, Top { groups, by: columns.len() }))
+    })
+}
+
+fn read_select(section: &mut Section<'_>, columns: &[Column]) -> Vec<(Column, String)> {
+    let is_present = section.has("select");
+    let select = section.sections("select", MAX_COLUMNS, |s| read_output_column(s, columns));
+    if is_present && select.is_empty() {
+        section.report("select", "must list at least one column");
+    }
+
+    let select: Vec<_> = select.into_iter().flatten().collect();
+    let mut names = BTreeSet::new();
+    for (column, _) in select.iter().filter(|(column, _)| !names.insert(&column.name)) {
+        section.report("select", format!("output column `{}` is defined twice", column.name));
+    }
+    select
+}
+
+/// Reads `{ column = …, as = … }` or `{ map = …, as = … }`.
+fn read_output_column(section: &mut Section<'_>, columns: &[Column]) -> Option<(Column, String)> {
+    if section.has("map") == section.has("column") {
+        section.report("", "expected either `column` or `map`");
+    }
+
+    if section.has("map") {
+        let text = section.text("map");
+        let name = section.text("as");
+        let parsed = parse_term(&text, columns).map_err(|error| section.report("map", error.to_string()));
+        return Some((Column { name, kind: parsed.map_or(Type::Text, |(_, kind)| kind) }, text));
+    }
+
+    let name = section.has("as").then(|| section.text("as"));
+    let input = read_column(section, "column", columns)?;
+    let text = quote_name(&input.name);
+    Some((Column { name: name.unwrap_or(input.name), kind: input.kind }, text))
 }

@@ -147,8 +147,7 @@ fn clauses_without_a_translation_are_errors() {
         ("SELECT Fare FROM (SELECT fare AS \"Fare\" FROM source) t", "write \"Fare\", in double quotes"),
         ("SELECT fare::decimal(5, 2) AS x FROM source", "`DECIMAL(5,2)`"),
         ("SELECT sum(fare) OVER () AS x FROM source", "`OVER`"),
-        ("SELECT sum(DISTINCT fare) AS x FROM source", "only count takes DISTINCT"),
-        ("SELECT sum(fare) + 1 AS x FROM source", "expressions over aggregates"),
+        ("SELECT median(DISTINCT fare) AS x FROM source", "take DISTINCT"),
         ("SELECT sum(max(fare)) AS x FROM source", "cannot be nested"),
         ("SELECT late, sum(fare) AS x FROM source", "`late`: must be in GROUP BY"),
         ("SELECT first(fare ORDER BY late) AS x FROM source", "ORDER BY"),
@@ -158,7 +157,7 @@ fn clauses_without_a_translation_are_errors() {
             "SELECT unnest(split(carrier)) AS a, unnest(split(carrier)) AS b FROM source",
             "only one is allowed",
         ),
-        (&format!("{groups} HAVING sum(fare) > 1"), "HAVING can use only"),
+        (&format!("{groups} HAVING fare > 1"), "`fare`: must be in GROUP BY"),
         (&format!("{groups}, session(time_hour, INTERVAL '1 day')"), "only one window"),
         (
             &format!("{groups} QUALIFY row_number() OVER (PARTITION BY carrier ORDER BY n DESC) = 1"),

@@ -1,5 +1,6 @@
 //! Tests of the SQL translation: supported statements, rejected statements, and equivalence with the same job in TOML.
 
+mod aggregates;
 mod clauses;
 mod released;
 
@@ -173,18 +174,10 @@ fn unsupported_sql_is_rejected_with_the_offending_part() {
             "SELECT a.late FROM source a JOIN source b ON a.late = b.late".to_owned(),
             "streams cannot be joined",
         ),
+        (format!("SELECT fare, count(*) FROM source GROUP BY carrier, {day}"), "`fare`: must be in GROUP BY"),
         (
-            format!("SELECT count(*) AS n FROM source GROUP BY carrier, {day}"),
-            "carrier`: every GROUP BY column",
-        ),
-        (format!("SELECT carrier, count(*) FROM source GROUP BY carrier, {day}"), "expression needs a name"),
-        (
-            format!("SELECT count(*) AS n, carrier FROM source GROUP BY carrier, {day}"),
-            "before the aggregates",
-        ),
-        (
-            format!("SELECT n FROM (SELECT count(*) AS n FROM source GROUP BY {day}) t"),
-            "`GROUP BY`: only supported in the outermost",
+            format!("SELECT max(n) FROM (SELECT count(*) AS n FROM source GROUP BY {day}) t"),
+            "`GROUP BY`: cannot follow the GROUP BY of a subquery",
         ),
         (
             "SELECT count(*) AS n FROM source GROUP BY date_bin(INTERVAL '1 day', dep_delay)".to_owned(),

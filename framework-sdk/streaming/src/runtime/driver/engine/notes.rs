@@ -23,6 +23,9 @@ impl<S, X, P> Engine<S, X, P> {
         notes.extend(files.iter().flat_map(|files| files.notes()));
         notes.extend(receiver::describe_stopped_receiver(job));
         notes.extend(receiver::describe_gone_agents(job));
+        let last_rows: u64 = register.committed.outputs.iter().map(|file| file.rows).sum();
+        let final_rows = if register.finished { last_rows } else { 0 };
+        notes.extend(job.describe_final_rows(register.totals.output_rows > final_rows));
         notes.extend(job.sink.warnings());
         notes.extend(
             job.checkpoint.cluster().and_then(|cluster| cluster.find_delay()).map(|delay| delay.describe()),

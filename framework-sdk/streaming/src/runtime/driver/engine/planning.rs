@@ -40,6 +40,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
         self.idle_watermark_ms = self.idle_watermark(&scan);
         scan.must_commit |= self.idle_watermark_ms.is_some();
+        // A job that is no longer finite writes the rows that it has withheld, even if no input follows.
+        scan.must_commit |= self.extension.withholds_rows && !self.setup.job.writes_final_rows();
 
         let mut extension = self.extension.clone();
         self.update_notes(&self.register, &mut extension);

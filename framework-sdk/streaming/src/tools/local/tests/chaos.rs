@@ -9,6 +9,7 @@
 
 mod bounded_topic;
 mod cluster;
+mod final_rows;
 mod objects;
 mod stateful;
 

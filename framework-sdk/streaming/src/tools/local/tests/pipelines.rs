@@ -114,7 +114,7 @@ async fn without_event_time_first_and_last_follow_the_input_order() {
                     { function = 'first', column = 'v', as = 'a' }, { function = 'last', column = 'v', as = 'z' }, \
                     { function = 'avg', column = 'v', as = 'mean' }]";
     let rows = run_over_csv("k,v\na,\na,2.5\na,1e100\na,-1e100\na,0.5\nb,\nc,1\na,4.5\na,\n", settings).await;
-    assert_eq!(rows.unwrap(), ["a,2.5,0.5,0.75", "a,2.5,4.5,1.5", "b,,,"]);
+    assert_eq!(rows.unwrap(), ["a,2.5,4.5,1.5", "b,,,"]);
 }
 
 #[tokio::test]

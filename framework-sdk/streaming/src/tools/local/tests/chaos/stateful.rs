@@ -12,7 +12,7 @@ use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
 
 use super::{Scenario, SeedReport, SinkKind, assert_exactly_once, run_with_faults};
-use crate::language::job::Job;
+use crate::language::job::{Job, Rules};
 use crate::language::time::format_rfc3339_ms;
 use crate::language::value::Value;
 use crate::storage::register::RegisterStore;
@@ -141,7 +141,10 @@ impl Workload {
             Grouping::Hopping => "[window]\nsize = '6h'\nevery = '3h'\noffset = '-1h'".to_owned(),
             Grouping::Sessions => format!("[window]\nsession_gap = '{GAP_HOURS}h'"),
         };
-        Job::from_toml_str(&text).unwrap().with_base(root).unwrap()
+        // Under these rules a finite job emits each update, as an endless one does.
+        let is_running = matches!(self.grouping, Grouping::Running | Grouping::Expiring);
+        let rules = if is_running { Rules::V2 } else { Rules::V3 };
+        Job::from_toml_str(&text).unwrap().with_base(root).unwrap().with_rules(rules)
     }
 
     /// Returns the day or hopping windows that include `hour` and are open at `watermark`.

@@ -1,0 +1,103 @@
+//! The `[order]` section, which sorts and limits the output of a finite job: its types and validation.
+
+use serde::Serialize;
+
+use crate::language::job::MAX_COLUMNS;
+use crate::language::job::expr::available_columns;
+use crate::language::job::parse::section::Section;
+use crate::language::job::spec::aggregate::read_column;
+use crate::language::value::Column;
+
+const MAX_SORT_KEYS: usize = 32;
+/// The largest integer of TOML.
+const MAX_ROWS: u64 = i64::MAX.unsigned_abs();
+
+/// The order of the output, and the part of it that is written. Rows that tie stay in the order in which they came.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Order {
+    pub(crate) by: Vec<SortKey>,
+    pub(crate) limit: Option<u64>,
+    /// Number of leading rows that are skipped.
+    pub(crate) offset: u64,
+    /// The columns that only serve to sort, and are not written.
+    pub(crate) drop: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct SortKey {
+    pub(crate) column: String,
+    pub(crate) descending: bool,
+    pub(crate) nulls_first: bool,
+}
+
+impl Order {
+    /// Reads `[order]`, if it is present. `columns` are those of the rows to sort.
+    pub(crate) fn read(root: &mut Section<'_>, columns: &[Column], is_finite: bool) -> Option<Self> {
+        if !root.has("order") {
+            return None;
+        }
+        if !is_finite {
+            root.report(
+                "order",
+                "an endless stream cannot be sorted or limited; set `source.finite = true`, or use \
+                 `aggregate.top` for the top rows of each window",
+            );
+        }
+        Some(root.section("order", |section| Self::read_keys(section, columns)))
+    }
+
+    fn read_keys(section: &mut Section<'_>, columns: &[Column]) -> Self {
+        let by = section.sections("by", MAX_SORT_KEYS, |s| read_sort_key(s, columns));
+        let limit = section.has("limit").then(|| section.integer("limit", 0, 0, MAX_ROWS));
+        if by.is_empty() && limit.is_none() && !section.has("offset") {
+            section.report("by", "missing: list the columns to sort by, or set `limit`");
+        }
+        let offset = section.integer("offset", 0, 0, MAX_ROWS);
+
+        let drop = section.texts("drop", MAX_COLUMNS).unwrap_or_default();
+        for name in drop.iter().filter(|name| columns.iter().all(|column| column.name != **name)) {
+            section.report("drop", format!("unknown column `{name}`{}", available_columns(columns)));
+        }
+        if !drop.is_empty() && columns.iter().all(|column| drop.contains(&column.name)) {
+            section.report("drop", "must leave at least one column");
+        }
+        Self { by, limit, offset, drop }
+    }
+
+    /// Returns the output columns of a job with `order`, given those of the rows to sort.
+    pub(crate) fn apply_schema(order: Option<&Self>, mut columns: Vec<Column>) -> Vec<Column> {
+        columns.retain(|column| order.is_none_or(|order| !order.drop.contains(&column.name)));
+        columns
+    }
+
+    /// Returns the step, for a job's plan.
+    pub(crate) fn describe(&self) -> String {
+        let describe = |SortKey { column, descending, nulls_first }: &SortKey| {
+            let direction = if *descending { " descending" } else { "" };
+            format!("{column}{direction} with nulls {}", if *nulls_first { "first" } else { "last" })
+        };
+        let keys: Vec<String> = self.by.iter().map(describe).collect();
+
+        let mut text =
+            if keys.is_empty() { "unsorted".to_owned() } else { format!("by {}", keys.join(", ")) };
+        if self.offset > 0 {
+            text += &format!("; skips {} rows", self.offset);
+        }
+        if let Some(limit) = self.limit {
+            text += &format!("; at most {limit} rows");
+        }
+        text
+    }
+}
+
+fn read_sort_key(section: &mut Section<'_>, columns: &[Column]) -> SortKey {
+    if !section.has("column") {
+        section.report("column", "missing");
+    }
+    let column = read_column(section, "column", columns).map(|column| column.name).unwrap_or_default();
+    let descending = section.boolean("descending", false);
+
+    // As in PostgreSQL, null is by default greater than every value.
+    let nulls_first = section.choice("nulls", &[("first", true), ("last", false)], Some(descending));
+    SortKey { column, descending, nulls_first }
+}

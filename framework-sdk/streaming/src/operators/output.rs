@@ -1,0 +1,281 @@
+//! The operators that follow an aggregation in the driver: `having`, `top`, `filter`, `select` and `[order]`.
+//!
+//! Their expressions see an average, and any aggregate of a computed decimal, before it is rounded: such a value
+//! stands for the quotient of two extra columns of the group's row.
+
+use std::fmt::Write as _;
+
+use super::sort::{SortBuffer, Sorter};
+use crate::language::job::expr::{EvalError, parser};
+use crate::language::job::{Aggregate, Expr, Job, Term};
+use crate::language::value::{Column, Value};
+
+/// Receives the results of a [`GroupSelector`].
+pub(crate) trait GroupOutput {
+    type Error;
+
+    fn write(&mut self, row: &[Value]) -> Result<(), Self::Error>;
+
+    /// Takes a group that has no row, because an expression has failed.
+    fn reject(&mut self, group: BadGroup) -> Result<(), Self::Error>;
+}
+
+/// A group for which an expression has no value.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct BadGroup {
+    /// Which expression has failed, and why.
+    pub(crate) reason: String,
+    /// The columns of the group, as a JSON object.
+    pub(crate) json: String,
+}
+
+impl BadGroup {
+    pub(crate) fn new(reason: String, columns: &[Column], row: &[Value]) -> Self {
+        let mut json = "{".to_owned();
+        for (index, (column, value)) in columns.iter().zip(row).enumerate() {
+            let separator = if index == 0 { "" } else { "," };
+            // Writing to a String cannot fail.
+            let _ = write!(json, "{separator}{}:", serde_json::Value::from(column.name.as_str()));
+            value.write_json(&mut json);
+        }
+        json.push('}');
+        Self { reason, json }
+    }
+}
+
+/// The compiled selection and order of an aggregation.
+#[derive(Clone, Default)]
+pub(crate) struct OutputOperators {
+    /// The columns of a group, without the extra ones.
+    columns: Vec<Column>,
+    having: Option<Expr>,
+    /// The number of groups per window, and what ranks them.
+    top: Option<(usize, Term)>,
+    filter: Option<Expr>,
+    select: Vec<(String, Term)>,
+    sorter: Option<Sorter>,
+}
+
+impl OutputOperators {
+    /// `unrounded` lists the values, by position, whose dividend and divisor follow the columns of a group.
+    pub(super) fn new(job: &Job, aggregate: &Aggregate, _unrounded: &[usize]) -> Self {
+        let columns = aggregate.group_columns(job.pipeline_columns());
+        let scope = Scope(&columns);
+        let selection = &aggregate.selection;
+        let texts = &selection.expressions;
+
+        let having = selection.having.clone();
+        let top = selection.top.map(|top| match &texts.rank {
+            Some(text) if top.by == columns.len() => (top.groups, scope.parse_term(text)),
+            _ => (top.groups, Term::Column(top.by)),
+        });
+        let filter = texts.filter.as_ref().map(|text| scope.parse_predicate(text));
+        let select = texts.select.iter().map(|(column, text)| (column.name.clone(), scope.parse_term(text)));
+        let select = select.collect();
+
+        let sorter =
+            job.order.as_ref().map(|order| Sorter::new(order, &selection.apply_schema(columns.clone())));
+        Self { columns, having, top, filter, select, sorter }
+    }
+
+    /// Returns a selector for the groups of the batch that was planned at `batch_time_ms`.
+    pub(crate) fn start<'a, O: GroupOutput>(
+        &self,
+        _batch_time_ms: i64,
+        output: &'a mut O,
+    ) -> GroupSelector<'a, O> {
+        let operators = self.clone();
+        let sorted = operators.sorter.as_ref().map(Sorter::new_buffer);
+        GroupSelector { operators, output, best: Vec::new(), selected: Vec::new(), sorted }
+    }
+
+    /// Computes the output row of a group into `row`, and returns whether it passes `filter`.
+    fn select(&self, group: &[Value], row: &mut Vec<Value>) -> Result<bool, BadGroup> {
+        if let Some(filter) = &self.filter
+            && !filter.accepts(group).map_err(|error| self.describe("filter", &error, group))?
+        {
+            return Ok(false);
+        }
+
+        row.clear();
+        for (name, term) in &self.select {
+            let value = term.evaluate(group);
+            row.push(
+                value
+                    .map_err(|error| self.describe(&format!("column `{name}`"), &error, group))?
+                    .into_owned(),
+            );
+        }
+        Ok(true)
+    }
+
+    fn describe(&self, part: &str, error: &EvalError, group: &[Value]) -> BadGroup {
+        BadGroup::new(format!("{part}: {error}"), &self.columns, group)
+    }
+}
+
+/// The columns over which the expressions of a selection are parsed.
+struct Scope<'a>(&'a [Column]);
+
+impl Scope<'_> {
+    fn parse_predicate(&self, text: &str) -> Expr {
+        Expr::parse(text, self.0).expect("validated with the job")
+    }
+
+    fn parse_term(&self, text: &str) -> Term {
+        parser::parse_term(text, self.0).expect("validated with the job").0
+    }
+}
+
+/// Applies [`OutputOperators`] to the groups of one batch. It holds at most twice the rows that `top` keeps per window.
+pub(crate) struct GroupSelector<'a, O> {
+    operators: OutputOperators,
+    output: &'a mut O,
+    /// The current window's candidates for `top`, each after its rank.
+    best: Vec<(Value, Vec<Value>)>,
+    /// The last row of `select`, kept for its allocation.
+    selected: Vec<Value>,
+    sorted: Option<SortBuffer>,
+}
+
+impl<O: GroupOutput> GroupSelector<'_, O> {
+    /// Adds a group. Groups must be sorted by window and then by key; the key order breaks ties.
+    #[inline]
+    pub(crate) fn push(&mut self, group: &[Value]) -> Result<(), O::Error> {
+        let operators = &self.operators;
+        match operators.having.as_ref().map_or(Ok(true), |having| having.accepts(group)) {
+            Ok(true) => {}
+            Ok(false) => return Ok(()),
+            Err(error) => return self.output.reject(operators.describe("having", &error, group)),
+        }
+
+        let Some((count, rank)) = &operators.top else { return self.write(group) };
+        let count = *count;
+        let rank = match rank.evaluate(group) {
+            Ok(rank) => rank.into_owned(),
+            Err(error) => return self.output.reject(operators.describe("top", &error, group)),
+        };
+
+        // The first column is the window start.
+        if self.best.first().is_some_and(|(_, best)| best.first() != group.first()) {
+            self.flush_window()?;
+        } else if self.best.len() / 2 >= count {
+            self.rank();
+        }
+        self.best.push((rank, group.to_vec()));
+        Ok(())
+    }
+
+    /// Writes the rows of the last window, or all rows if they are sorted.
+    pub(crate) fn finish(mut self) -> Result<(), O::Error> {
+        self.flush_window()?;
+        if let (Some(sorter), Some(sorted)) = (&self.operators.sorter, &self.sorted) {
+            for row in sorter.list_rows(sorted) {
+                self.output.write(&row.expect("the row was encoded by this process"))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn flush_window(&mut self) -> Result<(), O::Error> {
+        self.rank();
+        std::mem::take(&mut self.best).iter().try_for_each(|(_, group)| self.write(group))
+    }
+
+    fn rank(&mut self) {
+        // The sort is stable, so ties stay in key order.
+        self.best.sort_by(|left, right| right.0.compare(&left.0));
+        self.best.truncate(self.operators.top.as_ref().map_or(0, |(count, _)| *count));
+    }
+
+    fn write(&mut self, group: &[Value]) -> Result<(), O::Error> {
+        let operators = &self.operators;
+        let row = match operators.select(group, &mut self.selected) {
+            Ok(false) => return Ok(()),
+            Ok(true) if !operators.select.is_empty() => self.selected.as_slice(),
+            // The rows of a job that only sorts have no extra columns.
+            Ok(true) if operators.columns.is_empty() => group,
+            Ok(true) => &group[..operators.columns.len()],
+            Err(bad) => return self.output.reject(bad),
+        };
+
+        match (&operators.sorter, &mut self.sorted) {
+            (Some(sorter), Some(sorted)) => sorter.add(sorted, row),
+            _ => self.output.write(row)?,
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl GroupOutput for Vec<String> {
+        type Error = ();
+
+        fn write(&mut self, row: &[Value]) -> Result<(), ()> {
+            self.push(row[row.len().saturating_sub(2)].to_text().into_owned());
+            Ok(())
+        }
+
+        fn reject(&mut self, group: BadGroup) -> Result<(), ()> {
+            self.push(format!("({})", group.reason));
+            Ok(())
+        }
+    }
+
+    /// Returns the keys that `selection` keeps of two windows.
+    fn select_keys(selection: &str) -> String {
+        let job = Job::from_toml_str(&format!(
+            "name = 'a'\nsink.kind = 'stdout'\ncheckpoint.path = '/state'\nwindow.size = '5ms'\n\
+             [source]\nkind = 'files'\npath = '/in'\nevent_time = {{ column = 'n', format = 'unix_ms' }}\n\
+             columns = [{{ name = 'k' }}, {{ name = 'n', type = 'int' }}]\n\
+             [aggregate]\nkeys = ['k']\nvalues = [{{ function = 'sum', column = 'n', as = 'v' }}]\n{selection}"
+        ))
+        .unwrap();
+        let operators = OutputOperators::new(&job, job.aggregate.as_ref().unwrap(), &[]);
+
+        let mut keys: Vec<String> = Vec::new();
+        let mut selector = operators.start(0, &mut keys);
+        for (start, key, value) in [
+            (0, "a", Value::Int(2)),
+            (0, "b", Value::Decimal(3_500_000)),
+            (0, "c", Value::Null),
+            (0, "d", Value::Int(3)),
+            (5, "a", Value::Null),
+            (5, "b", Value::Int(1)),
+            (5, "c", Value::Int(1)),
+        ] {
+            selector
+                .push(&[Value::Time(start), Value::Time(start + 5), Value::Text(key.into()), value])
+                .unwrap();
+        }
+        selector.finish().unwrap();
+        keys.concat()
+    }
+
+    #[test]
+    fn top_keeps_the_largest_per_window_and_breaks_ties_by_key() {
+        for (selection, expected) in [
+            ("", "abcdabc"),
+            ("top = { by = 'v' }", "bb"),
+            ("top = { by = 'v', n = 2 }", "bdbc"),
+            ("top = { by = 'v', n = 9 }", "bdacbca"),
+            ("top = { by = '0 - v' }", "ab"),
+            ("top = { by = 'v' }\nhaving = \"k != 'b' and v > 0\"", "dc"),
+            ("top = { by = 'v', n = 2 }\nfilter = \"k != 'b'\"", "dc"),
+        ] {
+            assert_eq!(select_keys(selection), expected, "{selection}");
+        }
+    }
+
+    #[test]
+    fn a_failed_expression_rejects_only_its_group() {
+        assert_eq!(select_keys("having = '9 / (v - 3) < 0'"), "a(having: division by zero)bc");
+        assert_eq!(
+            select_keys("select = [{ map = 'upper(k)', as = 'k' }, { map = '9 / (v - 3)', as = 'x' }]"),
+            "ABC(column `x`: division by zero)ABC"
+        );
+    }
+}
