@@ -48,7 +48,7 @@ impl SlotRunner {
             };
 
             if let Err(error) = processed {
-                self.handle_bad_record(&range.file, record.offset, error, record.text, progress)
+                self.handle_bad_record(&range.file, record.offset, error, record.text.into(), progress)
                     .map_err(|error| fail(record.offset, &error))?;
             }
             self.check_output_size(progress)?;

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::dead_letters::OriginalRecord;
 use super::slot::{SlotProgress, SlotRunner, decode_error, source_failure};
 use super::task::{SlotFailure, SlotTask};
 use crate::connectors::sink::kafka::MessageLimits;
@@ -65,7 +66,9 @@ impl SlotRunner {
                 } else {
                     ""
                 };
-                self.handle_bad_record(&partition, offset, error, message.text(), progress)
+                let value = (!message.is_tombstone()).then(|| message.text());
+                let record = OriginalRecord::Message { key: message.raw_key(), value };
+                self.handle_bad_record(&partition, offset, error, record, progress)
                     .map_err(|error| SourceError::BadMessage {
                         partition,
                         offset,

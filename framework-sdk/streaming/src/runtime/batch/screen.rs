@@ -4,7 +4,7 @@
 //! a row could never be skipped.
 
 use super::bad_record::RecordError;
-use super::dead_letters::DeadLetters;
+use super::dead_letters::{DeadLetters, SINK_SLOT};
 use super::task::SlotTask;
 use crate::connectors::sink::kafka::{KafkaPublisher, MessageLimits};
 use crate::connectors::sink::{PublishError, PublishRetry, Refused};
@@ -13,8 +13,6 @@ use crate::storage::register::{OutputFile, Register};
 use crate::storage::stall::StallTracker;
 use crate::storage::{Disk, StorageLocation, names, read_verified};
 
-/// The slot number in the name of these dead letters. No batch has that many slots.
-const SINK_SLOT: u32 = 99_999;
 /// How much of a row an error shows.
 const EXCERPT_CHARS: usize = 100;
 

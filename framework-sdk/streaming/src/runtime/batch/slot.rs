@@ -8,7 +8,7 @@ use std::io::ErrorKind;
 use tepui_proto::stream_status::RecordSample;
 
 use super::bad_record::{FatalRecordError, RecordError};
-use super::dead_letters::DeadLetters;
+use super::dead_letters::{DeadLetters, OriginalRecord};
 use super::samples::{sample_bad, sample_late};
 use super::task::{SlotFailure, SlotResult, SlotTask};
 use crate::connectors::lookup::Lookup;
@@ -144,7 +144,7 @@ impl SlotRunner {
             .stage_encoded(task.batch, task.generation, task.slot, &progress.output)
             .map_err(|error| SlotFailure::transient(error.to_string()))?;
 
-        let buffered = groups.memory_bytes() + progress.output.text.len() + progress.output.columns.bytes();
+        let buffered = groups.memory_bytes() + progress.output.bytes();
         Ok(SlotResult {
             generation: task.generation,
             batch: task.batch,
@@ -173,8 +173,7 @@ impl SlotRunner {
     #[inline]
     pub(super) fn check_output_size(&self, progress: &SlotProgress) -> Result<(), SlotFailure> {
         let mib = self.job.executors.mem_mib;
-        let bytes =
-            || progress.output.text.len() + progress.output.columns.bytes() + progress.candidates.bytes();
+        let bytes = || progress.output.bytes() + progress.candidates.bytes();
         if !self.fans_out || (bytes() as u64) < mib << 19 {
             return Ok(());
         }
@@ -193,18 +192,18 @@ impl SlotRunner {
         file: &str,
         offset: u64,
         error: Box<RecordError>,
-        text: &[u8],
+        record: OriginalRecord<'_>,
         progress: &mut SlotProgress,
     ) -> Result<(), FatalRecordError> {
         if matches!(*error, RecordError::Late(_)) {
-            return progress.dead_letters.add_late(file, offset, &error, text, self.job.executors.mem_mib);
+            return progress.dead_letters.add_late(file, offset, &error, record, self.job.executors.mem_mib);
         }
 
         progress.bad += 1;
-        progress.samples.extend(sample_bad(progress.bad, file, offset, &error, text));
+        progress.samples.extend(sample_bad(progress.bad, file, offset, &error, record.bytes()));
         match self.job.source.on_bad_record {
             OnBadRecord::Skip => Ok(()),
-            OnBadRecord::DeadLetter => progress.dead_letters.add(file, offset, error, text),
+            OnBadRecord::DeadLetter => progress.dead_letters.add(file, offset, error, record),
             OnBadRecord::Fail => Err(FatalRecordError::NotTolerated(error)),
         }
     }

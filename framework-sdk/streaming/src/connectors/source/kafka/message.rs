@@ -45,6 +45,10 @@ impl Message {
         self.value.is_none()
     }
 
+    pub(crate) fn raw_key(&self) -> Option<&[u8]> {
+        self.key.as_deref()
+    }
+
     /// Returns the size of key and value in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         (self.text().len() + self.key.as_ref().map_or(0, Bytes::len)) as u64
