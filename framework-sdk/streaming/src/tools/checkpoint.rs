@@ -8,7 +8,8 @@ use bytes::Bytes;
 use tepui_sdk::checkpoints::{CheckpointClient, CheckpointError, DEAD_LETTERS};
 use tepui_sdk::operator::Client;
 
-use crate::language::job::Job;
+use crate::language::job::{Job, SinkTarget};
+use crate::runtime::batch::FIRST_REJECTION_SLOT;
 use crate::storage::backends::cluster::{OUTPUT_DIR, STATE_DIR};
 use crate::storage::register::{REGISTER_KEY, RegisterSummary};
 use crate::storage::{FileFault, StorageLocation, names};
@@ -40,7 +41,13 @@ impl DeadLetterFiles {
             client.state_get(&job.name, REGISTER_KEY).await.context("look up the job's position")?;
         let register = RegisterSummary::parse(register.value()).unwrap_or_default();
         let start = format!("{}-{}", job.name, names::batch_prefix(0));
-        let end = format!("{}-{}", job.name, names::batch_prefix(register.committed.batch + 1));
+        let batch = register.committed.batch;
+        // The rows that PostgreSQL rejects are stored after their commit. A purge must not cover them before that.
+        let end = if matches!(job.sink.target, SinkTarget::Postgres(_)) && !register.rejections_counted {
+            format!("{}-{}-s{FIRST_REJECTION_SLOT}", job.name, names::batch_prefix(batch))
+        } else {
+            format!("{}-{}", job.name, names::batch_prefix(batch + 1))
+        };
         let committed = start..end.clone();
 
         let mut files = Self {

@@ -23,6 +23,7 @@ pub(crate) struct RegisterSummary {
     /// See [`super::RegisterExtension::paths`].
     pub(crate) paths: BTreeMap<String, PathBuf>,
     pub(crate) moved_batches: BTreeSet<u64>,
+    pub(crate) rejections_counted: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]

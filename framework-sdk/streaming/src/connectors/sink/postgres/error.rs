@@ -1,4 +1,4 @@
-//! Classifies PostgreSQL errors as transient or permanent, and maps permanent ones to the job file key at fault.
+//! Classifies PostgreSQL errors by SQLSTATE: transient, caused by a row, or permanent, with the job file key at fault.
 
 use std::error::Error as _;
 use std::io;
@@ -8,9 +8,69 @@ use tokio_postgres::Error;
 use tokio_postgres::error::DbError;
 
 use super::sql;
-use crate::connectors::sink::PublishError;
+use crate::connectors::sink::{PublishError, Refused};
+use crate::storage::FileFault;
 
 const CONNECTION_REMEDY: &str = "check the user, database, password and `sslmode`";
+const MAX_CONTEXT_BYTES: usize = 300;
+
+/// The SQLSTATEs and classes of them that say nothing against a row. The others are data exceptions (22), constraint
+/// violations (23), a view's check option (44), a value too large for an index (54000), and what triggers raise: P0, or
+/// a class that PostgreSQL does not define. 2200H is an exhausted sequence, and 22P04 a wrong number of columns.
+pub(super) const NOT_ROW_FAULTS: [&str; 44] = [
+    "00", "01", "02", "03", "08", "09", "0A", "0B", "0F", "0L", "0P", "0Z", "10", "20", "21", "2200H",
+    "22P04", "24", "25", "26", "27", "28", "2B", "2D", "2F", "34", "38", "39", "3B", "3D", "3F", "40", "42",
+    "53", "54001", "54011", "54023", "55", "57", "58", "72", "F0", "HV", "XX",
+];
+
+/// Why an attempt to load or apply a batch failed.
+#[derive(Debug)]
+pub(super) enum BatchError {
+    /// The server rejected one of its rows.
+    Row(Refused),
+    Other(PublishError),
+}
+
+impl BatchError {
+    /// Returns the error of a job that does not continue without the row.
+    pub(super) fn stop(self) -> PublishError {
+        match self {
+            Self::Row(Refused { key, message }) => PublishError::permanent(
+                key,
+                format!("{message}, or set `source.on_bad_record` to `dead_letter` or `skip`"),
+            ),
+            Self::Other(error) => error,
+        }
+    }
+}
+
+impl From<Error> for BatchError {
+    fn from(error: Error) -> Self {
+        match error.as_db_error() {
+            Some(db_error) if is_row_fault(db_error.code().code()) => {
+                let key = job_key_for(db_error.code().code(), db_error.table()).unwrap_or("sink.table");
+                Self::Row(explain(db_error, key))
+            }
+            _ => Self::Other(error.into()),
+        }
+    }
+}
+
+impl From<PublishError> for BatchError {
+    fn from(error: PublishError) -> Self {
+        Self::Other(error)
+    }
+}
+
+impl From<FileFault> for BatchError {
+    fn from(error: FileFault) -> Self {
+        Self::Other(error.into())
+    }
+}
+
+fn is_row_fault(code: &str) -> bool {
+    !NOT_ROW_FAULTS.iter().any(|prefix| code.starts_with(prefix))
+}
 
 impl From<Error> for PublishError {
     fn from(error: Error) -> Self {
@@ -32,18 +92,28 @@ impl From<Error> for PublishError {
 }
 
 fn classify_db_error(db_error: &DbError) -> PublishError {
+    match job_key_for(db_error.code().code(), db_error.table()) {
+        Some(key) => PublishError::Permanent(explain(db_error, key)),
+        None => PublishError::Transient(describe(db_error)),
+    }
+}
+
+fn explain(db_error: &DbError, key: &'static str) -> Refused {
+    Refused {
+        key,
+        message: format!("{}; {}", describe(db_error), suggest_remedy(key, db_error.code().code())),
+    }
+}
+
+fn describe(db_error: &DbError) -> String {
     let mut text = db_error.message().to_owned();
-    for detail in [db_error.detail(), db_error.where_()].into_iter().flatten() {
+    // The context of an error in a script quotes the whole statement, which would crowd out the remedy.
+    let context = db_error.where_().filter(|context| context.len() <= MAX_CONTEXT_BYTES);
+    for detail in [db_error.detail(), context].into_iter().flatten() {
         text.push_str("; ");
         text.push_str(detail);
     }
-
-    match job_key_for(db_error.code().code(), db_error.table()) {
-        Some(key) => {
-            PublishError::permanent(key, format!("{text}; {}", suggest_remedy(key, db_error.code().code())))
-        }
-        None => PublishError::Transient(text),
-    }
+    text
 }
 
 /// Returns the job file key at fault for a SQLSTATE. Returns `None` for transient errors, such as a server that is
@@ -78,5 +148,25 @@ fn suggest_remedy(key: &str, code: &str) -> &'static str {
         ("sink.key", _) => "choose columns that are never null",
         ("sink.url", _) => CONNECTION_REMEDY,
         _ => "change the table so that it accepts the row",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_about_a_row_are_its_fault() {
+        for code in
+            "22001 22003 22021 22P02 22P05 23502 23503 23505 23514 23P01 44000 45000 54000 P0001 U0001"
+                .split(' ')
+        {
+            assert!(is_row_fault(code), "{code}");
+        }
+        for code in
+            "08006 2200H 22P04 25006 40001 40P01 42501 42703 42P01 53100 55P03 57014 57P01 XX001".split(' ')
+        {
+            assert!(!is_row_fault(code), "{code}");
+        }
     }
 }

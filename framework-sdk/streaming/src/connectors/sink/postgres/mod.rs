@@ -16,13 +16,19 @@
 //! publisher.rs  publishes one batch
 //! session.rs    connection setup and timeouts; tls.rs: its TLS configuration
 //! sql.rs        the SQL statements of a job
-//! error.rs      server errors → transient, or the job file key at fault
+//! rejections.rs applies a batch without the rows that the server rejects, and records those
+//! copy_text.rs  reads staged rows back
+//! error.rs      server errors → transient, a row's fault, or the job file key at fault
 //! ```
 
+mod copy_text;
 mod error;
 mod publisher;
+mod rejections;
 mod session;
 mod sql;
 mod tls;
 
+pub(crate) use copy_text::render_as_json;
 pub(crate) use publisher::{PostgresPublisher, find_key_inputs};
+pub(crate) use rejections::Rejection;

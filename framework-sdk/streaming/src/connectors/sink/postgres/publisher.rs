@@ -6,11 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::SinkExt as _;
 
+use super::copy_text::LineConverter;
+use super::error::BatchError;
+use super::rejections::{self, Rejection};
 use super::session::{RESPONSE_TIMEOUT, Session, await_response};
 use super::sql::{self, Statements};
 use crate::connectors::sink::PublishError;
 use crate::connectors::sink::staged::StagedReader;
-use crate::language::job::{Job, PostgresTable, SinkTarget};
+use crate::language::job::{Job, OnBadRecord, PostgresTable, SinkTarget};
 use crate::storage::StorageLocation;
 use crate::storage::register::Register;
 
@@ -30,8 +33,21 @@ pub(crate) struct PostgresPublisher {
     apply_timeout: Duration,
     /// The batch of the marker, as last read.
     pub(crate) marked_batch: u64,
+    /// Whether the job continues without the rows that the server rejects.
+    omits_rejected_rows: bool,
+    /// Whether the database had a table of rejected rows when the marker was last read.
+    may_have_rejections: bool,
     /// False only in negative-control tests.
     uses_marker: bool,
+}
+
+/// How a batch is loaded and applied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Method {
+    /// All rows or none, by one statement.
+    Whole,
+    /// In ranges of rows, omitting those that the server rejects.
+    InRanges,
 }
 
 /// A batch that is loaded into the temporary table of an open transaction. Dropping it rolls back.
@@ -39,6 +55,7 @@ pub(crate) struct LoadedBatch<'a> {
     publisher: &'a mut PostgresPublisher,
     session: Session,
     register: &'a Register,
+    method: Method,
 }
 
 impl PostgresPublisher {
@@ -56,6 +73,8 @@ impl PostgresPublisher {
             session: None,
             marked_batch: 0,
             apply_timeout: RESPONSE_TIMEOUT,
+            omits_rejected_rows: job.source.on_bad_record != OnBadRecord::Fail,
+            may_have_rejections: false,
             uses_marker,
         }
     }
@@ -72,11 +91,16 @@ impl PostgresPublisher {
             return Ok(None);
         }
 
-        let session = self.take_session().await?;
-        let Err(error) = self.copy_rows(&session, register).await else {
-            return Ok(Some(LoadedBatch { publisher: self, session, register }));
+        let mut method = Method::Whole;
+        let mut loaded = self.load_rows(register, method).await;
+        if self.omits_rejected_rows && matches!(loaded, Err(BatchError::Row(_))) {
+            method = Method::InRanges;
+            loaded = self.load_rows(register, method).await;
+        }
+        let error = match loaded {
+            Ok(session) => return Ok(Some(LoadedBatch { publisher: self, session, register, method })),
+            Err(error) => self.explain(error),
         };
-        drop(session);
 
         // Another driver may have published the batch and removed the staged files in the meantime.
         if matches!(error, PublishError::Permanent(_))
@@ -86,6 +110,34 @@ impl PostgresPublisher {
             return Ok(None);
         }
         Err(error)
+    }
+
+    /// Returns the next rejected rows of the last committed batch, which must be published: those after row `after`.
+    pub(crate) async fn read_rejections(
+        &mut self,
+        register: &Register,
+        after: u64,
+    ) -> Result<Vec<Rejection>, PublishError> {
+        if !self.may_have_rejections {
+            return Ok(Vec::new());
+        }
+
+        let session = self.take_session().await?;
+        let rows = session.query(&rejections::select_page(register, after)).await?;
+        self.session = Some(session);
+
+        let invalid = || {
+            PublishError::permanent("sink.url", format!("table {} has an invalid row", sql::REJECTION_TABLE))
+        };
+        rows.iter().map(|row| Rejection::parse(row).ok_or_else(invalid)).collect()
+    }
+
+    fn explain(&self, error: BatchError) -> PublishError {
+        match error {
+            // The script has found that the table is at fault.
+            BatchError::Row(refused) if self.omits_rejected_rows => PublishError::Permanent(refused),
+            error => error.stop(),
+        }
     }
 
     async fn take_session(&mut self) -> Result<Session, PublishError> {
@@ -106,24 +158,47 @@ impl PostgresPublisher {
 
         let marker = row.as_ref().and_then(|row| Some((row.get(0)?, row.get(1)?.parse().ok()?)));
         self.marked_batch = check_marker(marker, register)?;
+        self.may_have_rejections = row.as_ref().is_some_and(|row| row.get(2) == Some("t"));
         Ok(self.marked_batch >= register.committed.batch)
     }
 
-    /// Begins the transaction of a batch that has output, and fills its temporary table.
-    async fn copy_rows(&self, session: &Session, register: &Register) -> Result<(), PublishError> {
-        if register.committed.outputs.is_empty() {
-            return Ok(());
+    /// Returns a session whose open transaction has the rows of the batch, if it has any, in a temporary table.
+    async fn load_rows(&mut self, register: &Register, method: Method) -> Result<Session, BatchError> {
+        let session = self.take_session().await?;
+        if method == Method::InRanges {
+            session.create_if_missing(sql::REJECTION_TABLE, &rejections::create_table()).await?;
         }
+        if !register.committed.outputs.is_empty() {
+            Box::pin(self.copy_rows(&session, register, method)).await?;
+        }
+        Ok(session)
+    }
+
+    async fn copy_rows(
+        &self,
+        session: &Session,
+        register: &Register,
+        method: Method,
+    ) -> Result<(), BatchError> {
         let client = &session.client;
-        let begin = self.statements.begin_batch(&session.row_type);
+        let (begin, copy) = match method {
+            Method::Whole => (self.statements.begin_batch(&session.row_type), self.statements.copy.clone()),
+            Method::InRanges => {
+                (rejections::begin_batch(&self.statements, &session.row_type), rejections::copy())
+            }
+        };
         await_response(RESPONSE_TIMEOUT, client.batch_execute(&begin)).await??;
 
         // The library copies only through a named statement. It is closed on return, within the transaction.
-        let statement = await_response(RESPONSE_TIMEOUT, client.prepare(&self.statements.copy)).await??;
+        let statement = await_response(RESPONSE_TIMEOUT, client.prepare(&copy)).await??;
         let mut copy = pin!(await_response(RESPONSE_TIMEOUT, client.copy_in::<_, Bytes>(&statement)).await??);
+        let mut converter = LineConverter::default();
         for file in &register.committed.outputs {
             let mut staged = StagedReader::open(&self.staging, file).await?;
-            while let Some(chunk) = staged.next().await? {
+            while let Some(mut chunk) = staged.next().await? {
+                if method == Method::InRanges {
+                    chunk = converter.convert(&chunk).into();
+                }
                 await_response(RESPONSE_TIMEOUT, copy.send(chunk)).await??;
             }
         }
@@ -136,8 +211,34 @@ impl PostgresPublisher {
                  proxy in front of it",
                 register.committed.batch
             );
-            return Err(PublishError::permanent("sink.url", message));
+            return Err(PublishError::permanent("sink.url", message).into());
         }
+        Ok(())
+    }
+
+    /// Applies the rows that `session` has loaded, and commits.
+    async fn commit(
+        &mut self,
+        session: Session,
+        register: &Register,
+        method: Method,
+    ) -> Result<(), BatchError> {
+        let rows = count_rows(register);
+        let commit = match method {
+            Method::Whole => self.statements.commit_batch(register, rows),
+            Method::InRanges => rejections::commit_batch(&self.statements, register, rows),
+        };
+
+        let limit = self.apply_timeout + Duration::from_millis(rows);
+        match await_response(limit, session.client.batch_execute(&commit)).await {
+            Ok(response) => response?,
+            Err(timed_out) => {
+                self.apply_timeout = (self.apply_timeout * 2).min(MAX_APPLY_TIMEOUT);
+                return Err(timed_out.into());
+            }
+        }
+        self.apply_timeout = RESPONSE_TIMEOUT;
+        self.session = Some(session);
         Ok(())
     }
 }
@@ -145,20 +246,18 @@ impl PostgresPublisher {
 impl LoadedBatch<'_> {
     /// Applies the batch, unless another driver has done so in the meantime.
     pub(crate) async fn apply(self) -> Result<(), PublishError> {
-        let Self { publisher, session, register } = self;
-        let rows = count_rows(register);
-        let commit = publisher.statements.commit_batch(register, rows);
-
-        let limit = publisher.apply_timeout + Duration::from_millis(rows);
-        match await_response(limit, session.client.batch_execute(&commit)).await {
-            Ok(response) => response?,
-            Err(timed_out) => {
-                publisher.apply_timeout = (publisher.apply_timeout * 2).min(MAX_APPLY_TIMEOUT);
-                return Err(timed_out);
-            }
+        let Self { publisher, session, register, method } = self;
+        let mut applied = publisher.commit(session, register, method).await;
+        if publisher.omits_rejected_rows
+            && method == Method::Whole
+            && matches!(applied, Err(BatchError::Row(_)))
+        {
+            applied = match publisher.load_rows(register, Method::InRanges).await {
+                Ok(session) => publisher.commit(session, register, Method::InRanges).await,
+                Err(error) => Err(error),
+            };
         }
-        publisher.apply_timeout = RESPONSE_TIMEOUT;
-        publisher.session = Some(session);
+        applied.map_err(|error| publisher.explain(error))?;
 
         if !publisher.uses_marker || publisher.is_published(register).await? {
             return Ok(());

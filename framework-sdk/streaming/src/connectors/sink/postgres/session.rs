@@ -72,16 +72,21 @@ impl Session {
         &self,
         statements: &str,
     ) -> Result<Option<SimpleQueryRow>, PublishError> {
+        Ok(self.query(statements).await?.pop())
+    }
+
+    /// Like [`Self::run_transaction`], but returns all rows of the last query.
+    pub(super) async fn query(&self, statements: &str) -> Result<Vec<SimpleQueryRow>, PublishError> {
         let text = sql::wrap_in_transaction(statements);
-        let mut last_row = None;
+        let mut rows = Vec::new();
         for message in await_response(RESPONSE_TIMEOUT, self.client.simple_query(&text)).await?? {
             match message {
-                SimpleQueryMessage::RowDescription(_) => last_row = None,
-                SimpleQueryMessage::Row(row) => last_row = Some(row),
+                SimpleQueryMessage::RowDescription(_) => rows.clear(),
+                SimpleQueryMessage::Row(row) => rows.push(row),
                 _ => {}
             }
         }
-        Ok(last_row)
+        Ok(rows)
     }
 
     /// Connects with or without TLS, in the order in which libpq tries them.
@@ -129,20 +134,29 @@ impl Session {
     }
 
     async fn create_tables(&self, statements: &Statements) -> Result<(), PublishError> {
-        let wanted = [
-            (sql::MARKER_TABLE, Some(sql::CREATE_MARKER_TABLE)),
-            (statements.table.as_str(), statements.create_table.as_deref()),
-        ];
-        for (table, create) in wanted {
-            let Some(create) = create else { continue };
-            // Check first, so that the CREATE privilege is needed only if the table is missing.
-            let find = format!("SELECT 1 WHERE to_regclass({}) IS NOT NULL", sql::literal(table));
-            if self.run_transaction(&find).await?.is_none() {
-                self.run_transaction(&format!(
-                    "SELECT pg_advisory_xact_lock({CREATE_TABLES_LOCK}); {create}"
-                ))
-                .await?;
+        self.create_if_missing(sql::MARKER_TABLE, sql::CREATE_MARKER_TABLE).await?;
+        let Some(create) = &statements.create_table else { return Ok(()) };
+        self.create_if_missing(&statements.table, create).await?;
+
+        // A changed job may have more columns. Altering locks the table even if it changes nothing, so check first.
+        let table = sql::literal(&statements.table);
+        let found = self
+            .query(&format!("SELECT attname FROM pg_attribute WHERE attrelid = {table}::regclass"))
+            .await?;
+        for (name, add_column) in &statements.add_columns {
+            if !found.iter().any(|row| row.get(0) == Some(name.as_str())) {
+                self.run_transaction(add_column).await?;
             }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn create_if_missing(&self, table: &str, create: &str) -> Result<(), PublishError> {
+        // Check first, so that the CREATE privilege is needed only if the table is missing.
+        let find = format!("SELECT 1 WHERE to_regclass({}) IS NOT NULL", sql::literal(table));
+        if self.run_transaction(&find).await?.is_none() {
+            self.run_transaction(&format!("SELECT pg_advisory_xact_lock({CREATE_TABLES_LOCK}); {create}"))
+                .await?;
         }
         Ok(())
     }

@@ -19,6 +19,8 @@ const SILENT_DRIVER_TIMEOUTS: &str = "SET LOCAL idle_in_transaction_session_time
 pub(super) const CREATE_MARKER_TABLE: &str = "CREATE TABLE IF NOT EXISTS tepui_stream_commit (job text PRIMARY KEY, run text NOT NULL, \
      batch bigint NOT NULL, committed_at timestamptz NOT NULL DEFAULT now())";
 pub(super) const MARKER_TABLE: &str = "tepui_stream_commit";
+/// Holds the rows that the server has rejected, until the job has stored their dead letters.
+pub(super) const REJECTION_TABLE: &str = "tepui_stream_rejected";
 /// The temporary table of a transaction, quoted. It would hide a target of the same name, but no target's name has a
 /// dot. Earlier releases leave `tepui_stream_rows` in the sessions of a pooler.
 pub(super) const TEMP_TABLE: &str = r#""tepui.batch""#;
@@ -29,59 +31,78 @@ pub(super) struct Statements {
     pub(super) table: String,
     /// Creates the target table, if `sink.create` is set.
     pub(super) create_table: Option<String>,
+    /// If `sink.create` is set, the name of each column and the statement that adds it.
+    pub(super) add_columns: Vec<(String, String)>,
     /// Returns the name of the target's row type. Fails if the table or a column is missing.
     pub(super) describe_table: String,
     pub(super) copy: String,
-    /// The quoted names of the job's columns.
-    names: String,
-    key: Vec<String>,
-    /// Inserts the loaded rows, if the query `marker` has a row.
-    insert: String,
+    /// The names of the columns that are written to the target.
+    pub(super) written: Vec<String>,
+    pub(super) key: Vec<String>,
+    /// The quoted name of the column of `sink.delete_when`.
+    deletion: Option<String>,
+    /// The select list that gives the temporary table the job's columns, in their order.
+    temp_columns: String,
+    conflict_clause: String,
+    uses_marker: bool,
 }
 
 impl Statements {
     /// Builds the statements. `uses_marker` is false only in negative-control tests.
     pub(super) fn new(target: &PostgresTable, columns: &[Column], uses_marker: bool) -> Self {
         let table = target.table.iter().map(|name| quoted(name)).collect::<Vec<_>>().join(".");
-        let names = quoted_list(columns.iter().map(|column| column.name.as_str()));
-        let key = quoted_list(target.key.iter().map(String::as_str));
-        let marked = if uses_marker { "WHERE EXISTS (SELECT FROM marker)" } else { "" };
+        let is_written = |column: &Column| target.delete_when.as_ref() != Some(&column.name);
+        let written: Vec<Column> = columns.iter().filter(|column| is_written(column)).cloned().collect();
+        let names = quoted_list(written.iter().map(|column| column.name.as_str()));
+        let staged_names = quoted_list(columns.iter().map(|column| column.name.as_str()));
 
-        // One statement cannot upsert the same key twice, so keep only the last row of each key.
-        let (rows, conflict) = if target.key.is_empty() {
-            (format!("SELECT {names} FROM pg_temp.{TEMP_TABLE} {marked}"), String::new())
+        let temp_column = |column: &Column| {
+            let name = quoted(&column.name);
+            if is_written(column) { name } else { format!("NULL::boolean AS {name}") }
+        };
+        let conflict_clause = if target.key.is_empty() {
+            String::new()
         } else {
-            (
-                format!(
-                    "SELECT DISTINCT ON ({key}) {names} FROM pg_temp.{TEMP_TABLE} {marked} \
-                     ORDER BY {key}, tepui_row DESC"
-                ),
-                format!(" ON CONFLICT ({key}) DO {}", conflict_action(target, columns)),
-            )
+            let key = quoted_list(target.key.iter().map(String::as_str));
+            format!(" ON CONFLICT ({key}) DO {}", conflict_action(target, &written))
+        };
+
+        let add_column = |Column { name, kind }: &Column| {
+            let definition = format!("{} {}", quoted(name), sql_type(*kind));
+            (name.clone(), format!("ALTER TABLE {table} ADD COLUMN IF NOT EXISTS {definition}"))
         };
 
         Self {
-            create_table: target.create.then(|| create_table(&table, target, columns)),
+            add_columns: if target.create { written.iter().map(add_column).collect() } else { Vec::new() },
+            create_table: target.create.then(|| create_table(&table, target, &written)),
             describe_table: format!(
                 "SELECT {names} FROM {table} LIMIT 0; SELECT reltype::regtype FROM pg_class WHERE oid = {}::regclass",
                 literal(&table)
             ),
-            copy: format!("COPY pg_temp.{TEMP_TABLE} ({names}) FROM STDIN"),
-            insert: format!("INSERT INTO {table} ({names}) {rows}{conflict}"),
+            copy: format!("COPY pg_temp.{TEMP_TABLE} ({staged_names}) FROM STDIN"),
+            written: written.into_iter().map(|column| column.name).collect(),
             key: target.key.clone(),
-            names,
+            deletion: target.delete_when.as_deref().map(quoted),
+            temp_columns: columns.iter().map(temp_column).collect::<Vec<_>>().join(", "),
+            conflict_clause,
+            uses_marker,
             table,
         }
     }
 
-    /// Begins a batch's transaction and creates its temporary table. The column types come from the target's
-    /// `row_type`, because selecting from the target itself would lock it.
-    pub(super) fn begin_batch(&self, row_type: &str) -> String {
-        let mut text = format!(
+    /// Begins a transaction and creates its temporary table. The column types come from the target's `row_type`,
+    /// because selecting from the target itself would lock it.
+    pub(super) fn begin_with_temp_table(&self, row_type: &str) -> String {
+        format!(
             "BEGIN; {SETTINGS}; {SILENT_DRIVER_TIMEOUTS}; CREATE TEMPORARY TABLE {TEMP_TABLE} ON COMMIT DROP \
              AS SELECT {} FROM (SELECT (NULL::{row_type}).*) AS target WITH NO DATA",
-            self.names
-        );
+            self.temp_columns
+        )
+    }
+
+    /// Begins the transaction of a batch that is applied whole.
+    pub(super) fn begin_batch(&self, row_type: &str) -> String {
+        let mut text = self.begin_with_temp_table(row_type);
         if !self.key.is_empty() {
             text.push_str(&format!("; ALTER TABLE pg_temp.{TEMP_TABLE} ADD COLUMN tepui_row bigserial"));
             // A null key never conflicts, so its rows would never be replaced.
@@ -92,33 +113,77 @@ impl Statements {
         text
     }
 
-    /// Advances the marker and inserts the rows if all `rows` of them are loaded, and commits. A batch without output
+    /// Advances the marker and applies the rows if all `rows` of them are loaded, and commits. A batch without output
     /// needs no [`Self::begin_batch`].
     pub(super) fn commit_batch(&self, register: &Register, rows: u64) -> String {
-        let batch = register.committed.batch;
-        let advance = format!(
-            "UPDATE {MARKER_TABLE} SET batch = {batch}, committed_at = now() \
-             WHERE job = {} AND run = {} AND batch = {batch} - 1",
-            literal(&register.job),
-            literal(register.run())
-        );
+        let advance = advance_marker(register);
         if register.committed.outputs.is_empty() {
             return wrap_in_transaction(&advance);
         }
 
         let is_complete = format!("(SELECT count(*) FROM pg_temp.{TEMP_TABLE}) = {rows}");
-        format!("WITH marker AS ({advance} AND {is_complete} RETURNING batch) {}; COMMIT", self.insert)
+        let marker = format!("marker AS ({advance} AND {is_complete} RETURNING batch)");
+        let condition = if self.uses_marker { " WHERE EXISTS (SELECT FROM marker)" } else { "" };
+        format!("{}; COMMIT", self.apply_rows(vec![marker], &format!("pg_temp.{TEMP_TABLE}{condition}")))
     }
+
+    /// Returns one statement that applies the rows of `source`, the text after `FROM`. They have the job's columns and,
+    /// with a key, their order in `tepui_row`. `queries` go into the statement's `WITH` clause.
+    pub(super) fn apply_rows(&self, mut queries: Vec<String>, source: &str) -> String {
+        let table = &self.table;
+        let names = quoted_list(self.written.iter().map(String::as_str));
+        let key = quoted_list(self.key.iter().map(String::as_str));
+
+        // One statement cannot change the same key twice, so only the last row of each key counts.
+        let select_latest = |columns: &str| {
+            format!("SELECT DISTINCT ON ({key}) {columns} FROM {source} ORDER BY {key}, tepui_row DESC")
+        };
+        let rows = match &self.deletion {
+            _ if self.key.is_empty() => format!("SELECT {names} FROM {source}"),
+            None => select_latest(&names),
+            Some(deletion) => {
+                let matches = |name: &String| format!(" AND target.{0} = latest.{0}", quoted(name));
+                let same_key: String = self.key.iter().map(matches).collect();
+                queries.push(format!("latest AS ({})", select_latest(&format!("{names}, {deletion}"))));
+                queries.push(format!(
+                    "deleted AS (DELETE FROM {table} AS target USING latest WHERE latest.{deletion}{same_key} \
+                     RETURNING 1)"
+                ));
+                // Counting the deletions runs them first, so a new row may take a unique value of a deleted one.
+                format!(
+                    "SELECT {names} FROM latest WHERE {deletion} IS NOT TRUE AND (SELECT count(*) FROM deleted) >= 0"
+                )
+            }
+        };
+
+        let with = if queries.is_empty() { String::new() } else { format!("WITH {} ", queries.join(", ")) };
+        format!("{with}INSERT INTO {table} ({names}) {rows}{}", self.conflict_clause)
+    }
+}
+
+/// Moves the job's marker to the last committed batch, if it is at the one before.
+pub(super) fn advance_marker(register: &Register) -> String {
+    let batch = register.committed.batch;
+    format!(
+        "UPDATE {MARKER_TABLE} SET batch = {batch}, committed_at = now() \
+         WHERE job = {} AND run = {} AND batch = {batch} - 1",
+        literal(&register.job),
+        literal(register.run())
+    )
 }
 
 pub(super) fn wrap_in_transaction(statements: &str) -> String {
     format!("BEGIN; {SETTINGS}; {statements}; COMMIT")
 }
 
-/// Selects the run and batch of the job's marker. Before the first batch, inserts one unless the job has one.
+/// Selects the run and batch of the job's marker, and whether this user can have recorded rejected rows. Before the
+/// first batch, inserts a marker unless the job has one.
 pub(super) fn select_marker(register: &Register) -> String {
     let job = literal(&register.job);
-    let select = format!("SELECT run, batch FROM {MARKER_TABLE} WHERE job = {job}");
+    let select = format!(
+        "SELECT run, batch, has_table_privilege(to_regclass('{REJECTION_TABLE}'), 'INSERT') \
+         FROM {MARKER_TABLE} WHERE job = {job}"
+    );
     if register.committed.batch > 1 {
         return select;
     }
@@ -153,11 +218,11 @@ fn conflict_action(target: &PostgresTable, columns: &[Column]) -> String {
     if set.is_empty() { "NOTHING".to_owned() } else { format!("UPDATE SET {}", set.join(", ")) }
 }
 
-fn quoted_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
+pub(super) fn quoted_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
     names.map(quoted).collect::<Vec<_>>().join(", ")
 }
 
-fn quoted(name: &str) -> String {
+pub(super) fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
@@ -188,6 +253,7 @@ mod tests {
             ca_file: None,
             table: vec!["a b".into(), "t\"x".into()],
             key: key.iter().map(|name| (*name).to_owned()).collect(),
+            delete_when: None,
             create: true,
             overlong_name: None,
         }
@@ -202,15 +268,16 @@ mod tests {
             plain.create_table.as_deref(),
             Some("CREATE TABLE IF NOT EXISTS \"a b\".\"t\"\"x\" (\"k\" text, \"n\" bigint)")
         );
-        assert!(!plain.insert.contains("CONFLICT") && plain.insert.contains("EXISTS"), "{}", plain.insert);
+        let insert = |statements: &Statements| statements.apply_rows(Vec::new(), "source");
+        assert!(insert(&plain).ends_with("SELECT \"k\", \"n\" FROM source"), "{}", insert(&plain));
         let keyed = Statements::new(&target(&["k"]), &columns, true);
         assert!(
-            keyed.insert.ends_with("ON CONFLICT (\"k\") DO UPDATE SET \"n\" = excluded.\"n\""),
+            insert(&keyed).ends_with("ON CONFLICT (\"k\") DO UPDATE SET \"n\" = excluded.\"n\""),
             "{}",
-            keyed.insert
+            insert(&keyed)
         );
         assert!(keyed.create_table.is_some_and(|text| text.ends_with(", PRIMARY KEY (\"k\"))")));
         let only_keys = Statements::new(&target(&["n", "k"]), &columns, true);
-        assert!(only_keys.insert.ends_with("DO NOTHING"), "{}", only_keys.insert);
+        assert!(insert(&only_keys).ends_with("DO NOTHING"), "{}", insert(&only_keys));
     }
 }

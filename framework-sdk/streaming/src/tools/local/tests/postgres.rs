@@ -1,6 +1,8 @@
 //! Tests of the PostgreSQL sink against a real server: concurrent drivers, server outages, upserts and permanent
 //! errors.
 
+mod changes;
+
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
