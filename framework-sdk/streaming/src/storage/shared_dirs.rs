@@ -184,7 +184,7 @@ fn find_used_dir_among(
             Err(error) if error.is_absent() => continue,
             names => names?,
         };
-        if names.iter().any(|name| is_used(name)) {
+        if names.iter().any(|name| is_used(name) || job.sink.may_hold_rolled_files(name)) {
             return Ok(Some(dir.path));
         }
     }

@@ -88,11 +88,11 @@ impl Minio {
     pub fn download_output(&self, prefix: &str, dir: &Path) {
         let root = self.location(prefix);
         fs::create_dir_all(dir).unwrap();
-        for batch in root.list().unwrap().iter().filter(|name| !name.starts_with('.')) {
-            fs::create_dir_all(dir.join(batch)).unwrap();
-            for part in root.join(batch).list().unwrap() {
-                let mut file = File::create(dir.join(batch).join(&part)).unwrap();
-                io::copy(&mut root.join(batch).open(&part).unwrap(), &mut file).unwrap();
+        for name in root.list().unwrap().iter().filter(|name| !name.starts_with('.')) {
+            if name.contains('=') {
+                self.download_output(&format!("{prefix}/{name}"), &dir.join(name));
+            } else {
+                io::copy(&mut root.open(name).unwrap(), &mut File::create(dir.join(name)).unwrap()).unwrap();
             }
         }
     }

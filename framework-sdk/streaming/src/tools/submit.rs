@@ -73,7 +73,10 @@ fn default_mem_mib(job: &Job) -> u64 {
     let has_keys = job.deduplicate.is_some()
         || job.order.is_some()
         || job.aggregate.as_ref().is_some_and(|a| !a.keys.is_empty());
-    if has_keys { job.driver_max_mem_mib.clamp(DRIVER_MEM_MIB, KEYED_DRIVER_MEM_MIB) } else { DRIVER_MEM_MIB }
+    let mib = if has_keys { KEYED_DRIVER_MEM_MIB } else { DRIVER_MEM_MIB };
+    // A rolled file is built in memory, and copied for an upload.
+    let rolling_mib = job.sink.rolling.as_ref().map_or(0, |rolling| 2 * (rolling.size_bytes >> 20));
+    job.driver_max_mem_mib.clamp(DRIVER_MEM_MIB, mib + rolling_mib)
 }
 
 /// Configures `spec`, the driver of `job`, to start from the savepoint in `dir`, which every agent must be able to

@@ -21,7 +21,7 @@ mod writer;
 use std::io;
 
 pub(crate) use reader::{open_rows, read_schema};
-pub(crate) use writer::{ColumnBuffers, write_file};
+pub(crate) use writer::{ColumnBuffers, ParquetWriter, write_file};
 
 fn invalid_data(message: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)

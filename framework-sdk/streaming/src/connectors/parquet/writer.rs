@@ -1,4 +1,4 @@
-//! Parquet writer: one row group of optional, typed columns. The same rows always give the same bytes.
+//! Parquet writer: row groups of optional, typed columns. The same rows always give the same bytes.
 
 use std::io;
 use std::sync::Arc;
@@ -46,6 +46,38 @@ pub(crate) fn write_file(
     rows: &ColumnBuffers,
     compression: SinkCompression,
 ) -> io::Result<Vec<u8>> {
+    let mut writer = ParquetWriter::new(columns, compression)?;
+    writer.add_row_group(rows)?;
+    writer.finish()
+}
+
+/// A file that is being written, in memory.
+pub(crate) struct ParquetWriter {
+    file: SerializedFileWriter<Vec<u8>>,
+    columns: Vec<Column>,
+}
+
+impl ParquetWriter {
+    pub(crate) fn new(columns: &[Column], compression: SinkCompression) -> io::Result<Self> {
+        Ok(Self { file: begin_file(columns, compression)?, columns: columns.to_vec() })
+    }
+
+    /// Adds at least one row. Fails like [`write_file`].
+    pub(crate) fn add_row_group(&mut self, rows: &ColumnBuffers) -> io::Result<()> {
+        write_row_group(&mut self.file, &self.columns, rows)
+    }
+
+    /// Returns the size of the file without its footer.
+    pub(crate) fn bytes(&self) -> usize {
+        self.file.bytes_written()
+    }
+
+    pub(crate) fn finish(self) -> io::Result<Vec<u8>> {
+        Ok(self.file.into_inner()?)
+    }
+}
+
+fn begin_file(columns: &[Column], compression: SinkCompression) -> io::Result<SerializedFileWriter<Vec<u8>>> {
     let fields = columns.iter().map(|column| describe_column(column).map(Arc::new));
     let schema = SchemaNode::group_type_builder("schema").with_fields(fields.collect::<Result<_, _>>()?);
     let properties = WriterProperties::builder().set_compression(match compression {
@@ -53,9 +85,14 @@ pub(crate) fn write_file(
         SinkCompression::Gzip => Compression::GZIP(Default::default()),
         SinkCompression::Zstd => Compression::ZSTD(Default::default()),
     });
-    let mut file =
-        SerializedFileWriter::new(Vec::new(), Arc::new(schema.build()?), Arc::new(properties.build()))?;
+    Ok(SerializedFileWriter::new(Vec::new(), Arc::new(schema.build()?), Arc::new(properties.build()))?)
+}
 
+fn write_row_group(
+    file: &mut SerializedFileWriter<Vec<u8>>,
+    columns: &[Column],
+    rows: &ColumnBuffers,
+) -> io::Result<()> {
     let mut group = file.next_row_group()?;
     for (column, buffer) in columns.iter().zip(&rows.0) {
         let Some(writer) = group.next_column()? else { break };
@@ -89,7 +126,7 @@ pub(crate) fn write_file(
     }
 
     group.close()?;
-    Ok(file.into_inner()?)
+    Ok(())
 }
 
 fn describe_column(column: &Column) -> Result<SchemaNode, ParquetError> {

@@ -11,6 +11,8 @@
 //!
 //! Readers look at `batch=*/part-*`. The files of the newest batch must stay in place, because a recovering driver
 //! expects them.
+//!
+//! With `partition_by`, `roll_size` or `roll_age`, rows are staged as spools instead, and `rolling/` makes the files.
 
 use std::borrow::Cow;
 use std::fs;
@@ -22,8 +24,9 @@ use tepui_std_ext::sync::lock;
 
 use crate::connectors::sink::EncodedRows;
 use crate::connectors::sink::format::RowEncoder;
+use crate::connectors::sink::rolling::Partitioner;
 use crate::language::job::{Job, SinkCompression, SinkFormat};
-use crate::language::value::{Column, Value};
+use crate::language::value::{Column, Type, Value};
 use crate::storage::backends::bucket::CopyOutcome;
 use crate::storage::register::OutputFile;
 use crate::storage::{
@@ -44,6 +47,8 @@ pub struct FileSink {
     encoder: RowEncoder,
     columns: Vec<Column>,
     compression: SinkCompression,
+    /// Set if rows are staged as spools.
+    partitioner: Option<Partitioner>,
     disk: Disk,
 }
 
@@ -58,7 +63,8 @@ impl FileSink {
         let columns = job.output_columns();
         let encoder =
             RowEncoder::new(job.sink.format, &columns).with_escaped_formulas(job.sink.escape_formulas);
-        Self { root, staging, encoder, columns, compression: job.sink.compression, disk }
+        let partitioner = job.sink.rolling.as_ref().map(|rolling| Partitioner::new(job, rolling));
+        Self { root, staging, encoder, columns, compression: job.sink.compression, partitioner, disk }
     }
 
     /// Creates the output and staging directories.
@@ -69,7 +75,17 @@ impl FileSink {
 
     /// Adds a row to what [`FileSink::stage_encoded`] will write.
     pub(crate) fn encode(&self, row: &[Value], rows: &mut EncodedRows) {
-        self.encoder.add(row, rows);
+        let Some(partitioner) = &self.partitioner else { return self.encoder.add(row, rows) };
+        rows.spool.push(partitioner, row);
+        rows.rows += 1;
+
+        // A committed row that its file cannot hold would block all others, so staging tries to write such rows.
+        let may_overflow = |(column, value): (&Column, &Value)| {
+            column.kind == Type::Int && !matches!(value, Value::Int(_) | Value::Null)
+        };
+        if self.encoder.format == SinkFormat::Parquet && self.columns.iter().zip(row).any(may_overflow) {
+            rows.columns.push(row);
+        }
     }
 
     /// Stages the rows of part `part` of a batch. Returns `None` if there are no rows.
@@ -103,15 +119,25 @@ impl FileSink {
             self.build_file(rows).map_err(FileFault::io("encode", &self.staging.path.join(&name)))?;
         let FileRef { name, bytes, sha256 } = self.disk.write_new(&self.staging, &name, &content)?;
 
-        let format = self.encoder.format;
-        // Parquet compresses its pages, not the file.
-        let suffix = if format == SinkFormat::Parquet { "" } else { self.compression.suffix() };
-        let published = format!("batch={batch:010}/part-{part:05}.{}{suffix}", format.extension());
+        let published = match self.partitioner {
+            Some(_) => String::new(),
+            None => format!(
+                "batch={batch:010}/part-{part:05}.{}",
+                self.encoder.format.full_extension(self.compression)
+            ),
+        };
         Ok(Some(OutputFile { staged: name, published, rows: rows.rows, bytes, sha256 }))
     }
 
     /// Returns the content of a file. It depends only on the rows: the gzip header has no timestamp.
     fn build_file<'r>(&self, rows: &'r EncodedRows) -> io::Result<Cow<'r, [u8]>> {
+        if self.partitioner.is_some() {
+            if rows.columns.bytes() > 0 {
+                crate::connectors::parquet::write_file(&self.columns, &rows.columns, SinkCompression::None)?;
+            }
+            return Ok(rows.spool.encode().into());
+        }
+
         let text = rows.text.as_bytes();
         Ok(match self.compression {
             compression if self.encoder.format == SinkFormat::Parquet => {
@@ -184,7 +210,10 @@ impl FileSink {
             return self.publish_object(bucket, file);
         }
 
-        self.disk.create_dir(dir)?;
+        // Each new level needs its own fsync.
+        for (end, _) in file.published.match_indices('/') {
+            self.disk.create_dir(&self.root.path.join(&file.published[..end]))?;
+        }
         if !self.disk.publishes_idempotently() {
             return fs::rename(&staged, &target)
                 .or_else(|_| target.metadata().map(drop))
@@ -238,6 +267,11 @@ impl FileSink {
     /// Returns the highest batch that has published output.
     pub(crate) fn find_newest_batch(&self) -> Result<Option<u64>, FileFault> {
         Ok(self.root.list()?.iter().filter_map(|name| name.strip_prefix("batch=")?.parse().ok()).max())
+    }
+
+    /// Returns whether each batch gets a directory.
+    pub(crate) fn has_batch_dirs(&self) -> bool {
+        self.partitioner.is_none()
     }
 
     pub(crate) fn root(&self) -> &StorageLocation {

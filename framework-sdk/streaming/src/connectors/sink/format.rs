@@ -2,6 +2,7 @@
 //! The same rows always give the same bytes.
 
 use crate::connectors::parquet::ColumnBuffers;
+use crate::connectors::sink::rolling::SpoolBuffer;
 use crate::language::job::SinkFormat;
 use crate::language::value::{Column, Value, write_json_string};
 
@@ -11,9 +12,17 @@ pub(crate) struct EncodedRows {
     pub(crate) text: String,
     /// Used instead of `text` for Parquet.
     pub(crate) columns: ColumnBuffers,
+    /// Used instead of both for rolled files.
+    pub(crate) spool: SpoolBuffer,
     pub(crate) rows: u64,
     /// The last time in each of the first two CSV columns, and its text. Window bounds repeat in every row.
     last_times: [Option<(i64, String)>; 2],
+}
+
+impl EncodedRows {
+    pub(crate) fn bytes(&self) -> usize {
+        self.text.len() + self.columns.bytes() + self.spool.bytes()
+    }
 }
 
 /// Encodes rows one at a time. A CSV or TSV file starts with a header line.

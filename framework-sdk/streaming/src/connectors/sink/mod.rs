@@ -7,6 +7,7 @@
 //! ```text
 //! format.rs    rows → bytes of a staged file
 //! files.rs     staging for all sinks; publishing without replacing a file
+//! rolling/     files partitioned by columns, and rolled by size or age
 //! staged.rs    streaming, verified reads of staged files
 //! postgres/    publishing in one statement that also advances the commit marker
 //! kafka.rs     publishing in transactions that include the commit marker
@@ -21,6 +22,7 @@ pub mod files;
 mod format;
 pub(crate) mod kafka;
 pub(crate) mod postgres;
+pub(crate) mod rolling;
 mod staged;
 pub(crate) mod stdout;
 pub(crate) mod table;

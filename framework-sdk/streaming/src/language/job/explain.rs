@@ -245,7 +245,15 @@ fn describe_window(aggregate: &Aggregate, writes_final_rows: bool) -> String {
 
 fn describe_sink(sink: &Sink) -> String {
     match &sink.target {
-        SinkTarget::Files => format!("{} files in {}", sink.format.extension(), sink.path.display()),
+        SinkTarget::Files => {
+            let rolling = sink.rolling.as_ref().map(|rolling| format!(", {}", rolling.describe()));
+            format!(
+                "{} files in {}{}",
+                sink.format.extension(),
+                sink.path.display(),
+                rolling.unwrap_or_default()
+            )
+        }
         SinkTarget::Postgres(table) => {
             let hosts = table.server.get_hosts().iter().map(|host| match host {
                 Host::Tcp(name) => name.clone(),

@@ -68,7 +68,7 @@ pub(crate) use spec::secrets::{load_password, sink_password_key};
 pub(crate) use spec::selection::order::{Order, SortKey};
 pub use spec::selection::{Selection, SelectionExpressions, Top};
 pub use spec::sink::{
-    KafkaTarget, PostgresTable, Sink, SinkCompression, SinkFormat, SinkTarget, SslMode, Webhook,
+    KafkaTarget, PostgresTable, Rolling, Sink, SinkCompression, SinkFormat, SinkTarget, SslMode, Webhook,
 };
 pub use spec::source::{EventTime, Input, Notation, OnBadRecord, OnLate, Source, TimeFormat};
 pub use spec::split::Split;

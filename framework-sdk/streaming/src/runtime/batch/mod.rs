@@ -7,6 +7,8 @@
 //! file_records.rs  decodes the records of a file range for a slot
 //! messages.rs      decodes the messages of a topic or receiver for a slot
 //! screen.rs        finds staged rows that the sink cannot take
+//! rejected_rows.rs stores the rows that PostgreSQL has rejected
+//! rolled_files.rs  turns spools into waiting rows and closed files
 //! bad_record.rs    why a record is bad
 //! bad_groups.rs    the groups of an aggregation that have no row
 //! dead_letters.rs  stores a slot's bad and late records
@@ -24,6 +26,8 @@ mod file_records;
 pub(crate) mod messages;
 pub(crate) mod pacing;
 mod plan;
+mod rejected_rows;
+mod rolled_files;
 mod samples;
 pub(crate) mod screen;
 pub(crate) mod slot;
@@ -32,6 +36,9 @@ mod task;
 pub(crate) use bad_groups::BadGroups;
 pub use commit::Inconsistent;
 pub(crate) use commit::{BatchOutcome, next_register, position_after, validate_results};
+pub(crate) use dead_letters::FIRST_REJECTION_SLOT;
 pub(crate) use plan::plan_next;
+pub(crate) use rejected_rows::collect_rejected_rows;
+pub(crate) use rolled_files::RollRequest;
 pub use task::SlotFailure;
 pub(crate) use task::{SlotResult, SlotTask};

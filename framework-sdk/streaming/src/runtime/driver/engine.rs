@@ -12,6 +12,7 @@
 mod early_merge;
 mod kafka;
 mod notes;
+mod output;
 mod planning;
 mod storage;
 mod sweep;
@@ -246,7 +247,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             return Err(EngineError::OtherOwner(owner));
         }
 
-        if self.register.committed.batch == 0 && self.register.plan.is_none() {
+        // Restored rows may have been published before the first batch, by a stop.
+        let has_restored_rows = self.extension.waiting_output.is_some();
+        if self.register.committed.batch == 0 && self.register.plan.is_none() && !has_restored_rows {
             // No slot of this job has run, so any batch files belong to another job, possibly a namesake on another
             // cluster.
             let job = self.setup.job.clone();
@@ -256,6 +259,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         }
 
         self.resume_end_offsets();
+        self.check_rolled_output().await?;
         self.load_state().await?;
         self.stalls.set(StallReason::Checkpoint, None);
 
@@ -267,6 +271,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
     async fn run_publish_only(&mut self) -> Result<(), EngineError> {
         self.publish().await?;
+        Box::pin(self.close_files()).await?;
         self.mark_published().await?;
         self.flush_mirror().await?;
         info!(batch = self.register.committed.batch, "all committed output is published; stopping");
@@ -313,6 +318,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let mut register = batch::next_register(&self.register, outcome, next_plan)?;
         // Rows that the sink would reject are removed now, because committed output must be published in full.
         self.publisher.screen(&self.setup.job, self.setup.disk, &mut register, &self.stalls).await?;
+        Box::pin(self.prepare_output(&mut register, &mut extension)).await?;
 
         register.unread_bytes = next_scan.unread_bytes;
         self.update_status(&mut register, &mut extension, plan.records, ms);
@@ -537,6 +543,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             sink.legacy = self.extension.legacy;
         }
         self.publisher.publish(&self.register, &self.setup.store, &self.setup.probe, &self.stalls).await?;
+        Box::pin(self.finish_publication()).await?;
         self.stalls.set_published(self.register.committed.batch);
         self.mirror_position();
         Ok(())

@@ -158,7 +158,7 @@ struct PartWriter<'a> {
 impl PartWriter<'_> {
     fn push(&mut self, row: &[Value]) -> Result<(), FileFault> {
         self.merger.sink.encode(row, &mut self.rows);
-        let bytes = self.rows.text.len() + self.rows.columns.bytes();
+        let bytes = self.rows.bytes();
         if bytes >= self.merger.disk.min_part_bytes.max(self.staged_bytes / PART_GROWTH_DIVISOR) {
             self.staged_bytes += bytes;
             self.stage()?;

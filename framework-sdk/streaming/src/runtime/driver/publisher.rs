@@ -93,7 +93,7 @@ impl Publisher {
                 marked
             }
             // Listing a large sink would delay every failover.
-            Self::Files(sink) if register.generation >= GENERATIONS_PER_RESTORE => {
+            Self::Files(sink) if register.generation >= GENERATIONS_PER_RESTORE && sink.has_batch_dirs() => {
                 return check_newest_batch(sink.clone(), register.committed.batch).await;
             }
             _ => return Ok(()),
@@ -137,15 +137,8 @@ impl Publisher {
                     blocking(move || sink.check_publishable(generation)).await??;
                 }
 
-                let files = &register.committed.outputs;
-                let (first, others) = files.split_at(files.len().min(1));
-                publish_files(sink, first).await?;
-                if !others.is_empty() {
-                    probe.reach(Point::MidPublish, batch).await?;
-                }
-                for group in others.chunks(MAX_CONCURRENT_FILES) {
-                    publish_files(sink, group).await?;
-                }
+                let files = register.committed.outputs.iter().filter(|file| !file.is_spool());
+                publish_files(sink, &Vec::from_iter(files.cloned()), probe, batch).await?;
             }
             Self::Postgres(sink) => loop {
                 let loaded = match sink.load(register).await {
@@ -220,7 +213,25 @@ async fn check_newest_batch(sink: FileSink, batch: u64) -> Result<(), EngineErro
     Err(Refused { key: "sink.path", message }.into())
 }
 
-async fn publish_files(sink: &FileSink, files: &[OutputFile]) -> Result<(), EngineError> {
+/// Publishes files that `batch` has committed.
+pub(super) async fn publish_files(
+    sink: &FileSink,
+    files: &[OutputFile],
+    probe: &impl Probe,
+    batch: u64,
+) -> Result<(), EngineError> {
+    let (first, others) = files.split_at(files.len().min(1));
+    publish_concurrently(sink, first).await?;
+    if !others.is_empty() {
+        probe.reach(Point::MidPublish, batch).await?;
+    }
+    for group in others.chunks(MAX_CONCURRENT_FILES) {
+        publish_concurrently(sink, group).await?;
+    }
+    Ok(())
+}
+
+async fn publish_concurrently(sink: &FileSink, files: &[OutputFile]) -> Result<(), EngineError> {
     let mut publishing = JoinSet::new();
     for file in files {
         let sink = sink.clone();

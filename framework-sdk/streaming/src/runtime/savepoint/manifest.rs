@@ -39,7 +39,12 @@ pub(super) struct Manifest {
 impl Manifest {
     /// Returns the files in the savepoint's state directory.
     pub(super) fn state_files(&self) -> impl Iterator<Item = &FileRef> {
-        self.register.committed.state.files().chain(self.extension.state_files())
+        self.register
+            .committed
+            .state
+            .files()
+            .chain(self.extension.state_files())
+            .chain(self.extension.waiting_files())
     }
 
     pub(super) fn write(&self, disk: Disk, dir: &Path) -> Result<(), FileFault> {

@@ -218,6 +218,15 @@ impl Savepoint {
         }
         extension.paths = shared_dirs::list_paths(job);
 
+        extension.waiting_output.take_if(|waiting| moved.is_none() && waiting.rows == 0);
+        if let Some(waiting) = &mut extension.waiting_output {
+            waiting.has_mixed_layouts &= moved.is_some();
+            for file in waiting.files_mut() {
+                let name = names::unique(batch, generation, "savepoint");
+                *file = disk.write_new(&job.staging_dir(), &name, &self.read_file(file)?)?;
+            }
+        }
+
         if moved.is_none() {
             extension.moved_batches.clear();
         } else if job.checkpoint.is_in_cluster() {

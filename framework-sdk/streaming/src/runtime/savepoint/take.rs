@@ -51,7 +51,12 @@ async fn read_register(client: &Client, job: &str) -> Result<Vec<u8>, StoreError
 
     let stall: Value = serde_json::from_slice(stall.value()).unwrap_or_default();
     let mut register: Value = serde_json::from_slice(stored.value()).unwrap_or_default();
-    if stall["published"].is_u64() && stall["published"] == register["committed"]["batch"] {
+    // A stop closes rolled files without a new batch.
+    let has_closed_files = !register["waiting_output"]["closed"].is_null();
+    if !has_closed_files
+        && stall["published"].is_u64()
+        && stall["published"] == register["committed"]["batch"]
+    {
         register["published"] = true.into();
         return Ok(register.to_string().into_bytes());
     }
@@ -89,7 +94,7 @@ pub async fn take(
         }
     };
 
-    // A savepoint holds no output, so it may appear only once its batch is published.
+    // A savepoint holds no output files, so it may appear only once its batch is published.
     let batch = manifest.register.committed.batch;
     let deadline = Instant::now() + timeout;
     while !is_published(&read().await?, batch) {
@@ -124,8 +129,14 @@ fn copy_state(job: &Job, register: &[u8], pending: &Path) -> Result<Manifest, Sa
         return Err(SavepointError::Nothing);
     }
 
-    let files = register.committed.state.files().chain(extension.state_files()).collect();
-    copy_files(&dir, files, &StorageLocation::local(pending).join(STATE_DIR))?;
+    if let Some(waiting) = &mut extension.waiting_output {
+        waiting.closed = None;
+    }
+    let to = StorageLocation::local(pending).join(STATE_DIR);
+    let state: Vec<_> = register.committed.state.files().chain(extension.state_files()).collect();
+    let waiting: Vec<_> = extension.waiting_files().collect();
+    copy_files(&job.staging_dir(), waiting.clone(), &to, &state)?;
+    copy_files(&dir, state, &to, &waiting)?;
     Ok(Manifest {
         taken_at: unix_time_ms().cast_signed(),
         description: job.as_toml().to_owned(),
@@ -144,11 +155,13 @@ fn copy_state(job: &Job, register: &[u8], pending: &Path) -> Result<Manifest, Sa
     })
 }
 
-/// Makes `to` hold exactly `files`. It keeps the copies of earlier attempts, so that it catches up with a running job.
+/// Makes `to` hold `files`, and besides them only `others`. It keeps the copies of earlier attempts, so that it catches
+/// up with a running job.
 fn copy_files(
     from: &StorageLocation,
     mut files: Vec<&FileRef>,
     to: &StorageLocation,
+    others: &[&FileRef],
 ) -> Result<(), FileFault> {
     if !files.iter().all(|file| storage::is_plain_name(&file.name)) {
         return Err(FileFault::corrupt(&from.path, "the register references a file outside this directory"));
@@ -158,6 +171,7 @@ fn copy_files(
     for name in to.list()? {
         match files.iter().position(|file| file.name == name) {
             Some(index) => _ = files.swap_remove(index),
+            None if others.iter().any(|file| file.name == name) => {}
             None => to.remove(&[name])?,
         }
     }

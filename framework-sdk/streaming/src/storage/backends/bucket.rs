@@ -136,6 +136,13 @@ impl Bucket {
         self.with_retries(path, async |client, key| download(&client, &key).await)?
     }
 
+    /// Reads a range, which must not be empty. Fails with `NotFound` if the object does not exist.
+    pub(crate) fn read_range(&self, path: &Path, range: std::ops::Range<u64>) -> io::Result<Bytes> {
+        let part =
+            self.with_retries(path, async move |client, key| client.get_range(&key, range, None).await)?;
+        part.map(|part| part.content).ok_or_else(|| io::Error::new(ErrorKind::NotFound, "no such object"))
+    }
+
     /// Returns the size of an object in bytes. Fails with `NotFound` if it does not exist.
     fn object_size(&self, path: &Path) -> io::Result<u64> {
         // Use GET, because a HEAD response does not distinguish a missing key from a missing bucket.

@@ -120,7 +120,7 @@ impl Plan {
 pub struct OutputFile {
     /// Name in the staging directory.
     pub staged: String,
-    /// Path relative to the sink directory.
+    /// Path relative to the sink directory. Empty for a spool, whose rows are published in rolled files.
     pub published: String,
     pub rows: u64,
     pub bytes: u64,
@@ -128,6 +128,10 @@ pub struct OutputFile {
 }
 
 impl OutputFile {
+    pub(crate) fn is_spool(&self) -> bool {
+        self.published.is_empty()
+    }
+
     /// Returns a reference to the staged file, for verification.
     pub(crate) fn reference(&self) -> FileRef {
         FileRef { name: self.staged.clone(), bytes: self.bytes, sha256: self.sha256.clone() }

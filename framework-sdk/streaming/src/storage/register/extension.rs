@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::{EndOffsets, Register};
+use super::{EndOffsets, Register, WaitingOutput};
 use crate::language::job::{Input, Job, Rules};
 use crate::storage::FileRef;
 use crate::storage::file_index::IndexSnapshot;
@@ -49,6 +49,12 @@ pub(crate) struct RegisterExtension {
     /// the move dropped.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) moved_batches: BTreeSet<u64>,
+    /// Set once the job has had a sink with rolled files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) waiting_output: Option<WaitingOutput>,
+    /// PostgreSQL has rejected rows of the last batch. They are counted, and their dead letters are stored.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) rejections_counted: bool,
     /// What an operator should know about the job.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) notes: Vec<String>,
@@ -76,6 +82,11 @@ impl RegisterExtension {
             self.rules = job.rules;
         }
         self.holds_watermark = can_hold && (is_new || self.holds_watermark);
+    }
+
+    /// Returns the files of waiting rows, which are in the sink's staging directory.
+    pub(crate) fn waiting_files(&self) -> impl Iterator<Item = &FileRef> {
+        self.waiting_output.iter().flat_map(WaitingOutput::files)
     }
 
     /// Returns the files in the state directory that this refers to.

@@ -14,6 +14,7 @@ mod store;
 mod summary;
 #[cfg(test)]
 mod tests;
+mod waiting_output;
 
 pub use crate::storage::state::{Shard, StateRefs};
 pub use codec::{CodecError, FORMAT, MAX_REGISTER_BYTES};
@@ -25,6 +26,7 @@ pub(crate) use extension::RegisterExtension;
 pub use store::{CasOutcome, RegisterStore, StoreError, Versioned};
 pub(crate) use summary::RegisterSummary;
 use tepui_proto::stream_status;
+pub(crate) use waiting_output::WaitingOutput;
 
 /// Key of the register within the scope of the job's name.
 pub const REGISTER_KEY: &str = stream_status::REGISTER_KEY;

@@ -43,6 +43,10 @@ on_bad_record = "fail"  # or "skip", or "dead_letter" to set them aside
 kind = "files"
 path = "output/{name}"
 format = "csv"  # or "tsv", "jsonl", "parquet"
+# Each batch writes its own files. With a large or growing input, collect them into fewer,
+# and add partition_by = ["COLUMN"] for a directory per value:
+#roll_size = "64MiB"
+#roll_age = "10m"
 "#
     )
 }

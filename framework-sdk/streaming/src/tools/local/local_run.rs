@@ -15,7 +15,9 @@ use super::file_register::FileRegister;
 use super::preview::{TextRow, read_output_rows, upsert_rows};
 use super::run_dir::{REGISTER_FILE, RunDir};
 use crate::connectors::sink::files::FileSink;
+use crate::connectors::sink::rolling::read_first_rows;
 use crate::language::job::{Input, Job, SinkTarget};
+use crate::language::value::Value;
 use crate::runtime::driver::{Engine, EngineError, EngineSetup, NoProbe, Point, Probe, Stopped};
 use crate::runtime::environment::DriverOptions;
 use crate::storage::register;
@@ -25,6 +27,8 @@ use crate::storage::{Disk, FileFault};
 const FINITE_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a run that is to stop waits for its last commit to be published.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long it then takes to close the files of waiting rows.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A job that runs in this process. It holds a lock on the checkpoint directory.
 pub struct LocalRun {
@@ -112,13 +116,25 @@ impl LocalRun {
 
         tokio::select! {
             biased;
-            result = self.run_engine() => Ok(result.map(|()| true)?),
-            () = stopped => Ok(false),
+            result = self.run_engine(DriverOptions::default()) => return Ok(result.map(|()| true)?),
+            () = stopped => {}
         }
+
+        if self.job.sink.rolling.is_some() {
+            let closing = self.run_engine(DriverOptions { publish_only: true, ..DriverOptions::default() });
+            match tokio::time::timeout(CLOSE_TIMEOUT, closing).await {
+                Ok(closed) => closed?,
+                Err(_) => warn!("some rows are not in a file yet; the next run will write them"),
+            }
+        }
+        Ok(false)
     }
 
     // Boxed, so that the engine is compiled in this crate and not in each caller.
-    fn run_engine(&self) -> futures::future::LocalBoxFuture<'_, Result<(), EngineError>> {
+    fn run_engine(
+        &self,
+        options: DriverOptions,
+    ) -> futures::future::LocalBoxFuture<'_, Result<(), EngineError>> {
         let store = &self.register;
         let generation = self.register.current().status.generation + 1;
         Box::pin(async move {
@@ -130,7 +146,7 @@ impl LocalRun {
                 disk: Disk::DURABLE,
                 generation,
                 address: None,
-                options: DriverOptions::default(),
+                options,
             });
             let stalls = engine.stalls();
             engine.claim().await?;
@@ -185,7 +201,13 @@ impl LocalRun {
             let wanted = if running.is_some() { usize::MAX } else { max_rows - rows.len() };
             let job = self.job.clone();
             let name = output.staged.clone();
+            let spool = output.is_spool().then(|| output.reference());
             let read = sink.staging().run_blocking(move |staging| {
+                if let Some(spool) = spool {
+                    let rows = read_first_rows(staging, &spool, job.output_columns().len(), wanted)?;
+                    let field = |value: &Value| (!value.is_null()).then(|| value.to_text().into_owned());
+                    return Ok(rows.iter().map(|row| row.iter().map(field).collect()).collect());
+                }
                 let read = staging.open_input(&name).and_then(|file| read_output_rows(&job, file, wanted));
                 read.map_err(FileFault::io("read", &path))
             });

@@ -17,12 +17,13 @@ mod tests;
 
 use std::path::PathBuf;
 
+use crate::connectors::sink::rolling::list_rolled_files;
 use crate::language::job::Job;
 use crate::runtime::batch::SlotFailure;
 use crate::runtime::driver::{Engine, EngineError, EngineSetup, NoProbe, Probe, SlotExecutor};
 use crate::runtime::environment::DriverOptions;
-use crate::storage::Disk;
 use crate::storage::register::Register;
+use crate::storage::{Disk, StorageLocation};
 
 use determinism::DeterminismCheck;
 pub use error::LocalRunError;
@@ -146,7 +147,8 @@ async fn run_engine(
 /// # Errors
 /// If the directory cannot be read.
 pub fn published_files(sink: &std::path::Path) -> std::io::Result<Vec<PathBuf>> {
-    let mut files = Vec::new();
+    let rolled = list_rolled_files(&StorageLocation::local(sink)).map_err(std::io::Error::other)?;
+    let mut files: Vec<PathBuf> = rolled.into_iter().map(|(path, _)| sink.join(path)).collect();
     for batch in std::fs::read_dir(sink)? {
         let batch = batch?;
         if !batch.file_name().to_string_lossy().starts_with("batch=") {

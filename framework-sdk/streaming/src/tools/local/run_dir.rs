@@ -19,8 +19,10 @@ use tepui_std_ext::fs::{AtomicWrite, Durability};
 
 use super::error::LocalRunError;
 use crate::connectors::sink::files::FileSink;
+use crate::connectors::sink::rolling::list_rolled_files;
 use crate::language::job::{Job, SinkTarget};
 use crate::runtime::driver::EngineError;
+use crate::storage::register::Totals;
 use crate::storage::{Disk, FileFault, StorageLocation, names, remove_if_present, shared_dirs};
 
 const DIR_NAME: &str = "local";
@@ -55,6 +57,10 @@ pub(super) struct StoredRun {
     job: String,
     pub(super) topology_hash: String,
     pub(super) committed: CommitStatus,
+    /// Present if the run has rolled files.
+    waiting_output: Option<serde::de::IgnoredAny>,
+    #[serde(default)]
+    totals: Totals,
 }
 
 /// The locked directory of a local run.
@@ -157,6 +163,9 @@ impl RunDir {
         let is_batch_file = |name: &str| names::batch_of(name).is_some();
 
         if self.owns_sink()? {
+            if run.waiting_output.is_some() {
+                remove_rolled_files(self.sink.root(), run.totals.output_files)?;
+            }
             for name in list(self.sink.root())? {
                 let batch = name.strip_prefix("batch=").and_then(|number| number.parse::<u64>().ok());
                 if batch.is_some_and(|batch| batch <= run.committed.batch) {
@@ -191,6 +200,23 @@ impl Drop for RunDir {
 
 fn list(dir: &StorageLocation) -> Result<Vec<String>, FileFault> {
     dir.list().or_else(|error| if error.is_absent() { Ok(Vec::new()) } else { Err(error) })
+}
+
+/// Removes the first `count` rolled files, and the directories that this leaves empty.
+fn remove_rolled_files(root: &StorageLocation, count: u64) -> Result<(), FileFault> {
+    let files = list_rolled_files(root)?.into_iter().filter(|(_, number)| *number < count);
+    let paths: Vec<String> = files.map(|(path, _)| path).collect();
+    root.remove(&paths)?;
+
+    if root.is_directory() {
+        for path in &paths {
+            for (end, _) in path.rmatch_indices('/') {
+                // It fails if the directory has other files.
+                let _ = fs::remove_dir(root.path.join(&path[..end]));
+            }
+        }
+    }
+    Ok(())
 }
 
 fn remove_matching(dir: &StorageLocation, matches: &dyn Fn(&str) -> bool) -> Result<(), FileFault> {

@@ -2,20 +2,23 @@
 //!
 //! Every sink first stages its output as files. The kind determines where a committed batch is published from there.
 
+mod rolling;
 mod ssl_mode;
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr as _;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::bucket::{BucketAccess, BucketUse, read_files_path};
 use super::kafka::{KafkaCluster, KafkaCompression, read_topic};
 use super::secrets::{read_password_path, sink_password_key};
 use crate::language::job::expr;
 use crate::language::job::parse::section::Section;
-use crate::language::value::Column;
+use crate::language::value::{Column, Type};
 
+pub use rolling::Rolling;
+use rolling::read_rolling;
 pub use ssl_mode::SslMode;
 use ssl_mode::{read_tls, split_tls_parameters};
 
@@ -36,10 +39,12 @@ pub struct Sink {
     pub escape_formulas: bool,
     /// Set if the file sink writes to S3.
     pub bucket: Option<BucketAccess>,
+    /// Set if the file sink partitions or rolls its files. Otherwise each batch gets a directory.
+    pub rolling: Option<Rolling>,
 }
 
 /// Compression of the file sink's output.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum SinkCompression {
     #[default]
@@ -50,7 +55,7 @@ pub enum SinkCompression {
 
 impl SinkCompression {
     /// Returns what follows the extension of a text file.
-    pub(crate) fn suffix(self) -> &'static str {
+    fn suffix(self) -> &'static str {
         match self {
             Self::None => "",
             Self::Gzip => ".gz",
@@ -99,6 +104,8 @@ pub struct PostgresTable {
     pub table: Vec<String>,
     /// Upsert key: a later row with the same key replaces the earlier one. If empty, rows are appended.
     pub key: Vec<String>,
+    /// A `bool` column that is not written. Where it is true, the row with the same key is deleted.
+    pub delete_when: Option<String>,
     /// Create the table if it does not exist.
     pub create: bool,
     /// The first schema, table or column name that the server would truncate.
@@ -114,7 +121,7 @@ pub struct Webhook {
 }
 
 /// How rows are written to staged files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SinkFormat {
     Csv,
@@ -128,6 +135,12 @@ pub enum SinkFormat {
 }
 
 impl SinkFormat {
+    /// Returns the extension with the suffix of the compression. Parquet compresses its pages, not the file.
+    pub(crate) fn full_extension(self, compression: SinkCompression) -> String {
+        let suffix = if self == Self::Parquet { "" } else { compression.suffix() };
+        format!("{}{suffix}", self.extension())
+    }
+
     pub(crate) fn extension(self) -> &'static str {
         match self {
             Self::Csv => "csv",
@@ -231,6 +244,7 @@ pub(crate) fn read_sink(section: &mut Section<'_>, columns: &[Column], checkpoin
         compression: SinkCompression::None,
         escape_formulas: false,
         bucket: None,
+        rolling: None,
     }
 }
 
@@ -244,8 +258,10 @@ fn read_files(section: &mut Section<'_>, columns: &[Column]) -> Sink {
         ("parquet", SinkFormat::Parquet),
     ];
     let format = section.choice("format", &formats, Some(SinkFormat::Csv));
-    if format == SinkFormat::Lines && columns.len() > 1 {
-        let count = columns.len();
+    let rolling = read_rolling(section, columns);
+    let count =
+        columns.len().saturating_sub(rolling.as_ref().map_or(0, |rolling| rolling.partition_by.len()));
+    if format == SinkFormat::Lines && count > 1 {
         section.report(
             "format",
             format!("`lines` writes one column, but the output has {count}; select one with `project`"),
@@ -261,7 +277,7 @@ fn read_files(section: &mut Section<'_>, columns: &[Column]) -> Sink {
     if escape_formulas && !matches!(format, SinkFormat::Csv | SinkFormat::Tsv) {
         section.report("escape_formulas", "applies only to the formats `csv` and `tsv`");
     }
-    Sink { path, format, target: SinkTarget::Files, compression, escape_formulas, bucket }
+    Sink { path, format, target: SinkTarget::Files, compression, escape_formulas, bucket, rolling }
 }
 
 fn read_postgres(section: &mut Section<'_>, columns: &[Column]) -> PostgresTable {
@@ -283,6 +299,7 @@ fn read_postgres(section: &mut Section<'_>, columns: &[Column]) -> PostgresTable
     let mut names = table.iter().chain(columns.iter().map(|column| &column.name));
     let overlong_name = names.find(|name| name.len() > MAX_IDENTIFIER_BYTES).cloned();
     let key = read_key(section, columns);
+    let delete_when = read_delete_when(section, columns, &key);
     PostgresTable {
         server,
         password_file,
@@ -292,8 +309,28 @@ fn read_postgres(section: &mut Section<'_>, columns: &[Column]) -> PostgresTable
         ca_file,
         table,
         key,
+        delete_when,
         create: section.boolean("create", false),
     }
+}
+
+fn read_delete_when(section: &mut Section<'_>, columns: &[Column], key: &[String]) -> Option<String> {
+    let name = section.optional_text("delete_when")?;
+    let problem = match columns.iter().find(|column| column.name == name) {
+        None => format!("unknown column `{name}`{}", expr::available_columns(columns)),
+        Some(Column { kind, .. }) if *kind != Type::Bool => {
+            format!("column `{name}` is {kind}, not bool; compute a condition with `map`")
+        }
+        Some(_) if key.is_empty() => {
+            "needs `sink.key`, the columns that identify the row to delete".to_owned()
+        }
+        Some(_) if key.contains(&name) => {
+            format!("column `{name}` is not written, so remove it from `sink.key`")
+        }
+        Some(_) => return Some(name),
+    };
+    section.report("delete_when", problem);
+    None
 }
 
 fn read_key(section: &mut Section<'_>, columns: &[Column]) -> Vec<String> {

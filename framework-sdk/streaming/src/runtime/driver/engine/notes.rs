@@ -1,5 +1,6 @@
 //! The notes in a job's status: input that was skipped or dropped, and anything else that may surprise an operator.
 
+use super::output::list_output_notes;
 use super::{Engine, MAX_ERROR_CHARS};
 use crate::connectors::source::SourceError;
 use crate::language::job::{Input, Job, OnLate};
@@ -27,6 +28,7 @@ impl<S, X, P> Engine<S, X, P> {
         let final_rows = if register.finished { last_rows } else { 0 };
         notes.extend(job.describe_final_rows(register.totals.output_rows > final_rows));
         notes.extend(job.sink.warnings());
+        notes.extend(list_output_notes(job, &register.totals, extension.waiting_output.as_ref()));
         notes.extend(
             job.checkpoint.cluster().and_then(|cluster| cluster.find_delay()).map(|delay| delay.describe()),
         );

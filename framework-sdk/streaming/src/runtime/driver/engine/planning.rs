@@ -42,6 +42,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         scan.must_commit |= self.idle_watermark_ms.is_some();
         // A job that is no longer finite writes the rows that it has withheld, even if no input follows.
         scan.must_commit |= self.extension.withholds_rows && !self.setup.job.writes_final_rows();
+        scan.must_commit |= self.has_due_files();
 
         let mut extension = self.extension.clone();
         self.update_notes(&self.register, &mut extension);
@@ -53,7 +54,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         };
 
         // The plan is stored before any slot runs, so that every attempt reads the same records.
-        let source = scan.source;
+        let source = scan.source.or_else(|| self.register.source.clone());
         let unread_bytes = scan.unread_bytes;
         let planned = Register { plan: Some(plan), source, unread_bytes, ..self.register.clone() };
         self.write_extended(planned, extension).await.map(drop)

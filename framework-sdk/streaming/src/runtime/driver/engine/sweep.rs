@@ -26,6 +26,7 @@ impl<S, X, P> Engine<S, X, P> {
             ])
         } else {
             keep.extend(self.register.driver.as_ref().and_then(|driver| driver.mark.clone()));
+            keep.extend(self.extension.waiting_files().map(|file| file.name.clone()));
             self.release_cluster_files();
             None
         };

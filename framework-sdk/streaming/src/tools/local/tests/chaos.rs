@@ -11,6 +11,7 @@ mod bounded_topic;
 mod cluster;
 mod final_rows;
 mod objects;
+mod sinks;
 mod stateful;
 
 use std::collections::BTreeMap;

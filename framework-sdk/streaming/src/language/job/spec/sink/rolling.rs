@@ -1,0 +1,117 @@
+//! The keys of a file sink that partitions its output, and rolls its files by size or age.
+
+use std::time::Duration;
+
+use tepui_std_ext::duration::DurationStyle;
+
+use super::Sink;
+use crate::language::job::expr;
+use crate::language::job::parse::section::Section;
+use crate::language::value::Column;
+
+const MAX_PARTITION_COLUMNS: usize = 8;
+/// Leaves most of a directory's name to the value.
+const MAX_NAME_BYTES: usize = 64;
+const DEFAULT_AGE: Duration = Duration::from_secs(600);
+const MAX_AGE: Duration = Duration::from_hours(7 * 24);
+
+/// How a file sink divides its rows into files, if not by batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Rolling {
+    /// The columns that become `name=value` directories, outermost first. The files do not have them.
+    pub partition_by: Vec<String>,
+    /// The size at which a file is closed, after compression.
+    pub size_bytes: u64,
+    /// How long a row waits for its file to fill.
+    pub age: Duration,
+    /// How many partitions can have rows that wait.
+    pub max_open_partitions: u64,
+}
+
+impl Default for Rolling {
+    fn default() -> Self {
+        Self { partition_by: Vec::new(), size_bytes: 64 << 20, age: DEFAULT_AGE, max_open_partitions: 1000 }
+    }
+}
+
+impl Rolling {
+    /// Describes the settings for a job's plan.
+    pub(crate) fn describe(&self) -> String {
+        let size = match self.size_bytes {
+            bytes if bytes.is_multiple_of(1 << 20) => format!("{} MiB", bytes >> 20),
+            bytes => format!("{bytes} bytes"),
+        };
+        let age = DurationStyle::Exact.format(self.age);
+        let rolled = format!("rolled at {size} or after {age}");
+        if self.partition_by.is_empty() {
+            rolled
+        } else {
+            format!("partitioned by {}, {rolled}", self.partition_by.join(", "))
+        }
+    }
+
+    /// Returns the number in the name of a rolled file. Those in the directory of a batch have fewer digits.
+    pub(crate) fn parse_file_number(name: &str) -> Option<u64> {
+        let (digits, _) = name.strip_prefix("part-")?.split_once('.')?;
+        if digits.len() >= 10 { digits.parse().ok() } else { None }
+    }
+}
+
+impl Sink {
+    /// Returns whether `name`, an entry of the sink's directory, is like those that this sink's rolled files make.
+    pub(crate) fn may_hold_rolled_files(&self, name: &str) -> bool {
+        let Some(rolling) = &self.rolling else { return false };
+        let key = name.split_once('=').map(|(key, _)| key);
+        rolling.partition_by.iter().any(|own| Some(own.as_str()) == key)
+            || Rolling::parse_file_number(name).is_some()
+    }
+}
+
+/// Returns `None` if the section has none of the keys.
+pub(super) fn read_rolling(section: &mut Section<'_>, columns: &[Column]) -> Option<Rolling> {
+    if !section.has("partition_by") && section.has("max_open_partitions") {
+        section.reject("max_open_partitions", "applies only with `partition_by`");
+    }
+    if !["partition_by", "roll_size", "roll_age"].iter().any(|key| section.has(key)) {
+        return None;
+    }
+
+    let partition_by = section.texts("partition_by", MAX_PARTITION_COLUMNS).unwrap_or_default();
+    for (index, name) in partition_by.iter().enumerate() {
+        if let Some(problem) = check_column(name, &partition_by[..index], columns) {
+            section.report(&format!("partition_by[{index}]"), problem);
+        }
+    }
+    if !columns.is_empty() && columns.iter().all(|column| partition_by.contains(&column.name)) {
+        section.report("partition_by", "names every column, but the files need at least one");
+    }
+
+    let default = Rolling::default();
+    Some(Rolling {
+        partition_by,
+        size_bytes: section.bytes("roll_size", default.size_bytes, 1 << 10, 1 << 30),
+        age: section.duration("roll_age", Duration::from_millis(1), MAX_AGE).unwrap_or(default.age),
+        max_open_partitions: section.integer("max_open_partitions", default.max_open_partitions, 1, 10_000),
+    })
+}
+
+fn check_column(name: &str, earlier: &[String], columns: &[Column]) -> Option<String> {
+    if !columns.iter().any(|column| column.name == name) {
+        return Some(format!("unknown column `{name}`{}", expr::available_columns(columns)));
+    }
+    if earlier.iter().any(|other| other == name) {
+        return Some(format!("column `{name}` is listed twice"));
+    }
+
+    // Readers skip a directory that starts with `_` or `.`, and not all of them unescape its name.
+    let is_plain = name.starts_with(char::is_alphanumeric)
+        && name.chars().all(|character| character.is_alphanumeric() || matches!(character, '_' | '-' | '.'))
+        && name.len() <= MAX_NAME_BYTES;
+    (!is_plain).then(|| {
+        format!(
+            "`{name}` cannot name a directory; rename the column to at most {MAX_NAME_BYTES} bytes of letters, \
+             digits, `_`, `-` and `.`, starting with a letter or digit"
+        )
+    })
+}

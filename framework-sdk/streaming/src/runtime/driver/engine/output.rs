@@ -1,0 +1,231 @@
+//! The engine's work for the sinks that keep a record in the register: the waiting rows of rolled files, and the rows
+//! that PostgreSQL has rejected.
+
+use std::path::Path;
+
+use tepui_std_ext::clock::unix_time_ms;
+
+use super::{Engine, SlotExecutor, blocking};
+use crate::connectors::sink::Refused;
+use crate::connectors::sink::rolling::{has_due_files, list_rolled_files, read_closed_files};
+use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
+use crate::language::job::{Input, Job, SinkTarget};
+use crate::runtime::batch::{RollRequest, collect_rejected_rows};
+use crate::runtime::driver::EngineError;
+use crate::runtime::driver::publisher::{Publisher, publish_files};
+use crate::runtime::probe::Probe;
+use crate::storage::register::{Register, RegisterExtension, RegisterStore, Totals, WaitingOutput};
+
+/// A job with this many files, and on average fewer rows in each, is told that it can roll them.
+const SMALL_FILES_THRESHOLD: u64 = 1000;
+
+impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
+    /// Checks that the job can roll files in its sink, if it does.
+    pub(super) async fn check_rolled_output(&mut self) -> Result<(), EngineError> {
+        let job = self.setup.job.clone();
+        let waiting_rows = self.extension.waiting_output.as_ref().map_or(0, |waiting| waiting.rows);
+        if waiting_rows > 0 && !matches!(job.sink.target, SinkTarget::Files) {
+            let message = format!(
+                "{waiting_rows} rows wait for the files of the previous sink; run `tepui stream stop` with that sink first"
+            );
+            return Err(Refused { key: "sink.kind", message }.into());
+        }
+        if job.sink.rolling.is_none() {
+            return Ok(());
+        }
+
+        // Listing a large sink would delay every failover.
+        let may_be_behind = self.register.generation >= GENERATIONS_PER_RESTORE;
+        let next_number = self.register.totals.output_files;
+        blocking(move || {
+            check_source_is_elsewhere(&job)?;
+            if may_be_behind { check_newest_file(&job, next_number) } else { Ok(()) }
+        })
+        .await?
+    }
+
+    /// Returns whether rows have waited long enough to need a batch of their own.
+    pub(super) fn has_due_files(&self) -> bool {
+        let waiting = self.extension.waiting_output.as_ref();
+        waiting.is_some_and(|waiting| has_due_files(&self.setup.job, waiting, unix_time_ms().cast_signed()))
+    }
+
+    /// Completes the sink's part of a batch that is about to be committed.
+    pub(super) async fn prepare_output(
+        &mut self,
+        register: &mut Register,
+        extension: &mut RegisterExtension,
+    ) -> Result<(), EngineError> {
+        extension.rejections_counted = false;
+        let partition_by = self.setup.job.sink.rolling.as_ref().map(|rolling| rolling.partition_by.clone());
+        if partition_by.is_none() && extension.waiting_output.is_none() {
+            return Ok(());
+        }
+
+        let mut waiting = extension.waiting_output.take().unwrap_or_default();
+        let has_published = self.register.committed.batch > 0 && self.register.totals.output_files > 0;
+        waiting.has_mixed_layouts |=
+            waiting.partition_by != partition_by && (has_published || waiting.rows > 0);
+        waiting.partition_by = partition_by;
+
+        let request = RollRequest::new(register, waiting, unix_time_ms().cast_signed());
+        self.roll(request, register, extension).await
+    }
+
+    /// Closes and publishes the files of all waiting rows, without a batch: the stored plan must stay as it is.
+    pub(super) async fn close_files(&mut self) -> Result<(), EngineError> {
+        let Some(waiting) = self.extension.waiting_output.clone() else { return Ok(()) };
+        if waiting.rows == 0 {
+            return Ok(());
+        }
+
+        let mut register = Register { published: false, ..self.register.clone() };
+        let mut extension = self.extension.clone();
+        let old_note = describe_waiting_rows(&waiting);
+        extension.notes.retain(|note| Some(note) != old_note.as_ref());
+
+        let request = RollRequest::new(&register, waiting, unix_time_ms().cast_signed());
+        // The spools of the last batch are already among the waiting rows.
+        let request = RollRequest { spools: Vec::new(), closes_all: true, ..request };
+        self.roll(request, &mut register, &mut extension).await?;
+        self.write_extended(register, extension).await?;
+        self.publish_closed_files().await
+    }
+
+    async fn roll(
+        &mut self,
+        request: RollRequest,
+        register: &mut Register,
+        extension: &mut RegisterExtension,
+    ) -> Result<(), EngineError> {
+        if !request.has_work(&self.setup.job) {
+            extension.waiting_output = Some(request.waiting);
+            return Ok(());
+        }
+
+        let job = self.setup.job.clone();
+        let disk = self.setup.disk;
+        let outcome = blocking(move || request.run(&job, disk)).await??;
+        self.details.add_samples(register.committed.batch, &outcome.samples);
+        register.totals = outcome.totals;
+        extension.waiting_output = Some(outcome.waiting);
+        Ok(())
+    }
+
+    /// Completes the publication of the last commit. The next commit must not precede it.
+    pub(super) async fn finish_publication(&mut self) -> Result<(), EngineError> {
+        self.publish_closed_files().await?;
+        self.count_rejected_rows().await
+    }
+
+    async fn publish_closed_files(&mut self) -> Result<(), EngineError> {
+        let Some(waiting) = &self.extension.waiting_output else { return Ok(()) };
+        let Some(list) = waiting.closed.clone() else { return Ok(()) };
+        let waiting_output = Some(WaitingOutput { closed: None, ..waiting.clone() });
+
+        let staging = self.sink.staging().clone();
+        let files = blocking(move || read_closed_files(&staging, &list)).await??;
+        publish_files(&self.sink, &files, &self.setup.probe, self.register.committed.batch).await?;
+
+        // No later driver looks for these files, so their readers may move them.
+        let extension = RegisterExtension { waiting_output, ..self.extension.clone() };
+        self.write_extended(self.register.clone(), extension).await.map(drop)
+    }
+
+    async fn count_rejected_rows(&mut self) -> Result<(), EngineError> {
+        let Publisher::Postgres(sink) = &mut self.publisher else { return Ok(()) };
+        if self.extension.rejections_counted || self.register.committed.outputs.is_empty() {
+            return Ok(());
+        }
+
+        let job = &self.setup.job;
+        let rejected =
+            collect_rejected_rows(sink, job, self.setup.disk, &self.register, &self.stalls).await?;
+        if rejected.count == 0 {
+            return Ok(());
+        }
+
+        // The count follows the dead letters, because it tells later drivers that those are stored.
+        let mut register = self.register.clone();
+        register.totals.bad_records += rejected.count;
+        register.totals.output_rows = register.totals.output_rows.saturating_sub(rejected.count);
+        let extension = RegisterExtension { rejections_counted: true, ..self.extension.clone() };
+        self.write_extended(register, extension).await?;
+        self.details.add_samples(self.register.committed.batch, &rejected.samples);
+        Ok(())
+    }
+}
+
+/// The source recognizes the job's own output only by its `batch=` directories.
+fn check_source_is_elsewhere(job: &Job) -> Result<(), Refused> {
+    let Input::Files(source) = &job.source.input else { return Ok(()) };
+    let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    if resolve(&source.path) != resolve(&job.sink.path) {
+        return Ok(());
+    }
+
+    let message =
+        "it is also `source.path`, so the job would read its own rolled files; choose another directory";
+    Err(Refused { key: "sink.path", message: message.to_owned() })
+}
+
+/// Fails if the sink has files that the register does not know, whose rows the job would write again.
+fn check_newest_file(job: &Job, next_number: u64) -> Result<(), EngineError> {
+    if list_rolled_files(&job.output_dir())?.iter().all(|(_, number)| *number < next_number) {
+        return Ok(());
+    }
+
+    let message = format!(
+        "it already has files from part-{next_number:010} on, so the job was restored from older state; move them \
+         away and submit the job again, which rewrites their rows if it still has those that were waiting"
+    );
+    Err(Refused { key: "sink.path", message }.into())
+}
+
+/// Returns the notes about the file sink.
+pub(super) fn list_output_notes(job: &Job, totals: &Totals, waiting: Option<&WaitingOutput>) -> Vec<String> {
+    let mut notes = Vec::new();
+    let files = totals.output_files;
+    let has_small_files =
+        files >= SMALL_FILES_THRESHOLD && totals.output_rows / files < SMALL_FILES_THRESHOLD;
+    if has_small_files && matches!(job.sink.target, SinkTarget::Files) && job.sink.rolling.is_none() {
+        notes.push(
+            "the output has many small files; `sink.roll_age` collects the rows of many batches in one"
+                .to_owned(),
+        );
+    }
+
+    let Some(waiting) = waiting else { return notes };
+    notes.extend(describe_waiting_rows(waiting));
+    if waiting.early_closes > 0 {
+        notes.push(format!(
+            "files closed early, because too many partitions or rows were waiting: {}; partition by columns with \
+             fewer values, or raise `sink.max_open_partitions`",
+            waiting.early_closes
+        ));
+    }
+    if waiting.empty_values > 0 {
+        notes.push(format!(
+            "empty texts in `sink.partition_by` that readers see as null: {}; replace them with `map` to keep them apart",
+            waiting.empty_values
+        ));
+    }
+    if waiting.has_mixed_layouts {
+        let note = "the layout of `sink.path` has changed, and readers may refuse or skip the earlier files beside the \
+                    later ones; move one kind to another directory";
+        notes.push(note.to_owned());
+    }
+    notes
+}
+
+fn describe_waiting_rows(waiting: &WaitingOutput) -> Option<String> {
+    let rows = match (waiting.rows, waiting.partitions) {
+        (0, _) => return None,
+        (1, _) => "1 committed row waits for its file".to_owned(),
+        (rows, 1) => format!("{rows} committed rows wait for their file"),
+        (rows, partitions) => {
+            format!("{rows} committed rows wait for their files in {partitions} partitions")
+        }
+    };
+    Some(format!("{rows}; see `sink.roll_size` and `sink.roll_age`"))
+}
