@@ -22,6 +22,16 @@ const CSV_SAMPLES: &[&str] = &[
 ];
 const JSON_SAMPLES: &[&str] =
     &["{\"n\":1,\"a\":{\"b\":\"\\u00e9\"}}\n{\"a.b\":[{}],\"x\":1e3,\"t\":null}\r\n"];
+const TYPED_KEYS: &str = "null_values = ['NaN']\ncolumns = [{ name = 'd', type = 'date' }, \
+    { name = 'i', type = 'interval' }, { name = 'j', type = 'json' }, { name = 'u', type = 'time_us', format = 'unix_s' }, \
+    { name = 't', type = 'time', format = '%b %e %T', zone = 'UTC', first_day = '2023-11-01' }]";
+const TYPED_SAMPLES: &[&str] = &[
+    "{\"d\":\"2024-03-01\",\"i\":\"1.5 years -2 days 3:04:05.6\",\"j\":{\"a\": [NaN, \"\\\"\"]},\"u\":1709287200.000007}\n",
+    "{\"d\":\"1 Mar 2024\",\"i\":\"P1Y2DT3.5S\",\"j\":-Infinity,\"t\":\"Feb 29 10:00:00\"}\n",
+];
+/// Written by pyarrow without compression, with pages of version 1 and 2. `a.b` is a map of lists of structs.
+const NESTED_SAMPLES: &[&[u8]] =
+    &[include_bytes!("samples/nested-v1.parquet"), include_bytes!("samples/nested-v2.parquet")];
 const DICTIONARY: &[&str] = &[
     "\"", "\"\"", "\\", ",", ";", "\t", " ", "\r", "\n", "\u{feff}", "sep=", "# ", "a.b", "{", "}", "[",
     "\"a\":", "PAR1",
@@ -34,6 +44,8 @@ enum SampleOrigin {
     Texts(&'static [&'static str]),
     /// The file sink, with each of these settings.
     Sink(&'static [&'static str]),
+    /// These files.
+    Files(&'static [&'static [u8]]),
 }
 
 /// Fuzz target for one file format.
@@ -54,7 +66,7 @@ struct ReaderFixture {
 }
 
 pub(super) fn targets() -> Vec<Box<dyn FuzzTarget>> {
-    use SampleOrigin::{Sink, Texts};
+    use SampleOrigin::{Files, Sink, Texts};
     let pattern = "pattern = '^(?<n>[0-9]+) (?<a.b>[^ ]*)(?: (?<x>[^ ]+) (?<t>.+))?'";
     let dialect = "header = false\nskip_lines = 1\nescape = '\\'\nencoding = 'shift_jis'\nragged_rows = true";
     let targets = [
@@ -62,6 +74,8 @@ pub(super) fn targets() -> Vec<Box<dyn FuzzTarget>> {
         ("file-csv-dialect", "a.csv", dialect, Texts(CSV_SAMPLES)),
         ("file-jsonl", "a.jsonl", "", Texts(JSON_SAMPLES)),
         ("file-lines", "a.log", pattern, Texts(&["1 a\r\n2 \u{e9} 1.5 01/Mar/2024:10:00:00 +0100\n"])),
+        ("file-jsonl-types", "a.jsonl", TYPED_KEYS, Texts(TYPED_SAMPLES)),
+        ("file-parquet-nested", "a.parquet", "", Files(NESTED_SAMPLES)),
         ("file-gzip", "a.csv.gz", "", Sink(&["compression = 'gzip'"])),
         ("file-zstd", "a.csv.zst", "", Sink(&["compression = 'zstd'"])),
         (
@@ -79,10 +93,12 @@ pub(super) fn targets() -> Vec<Box<dyn FuzzTarget>> {
 
 fn create_job(root: &Path, source_keys: &str, sink_keys: &str) -> anyhow::Result<Job> {
     fs::create_dir(root.join("in"))?;
+    let columns = "columns = [{ name = 'n', type = 'int' }, { name = 'a.b' }, { name = 'x', type = 'decimal' }, \
+                   { name = 't', type = 'time' }]";
+    let columns = if source_keys == TYPED_KEYS { "" } else { columns };
     let job = Job::from_toml_str(&format!(
         "name = 'a'\nslots = 1\n[source]\nkind = 'files'\npath = 'in'\nfinite = true\n{source_keys}\n\
-         columns = [{{ name = 'n', type = 'int' }}, {{ name = 'a.b' }}, {{ name = 'x', type = 'decimal' }}, \
-         {{ name = 't', type = 'time' }}]\n\
+         {columns}\n\
          [sink]\nkind = 'files'\npath = 'out'\n{sink_keys}\n[checkpoint]\npath = 'state'\n"
     ))?;
     Ok(job.with_base(root)?)
@@ -109,6 +125,7 @@ impl ReaderTarget {
             SampleOrigin::Texts(texts) => {
                 texts.iter().flat_map(|text| [text.as_bytes().to_vec(), utf16(text)]).collect()
             }
+            SampleOrigin::Files(files) => files.iter().map(|file| file.to_vec()).collect(),
             SampleOrigin::Sink(settings) => {
                 settings.iter().map(|keys| convert_table(keys)).collect::<anyhow::Result<_>>()?
             }

@@ -18,7 +18,7 @@ use crate::connectors::source::files::open_file::OpenFile;
 use crate::connectors::source::format::{Decoded, RecordDecoder, find_line};
 use crate::connectors::source::{ScanLimits, SourceError};
 use crate::language::job::{Directory, Executors, Job, Join, LookupTable, Source};
-use crate::language::value::{Column, Type, Value};
+use crate::language::value::{Column, CutColumns, Type, Value};
 use crate::operators::{LookupRows, Pipeline};
 
 /// A table's content may be at most the executor's memory divided by this. Loaded, it takes several times its size.
@@ -41,7 +41,11 @@ pub(crate) struct LookupError {
 /// Identifies a version of a file: modification time, length and inode.
 type FileVersion = (Option<SystemTime>, u64, u64);
 
-type TableRows = HashMap<Value, Vec<Value>>;
+#[derive(Default)]
+struct TableRows {
+    by_key: HashMap<Value, Vec<Value>>,
+    cut_columns: CutColumns,
+}
 
 /// The rows of one table, by key.
 pub(crate) struct Lookup {
@@ -68,11 +72,16 @@ impl Pipeline<Lookup> {
     pub(crate) fn refresh(&mut self) -> Result<(), LookupError> {
         self.tables_mut().try_for_each(Lookup::refresh)
     }
+
+    /// Adds the columns of the lookup tables whose times have lost digits.
+    pub(crate) fn merge_cut(&mut self, cut: &mut CutColumns) {
+        cut.extend(self.tables_mut().flat_map(|table| table.rows.cut_columns.clone()));
+    }
 }
 
 impl LookupRows for Lookup {
     fn get(&self, key: &Value) -> Option<&[Value]> {
-        self.rows.get(key).map(Vec::as_slice)
+        self.rows.by_key.get(key).map(Vec::as_slice)
     }
 }
 
@@ -145,7 +154,7 @@ impl Lookup {
             let line = find_line(&source, &name, offset).unwrap_or_else(|| format!("byte {offset}"));
             self.invalid(format!("{line}: {detail}"))
         };
-        let mut rows = HashMap::new();
+        let mut rows = TableRows::default();
         let mut absent = None;
         while let Some(range) = file.read_next(READ_LIMITS).map_err(|error| self.explain(error))? {
             self.check_size(range.start + range.data.len() as u64)?;
@@ -162,10 +171,11 @@ impl Lookup {
 
                 let key = values.remove(0);
                 // A null key matches no row.
-                if !key.is_null() && rows.insert(key, values).is_some() {
+                if !key.is_null() && rows.by_key.insert(key, values).is_some() {
                     return Err(invalid_at(record.offset, &"duplicate key"));
                 }
             }
+            decoder.merge_cut(&mut rows.cut_columns);
             decoder.merge_absent(&mut absent);
         }
 

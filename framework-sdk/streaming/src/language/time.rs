@@ -35,6 +35,17 @@ pub(crate) struct PreciseTime {
 }
 
 impl PreciseTime {
+    fn from_ms(ms: i64) -> Self {
+        Self { ms, nanos: 0 }
+    }
+
+    fn from_nanos(nanos: i128) -> Option<Self> {
+        Some(Self {
+            ms: nanos.div_euclid(1_000_000).try_into().ok()?,
+            nanos: nanos.rem_euclid(1_000_000).try_into().ok()?,
+        })
+    }
+
     /// Returns the time that is the fraction of a second with these `digits` after `ms`.
     #[inline]
     fn with_fraction(ms: i64, digits: &[u8]) -> Self {
@@ -163,11 +174,8 @@ fn parse_date_time(text: &str) -> Option<(PreciseTime, &str)> {
     }
     let days = days_of_civil(year, month, day)?;
     let ms = days * 86_400_000 + hour * 3_600_000 + minute * 60_000 + second * 1000;
-    let time = if fraction.is_empty() {
-        PreciseTime { ms, nanos: 0 }
-    } else {
-        PreciseTime::with_fraction(ms, fraction)
-    };
+    let time =
+        if fraction.is_empty() { PreciseTime::from_ms(ms) } else { PreciseTime::with_fraction(ms, fraction) };
     Some((time, text.get(end..)?))
 }
 

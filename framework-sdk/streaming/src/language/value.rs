@@ -9,6 +9,7 @@ pub(crate) mod number;
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 
 use serde::{Deserialize, Serialize};
@@ -228,6 +229,20 @@ impl Value {
         }
     }
 
+    /// Like `write_text`, for a file that other programs read.
+    #[inline]
+    pub(crate) fn write_portable_text(&self, out: &mut String) {
+        match self {
+            Self::Interval(interval) => out.push_str(&interval.to_portable_text()),
+            _ => self.write_text(out),
+        }
+    }
+
+    /// Returns the length of the text that the value holds on the heap.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        if let Self::Text(text) | Self::Json(text) = self { text.len() } else { 0 }
+    }
+
     /// Returns the text form, which is empty for null.
     pub(crate) fn to_text(&self) -> Cow<'_, str> {
         if let Self::Text(text) | Self::Json(text) = self {
@@ -360,6 +375,9 @@ pub(crate) fn divide_rounded(dividend: i128, divisor: i128) -> Option<i128> {
 pub(crate) fn scale_of(kind: Type) -> i128 {
     if kind == Type::Decimal { DECIMAL_ONE } else { 1 }
 }
+
+/// The columns whose input had more digits of a second than their type holds, each with that type.
+pub(crate) type CutColumns = BTreeMap<String, Type>;
 
 /// A named, typed column.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,15 +1,24 @@
 //! Apache Parquet files, as source and as sink.
 //!
 //! ```text
-//! schema.rs  the columns of a file, and how their values are to be interpreted
+//! fields.rs  the fields of a file, and the leaf columns that each consists of
+//! schema.rs  how the values of a leaf column are to be interpreted
 //! reader.rs  a file → JSON lines, which the file source reads like decompressed text
 //! pages.rs   the pages of a column, from a file or an object
+//! cursor.rs  pages → the entries of a column; levels.rs decodes their repetition levels
+//! nested.rs  entries → lists, maps and structs; a stored format
 //! render.rs  one value → JSON; a stored format
 //! writer.rs  rows → a file
 //! ```
 //!
 //! Only the column-level API of the `parquet` crate is used. Its Arrow and record APIs are slow to compile.
 
+mod cursor;
+mod fields;
+mod levels;
+mod nested;
+#[cfg(test)]
+mod nested_tests;
 mod pages;
 mod reader;
 mod render;
@@ -20,7 +29,8 @@ mod writer;
 
 use std::io;
 
-pub(crate) use reader::{open_rows, read_schema};
+pub(crate) use reader::{open_rows, open_rows_under, read_schema};
+pub(crate) use render::HYBRID_CALENDAR_MARK;
 pub(crate) use writer::{ColumnBuffers, ParquetWriter, write_file};
 
 fn invalid_data(message: String) -> io::Error {

@@ -35,7 +35,7 @@ impl PageSource {
     /// Returns a reader for each of some chunks of one row group.
     pub(super) fn open_chunks(
         &mut self,
-        chunks: &[&ColumnChunkMetaData],
+        chunks: &[ColumnChunkMetaData],
         rows: usize,
     ) -> io::Result<Vec<Box<dyn PageReader>>> {
         let size = match self {

@@ -4,50 +4,54 @@
 use std::io::{self, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use parquet::basic::{Compression, Encoding};
-use parquet::column::page::{Page, PageMetadata, PageReader};
-use parquet::column::reader::{ColumnReader, ColumnReaderImpl, get_column_reader};
-use parquet::data_type::DataType;
+use parquet::basic::Compression;
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{ColumnChunkMetaData, ParquetMetaData, ParquetMetaDataReader};
 
+use super::cursor::{ColumnCursor, open_cursor};
+use super::fields::{Fields, member_prefix};
+use super::nested::Node;
 use super::pages::PageSource;
-use super::render::{PhysicalValue, write_string};
-use super::schema::{Annotation, column_name, find_column, natural_type};
 use super::{corrupt, invalid_data};
+use crate::language::job::Rules;
 use crate::language::value::{Column, Type};
 use crate::storage::InputFile;
 
 const MAGIC: &[u8; 4] = b"PAR1";
 const ENCRYPTED_MAGIC: &[u8; 4] = b"PARE";
 const MAX_FOOTER_BYTES: u32 = 64 << 20;
-/// Number of values of a column that are decoded at a time.
-const DECODE_ROWS: usize = 256;
 /// Rows are rendered until there are this many bytes.
 const RENDER_BYTES: usize = 32 * 1024;
 
-/// Returns the rows of a file as JSON lines: flat objects with one member for each of `columns`.
+/// Returns the rows of a file as JSON lines: objects with one member for each of `columns`.
 ///
 /// # Errors
 /// `UnexpectedEof` if the file is incomplete. `InvalidData` if it is corrupt or lacks a column.
-pub(crate) fn open_rows(mut file: InputFile, columns: &[Column]) -> io::Result<impl Read + Send + use<>> {
-    let metadata = read_footer(&mut file)?;
-    let schema = metadata.file_metadata().schema_descr();
-    let names: Vec<String> = (0..schema.num_columns()).map(|leaf| column_name(schema, leaf)).collect();
+pub(crate) fn open_rows(file: InputFile, columns: &[Column]) -> io::Result<impl Read + Send + use<>> {
+    open_rows_under(file, columns, Rules::default())
+}
 
+/// Like [`open_rows`], for a job whose stored offsets count the rendering of `rules`.
+pub(crate) fn open_rows_under(
+    mut file: InputFile,
+    columns: &[Column],
+    rules: Rules,
+) -> io::Result<impl Read + Send + use<>> {
+    let metadata = read_footer(&mut file)?;
+    let fields = Fields::new(metadata.file_metadata(), rules);
+
+    let mut leaves = Vec::new();
     let mut members = Vec::new();
     for column in columns {
-        let (leaf, annotation) = find_column(schema, &names, &column.name)?;
-        let mut prefix = if members.is_empty() { Vec::new() } else { vec![b','] };
-        write_string(column.name.as_bytes(), &mut prefix)?;
-        prefix.push(b':');
-        members.push(Member { prefix, leaf, annotation });
+        let prefix = member_prefix(&column.name, members.is_empty());
+        members.push(Member { prefix, node: fields.find(&column.name, &mut leaves)? });
     }
 
     Ok(RowReader {
         file: PageSource::new(file),
         metadata,
         members,
+        leaves,
         next_group: 0,
         rows_left: 0,
         cursors: Vec::new(),
@@ -57,17 +61,14 @@ pub(crate) fn open_rows(mut file: InputFile, columns: &[Column]) -> io::Result<i
     })
 }
 
-/// Returns the name and type of each column of a file. The type is `None` if no column type corresponds to it.
+/// Returns the name and type of each column of a file, with the fields of a struct under their dotted names. The type
+/// is `None` if no column type corresponds to it.
 ///
 /// # Errors
 /// As for [`open_rows`].
 pub(crate) fn read_schema(file: &mut InputFile) -> io::Result<Vec<(String, Option<Type>)>> {
     let metadata = read_footer(file)?;
-    let schema = metadata.file_metadata().schema_descr();
-    let describe = |leaf| (column_name(schema, leaf), natural_type(&schema.column(leaf)));
-    let mut columns: Vec<_> = (0..schema.num_columns()).map(describe).collect();
-    columns.dedup();
-    Ok(columns)
+    Ok(Fields::new(metadata.file_metadata(), Rules::default()).describe())
 }
 
 fn read_footer(file: &mut InputFile) -> io::Result<ParquetMetaData> {
@@ -98,10 +99,18 @@ fn read_footer(file: &mut InputFile) -> io::Result<ParquetMetaData> {
 
     let mut footer = vec![0; length as usize];
     file.read_exact_at(&mut footer, start)?;
-    let metadata = catch_panic(|| ParquetMetaDataReader::decode_metadata(&footer).map_err(convert_error))?;
+    let metadata = catch_panic(|| {
+        ParquetMetaDataReader::decode_metadata(&footer).map_err(|error| {
+            invalid_data(format!(
+                "its Parquet footer cannot be decoded ({error}): the file is damaged, or its writer departs from the \
+                 format; if another tool reads it, rewrite it with that tool"
+            ))
+        })
+    })?;
 
     let rows: i128 = metadata.row_groups().iter().map(|group| i128::from(group.num_rows())).sum();
-    if rows != i128::from(metadata.file_metadata().num_rows()) {
+    // Some writers leave the total at zero.
+    if ![0, rows].contains(&i128::from(metadata.file_metadata().num_rows())) {
         return Err(corrupt("the row counts in its footer disagree"));
     }
     Ok(metadata)
@@ -123,18 +132,19 @@ pub(super) fn convert_error(error: ParquetError) -> io::Error {
 struct Member {
     /// The JSON text that precedes the value.
     prefix: Vec<u8>,
-    leaf: usize,
-    annotation: Annotation,
+    node: Node,
 }
 
 struct RowReader {
     file: PageSource,
     metadata: ParquetMetaData,
     members: Vec<Member>,
+    /// The leaf columns of all members.
+    leaves: Vec<usize>,
     next_group: usize,
     /// Rows of the current row group that have not been rendered.
     rows_left: usize,
-    /// One for each member, in the current row group.
+    /// One for each of `leaves`, in the current row group.
     cursors: Vec<Box<dyn ColumnCursor>>,
     rendered: Vec<u8>,
     consumed: usize,
@@ -143,6 +153,16 @@ struct RowReader {
 }
 
 impl RowReader {
+    fn open_cursors(&mut self, group: usize) -> io::Result<()> {
+        let group = self.metadata.row_group(group);
+        let chunks = self.leaves.iter().map(|leaf| prepare_chunk(group.column(*leaf)));
+        let chunks = chunks.collect::<io::Result<Vec<_>>>()?;
+        let pages = self.file.open_chunks(&chunks, self.rows_left)?;
+        self.cursors
+            .extend(chunks.iter().zip(pages).map(|(chunk, pages)| open_cursor(chunk.column_descr(), pages)));
+        Ok(())
+    }
+
     fn render_rows(&mut self) -> io::Result<()> {
         while self.rendered.len() < RENDER_BYTES {
             if self.rows_left == 0 {
@@ -151,21 +171,16 @@ impl RowReader {
                 self.rows_left = usize::try_from(group.num_rows()).map_err(corrupt)?;
                 self.cursors.clear();
                 if self.rows_left > 0 {
-                    let chunks: Vec<_> =
-                        self.members.iter().map(|member| group.column(member.leaf)).collect();
-                    chunks.iter().try_for_each(|chunk| check_codec(chunk))?;
-                    let pages = self.file.open_chunks(&chunks, self.rows_left)?;
-                    self.cursors
-                        .extend(chunks.iter().zip(pages).map(|(chunk, pages)| open_cursor(chunk, pages)));
+                    self.open_cursors(self.next_group - 1)?;
                 }
                 continue;
             }
 
             self.rows_left -= 1;
             self.rendered.push(b'{');
-            for (member, cursor) in self.members.iter().zip(&mut self.cursors) {
+            for member in &self.members {
                 self.rendered.extend_from_slice(&member.prefix);
-                cursor.render_next(member.annotation, &mut self.rendered)?;
+                member.node.render_row(&mut self.cursors, &mut self.rendered)?;
             }
             self.rendered.extend_from_slice(b"}\n");
         }
@@ -193,108 +208,14 @@ impl Read for RowReader {
     }
 }
 
-/// A position in a column chunk.
-trait ColumnCursor: Send {
-    fn render_next(&mut self, annotation: Annotation, out: &mut Vec<u8>) -> io::Result<()>;
-}
-
-fn check_codec(chunk: &ColumnChunkMetaData) -> io::Result<()> {
+fn prepare_chunk(chunk: &ColumnChunkMetaData) -> io::Result<ColumnChunkMetaData> {
     if matches!(chunk.compression(), Compression::BROTLI(_) | Compression::LZO) {
         let message =
             "Brotli and LZO are not supported; write the Parquet file with snappy, gzip, zstd or lz4";
         return Err(invalid_data(message.to_owned()));
     }
-    Ok(())
-}
 
-fn open_cursor(chunk: &ColumnChunkMetaData, pages: Box<dyn PageReader>) -> Box<dyn ColumnCursor> {
-    let pages = Box::new(CheckedPages { pages, has_dictionary: false });
-    let level = chunk.column_descr().max_def_level();
-    match get_column_reader(chunk.column_descr_ptr(), pages) {
-        ColumnReader::BoolColumnReader(reader) => Box::new(TypedCursor::new(reader, level)),
-        ColumnReader::Int32ColumnReader(reader) => Box::new(TypedCursor::new(reader, level)),
-        ColumnReader::Int64ColumnReader(reader) => Box::new(TypedCursor::new(reader, level)),
-        ColumnReader::Int96ColumnReader(reader) => Box::new(TypedCursor::new(reader, level)),
-        ColumnReader::FloatColumnReader(reader) => Box::new(TypedCursor::new(reader, level)),
-        ColumnReader::DoubleColumnReader(reader) => Box::new(TypedCursor::new(reader, level)),
-        ColumnReader::ByteArrayColumnReader(reader) => Box::new(TypedCursor::new(reader, level)),
-        ColumnReader::FixedLenByteArrayColumnReader(reader) => Box::new(TypedCursor::new(reader, level)),
-    }
-}
-
-struct TypedCursor<T: DataType> {
-    reader: ColumnReaderImpl<T>,
-    /// The definition level of a value that is not null.
-    max_level: i16,
-    /// The definition levels of the decoded rows, the next one last.
-    levels: Vec<i16>,
-    /// The values of those rows that are not null, the next one last.
-    values: Vec<T::T>,
-}
-
-impl<T: DataType> TypedCursor<T> {
-    fn new(reader: ColumnReaderImpl<T>, max_level: i16) -> Self {
-        Self { reader, max_level, levels: Vec::new(), values: Vec::new() }
-    }
-}
-
-impl<T: DataType<T: PhysicalValue>> ColumnCursor for TypedCursor<T> {
-    fn render_next(&mut self, annotation: Annotation, out: &mut Vec<u8>) -> io::Result<()> {
-        if self.levels.is_empty() {
-            let decoded =
-                self.reader.read_records(DECODE_ROWS, Some(&mut self.levels), None, &mut self.values);
-            // A required column stores no levels.
-            self.levels.resize(decoded.map_err(convert_error)?.0, 0);
-            self.levels.reverse();
-            self.values.reverse();
-        }
-
-        let value = match self.levels.pop() {
-            Some(level) if level < self.max_level => return io::Write::write_all(out, b"null"),
-            Some(level) if level == self.max_level => self.values.pop(),
-            _ => None,
-        };
-        value.ok_or_else(|| corrupt("a column has fewer values than rows"))?.render(annotation, out)
-    }
-}
-
-/// Checks dictionaries before the library uses them: it allocates as many entries as a page header states.
-struct CheckedPages {
-    pages: Box<dyn PageReader>,
-    has_dictionary: bool,
-}
-
-impl PageReader for CheckedPages {
-    fn get_next_page(&mut self) -> Result<Option<Page>, ParquetError> {
-        let Some(page) = self.pages.get_next_page()? else { return Ok(None) };
-        let is_valid = if page.is_dictionary_page() {
-            self.has_dictionary = true;
-            page.num_values() as usize <= page.buffer().len().max(2)
-        } else {
-            self.has_dictionary
-                || !matches!(page.encoding(), Encoding::PLAIN_DICTIONARY | Encoding::RLE_DICTIONARY)
-        };
-        if is_valid { Ok(Some(page)) } else { Err(ParquetError::General("invalid dictionary".to_owned())) }
-    }
-
-    fn peek_next_page(&mut self) -> Result<Option<PageMetadata>, ParquetError> {
-        self.pages.peek_next_page()
-    }
-
-    fn skip_next_page(&mut self) -> Result<(), ParquetError> {
-        self.pages.skip_next_page()
-    }
-
-    // Only columns without repetition are read, in which no record spans pages.
-    fn at_record_boundary(&mut self) -> Result<bool, ParquetError> {
-        Ok(true)
-    }
-}
-
-impl Iterator for CheckedPages {
-    type Item = Result<Page, ParquetError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.get_next_page().transpose()
-    }
+    // Some writers give the offset 0 to a dictionary that does not exist.
+    let dictionary = chunk.dictionary_page_offset().filter(|offset| *offset != 0);
+    chunk.clone().into_builder().set_dictionary_page_offset(dictionary).build().map_err(convert_error)
 }

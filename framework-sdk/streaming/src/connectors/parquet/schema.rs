@@ -1,41 +1,50 @@
-//! Parquet schemas: finds declared columns, and interprets logical types and the converted types that preceded them.
-
-use std::io;
+//! The types of leaf columns: interprets logical types, the converted types that preceded them, and Spark's calendars.
 
 use parquet::basic::{ConvertedType, LogicalType, TimeUnit, Type as PhysicalType};
-use parquet::schema::types::{ColumnDescriptor, SchemaDescriptor};
+use parquet::file::metadata::FileMetaData;
+use parquet::schema::types::ColumnDescriptor;
 
-use super::invalid_data;
+use crate::language::job::Rules;
 use crate::language::value::Type;
 
 /// The scale of Arrow's widest decimal.
 const MAX_SCALE: usize = 76;
-/// Maximum number of a file's columns that an error lists.
-const MAX_LISTED_COLUMNS: usize = 30;
 
 /// How the physical values of a column are to be interpreted. `digits` are those of a second's fraction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Annotation {
     Plain,
     Unsigned,
-    Decimal { scale: usize },
+    Decimal {
+        scale: usize,
+    },
     Date,
-    TimeOfDay { digits: u32 },
-    Timestamp { digits: u32, is_utc: bool },
+    TimeOfDay {
+        digits: u32,
+    },
+    Timestamp {
+        digits: u32,
+        is_utc: bool,
+    },
     Uuid,
+    Float16,
+    Interval,
+    /// A date in Spark's legacy calendar.
+    HybridDate,
+    SparkTimestamp {
+        digits: u32,
+        calendar: Calendar,
+    },
 }
 
 impl Annotation {
-    /// Returns `None` for lists, maps and the other types that no column type can hold.
-    fn of(column: &ColumnDescriptor) -> Option<Self> {
+    /// Returns `None` for the types that no column type can hold.
+    pub(super) fn of(column: &ColumnDescriptor) -> Option<Self> {
         let digits = |unit: &TimeUnit| match unit {
             TimeUnit::MILLIS => 3,
             TimeUnit::MICROS => 6,
             TimeUnit::NANOS => 9,
         };
-        if column.max_rep_level() > 0 {
-            return None;
-        }
 
         // The library derives the converted type from the logical type where there is an equivalent.
         Some(match (column.logical_type_ref(), column.converted_type()) {
@@ -44,6 +53,8 @@ impl Annotation {
             }
             (Some(LogicalType::Time(time)), _) => Self::TimeOfDay { digits: digits(&time.unit) },
             (Some(LogicalType::Uuid), _) => Self::Uuid,
+            (Some(LogicalType::Float16), _) => Self::Float16,
+            (_, ConvertedType::INTERVAL) => Self::Interval,
             (_, ConvertedType::TIMESTAMP_MILLIS) => Self::Timestamp { digits: 3, is_utc: true },
             (_, ConvertedType::TIMESTAMP_MICROS) => Self::Timestamp { digits: 6, is_utc: true },
             (_, ConvertedType::TIME_MILLIS) => Self::TimeOfDay { digits: 3 },
@@ -68,7 +79,12 @@ impl Annotation {
 /// Returns the type that corresponds to a Parquet column, or `None` if there is none.
 pub(super) fn natural_type(column: &ColumnDescriptor) -> Option<Type> {
     Some(match (Annotation::of(column)?, column.physical_type()) {
-        (Annotation::Date | Annotation::Timestamp { .. }, _) | (_, PhysicalType::INT96) => Type::Time,
+        _ if column.converted_type() == ConvertedType::JSON => Type::Json,
+        (Annotation::Date, _) => Type::Date,
+        (Annotation::Timestamp { digits: 3, .. }, _) => Type::Time,
+        (Annotation::Timestamp { .. }, _) | (_, PhysicalType::INT96) => Type::TimeMicros,
+        (Annotation::Float16, _) => Type::Float,
+        (Annotation::Interval, _) => Type::Interval,
         (Annotation::Decimal { scale: 0 }, _) => Type::Int,
         (Annotation::Decimal { .. }, _) => Type::Decimal,
         (Annotation::Plain, PhysicalType::FIXED_LEN_BYTE_ARRAY) => return None,
@@ -80,67 +96,64 @@ pub(super) fn natural_type(column: &ColumnDescriptor) -> Option<Type> {
     })
 }
 
-/// Returns the dotted name of a leaf column. The leaves of a list or map have the name of that list or map.
-pub(super) fn column_name(schema: &SchemaDescriptor, leaf: usize) -> String {
-    let column = schema.column(leaf);
-    let mut node = schema.root_schema();
-    let mut parts = Vec::new();
-    for part in column.path().parts() {
-        parts.push(part.as_str());
-        let is_struct = |field: &parquet::schema::types::Type| {
-            field.is_group() && field.get_basic_info().converted_type() == ConvertedType::NONE
-        };
-        match node.get_fields().iter().find(|field| field.name() == part && is_struct(field)) {
-            Some(field) => node = field,
-            None => break,
-        }
-    }
-
-    if column.max_rep_level() > 0 { parts.join(".") } else { column.path().string() }
+/// The calendar of the times in a file. Spark before 3.0, and later on request, counts the days before 1582 in the
+/// Julian calendar, and applies other zone offsets before 1900.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Calendar {
+    Gregorian,
+    /// The writer's zone was UTC, so only the days differ.
+    HybridInUtc,
+    /// The writer's zone is another one, or unknown.
+    Hybrid,
 }
 
-/// Finds a declared column among `names`, those of all leaves. An exact match precedes one in another letter case.
-///
-/// # Errors
-/// If there is no such column, there are several, or its type cannot be read.
-pub(super) fn find_column(
-    schema: &SchemaDescriptor,
-    names: &[String],
-    name: &str,
-) -> io::Result<(usize, Annotation)> {
-    let mut leaves: Vec<usize> = (0..names.len()).filter(|leaf| names[*leaf] == name).collect();
-    if leaves.is_empty() {
-        let folded = name.trim().to_lowercase();
-        leaves.extend((0..names.len()).filter(|leaf| names[*leaf].trim().to_lowercase() == folded));
-    }
+/// The calendars of a file that Spark wrote. The default is that of any other file.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Calendars {
+    dates_and_times: Option<Calendar>,
+    int96: Option<Calendar>,
+}
 
-    let Some(&leaf) = leaves.first() else {
-        let mut listed: Vec<_> = names.iter().map(|name| format!("`{}`", name.escape_debug())).collect();
-        listed.dedup();
-        if listed.len() > MAX_LISTED_COLUMNS {
-            listed.truncate(MAX_LISTED_COLUMNS);
-            listed.push("…".to_owned());
-        }
-        let listed = listed.join(", ");
-        return Err(invalid_data(format!(
-            "it has no column `{name}`, only {listed}; correct `source.columns`"
-        )));
-    };
-
-    let column = schema.column(leaf);
-    let Some(annotation) = Annotation::of(&column) else {
-        let kind = match column.logical_type_ref() {
-            _ if column.max_rep_level() > 0 => "list or map".to_owned(),
-            Some(logical) => format!("{logical:?}"),
-            None => column.converted_type().to_string(),
+impl Calendars {
+    /// Interprets the keys that Spark adds to a footer. Older rules ignore them.
+    pub(super) fn of(metadata: &FileMetaData, rules: Rules) -> Self {
+        let find = |name: &str| {
+            let mut entries = metadata.key_value_metadata().into_iter().flatten();
+            let entry = entries.find(|entry| entry.key.strip_prefix("org.apache.spark.") == Some(name))?;
+            Some(entry.value.as_deref().unwrap_or_default())
         };
-        return Err(invalid_data(format!(
-            "column `{name}` has an unsupported Parquet type ({kind}); remove it from `source.columns`"
-        )));
-    };
+        let Some(version) = find("version") else { return Self::default() };
+        if rules < Rules::V3 {
+            return Self::default();
+        }
 
-    if leaves.len() > 1 {
-        return Err(invalid_data(format!("it has several columns named `{name}`; give them distinct names")));
+        let mut numbers = version.split('.').map(|number| number.parse::<u32>().ok());
+        let version = [numbers.next().flatten().unwrap_or(u32::MAX), numbers.next().flatten().unwrap_or(0)];
+        let is_utc = matches!(find("timeZone"), Some("UTC" | "Etc/UTC" | "GMT" | "Etc/GMT" | "Z" | "+00:00"));
+        let choose = |is_hybrid| match (is_hybrid, is_utc) {
+            (false, _) => Calendar::Gregorian,
+            (true, true) => Calendar::HybridInUtc,
+            (true, false) => Calendar::Hybrid,
+        };
+        Self {
+            dates_and_times: Some(choose(version < [3, 0] || find("legacyDateTime").is_some())),
+            int96: Some(choose(version < [3, 1] || find("legacyINT96").is_some())),
+        }
     }
-    Ok((leaf, annotation))
+
+    /// Returns the annotation of a column in this file.
+    pub(super) fn apply(self, annotation: Annotation, physical: PhysicalType) -> Annotation {
+        let calendar = if physical == PhysicalType::INT96 { self.int96 } else { self.dates_and_times };
+        match (annotation, calendar) {
+            (_, Some(calendar)) if physical == PhysicalType::INT96 => {
+                Annotation::SparkTimestamp { digits: 9, calendar }
+            }
+            (_, None | Some(Calendar::Gregorian)) => annotation,
+            (Annotation::Date, _) => Annotation::HybridDate,
+            (Annotation::Timestamp { digits, is_utc: true }, Some(calendar)) => {
+                Annotation::SparkTimestamp { digits, calendar }
+            }
+            _ => annotation,
+        }
+    }
 }

@@ -45,13 +45,13 @@ fn write_all_types(repeats: usize, compression: SinkCompression) -> Vec<u8> {
     write_file(&columns, &rows, compression).unwrap()
 }
 
-fn store(content: &[u8]) -> File {
+pub(super) fn store(content: &[u8]) -> File {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(content).unwrap();
     file
 }
 
-fn read(file: &File, names: &[&str]) -> io::Result<String> {
+pub(super) fn read(file: &File, names: &[&str]) -> io::Result<String> {
     let columns: Vec<_> =
         names.iter().map(|name| Column { name: (*name).into(), kind: Type::Text }).collect();
     io::read_to_string(open_rows(InputFile::Local(file.try_clone()?), &columns)?)
@@ -97,6 +97,13 @@ fn values_are_rendered_as_golden_bytes() {
         (&-1e-8_f64, Plain, "-1e-8"),
         (&f64::NAN, Plain, "\"NaN\""),
         (&f32::NEG_INFINITY, Plain, "\"-Infinity\""),
+        (&bytes(&[0x66, 0xae]), Float16, "-0.0999755859375"),
+        (&bytes(&[1, 0]), Float16, "5.960464477539063e-8"),
+        (&bytes(&[14, 0, 0, 0, 2, 0, 0, 0, 0xe9, 3, 0, 0]), Interval, "\"P14M2DT1.001S\""),
+        (&-719_164_i32, HybridDate, "\"0001-01-01\""),
+        (&-171_596_i32, HybridDate, "\"1500-03-01\""),
+        (&-141_428_i32, HybridDate, "\"1582-10-04\""),
+        (&-141_427_i32, HybridDate, "\"1582-10-15\""),
         (&bytes(&[0xab; 16]), Uuid, "\"abababab-abab-abab-abab-abababababab\""),
     ];
     for (value, annotation, expected) in cases {
@@ -108,7 +115,7 @@ fn values_are_rendered_as_golden_bytes() {
 }
 
 #[test]
-fn struct_fields_are_read_across_row_groups_and_lists_are_refused() {
+fn struct_fields_are_read_across_row_groups() {
     let schema = "message m { required int64 At (TIMESTAMP_MICROS); optional group user { optional binary name; } \
                   optional group tags (LIST) { repeated group list { optional int64 element; } } }";
     let schema = Arc::new(parse_message_type(schema).unwrap());
@@ -134,10 +141,10 @@ fn struct_fields_are_read_across_row_groups_and_lists_are_refused() {
     ];
     assert_eq!(read(&file, &["user.name", "at"]).unwrap().lines().collect::<Vec<_>>(), expected);
     assert_eq!(read(&file, &[]).unwrap(), "{}\n{}\n{}\n");
-    for (name, expected) in [("tags", "(list or map)"), ("user", "only `At`, `user.name`, `tags`;")] {
-        let error = read(&file, &[name]).unwrap_err().to_string();
-        assert!(error.contains(expected), "{error}");
-    }
+    let users = [r#"{"user":{"name":"kim"}}"#, r#"{"user":{"name":null}}"#, r#"{"user":null}"#];
+    assert_eq!(read(&file, &["user"]).unwrap().lines().collect::<Vec<_>>(), users);
+    let error = read(&file, &["name"]).unwrap_err().to_string();
+    assert!(error.contains("only `At`, `user.name`, `tags`;"), "{error}");
 }
 
 #[test]

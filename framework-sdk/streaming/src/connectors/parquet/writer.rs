@@ -8,6 +8,7 @@ use parquet::data_type::{
     BoolType, ByteArrayType, DataType, DoubleType, FixedLenByteArrayType, Int32Type, Int64Type,
 };
 use parquet::errors::ParquetError;
+use parquet::file::metadata::KeyValue;
 use parquet::file::properties::WriterProperties;
 use parquet::file::writer::{SerializedColumnWriter, SerializedFileWriter};
 use parquet::schema::types::Type as SchemaNode;
@@ -80,11 +81,13 @@ impl ParquetWriter {
 fn begin_file(columns: &[Column], compression: SinkCompression) -> io::Result<SerializedFileWriter<Vec<u8>>> {
     let fields = columns.iter().map(|column| describe_column(column).map(Arc::new));
     let schema = SchemaNode::group_type_builder("schema").with_fields(fields.collect::<Result<_, _>>()?);
-    let properties = WriterProperties::builder().set_compression(match compression {
-        SinkCompression::None => Compression::UNCOMPRESSED,
-        SinkCompression::Gzip => Compression::GZIP(Default::default()),
-        SinkCompression::Zstd => Compression::ZSTD(Default::default()),
-    });
+    let properties = WriterProperties::builder()
+        .set_key_value_metadata(declare_calendar(columns))
+        .set_compression(match compression {
+            SinkCompression::None => Compression::UNCOMPRESSED,
+            SinkCompression::Gzip => Compression::GZIP(Default::default()),
+            SinkCompression::Zstd => Compression::ZSTD(Default::default()),
+        });
     Ok(SerializedFileWriter::new(Vec::new(), Arc::new(schema.build()?), Arc::new(properties.build()))?)
 }
 
@@ -100,7 +103,7 @@ fn write_row_group(
             Type::Text | Type::Json | Type::Interval => {
                 write_column::<ByteArrayType>(writer, column, buffer, |value| match value {
                     Value::Text(text) | Value::Json(text) => Some(text.into_bytes().into()),
-                    Value::Interval(interval) => Some(interval.to_string().into_bytes().into()),
+                    Value::Interval(interval) => Some(interval.to_portable_text().into_bytes().into()),
                     _ => None,
                 })
             }
@@ -119,7 +122,9 @@ fn write_row_group(
                 _ => None,
             }),
             Type::Decimal => write_column::<FixedLenByteArrayType>(writer, column, buffer, |value| {
-                Some(value.millionths()?.to_be_bytes().to_vec().into())
+                let millionths = value.millionths()?;
+                let fits = millionths.unsigned_abs() < 10_u128.pow(DECIMAL_PRECISION.unsigned_abs());
+                fits.then(|| millionths.to_be_bytes().to_vec().into())
             }),
             Type::Float => write_column::<DoubleType>(writer, column, buffer, |value| value.to_f64()),
         }?;
@@ -129,12 +134,21 @@ fn write_row_group(
     Ok(())
 }
 
+/// Spark 3 refuses dates before 1582 and times before 1900, unless a file names a version of Spark that uses the
+/// Gregorian calendar for them.
+fn declare_calendar(columns: &[Column]) -> Option<Vec<KeyValue>> {
+    let has_times = columns.iter().any(|column| column.kind.is_time_or_date());
+    has_times.then(|| vec![KeyValue::new("org.apache.spark.version".to_owned(), "3.1.0".to_owned())])
+}
+
 fn describe_column(column: &Column) -> Result<SchemaNode, ParquetError> {
     let node = |physical, logical| {
         SchemaNode::primitive_type_builder(&column.name, physical).with_logical_type(logical)
     };
     let node = match column.kind {
-        Type::Text | Type::Json | Type::Interval => node(PhysicalType::BYTE_ARRAY, Some(LogicalType::String)),
+        // Parquet's own interval has no sign and no microseconds, and Spark refuses a file that has one.
+        Type::Text | Type::Interval => node(PhysicalType::BYTE_ARRAY, Some(LogicalType::String)),
+        Type::Json => node(PhysicalType::BYTE_ARRAY, Some(LogicalType::Json)),
         Type::Int => node(PhysicalType::INT64, None),
         Type::Bool => node(PhysicalType::BOOLEAN, None),
         Type::Float => node(PhysicalType::DOUBLE, None),

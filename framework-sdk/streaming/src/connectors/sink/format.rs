@@ -1,9 +1,12 @@
 //! Output encoding: CSV, TSV, JSON lines, plain lines, the text format of PostgreSQL's COPY, or columns for Parquet.
 //! The same rows always give the same bytes.
 
+use std::ops::RangeInclusive;
+
 use crate::connectors::parquet::ColumnBuffers;
 use crate::connectors::sink::rolling::SpoolBuffer;
 use crate::language::job::SinkFormat;
+use crate::language::value::number::split_digits;
 use crate::language::value::{Column, Value, write_json_string};
 
 /// The rows of one output file, as encoded so far.
@@ -73,9 +76,9 @@ impl RowEncoder {
     }
 }
 
-/// The range of timestamps that PostgreSQL parses as written, less one year at each end for window bounds: 0002-01-01
-/// to 9998-12-31.
-const COPY_TIME_RANGE: std::ops::RangeInclusive<i64> = -62_104_060_800_000..=253_370_764_799_999;
+/// The times that PostgreSQL holds, less some years at each end for window bounds: 4700 BC to the year 294,000, in
+/// microseconds.
+const COPY_TIME_RANGE: RangeInclusive<i128> = -210_450_000_000_000_000..=9_215_580_000_000_000_000;
 
 /// Returns why `value` cannot be written in `format`, if so. Checked before the commit, after which the record can no
 /// longer be skipped.
@@ -84,8 +87,8 @@ pub(crate) fn rejection_reason(format: SinkFormat, value: &Value) -> Option<&'st
         (SinkFormat::Copy, Value::Text(text)) if text.contains('\0') => {
             Some("a text value contains a NUL character, which PostgreSQL rejects")
         }
-        (SinkFormat::Copy, Value::Time(at)) if !COPY_TIME_RANGE.contains(at) => {
-            Some("a timestamp is outside the years 2 to 9998")
+        (SinkFormat::Copy, _) if value.epoch_micros().is_some_and(|at| !COPY_TIME_RANGE.contains(&at)) => {
+            Some("a time or date is outside PostgreSQL's years, 4700 BC to 294000")
         }
         (SinkFormat::Lines, Value::Text(text)) if text.contains(['\n', '\r']) => {
             Some("a text value contains a line break; set `sink.format` to \"csv\" or \"jsonl\"")
@@ -94,7 +97,6 @@ pub(crate) fn rejection_reason(format: SinkFormat, value: &Value) -> Option<&'st
     }
 }
 
-// Matches the output of the `csv` crate, but does not scan numbers and times for characters that need quoting.
 fn write_csv_line(row: &[Value], delimiter: u8, escapes_formulas: bool, file: &mut EncodedRows) {
     let EncodedRows { text, last_times, .. } = file;
     let start = text.len();
@@ -106,7 +108,9 @@ fn write_csv_line(row: &[Value], delimiter: u8, escapes_formulas: bool, file: &m
         let is_escaped = escapes_formulas && matches!(value, Value::Text(field) if is_formula(field));
         let needs_quotes = |byte| byte == delimiter || matches!(byte, b'"' | b'\r' | b'\n');
         match value {
-            Value::Text(field) | Value::Json(field) if is_escaped || field.bytes().any(needs_quotes) => {
+            Value::Text(field) | Value::Json(field)
+                if is_escaped || is_misread_bare(field) || field.bytes().any(needs_quotes) =>
+            {
                 text.push_str(if is_escaped { "\"'" } else { "\"" });
                 text.push_str(&field.replace('"', "\"\""));
                 text.push('"');
@@ -121,7 +125,7 @@ fn write_csv_line(row: &[Value], delimiter: u8, escapes_formulas: bool, file: &m
                     text.push_str(formatted);
                 }
             },
-            _ => value.write_text(text),
+            _ => value.write_portable_text(text),
         }
     }
 
@@ -130,6 +134,12 @@ fn write_csv_line(row: &[Value], delimiter: u8, escapes_formulas: bool, file: &m
         text.push_str("\"\"");
     }
     text.push('\n');
+}
+
+/// Returns whether readers would take the unquoted text for something else: empty text for null, and the others for a
+/// quoted field, a comment or a byte order mark.
+fn is_misread_bare(field: &str) -> bool {
+    field.is_empty() || field.starts_with(['\'', '#', '\u{feff}'])
 }
 
 fn is_formula(field: &str) -> bool {
@@ -166,10 +176,25 @@ fn write_copy_line(row: &[Value], text: &mut String) {
                     }
                 }
             }
+            Value::Time(_) | Value::TimeMicros(_) | Value::Date(_) => write_copy_time(value, text),
             _ => value.write_text(text),
         }
     }
     text.push('\n');
+}
+
+/// PostgreSQL has no year 0 and no negative years: the year 0 is 1 BC.
+fn write_copy_time(value: &Value, text: &mut String) {
+    let start = text.len();
+    value.write_text(text);
+    let written = &text[start..];
+    if !written.starts_with('-') && !written.starts_with("0000") {
+        return;
+    }
+
+    let (digits, rest) = split_digits(written.trim_start_matches('-'));
+    let before_christ = format!("{:04}{rest} BC", digits.parse::<u64>().unwrap_or_default() + 1);
+    text.replace_range(start.., &before_christ);
 }
 
 fn quoted(text: &str) -> String {
@@ -208,10 +233,25 @@ mod tests {
             "{\"a,b\":\"x \\\"y\\\"\\n\",\"n\":-1.5,\"t\":\"1970-01-01T00:00:00Z\"}\n{\"a,b\":null,\"n\":null,\"t\":null}\n"
         );
         let is_rejected = |value| rejection_reason(SinkFormat::Copy, &value).is_some();
-        assert!(is_rejected(Value::Text("a\0".into())) && is_rejected(Value::Time(-62_135_596_800_000)));
+        assert!(is_rejected(Value::Text("a\0".into())) && is_rejected(Value::Time(i64::MIN)));
         assert!(rows.iter().flatten().all(|value| rejection_reason(SinkFormat::Copy, value).is_none()));
         assert_eq!(rejection_reason(SinkFormat::Csv, &Value::Text("a\0".into())), None);
         assert_eq!(text(SinkFormat::Copy), "x \"y\"\\n\t-1.5\t1970-01-01T00:00:00Z\n\\N\t\\N\t\\N\n");
+    }
+
+    #[test]
+    fn csv_quotes_text_that_readers_would_misread() {
+        let columns = ["a", "b"].map(|name| Column { name: name.to_owned(), kind: Type::Text });
+        let rows = ["", "'x'", "#1", "it's #1"].map(|text| vec![Value::Text(text.into()), Value::Null]);
+        assert_eq!(encoded(SinkFormat::Csv, &columns, &rows), "a,b\n\"\",\n\"'x'\",\n\"#1\",\nit's #1,\n");
+    }
+
+    #[test]
+    fn copy_writes_years_before_the_first_as_postgresql_does() {
+        let row =
+            vec![Value::Date(-719_163), Value::Date(-719_162), Value::TimeMicros(-62_198_755_199_999_999)];
+        let expected = "0001-12-31 BC\t0001-01-01\t0002-01-01T00:00:00.000001Z BC\n";
+        assert_eq!(encoded(SinkFormat::Copy, &[], &[row]), expected);
     }
 
     #[test]
@@ -243,14 +283,14 @@ mod tests {
             any::<i64>().prop_map(Value::Int),
             any::<i128>().prop_map(Value::Decimal),
             any::<i64>().prop_map(Value::Time),
-            "[a-c,;#\"'\r\n\t\\\\ é]{0,6}".prop_map(Value::Text),
+            "[a,\" ][a-c,;#\"'\r\n\t\\\\ é]{0,5}".prop_map(Value::Text),
         ]
     }
 
     proptest! {
         #[test]
         fn csv_output_matches_the_csv_crate(
-            names in prop::collection::vec("[a,\" ]{0,3}", 1..4),
+            names in prop::collection::vec("[a,\" ]{1,3}", 1..4),
             rows in prop::collection::vec(prop::collection::vec(any_value(), 1..4), 1..5),
         ) {
             let columns: Vec<_> =

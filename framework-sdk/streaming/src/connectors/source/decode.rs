@@ -3,8 +3,12 @@
 mod hint;
 #[cfg(test)]
 mod tests;
+mod times;
 
-use super::format::FormatError;
+use std::borrow::Cow;
+use std::cell::Cell;
+
+use super::format::{FormatError, JsonDecoder, may_have_non_finite, replace_non_finite};
 use crate::language::job::Source;
 use crate::language::time::{self, TimeParser};
 use crate::language::value::number::{MAX_NUMBER_BYTES, Separators, parse_plain_digits};
@@ -34,6 +38,11 @@ pub(crate) enum DecodeError {
          `thousands_separator = \".\"`, and otherwise `thousands_separator = \",\"`"
     )]
     AmbiguousInt { column: String, text: String },
+    #[error(
+        "column `{0}` has binary data, which no column type holds; remove it from `columns`, or write it as hex or \
+         base64 text"
+    )]
+    Binary(String),
     #[error("the key is not UTF-8")]
     KeyNotUtf8,
     #[error("it is not UTF-8")]
@@ -58,6 +67,8 @@ pub(crate) struct FieldParser<'a> {
     /// One for each column.
     time_parsers: Vec<TimeParser>,
     checks_epoch_unit: bool,
+    /// For each column, whether a time in it had more digits than are kept.
+    has_cut_digits: Vec<Cell<bool>>,
 }
 
 impl<'a> FieldParser<'a> {
@@ -70,6 +81,7 @@ impl<'a> FieldParser<'a> {
                 .and_then(|time| columns.iter().position(|c| c.name == time.column)),
             time_parsers: columns.iter().map(|column| notation.time_parser(&column.name)).collect(),
             checks_epoch_unit: !notation.trusts_epoch_unit,
+            has_cut_digits: vec![Cell::new(false); columns.len()],
         }
     }
 
@@ -150,7 +162,7 @@ impl<'a> FieldParser<'a> {
         let parser = &self.time_parsers[index];
         let mut buffer;
         let plain = if separators != Separators::default()
-            && (kind.is_number() || (kind == Type::Time && parser.is_epoch()))
+            && (kind.is_number() || (kind.is_time() && parser.is_epoch()))
         {
             buffer = [0; MAX_NUMBER_BYTES];
             separators.normalize(text, &mut buffer)
@@ -159,11 +171,39 @@ impl<'a> FieldParser<'a> {
         };
 
         let invalid = || self.describe_invalid(index, text, separators);
-        if kind != Type::Time {
-            return plain.and_then(|plain| kind.parse(plain)).ok_or_else(invalid);
+        let Some(plain) = plain else { return Err(invalid()) };
+        match kind {
+            Type::Time | Type::TimeMicros => {
+                let time = parser.parse_precise(plain).ok_or_else(invalid)?;
+                self.convert_time(index, time, text)?.ok_or_else(invalid)
+            }
+            Type::Date => parser.parse_date(plain).map(Value::Date).ok_or_else(invalid),
+            Type::Json => Value::parse_json(&self.replace_nulls(index, plain)?).ok_or_else(invalid),
+            _ => kind.parse(plain).ok_or_else(invalid),
         }
-        let ms = plain.and_then(|plain| parser.parse(plain)).ok_or_else(invalid)?;
-        self.check_epoch_unit(index, ms, || truncate(text)).map(Value::Time)
+    }
+
+    /// Parses the JSON text of an object's member, which [`JsonDecoder`] has found, as the value of column `index`.
+    pub(crate) fn parse_member(&self, index: usize, member: &str) -> Result<Value, Box<DecodeError>> {
+        if self.columns()[index].kind == Type::Json {
+            return Ok(Value::from_valid_json(&self.replace_nulls(index, member)?));
+        }
+
+        match JsonDecoder::unquote(member)? {
+            Some(text) if member.starts_with('"') => self.parse_value(index, &text),
+            Some(text) => self.parse_plain(index, &text),
+            None => Ok(Value::Null),
+        }
+    }
+
+    /// Replaces each bare `NaN` and `Infinity` in a `json` column by `null`, if `null_values` allows it.
+    fn replace_nulls<'t>(&self, index: usize, json: &'t str) -> Result<Cow<'t, str>, Box<DecodeError>> {
+        if !may_have_non_finite(json) {
+            return Ok(Cow::Borrowed(json));
+        }
+        replace_non_finite(json, |word| self.is_null(word))
+            .map(Cow::Owned)
+            .map_err(|word| self.describe_invalid(index, word, Separators::default()))
     }
 
     #[cold]
@@ -172,25 +212,12 @@ impl<'a> FieldParser<'a> {
         let hint = hint::suggest_null(text).or_else(|| match kind {
             Type::Int | Type::Decimal | Type::Float => hint::suggest_for_number(text, kind, separators),
             Type::Time | Type::TimeMicros => hint::suggest_for_time(text, &self.time_parsers[index]),
-            Type::Text | Type::Bool | Type::Date | Type::Interval | Type::Json => None,
+            Type::Date => hint::suggest_for_date(text, &self.time_parsers[index]),
+            Type::Interval => Some("write it as in \"1 day 02:30:00\", \"90 min\" or \"PT1H30M\"".to_owned()),
+            Type::Json => Some("a string needs quotes; for any text, set `type = \"text\"`".to_owned()),
+            Type::Text | Type::Bool => None,
         });
         Box::new(DecodeError::InvalidValue { column: name, text: truncate(text), kind, hint })
-    }
-
-    /// Returns `ms`, unless it was evidently read in the wrong unit.
-    fn check_epoch_unit(
-        &self,
-        index: usize,
-        ms: i64,
-        text: impl FnOnce() -> String,
-    ) -> Result<i64, Box<DecodeError>> {
-        if self.checks_epoch_unit
-            && let Some(likely) = self.time_parsers[index].suggest_other_unit(ms)
-        {
-            let column = self.columns()[index].name.clone();
-            return Err(DecodeError::EpochUnit { column, text: text(), ms, likely }.into());
-        }
-        Ok(ms)
     }
 
     /// Builds a row from `values` and extracts its event time.
@@ -199,22 +226,6 @@ impl<'a> FieldParser<'a> {
         let event_ms =
             self.event_time.map(|index| self.read_event_time(index, &values[index])).transpose()?;
         Ok(Row { values, event_ms })
-    }
-
-    fn read_event_time(&self, index: usize, value: &Value) -> Result<i64, Box<DecodeError>> {
-        if let Value::Time(ms) = value {
-            return Ok(*ms);
-        }
-
-        let parser = &self.time_parsers[index];
-        let text = || truncate(&value.to_text());
-        let ms = parser.convert(value).ok_or_else(|| DecodeError::InvalidEventTime {
-            column: self.columns()[index].name.clone(),
-            text: text(),
-            format: parser.name.clone(),
-            hint: hint::suggest_for_time(&value.to_text(), parser),
-        })?;
-        self.check_epoch_unit(index, ms, text)
     }
 }
 

@@ -112,7 +112,9 @@ impl Job {
 
     /// Returns the job under `rules`.
     pub(crate) fn with_rules(&self, rules: Rules) -> Self {
-        Self { rules, ..self.clone() }
+        let mut job = Self { rules, ..self.clone() };
+        job.source.notation.rules = rules;
+        job
     }
 
     /// Returns the job with another `executors.count`, and without its user-defined functions.

@@ -60,6 +60,11 @@ impl Interval {
         days * i128::from(DAY_US) + i128::from(self.micros)
     }
 
+    /// Returns PostgreSQL's form without its plus signs, which DuckDB does not read.
+    pub(crate) fn to_portable_text(self) -> String {
+        self.to_string().replace('+', "")
+    }
+
     /// Parses PostgreSQL's form, such as `1 year 2 mons -3 days 04:05:06.5` or `90 min ago`, or that of ISO 8601, such
     /// as `P1DT2H`. A number without a unit is rejected.
     pub(crate) fn parse(text: &str) -> Option<Self> {
@@ -222,6 +227,49 @@ impl fmt::Display for Interval {
         match (self.micros % SECOND_US).abs() {
             0 => Ok(()),
             fraction => f.write_str(format!(".{fraction:06}").trim_end_matches('0')),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn intervals_are_read_and_written_as_in_postgresql() {
+        for (text, expected) in [
+            ("0 s", "00:00:00"),
+            ("1 year 14 Months, 3d 4:05:06.50", "2 years 2 mons 3 days 04:05:06.5"),
+            ("@ 90 min ago", "-01:30:00"),
+            ("-1 day 2 hours", "-1 days +02:00:00"),
+            ("-0:00:00.000001", "-00:00:00.000001"),
+            ("1.5 months 1.5 weeks", "1 mon 25 days 12:00:00"),
+            ("1.5 years", "1 year 6 mons"),
+            ("P1Y2M-3DT100H0.25S", "1 year 2 mons -3 days +100:00:00.25"),
+            ("PT1M", "00:01:00"),
+        ] {
+            assert_eq!(Interval::parse(text).unwrap().to_string(), expected);
+        }
+        for text in
+            ["", "5", "P", "PT", "P1H", "day", "1 day 2", "1:60", "1 fortnight", "3000000000 days", "1.2.3 s"]
+        {
+            assert_eq!(Interval::parse(text), None, "{text}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn both_texts_round_trip(months: i32, days: i32, micros: i64) {
+            let interval = Interval::new(months, days, micros);
+            prop_assert_eq!(Interval::parse(&interval.to_string()), Some(interval));
+            prop_assert_eq!(Interval::parse(&interval.to_portable_text()), Some(interval));
+        }
+
+        #[test]
+        fn parsing_never_panics(text in "-?P?([-+]?[0-9.]{0,22}[ :TYMDHSé]?(centuries|us|h| ago)? ?){0,4}") {
+            let _ = Interval::parse(&text);
         }
     }
 }

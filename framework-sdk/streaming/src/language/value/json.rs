@@ -26,7 +26,7 @@ impl Value {
             }
             Self::Time(_) | Self::TimeMicros(_) | Self::Date(_) | Self::Interval(_) => {
                 out.push('"');
-                self.write_text(out);
+                self.write_portable_text(out);
                 out.push('"');
             }
             Self::Text(text) => write_json_string(text, out),

@@ -166,6 +166,7 @@ mod tests {
             max_event_ms: Some(100 + i64::from(slot)),
             newest_ms: BTreeMap::new(),
             absent_columns: None,
+            cut_columns: Default::default(),
             memory_bytes: 0,
             samples: Vec::new(),
             delta: None,

@@ -63,6 +63,7 @@ impl SlotRunner {
             return Err(source_failure(SourceError::Changed { file: range.file.clone(), detail }));
         }
 
+        decoder.merge_cut(&mut progress.cut_columns);
         decoder.merge_absent(&mut progress.absent_columns);
         Ok(found - ignored)
     }

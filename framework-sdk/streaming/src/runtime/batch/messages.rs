@@ -80,6 +80,7 @@ impl SlotRunner {
             self.check_output_size(progress)?;
         }
 
+        decoder.merge_cut(&mut progress.cut_columns);
         decoder.merge_absent(&mut progress.absent_columns);
         if let Some(newest_ms) = newest_ms {
             let latest_ms = progress.newest_ms.entry(range.file.clone()).or_insert(newest_ms);

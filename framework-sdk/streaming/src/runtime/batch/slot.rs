@@ -18,7 +18,7 @@ use crate::connectors::sink::{EncodedRows, rejection_reason};
 use crate::connectors::source::decode::{DecodeError, Row};
 use crate::connectors::source::{RangeReader, RawRecords, SourceError};
 use crate::language::job::{Job, OnBadRecord, OnLate, Operator, SinkFormat};
-use crate::language::value::Value;
+use crate::language::value::{CutColumns, Value};
 use crate::operators::{GroupTable, Observed, Pipeline, StatefulOperators};
 use crate::storage::shared_dirs::{self, SharedDir};
 use crate::storage::state::{self, RowBuffer, StateError};
@@ -56,6 +56,7 @@ pub(super) struct SlotProgress {
     pub(super) newest_ms: BTreeMap<String, i64>,
     pub(super) absent_columns: Option<BTreeSet<String>>,
     dead_letters: DeadLetters,
+    pub(super) cut_columns: CutColumns,
     groups: Option<GroupTable>,
     /// The event time of the current record, if the aggregation needs it finer than in milliseconds.
     precise_time: Option<i64>,
@@ -98,6 +99,7 @@ impl SlotRunner {
         self.pipeline
             .refresh()
             .map_err(|error| SlotFailure { message: error.message, transient: error.transient })?;
+        self.pipeline.merge_cut(&mut progress.cut_columns);
 
         for (index, range) in task.ranges.iter().enumerate() {
             let head = task.heads.get(index).copied().flatten();
@@ -158,6 +160,7 @@ impl SlotRunner {
             filtered: progress.filtered,
             late: progress.late,
             bad: progress.bad,
+            cut_columns: progress.cut_columns,
             samples: progress.samples,
             max_event_ms: progress.max_event_ms,
             newest_ms: progress.newest_ms,

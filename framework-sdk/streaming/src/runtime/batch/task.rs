@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use tepui_proto::stream_status::RecordSample;
 
 use crate::language::job::Rules;
+use crate::language::value::CutColumns;
 use crate::storage::FileRef;
 use crate::storage::file_index::Fingerprint;
 use crate::storage::position::Range;
@@ -76,6 +77,8 @@ pub(crate) struct SlotResult {
     pub(crate) filtered: u64,
     pub(crate) late: u64,
     pub(crate) bad: u64,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) cut_columns: CutColumns,
     pub(crate) max_event_ms: Option<i64>,
     /// Latest event time per partition, for partitioned sources.
     #[serde(default)]

@@ -9,6 +9,7 @@
 //! All its state is in the register or derived from it, and it never publishes output before the register commits it.
 //! It has no knowledge of sockets or masters: the register, the executors and the probe are injected.
 
+mod cut_digits;
 mod early_merge;
 mod kafka;
 mod notes;
@@ -408,6 +409,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         extension.withholds_rows = self.setup.job.writes_final_rows();
 
         // A column is absent only while no slot of any batch has seen it.
+        extension.cut_columns.extend(results.iter().flat_map(|result| result.cut_columns.clone()));
         let absent = results.iter().map(|result| &result.absent_columns).chain([&extension.absent_columns]);
         extension.absent_columns = absent.flatten().cloned().reduce(|left, right| &left & &right);
 

@@ -8,9 +8,14 @@
 //! | `float` | `f64` or `f32` |
 //! | `bool` | `bool` |
 //! | `time` | `i64` or `u64` (milliseconds since the Unix epoch), or RFC 3339 text |
+//! | `time_us` | `i64` or `u64` (microseconds since the Unix epoch), or RFC 3339 text |
+//! | `date` | text such as `2024-03-01`: a `String`, or the date type of `jiff` or `chrono` |
+//! | `interval` | text such as `1 day 02:00:00` or `P1DT2H` |
+//! | `json` | any type that serde reads from the JSON; `Box<RawValue>` keeps every digit and the order of members |
 //!
 //! A nullable value is an `Option`.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::slice;
 
@@ -21,6 +26,7 @@ use serde::de::{
 };
 use serde::{Serialize, forward_to_deserialize_any};
 use serde_json::Value as Json;
+use serde_json::value::RawValue;
 
 use crate::language::job::CallError;
 use crate::language::value::{Column, Type, Value, parse_decimal};
@@ -39,9 +45,20 @@ pub(super) fn write<T: Serialize>(record: &T, columns: &[Column]) -> Result<Vec<
         Err(error) => return Err(CallError::Serde(error.into()).into()),
     };
 
+    // A tree of JSON values sorts members and rounds numbers, so `json` columns are taken from the text.
+    let mut texts: BTreeMap<String, Box<RawValue>> = BTreeMap::new();
+    if columns.iter().any(|column| column.kind == Type::Json) {
+        let parsed = serde_json::to_string(record).and_then(|text| serde_json::from_str(&text));
+        texts = parsed.map_err(|error| CallError::Serde(error.into()))?;
+    }
+
     let mut row = Vec::with_capacity(columns.len());
     for Column { name, kind } in columns {
         let field = fields.remove(name).unwrap_or_default();
+        if *kind == Type::Json {
+            row.push(texts.get(name).map_or(Value::Null, |text| Value::from_valid_json(text.get())));
+            continue;
+        }
         row.push(
             json_to_value(field, *kind)
                 .ok_or_else(|| CallError::InvalidValue { column: name.clone(), kind: *kind })?,
@@ -62,10 +79,13 @@ fn json_to_value(field: Json, kind: Type) -> Option<Value> {
         (Type::Int, Json::Number(number)) => number.as_i64().map(Value::Int),
         (Type::Float, Json::Number(number)) => number.as_f64().and_then(Value::float),
         (Type::Time, Json::Number(number)) => number.as_i64().map(Value::Time),
+        (Type::TimeMicros, Json::Number(number)) => number.as_i64().map(Value::TimeMicros),
         (Type::Decimal, Json::Number(number)) => {
             parse_decimal(&format!("{:.6}", number.as_f64()?)).map(Value::Decimal)
         }
-        (Type::Decimal | Type::Time, Json::String(text)) => kind.parse(&text),
+        (Type::Decimal | Type::Time | Type::TimeMicros | Type::Date | Type::Interval, Json::String(text)) => {
+            kind.parse(&text)
+        }
         _ => None,
     }
 }
@@ -113,7 +133,7 @@ fn sample_value(kind: Type) -> Value {
         Type::TimeMicros => Value::TimeMicros(0),
         Type::Date => Value::Date(0),
         Type::Interval => Value::Interval(Default::default()),
-        Type::Json => Value::Null,
+        Type::Json => Value::Json("{}".to_owned()),
     }
 }
 
@@ -194,7 +214,13 @@ impl<'de> MapAccess<'de> for RowDeserializer<'_> {
             return Err(RecordError::custom("the record has fewer values than columns"));
         };
 
-        seed.deserialize(FieldDeserializer(value)).map_err(|error| RecordError {
+        let field = match value {
+            Value::Json(text) => seed
+                .deserialize(&mut serde_json::Deserializer::from_reader(text.as_bytes()))
+                .map_err(RecordError::custom),
+            other => seed.deserialize(FieldDeserializer(other)),
+        };
+        field.map_err(|error| RecordError {
             message: format!("column `{}` ({}): {error}", column.name, column.kind),
             ..error
         })
@@ -213,7 +239,7 @@ impl FieldDeserializer {
 
     fn deserialize_integer<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
         match self.0 {
-            Value::Time(ms) => visitor.visit_i64(ms),
+            Value::Time(ticks) | Value::TimeMicros(ticks) => visitor.visit_i64(ticks),
             _ => self.deserialize_any(visitor),
         }
     }
@@ -422,6 +448,38 @@ mod tests {
         assert_eq!(mismatches::<Strict>(&columns[..2], false), ["column `int` has no matching record field"]);
         assert!(mismatches::<String>(&columns, false)[0].starts_with("the record type has no named fields"));
         assert_eq!(mismatches::<std::collections::BTreeMap<String, Json>>(&columns, true), [""; 0]);
+    }
+
+    #[test]
+    fn dates_microseconds_intervals_and_json_pass_through_a_record() {
+        #[derive(Serialize, Deserialize)]
+        struct Order {
+            day: String,
+            us: i64,
+            wait: String,
+            raw: Box<RawValue>,
+            sizes: Vec<u8>,
+            extra: Option<Json>,
+        }
+
+        let fields = [
+            ("day", Type::Date, "2024-03-01"),
+            ("us", Type::TimeMicros, "1970-01-01T00:00:00.000007Z"),
+            ("wait", Type::Interval, "1 mon 00:00:01"),
+            ("raw", Type::Json, r#"{"z":123456789012345678901234567890,"a":[null,1.10]}"#),
+            ("sizes", Type::Json, "[1,2]"),
+            ("extra", Type::Json, "null"),
+        ];
+        let columns = columns(&fields.map(|(name, kind, _)| (name, kind)));
+        let row = fields.map(|(_, kind, text)| kind.parse(text).unwrap()).to_vec();
+        assert_eq!(mismatches::<Order>(&columns, true), Vec::<String>::new());
+
+        let order: Order = read(&columns, row.clone()).unwrap();
+        assert_eq!(
+            (order.day.as_str(), order.us, order.sizes.as_slice()),
+            ("2024-03-01", 7, [1, 2].as_slice())
+        );
+        assert_eq!(write(&order, &columns).unwrap(), row);
     }
 
     proptest! {

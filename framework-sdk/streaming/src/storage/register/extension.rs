@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{EndOffsets, Register, WaitingOutput};
 use crate::language::job::{Input, Job, Rules};
+use crate::language::value::CutColumns;
 use crate::storage::FileRef;
 use crate::storage::file_index::IndexSnapshot;
 use crate::storage::wal::endpoint::WalEndpoint;
@@ -55,6 +56,9 @@ pub(crate) struct RegisterExtension {
     /// PostgreSQL has rejected rows of the last batch. They are counted, and their dead letters are stored.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) rejections_counted: bool,
+    /// The columns of which any batch has cut digits.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) cut_columns: CutColumns,
     /// What an operator should know about the job.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) notes: Vec<String>,

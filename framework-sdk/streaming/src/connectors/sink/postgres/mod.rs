@@ -14,6 +14,7 @@
 //!
 //! ```text
 //! publisher.rs  publishes one batch
+//! dates.rs      times that go into date columns
 //! session.rs    connection setup and timeouts; tls.rs: its TLS configuration
 //! sql.rs        the SQL statements of a job
 //! rejections.rs applies a batch without the rows that the server rejects, and records those
@@ -22,6 +23,7 @@
 //! ```
 
 mod copy_text;
+mod dates;
 mod error;
 mod publisher;
 mod rejections;

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::SinkExt as _;
 
 use super::copy_text::LineConverter;
+use super::dates::DateCheck;
 use super::error::BatchError;
 use super::rejections::{self, Rejection};
 use super::session::{RESPONSE_TIMEOUT, Session, await_response};
@@ -26,6 +27,7 @@ pub(crate) struct PostgresPublisher {
     target: PostgresTable,
     staging: StorageLocation,
     statements: Statements,
+    dates: DateCheck,
     /// A session outside a transaction. One that has failed is never put back: closing it rolls back.
     session: Option<Session>,
     /// Time to apply a batch, beyond a millisecond per row. It doubles whenever it expires, because a slow server looks
@@ -70,6 +72,7 @@ impl PostgresPublisher {
             target: target.clone(),
             staging,
             statements,
+            dates: DateCheck::new(job),
             session: None,
             marked_batch: 0,
             apply_timeout: RESPONSE_TIMEOUT,
@@ -140,6 +143,11 @@ impl PostgresPublisher {
         }
     }
 
+    /// Returns what the job's status should say about the table.
+    pub(crate) fn note(&self) -> Option<String> {
+        self.dates.note()
+    }
+
     async fn take_session(&mut self) -> Result<Session, PublishError> {
         match self.session.take().filter(|session| !session.client.is_closed()) {
             Some(session) => Ok(session),
@@ -153,6 +161,7 @@ impl PostgresPublisher {
     /// Reads the marker and returns whether the last committed batch has been applied.
     async fn is_published(&mut self, register: &Register) -> Result<bool, PublishError> {
         let session = self.take_session().await?;
+        self.dates.run(&session, &self.statements.table, register.committed.batch == 0).await?;
         let row = session.run_transaction(&sql::select_marker(register)).await?;
         self.session = Some(session);
 

@@ -1,8 +1,9 @@
 //! Hints for invalid values: the job file key that would make a value readable.
 
+use crate::connectors::parquet::HYBRID_CALENDAR_MARK;
 use crate::language::time::{self, TimeParser, Zone};
 use crate::language::value::Type;
-use crate::language::value::number::{MAX_NUMBER_BYTES, Separators};
+use crate::language::value::number::{MAX_NUMBER_BYTES, Separators, split_digits};
 
 /// What other tools write for a missing or non-finite value, in lowercase and without a sign.
 const NULL_MARKERS: [&str; 15] =
@@ -59,6 +60,18 @@ pub(super) fn suggest_for_number(text: &str, kind: Type, declared: Separators) -
 
 /// Returns the hint for an invalid time.
 pub(super) fn suggest_for_time(text: &str, parser: &TimeParser) -> Option<String> {
+    if text.ends_with(HYBRID_CALENDAR_MARK) {
+        return Some(
+            "before 1900, its meaning depends on Spark's time zone; rewrite the file with Spark, with \
+             `datetimeRebaseModeInWrite` and `int96RebaseModeInWrite` set to CORRECTED"
+                .to_owned(),
+        );
+    }
+    if has_unsupported_year(text) {
+        return Some(
+            "the years 0000 to 9999 are read; set `type = \"text\"`, or add it to `null_values`".to_owned(),
+        );
+    }
     if parser.clone().with_default_zone(Some(Zone::utc())).parse(text).is_some() {
         return Some("it has no offset; set `zone`, such as \"UTC\" or \"Europe/Berlin\"".to_owned());
     }
@@ -71,4 +84,30 @@ pub(super) fn suggest_for_time(text: &str, parser: &TimeParser) -> Option<String
     text.contains(|c: char| c.is_ascii_digit()).then(|| {
         "if the date exists, set `format` to its strftime pattern, such as \"%d/%m/%Y %H:%M:%S\"".to_owned()
     })
+}
+
+/// Returns the hint for an invalid date.
+pub(super) fn suggest_for_date(text: &str, parser: &TimeParser) -> Option<String> {
+    if parser.clone().with_default_zone(Some(Zone::utc())).parse(text).is_some() {
+        return Some(
+            "it has a time of day; set `type = \"time\"`, and cast it to a date in a `map`".to_owned(),
+        );
+    }
+    if has_unsupported_year(text) || parser.name.contains('%') {
+        return suggest_for_time(text, parser);
+    }
+
+    let remedy = match text.trim().parse::<u32>() {
+        Ok(..100_000) => "if it counts the days since 1970, set `format = \"unix_days\"`",
+        Ok(10_000_101..=99_991_231) => "if it is year, month and day, set `format = \"%Y%m%d\"`",
+        _ => "if the date exists, set `format` to its strftime pattern, such as \"%d/%m/%Y\"",
+    };
+    text.contains(|c: char| c.is_ascii_digit()).then(|| remedy.to_owned())
+}
+
+/// Recognizes ISO 8601 with a year that is negative or has more than four digits.
+fn has_unsupported_year(text: &str) -> bool {
+    let (year, rest) = split_digits(text.strip_prefix(['-', '+']).unwrap_or(text));
+    let is_date = rest.starts_with('-') && rest.as_bytes().get(3) == Some(&b'-');
+    is_date && (year.len() > 4 || (text.starts_with('-') && !year.is_empty()))
 }

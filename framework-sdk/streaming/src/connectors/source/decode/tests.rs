@@ -39,6 +39,53 @@ fn a_reused_value_does_not_affect_the_next() {
 }
 
 #[test]
+fn a_date_is_read_as_written_in_every_format_and_zone() {
+    let berlin = "zone = 'Europe/Berlin'";
+    for (format, text) in [
+        ("rfc3339", "2024-03-01"),
+        ("rfc3339", "March 1, 2024"),
+        ("rfc3339", "2024-03-01T00:00:00+09:00"),
+        ("%d.%m.%Y", "1.3.2024"),
+        ("%d.%m.%Y", "2024-03-01"),
+        ("%Y%m%d", "20240301"),
+        ("%d/%m/%Y %R %z", "01/03/2024 23:30 -0800"),
+        ("unix_days", "19783"),
+        ("unix_ms", "1709251200000"),
+    ] {
+        let column = format!("type = 'date', format = '{format}'");
+        assert_eq!(decode(berlin, &column, text).unwrap(), "2024-03-01", "{text}");
+    }
+
+    for (text, hint) in [
+        ("2024-03-01 10:00", "a time of day"),
+        ("2024-02-30", "if the date exists"),
+        ("01/03/2024", "strftime"),
+        ("19783", "unix_days"),
+        ("5881580-07-11", "0000 to 9999"),
+    ] {
+        let error = decode(berlin, "type = 'date'", text).unwrap_err().to_string();
+        assert!(error.contains(hint), "{error}");
+    }
+    assert!(parse_job("", "type = 'date', zone = 'UTC'").unwrap_err().to_string().contains("every zone"));
+}
+
+#[test]
+fn microseconds_are_kept_in_every_format() {
+    for (format, text, expected) in [
+        ("rfc3339", "2024-03-01 11:00:00.000007", "2024-03-01T10:00:00.000007Z"),
+        ("rfc3339", "1 Mar 2024 10:00:00,12345 GMT", "2024-03-01T10:00:00.123450Z"),
+        ("%d.%m.%Y %T%.f", "01.03.2024 11:00:00.000007", "2024-03-01T10:00:00.000007Z"),
+        ("unix_s", "1709287200.000007", "2024-03-01T10:00:00.000007Z"),
+        ("unix_ms", "-0.0015", "1969-12-31T23:59:59.999998Z"),
+        ("unix_us", "253402300799999999", "9999-12-31T23:59:59.999999Z"),
+        ("unix_ns", "1709287200000007999", "2024-03-01T10:00:00.000007Z"),
+    ] {
+        let column = format!("type = 'time_us', format = '{format}'");
+        assert_eq!(decode("zone = 'Europe/Berlin'", &column, text).unwrap(), expected, "{text}");
+    }
+}
+
+#[test]
 fn separators_apply_only_where_they_are_well_placed() {
     let german = "decimal_comma = true\nthousands_separator = '.'";
     for (keys, text, expected) in [

@@ -16,7 +16,7 @@ use super::totals;
 use crate::connectors::source::SourceError;
 use crate::connectors::source::decode::{DecodeError, FieldParser, Row};
 use crate::language::job::{FileFormat, Source};
-use crate::language::value::{Type, Value};
+use crate::language::value::{CutColumns, Type, Value};
 
 /// Consecutive records, and the layout of their file.
 pub(crate) struct RangeData {
@@ -121,6 +121,11 @@ impl<'a> RecordDecoder<'a> {
         self.spare = values;
     }
 
+    /// See [`FieldParser::merge_cut`].
+    pub(crate) fn merge_cut(&self, cut: &mut CutColumns) {
+        self.parser.merge_cut(cut);
+    }
+
     /// Intersects `absent` with the columns that no JSON record had.
     pub(crate) fn merge_absent(&self, absent: &mut Option<BTreeSet<String>>) {
         if let Some(json) = &self.json {
@@ -160,7 +165,7 @@ impl<'a> RecordDecoder<'a> {
             }
             None if strip_bom(record).trim_ascii_start().is_empty() => return Decoded::Ignored,
             None => match (utf8.or_else(|| str::from_utf8(record).ok()), &self.json) {
-                (None, _) => Err(FormatError::Encoding(UTF_8.name()).into()),
+                (None, _) => Err(self.explain_encoding(record)),
                 (Some(_), Some(json)) => self.read_members(json, strip_bom(record)),
                 (Some(line), None) => {
                     self.read_groups(line.trim_start_matches('\u{feff}').trim_end_matches('\r'))
@@ -169,6 +174,18 @@ impl<'a> RecordDecoder<'a> {
         };
 
         values.and_then(|values| self.parser.build_row(values)).map_or_else(Decoded::Bad, Decoded::Row)
+    }
+
+    /// Returns the error for a record that is not UTF-8.
+    fn explain_encoding(&self, record: &[u8]) -> Box<DecodeError> {
+        let (FileFormat::Parquet, Some(json)) = (self.layout.format, &self.json) else {
+            return FormatError::Encoding(UTF_8.name()).into();
+        };
+
+        let text = String::from_utf8_lossy(record);
+        let members = json.members(text.as_bytes()).unwrap_or_default();
+        let index = members.iter().position(|member| member.is_some_and(|text| text.contains('\u{fffd}')));
+        DecodeError::Binary(self.source.columns[index.unwrap_or(0)].name.clone()).into()
     }
 
     /// Recognizes empty rows, repeated headers and total rows.
@@ -313,6 +330,11 @@ impl<'a> RecordDecoder<'a> {
                 values.push(self.read_partition(index)?);
                 continue;
             };
+            // Parquet has JSON text in strings.
+            if self.source.columns[index].kind == Type::Json && !is_parquet {
+                values.push(self.parser.parse_member(index, member)?);
+                continue;
+            }
             values.push(match JsonDecoder::unquote(member)? {
                 None => Value::Null,
                 // Unlike CSV, these formats distinguish an empty string from null.

@@ -11,6 +11,7 @@ use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Vis
 use serde_json::value::RawValue;
 use smallvec::SmallVec;
 
+use super::non_finite::{mask_non_finite, unmask};
 use crate::connectors::source::decode::DecodeError;
 
 /// Maximum nesting of a column, which bounds the recursion.
@@ -45,8 +46,25 @@ impl JsonDecoder {
         }
     }
 
-    /// Returns the JSON text of each column, or `None` if the object lacks it.
+    /// Returns the JSON text of each column, or `None` if the object lacks it. The text may have a bare `NaN` or
+    /// `Infinity`.
     pub(crate) fn members<'m>(&self, text: &'m [u8]) -> Result<Members<'m>, serde_json::Error> {
+        self.read_valid(text).or_else(|error| self.read_non_finite(text, error))
+    }
+
+    #[cold]
+    fn read_non_finite<'m>(
+        &self,
+        text: &'m [u8],
+        error: serde_json::Error,
+    ) -> Result<Members<'m>, serde_json::Error> {
+        let masked = mask_non_finite(text).ok_or(error)?;
+        let members = self.read_valid(&masked)?;
+        Ok(members.iter().map(|member| unmask((*member)?, &masked, text)).collect())
+    }
+
+    #[inline]
+    fn read_valid<'m>(&self, text: &'m [u8]) -> Result<Members<'m>, serde_json::Error> {
         // One UTF-8 check is faster than one per string. Invalid bytes are tolerated in members that are not read.
         match str::from_utf8(text) {
             Ok(text) => self.read_object(serde_json::Deserializer::from_str(text)),

@@ -10,6 +10,7 @@
 //! header.rs     detection of delimiter and header
 //! tokenizer.rs  CSV syntax
 //! json.rs       JSON objects, also of Kafka and receivers
+//! non_finite.rs the bare NaN and Infinity in JSON
 //! decoder.rs    records → rows
 //! totals.rs     the total row of a spreadsheet
 //! sample.rs     reading a file outside a batch
@@ -23,6 +24,7 @@ mod header;
 mod json;
 pub(super) mod layout;
 mod name;
+mod non_finite;
 mod sample;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -35,6 +37,7 @@ pub(crate) use error::{FormatError, bad_record};
 pub(crate) use json::JsonDecoder;
 pub(crate) use layout::Layout;
 pub(crate) use name::{classify, partition_values};
+pub(crate) use non_finite::{may_have_non_finite, replace_non_finite};
 pub use sample::read_file_in_batches;
 pub(crate) use sample::{decode_sample, sniff};
 pub(crate) use tokenizer::csv_message_fields;

@@ -8,7 +8,7 @@ use krafka::ConsumerRecord;
 use crate::connectors::source::decode::{DecodeError, FieldParser, Row};
 use crate::connectors::source::format::{JsonDecoder, csv_message_fields};
 use crate::language::job::{MessageFormat, Source, Taken};
-use crate::language::value::Value;
+use crate::language::value::{CutColumns, Value};
 
 /// The timestamp of a message that has none.
 const NO_TIMESTAMP: i64 = -1;
@@ -84,6 +84,11 @@ impl<'a> MessageDecoder<'a> {
         Self { parser: self.parser.with_legacy(legacy), ..self }
     }
 
+    /// See [`FieldParser::merge_cut`].
+    pub(crate) fn merge_cut(&self, cut: &mut CutColumns) {
+        self.parser.merge_cut(cut);
+    }
+
     /// Narrows `absent` to the JSON columns that no decoded message had.
     pub(crate) fn merge_absent(&self, absent: &mut Option<BTreeSet<String>>) {
         self.json.merge_absent(absent);
@@ -105,7 +110,7 @@ impl<'a> MessageDecoder<'a> {
         for (index, part) in self.parts.iter().enumerate() {
             values.push(match part {
                 Taken::Value => match (members.next().flatten(), fields.next().flatten()) {
-                    (Some(member), _) => self.parse_member(index, member)?,
+                    (Some(member), _) => self.parser.parse_member(index, member)?,
                     (None, Some(text)) => self.parser.parse_value(index, &text)?,
                     (None, None) => Value::Null,
                 },
@@ -124,14 +129,6 @@ impl<'a> MessageDecoder<'a> {
         }
 
         self.parser.build_row(values)
-    }
-
-    fn parse_member(&self, index: usize, member: &str) -> Result<Value, Box<DecodeError>> {
-        match JsonDecoder::unquote(member)? {
-            Some(text) if member.starts_with('"') => self.parser.parse_value(index, &text),
-            Some(text) => self.parser.parse_plain(index, &text),
-            None => Ok(Value::Null),
-        }
     }
 }
 

@@ -76,7 +76,7 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
     let secrets = read_secrets(&mut root);
     let slots = root.integer("slots", 4, 1, MAX_SLOTS);
 
-    let source = root.section("source", read_source);
+    let mut source = root.section("source", read_source);
     let mut columns = source.columns.clone();
     let tables = root.named_sections("tables", MAX_TABLES, join::read_table);
     let operators = root.sections("operators", MAX_OPERATORS, |section| {
@@ -89,6 +89,7 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
         .has("deduplicate")
         .then(|| root.section("deduplicate", |s| Deduplicate::read(s, &columns, source.finite)));
     let aggregate = aggregate::read_aggregate(&mut root, &columns, source.event_time.is_some());
+    source.notation.window_zone = aggregate.as_ref().and_then(|aggregate| aggregate.zone.clone());
 
     let checkpoint = root.section("checkpoint", |s| Checkpoint::read(s, &name));
     let output = output_columns(columns, aggregate.as_ref());

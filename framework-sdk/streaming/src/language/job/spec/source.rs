@@ -86,6 +86,8 @@ pub enum TimeFormat {
     UnixNs,
     /// A `strftime` pattern, which the source's [`Notation`] holds.
     Pattern,
+    /// Days since 1970-01-01.
+    UnixDays,
 }
 
 /// What happens to a record that does not match its declared types.
@@ -185,6 +187,7 @@ pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
     let event_time = section
         .has("event_time")
         .then(|| section.section("event_time", |s| read_event_time(s, &columns, &mut notation)));
+    notation.check_years(section, finite);
     Source { input, finite, columns, null_values, event_time, on_bad_record, notation }
 }
 
@@ -271,8 +274,9 @@ fn read_event_time(section: &mut Section<'_>, columns: &[Column], notation: &mut
             section.report("column", format!("unknown column `{column}`{}", expr::available_columns(columns)))
         }
         Some(found) => {
+            notation::reject_zone_of_date(section, found);
             let matches_format = match found.kind {
-                Type::Text | Type::Time => true,
+                Type::Text | Type::Time | Type::TimeMicros | Type::Date => true,
                 Type::Int if format == TimeFormat::Pattern => true,
                 kind => kind.is_number() && notation.time_parser(&column).is_epoch(),
             };
@@ -280,7 +284,7 @@ fn read_event_time(section: &mut Section<'_>, columns: &[Column], notation: &mut
                 section.report(
                     "column",
                     format!(
-                        "column `{column}` of type {} does not match `format`: it must be time or text, \
+                        "column `{column}` of type {} does not match `format`: it must be time, time_us, date or text, \
                          or a number with the format unix_s, unix_ms, unix_us or unix_ns",
                         found.kind
                     ),

@@ -1,10 +1,12 @@
 //! The notes in a job's status: input that was skipped or dropped, and anything else that may surprise an operator.
 
+use super::cut_digits::describe_cut_digits;
 use super::output::list_output_notes;
 use super::{Engine, MAX_ERROR_CHARS};
 use crate::connectors::source::SourceError;
 use crate::language::job::{Input, Job, OnLate};
 use crate::runtime::driver::EngineError;
+use crate::runtime::driver::publisher::Publisher;
 use crate::runtime::receiver;
 use crate::storage::register::{Register, RegisterExtension};
 
@@ -22,6 +24,10 @@ impl<S, X, P> Engine<S, X, P> {
             notes.push(format!("these declared columns are in no JSON record, and always null: `{names}`"));
         }
         notes.extend(files.iter().flat_map(|files| files.notes()));
+        notes.extend(describe_cut_digits(job, &extension.cut_columns));
+        if let Publisher::Postgres(sink) = &self.publisher {
+            notes.extend(sink.note());
+        }
         notes.extend(receiver::describe_stopped_receiver(job));
         notes.extend(receiver::describe_gone_agents(job));
         let last_rows: u64 = register.committed.outputs.iter().map(|file| file.rows).sum();

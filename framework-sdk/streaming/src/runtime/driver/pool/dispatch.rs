@@ -297,6 +297,7 @@ mod tests {
             max_event_ms: None,
             newest_ms: BTreeMap::new(),
             absent_columns: None,
+            cut_columns: Default::default(),
             memory_bytes: 0,
             samples: Vec::new(),
             delta: None,

@@ -1,5 +1,9 @@
 //! In-process tests of values as people write them, from the input file to the output.
 
+mod postgres;
+mod read_back;
+mod types;
+
 use std::fs;
 
 use crate::language::job::Job;

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 
 use super::TimeFormat;
+use crate::language::job::Rules;
 use crate::language::job::parse::read_zone;
 use crate::language::job::parse::section::Section;
-use crate::language::time::{TimeParser, Zone};
+use crate::language::time::{TimeParser, Zone, parse_date};
 use crate::language::value::number::Separators;
 use crate::language::value::{Column, Type};
 
@@ -23,6 +24,10 @@ pub struct Notation {
     zone: Option<Zone>,
     /// The format and zone of each column that holds times.
     times: BTreeMap<String, TimeParser>,
+    /// The zone of the job's windows. An event time that is a date is its midnight there, and so in its own day.
+    pub(crate) window_zone: Option<Zone>,
+    /// The job's rules, which determine how old dates in Parquet files are rendered.
+    pub(crate) rules: Rules,
 }
 
 impl Notation {
@@ -40,16 +45,21 @@ impl Notation {
             separators: Separators { decimal_comma, thousands },
             trusts_epoch_unit: !section.boolean("check_epoch_unit", true),
             zone: read_zone(section),
-            times: BTreeMap::new(),
+            ..Self::default()
         }
     }
 
     /// Reads the keys of one entry of `columns`.
     pub(crate) fn read_column(&mut self, section: &mut Section<'_>, column: &Column) {
-        if let Some(key) = ["format", "zone"].into_iter().find(|key| section.has(key)) {
-            if column.kind != Type::Time {
-                section.report(key, format!("needs `type = \"time\"`, but the column is {}", column.kind));
+        if let Some(key) = ["format", "zone", "first_day"].into_iter().find(|key| section.has(key)) {
+            if !column.kind.is_time_or_date() {
+                let message = format!(
+                    "needs `type = \"time\"`, \"time_us\" or \"date\", but the column is {}",
+                    column.kind
+                );
+                section.report(key, message);
             }
+            reject_zone_of_date(section, column);
             self.read_time_keys(section, &column.name);
         }
     }
@@ -58,7 +68,12 @@ impl Notation {
     pub(super) fn read_time_keys(&mut self, section: &mut Section<'_>, column: &str) -> TimeFormat {
         let parser = self.times.entry(column.to_owned()).or_default();
         let zones = [parser.zone.clone(), read_zone(section)];
-        match section.optional_text("format").map(|name| TimeParser::new(&name)) {
+        let first_day = read_first_day(section);
+        let create = |name: String| match first_day.and_then(|day| TimeParser::without_year(&name, day)) {
+            Some(parser) => Ok(parser),
+            None => TimeParser::new(&name),
+        };
+        match section.optional_text("format").map(create) {
             Some(Ok(found)) if parser.format == TimeFormat::Rfc3339 => *parser = found,
             Some(Ok(found)) if found.name != parser.name => {
                 section
@@ -66,6 +81,13 @@ impl Notation {
             }
             Some(Err(error)) => section.report("format", error.to_string()),
             _ => {}
+        }
+
+        if first_day.is_some() && parser.first_day != first_day {
+            section.report(
+                "first_day",
+                "needs a `format` that has a month and a day but no year, such as \"%b %e %T\"",
+            );
         }
 
         for zone in zones.into_iter().flatten() {
@@ -78,8 +100,40 @@ impl Notation {
         parser.format
     }
 
+    /// Reports a time without a year in an unbounded source, whose records would be misdated after twelve months.
+    pub(super) fn check_years(&self, section: &mut Section<'_>, is_finite: bool) {
+        if let Some((column, _)) = self.times.iter().find(|(_, parser)| parser.first_day.is_some())
+            && !is_finite
+        {
+            let message = format!(
+                "must be true, because `first_day` gives column `{column}` its year for twelve months only; or make \
+                 the log write years, as RFC 5424 does"
+            );
+            section.report("finite", message);
+        }
+    }
+
     /// Returns the parser for the times in `column`.
     pub(crate) fn time_parser(&self, column: &str) -> TimeParser {
         self.times.get(column).cloned().unwrap_or_default().with_default_zone(self.zone.clone())
     }
+}
+
+/// Reports a `zone` in a section about a `date` column.
+pub(super) fn reject_zone_of_date(section: &mut Section<'_>, column: &Column) {
+    if column.kind == Type::Date && section.has("zone") {
+        let name = &column.name;
+        section.report(
+            "zone",
+            format!("column `{name}` is a date, which is the same in every zone; remove this key"),
+        );
+    }
+}
+
+fn read_first_day(section: &mut Section<'_>) -> Option<i32> {
+    let day = parse_date(&section.optional_text("first_day")?);
+    if day.is_none() {
+        section.report("first_day", "must be a date such as \"2024-11-01\"");
+    }
+    day
 }

@@ -1,0 +1,221 @@
+//! Cursors over column chunks. Each decodes a bounded number of entries at a time, however long a list is.
+//!
+//! The library reads a repeated column by whole rows, and a few bytes of a page can describe a row of billions of
+//! entries. So the repetition levels are removed from each page and decoded here, and the library sees a flat column.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use parquet::basic::Encoding;
+use parquet::column::page::{Page, PageMetadata, PageReader};
+use parquet::column::reader::{ColumnReader, ColumnReaderImpl, get_column_reader};
+use parquet::data_type::DataType;
+use parquet::errors::ParquetError;
+use parquet::schema::types::ColumnDescriptor;
+use tepui_std_ext::sync::lock;
+
+use super::corrupt;
+use super::levels::LevelDecoder;
+use super::reader::convert_error;
+use super::render::PhysicalValue;
+use super::schema::Annotation;
+
+/// Number of entries of a column that are decoded at a time.
+const DECODE_ENTRIES: usize = 256;
+
+/// The repetition levels of the pages that the library has read, and that are not used up.
+type PendingLevels = Arc<Mutex<VecDeque<LevelDecoder>>>;
+
+/// Where an entry of a column belongs in its row.
+#[derive(Clone, Copy)]
+pub(super) struct Levels {
+    /// How many of the optional and repeated fields on the column's path are present.
+    pub(super) definition: i16,
+    /// The depth of the list that the entry continues. 0 begins a row.
+    pub(super) repetition: i16,
+}
+
+/// A position in a column chunk.
+pub(super) trait ColumnCursor: Send {
+    /// Returns the levels of the next entry, or `None` at the end of the chunk.
+    fn peek(&mut self) -> io::Result<Option<Levels>>;
+
+    /// Renders the next entry, which is `null` if it has no value, and moves on.
+    fn render_next(&mut self, annotation: Annotation, out: &mut Vec<u8>) -> io::Result<()>;
+}
+
+pub(super) fn open_cursor(column: &ColumnDescriptor, pages: Box<dyn PageReader>) -> Box<dyn ColumnCursor> {
+    let level = column.max_def_level();
+    let pending = (column.max_rep_level() > 0).then(PendingLevels::default);
+    let pages = Box::new(CheckedPages {
+        pages,
+        has_dictionary: false,
+        max_repetition: column.max_rep_level(),
+        pending: pending.clone(),
+    });
+
+    let flat = ColumnDescriptor::new(column.self_type_ptr(), level, 0, column.path().clone());
+    match get_column_reader(Arc::new(flat), pages) {
+        ColumnReader::BoolColumnReader(reader) => Box::new(TypedCursor::new(reader, level, pending)),
+        ColumnReader::Int32ColumnReader(reader) => Box::new(TypedCursor::new(reader, level, pending)),
+        ColumnReader::Int64ColumnReader(reader) => Box::new(TypedCursor::new(reader, level, pending)),
+        ColumnReader::Int96ColumnReader(reader) => Box::new(TypedCursor::new(reader, level, pending)),
+        ColumnReader::FloatColumnReader(reader) => Box::new(TypedCursor::new(reader, level, pending)),
+        ColumnReader::DoubleColumnReader(reader) => Box::new(TypedCursor::new(reader, level, pending)),
+        ColumnReader::ByteArrayColumnReader(reader) => Box::new(TypedCursor::new(reader, level, pending)),
+        ColumnReader::FixedLenByteArrayColumnReader(reader) => {
+            Box::new(TypedCursor::new(reader, level, pending))
+        }
+    }
+}
+
+/// The vectors hold what is decoded and not yet rendered, the next entry last.
+struct TypedCursor<T: DataType> {
+    reader: ColumnReaderImpl<T>,
+    /// The definition level of a value that is not null.
+    max_level: i16,
+    /// `None` if the column is in no list.
+    pending: Option<PendingLevels>,
+    definitions: Vec<i16>,
+    repetitions: Vec<i16>,
+    /// Only for the entries that are not null.
+    values: Vec<T::T>,
+}
+
+impl<T: DataType> TypedCursor<T> {
+    fn new(reader: ColumnReaderImpl<T>, max_level: i16, pending: Option<PendingLevels>) -> Self {
+        Self {
+            reader,
+            max_level,
+            pending,
+            definitions: Vec::new(),
+            repetitions: Vec::new(),
+            values: Vec::new(),
+        }
+    }
+
+    fn decode_more(&mut self) -> io::Result<()> {
+        let decoded =
+            self.reader.read_records(DECODE_ENTRIES, Some(&mut self.definitions), None, &mut self.values);
+        let count = decoded.map_err(convert_error)?.0;
+        // A required column stores no levels.
+        self.definitions.resize(count, 0);
+        self.definitions.reverse();
+        self.values.reverse();
+
+        match &self.pending {
+            Some(pending) => decode_repetitions(pending, count, &mut self.repetitions),
+            None => Ok(()),
+        }
+    }
+}
+
+fn decode_repetitions(pending: &PendingLevels, count: usize, levels: &mut Vec<i16>) -> io::Result<()> {
+    let mut pages = lock(pending);
+    while levels.len() < count {
+        let page = pages.front_mut().ok_or_else(|| corrupt("a list has too few repetition levels"))?;
+        match page.next_level()? {
+            Some(level) => levels.push(level),
+            None => drop(pages.pop_front()),
+        }
+    }
+    levels.reverse();
+    Ok(())
+}
+
+impl<T: DataType<T: PhysicalValue>> ColumnCursor for TypedCursor<T> {
+    fn peek(&mut self) -> io::Result<Option<Levels>> {
+        if self.definitions.is_empty() {
+            self.decode_more()?;
+        }
+        let repetition = self.repetitions.last().copied().unwrap_or(0);
+        Ok(self.definitions.last().map(|&definition| Levels { definition, repetition }))
+    }
+
+    fn render_next(&mut self, annotation: Annotation, out: &mut Vec<u8>) -> io::Result<()> {
+        if self.definitions.is_empty() {
+            self.decode_more()?;
+        }
+
+        self.repetitions.pop();
+        let value = match self.definitions.pop() {
+            Some(level) if level < self.max_level => return io::Write::write_all(out, b"null"),
+            Some(level) if level == self.max_level => self.values.pop(),
+            _ => None,
+        };
+        value.ok_or_else(|| corrupt("a column has fewer values than rows"))?.render(annotation, out)
+    }
+}
+
+/// Removes the repetition levels from pages, and checks dictionaries before the library uses them: it allocates as
+/// many entries as a page header states.
+struct CheckedPages {
+    pages: Box<dyn PageReader>,
+    has_dictionary: bool,
+    max_repetition: i16,
+    pending: Option<PendingLevels>,
+}
+
+impl PageReader for CheckedPages {
+    fn get_next_page(&mut self) -> Result<Option<Page>, ParquetError> {
+        let Some(mut page) = self.pages.get_next_page()? else { return Ok(None) };
+        let is_valid = if page.is_dictionary_page() {
+            self.has_dictionary = true;
+            page.num_values() as usize <= page.buffer().len().max(2)
+        } else {
+            self.has_dictionary
+                || !matches!(page.encoding(), Encoding::PLAIN_DICTIONARY | Encoding::RLE_DICTIONARY)
+        };
+        if !is_valid {
+            return Err(ParquetError::General("invalid dictionary".to_owned()));
+        }
+
+        if let Some(pending) = &self.pending
+            && !page.is_dictionary_page()
+        {
+            let invalid =
+                || ParquetError::General("repetition levels that are invalid or not in RLE".to_owned());
+            let encoded = split_off_repetitions(&mut page).ok_or_else(invalid)?;
+            if page.num_values() > 0 {
+                lock(pending).push_back(LevelDecoder::new(encoded, self.max_repetition, page.num_values()));
+            }
+        }
+        Ok(Some(page))
+    }
+
+    fn peek_next_page(&mut self) -> Result<Option<PageMetadata>, ParquetError> {
+        self.pages.peek_next_page()
+    }
+
+    fn skip_next_page(&mut self) -> Result<(), ParquetError> {
+        self.pages.skip_next_page()
+    }
+
+    // To the library, every entry is a record.
+    fn at_record_boundary(&mut self) -> Result<bool, ParquetError> {
+        Ok(true)
+    }
+}
+
+fn split_off_repetitions(page: &mut Page) -> Option<Bytes> {
+    let (buffer, length) = match page {
+        Page::DataPage { buf, rep_level_encoding: Encoding::RLE, .. } => {
+            let length = u32::from_le_bytes(*buf.first_chunk()?);
+            *buf = buf.slice(4..);
+            (buf, length)
+        }
+        Page::DataPageV2 { buf, rep_levels_byte_len, .. } => (buf, std::mem::take(rep_levels_byte_len)),
+        _ => return None,
+    };
+    (length as usize <= buffer.len()).then(|| buffer.split_to(length as usize))
+}
+
+impl Iterator for CheckedPages {
+    type Item = Result<Page, ParquetError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.get_next_page().transpose()
+    }
+}
