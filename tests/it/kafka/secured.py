@@ -189,6 +189,16 @@ def committed(group, topic):
     return admin.list_consumer_group_offsets([request])[group].result().topic_partitions[0].offset
 
 
+def describe_group(group):
+    """Returns the columns up to LAG that Kafka's own tool prints. Version 3.8 has moved its class."""
+    is_old = any(pathlib.Path(JAVA[-1]).parent.glob("kafka_*-3.[0-7].*"))
+    package = "kafka.admin" if is_old else "org.apache.kafka.tools.consumer.group"
+    options = ["--bootstrap-server", CLIENT["bootstrap.servers"], "--describe", "--group", group]
+    table = subprocess.check_output([*JAVA, f"{package}.ConsumerGroupCommand", *options], text=True,
+                                    stderr=subprocess.DEVNULL)
+    return [line.split()[:6] for line in table.splitlines()]
+
+
 def plain():
     return f'brokers = "127.0.0.1:{PORTS["PLAIN"]}"\n'
 
@@ -368,12 +378,7 @@ def check_renewal_outage_and_lag():
         TokenEndpoint.is_down = True
         until("the stall", lambda: "the stream waits for its source" in read("follows.log"))
         produce("live", [count, count + 1])
-        tool = ["org.apache.kafka.tools.consumer.group.ConsumerGroupCommand", "--describe", "--group", "lag"]
-        if not any(pathlib.Path(JAVA[-1]).parent.glob("kafka_*-3.*")):
-            table = subprocess.check_output(JAVA + tool + ["--bootstrap-server", CLIENT["bootstrap.servers"]],
-                                            text=True, stderr=subprocess.DEVNULL)
-            assert ["lag", "live", "0", str(count), str(count + 2), "2"] in [
-                line.split()[:6] for line in table.splitlines()], table
+        assert ["lag", "live", "0", str(count), str(count + 2), "2"] in describe_group("lag")
 
         member = Consumer({**CLIENT, "group.id": "lag", "enable.auto.commit": False})
         member.subscribe(["live"])
