@@ -30,6 +30,8 @@ const DEFAULT_LIFETIME: Duration = Duration::from_secs(5 * 60);
 const MAX_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long a token that is still valid is used after its renewal has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// A job without a token may scan its source far more often than this.
+const MIN_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// The error codes of RFC 6749. Any other text of a response could echo the request.
 const ERROR_CODES: [&str; 6] = [
     "invalid_client",
@@ -68,7 +70,7 @@ pub(super) async fn load_token(source: &TokenSource) -> Result<Token, KafkaFault
 pub(super) async fn discard_token(source: &TokenSource, token: &Token) {
     if let TokenSource::Endpoint(endpoint) = source {
         let cache = find_cache(endpoint);
-        cache.lock().await.0.take_if(|cached| cached.value == token.value);
+        cache.lock().await.token.take_if(|cached| cached.value == token.value);
     }
 }
 
@@ -84,7 +86,11 @@ fn find_cache(endpoint: &TokenEndpoint) -> SharedCache {
 }
 
 #[derive(Default)]
-struct TokenCache(Option<CachedToken>);
+struct TokenCache {
+    token: Option<CachedToken>,
+    /// When the endpoint was last found unavailable, and why.
+    outage: Option<(Instant, String)>,
+}
 
 struct CachedToken {
     value: String,
@@ -95,20 +101,32 @@ struct CachedToken {
 impl TokenCache {
     /// Returns the cached token, or a new one after three quarters of its lifetime.
     async fn get(&mut self, endpoint: &TokenEndpoint, now: Instant) -> Result<Token, KafkaFault> {
-        if let Some(cached) = self.0.as_ref().filter(|cached| now < cached.renew_at) {
+        if let Some(cached) = self.token.as_ref().filter(|cached| now < cached.renew_at) {
             return Ok(Token { value: cached.value.clone(), is_reused: true });
         }
 
-        let fault = match request_token(endpoint).await {
+        let result = match &self.outage {
+            Some((found_at, reason)) if now < *found_at + MIN_REQUEST_INTERVAL => {
+                Err(KafkaFault::transient(reason))
+            }
+            _ => {
+                let result = request_token(endpoint).await;
+                let fault = result.as_ref().err().filter(|fault| fault.transient);
+                self.outage = fault.map(|fault| (now, fault.message.clone()));
+                result
+            }
+        };
+
+        let fault = match result {
             Ok((value, lifetime)) => {
                 let renew_at = now + lifetime * 3 / 4;
-                self.0 = Some(CachedToken { value: value.clone(), renew_at, expires_at: now + lifetime });
+                self.token = Some(CachedToken { value: value.clone(), renew_at, expires_at: now + lifetime });
                 return Ok(Token { value, is_reused: false });
             }
             Err(fault) => fault,
         };
 
-        let Some(cached) = self.0.as_mut().filter(|cached| now < cached.expires_at) else {
+        let Some(cached) = self.token.as_mut().filter(|cached| now < cached.expires_at) else {
             return Err(fault);
         };
         warn!(reason = fault.message, "failed to renew the OAuth token; the current one is still valid");
@@ -283,6 +301,7 @@ mod tests {
             (300, 200, Ok("t2"), 2),
             (600, 503, Ok("t2"), 3),
             (629, 503, Ok("t2"), 3),
+            (700, 503, Err(true), 4),
             (700, 503, Err(true), 4),
             (701, 401, Err(false), 5),
             (702, 200, Ok("t6"), 6),
