@@ -1,10 +1,19 @@
-//! The pipeline of stateless, per-row operators: filter, map, split, call, project and join.
+//! The pipeline of stateless, per-row operators: filter, map, split, unnest, call, project and join.
+//!
+//! A computed `decimal` that a later expression reads is carried to it with all its digits, so that a subquery rounds
+//! no more than one expression does. It is rounded when it leaves the pipeline; see `pipeline/compile.rs`.
+
+mod compile;
+
+use std::borrow::Cow;
 
 use crate::language::job::expr::EvalError;
-use crate::language::job::{Call, CallError, Expr, Function, Job, Join, Missing, Operator, Term};
+use crate::language::job::expr::cast::Conversion;
+use crate::language::job::expr::term::convert_elements;
+use crate::language::job::{Call, CallError, Expr, Function, Job, Join, Missing, Term};
 use crate::language::value::{Column, Type, Value};
 
-/// Memory limit for the rows that splits and functions produce from one record. Copied columns count for every row.
+/// Memory limit for the rows that splits, arrays and functions make of one record. Copied columns count for every row.
 const MAX_SPLIT_BYTES: usize = 64 << 20;
 
 /// Why an operator cannot process a record. Returned in a box, to keep the per-record result small.
@@ -16,6 +25,8 @@ pub(crate) enum OperatorError {
     Map { column: String, error: EvalError },
     #[error("splitting the record produces too much data")]
     SplitTooLarge,
+    #[error("unnesting the record produces too much data; select fewer of its columns")]
+    UnnestTooLarge,
     #[error("{function}: {error}")]
     Call { function: String, error: Box<CallError> },
     #[error("{function}: the function returned too much data")]
@@ -36,7 +47,9 @@ enum Step<T> {
         /// Index and name of the output column.
         index: usize,
         name: String,
+        form: Form,
     },
+    Unnest(Box<UnnestStep>),
     /// Index of the text column, and the separator.
     Split(usize, Option<String>),
     Call {
@@ -45,14 +58,42 @@ enum Step<T> {
         columns: Vec<Column>,
         call: Call,
     },
-    /// Input index and target type of each output column.
-    Project(Vec<(usize, Column)>),
+    /// The output columns, each with the index of its input.
+    Project(Vec<(usize, Column, Projected)>),
     Join {
         lookup: T,
         on: usize,
         missing: Missing,
         width: usize,
     },
+}
+
+/// The form in which a computed value is put into the row.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Stored,
+    /// With all its digits, for later expressions.
+    Carried,
+    /// In units of 10^-18, for the aggregation.
+    Precise,
+}
+
+enum Projected {
+    Copy,
+    ReleasedCast,
+    Cast(Term),
+}
+
+struct UnnestStep {
+    array: Term,
+    conversion: Conversion,
+    /// Name of the element's column.
+    name: String,
+    element: usize,
+    position: Option<usize>,
+    keep_empty: bool,
+    /// The array's inputs that nothing reads later. Copying them for each element would take quadratic memory.
+    unread: Vec<usize>,
 }
 
 /// The compiled operators of a job. `T` is the type of its lookup tables.
@@ -62,40 +103,19 @@ pub(crate) struct Pipeline<T> {
 
 impl<T: LookupRows> Pipeline<T> {
     pub(crate) fn compile(job: &Job, create_table: impl Fn(&Join) -> T) -> Self {
-        let mut columns = job.source.columns.clone();
-        let mut steps = Vec::new();
-        for operator in &job.operators {
-            match operator {
-                Operator::Filter(expr) => steps.push(Step::Filter(expr.clone())),
-                Operator::Map(Column { name, .. }, term) => steps.push(Step::Map {
-                    term: term.clone(),
-                    index: columns.iter().position(|c| c.name == *name).unwrap_or(columns.len()),
-                    name: name.clone(),
-                }),
-                Operator::Split(split) => {
-                    steps.push(Step::Split(index_of(&columns, &split.column), split.separator.clone()));
-                }
-                Operator::Call(call) => steps.push(Step::Call {
-                    function: job.functions.get(&call.function).expect("validated with the job").clone(),
-                    columns: columns.clone(),
-                    call: call.clone(),
-                }),
-                Operator::Project(projections) => {
-                    let project =
-                        projections.iter().map(|p| (index_of(&columns, &p.input), p.output.clone()));
-                    steps.push(Step::Project(project.collect()));
-                }
-                Operator::Join(join) => steps.push(Step::Join {
-                    lookup: create_table(join),
-                    on: index_of(&columns, &join.on.name),
-                    missing: join.missing,
-                    width: join.table.columns.len(),
-                }),
-            }
-            operator.apply_schema(&mut columns);
-        }
+        Self { steps: compile::compile(job, &create_table) }
+    }
 
-        Self { steps }
+    /// Sets the value of `now()`.
+    pub(crate) fn set_batch_time(&mut self, ms: i64) {
+        for step in &mut self.steps {
+            match step {
+                Step::Filter(expr) => expr.set_batch_time(ms),
+                Step::Map { term, .. } => term.set_batch_time(ms),
+                Step::Unnest(unnest) => unnest.array.set_batch_time(ms),
+                Step::Split(..) | Step::Call { .. } | Step::Project(_) | Step::Join { .. } => {}
+            }
+        }
     }
 
     /// Returns the tables of the joins, in order.
@@ -138,15 +158,15 @@ fn run_steps(
                     return Ok(());
                 }
             }
-            Step::Map { term, index: to, name } => {
-                let value =
-                    term.evaluate(row).map_err(|error| OperatorError::Map { column: name.clone(), error })?;
-                let value = value.into_owned();
-                match row.get_mut(*to) {
-                    Some(old) => *old = value,
-                    None => row.push(value),
-                }
+            Step::Map { term, index: to, name, form } => {
+                let value = match form {
+                    Form::Stored => term.evaluate(row).map(Cow::into_owned),
+                    Form::Carried => term.carry(row),
+                    Form::Precise => term.evaluate_precisely(row),
+                };
+                set(row, *to, value.map_err(|error| OperatorError::Map { column: name.clone(), error })?);
             }
+            Step::Unnest(unnest) => return run_unnest(unnest, &steps[index + 1..], row, rows, bytes_left),
             Step::Split(column, separator) => {
                 // A null text has no parts.
                 let Value::Text(text) = std::mem::replace(&mut row[*column], Value::Null) else {
@@ -182,11 +202,16 @@ fn run_steps(
                 });
             }
             Step::Project(project) => {
-                let cast = |(index, column): &(usize, Column)| {
+                let compute = |(index, column, projected): &(usize, Column, Projected)| {
                     let value = row.get(*index).unwrap_or(&Value::Null);
-                    value.cast(column.kind).ok_or_else(|| cast_error(value, column))
+                    let converted = match projected {
+                        Projected::Copy => return Ok(value.clone()),
+                        Projected::ReleasedCast => value.cast(column.kind),
+                        Projected::Cast(term) => term.evaluate(row).ok().map(Cow::into_owned),
+                    };
+                    converted.ok_or_else(|| cast_error(value, column))
                 };
-                *row = project.iter().map(cast).collect::<Result<_, _>>()?;
+                *row = project.iter().map(compute).collect::<Result<_, _>>()?;
             }
             Step::Join { lookup, on, missing, width } => match lookup.get(&row[*on]) {
                 Some(found) => row.extend_from_slice(found),
@@ -200,13 +225,56 @@ fn run_steps(
     Ok(())
 }
 
+fn run_unnest(
+    unnest: &UnnestStep,
+    steps: &[Step<impl LookupRows>],
+    row: &mut [Value],
+    rows: &mut Vec<Vec<Value>>,
+    bytes_left: &mut usize,
+) -> Result<(), Box<OperatorError>> {
+    let fail = |error| Box::new(OperatorError::Map { column: unnest.name.clone(), error });
+    let array = unnest.array.evaluate(row).map_err(fail)?.into_owned();
+    let array = if let Value::Json(array) = &array { array.as_str() } else { "[]" };
+    for index in &unnest.unread {
+        row[*index] = Value::Null;
+    }
+
+    let bytes = row.iter().map(memory_bytes).sum::<usize>();
+    let mut emit = |element: Value, position: Value| -> Result<(), Box<OperatorError>> {
+        let left = bytes_left.checked_sub(bytes + memory_bytes(&element));
+        *bytes_left = left.ok_or(OperatorError::UnnestTooLarge)?;
+
+        let mut row = row.to_vec();
+        set(&mut row, unnest.element, element);
+        if let Some(index) = unnest.position {
+            set(&mut row, index, position);
+        }
+        run_steps(steps, &mut row, rows, bytes_left)
+    };
+
+    if unnest.keep_empty && array == "[]" {
+        return emit(Value::Null, Value::Null);
+    }
+    let elements = convert_elements(array, unnest.conversion).map_err(fail)?;
+    elements.zip(1..).try_for_each(|(element, position)| emit(element.map_err(fail)?, Value::Int(position)))
+}
+
+/// Replaces a value, or appends one.
+#[inline]
+fn set(row: &mut Vec<Value>, index: usize, value: Value) {
+    match row.get_mut(index) {
+        Some(old) => *old = value,
+        None => row.push(value),
+    }
+}
+
 pub(super) fn index_of(columns: &[Column], name: &str) -> usize {
     columns.iter().position(|column| column.name == name).expect("validated with the job")
 }
 
 /// Returns a lower bound on the memory that a value occupies, in bytes.
 fn memory_bytes(value: &Value) -> usize {
-    size_of::<Value>() + if let Value::Text(text) = value { text.len() } else { 0 }
+    size_of::<Value>() + if let Value::Text(text) | Value::Json(text) = value { text.len() } else { 0 }
 }
 
 fn cast_error(value: &Value, column: &Column) -> Box<OperatorError> {

@@ -109,16 +109,22 @@ impl Job {
                 };
                 ("split", format!("a record for each {part} of {}, as {}", split.column, split.into))
             }
+            Operator::Unnest(unnest) => {
+                let array = self.operator_text(index, "unnest");
+                let columns = describe_columns(&unnest.list_outputs());
+                ("unnest", format!("a record for each element of {array}, as {columns}"))
+            }
             Operator::Call(call) => {
                 let returned = describe_columns(&call.columns);
                 ("call", format!("user-defined function {}, returns {returned}", call.function))
             }
             Operator::Project(projections) => {
-                let describe = |Projection { input, output }: &Projection| {
+                let describe = |Projection { input, output, size }: &Projection| {
+                    let kind = size.map_or(output.kind.to_string(), |size| size.to_string());
                     if *input == output.name {
-                        format!("{input} {}", output.kind)
+                        format!("{input} {kind}")
                     } else {
-                        format!("{input} as {} {}", output.name, output.kind)
+                        format!("{input} as {} {kind}", output.name)
                     }
                 };
                 ("project", projections.iter().map(describe).collect::<Vec<_>>().join(", "))

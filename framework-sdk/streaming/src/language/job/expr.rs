@@ -2,26 +2,51 @@
 //!
 //! Logic is three-valued as in SQL: a comparison with null is unknown, and a row passes only if the result is true.
 //! Evaluation runs left to right and short-circuits. Only value expressions can fail; see `expr/term.rs`.
+//!
+//! The parser applies the job's [`Rules`], so that a tree has only one meaning.
+//!
+//! ```text
+//! lexer.rs, parser.rs   text → tree
+//! typed.rs              types, and implicit conversions
+//! term.rs, walk.rs      value expressions: their evaluation, and changes to a tree
+//! datum.rs, exact.rs    results within an expression, and numbers that keep their digits
+//! functions/            the table of functions and operators
+//! scalar_functions.rs   the calls whose serialized form is released
+//! cast.rs               type names and conversions
+//! calendar.rs           units and fields of times
+//! template.rs           the templates of `to_char` and `to_date`
+//! json.rs               the parts of JSON values
+//! ```
 
 mod calendar;
+pub(crate) mod cast;
+mod datum;
+mod exact;
+mod functions;
+mod json;
 #[cfg(test)]
 mod language_tests;
 mod lexer;
 pub(crate) mod parser;
 mod scalar_functions;
-mod signature;
-pub(super) mod term;
+mod template;
+pub(crate) mod term;
 mod typed;
+mod walk;
 mod warnings;
 
 use std::cmp::Ordering;
 
 use serde::Serialize;
 
+use self::datum::Datum;
 pub(crate) use self::lexer::{quote_name, quote_text};
 use self::parser::ParseError;
 use self::term::{Term, Uncomputable};
+use crate::language::job::Rules;
 use crate::language::value::{Column, Type, Value};
+
+const OUT_OF_RANGE: EvalError = EvalError::Arithmetic(Uncomputable::OutOfRange);
 
 /// A type-checked predicate over the columns it was parsed for.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -69,6 +94,15 @@ pub(crate) enum EvalError {
     Timestamp,
     #[error("a text result is longer than {} bytes", scalar_functions::MAX_RESULT_BYTES)]
     TextTooLong,
+    #[error(
+        "a result is out of range: a decimal has 12 digits before the point; cast it to bigint or double"
+    )]
+    DecimalTooLarge,
+    #[error("a result is out of range for decimal({precision},{scale})")]
+    Precision { precision: u32, scale: i32 },
+    /// An argument for which a function is not defined.
+    #[error("{0}")]
+    Invalid(&'static str),
 }
 
 /// Converts to the public error type, which cannot gain variants.
@@ -106,8 +140,9 @@ impl Operator {
     }
 
     /// Compares two values. The result is unknown if one is null.
-    fn apply(self, left: &Value, right: &Value) -> Option<bool> {
-        (!left.is_null() && !right.is_null()).then(|| self.holds(left.compare(right)))
+    #[inline]
+    fn apply(self, left: &Datum<'_>, right: &Datum<'_>) -> Option<bool> {
+        left.compare(right).map(|ordering| self.holds(ordering))
     }
 
     fn holds(self, ordering: Ordering) -> bool {
@@ -125,7 +160,12 @@ impl Operator {
 impl Expr {
     /// Parses a predicate over `columns`.
     pub(crate) fn parse(text: &str, columns: &[Column]) -> Result<Self, ParseError> {
-        parser::parse_predicate(text, columns)
+        Self::parse_under(text, columns, Rules::default())
+    }
+
+    /// Parses a predicate that is evaluated as `rules` prescribe.
+    pub(crate) fn parse_under(text: &str, columns: &[Column], rules: Rules) -> Result<Self, ParseError> {
+        parser::parse_predicate(text, columns, rules)
     }
 
     /// Returns whether the predicate is true for `row`. Unknown counts as false.
@@ -164,14 +204,14 @@ impl Expr {
                 Some(value) => Some(operator.holds(value.compare(literal))),
             },
             Self::CompareTerms { left, operator, right } => {
-                operator.apply(&*left.evaluate(row)?, &*right.evaluate(row)?)
+                operator.apply(&left.compute(row)?, &right.compute(row)?)
             }
-            Self::TermIsNull(term) => Some(term.evaluate(row)?.is_null()),
+            Self::TermIsNull(term) => Some(term.compute(row)?.is_null()),
             Self::In { value, list } => {
-                let value = value.evaluate(row)?;
+                let value = value.compute(row)?;
                 let mut unknown = false;
                 for item in list {
-                    match Operator::Equal.apply(&value, &*item.evaluate(row)?) {
+                    match Operator::Equal.apply(&value, &item.compute(row)?) {
                         Some(true) => return Ok(Some(true)),
                         found => unknown |= found.is_none(),
                     }
@@ -179,9 +219,9 @@ impl Expr {
                 (!unknown).then_some(false)
             }
             Self::Between { value, low, high } => {
-                let value = value.evaluate(row)?;
-                let above = Operator::GreaterOrEqual.apply(&value, &*low.evaluate(row)?);
-                let below = Operator::LessOrEqual.apply(&value, &*high.evaluate(row)?);
+                let value = value.compute(row)?;
+                let above = Operator::GreaterOrEqual.apply(&value, &low.compute(row)?);
+                let below = Operator::LessOrEqual.apply(&value, &high.compute(row)?);
                 if [above, below].contains(&Some(false)) { Some(false) } else { above.and(below) }
             }
         })
@@ -233,7 +273,7 @@ mod tests {
             ("delay / 0 == 1", Err(Uncomputable::DivisionByZero)),
             ("delay == 0 and delay / 0 == 1", Ok(false)),
             ("delay == 246 or delay / 0 == 1", Ok(true)),
-            ("delay * 9223372036854775807 > 0", Err(Uncomputable::OutOfRange)),
+            ("delay * 9223372036854775807 > 0", Ok(true)),
         ] {
             assert_eq!(
                 Expr::parse(text, &columns()).unwrap().accepts(&row),

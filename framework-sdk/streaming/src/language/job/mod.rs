@@ -16,6 +16,7 @@
 //!   artifact.rs, secrets.rs             uploaded files; the Unix user and secrets
 //!   bucket.rs, shared_client.rs         the keys of a path in S3; the client that clones of a job share
 //! expr/        predicates, value expressions and their parser
+//! dataflow.rs  which columns are read later, and which have more digits than they hold
 //! file.rs      the text of a job file, in any Unicode encoding
 //! rules.rs     the version of the rules by which a job computes
 //! topology.rs  the hash of the settings that committed state depends on
@@ -25,6 +26,7 @@
 //! user_functions.rs  the registry of user-defined functions
 //! ```
 
+pub(crate) mod dataflow;
 mod error;
 mod explain;
 pub(crate) mod expr;
@@ -40,6 +42,7 @@ mod user_functions;
 pub use error::{JobError, Problem};
 pub use explain::Step;
 pub use expr::Expr;
+pub use expr::cast::CastSize;
 pub use expr::term::{Term, Uncomputable};
 pub use file::read_job_text;
 pub use parse::edit::edit;
@@ -72,6 +75,7 @@ pub use spec::sink::{
 };
 pub use spec::source::{EventTime, Input, Notation, OnBadRecord, OnLate, Source, TimeFormat};
 pub use spec::split::Split;
+pub use spec::split::unnest::Unnest;
 pub use spec::{
     Aggregate, AggregateFunction, AggregateParameters, AggregateValue, BackPressure, Batch, CalendarUnit,
     Deduplicate, Executors, Job, Operator, Projection, Window,

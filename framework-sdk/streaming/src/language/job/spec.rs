@@ -107,12 +107,12 @@ impl Job {
 
         let mut job = Self::from_toml_str(&edit(&self.text, &changes)?)?;
         job.checkpoint.local_dir = base.join(&self.checkpoint.local_dir);
-        Ok(Self { functions: self.functions.clone(), rules: self.rules, ..job })
+        Ok(Self { functions: self.functions.clone(), ..job }.with_rules(self.rules))
     }
 
     /// Returns the job under `rules`.
     pub(crate) fn with_rules(&self, rules: Rules) -> Self {
-        let mut job = Self { rules, ..self.clone() };
+        let mut job = validate::reread_expressions(self, rules);
         job.source.notation.rules = rules;
         job
     }
@@ -171,9 +171,7 @@ impl Job {
     /// Returns whether nothing but time and predictable memory limits the size of a batch.
     pub(crate) fn can_grow_batches(&self) -> bool {
         let source = &self.source;
-        let is_unbounded = |operator: &Operator| {
-            matches!(operator, Operator::Split(_) | Operator::Call(_) | Operator::Join(_))
-        };
+        let is_unbounded = |operator: &Operator| operator.fans_out() || matches!(operator, Operator::Join(_));
         // Other sinks take a batch in one request or transaction.
         matches!(self.sink.target, SinkTarget::Files)
         // Messages are planned without their sizes, or held in memory one by one.
@@ -263,9 +261,15 @@ pub enum Operator {
     Call(Call),
     Project(Vec<Projection>),
     Join(Box<Join>),
+    Unnest(Box<super::Unnest>),
 }
 
 impl Operator {
+    /// Returns whether one record can become several.
+    pub(crate) fn fans_out(&self) -> bool {
+        matches!(self, Self::Split(_) | Self::Call(_) | Self::Unnest(_))
+    }
+
     /// Transforms the operator's input columns into its output columns.
     pub(crate) fn apply_schema(&self, columns: &mut Vec<Column>) {
         match self {
@@ -279,6 +283,7 @@ impl Operator {
                     column.name.clone_from(&split.into);
                 }
             }
+            Self::Unnest(unnest) => unnest.apply_schema(columns),
             Self::Call(call) => columns.clone_from(&call.columns),
             Self::Project(projections) => *columns = projections.iter().map(|p| p.output.clone()).collect(),
             Self::Join(join) => columns.extend(join.table.columns.iter().cloned()),
@@ -291,6 +296,9 @@ impl Operator {
 pub struct Projection {
     pub input: String,
     pub output: Column,
+    /// The size of the type that it is cast to. Omitted if `None`, so that the hashes of running jobs do not change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub size: Option<super::CastSize>,
 }
 
 #[derive(Clone, Debug)]

@@ -192,7 +192,7 @@ fn operators_and_aggregates_are_validated_against_their_input_columns() {
         ),
         (
             with("[[operators]]", "[[operators]]\n[[operators]]"),
-            "operators[0]: expected `filter`, `map`, `split`, `call`, `project` or `join`",
+            "operators[0]: expected `filter`, `map`, `split`, `unnest`, `call`, `project` or `join`",
         ),
         (
             with("[[operators]]", "[[operators]]\nmap = \"dep_delay * carrier\"\nas = \"x\"\n[[operators]]"),

@@ -55,6 +55,7 @@ enum Step<'a> {
     /// Function name and output columns. The implementation may change.
     Call(&'a str, &'a [Column]),
     Project(&'a [Projection]),
+    Unnest(&'a super::Unnest),
     /// Stream column, table key and table columns. The table's file may change.
     Join(&'a str, &'a str, &'a [Column], Missing),
 }
@@ -138,6 +139,7 @@ fn serialize(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
                 Operator::Filter(expr) => Step::Filter(expr),
                 Operator::Map(column, term) => Step::Map(column, term),
                 Operator::Split(split) => Step::Split(&split.column, &split.into, split.separator.as_deref()),
+                Operator::Unnest(unnest) => Step::Unnest(unnest),
                 Operator::Call(call) => Step::Call(&call.function, &call.columns),
                 Operator::Project(projections) => Step::Project(projections),
                 Operator::Join(join) => {

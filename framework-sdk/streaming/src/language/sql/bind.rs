@@ -2,18 +2,25 @@
 
 use sqlparser::ast::{
     self, BinaryOperator, CastKind, CeilFloorKind, DataType, DateTimeField, DuplicateTreatment, Expr,
-    FunctionArg, FunctionArgExpr, FunctionArguments, Ident, ObjectName, ObjectNamePart, TrimWhereField,
-    UnaryOperator,
+    FunctionArg, FunctionArgExpr, FunctionArguments, Ident, ObjectName, ObjectNamePart, TimezoneInfo,
+    TrimWhereField,
 };
 
 use super::bind_aggregate::AGGREGATES;
+use super::bind_operator::{compare, like};
 use super::bound_expr::{Node, Precedence, Scalar};
-use super::literal::{Interval, read_string, read_type, to_plain_number, to_utc_timestamp};
+use super::literal::{bind_interval, parse_interval, read_cast_target, read_string, to_utc_timestamp};
 use super::relation::{Item, Relation};
 use super::{invalid, unsupported, window};
+use crate::language::job::expr::cast::CastTarget;
 use crate::language::job::{JobError, STREAM_JOIN_HINT};
 use crate::language::value::Type;
 
+/// The functions that need no parentheses.
+const CLOCK_FUNCTIONS: [&str; 3] = ["current_date", "current_timestamp", "localtimestamp"];
+/// The functions that take `text::bytea` as the text itself.
+const BYTE_FUNCTIONS: [&str; 5] = ["md5", "sha256", "sha512", "encode", "octet_length"];
+const INTERVAL_PARAMETERS: [&str; 7] = ["years", "months", "weeks", "days", "hours", "mins", "secs"];
 /// More than any job file expression can have.
 const MAX_DEPTH: usize = 128;
 /// An `IN` list becomes a chain of `or`, as in release 0.1.0, if it fits in an expression of that release.
@@ -70,21 +77,19 @@ impl<'a> Binder<'a> {
 
     pub(super) fn bind(mut self, expr: &Expr) -> Result<Scalar, JobError> {
         self.depth += 1;
-        if self.depth > MAX_DEPTH {
-            return Err(invalid(format!("an expression is nested deeper than {MAX_DEPTH} levels")));
-        }
+        self.check_depth(0)?;
 
         match expr {
-            Expr::Nested(inner) | Expr::UnaryOp { op: UnaryOperator::Plus, expr: inner } => self.bind(inner),
+            Expr::Nested(inner) => self.bind(inner),
             Expr::Identifier(ident) => self.bind_name(&normalize(ident)),
             Expr::CompoundIdentifier(parts) => match parts.as_slice() {
-                [table, name] => {
-                    Ok(Node::Field(self.input.resolve(Some(&normalize(table)), &normalize(name))?).into())
-                }
+                [table, name] => self.bind_qualified(table, name),
                 _ => Err(unsupported(expr, "expected table.column; put a name with dots in double quotes")),
             },
+            Expr::CompoundFieldAccess { root, access_chain } => self.bind_access(expr, root, access_chain),
             Expr::Value(value) => bind_literal(&value.value),
-            Expr::Interval(interval) => Ok(Node::Interval(Interval::from_sql(interval)?).into()),
+            Expr::Interval(interval) => bind_interval(interval).map(Scalar::from),
+            Expr::Array(array) => self.bind_node(Node::Array, &array.elem),
             Expr::TypedString(typed) => {
                 self.bind_cast(bind_literal(&typed.value.value)?, &typed.data_type, false)
             }
@@ -93,10 +98,13 @@ impl<'a> Binder<'a> {
                 data_type,
                 matches!(kind, CastKind::TryCast | CastKind::SafeCast),
             ),
-            Expr::UnaryOp { op: UnaryOperator::Minus, expr } => Ok(negate(self.bind(expr)?)),
+            Expr::UnaryOp { op, expr } => self.bind_prefix(op, expr),
             Expr::BinaryOp { op: BinaryOperator::And, .. } => self.bind_chain(Node::And, expr),
             Expr::BinaryOp { op: BinaryOperator::Or, .. } => self.bind_chain(Node::Or, expr),
-            Expr::BinaryOp { left, op, right } => bind_operator(self.bind(left)?, op, self.bind(right)?),
+            Expr::BinaryOp { left, op, right } => self.bind_operator(self.bind(left)?, op, self.bind(right)?),
+            Expr::AtTimeZone { timestamp, time_zone } => {
+                Ok(self.input.bind_time_zone(self.bind(timestamp)?, self.bind(time_zone)?))
+            }
             Expr::Case { operand, conditions, else_result, .. } => {
                 let branches = conditions.iter().flat_map(|branch| [&branch.condition, &branch.result]);
                 let operands = operand.as_deref().into_iter().chain(branches).chain(else_result.as_deref());
@@ -112,9 +120,12 @@ impl<'a> Binder<'a> {
 
     fn bind_test(self, expr: &Expr) -> Result<Scalar, JobError> {
         match expr {
-            Expr::UnaryOp { op: UnaryOperator::Not, expr } => self.bind_node(Node::Not, [&**expr]),
-            Expr::IsNull(inner) => self.bind_node(Node::IsNull { negated: false }, [&**inner]),
-            Expr::IsNotNull(inner) => self.bind_node(Node::IsNull { negated: true }, [&**inner]),
+            Expr::IsNull(inner) | Expr::IsUnknown(inner) => {
+                self.bind_node(Node::IsNull { negated: false }, [&**inner])
+            }
+            Expr::IsNotNull(inner) | Expr::IsNotUnknown(inner) => {
+                self.bind_node(Node::IsNull { negated: true }, [&**inner])
+            }
             Expr::IsTrue(inner) | Expr::IsNotTrue(inner) | Expr::IsFalse(inner) | Expr::IsNotFalse(inner) => {
                 let if_null = Node::Bool(matches!(expr, Expr::IsFalse(_) | Expr::IsNotFalse(_)));
                 let value = Scalar::call("coalesce", vec![self.bind(inner)?, if_null.into()]);
@@ -138,11 +149,34 @@ impl<'a> Binder<'a> {
                 let test = self.bind_node(Node::In, [&**expr].into_iter().chain(list))?;
                 Ok(self.expand_list(&test).unwrap_or(test).negate_if(*negated))
             }
+            Expr::IsDistinctFrom(left, right) | Expr::IsNotDistinctFrom(left, right) => {
+                let test =
+                    self.bind_node(Node::Infix("is distinct from", Precedence::Test), [&**left, &**right])?;
+                Ok(test.negate_if(matches!(expr, Expr::IsNotDistinctFrom(..))))
+            }
+            Expr::AnyOp { left, compare_op, right, is_some: _ } => {
+                self.bind_array_test(left, compare_op, right, true)
+            }
+            Expr::AllOp { left, compare_op, right } => self.bind_array_test(left, compare_op, right, false),
+            Expr::Like { negated, any: true, expr: text, pattern, escape_char: None }
+            | Expr::ILike { negated, any: true, expr: text, pattern, escape_char: None } => {
+                let operator = match (matches!(expr, Expr::Like { .. }), negated) {
+                    (true, false) => BinaryOperator::PGLikeMatch,
+                    (true, true) => BinaryOperator::PGNotLikeMatch,
+                    (false, false) => BinaryOperator::PGILikeMatch,
+                    (false, true) => BinaryOperator::PGNotILikeMatch,
+                };
+                self.bind_array_test(text, &operator, pattern, true)
+            }
             Expr::Like { negated, any: false, expr: text, pattern, escape_char }
             | Expr::ILike { negated, any: false, expr: text, pattern, escape_char } => {
-                let node = Node::Like(if matches!(expr, Expr::Like { .. }) { "like" } else { "ilike" });
+                let word = if matches!(expr, Expr::Like { .. }) { "like" } else { "ilike" };
+                let escape = escape_char.as_deref().map(|escape| self.bind(escape)).transpose()?;
+                Ok(like(word, self.bind(text)?, self.bind(pattern)?, escape).negate_if(*negated))
+            }
+            Expr::SimilarTo { negated, expr: text, pattern, escape_char } => {
                 let operands = [&**text, &**pattern].into_iter().chain(escape_char.as_deref());
-                Ok(self.bind_node(node, operands)?.negate_if(*negated))
+                Ok(self.bind_node(Node::Like("similar to"), operands)?.negate_if(*negated))
             }
             _ => self.bind_keyword_function(expr),
         }
@@ -165,6 +199,15 @@ impl<'a> Binder<'a> {
             Expr::Substring { expr, substring_from: Some(start), substring_for, .. } => self.bind_node(
                 function("substring"),
                 [&**expr, &**start].into_iter().chain(substring_for.as_deref()),
+            ),
+            Expr::Substring { expr, substring_from: None, substring_for: Some(length), .. } => {
+                let start = Node::Number("1".to_owned()).into();
+                Ok(Scalar::call("substring", vec![self.bind(expr)?, start, self.bind(length)?]))
+            }
+            Expr::Position { expr, r#in } => self.bind_node(function("strpos"), [&**r#in, &**expr]),
+            Expr::Overlay { expr, overlay_what, overlay_from, overlay_for } => self.bind_node(
+                function("overlay"),
+                [&**expr, &**overlay_what, &**overlay_from].into_iter().chain(overlay_for.as_deref()),
             ),
             Expr::Trim { trim_where, trim_what, expr, trim_characters } => {
                 let name = match trim_where {
@@ -230,31 +273,64 @@ impl<'a> Binder<'a> {
         })
     }
 
-    fn bind_cast(self, operand: Scalar, data_type: &DataType, is_try: bool) -> Result<Scalar, JobError> {
-        if let (Node::Text(text), false) = (&operand.node, is_try)
-            && (matches!(data_type, DataType::Timestamp(..))
-                || matches!(data_type, DataType::Date) && !text.contains(':'))
-        {
-            return Ok(Node::Timestamp(to_utc_timestamp(text)).into());
-        }
-
-        let to = read_type(data_type)?;
-        if to == Type::Time
-            && !matches!(data_type, DataType::Timestamp(Some(3), _))
-            && self.may_be_bigint(&operand)
-        {
-            let reason =
-                "the unit is ambiguous; use TIMESTAMP(3) for milliseconds, or to_timestamp(…) for seconds";
-            return Err(unsupported(format!("CAST AS {data_type}"), reason));
-        }
-
-        let is_32_bit = matches!(data_type, DataType::Int(_) | DataType::Integer(_) | DataType::Int4(_));
-        Ok(Scalar::new(if is_try { Node::TryCast(to) } else { Node::Cast { to, is_32_bit } }, vec![operand]))
+    pub(super) fn bind_qualified(self, table: &Ident, name: &Ident) -> Result<Scalar, JobError> {
+        Ok(Node::Field(self.input.resolve(Some(&normalize(table)), &normalize(name))?).into())
     }
 
-    fn may_be_bigint(self, value: &Scalar) -> bool {
+    /// Fails unless the tree may have that many levels more.
+    pub(super) fn check_depth(self, levels: usize) -> Result<(), JobError> {
+        if self.depth + levels > MAX_DEPTH {
+            return Err(invalid(format!("an expression is nested deeper than {MAX_DEPTH} levels")));
+        }
+        Ok(())
+    }
+
+    fn bind_cast(self, operand: Scalar, data_type: &DataType, is_try: bool) -> Result<Scalar, JobError> {
+        let is_local =
+            matches!(data_type, DataType::Timestamp(_, TimezoneInfo::None | TimezoneInfo::WithoutTimeZone));
+        let literal = match (&operand.node, data_type) {
+            _ if is_try => None,
+            (Node::Text(text), DataType::Timestamp(..)) if is_local => {
+                Some(Node::Timestamp(to_utc_timestamp(text)))
+            }
+            (Node::Text(text), DataType::Timestamp(..)) => Some(Node::Instant(to_utc_timestamp(text))),
+            (Node::Text(text), DataType::Date) if !text.contains(':') => Some(Node::Date(text.clone())),
+            (Node::Text(text), DataType::Interval { fields: None, precision: None }) => parse_interval(text),
+            (Node::Text(_) | Node::Array, DataType::Array(_)) => return Ok(operand),
+            _ => None,
+        };
+        if let Some(literal) = literal {
+            return Ok(literal.into());
+        }
+
+        let to = match data_type {
+            DataType::Timestamp(digits, _) => self.choose_time_type(&operand, data_type, *digits)?,
+            _ => read_cast_target(data_type)?,
+        };
+        let is_32_bit = matches!(data_type, DataType::Int(_) | DataType::Integer(_) | DataType::Int4(_));
+        let node = if is_try { Node::TryCast(to) } else { Node::Cast { to, is_32_bit, is_local } };
+        Ok(Scalar::new(node, vec![operand]))
+    }
+
+    /// Returns the target of a cast to `TIMESTAMP`, which keeps microseconds where there can be any.
+    fn choose_time_type(
+        self,
+        value: &Scalar,
+        data_type: &DataType,
+        digits: Option<u64>,
+    ) -> Result<CastTarget, JobError> {
         let is_exempt = value.as_field().is_some_and(|index| self.input.fields[index].casts_as_milliseconds);
-        !is_exempt && (value.has_aggregate() || self.input.infer_type(value) == Ok(Type::Int))
+        match (self.input.infer_type(value), digits) {
+            (Ok(Type::Int | Type::Decimal), _) if is_exempt || digits == Some(3) => Ok(Type::Time.into()),
+            (Ok(Type::Int | Type::Decimal), _) => {
+                let reason = "the unit is ambiguous; use TIMESTAMP(3) for milliseconds, or to_timestamp(…) for seconds";
+                Err(unsupported(format!("CAST AS {data_type}"), reason))
+            }
+            (Ok(Type::Text | Type::Json | Type::TimeMicros) | Err(_), None) => {
+                CastTarget::parse("timestamp(6)").map_err(invalid)
+            }
+            _ => read_cast_target(data_type),
+        }
     }
 
     fn bind_function(self, function: &ast::Function) -> Result<Scalar, JobError> {
@@ -267,7 +343,10 @@ impl<'a> Binder<'a> {
         }
         // The parser takes names such as `user` for functions without parentheses.
         if matches!(function.args, FunctionArguments::None) {
-            return self.bind_name(&name);
+            let is_clock = CLOCK_FUNCTIONS.contains(&name.as_str());
+            return self
+                .bind_name(&name)
+                .or_else(|error| is_clock.then(|| Scalar::call(&name, Vec::new())).ok_or(error));
         }
 
         if let Some(aggregate) = self.try_bind_aggregate(function, &name)? {
@@ -275,11 +354,10 @@ impl<'a> Binder<'a> {
         }
 
         let list = read_arguments(function)?;
-        let arguments = list.args.iter().map(|argument| match argument {
-            FunctionArg::Unnamed(FunctionArgExpr::Expr(expr)) => self.bind(expr),
-            _ => Err(unsupported(function, "expected expressions as arguments, without names")),
-        });
-        let arguments = arguments.collect::<Result<Vec<_>, _>>()?;
+        let mut arguments = Vec::new();
+        for argument in &list.args {
+            self.bind_argument(&name, argument, &mut arguments)?;
+        }
 
         if matches!(list.duplicate_treatment, Some(DuplicateTreatment::Distinct)) || function.filter.is_some()
         {
@@ -292,8 +370,60 @@ impl<'a> Binder<'a> {
             return Err(unsupported(name, "unknown function"));
         }
 
+        if let Some(unnest) = self.input.bind_unnest(&name, &arguments)? {
+            return Ok(unnest);
+        }
+        if let ("timezone", [zone, time]) = (name.as_str(), arguments.as_slice()) {
+            return Ok(self.input.bind_time_zone(time.clone(), zone.clone()));
+        }
+
         let window = window::FUNCTIONS.into_iter().find(|known| *known == name);
+        if window.is_some() || matches!(name.as_str(), "within" | "expire_after") {
+            arguments = arguments.into_iter().map(Scalar::into_released).collect();
+        }
         Ok(Scalar::new(window.map_or(Node::Function(name), Node::Window), arguments))
+    }
+
+    /// Adds an argument of the function `name` to `arguments`, at the position of its own name if it has one.
+    fn bind_argument(
+        self,
+        name: &str,
+        argument: &FunctionArg,
+        arguments: &mut Vec<Scalar>,
+    ) -> Result<(), JobError> {
+        match argument {
+            FunctionArg::Unnamed(FunctionArgExpr::Expr(Expr::Cast {
+                expr,
+                data_type: DataType::Bytea,
+                ..
+            })) if BYTE_FUNCTIONS.contains(&name) => {
+                arguments.push(self.bind(expr)?);
+            }
+            FunctionArg::Unnamed(FunctionArgExpr::Expr(expr)) => arguments.push(self.bind(expr)?),
+            FunctionArg::Named { name: parameter, arg: FunctionArgExpr::Expr(expr), .. }
+            | FunctionArg::ExprNamed {
+                name: Expr::Identifier(parameter),
+                arg: FunctionArgExpr::Expr(expr),
+                ..
+            } if name == "make_interval" => {
+                let Some(index) = INTERVAL_PARAMETERS.iter().position(|known| *known == normalize(parameter))
+                else {
+                    return Err(unsupported(
+                        parameter,
+                        format!("expected one of {}", INTERVAL_PARAMETERS.join(", ")),
+                    ));
+                };
+                arguments.resize(arguments.len().max(index + 1), Node::Number("0".to_owned()).into());
+                arguments[index] = self.bind(expr)?;
+            }
+            _ => {
+                return Err(unsupported(
+                    format!("{name}({argument})"),
+                    "expected expressions as arguments, without names",
+                ));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -330,56 +460,4 @@ fn bind_literal(value: &ast::Value) -> Result<Scalar, JobError> {
         _ => return Err(unsupported(value, "this type of literal is not supported")),
     };
     Ok(node.into())
-}
-
-fn negate(operand: Scalar) -> Scalar {
-    match &operand.node {
-        Node::Number(number) if !number.starts_with('-') => Node::Number(format!("-{number}")).into(),
-        Node::Interval(interval) => Node::Interval(interval.negate()).into(),
-        _ => Scalar::new(Node::Negate, vec![operand]),
-    }
-}
-
-fn bind_operator(left: Scalar, operator: &BinaryOperator, right: Scalar) -> Result<Scalar, JobError> {
-    let node = match operator {
-        BinaryOperator::Eq => return compare(left, "==", right),
-        BinaryOperator::NotEq => return compare(left, "!=", right),
-        BinaryOperator::Lt => return compare(left, "<", right),
-        BinaryOperator::LtEq => return compare(left, "<=", right),
-        BinaryOperator::Gt => return compare(left, ">", right),
-        BinaryOperator::GtEq => return compare(left, ">=", right),
-        BinaryOperator::Plus => Node::Infix("+", Precedence::Sum),
-        BinaryOperator::Minus => Node::Infix("-", Precedence::Sum),
-        BinaryOperator::Multiply => Node::Infix("*", Precedence::Product),
-        BinaryOperator::Divide => Node::Infix("/", Precedence::Product),
-        BinaryOperator::Modulo => Node::Infix("%", Precedence::Product),
-        BinaryOperator::StringConcat => Node::Infix("||", Precedence::Concat),
-        other => return Err(unsupported(other, "this operator is not supported")),
-    };
-    Ok(Scalar::new(node, vec![left, right]))
-}
-
-/// Builds a comparison. A literal that is compared with a column goes to the right, where it takes the column's type.
-fn compare(left: Scalar, symbol: &'static str, right: Scalar) -> Result<Scalar, JobError> {
-    if left.node == Node::Null || right.node == Node::Null {
-        return Err(unsupported("NULL", "a comparison with NULL is never true; use IS NULL"));
-    }
-
-    if left.is_literal() && right.as_field().is_some() {
-        let mirrored = match symbol {
-            "<" => ">",
-            "<=" => ">=",
-            ">" => "<",
-            ">=" => "<=",
-            symmetric => symmetric,
-        };
-        return compare(right, mirrored, left);
-    }
-
-    let literal = match (&left.node, &right.node) {
-        (Node::Field(_), Node::Number(number)) => to_plain_number(number).map(Node::Number),
-        (Node::Field(_), Node::Timestamp(text)) => Some(Node::Text(text.clone())),
-        _ => None,
-    };
-    Ok(Scalar::new(Node::Infix(symbol, Precedence::Test), vec![left, literal.map_or(right, Scalar::from)]))
 }

@@ -3,12 +3,13 @@
 
 use std::rc::Rc;
 
-use super::literal::Interval;
+use super::literal::{Interval, to_utc_timestamp};
 use super::relation::Field;
 use super::unsupported;
 use crate::language::job::JobError;
+use crate::language::job::expr::cast::CastTarget;
 use crate::language::job::expr::{quote_name, quote_text};
-use crate::language::value::Type;
+use crate::language::value;
 
 /// Literals of a job file expression, unless a column has that name.
 pub(super) const CONSTANTS: [&str; 3] = ["null", "true", "false"];
@@ -31,7 +32,20 @@ pub(super) enum Node {
     Number(String),
     Text(String),
     Timestamp(String),
+    /// A `TIMESTAMPTZ` literal.
+    Instant(String),
+    Date(String),
+    /// The length of a window, or a duration that is added to a `time`.
     Interval(Interval),
+    /// Any other interval literal, and its form as a length if it has one.
+    Span {
+        value: value::Interval,
+        fixed: Option<Interval>,
+    },
+    /// `ARRAY[…]`.
+    Array,
+    /// The escape character of a `LIKE` that names none.
+    DefaultEscape,
     Or,
     And,
     Not,
@@ -43,20 +57,22 @@ pub(super) enum Node {
     },
     In,
     Between,
-    /// `like` or `ilike`. The operands are the text, the pattern and optionally the escape character.
+    /// `like`, `ilike` or `similar to`. The operands are the text, the pattern and optionally the escape character.
     Like(&'static str),
     /// The operands are the subject if there is one, pairs of `WHEN` and `THEN`, and optionally `ELSE`.
     Case {
         has_subject: bool,
     },
     Cast {
-        to: Type,
+        to: CastTarget,
         is_32_bit: bool,
+        /// Whether the type is `TIMESTAMP` without a time zone.
+        is_local: bool,
     },
-    TryCast(Type),
+    TryCast(CastTarget),
     Function(String),
     Aggregate(&'static str),
-    /// A function that only `GROUP BY` can evaluate.
+    /// A function that makes windows in `GROUP BY`. Only `date_bin` has a value elsewhere.
     Window(&'static str),
     /// `window_start` or `window_end`.
     WindowBound(&'static str),
@@ -93,6 +109,16 @@ impl Scalar {
         if negated { Self::new(Node::Not, vec![self]) } else { self }
     }
 
+    /// Returns a literal in the form that the releases have for windows and comparisons.
+    pub(super) fn into_released(self) -> Self {
+        match &self.node {
+            Node::Instant(text) => Node::Timestamp(text.clone()).into(),
+            Node::Date(text) => Node::Timestamp(to_utc_timestamp(text)).into(),
+            Node::Span { fixed: Some(interval), .. } => Node::Interval(*interval).into(),
+            _ => self,
+        }
+    }
+
     pub(super) fn as_field(&self) -> Option<usize> {
         if let Node::Field(index) = self.node { Some(index) } else { None }
     }
@@ -106,7 +132,14 @@ impl Scalar {
     pub(super) fn is_literal(&self) -> bool {
         matches!(
             self.node,
-            Node::Bool(_) | Node::Number(_) | Node::Text(_) | Node::Timestamp(_) | Node::Interval(_)
+            Node::Bool(_)
+                | Node::Number(_)
+                | Node::Text(_)
+                | Node::Timestamp(_)
+                | Node::Interval(_)
+                | Node::Instant(_)
+                | Node::Date(_)
+                | Node::Span { .. }
         )
     }
 
@@ -178,7 +211,12 @@ impl Scalar {
             // Drivers of release 0.1.0 know no escapes.
             Node::Text(text) if text.contains('\'') && !text.contains('"') => format!("\"{text}\""),
             Node::Text(text) => quote_text(text),
-            Node::Timestamp(text) => format!("timestamp {}", quote_text(text)),
+            Node::Timestamp(text) | Node::Instant(text) => format!("timestamp {}", quote_text(text)),
+            Node::Date(text) => format!("date {}", quote_text(text)),
+            Node::Span { value, .. } => format!("interval '{value}'"),
+            Node::Array => format!("json_build_array({})", parts.join(", ")),
+            Node::DefaultEscape => "default".to_owned(),
+            Node::Window("date_bin") => format!("date_bin({})", parts.join(", ")),
             Node::Interval(interval) => format!("interval '{interval}'"),
             Node::Or => parts.join(" or "),
             Node::And => parts.join(" and "),

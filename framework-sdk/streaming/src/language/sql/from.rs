@@ -1,4 +1,4 @@
-//! The `FROM` clause: the stream, subqueries, lookup joins, and user-defined functions as table functions.
+//! The `FROM` clause: the stream, subqueries, lookup joins, arrays, and user-defined functions as table functions.
 
 use sqlparser::ast::{
     Expr, FunctionArg, FunctionArgExpr, Join, JoinConstraint, JoinOperator, TableAlias, TableFactor,
@@ -8,9 +8,10 @@ use toml::Table;
 
 use super::bind::{Binder, normalize, normalize_object};
 use super::bound_expr::{Node, Scalar};
-use super::literal::read_type;
+use super::literal::{read_cast_target, read_type};
 use super::query::Planner;
 use super::relation::{Field, Item, Relation, make_unique};
+use super::unnest::{TableCall, is_outer_join};
 use super::{build_table, invalid, reject_clauses, unsupported};
 use crate::language::job::{JobError, LookupTable, STREAM_JOIN_HINT};
 use crate::language::value::Column;
@@ -22,9 +23,17 @@ impl<'a> Planner<'a> {
     pub(super) fn plan_from(&mut self, from: &[TableWithJoins]) -> Result<Relation, JobError> {
         match from {
             [] => Err(unsupported("SELECT", "FROM source is required")),
-            [table] => self.plan_joins(table),
-            [_, second, ..] => {
-                Err(unsupported(format!("FROM …, {second}"), format!("use JOIN … ON; {STREAM_JOIN_HINT}")))
+            [first, others @ ..] => {
+                let mut relation = self.plan_joins(first)?;
+                for table in others {
+                    let Some(call) = TableCall::read(&table.relation) else {
+                        let reason = format!("use JOIN … ON; {STREAM_JOIN_HINT}");
+                        return Err(unsupported(format!("FROM …, {table}"), reason));
+                    };
+                    relation.join_unnest(&call, false)?;
+                    table.joins.iter().try_for_each(|join| self.plan_join(&mut relation, join))?;
+                }
+                Ok(relation)
             }
         }
     }
@@ -156,6 +165,10 @@ impl<'a> Planner<'a> {
     }
 
     fn plan_join(&self, relation: &mut Relation, join: &Join) -> Result<(), JobError> {
+        if let Some(call) = TableCall::read(&join.relation) {
+            return relation.join_unnest(&call, is_outer_join(join)?);
+        }
+
         let (lookup, table) = self.find_lookup_table(&join.relation)?;
         let part = format!("JOIN {}", lookup.name);
         let wrong_kind = |part: &str| unsupported(part, "only JOIN and LEFT JOIN are supported");
@@ -293,7 +306,9 @@ fn reject_table_clauses(table: &TableFactor) -> Result<(), JobError> {
         TableFactor::Derived { sample, lateral: _, subquery: _, alias: _ } => {
             reject_clauses(&[("TABLESAMPLE", sample.is_some())])
         }
-        TableFactor::UNNEST { .. } => Err(unsupported("UNNEST", "use unnest(split(…)) in the SELECT list")),
+        TableFactor::UNNEST { .. } => {
+            Err(unsupported("UNNEST", "expected FROM source, unnest(array) AS t(element)"))
+        }
         _ => Ok(()),
     }
 }
@@ -313,7 +328,8 @@ pub(super) fn apply_alias(mut relation: Relation, alias: Option<&TableAlias>) ->
         let namesakes = relation.fields[..index].iter().filter(|other| other.name == field.name).count();
         if let Some(column) = columns.get(index) {
             if let Some(data_type) = &column.data_type
-                && read_type(data_type)? != relation.infer_type(&item.value)?
+                && ![read_type(data_type)?, read_cast_target(data_type)?.kind]
+                    .contains(&relation.infer_type(&item.value)?)
             {
                 return Err(unsupported(column, "an alias cannot change the type of a column; use CAST"));
             }

@@ -2,11 +2,13 @@
 
 use std::fmt;
 
-use sqlparser::ast::{self, DataType, ExactNumberInfo, Expr, UnaryOperator};
+use sqlparser::ast::{self, CharacterLength, DataType, ExactNumberInfo, Expr, UnaryOperator};
 
+use super::bound_expr::Node;
 use super::unsupported;
-use crate::language::job::JobError;
-use crate::language::value::Type;
+use crate::language::job::expr::cast::CastTarget;
+use crate::language::job::{JobError, Rules};
+use crate::language::value::{self, Type};
 
 const MILLISECOND_NS: i128 = 1_000_000;
 const SECOND_NS: i128 = 1000 * MILLISECOND_NS;
@@ -14,7 +16,7 @@ const DAY_NS: i128 = 86_400 * SECOND_NS;
 /// With a larger exponent, a number can only be a float.
 const MAX_EXACT_EXPONENT: usize = 38;
 
-/// The value of an `INTERVAL` literal. It is displayed as a job file duration.
+/// An `INTERVAL` literal that can be the length of a window. It is displayed as a job file duration.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Interval {
     Milliseconds(i64),
@@ -22,25 +24,6 @@ pub(super) enum Interval {
 }
 
 impl Interval {
-    pub(super) fn from_sql(interval: &ast::Interval) -> Result<Self, JobError> {
-        let parsed = match interval {
-            ast::Interval {
-                value,
-                leading_field,
-                leading_precision: None,
-                last_field: None,
-                fractional_seconds_precision: None,
-            } => read_amount(value).and_then(|amount| match leading_field {
-                Some(unit) => Self::parse(&format!("{amount} {unit}")),
-                None => Self::parse(&amount),
-            }),
-            _ => None,
-        };
-        let reason =
-            "expected a whole number of either milliseconds or months, such as INTERVAL '10 minutes'";
-        parsed.ok_or_else(|| unsupported(interval, reason))
-    }
-
     /// Parses amounts with units, such as `1 day 1.5h`. The default unit is the second.
     fn parse(text: &str) -> Option<Self> {
         let mut months = 0_i128;
@@ -116,6 +99,35 @@ impl fmt::Display for Interval {
     }
 }
 
+pub(super) fn bind_interval(interval: &ast::Interval) -> Result<Node, JobError> {
+    let parsed = match interval {
+        ast::Interval {
+            value,
+            leading_field,
+            leading_precision: None,
+            last_field: None,
+            fractional_seconds_precision: None,
+        } => read_amount(value).and_then(|amount| match leading_field {
+            Some(unit) => parse_interval(&format!("{amount} {unit}")),
+            None => parse_interval(&amount),
+        }),
+        _ => None,
+    };
+    let reason = "expected amounts with units, such as INTERVAL '10 minutes'; for a column, write n * INTERVAL '1 day'";
+    parsed.ok_or_else(|| unsupported(interval, reason))
+}
+
+pub(super) fn parse_interval(text: &str) -> Option<Node> {
+    let mut fixed = Interval::parse(text);
+    let value = value::Interval::parse(text).or_else(|| value::Interval::parse(&fixed?.to_string()))?;
+
+    let micros = value.span_micros();
+    if fixed.is_none() && value.months == 0 && micros % 1000 == 0 {
+        fixed = i64::try_from(micros / 1000).ok().map(Interval::Milliseconds);
+    }
+    Some(Node::Span { value, fixed })
+}
+
 fn read_amount(expr: &Expr) -> Option<String> {
     match expr {
         Expr::Value(value) => match &value.value {
@@ -168,41 +180,58 @@ pub(super) fn to_utc_timestamp(text: &str) -> String {
     }
 }
 
+/// Returns the type of a column that a function returns.
 pub(super) fn read_type(data_type: &DataType) -> Result<Type, JobError> {
+    let target = read_cast_target(data_type)?;
+    Ok(target.to_released(None, Rules::V2).unwrap_or(target.kind))
+}
+
+pub(super) fn read_cast_target(data_type: &DataType) -> Result<CastTarget, JobError> {
+    let name = match data_type {
+        DataType::Char(size)
+        | DataType::Character(size)
+        | DataType::Varchar(size)
+        | DataType::Nvarchar(size)
+        | DataType::CharVarying(size)
+        | DataType::CharacterVarying(size) => match size {
+            Some(CharacterLength::IntegerLength { length, .. }) if i32::try_from(*length).is_ok() => {
+                format!("varchar({length})")
+            }
+            _ => return Ok(Type::Text.into()),
+        },
+        DataType::Decimal(size) | DataType::Numeric(size) | DataType::Dec(size) => format!("decimal{size}"),
+        DataType::Timestamp(Some(digits), _) => format!("timestamp({digits})"),
+        DataType::JSON => "json".to_owned(),
+        other => return read_plain_type(other).map(CastTarget::from),
+    };
+    CastTarget::parse(&name).map_err(|_| unsupported(data_type, "this size is not supported"))
+}
+
+fn read_plain_type(data_type: &DataType) -> Result<Type, JobError> {
     Ok(match data_type {
-        DataType::Text
-        | DataType::String(_)
-        | DataType::Char(_)
-        | DataType::Varchar(_)
-        | DataType::Nvarchar(_)
-        | DataType::CharVarying(_)
-        | DataType::CharacterVarying(_)
-        | DataType::JSON => Type::Text,
-        DataType::Int(_)
+        DataType::Text | DataType::String(_) => Type::Text,
+        DataType::SmallInt(_)
+        | DataType::Int2(_)
+        | DataType::Int(_)
         | DataType::Integer(_)
         | DataType::Int4(_)
         | DataType::BigInt(_)
         | DataType::Int8(_) => Type::Int,
-        // Other scales would require rounding.
-        DataType::Decimal(size) | DataType::Numeric(size)
-            if matches!(
-                size,
-                ExactNumberInfo::None
-                    | ExactNumberInfo::PrecisionAndScale(18, 6)
-                    | ExactNumberInfo::PrecisionAndScale(38, 10)
-            ) =>
-        {
-            Type::Decimal
-        }
         DataType::Double(ExactNumberInfo::None)
-        | DataType::Float(ExactNumberInfo::None)
+        | DataType::Float(ExactNumberInfo::None | ExactNumberInfo::Precision(_))
         | DataType::DoublePrecision
+        | DataType::Real
+        | DataType::Float4
         | DataType::Float8 => Type::Float,
         DataType::Boolean | DataType::Bool => Type::Bool,
-        DataType::Timestamp(None | Some(3..=9), _) => Type::Time,
+        DataType::Timestamp(..) => Type::Time,
+        DataType::Date => Type::Date,
+        DataType::Interval { fields: None, precision: None } => Type::Interval,
+        DataType::JSONB => Type::Json,
         other => {
-            let reason = "supported types are TEXT, BIGINT, DECIMAL (without precision), DOUBLE, BOOLEAN and TIMESTAMP";
-            return Err(unsupported(other, reason));
+            let types =
+                "TEXT, VARCHAR(n), BIGINT, DECIMAL(p,s), DOUBLE, BOOLEAN, DATE, TIMESTAMP, INTERVAL and JSON";
+            return Err(unsupported(other, format!("supported types are {types}")));
         }
     })
 }

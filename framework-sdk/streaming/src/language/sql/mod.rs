@@ -15,6 +15,8 @@
 //! names.rs       the names of columns without AS
 //! relation.rs    the operators so far, and the columns in scope
 //! bind.rs        SQL expression → Scalar, with names resolved
+//! sql_type.rs    local times and arrays, which a job has no types for
+//! unnest.rs      functions that return a row for each element of an array
 //! bound_expr.rs  Scalar → job file expression
 //! literal.rs     numbers, timestamps, intervals and type names
 //! ```
@@ -23,6 +25,7 @@
 
 mod bind;
 mod bind_aggregate;
+mod bind_operator;
 mod bound_expr;
 mod from;
 mod grouping;
@@ -32,9 +35,11 @@ mod order;
 mod output;
 mod query;
 mod relation;
+mod sql_type;
 mod statement;
 #[cfg(test)]
 mod tests;
+mod unnest;
 mod window;
 
 use std::fmt::Display;

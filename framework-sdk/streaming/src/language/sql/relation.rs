@@ -7,7 +7,9 @@ use toml::{Table, Value};
 use super::bound_expr::{CONSTANTS, Node, Scalar};
 use super::literal::Interval;
 use super::output::Output;
+use super::sql_type::SqlType;
 use super::{build_table, invalid, unsupported};
+use crate::language::job::expr::cast::CastTarget;
 use crate::language::job::expr::parser::parse_term;
 use crate::language::job::{AggregateFunction, JobError};
 use crate::language::value::{Column, Type};
@@ -44,6 +46,7 @@ pub(super) struct Field {
     pub(super) is_hidden: bool,
     /// Set for an `INTEGER` and for the key of a lookup table. Release 0.1.0 casts them to `TIMESTAMP` as milliseconds.
     pub(super) casts_as_milliseconds: bool,
+    pub(super) sql_type: SqlType,
 }
 
 impl Field {
@@ -79,7 +82,7 @@ pub(super) struct Deduplication {
 struct Projection {
     input: String,
     name: String,
-    cast: Option<Type>,
+    cast: Option<CastTarget>,
 }
 
 impl Projection {
@@ -238,9 +241,9 @@ impl Relation {
     }
 
     /// Returns the job column and the cast of a value that `project` can produce without a `map`.
-    pub(super) fn as_projected(&self, value: &Scalar) -> Option<(&str, Option<Type>)> {
+    pub(super) fn as_projected(&self, value: &Scalar) -> Option<(&str, Option<CastTarget>)> {
         let (operand, cast) = match value.node {
-            Node::Cast { to, .. } => (&value.operands[0], Some(to)),
+            Node::Cast { to, .. } if to.fits_projection() => (&value.operands[0], Some(to)),
             _ => (value, None),
         };
         Some((self.fields[operand.as_field()?].column.as_deref()?, cast))
@@ -270,6 +273,7 @@ impl Relation {
         }
 
         let operators = self.operators.len();
+        let items = &self.expand_unnest(items)?;
         let projections = self.compute(items)?;
         let mut names: Vec<&str> = projections.iter().map(|projection| projection.name.as_str()).collect();
         let selects_all =
@@ -302,6 +306,7 @@ impl Relation {
     fn derive_field(&self, item: &Item) -> Field {
         let mut field = Field::new(None, &item.name);
         field.casts_as_milliseconds = matches!(item.value.node, Node::Cast { is_32_bit: true, .. });
+        field.sql_type = self.find_sql_type(&item.value);
         if let Some(input) = item.value.as_field().map(|index| &self.fields[index]) {
             field.is_event_time = input.is_event_time;
             field.casts_as_milliseconds = input.casts_as_milliseconds;
@@ -375,8 +380,12 @@ impl Relation {
             entries.push(Value::Table(entry));
 
             let input = self.columns.iter().find(|column| column.name == *input);
-            columns
-                .extend(input.map(|input| Column { name: name.clone(), kind: cast.unwrap_or(input.kind) }));
+            columns.extend(
+                input.map(|input| Column {
+                    name: name.clone(),
+                    kind: cast.map_or(input.kind, |cast| cast.kind),
+                }),
+            );
         }
 
         self.columns = columns;

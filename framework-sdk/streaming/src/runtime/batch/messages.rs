@@ -96,6 +96,7 @@ impl SlotRunner {
         now_ms: i64,
     ) -> Result<(), CheckError> {
         self.pipeline.refresh().map_err(|error| CheckError::Unavailable(error.message))?;
+        self.pipeline.set_batch_time(now_ms);
         let Some(decoder) = self.new_message_decoder() else { return Ok(()) };
 
         let limits = match &self.job.sink.target {

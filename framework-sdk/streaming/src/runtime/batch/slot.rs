@@ -71,11 +71,10 @@ pub(super) struct SlotProgress {
 
 impl SlotRunner {
     pub(crate) fn new(job: &Job, disk: Disk) -> Self {
-        let fans_out = |operator: &Operator| matches!(operator, Operator::Split(_) | Operator::Call(_));
         Self {
             job: job.clone(),
             pipeline: Pipeline::new(job),
-            fans_out: job.operators.iter().any(fans_out),
+            fans_out: job.operators.iter().any(Operator::fans_out),
             stateful: StatefulOperators::new(job),
             reader: RangeReader::new(job),
             sink: FileSink::new(job, disk),
@@ -100,6 +99,9 @@ impl SlotRunner {
             .refresh()
             .map_err(|error| SlotFailure { message: error.message, transient: error.transient })?;
         self.pipeline.merge_cut(&mut progress.cut_columns);
+        if let Some(ms) = task.batch_time_ms {
+            self.pipeline.set_batch_time(ms);
+        }
 
         for (index, range) in task.ranges.iter().enumerate() {
             let head = task.heads.get(index).copied().flatten();

@@ -138,7 +138,7 @@ fn errors_name_the_cause() {
         ("i in (1, 'x')", "int cannot be compared with text"),
         ("i != null", "`is not null`"),
         ("b || (i > 0)", "use `or`"),
-        ("cast(f as int)", "float cannot be cast to int"),
+        ("cast(s as int)", "text cannot be cast to int"),
         ("f * 1e308 * 1e308", "out of range"),
         ("abs(-9223372036854775808)", "out of range"),
         ("f / 0", "division by zero"),

@@ -4,8 +4,11 @@ use super::parser::ParseError;
 use crate::language::value::number::split_digits;
 
 /// A symbol precedes its prefixes.
-const SYMBOLS: [&str; 17] =
-    ["==", "!=", "<>", "<=", ">=", "||", "=", "<", ">", "(", ")", "+", "-", "*", "/", "%", ","];
+const SYMBOLS: [&str; 40] = [
+    "->>", "#>>", "!~*", "==", "!=", "<>", "<=", ">=", "||", "->", "#>", "@>", "<@", "?|", "?&", "~*", "!~",
+    "<<", ">>", "^@", "::", "=", "<", ">", "(", ")", "+", "-", "*", "/", "%", ",", "?", "~", "^", "&", "|",
+    "#", "[", "]",
+];
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Token {

@@ -4,25 +4,33 @@
 //! or      := and ("or" and)*
 //! and     := unary ("and" unary)*
 //! unary   := "not" unary | concat [test]
-//! test    := ("==" | "=" | "!=" | "<>" | "<" | "<=" | ">" | ">=") concat | "is" ["not"] "null"
-//!          | ["not"] ("in" "(" list ")" | "between" concat "and" concat | ("like" | "ilike") text ["escape" text])
-//! concat  := sum ("||" sum)*
-//! sum     := product (("+" | "-") (product | "interval" text))*
-//! product := factor (("*" | "/" | "%") factor)*
-//! factor  := column | literal | ("+" | "-") factor | "(" or ")" | function "(" list ")" | case | cast | extract
-//! literal := number | text | "true" | "false" | "null" | "timestamp" text
+//! test    := ("==" | "=" | "!=" | "<>" | "<" | "<=" | ">" | ">=") (concat | ("any" | "all") "(" or ")")
+//!          | "is" ["not"] ("null" | "true" | "false" | "unknown" | "distinct" "from" concat)
+//!          | ["not"] ("in" "(" list ")" | "between" concat "and" concat)
+//!          | ["not"] ("like" | "ilike" | "similar" "to") concat ["escape" (text | "default")]
+//! concat  := sum (("||" | "->" | "~" | "&" | …) sum)*
+//! sum     := product (("+" | "-") product)*
+//! product := power (("*" | "/" | "%") power)*
+//! power   := factor ("^" factor)*
+//! factor  := ("+" | "-" | "~") factor | operand ("::" type | "[" or "]" | "at" "time" "zone" operand)*
+//! operand := column | literal | "(" or ")" | function "(" list ")" | "array" "[" list "]" | case | cast | extract
+//! literal := number | text | "true" | "false" | "null" | ("timestamp" | "date" | "interval") text
 //! ```
 //!
 //! Columns are resolved and types are checked here. The tree is part of the topology hash, so the tree of a valid
-//! expression must never change. An SQL parser would read some differently: `a --1`, `"text"`, or a column `null`.
+//! expression must never change under the same rules. An SQL parser would read some differently: `a --1`, `"text"`,
+//! or a column `null`.
 
 mod operand;
+mod operators;
 
+use self::operators::OTHER_OPERATORS;
+use super::functions::{fit_argument, resolve, resolve_like, resolve_similar};
 use super::lexer::{Token, lex, quote_name};
-use super::scalar_functions::{ScalarFunction, TextPattern};
-use super::term::Term;
-use super::typed::{TypedTerm, unify};
+use super::term::{Arithmetic, Term};
+use super::typed::{TypedTerm, equate, order};
 use super::{Expr, Operator};
+use crate::language::job::Rules;
 use crate::language::value::{Column, Type, Value};
 
 const MAX_TEXT_BYTES: usize = 4096;
@@ -35,19 +43,72 @@ pub(crate) struct ParseError(pub(super) String);
 
 type ParseResult<T = TypedTerm> = Result<T, ParseError>;
 
+/// A `decimal` column that stands for the exact quotient of two others: its index, and theirs.
+pub(crate) type Ratio = (usize, usize, usize);
+
 /// Parses a predicate over `columns`.
-pub(crate) fn parse_predicate(text: &str, columns: &[Column]) -> Result<Expr, ParseError> {
-    parse(text, columns, |parser| parser.or(0).and_then(|parsed| parser.require_predicate(parsed)))
+pub(crate) fn parse_predicate(text: &str, columns: &[Column], rules: Rules) -> Result<Expr, ParseError> {
+    parse(text, columns, rules, |parser| parser.or(0).and_then(|parsed| parser.require_predicate(parsed)))
 }
 
 /// Parses a value expression over `columns` and returns it with its type.
 pub(crate) fn parse_term(text: &str, columns: &[Column]) -> Result<(Term, Type), ParseError> {
-    parse(text, columns, |parser| parser.or(0)).map(|parsed| (parsed.term, parsed.kind.unwrap_or(Type::Text)))
+    parse_term_under(text, columns, Rules::default())
+}
+
+/// Like [`parse_term`], for an expression that is evaluated as `rules` prescribe.
+pub(crate) fn parse_term_under(
+    text: &str,
+    columns: &[Column],
+    rules: Rules,
+) -> Result<(Term, Type), ParseError> {
+    parse(text, columns, rules, |parser| Ok(parser.or(0)?.into_column(parser.rules)))
+}
+
+/// Parses an expression whose value is an array, as JSON or as text.
+pub(crate) fn parse_array(text: &str, columns: &[Column], rules: Rules) -> Result<Term, ParseError> {
+    parse(text, columns, rules, |parser| {
+        let array = fit_argument(parser.or(0)?, "array", parser.rules);
+        array
+            .map(|array| array.term)
+            .map_err(|detail| ParseError(format!("expected an array, but this {detail}")))
+    })
+}
+
+/// Like [`parse_term`], with quotients in place of some columns.
+pub(crate) fn parse_term_with_ratios(
+    text: &str,
+    columns: &[Column],
+    ratios: &[Ratio],
+) -> Result<(Term, Type), ParseError> {
+    parse(text, columns, Rules::default(), |parser| {
+        let mut parsed = parser.or(0)?;
+        parsed.term.visit_leaves(&mut |leaf| expand_ratio(leaf, ratios));
+        Ok(parsed.into_column(parser.rules))
+    })
+}
+
+/// Like [`parse_predicate`], with quotients in place of some columns.
+pub(crate) fn parse_predicate_with_ratios(
+    text: &str,
+    columns: &[Column],
+    ratios: &[Ratio],
+) -> Result<Expr, ParseError> {
+    let mut predicate = parse_predicate(text, columns, Rules::default())?;
+    predicate.visit_leaves(&mut |leaf| expand_ratio(leaf, ratios));
+    Ok(predicate)
+}
+
+fn expand_ratio(leaf: &mut Term, ratios: &[Ratio]) {
+    if let Some((_, numerator, denominator)) = ratios.iter().find(|ratio| *leaf == Term::Column(ratio.0)) {
+        let [left, right] = [numerator, denominator].map(|column| Box::new(Term::Column(*column)));
+        *leaf = Term::Exact { function: Arithmetic::Divide, left, right, kind: Type::Decimal };
+    }
 }
 
 /// Returns the likely mistakes in a valid expression.
 pub(super) fn find_warnings(text: &str, columns: &[Column]) -> Vec<String> {
-    let warnings = parse(text, columns, |parser| {
+    let warnings = parse(text, columns, Rules::default(), |parser| {
         parser.or(0)?;
         let constant = "a comparison has no column, so its result is the same for every record";
         let constant = parser.has_constant_test.then(|| constant.to_owned());
@@ -58,14 +119,30 @@ pub(super) fn find_warnings(text: &str, columns: &[Column]) -> Vec<String> {
 
 /// Returns an error if a valid expression compares only literals, one of which was evidently meant as a column.
 pub(super) fn find_misquoted_test(text: &str, columns: &[Column]) -> Option<String> {
-    let hint = parse(text, columns, |parser| parser.or(0).map(|_| parser.misquoted_test.take())).ok()??;
+    let hint =
+        parse(text, columns, Rules::default(), |parser| parser.or(0).map(|_| parser.misquoted_test.take()))
+            .ok()??;
     Some(format!("only literals are compared; {hint}"))
 }
 
+/// Applies a rule of the grammar. An expression whose types fit only under the other rules is read by those, so that
+/// a released one stays valid, and a job that a release began can use a new one.
 fn parse<T>(
     text: &str,
     columns: &[Column],
-    rule: impl FnOnce(&mut Parser<'_>) -> ParseResult<T>,
+    rules: Rules,
+    rule: impl Fn(&mut Parser<'_>) -> ParseResult<T>,
+) -> ParseResult<T> {
+    let other = if rules == Rules::V2 { Rules::default() } else { Rules::V2 };
+    parse_under(text, columns, rules, &rule)
+        .or_else(|error| parse_under(text, columns, other, &rule).or(Err(error)))
+}
+
+fn parse_under<T>(
+    text: &str,
+    columns: &[Column],
+    rules: Rules,
+    rule: &dyn Fn(&mut Parser<'_>) -> ParseResult<T>,
 ) -> ParseResult<T> {
     if text.len() > MAX_TEXT_BYTES {
         return Err(ParseError(format!("expression is longer than {MAX_TEXT_BYTES} bytes")));
@@ -76,6 +153,7 @@ fn parse<T>(
         tokens: &tokens,
         position: 0,
         columns,
+        rules,
         operations: 0,
         last_column: None,
         has_constant_test: false,
@@ -96,7 +174,8 @@ struct Parser<'a> {
     tokens: &'a [Token],
     position: usize,
     columns: &'a [Column],
-    /// Number of arithmetic operators parsed so far.
+    rules: Rules,
+    /// Number of operators parsed so far.
     operations: usize,
     /// Position of the last token that was resolved as a column.
     last_column: Option<usize>,
@@ -117,6 +196,12 @@ impl<'a> Parser<'a> {
     fn take(&mut self, syntax: &str) -> bool {
         let found = self.is_ahead(0, &[syntax]);
         self.position += usize::from(found);
+        found
+    }
+
+    fn take_words(&mut self, words: &[&str]) -> bool {
+        let found = words.iter().enumerate().all(|(ahead, word)| self.is_ahead(ahead, &[*word]));
+        self.position += if found { words.len() } else { 0 };
         found
     }
 
@@ -190,8 +275,8 @@ impl<'a> Parser<'a> {
                 Some(operator) => self.comparison(left, operator, depth)?,
                 None => return Ok(left),
             },
-            _ if self.is_ahead(0, &["is"]) => self.null_test(left)?,
-            _ if self.is_ahead(0, &["not", "in", "between", "like", "ilike"]) => {
+            _ if self.is_ahead(0, &["is"]) => self.identity_test(left, depth)?,
+            _ if self.is_ahead(0, &["not", "in", "between", "like", "ilike", "similar"]) => {
                 negate_if(self.take("not"), self.membership_test(left, depth)?)
             }
             _ => return Ok(left),
@@ -229,27 +314,33 @@ impl<'a> Parser<'a> {
         })
     }
 
-    fn null_test(&mut self, left: TypedTerm) -> ParseResult<Expr> {
+    /// Parses `is`, with what follows it.
+    fn identity_test(&mut self, left: TypedTerm, depth: usize) -> ParseResult<Expr> {
         let before = self.tokens[self.position - 1].as_str();
         self.position += 1;
         let negated = self.take("not");
-        if !self.take("null") {
-            return Err(ParseError(format!("expected `null` after `{before} is`")));
+        if self.take("null") || left.fits(Type::Bool) && self.take("unknown") {
+            return Ok(match left.term {
+                Term::Column(column) => Expr::IsNull { column, negated },
+                term => negate_if(negated, Expr::TermIsNull(term)),
+            });
         }
 
-        Ok(match left.term {
-            Term::Column(column) => Expr::IsNull { column, negated },
-            term => negate_if(negated, Expr::TermIsNull(term)),
-        })
+        let is_distinct = self.take_words(&["distinct", "from"]);
+        if !is_distinct && !self.is_ahead(0, &["true", "false"]) {
+            return Err(ParseError(format!("expected `null` after `{before} is`")));
+        }
+        let test = resolve("IS DISTINCT FROM", vec![left, self.concat(depth)?], self.rules)?;
+        Ok(negate_if(negated == is_distinct, self.require_predicate(test)?))
     }
 
-    /// Parses `in`, `between`, `like` or `ilike`, with what follows it.
+    /// Parses `in`, `between`, `like`, `ilike` or `similar to`, with what follows it.
     fn membership_test(&mut self, left: TypedTerm, depth: usize) -> ParseResult<Expr> {
         if self.take("in") {
             self.expect("(")?;
             let mut terms = vec![left];
-            terms.extend(self.list(depth + 1)?);
-            unify(&mut terms, "compared")?;
+            terms.extend(self.list(depth + 1, ")")?);
+            equate(&mut terms, self.rules)?;
             let value = terms.remove(0).term;
             return Ok(Expr::In { value, list: terms.into_iter().map(|typed| typed.term).collect() });
         }
@@ -258,31 +349,53 @@ impl<'a> Parser<'a> {
             let low = self.concat(depth)?;
             self.expect("and")?;
             let mut terms = [left, low, self.concat(depth)?];
-            unify(&mut terms, "compared")?;
+            order(&mut terms, self.rules)?;
             let [value, low, high] = terms.map(|typed| typed.term);
             return Ok(Expr::Between { value, low, high });
         }
 
-        let ignores_case = self.take("ilike");
-        if !ignores_case && !self.take("like") {
+        let is_similar = self.take_words(&["similar", "to"]);
+        let ignores_case = !is_similar && self.take("ilike");
+        if !is_similar && !ignores_case && !self.take("like") {
             return Err(self.report_expected("`in`, `between` or `like`"));
         }
-        if let Some(kind) = left.kind.filter(|kind| *kind != Type::Text) {
+        let pattern = self.concat(depth)?;
+        if let Some(kind) = left.kind.into_iter().chain(pattern.kind).find(|kind| *kind != Type::Text) {
             return Err(ParseError(format!("`like` needs text, not {kind}; use `cast(… as text)`")));
         }
 
-        let pattern = self.expect_text("a pattern in quotes")?;
-        let escape = self.take("escape").then(|| {
-            let escape = self.expect_text("a character in quotes")?;
-            escape.parse().map_err(|_| ParseError("`escape` needs exactly one character".to_owned()))
-        });
-        let function =
-            ScalarFunction::Matches(TextPattern::from_like(pattern, escape.transpose()?, ignores_case)?);
-        self.require_predicate(TypedTerm::call(function, vec![left], Some(Type::Bool)))
+        let test = if is_similar {
+            resolve_similar(left, &pattern, self.escape(Some('\\'))?)?
+        } else {
+            resolve_like(left, pattern, self.escape(None)?, ignores_case)?
+        };
+        self.require_predicate(test)
+    }
+
+    /// Parses the escape character of a pattern, if there is one.
+    fn escape(&mut self, absent: Option<char>) -> ParseResult<Option<char>> {
+        if !self.take("escape") {
+            return Ok(absent);
+        }
+        // SQL's default, which the releases lack.
+        if self.take("default") {
+            return Ok((self.rules > Rules::V2).then_some('\\'));
+        }
+
+        match self.expect_text("a character in quotes")? {
+            "" => Ok(None),
+            escape => escape
+                .parse()
+                .map(Some)
+                .map_err(|_| ParseError("`escape` needs exactly one character".to_owned())),
+        }
     }
 
     fn comparison(&mut self, left: TypedTerm, operator: Operator, depth: usize) -> ParseResult<Expr> {
         self.position += 1;
+        if self.is_ahead(0, &["any", "all"]) && self.is_ahead(1, &["("]) {
+            return self.array_test(left, operator, depth);
+        }
         if let Term::Column(column) = left.term
             && let Some(literal) = self.lone_literal(&self.columns[column], operator)?
         {
@@ -298,9 +411,27 @@ impl<'a> Parser<'a> {
         }
 
         let mut terms = [left, self.concat(depth)?];
-        unify(&mut terms, "compared")?;
+        if matches!(operator, Operator::Equal | Operator::NotEqual) {
+            equate(&mut terms, self.rules)?;
+        } else {
+            order(&mut terms, self.rules)?;
+        }
         let [left, right] = terms.map(|typed| typed.term);
         Ok(Expr::CompareTerms { left, operator, right })
+    }
+
+    /// Parses `any(…)` after `=`, or `all(…)` after `!=`.
+    fn array_test(&mut self, left: TypedTerm, operator: Operator, depth: usize) -> ParseResult<Expr> {
+        let is_any = self.is_ahead(0, &["any"]);
+        if operator != if is_any { Operator::Equal } else { Operator::NotEqual } {
+            return Err(ParseError("an array can be tested only with `= any(…)` and `!= all(…)`".to_owned()));
+        }
+
+        self.position += 2;
+        let array = self.or(depth + 1)?;
+        self.expect(")")?;
+        let test = resolve("array_contains", vec![array, left], self.rules)?;
+        Ok(negate_if(!is_any, self.require_predicate(test)?))
     }
 
     /// Parses the right side of a comparison if it is a single literal of the type of `column`.
@@ -322,12 +453,18 @@ impl<'a> Parser<'a> {
 
         let is_equality = matches!(operator, Operator::Equal | Operator::NotEqual);
         let literal = match (&token, kind) {
-            _ if self.is_ahead(0, &["+", "-", "*", "/", "%", "||"]) => None,
+            _ if self.is_ahead(0, &["+", "-", "*", "/", "%", "||", "^", "::", "[", "at"]) => None,
+            _ if self.is_ahead(0, &OTHER_OPERATORS) => None,
             (Token::Word(word), Type::Bool) => word.parse().ok().map(Value::Bool),
             (Token::Word(_) | Token::Name(_) | Token::Symbol(_), _) => None,
             (Token::Number(text), Type::Int) if is_equality => Some(kind.parse(text).ok_or_else(invalid)?),
+            (Token::Text(text, _), Type::Time) if self.rules > Rules::V2 => {
+                let precise = Type::TimeMicros.parse(text);
+                kind.parse(text).filter(|time| precise.is_some_and(|precise| precise.compare(time).is_eq()))
+            }
             (Token::Number(text), Type::Int | Type::Decimal | Type::Float)
-            | (Token::Text(text, _), Type::Text | Type::Time) => kind.parse(text),
+            | (Token::Text(text, _), Type::Text | Type::Time | Type::TimeMicros) => kind.parse(text),
+            (Token::Text(..), Type::Date | Type::Interval | Type::Json) => None,
             _ => return Err(invalid()),
         };
 
@@ -402,7 +539,7 @@ mod tests {
             ("delay is 5", "expected `null` after `delay is`"),
             ("(delay == 1", "expected `)`, found the end"),
             ("carrier == 'x", "unterminated string"),
-            ("delay ? 1", "unexpected character `?`"),
+            ("delay $ 1", "unexpected character `$`"),
             ("delay ==", "expected a value, found the end"),
             ("delay == carrier", "int cannot be compared with text"),
             ("delay + 1 and late", "expected a comparison, found `and`"),
@@ -420,7 +557,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parsing_never_panics(text in "[a-z0-9 '\"()=<>!.é+*/%-]{0,60}") {
+        fn parsing_never_panics(text in "[a-z0-9 '\"()=<>!.é+*/%:#~^?|&@\\[\\]-]{0,60}") {
             let _ = Expr::parse(&text, &columns());
             let _ = parse_term(&text, &columns());
         }

@@ -1,37 +1,46 @@
-//! Built-in scalar functions: their evaluation. All are deterministic, and `signature.rs` has checked their arguments.
+//! Calls of built-in functions, as the topology hash sees them, and the evaluation of those that the releases have.
+//! All are deterministic, and the table in `functions/` has checked their arguments.
 //!
 //! Positions count Unicode code points from 1. A null argument gives null, except in `concat`, `coalesce` and `nullif`.
-
-use std::borrow::Cow;
 
 use regex::Regex;
 use serde::{Serialize, Serializer};
 
-use super::calendar::{TimePart, TimeUnit};
+use super::calendar::{TimePart, TimeUnit, to_instant};
+use super::cast::Conversion;
+use super::datum::Datum;
+use super::functions::Builtin;
 use super::parser::ParseError;
-use super::term::{Term, Uncomputable};
-use super::{EvalError, Operator};
+use super::term::Term;
+use super::{EvalError, OUT_OF_RANGE, Operator};
 use crate::language::time::{self, TimeParser, Zone};
 use crate::language::value::{self, DECIMAL_DIGITS, DECIMAL_LIMIT, Type, Value};
 
 /// Bound on text that a function builds. Nested calls could otherwise grow it exponentially.
 pub(super) const MAX_RESULT_BYTES: usize = 16 << 20;
-const OUT_OF_RANGE: EvalError = EvalError::Arithmetic(Uncomputable::OutOfRange);
 
 /// A built-in function, with its literal arguments.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ScalarFunction {
-    Cast { from: Type, to: Type },
+    Cast {
+        from: Type,
+        to: Type,
+    },
     TryCast(Type),
     Coalesce,
     NullIf,
-    Concat { skips_nulls: bool },
+    Concat {
+        skips_nulls: bool,
+    },
     Lower,
     Upper,
     Length,
-    Trim { start: bool, end: bool },
+    Trim {
+        start: bool,
+        end: bool,
+    },
     Substring,
     Replace,
     SplitPart,
@@ -49,6 +58,15 @@ pub enum ScalarFunction {
     DatePart(TimePart, Zone),
     DateFormat(String, Zone),
     ToTimestamp(TimeParser),
+    #[serde(rename = "cast")]
+    Convert(Conversion),
+    TryConvert(Conversion),
+    /// `extract` with the fraction of the seconds. The type is that of its argument.
+    #[serde(rename = "date_part")]
+    Extract(TimePart, Zone, #[serde(skip)] Type),
+    /// Serializes as its name, as the variants without fields do.
+    #[serde(untagged)]
+    Builtin(Builtin),
 }
 
 impl ScalarFunction {
@@ -56,40 +74,59 @@ impl ScalarFunction {
         &self,
         arguments: &'a [Term],
         row: &'a [Value],
-    ) -> Result<Cow<'a, Value>, EvalError> {
-        let null = Cow::Borrowed(&Value::Null);
-        let mut values = arguments.iter().map(|argument| argument.evaluate(row));
+    ) -> Result<Datum<'a>, EvalError> {
+        let mut values = arguments.iter().map(|argument| argument.compute(row));
         match self {
+            Self::Builtin(builtin) => return builtin.evaluate(arguments, row),
             Self::Coalesce => {
-                return values.find(|value| !matches!(value.as_deref(), Ok(Value::Null))).unwrap_or(Ok(null));
+                return values
+                    .find(|value| !value.as_ref().is_ok_and(Datum::is_null))
+                    .unwrap_or(Ok(Datum::NULL));
             }
-            Self::Concat { skips_nulls } => return concat(values, *skips_nulls).map(Cow::Owned),
+            Self::Concat { skips_nulls } => return concat(values, *skips_nulls).map(Datum::from),
             _ => {}
         }
 
-        let Some(first) = values.next().transpose()? else { return Ok(null) };
+        let Some(first) = values.next().transpose()? else { return Ok(Datum::NULL) };
         let second = values.next().transpose()?;
         let third = values.next().transpose()?;
-        let rest = [second.as_deref(), third.as_deref()];
-
         if matches!(self, Self::NullIf) {
-            let is_equal = rest[0].and_then(|other| Operator::Equal.apply(&first, other)) == Some(true);
-            return Ok(if is_equal { null } else { first });
+            let is_equal = second.and_then(|other| Operator::Equal.apply(&first, &other)) == Some(true);
+            return Ok(if is_equal { Datum::NULL } else { first });
         }
-        if first.is_null() || rest.into_iter().flatten().any(Value::is_null) {
-            return Ok(null);
+        if first.is_null() || second.iter().chain(&third).any(Datum::is_null) {
+            return Ok(Datum::NULL);
         }
 
-        Ok(Cow::Owned(match (self, &*first) {
-            (&Self::Cast { from, to }, value) => value.cast(to).ok_or(EvalError::Cast { from, to })?,
-            (Self::TryCast(to), value) => value.cast(*to).unwrap_or(Value::Null),
-            (Self::ToTimestamp(parser), value) => {
-                Value::Time(parser.convert(value).ok_or(EvalError::Timestamp)?)
+        match self {
+            Self::Convert(conversion) => conversion.apply(&first),
+            Self::TryConvert(conversion) => Ok(conversion.apply(&first).unwrap_or(Datum::NULL)),
+            Self::Extract(part, zone, _) => {
+                first.as_value().and_then(|value| part.extract_exactly(value, zone)).ok_or(OUT_OF_RANGE)
             }
-            (_, Value::Text(text)) => self.apply_to_text(text, rest)?,
-            (_, Value::Time(ms)) => self.apply_to_time(*ms).ok_or(OUT_OF_RANGE)?,
-            (_, number) => self.apply_to_number(number, as_int(rest[0]).unwrap_or(0)).ok_or(OUT_OF_RANGE)?,
-        }))
+            Self::ToTimestamp(parser) => {
+                let ms =
+                    first.as_value().map_or_else(|| parser.parse(&first.to_text()), |v| parser.convert(v));
+                Ok(Value::Time(ms.ok_or(EvalError::Timestamp)?).into())
+            }
+            _ => {
+                let second = second.as_ref().map(|datum| datum.as_value().ok_or(OUT_OF_RANGE)).transpose()?;
+                let third = third.as_ref().map(|datum| datum.as_value().ok_or(OUT_OF_RANGE)).transpose()?;
+                self.apply(&*first.store(DECIMAL_LIMIT)?, [second, third]).map(Datum::from)
+            }
+        }
+    }
+
+    fn apply(&self, first: &Value, rest: [Option<&Value>; 2]) -> Result<Value, EvalError> {
+        match (self, first) {
+            (&Self::Cast { from, to }, value) => value.cast(to).ok_or(EvalError::Cast { from, to }),
+            (Self::TryCast(to), value) => Ok(value.cast(*to).unwrap_or(Value::Null)),
+            (_, Value::Text(text)) => self.apply_to_text(text, rest),
+            (_, Value::Time(_) | Value::TimeMicros(_) | Value::Date(_)) => {
+                self.apply_to_time(first).ok_or(OUT_OF_RANGE)
+            }
+            (_, number) => self.apply_to_number(number, as_int(rest[0]).unwrap_or(0)).ok_or(OUT_OF_RANGE),
+        }
     }
 
     fn apply_to_text(&self, text: &str, [second, third]: [Option<&Value>; 2]) -> Result<Value, EvalError> {
@@ -129,7 +166,21 @@ impl ScalarFunction {
         })
     }
 
-    fn apply_to_time(&self, ms: i64) -> Option<Value> {
+    fn apply_to_time(&self, time: &Value) -> Option<Value> {
+        let ms = match (self, time) {
+            (_, Value::Time(ms)) => *ms,
+            (Self::DateTrunc(unit, zone), Value::TimeMicros(micros)) => {
+                return unit
+                    .truncate(micros.div_euclid(1000), zone)?
+                    .checked_mul(1000)
+                    .map(Value::TimeMicros);
+            }
+            (Self::DateTrunc(_, zone) | Self::DatePart(_, zone) | Self::DateFormat(_, zone), _) => {
+                to_instant(time, zone)?.div_euclid(1000).try_into().ok()?
+            }
+            _ => return None,
+        };
+
         match self {
             Self::AddMillis(added) => ms.checked_add(*added).map(Value::Time),
             Self::DateTrunc(unit, zone) => unit.truncate(ms, zone).map(Value::Time),
@@ -181,12 +232,12 @@ fn as_text(argument: Option<&Value>) -> &str {
     if let Some(Value::Text(text)) = argument { text } else { "" }
 }
 
-fn count_chars(text: &str) -> i64 {
+pub(super) fn count_chars(text: &str) -> i64 {
     i64::try_from(text.chars().count()).unwrap_or(i64::MAX)
 }
 
 fn concat<'a>(
-    values: impl Iterator<Item = Result<Cow<'a, Value>, EvalError>>,
+    values: impl Iterator<Item = Result<Datum<'a>, EvalError>>,
     skips_nulls: bool,
 ) -> Result<Value, EvalError> {
     let mut text = String::new();
@@ -219,7 +270,7 @@ fn split_part<'t>(text: &'t str, separator: &str, position: i64) -> Option<&'t s
     parts().nth(if position > 0 { distance - 1 } else { parts().count().checked_sub(distance)? })
 }
 
-fn round_float(value: f64, digits: i64) -> f64 {
+pub(super) fn round_float(value: f64, digits: i64) -> f64 {
     // The result of `powi` may differ between platforms.
     let scale = (0..digits.unsigned_abs().min(400)).fold(1.0, |scale: f64, _| scale * 10.0);
     match digits {

@@ -1,11 +1,8 @@
 //! Value expressions over a row: columns, literals, arithmetic, function calls and `case`.
 //!
-//! | | integers | with a decimal operand |
-//! |---|---|---|
-//! | `+` `-` | exact | exact |
-//! | `*` | exact | six decimal places, rounded half away from zero |
-//! | `/` | truncated | six decimal places, rounded half away from zero |
-//! | `%` | has the sign of the dividend | has the sign of the dividend |
+//! Integer division truncates, and `%` has the sign of the dividend. Otherwise, arithmetic on integers and decimals is
+//! exact, and only the result of the whole expression is rounded and must fit its type. Under `Rules::V2`, the result
+//! of each step is rounded to six places, half away from zero, and must fit.
 //!
 //! A null operand gives null. Overflow and division by zero are errors, and the caller decides what happens to the row.
 //! With a float operand, the result is that of IEEE 754, and must be finite.
@@ -14,9 +11,16 @@ use std::borrow::Cow;
 
 use serde::Serialize;
 
+use super::cast::Conversion;
+use super::datum::Datum;
+use super::exact::{Exact, Rounding};
 use super::scalar_functions::ScalarFunction;
-use super::{EvalError, Expr, Operator};
+use super::{EvalError, Expr, OUT_OF_RANGE, Operator, json};
 use crate::language::value::{self, DECIMAL_LIMIT, Type, Value};
+
+/// Exclusive bound on the magnitude of a decimal over aggregates, in millionths.
+const TOTAL_LIMIT: i128 = 10_i128.pow(38);
+const PRECISE_DIGITS: i64 = 18;
 
 /// A type-checked value expression over the columns it was parsed for.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -24,6 +28,7 @@ use crate::language::value::{self, DECIMAL_LIMIT, Type, Value};
 pub enum Term {
     Column(usize),
     Literal(Value),
+    /// Arithmetic that rounds at once, as in the releases.
     Compute {
         function: Arithmetic,
         left: Box<Term>,
@@ -41,6 +46,29 @@ pub enum Term {
         branches: Vec<(Term, Term)>,
         otherwise: Box<Term>,
     },
+    /// Arithmetic that keeps its precision and range.
+    #[serde(rename = "compute")]
+    Exact {
+        function: Arithmetic,
+        left: Box<Term>,
+        right: Box<Term>,
+        #[serde(skip)]
+        kind: Type,
+    },
+    /// A literal with more digits than a column holds.
+    Number(Box<LongNumber>),
+    /// A `decimal` column that was computed by [`Term::carry`].
+    Carried(usize),
+    /// The time at which the batch was planned, once it is set.
+    BatchTime(#[serde(skip)] Option<i64>),
+}
+
+/// The digits of a long literal.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct LongNumber {
+    pub(super) text: String,
+    #[serde(skip)]
+    pub(super) value: Exact,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -63,29 +91,96 @@ pub enum Uncomputable {
 }
 
 impl Term {
-    /// Returns the value for `row`.
+    /// Returns the value for `row`, as a column holds it.
+    #[inline]
     pub(crate) fn evaluate<'a>(&'a self, row: &'a [Value]) -> Result<Cow<'a, Value>, EvalError> {
-        Ok(match self {
-            Self::Column(index) => Cow::Borrowed(row.get(*index).unwrap_or(&Value::Null)),
-            Self::Literal(value) => Cow::Borrowed(value),
+        self.compute(row)?.store(DECIMAL_LIMIT)
+    }
+
+    /// Like [`Self::evaluate`], for an expression over aggregates, whose decimals may be as large as a sum.
+    pub(crate) fn evaluate_total<'a>(&'a self, row: &'a [Value]) -> Result<Cow<'a, Value>, EvalError> {
+        self.compute(row)?.store(TOTAL_LIMIT)
+    }
+
+    /// Returns a `decimal` in units of 10^-18.
+    pub(crate) fn evaluate_precisely(&self, row: &[Value]) -> Result<Value, EvalError> {
+        let Some(number) = self.compute(row)?.to_exact() else { return Ok(Value::Null) };
+        number.to_units(PRECISE_DIGITS).map(Value::Decimal).ok_or(OUT_OF_RANGE)
+    }
+
+    /// Like [`Self::evaluate`] for a `decimal` that later expressions read as [`Self::Carried`]. One that a column
+    /// cannot hold is encoded as text, and must pass through such an expression before it leaves the pipeline.
+    pub(crate) fn carry(&self, row: &[Value]) -> Result<Value, EvalError> {
+        Ok(match self.compute(row)? {
+            Datum::Value(value) => value.into_owned(),
+            Datum::Exact(number, _) => match number.to_millionths() {
+                Some(millionths)
+                    if (1 - DECIMAL_LIMIT..DECIMAL_LIMIT).contains(&millionths)
+                        && number.compare(&Exact::from_millionths(millionths)).is_eq() =>
+                {
+                    Value::Decimal(millionths)
+                }
+                _ => Value::Text(number.encode()),
+            },
+        })
+    }
+
+    /// Returns a cast of this term under the current rules.
+    pub(crate) fn convert(self, conversion: Conversion) -> Self {
+        Self::Call { function: Box::new(ScalarFunction::Convert(conversion)), arguments: vec![self] }
+    }
+
+    #[inline]
+    pub(super) fn compute<'a>(&'a self, row: &'a [Value]) -> Result<Datum<'a>, EvalError> {
+        match self {
+            Self::Column(index) => Ok(Datum::Value(Cow::Borrowed(row.get(*index).unwrap_or(&Value::Null)))),
+            Self::Literal(value) => Ok(Datum::Value(Cow::Borrowed(value))),
+            _ => self.compute_branch(row),
+        }
+    }
+
+    fn compute_branch<'a>(&'a self, row: &'a [Value]) -> Result<Datum<'a>, EvalError> {
+        match self {
+            Self::Column(_) | Self::Literal(_) => self.compute(row),
             Self::Compute { function, left, right } => {
                 let left = left.evaluate(row)?;
                 let right = right.evaluate(row)?;
-                Cow::Owned(function.apply(&left, &right)?)
+                Ok(function.apply(&left, &right)?.into())
             }
-            Self::Predicate(expr) => Cow::Owned(expr.evaluate(row)?.map_or(Value::Null, Value::Bool)),
-            Self::Call { function, arguments } => function.evaluate(arguments, row)?,
+            Self::Exact { function, left, right, kind } => {
+                function.apply_exactly(&left.compute(row)?, &right.compute(row)?, *kind)
+            }
+            Self::Predicate(expr) => Ok(expr.evaluate(row)?.map_or(Value::Null, Value::Bool).into()),
+            Self::Call { function, arguments } => function.evaluate(arguments, row),
             Self::Case { operand, branches, otherwise } => {
-                let operand = operand.evaluate(row)?;
+                let operand = operand.compute(row)?;
                 for (when, then) in branches {
-                    if Operator::Equal.apply(&operand, &*when.evaluate(row)?) == Some(true) {
-                        return then.evaluate(row);
+                    if Operator::Equal.apply(&operand, &when.compute(row)?) == Some(true) {
+                        return then.compute(row);
                     }
                 }
-                otherwise.evaluate(row)?
+                otherwise.compute(row)
             }
-        })
+            Self::Number(number) => Ok(Datum::Exact(number.value.clone(), Type::Decimal)),
+            Self::Carried(index) => match row.get(*index).unwrap_or(&Value::Null) {
+                Value::Text(text) => {
+                    Ok(Datum::Exact(Exact::decode(text).ok_or(OUT_OF_RANGE)?, Type::Decimal))
+                }
+                value => Ok(Datum::Value(Cow::Borrowed(value))),
+            },
+            Self::BatchTime(Some(ms)) => Ok(Value::Time(*ms).into()),
+            Self::BatchTime(None) => Err(EvalError::Invalid("`now()` is not available here")),
+        }
     }
+}
+
+/// Returns the elements of a `json` value that is an array, each converted to a column's value.
+pub(crate) fn convert_elements(
+    array: &str,
+    conversion: Conversion,
+) -> Result<impl Iterator<Item = Result<Value, EvalError>>, EvalError> {
+    let elements = json::elements(array).ok_or(EvalError::Invalid("a JSON value is not an array"))?;
+    Ok(elements.map(move |element| Ok(conversion.apply_to_json(element)?.store(DECIMAL_LIMIT)?.into_owned())))
 }
 
 impl Arithmetic {
@@ -107,6 +202,35 @@ impl Arithmetic {
             (Type::Int | Type::Decimal, Type::Int | Type::Decimal) => Some(Type::Decimal),
             _ => (left.is_number() && right.is_number()).then_some(Type::Float),
         }
+    }
+
+    /// Applies the operation without rounding. `kind` is the type of the result.
+    #[inline]
+    pub(super) fn apply_exactly(
+        self,
+        left: &Datum<'_>,
+        right: &Datum<'_>,
+        kind: Type,
+    ) -> Result<Datum<'static>, EvalError> {
+        if let (Type::Int, Some(Value::Int(left)), Some(Value::Int(right))) =
+            (kind, left.as_value(), right.as_value())
+            && let Ok(result) = self.apply_int(*left, *right)
+        {
+            return Ok(Value::Int(result).into());
+        }
+
+        // Validation rejects non-numeric operands, so one that is no number is null.
+        if kind == Type::Float {
+            let Some((left, right)) = left.to_f64().zip(right.to_f64()) else { return Ok(Datum::NULL) };
+            return Ok(self.apply_float(left, right)?.into());
+        }
+        let (Some(left), Some(right)) = (left.to_exact(), right.to_exact()) else { return Ok(Datum::NULL) };
+
+        let mut result = left.apply(self, &right)?;
+        if kind == Type::Int {
+            result = result.round(0, Rounding::TowardZero)?;
+        }
+        Ok(Datum::number(result, kind))
     }
 
     fn apply(self, left: &Value, right: &Value) -> Result<Value, Uncomputable> {

@@ -8,6 +8,7 @@ use toml::Table;
 
 use super::section::Section;
 use crate::language::job::error::JobError;
+use crate::language::job::expr::cast::CastTarget;
 use crate::language::job::expr::parser;
 use crate::language::job::expr::{self, Expr};
 use crate::language::job::spec::call::{self, Call};
@@ -18,7 +19,7 @@ use crate::language::job::spec::sink::read_sink;
 use crate::language::job::spec::source::{Input, read_source};
 use crate::language::job::spec::split::Split;
 use crate::language::job::spec::*;
-use crate::language::job::{FunctionRegistry, JobArtifact, STREAM_JOIN_HINT};
+use crate::language::job::{FunctionRegistry, JobArtifact, Rules, STREAM_JOIN_HINT, Unnest};
 use crate::language::value::{Column, Type};
 
 const MAX_TEXT_BYTES: usize = 48 * 1024;
@@ -51,7 +52,7 @@ pub(crate) fn parse_job(text: &str) -> Result<Job, JobError> {
     }
 
     let mut problems = Vec::new();
-    let job = read_job(Section::root(table, &mut problems), text);
+    let job = read_job(Section::root(table, &mut problems), text, Rules::default());
     if problems.is_empty() && job.has_ambiguous_sink() {
         let message = "is within `source.path`, so both need the same `endpoint`; or choose another prefix";
         return Err(JobError::single("sink.path", message.to_owned()));
@@ -59,7 +60,32 @@ pub(crate) fn parse_job(text: &str) -> Result<Job, JobError> {
     if problems.is_empty() { Ok(job) } else { Err(JobError::from_reader(problems)) }
 }
 
-fn read_job(mut root: Section<'_>, text: &str) -> Job {
+/// Returns `job` under `rules`, on which the trees and types of its expressions depend, and so its state's columns.
+pub(crate) fn reread_expressions(job: &Job, rules: Rules) -> Job {
+    let mut changed = Job { rules, ..job.clone() };
+    if rules == job.rules {
+        return changed;
+    }
+
+    let mut problems = Vec::new();
+    let table = toml::from_str(&job.text).unwrap_or_default();
+    let reread = read_job(Section::root(table, &mut problems), &job.text, rules);
+    // A job that is valid only with the current types was never run by a release, and has no results to keep.
+    if !problems.is_empty() {
+        return changed;
+    }
+
+    for (operator, reread) in changed.operators.iter_mut().zip(reread.operators) {
+        match (operator, reread) {
+            // The table's path may have been resolved.
+            (Operator::Join(join), Operator::Join(reread)) => join.on = reread.on,
+            (operator, reread) => *operator = reread,
+        }
+    }
+    Job { deduplicate: reread.deduplicate, aggregate: reread.aggregate, order: reread.order, ..changed }
+}
+
+fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
     let name = root.text("name");
     if !name.is_empty() && !is_valid_job_name(&name) {
         root.report(
@@ -80,7 +106,7 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
     let mut columns = source.columns.clone();
     let tables = root.named_sections("tables", MAX_TABLES, join::read_table);
     let operators = root.sections("operators", MAX_OPERATORS, |section| {
-        let operator = read_operator(section, &columns, &tables)?;
+        let operator = read_operator(section, &columns, &tables, rules)?;
         operator.apply_schema(&mut columns);
         Some(operator)
     });
@@ -144,7 +170,7 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
         artifacts,
         functions: FunctionRegistry::default(),
         wal_client: Default::default(),
-        rules: crate::language::job::Rules::default(),
+        rules,
         text: text.to_owned(),
     }
 }
@@ -190,13 +216,18 @@ pub(crate) fn read_column_type(section: &mut Section<'_>, key: &str) -> Option<T
     kind
 }
 
-fn read_operator(section: &mut Section<'_>, columns: &[Column], tables: &[LookupTable]) -> Option<Operator> {
-    let forms = ["filter", "map", "split", "call", "project", "join"];
+fn read_operator(
+    section: &mut Section<'_>,
+    columns: &[Column],
+    tables: &[LookupTable],
+    rules: Rules,
+) -> Option<Operator> {
+    let forms = ["filter", "map", "split", "unnest", "call", "project", "join"];
     let forms: Vec<&str> = forms.into_iter().filter(|key| section.has(key)).collect();
     match forms.as_slice() {
         ["filter"] => {
             let text = section.text("filter");
-            match Expr::parse(&text, columns) {
+            match Expr::parse_under(&text, columns, rules) {
                 Ok(expr) => return Some(Operator::Filter(expr)),
                 Err(_) if text.is_empty() => {}
                 Err(error) => section.report("filter", error.to_string()),
@@ -205,19 +236,21 @@ fn read_operator(section: &mut Section<'_>, columns: &[Column], tables: &[Lookup
         ["map"] => {
             let text = section.text("map");
             let name = section.text("as");
-            match parser::parse_term(&text, columns) {
+            match parser::parse_term_under(&text, columns, rules) {
                 Ok((term, kind)) => return Some(Operator::Map(Column { name, kind }, term)),
                 Err(_) if text.is_empty() => {}
                 Err(error) => section.report("map", error.to_string()),
             }
         }
         ["split"] => return Some(Operator::Split(section.section("split", |s| Split::read(s, columns)))),
+        ["unnest"] => return Unnest::read(section, columns, rules).map(Box::new).map(Operator::Unnest),
         ["call"] => return Some(Operator::Call(Call::read(section))),
         ["join"] => {
             return join::read_join(section, columns, tables).map(|join| Operator::Join(Box::new(join)));
         }
         ["project"] => {
-            let projections = section.sections("project", MAX_COLUMNS, |s| read_projection(s, columns));
+            let projections =
+                section.sections("project", MAX_COLUMNS, |s| read_projection(s, columns, rules));
             if projections.is_empty() {
                 section.report("project", "must list at least one column");
             }
@@ -231,7 +264,7 @@ fn read_operator(section: &mut Section<'_>, columns: &[Column], tables: &[Lookup
             }
             return Some(Operator::Project(projections));
         }
-        [] => section.report("", "expected `filter`, `map`, `split`, `call`, `project` or `join`"),
+        [] => section.report("", "expected `filter`, `map`, `split`, `unnest`, `call`, `project` or `join`"),
         [first, second, ..] => {
             section.report(
                 "",
@@ -243,10 +276,10 @@ fn read_operator(section: &mut Section<'_>, columns: &[Column], tables: &[Lookup
     None
 }
 
-fn read_projection(section: &mut Section<'_>, columns: &[Column]) -> Projection {
+fn read_projection(section: &mut Section<'_>, columns: &[Column], rules: Rules) -> Projection {
     let input = section.text("column");
     let name = section.optional_text("as").unwrap_or_else(|| input.clone());
-    let cast = read_column_type(section, "cast");
+    let cast = section.optional_text("cast").map(|name| CastTarget::parse(&name));
 
     let found = columns.iter().find(|c| c.name == input);
     if found.is_none() && !input.is_empty() {
@@ -256,8 +289,14 @@ fn read_projection(section: &mut Section<'_>, columns: &[Column]) -> Projection 
         section.report("as", "must not be empty");
     }
 
-    let kind = cast.or(found.map(|c| c.kind)).unwrap_or(Type::Text);
-    Projection { input, output: Column { name, kind } }
+    let from = found.map_or(Type::Text, |column| column.kind);
+    let target =
+        cast.unwrap_or(Ok(from.into())).and_then(|target| match target.to_released(Some(from), rules) {
+            Some(released) => Ok(released.into()),
+            None => target.check_source(from).map(|()| target),
+        });
+    let target = target.map_err(|message| section.report("cast", message)).unwrap_or(from.into());
+    Projection { input, output: Column { name, kind: target.kind }, size: target.size }
 }
 
 fn read_batch(section: &mut Section<'_>) -> Batch {

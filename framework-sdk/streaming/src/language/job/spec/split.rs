@@ -1,5 +1,7 @@
 //! The `split` operator, which turns one record into several: its type and validation.
 
+pub(in crate::language::job) mod unnest;
+
 use crate::language::job::expr;
 use crate::language::job::parse::section::Section;
 use crate::language::value::{Column, Type};

@@ -13,6 +13,7 @@ mod final_rows;
 mod objects;
 mod sinks;
 mod stateful;
+mod unnest;
 
 use std::collections::BTreeMap;
 use std::path::Path;

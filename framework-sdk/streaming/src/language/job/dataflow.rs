@@ -1,0 +1,161 @@
+//! How values flow through the operators: which columns are read later, and which have more digits than they can hold.
+
+use super::expr::cast::{CastTarget, Conversion};
+use super::{Job, Operator, Projection, Rules, Term};
+use crate::language::value::{Column, DECIMAL_DIGITS, Type};
+
+/// How a `project` computes one column.
+pub(crate) enum ProjectedValue {
+    Copy,
+    /// A cast that never rounds, as in the releases.
+    ReleasedCast,
+    Convert(Conversion),
+}
+
+impl Projection {
+    pub(crate) fn classify(&self, from: Type, rules: Rules) -> ProjectedValue {
+        let to = self.output.kind;
+        match self.size {
+            None if from == to => ProjectedValue::Copy,
+            None if CastTarget::from(to).to_released(Some(from), rules).is_some() => {
+                ProjectedValue::ReleasedCast
+            }
+            size => ProjectedValue::Convert(Conversion::new(from, to, size)),
+        }
+    }
+}
+
+impl Term {
+    /// Returns the indexes of the columns that it reads.
+    pub(crate) fn list_inputs(&self) -> Vec<usize> {
+        let mut inputs = Vec::new();
+        self.clone().visit_leaves(&mut |leaf| {
+            if let Self::Column(index) = leaf {
+                inputs.push(*index);
+            }
+        });
+        inputs
+    }
+}
+
+/// Returns the most places after the point that a value of a type has, or `None` if there is no bound.
+fn count_places(kind: Type) -> Option<u32> {
+    match kind {
+        Type::Decimal => Some(DECIMAL_DIGITS.unsigned_abs()),
+        Type::Float => None,
+        _ => Some(0),
+    }
+}
+
+fn find(columns: &[Column], name: &str) -> Option<usize> {
+    columns.iter().position(|column| column.name == name)
+}
+
+impl Job {
+    /// Returns the computed `decimal` columns that are aggregated and would lose digits. For each of them, the pipeline
+    /// appends the value in units of 10^-18 to its rows.
+    pub(crate) fn list_precise_inputs(&self) -> Vec<String> {
+        let Some(aggregate) = &self.aggregate else { return Vec::new() };
+        if self.rules == Rules::V2 {
+            return Vec::new();
+        }
+
+        let long = self.list_long_columns();
+        let mut inputs = Vec::new();
+        for column in aggregate.values.iter().filter_map(|value| value.column.as_ref()) {
+            if long.contains(&column.name) && !inputs.contains(&column.name) {
+                inputs.push(column.name.clone());
+            }
+        }
+        inputs
+    }
+
+    /// Returns the `decimal` columns after the operators whose exact values may have more than six places.
+    fn list_long_columns(&self) -> Vec<String> {
+        let mut columns = self.source.columns.clone();
+        // The computed decimals, with their places.
+        let mut computed: Vec<(String, Option<u32>)> = Vec::new();
+        for operator in &self.operators {
+            let places_of = |index: usize| {
+                let known = computed.iter().find(|(name, _)| *name == columns[index].name);
+                known.map_or(count_places(columns[index].kind), |(_, places)| *places)
+            };
+
+            match operator {
+                Operator::Map(output, term) => {
+                    let places = term.count_places(&places_of);
+                    computed.retain(|(name, _)| *name != output.name);
+                    if output.kind == Type::Decimal {
+                        computed.push((output.name.clone(), places));
+                    }
+                }
+                Operator::Project(projections) => {
+                    let copy = |projection: &Projection| {
+                        let index = find(&columns, &projection.input)?;
+                        let is_copy = matches!(
+                            projection.classify(columns[index].kind, self.rules),
+                            ProjectedValue::Copy
+                        );
+                        (is_copy && columns[index].kind == Type::Decimal)
+                            .then(|| (projection.output.name.clone(), places_of(index)))
+                    };
+                    computed = projections.iter().filter_map(copy).collect();
+                }
+                Operator::Unnest(unnest) => {
+                    let outputs = unnest.list_outputs();
+                    computed.retain(|(name, _)| find(&outputs, name).is_none());
+                }
+                Operator::Call(_) => computed.clear(),
+                Operator::Filter(_) | Operator::Split(_) | Operator::Join(_) => {}
+            }
+            operator.apply_schema(&mut columns);
+        }
+
+        computed.retain(|(_, places)| places.is_none_or(|places| places > DECIMAL_DIGITS.unsigned_abs()));
+        computed.into_iter().map(|(name, _)| name).collect()
+    }
+
+    /// Returns whether anything after the operator at `index` may read the column `name`.
+    pub(crate) fn is_read_after(&self, index: usize, name: &str) -> bool {
+        let mut columns = self.source.columns.clone();
+        self.operators[..=index].iter().for_each(|operator| operator.apply_schema(&mut columns));
+        let Some(column) = find(&columns, name) else { return false };
+
+        // Only `project` and `call` move a column.
+        for operator in &self.operators[index + 1..] {
+            let is_read = match operator {
+                Operator::Filter(expr) => {
+                    Term::Predicate(Box::new(expr.clone())).list_inputs().contains(&column)
+                }
+                Operator::Map(_, term) => term.list_inputs().contains(&column),
+                Operator::Unnest(unnest) => unnest.array.list_inputs().contains(&column),
+                Operator::Split(split) => split.column == name,
+                Operator::Join(join) => join.on.name == name,
+                Operator::Project(projections) => return projections.iter().any(|own| own.input == name),
+                Operator::Call(_) => true,
+            };
+            if is_read {
+                return true;
+            }
+        }
+
+        let is_input = |aggregate: &super::Aggregate| {
+            aggregate
+                .values
+                .iter()
+                .any(|value| value.column.as_ref().is_some_and(|column| column.name == name))
+        };
+        self.is_read_besides_values(name) || self.aggregate.as_ref().is_some_and(is_input)
+    }
+
+    /// Returns whether a column after the operators may be read as something other than an aggregate's input.
+    pub(crate) fn is_read_besides_values(&self, name: &str) -> bool {
+        match &self.aggregate {
+            Some(aggregate) if self.deduplicate.is_none() => {
+                let mut orders = aggregate.values.iter().filter_map(|value| value.order_column());
+                aggregate.keys.iter().any(|key| key == name) || orders.any(|column| column.name == name)
+            }
+            _ => true,
+        }
+    }
+}

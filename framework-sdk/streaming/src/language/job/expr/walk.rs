@@ -1,0 +1,197 @@
+//! Questions about the tree of an expression, and the changes that a pipeline makes to its own copy.
+
+use super::Expr;
+use super::calendar::TimePart;
+use super::cast::CastSize;
+use super::scalar_functions::ScalarFunction;
+use super::term::{Arithmetic, Term};
+use crate::language::value::{DECIMAL_DIGITS, Type, Value};
+
+impl Expr {
+    /// Calls `visit` with each term that has no operands. A test of a column that `visit` changes becomes a test of
+    /// the new term.
+    pub(crate) fn visit_leaves(&mut self, visit: &mut dyn FnMut(&mut Term)) {
+        let mut change = |column: usize| {
+            let mut term = Term::Column(column);
+            visit(&mut term);
+            (term != Term::Column(column)).then_some(term)
+        };
+
+        match self {
+            Self::Or(parts) | Self::And(parts) => parts.iter_mut().for_each(|part| part.visit_leaves(visit)),
+            Self::Not(inner) => inner.visit_leaves(visit),
+            Self::IsNull { column, negated } => {
+                if let Some(term) = change(*column) {
+                    let test = Self::TermIsNull(term);
+                    *self = if *negated { Self::Not(Box::new(test)) } else { test };
+                }
+            }
+            Self::Compare { column, operator, literal } => {
+                if let Some(left) = change(*column) {
+                    *self = Self::CompareTerms {
+                        left,
+                        operator: *operator,
+                        right: Term::Literal(literal.clone()),
+                    };
+                }
+            }
+            Self::CompareTerms { left, right, .. } => {
+                [left, right].into_iter().for_each(|term| term.visit_leaves(visit));
+            }
+            Self::TermIsNull(term) => term.visit_leaves(visit),
+            Self::In { value, list } => {
+                list.iter_mut().chain([value]).for_each(|term| term.visit_leaves(visit))
+            }
+            Self::Between { value, low, high } => {
+                [value, low, high].into_iter().for_each(|term| term.visit_leaves(visit));
+            }
+        }
+    }
+
+    /// Sets the value of `now()`.
+    pub(crate) fn set_batch_time(&mut self, ms: i64) {
+        self.visit_leaves(&mut |leaf| leaf.set_batch_time(ms));
+    }
+}
+
+impl Term {
+    /// Calls `visit` with each term that has no operands.
+    pub(crate) fn visit_leaves(&mut self, visit: &mut dyn FnMut(&mut Self)) {
+        match self {
+            Self::Column(_) | Self::Literal(_) | Self::Number(_) | Self::Carried(_) | Self::BatchTime(_) => {
+                visit(self)
+            }
+            Self::Compute { left, right, .. } | Self::Exact { left, right, .. } => {
+                left.visit_leaves(visit);
+                right.visit_leaves(visit);
+            }
+            Self::Predicate(expr) => expr.visit_leaves(visit),
+            Self::Call { arguments, .. } => arguments.iter_mut().for_each(|term| term.visit_leaves(visit)),
+            Self::Case { operand, branches, otherwise } => {
+                operand.visit_leaves(visit);
+                for (when, then) in branches {
+                    when.visit_leaves(visit);
+                    then.visit_leaves(visit);
+                }
+                otherwise.visit_leaves(visit);
+            }
+        }
+    }
+
+    /// Sets the value of `now()`.
+    pub(crate) fn set_batch_time(&mut self, ms: i64) {
+        self.visit_leaves(&mut |leaf| {
+            if let Self::BatchTime(time) = leaf {
+                *time = Some(ms);
+            }
+        });
+    }
+
+    /// Returns whether a `decimal` that this term computes has a long literal or a long cast among its operands. Its
+    /// column is then a float, in which small numbers keep their digits.
+    pub(super) fn has_long_digits(&self) -> bool {
+        match self {
+            Self::Number(_) => true,
+            Self::Exact { left, right, kind: Type::Decimal, .. } => {
+                left.has_long_digits() || right.has_long_digits()
+            }
+            Self::Case { branches, otherwise, .. } => {
+                otherwise.has_long_digits() || branches.iter().any(|(_, then)| then.has_long_digits())
+            }
+            Self::Call { function, arguments } => match &**function {
+                ScalarFunction::Convert(cast) | ScalarFunction::TryConvert(cast) => {
+                    matches!(cast.size, Some(CastSize::Digits(_, scale)) if scale > DECIMAL_DIGITS)
+                }
+                ScalarFunction::Builtin(builtin) if builtin.is_rounding() => match arguments.as_slice() {
+                    [_, Self::Literal(Value::Int(places))] if *places > DECIMAL_DIGITS.into() => {
+                        !matches!(arguments[0], Self::Column(_) | Self::Literal(_))
+                    }
+                    _ => arguments[0].has_long_digits(),
+                },
+                _ => arguments.iter().any(Self::has_long_digits),
+            },
+            _ => false,
+        }
+    }
+
+    /// Returns the most places that a number can have after its point, or `None` if there is no bound. `of_column`
+    /// returns the same for a column.
+    pub(crate) fn count_places(&self, of_column: &dyn Fn(usize) -> Option<u32>) -> Option<u32> {
+        let most = |terms: &mut dyn Iterator<Item = &Self>| {
+            terms.map(|term| term.count_places(of_column)).try_fold(0, |most, places| Some(places?.max(most)))
+        };
+        let stored = DECIMAL_DIGITS.unsigned_abs();
+
+        match self {
+            Self::Column(index) | Self::Carried(index) => of_column(*index),
+            Self::Literal(Value::Decimal(millionths)) => {
+                (0..=stored).find(|places| millionths % 10_i128.pow(stored - places) == 0)
+            }
+            Self::Literal(Value::Float(_)) | Self::Number(_) => None,
+            Self::Literal(_)
+            | Self::Predicate(_)
+            | Self::BatchTime(_)
+            | Self::Exact { kind: Type::Int, .. } => Some(0),
+            Self::Compute { .. } => Some(stored),
+            Self::Exact { function: Arithmetic::Divide, .. } => None,
+            Self::Exact { function: Arithmetic::Multiply, left, right, .. } => {
+                left.count_places(of_column)?.checked_add(right.count_places(of_column)?)
+            }
+            Self::Exact { left, right, .. } => most(&mut [&**left, &**right].into_iter()),
+            Self::Case { branches, otherwise, .. } => {
+                most(&mut branches.iter().map(|(_, then)| then).chain([&**otherwise]))
+            }
+            Self::Call { function, arguments } => match (&**function, arguments.as_slice()) {
+                (ScalarFunction::Convert(cast) | ScalarFunction::TryConvert(cast), _) => match cast.size {
+                    Some(CastSize::Digits(_, scale)) => Some(scale.max(0).unsigned_abs()),
+                    _ if cast.to == Type::Int || cast.from == Type::Int => Some(0),
+                    _ if cast.from == Type::Decimal => most(&mut arguments.iter()),
+                    _ => None,
+                },
+                (ScalarFunction::Extract(..), _) => Some(stored),
+                (ScalarFunction::Builtin(builtin), [_]) if builtin.is_rounding() => Some(0),
+                (ScalarFunction::Builtin(builtin), [_, Self::Literal(Value::Int(places))])
+                    if builtin.is_rounding() =>
+                {
+                    (*places).max(0).try_into().ok()
+                }
+                _ => most(&mut arguments.iter()),
+            },
+        }
+    }
+
+    /// Returns whether this `int` comes from `extract`, and so is a `numeric` in PostgreSQL, whose division is exact.
+    pub(super) fn is_extracted(&self) -> bool {
+        match self {
+            Self::Call { function, .. } => matches!(**function, ScalarFunction::Extract(..)),
+            Self::Exact { left, right, .. } => left.is_extracted() || right.is_extracted(),
+            _ => false,
+        }
+    }
+
+    /// Returns the type of the column for `extract(epoch from t) * 1000` and its kin, which are too large for a
+    /// decimal.
+    pub(super) fn find_epoch_type(&self) -> Option<Type> {
+        match self {
+            Self::Exact { function: Arithmetic::Multiply, left, right, .. } => {
+                let ((Self::Call { function, .. }, Self::Literal(Value::Int(factor)))
+                | (Self::Literal(Value::Int(factor)), Self::Call { function, .. })) = (&**left, &**right)
+                else {
+                    return None;
+                };
+                let ScalarFunction::Extract(TimePart::Epoch, _, from) = **function else { return None };
+
+                let per_second = if from == Type::TimeMicros { 1_000_000 } else { 1000 };
+                let kind = if factor % per_second == 0 { Type::Int } else { Type::Float };
+                (from != Type::Interval && *factor >= 1000).then_some(kind)
+            }
+            Self::Call { function, arguments } => match (&**function, arguments.as_slice()) {
+                (ScalarFunction::Builtin(builtin), [number]) if builtin.is_rounding() => {
+                    number.find_epoch_type().and(Some(Type::Int))
+                }
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+}

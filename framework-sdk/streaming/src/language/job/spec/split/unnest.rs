@@ -1,0 +1,57 @@
+//! The `unnest` operator, which emits a record for each element of an array: its type and validation.
+
+use serde::Serialize;
+
+use crate::language::job::expr::parser;
+use crate::language::job::parse::section::Section;
+use crate::language::job::parse::validate::read_column_type;
+use crate::language::job::{Rules, Term};
+use crate::language::value::{Column, Type};
+
+/// Emits one record per element of a JSON array. Its columns replace those of the same name, or are appended.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct Unnest {
+    pub array: Term,
+    /// The column of the element.
+    pub output: Column,
+    /// Name of the column of the element's position, which counts from 1.
+    pub position: Option<String>,
+    /// Whether a null or empty array gives one record, in which both columns are null.
+    pub keep_empty: bool,
+}
+
+impl Unnest {
+    pub(crate) fn read(section: &mut Section<'_>, columns: &[Column], rules: Rules) -> Option<Self> {
+        let text = section.text("unnest");
+        let name = section.text("as");
+        let kind = read_column_type(section, "type").unwrap_or(Type::Text);
+        let position = section.has("position").then(|| section.text("position"));
+        let keep_empty = section.boolean("keep_empty", false);
+        if position.as_ref() == Some(&name) {
+            section.report("position", "must differ from `as`");
+        }
+
+        match parser::parse_array(&text, columns, rules) {
+            Ok(array) => return Some(Self { array, output: Column { name, kind }, position, keep_empty }),
+            Err(_) if text.is_empty() => {}
+            Err(error) => section.report("unnest", error.to_string()),
+        }
+        None
+    }
+
+    /// Returns the columns that it sets: that of the element, and then that of the position.
+    pub(crate) fn list_outputs(&self) -> Vec<Column> {
+        let position = self.position.iter().map(|name| Column { name: name.clone(), kind: Type::Int });
+        [self.output.clone()].into_iter().chain(position).collect()
+    }
+
+    pub(crate) fn apply_schema(&self, columns: &mut Vec<Column>) {
+        for output in self.list_outputs() {
+            match columns.iter_mut().find(|column| column.name == output.name) {
+                Some(column) => *column = output,
+                None => columns.push(output),
+            }
+        }
+    }
+}
