@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::language::job::{Input, Job};
+use crate::language::job::{Input, Job, Rules};
 
 /// Tombstone offset: the entry is to be removed from the position.
 pub(crate) const TOMBSTONE: u64 = u64::MAX;
@@ -28,8 +28,8 @@ pub struct FilePosition {
     pub size: u64,
     /// The file has been read to its end. It yields no more records unless its size changes.
     pub done: bool,
-    /// Latest event time read, in milliseconds since the Unix epoch. Set only for partitions, which are read in
-    /// parallel.
+    /// Latest event time read or, before the first record, the time of that record, in milliseconds since the Unix
+    /// epoch. Files have it only in a job that uses a watermark.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub event_ms: Option<i64>,
 }
@@ -49,12 +49,18 @@ pub struct Range {
 
 /// Returns the event time that drives the watermark, normally the latest one seen.
 ///
-/// Partitions are read in parallel, and one with a large backlog may lag far behind. While any partition has unread
-/// input, this is the minimum of the latest event times of those partitions.
+/// A file, partition or WAL with a backlog may lag far behind. While any has unread input, this is the earliest time
+/// that those have reached, and `None` if one of them has none yet.
 pub(crate) fn watermark_event_ms(job: &Job, position: &Position, newest_ms: Option<i64>) -> Option<i64> {
-    if !matches!(job.source.input, Input::Kafka(_) | Input::Received(_)) {
+    let follows_splits = match job.source.input {
+        Input::Kafka(_) | Input::Received(_) => true,
+        Input::Files(_) => job.rules >= Rules::V3 && job.uses_watermark(),
+        Input::Generator(_) => false,
+    };
+    if !follows_splits {
         return newest_ms;
     }
+
     let lagging = position.values().filter(|progress| !progress.done).map(|progress| progress.event_ms);
-    lagging.min().unwrap_or(newest_ms)
+    lagging.fold(newest_ms, Ord::min)
 }

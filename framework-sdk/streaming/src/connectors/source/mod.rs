@@ -4,6 +4,7 @@
 //! ```text
 //! connector.rs  common interface of all source kinds
 //! scan.rs       what split enumerators and range readers return
+//! alignment.rs  how splits with a backlog hold the watermark, and which is read first
 //! decode.rs     fields → typed values
 //! error.rs      errors
 //!
@@ -13,6 +14,7 @@
 //! received/     the WALs of receivers
 //! ```
 
+pub(crate) mod alignment;
 mod connector;
 pub(crate) mod decode;
 mod error;

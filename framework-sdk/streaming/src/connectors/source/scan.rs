@@ -1,6 +1,6 @@
 //! Scan results: what the split enumerators of all sources return.
 
-use crate::storage::position::FilePosition;
+use crate::storage::position::{FilePosition, TOMBSTONE};
 
 /// Consecutive records of one file, with their bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,6 +16,18 @@ pub(crate) struct Chunk {
     pub(crate) ends: Vec<usize>,
     /// Position of the file once this chunk has been consumed.
     pub(crate) after: FilePosition,
+}
+
+impl Chunk {
+    /// Returns an update of the position alone.
+    pub(crate) fn without_records(file: String, after: FilePosition) -> Self {
+        Self { file, start: 0, data: Vec::new(), blocks: Vec::new(), ends: Vec::new(), after }
+    }
+
+    /// Returns the update that removes an entry from the position.
+    pub(crate) fn tombstone(file: String) -> Self {
+        Self::without_records(file, FilePosition { offset: TOMBSTONE, records: 0, size: 0, done: true, event_ms: None })
+    }
 }
 
 /// Records of which only the checksum is kept. No slot can begin within them.

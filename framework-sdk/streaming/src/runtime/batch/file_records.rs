@@ -5,8 +5,9 @@ use std::fmt::Display;
 use super::slot::{SlotProgress, SlotRunner, decode_error, source_failure};
 use super::task::{SlotFailure, SlotTask};
 use crate::connectors::source::SourceError;
+use crate::connectors::source::alignment::aligns_splits;
 use crate::connectors::source::format::{Decoded, RangeData, RecordDecoder, bad_record};
-use crate::language::job::Operator;
+use crate::language::job::{Input, Operator};
 use crate::storage::position::Range;
 
 impl SlotRunner {
@@ -28,6 +29,8 @@ impl SlotRunner {
         let fail =
             |offset, error: &dyn Display| source_failure(bad_record(source, &range.file, offset, error));
 
+        // Set aside, so that the records leave the latest time of this range at no cost of their own.
+        let earlier_max_ms = progress.max_event_ms.take();
         let mut found = 0;
         let mut ignored = 0;
         while let Some(record) = decoder.next() {
@@ -64,6 +67,15 @@ impl SlotRunner {
         }
 
         decoder.merge_cut(&mut progress.cut_columns);
+        if let Some(newest_ms) = progress.max_event_ms
+            && matches!(source.input, Input::Files(_))
+            && aligns_splits(&self.job)
+        {
+            let latest_ms = progress.newest_ms.entry(range.file.clone()).or_insert(newest_ms);
+            *latest_ms = newest_ms.max(*latest_ms);
+        }
+        progress.max_event_ms = progress.max_event_ms.max(earlier_max_ms);
+
         decoder.merge_absent(&mut progress.absent_columns);
         Ok(found - ignored)
     }

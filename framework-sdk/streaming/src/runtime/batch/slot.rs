@@ -52,7 +52,7 @@ pub(super) struct SlotProgress {
     late: u64,
     bad: u64,
     samples: Vec<RecordSample>,
-    max_event_ms: Option<i64>,
+    pub(super) max_event_ms: Option<i64>,
     pub(super) newest_ms: BTreeMap<String, i64>,
     pub(super) absent_columns: Option<BTreeSet<String>>,
     dead_letters: DeadLetters,

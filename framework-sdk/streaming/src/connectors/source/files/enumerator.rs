@@ -1,29 +1,35 @@
 //! Split enumerator for files. Reads ahead to find record boundaries, so that a plan can name exact ranges.
 //!
 //! The file index decides what is read, and each scan advances it. So the driver must either commit a scan that has
-//! records or exit. The position in the register only reports the progress of the latest files.
+//! records or exit. The position in the register reports the progress of the latest files, and holds the watermark.
 //!
-//! The current file stays open, so a compressed file is decompressed once and not once per batch.
+//! Partly read files stay open, so a compressed file is decompressed once and not once per batch.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::{Instant, SystemTime};
 
+use tepui_std_ext::clock::since_unix_epoch;
+use tepui_std_ext::sync::get_unshared;
+
+use super::backlog::{Backlog, BacklogMode, UnreadFile};
 use super::fingerprint::ContentHasher;
 use super::index::FileIndex;
 use super::listing::{self, SkippedFiles};
 use super::objects::RenameDetector;
 use super::open_file::{OpenFile, is_sealed};
+use super::reader::MAX_OPEN_FILES;
 use super::reconcile::{ContentVerifier, PAUSE_FACTOR, RENAME_HINT, Reconciler, SETTLE_TIME, tolerate};
+use crate::connectors::source::alignment::aligns_splits;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::scan::{Block, Chunk, Scan, ScanLimits};
 use crate::language::job::{Directory, Job, Source};
 use crate::storage::file_index::{
     FileSelection, FileStamp, Fingerprint, IndexSnapshot, ReadContent, TrackedFile,
 };
-use crate::storage::position::{FilePosition, Position, TOMBSTONE};
+use crate::storage::position::Position;
 use crate::storage::{Disk, FileFault, StorageLocation};
 
 /// Maximum number of files per batch.
@@ -51,8 +57,7 @@ pub(crate) struct FileEnumerator {
     needs_migration: bool,
     verifier: ContentVerifier,
     renames: RenameDetector,
-    /// The files that may have unread records, in reading order, each with its unread bytes.
-    queue: VecDeque<(String, u64)>,
+    backlog: Backlog,
     skipped: SkippedFiles,
     /// The prefix in S3 has never had an object, so it may be misspelled.
     is_prefix_unused: bool,
@@ -60,8 +65,8 @@ pub(crate) struct FileEnumerator {
     postponed: Option<String>,
     /// Until then, scans use the last listing.
     next_listing_at: Option<Instant>,
-    /// The mutex only makes the enumerator `Sync`, which decoders are not.
-    current: Mutex<Option<OpenFile>>,
+    /// Partly read files, least recently read first. The mutex only makes the enumerator `Sync`, which decoders are not.
+    open_files: Mutex<Vec<OpenFile>>,
     /// Why lines of a growing file stay unread, by file.
     waits: BTreeMap<String, String>,
     /// Files with an unread rest, which a new driver looks at once: to read it if the job has become finite, or else to
@@ -80,12 +85,12 @@ impl FileEnumerator {
             needs_migration: false,
             verifier: ContentVerifier::default(),
             renames: RenameDetector::default(),
-            queue: VecDeque::new(),
+            backlog: Backlog::new(if aligns_splits(job) { BacklogMode::Aligned } else { BacklogMode::Untracked }),
             skipped: SkippedFiles::default(),
             is_prefix_unused: false,
             postponed: None,
             next_listing_at: None,
-            current: Mutex::default(),
+            open_files: Mutex::default(),
             waits: BTreeMap::new(),
             unterminated: BTreeSet::new(),
         }
@@ -103,6 +108,13 @@ impl FileEnumerator {
         }
         self.find_unterminated();
         Ok(())
+    }
+
+    /// Adapts to a job that has no watermark before the end of its input, and so gains nothing from another order.
+    pub(crate) fn keep_path_order(&mut self) {
+        if self.backlog.mode == BacklogMode::Aligned {
+            self.backlog.mode = BacklogMode::Held;
+        }
     }
 
     fn find_unterminated(&mut self) {
@@ -161,7 +173,7 @@ impl FileEnumerator {
     ) -> Result<Scan, SourceError> {
         let is_due = self.next_listing_at.is_none_or(|at| at <= Instant::now());
         let mut is_complete = false;
-        let may_end = self.source.finite && self.queue.is_empty();
+        let may_end = self.source.finite && self.backlog.is_empty();
         if may_end {
             // Makes every postponed full check due.
             self.verifier = ContentVerifier::default();
@@ -176,22 +188,24 @@ impl FileEnumerator {
             };
         }
 
-        let mut scan =
-            Scan { unread_bytes: Some(self.queue.iter().map(|file| file.1).sum()), ..Scan::default() };
+        self.backlog.align(position);
+        let mut scan = Scan { unread_bytes: Some(self.backlog.unread_bytes()), ..Scan::default() };
         let mut left = limits;
         let mut name_bytes = 0;
         while left.records > 0
             && left.bytes > 0
             && scan.chunks.len() < MAX_FILES_PER_SCAN
             && name_bytes < MAX_NAME_BYTES_PER_SCAN
-            && let Some((name, _)) = self.queue.pop_front()
+            && let Some(file) = self.backlog.pop()
         {
             let retained_bytes = RETAINED_BYTES.saturating_sub(limits.bytes - left.bytes);
-            let Some((chunk, entry)) = self.try_read(&name, left, retained_bytes, now)? else {
+            let Some((chunk, entry)) = self.try_read(&file.name, left, retained_bytes, now)? else {
                 is_complete = false;
+                self.backlog.defer(file);
                 continue;
             };
 
+            let name = file.name;
             self.index.set(&name, entry);
             self.unterminated.remove(&name);
             left.records -= chunk.ends.len() as u64;
@@ -202,20 +216,36 @@ impl FileEnumerator {
             }
 
             if !entry.done {
-                let unread_bytes = self.unread_bytes(&name, &entry);
-                self.queue.push_front((name, unread_bytes));
+                self.backlog.put_back(UnreadFile::new(&self.dir, &name, &entry));
                 break;
             }
         }
 
-        scan.exhausted = is_complete && self.queue.is_empty();
-        scan.has_backlog = !self.queue.is_empty();
+        scan.exhausted = is_complete && self.backlog.is_empty();
+        scan.has_backlog = !self.backlog.is_empty();
         scan.must_commit = self.index.needs_commit;
-        scan.chunks.extend(self.tombstones(position, &scan));
+        self.complete_scan(&mut scan, position, now);
         Ok(scan)
     }
 
-    /// Lists the directory and updates the index and the queue. Returns whether every listed file is in the index.
+    /// Orders the records of a scan, and adds the updates of the position that have no records.
+    fn complete_scan(&mut self, scan: &mut Scan, position: &Position, now: SystemTime) {
+        // Event time only decides which files a batch has.
+        if self.backlog.mode == BacklogMode::Aligned {
+            scan.chunks.sort_by(|a, b| listing::reading_order(&a.file).cmp(&listing::reading_order(&b.file)));
+        }
+
+        self.backlog.peek(&self.source, i64::try_from(since_unix_epoch(now).as_millis()).unwrap_or(i64::MAX));
+        scan.chunks.extend(self.backlog.list_holds(&self.index, position, &scan.chunks));
+
+        let tombstones = self.tombstones(position, scan);
+        // The watermark advances only with a commit, for which there may be no other reason.
+        let releases_hold = |chunk: &Chunk| position.get(&chunk.file).is_some_and(|at| !at.done);
+        scan.must_commit |= self.backlog.mode == BacklogMode::Aligned && tombstones.iter().any(releases_hold);
+        scan.chunks.extend(tombstones);
+    }
+
+    /// Lists the directory and updates the index and the backlog. Returns whether every listed file is in the index.
     fn refresh(&mut self, position: &Position, now: SystemTime) -> Result<bool, SourceError> {
         if let Some(key) = self.index.selection.find_conflict(&self.dir) {
             let detail = format!(
@@ -265,17 +295,11 @@ impl FileEnumerator {
             .filter(|(name, file)| !file.done || self.unterminated.contains(*name))
             .collect();
         unread.sort_by_cached_key(|(name, _)| listing::reading_order(name));
-        self.queue =
-            unread.into_iter().map(|(name, file)| (name.to_owned(), self.unread_bytes(name, file))).collect();
+        self.backlog.replace(unread.into_iter().map(|(name, file)| UnreadFile::new(&self.dir, name, file)).collect());
 
         let is_large = listing.files.len().max(listing.listed_keys) > ALWAYS_LISTED_FILES;
         self.next_listing_at = is_large.then(|| Instant::now() + listing_time * PAUSE_FACTOR);
         Ok(self.postponed.is_none())
-    }
-
-    /// A partly read compressed file counts in full.
-    fn unread_bytes(&self, name: &str, file: &TrackedFile) -> u64 {
-        if is_sealed(&self.dir, name) { file.stamp.size } else { file.stamp.size.saturating_sub(file.offset) }
     }
 
     /// Reads the next records of a file, and returns them with its new entry. Returns `None` if the file has to wait
@@ -315,8 +339,8 @@ impl FileEnumerator {
 
     /// Returns the file, ready to be read from the offset of its entry.
     fn open(&mut self, name: &str, entry: TrackedFile) -> Result<OpenFile, SourceError> {
-        if let Some(file) = self.current.get_mut().ok().and_then(Option::take)
-            && file.name == name
+        let open_files = get_unshared(&mut self.open_files);
+        if let Some(file) = open_files.iter().position(|file| file.name == name).map(|index| open_files.remove(index))
             && file.id() == entry.stamp.id
             && file.can_reuse_at(entry.offset)
         {
@@ -400,8 +424,10 @@ impl FileEnumerator {
         self.waits.remove(name);
         if entry.done {
             self.waits.extend(file.explain_wait().map(|reason| (name.to_owned(), reason)));
-        } else {
-            self.current = Mutex::new(Some(file));
+        } else if file.is_worth_keeping() {
+            let open_files = get_unshared(&mut self.open_files);
+            open_files.push(file);
+            open_files.drain(..open_files.len().saturating_sub(MAX_OPEN_FILES));
         }
 
         let chunk =
@@ -409,22 +435,16 @@ impl FileEnumerator {
         Ok((chunk, entry))
     }
 
-    /// Returns the removals from the position: the old names of partly read files, and the first names above the limit.
+    /// Returns the removals from the position: the old names of unfinished files, and the first names above the limit.
     fn tombstones(&self, position: &Position, scan: &Scan) -> Vec<Chunk> {
         let scanned: BTreeSet<&String> = scan.chunks.iter().map(|chunk| &chunk.file).collect();
         let others = || position.iter().filter(|(name, _)| !scanned.contains(name));
-        let renamed = others().filter(|(name, at)| !at.done && self.index.get(name).is_none());
+        // A postponed file may continue one that is gone, which holds the watermark meanwhile.
+        let may_return = self.postponed.is_some() && self.backlog.mode == BacklogMode::Aligned;
+        let renamed = others().filter(|(name, at)| !at.done && self.index.get(name).map_or(!may_return, |file| file.done));
         let excess =
             others().filter(|(_, at)| at.done).take(position.len().saturating_sub(MAX_POSITION_FILES));
 
-        let tombstone = |(name, _): (&String, _)| Chunk {
-            file: name.clone(),
-            start: 0,
-            data: Vec::new(),
-            blocks: Vec::new(),
-            ends: Vec::new(),
-            after: FilePosition { offset: TOMBSTONE, records: 0, size: 0, done: true, event_ms: None },
-        };
-        renamed.chain(excess).map(tombstone).collect()
+        renamed.chain(excess).map(|(name, _)| Chunk::tombstone(name.clone())).collect()
     }
 }

@@ -8,11 +8,13 @@
 //! reconcile.rs    matches a listing with the index: new, grown, renamed and replaced files
 //! matching.rs     recognizes gone files under new names
 //! enumerator.rs   split enumerator: finds record boundaries (driver)
+//! backlog.rs      the files with unread records: their order, and how they hold the watermark
 //! relocate.rs     finds files that were renamed after their ranges were planned
 //! open_file.rs    an open, decompressed input file
 //! reader.rs       reads and verifies exactly one range (executors)
 //! ```
 
+mod backlog;
 mod enumerator;
 mod fingerprint;
 mod index;

@@ -8,7 +8,7 @@ use crate::storage::file_index::Fingerprint;
 use crate::storage::position::Range;
 
 /// Maximum number of compressed files and objects kept open for the next range.
-const MAX_OPEN_FILES: usize = 4;
+pub(super) const MAX_OPEN_FILES: usize = 4;
 
 /// Reads ranges from one directory. Keeps a few compressed files open, because they can only be read forward.
 pub(crate) struct FileRangeReader {

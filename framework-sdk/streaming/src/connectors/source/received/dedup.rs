@@ -93,9 +93,9 @@ fn position_update(name: String, offset: u64, event_ms: Option<i64>) -> Chunk {
     Chunk { file: name, start: 0, data: Vec::new(), blocks: Vec::new(), ends: Vec::new(), after }
 }
 
-/// Returns the position update that marks a WAL as having unread data.
-pub(super) fn unread_update(log: &WalCursor) -> Chunk {
-    let mut chunk = position_update(log.name.clone(), log.offset, None);
+/// Returns the position update that marks a WAL as having unread data, which begins at `first_ms` if that is known.
+pub(super) fn unread_update(log: &WalCursor, first_ms: Option<i64>) -> Chunk {
+    let mut chunk = position_update(log.name.clone(), log.offset, first_ms);
     chunk.after = FilePosition { records: log.records, size: log.end, done: false, ..chunk.after };
     chunk
 }

@@ -14,6 +14,7 @@ use super::dedup::{
 };
 use super::discovery::{WalListing, list_wals};
 use super::grace::GraceTimers;
+use super::order;
 use super::replication::{WalReplicas, original_disks, run_concurrently};
 use super::{ENDED_PREFIX, LOST_PREFIX, is_log};
 use crate::connectors::source::SourceError;
@@ -105,6 +106,8 @@ impl WalEnumerator {
         }
         self.repair_wals(&mut logs, &reachable, &unreachable).await;
 
+        order::align(&self.job, position, &mut logs);
+
         let mut left = limits;
         let mut chunks = Vec::new();
         let before: Vec<u64> = logs.iter().map(|(log, _)| log.offset).collect();
@@ -117,11 +120,12 @@ impl WalEnumerator {
         let stall_reason = if self.is_stalled { unreadable } else { None };
         updates.extend(unseen_update(position, hidden && self.job.uses_watermark()));
 
+        let first_times = Box::pin(order::peek(&self.job, &client, position, &logs, &before)).await;
         let mut closings = Vec::new();
         for ((log, replicas), before) in logs.iter().zip(&before) {
             if log.offset < log.end {
                 // The watermark must wait for the unread data.
-                chunks.push(unread_update(log));
+                chunks.push(unread_update(log, first_times.get(&log.name).copied()));
             } else if log.offset == *before && log.offset >= replicas.max_size() {
                 // Only if this scan read nothing from it: records just read must be processed first.
                 closings.push(end_wal(&client, log, replicas));

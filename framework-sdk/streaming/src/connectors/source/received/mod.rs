@@ -14,6 +14,7 @@
 //! discovery.rs    which server has which WALs
 //! replication.rs  the replicas of a WAL, and re-replication
 //! grace.rs        grace periods for unreachable WAL servers
+//! order.rs        which WAL is read first, and the time at which an unread one begins
 //! dedup.rs        deduplication and ordering of requests (pure)
 //! reader.rs       reads exactly one range from any replica (executors)
 //! ```
@@ -22,6 +23,7 @@ mod dedup;
 mod discovery;
 mod enumerator;
 mod grace;
+mod order;
 mod reader;
 mod replication;
 

@@ -77,6 +77,9 @@ fn late_note(job: &Job, late: u64) -> Option<String> {
         _ => format!("{late} late records are"),
     };
     let remedy = match job.source.event_time.as_ref()?.on_late {
+        OnLate::Drop if job.source.finite => {
+            "to count all records, run a new job without `source.event_time.watermark_delay`"
+        }
         OnLate::DeadLetter if job.checkpoint.is_in_cluster() => "see `tepui stream dead-letters`",
         OnLate::DeadLetter => "see dead-letters/ in the checkpoint directory",
         OnLate::Drop => {
@@ -84,5 +87,6 @@ fn late_note(job: &Job, late: u64) -> Option<String> {
              `watermark_delay` waits for them"
         }
     };
-    Some(format!("{records} not in the result; {remedy}"))
+    let verdict = if job.source.finite { "the result is incomplete: " } else { "" };
+    Some(format!("{verdict}{records} not in the result; {remedy}"))
 }
