@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime};
 use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
 
+use crate::connectors::source::files::find_lake_table;
 use crate::connectors::source::files::open_file::OpenFile;
 use crate::connectors::source::format::{Decoded, RecordDecoder, find_line};
 use crate::connectors::source::{ScanLimits, SourceError};
@@ -25,6 +26,8 @@ use crate::operators::{LookupRows, Pipeline};
 const MEMORY_DIVISOR: u64 = 8;
 /// How long the file of a loaded table may be missing, as while it is replaced, before the job fails.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often a loaded file is checked for having become part of a lake table.
+const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const READ_LIMITS: ScanLimits = ScanLimits { records: u64::MAX, bytes: 256 << 10 };
 
 /// The tables that this process has loaded, by definition and file version. Slots and receivers share them.
@@ -54,6 +57,7 @@ pub(crate) struct Lookup {
     key_type: Type,
     version: Option<FileVersion>,
     missing_since: Option<Instant>,
+    table_checked_at: Option<Instant>,
     rows: Arc<TableRows>,
 }
 
@@ -93,6 +97,7 @@ impl Lookup {
             key_type: join.on.kind,
             version: None,
             missing_since: None,
+            table_checked_at: None,
             rows: Arc::default(),
         }
     }
@@ -108,6 +113,13 @@ impl Lookup {
         self.missing_since = None;
 
         let version = (metadata.modified().ok(), metadata.len(), metadata.ino());
+        if self.version != Some(version) || self.table_checked_at.is_none_or(|at| at.elapsed() >= TABLE_CHECK_INTERVAL) {
+            if let Some(table) = find_lake_table(&self.table.path) {
+                return Err(self.invalid(table));
+            }
+            self.table_checked_at = Some(Instant::now());
+        }
+
         if self.version != Some(version) {
             // Free the old rows before loading the new ones.
             self.rows = Arc::default();

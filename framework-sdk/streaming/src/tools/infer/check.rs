@@ -12,7 +12,7 @@ use std::path::Path;
 use super::{SampleError, choose_files, escape_controls};
 use crate::connectors::lookup::check_table;
 use crate::connectors::source::SourceError;
-use crate::connectors::source::files::select_files;
+use crate::connectors::source::files::{is_table_error, select_files};
 use crate::connectors::source::format::decode_sample;
 use crate::language::job::{BucketAccess, Directory, Input, Job, OnBadRecord, Operator, Source};
 
@@ -97,6 +97,7 @@ fn check_files(source: &Source, dir: &Directory, report: &mut InputReport) -> Re
     }
 
     let files = match select_files(dir) {
+        Err(error) if is_table_error(&error) => return Err(error),
         // A job that watches the directory waits for files that it can read.
         Err(error) if !source.finite || is_unavailable(source, &error) => {
             report.warnings.push(error.to_string());

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::{SampleError, quote, resolve, resolve_parent};
 use crate::connectors::source::SourceError;
-use crate::connectors::source::files::select_files;
+use crate::connectors::source::files::{is_table_error, select_files};
 use crate::connectors::source::format::{classify, sniff};
 use crate::language::job::{Directory, FileFormat, Input, Inputs};
 
@@ -95,8 +95,10 @@ fn search_directory(plain: Directory, base: &Path) -> Result<(Directory, Vec<Str
     for recursive in [false, !base.starts_with(&plain.path)] {
         for format in [None, Some(FileFormat::Parquet), Some(FileFormat::JsonLines)] {
             let dir = Directory { format, recursive, ..plain.clone() };
-            if let Ok(files) = select_files(&dir) {
-                return Ok((dir, files));
+            match select_files(&dir) {
+                Ok(files) => return Ok((dir, files)),
+                Err(error) if is_table_error(&error) => return Err(error),
+                Err(_) => {}
             }
         }
     }

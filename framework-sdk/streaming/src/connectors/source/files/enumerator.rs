@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Mutex;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use tepui_std_ext::clock::since_unix_epoch;
 use tepui_std_ext::sync::get_unshared;
@@ -17,7 +17,8 @@ use tepui_std_ext::sync::get_unshared;
 use super::backlog::{Backlog, BacklogMode, UnreadFile};
 use super::fingerprint::ContentHasher;
 use super::index::FileIndex;
-use super::listing::{self, SkippedFiles};
+use super::lake;
+use super::listing::{self, Listing, SkippedFiles};
 use super::objects::RenameDetector;
 use super::open_file::{OpenFile, is_sealed};
 use super::reader::MAX_OPEN_FILES;
@@ -40,6 +41,8 @@ const MAX_NAME_BYTES_PER_SCAN: usize = 128 << 10;
 pub(super) const MAX_POSITION_FILES: usize = 10_000;
 /// A directory with up to this many files is listed for every scan.
 const ALWAYS_LISTED_FILES: usize = 2_000;
+/// In S3 it takes several requests to look for a table above the prefix, so that is repeated only after this time.
+const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// A scan keeps this much of its input, so that a small batch can be divided at any record.
 const RETAINED_BYTES: u64 = 6 << 20;
 /// Of the rest it keeps one checksum for each block of about this size.
@@ -65,6 +68,7 @@ pub(crate) struct FileEnumerator {
     postponed: Option<String>,
     /// Until then, scans use the last listing.
     next_listing_at: Option<Instant>,
+    next_table_check_at: Option<SystemTime>,
     /// Partly read files, least recently read first. The mutex only makes the enumerator `Sync`, which decoders are not.
     open_files: Mutex<Vec<OpenFile>>,
     /// Why lines of a growing file stay unread, by file.
@@ -90,6 +94,7 @@ impl FileEnumerator {
             is_prefix_unused: false,
             postponed: None,
             next_listing_at: None,
+            next_table_check_at: None,
             open_files: Mutex::default(),
             waits: BTreeMap::new(),
             unterminated: BTreeSet::new(),
@@ -259,6 +264,7 @@ impl FileEnumerator {
         let outputs = self.outputs.each_ref().map(PathBuf::as_path);
         let listing = listing::list(&self.dir, &mut self.index.selection, &outputs, now)?;
         let listing_time = started.elapsed();
+        self.check_ancestors(&listing, now)?;
 
         self.waits.retain(|name, _| listing.stamp(name).is_some());
         self.skipped = listing.skipped.clone();
@@ -300,6 +306,16 @@ impl FileEnumerator {
         let is_large = listing.files.len().max(listing.listed_keys) > ALWAYS_LISTED_FILES;
         self.next_listing_at = is_large.then(|| Instant::now() + listing_time * PAUSE_FACTOR);
         Ok(self.postponed.is_none())
+    }
+
+    fn check_ancestors(&mut self, listing: &Listing, now: SystemTime) -> Result<(), SourceError> {
+        if listing.files.is_empty() || self.next_table_check_at.is_some_and(|at| now < at) {
+            return Ok(());
+        }
+
+        lake::check_ancestors(&self.dir, listing)?;
+        self.next_table_check_at = self.dir.bucket.is_some().then(|| now + TABLE_CHECK_INTERVAL);
+        Ok(())
     }
 
     /// Reads the next records of a file, and returns them with its new entry. Returns `None` if the file has to wait

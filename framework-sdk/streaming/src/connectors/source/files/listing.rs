@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 use nix::errno::Errno;
 use tepui_std_ext::clock::since_unix_epoch;
 
+use super::lake::{self, ListedTables, TableFormat};
 use super::objects::list_objects;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::format::classify;
@@ -172,6 +173,7 @@ pub(super) struct Listing {
     pub(super) is_prefix_unused: bool,
     /// The number of keys that S3 returned, including those that are not input.
     pub(super) listed_keys: usize,
+    pub(super) tables: ListedTables,
 }
 
 impl Listing {
@@ -183,6 +185,10 @@ impl Listing {
 
     /// Rejects a directory that has files, none of which is read.
     pub(super) fn ensure_readable(&self, dir: &Directory) -> Result<(), SourceError> {
+        if self.files.is_empty() {
+            lake::check_skipped(dir, self.skipped.first.iter().map(String::as_str))?;
+        }
+
         let detail = match (self.files.is_empty(), self.skipped.count) {
             _ if self.is_prefix_unused => {
                 "there are no objects under this prefix; correct `source.path` or, to read one object, \
@@ -219,12 +225,17 @@ pub(super) fn list(
 
     listing.files.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     if selection.format.is_none() {
-        selection.format =
-            choose_format(&listing).map_err(|error| SourceError::invalid(&root_name, error))?;
+        selection.format = choose_format(&listing).or_else(|error| {
+            // Iceberg's metadata is JSON.
+            lake::check_listing(dir, &listing)?;
+            Err(SourceError::invalid(&root_name, error))
+        })?;
         for (name, _) in listing.files.extract_if(.., |(name, _)| !selection.selects_file(name, false)) {
             listing.skipped.add(name);
         }
     }
+
+    lake::check_listing(dir, &listing)?;
     Ok(listing)
 }
 
@@ -276,6 +287,9 @@ fn list_directory(
             let entry = entry.map_err(SourceError::io(&root_name))?;
             let raw_name = entry.file_name();
             let name = raw_name.to_string_lossy();
+            if let Some(format) = TableFormat::of_entry(&name, || entry.path()) {
+                listing.tables.insert(prefix.clone(), format);
+            }
             if is_ignored(&name, holds_output) {
                 continue;
             }
@@ -343,9 +357,10 @@ pub(super) fn reading_order(name: &str) -> impl Ord + '_ {
 /// Returns the files that a new job would read, as sorted relative paths.
 ///
 /// # Errors
-/// If the directory cannot be read, or has only files that are skipped.
+/// If the directory cannot be read, has only files that are skipped, or is part of a lake table.
 pub(crate) fn select_files(dir: &Directory) -> Result<Vec<String>, SourceError> {
     let listing = list(dir, &mut FileSelection::new(dir), &[], SystemTime::now())?;
+    lake::check_ancestors(dir, &listing)?;
     listing.ensure_readable(dir)?;
     Ok(listing.files.into_iter().map(|(name, _)| name).collect())
 }

@@ -3,6 +3,7 @@
 //! ```text
 //! listing.rs      directory listing, and the selection of input files
 //! objects.rs      the same for a prefix in S3, and the identity of objects
+//! lake.rs         recognizes Delta Lake, Iceberg and Hudi tables, which are refused
 //! fingerprint.rs  checksums of the content that has been read
 //! index.rs        the file index: what is known of each file, and its storage
 //! reconcile.rs    matches a listing with the index: new, grown, renamed and replaced files
@@ -18,6 +19,7 @@ mod backlog;
 mod enumerator;
 mod fingerprint;
 mod index;
+mod lake;
 mod listing;
 mod matching;
 mod objects;
@@ -29,6 +31,7 @@ mod relocate;
 mod tests;
 
 pub(crate) use enumerator::FileEnumerator;
+pub(crate) use lake::{find_lake_table, is_table_error};
 pub(crate) use listing::select_files;
 pub(crate) use reader::FileRangeReader;
 pub(crate) use relocate::{find_deleted, find_moved};

@@ -10,6 +10,7 @@ use ring::digest::{SHA256, digest};
 
 use super::fingerprint::read_head;
 use super::index::FileIndex;
+use super::lake::TableFormat;
 use super::listing::{Listing, MAX_FILES, is_hidden, is_ignored};
 use super::matching::Candidate;
 use super::reconcile::SETTLE_TIME;
@@ -80,6 +81,9 @@ impl ObjectSelector<'_> {
     fn add(&mut self, object: ListedObject) {
         self.listing.is_prefix_unused = false;
         self.listing.listed_keys += 1;
+        if let Some((root, format)) = TableFormat::of_key(&object.name) {
+            self.listing.tables.insert(root.to_owned(), format);
+        }
         if self.excluded.as_ref().is_some_and(|dir| object.name.starts_with(dir)) {
             return;
         }

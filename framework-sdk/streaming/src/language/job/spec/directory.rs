@@ -45,6 +45,8 @@ pub struct Directory {
     pub pattern: Option<LinePattern>,
     /// Set if `path` is in S3.
     pub bucket: Option<BucketAccess>,
+    /// Read the files of a lake table, although its log says that only some of them count.
+    pub ignore_table_log: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -175,6 +177,7 @@ pub(crate) fn read_directory(section: &mut Section<'_>) -> Directory {
         dialect: read_dialect(section),
         pattern,
         bucket,
+        ignore_table_log: section.boolean("ignore_table_log", false),
     }
 }
 

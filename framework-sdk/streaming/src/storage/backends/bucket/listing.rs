@@ -8,6 +8,7 @@ use std::path::Path;
 
 use object_store::path::Path as Key;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use reqwest::StatusCode;
 use serde::Deserialize;
 
 use super::config::S3Client;
@@ -54,6 +55,16 @@ impl Bucket {
     /// Lists the objects at any depth under `dir`.
     pub(crate) fn list_page(&self, dir: &Path, start: PageStart) -> io::Result<Page> {
         self.with_retries(dir, move |client, key| request_page(client, key, Depth::Descendants, start))
+    }
+
+    /// Returns the first objects under `dir`, or none if the credentials may not list it.
+    pub(crate) fn probe(&self, dir: &Path) -> io::Result<Vec<ListedObject>> {
+        self.with_retries(dir, async |client, key| {
+            match request_page(client, key, Depth::Descendants, PageStart::First).await {
+                Err(error) if error.status() == Some(StatusCode::FORBIDDEN) => Ok(Vec::new()),
+                page => page.map(|page| page.objects),
+            }
+        })
     }
 
     /// Returns the names of the objects and directories directly under `dir`.
