@@ -113,7 +113,9 @@ impl Lookup {
         self.missing_since = None;
 
         let version = (metadata.modified().ok(), metadata.len(), metadata.ino());
-        if self.version != Some(version) || self.table_checked_at.is_none_or(|at| at.elapsed() >= TABLE_CHECK_INTERVAL) {
+        if self.version != Some(version)
+            || self.table_checked_at.is_none_or(|at| at.elapsed() >= TABLE_CHECK_INTERVAL)
+        {
             if let Some(table) = find_lake_table(&self.table.path) {
                 return Err(self.invalid(table));
             }

@@ -173,6 +173,13 @@ fn print_summary(job: &Job, outcome: &str, status: &StreamStatus) {
     for note in status.notes.iter().chain(&status.warning) {
         print_status(&format!("note: {}", escape_controls(note)));
     }
+    if status.finished && totals.dropped_late > 0 {
+        let records = format_count(totals.records, "record");
+        print_status(&format!(
+            "warning: the result is incomplete: it lacks {} of {records}, which were late",
+            totals.dropped_late
+        ));
+    }
     if totals.bad_records > 0 && job.source.on_bad_record == OnBadRecord::DeadLetter {
         let dir = job.checkpoint.path.join("dead-letters");
         print_status(&format!("note: the bad records are in {}", dir.display()));

@@ -26,7 +26,10 @@ impl Chunk {
 
     /// Returns the update that removes an entry from the position.
     pub(crate) fn tombstone(file: String) -> Self {
-        Self::without_records(file, FilePosition { offset: TOMBSTONE, records: 0, size: 0, done: true, event_ms: None })
+        Self::without_records(
+            file,
+            FilePosition { offset: TOMBSTONE, records: 0, size: 0, done: true, event_ms: None },
+        )
     }
 }
 

@@ -135,8 +135,15 @@ impl Backlog {
             return;
         }
 
-        for file in self.queue.iter_mut().filter(|file| file.is_started) {
-            file.reached = position.get(&file.name).and_then(|at| at.event_ms).map_or(Reached::Unknown, Reached::Time);
+        let holding = list_holding(position);
+        for file in &mut self.queue {
+            let event_ms = match file.reached {
+                _ if file.is_started => position.get(&file.name).and_then(|at| at.event_ms),
+                // An earlier driver may have looked it up.
+                Reached::NotPeeked => holding.get(file.name.as_str()).copied().flatten(),
+                _ => None,
+            };
+            file.reached = event_ms.map_or(file.reached, Reached::Time);
         }
 
         // To alternate between more such files than stay open would take quadratic time.
@@ -155,7 +162,9 @@ impl Backlog {
             file.reached = match find_first_time(source, file, now_ms) {
                 Ok(reached) => reached,
                 // A writer may always have one incomplete file, which must not hold the watermark forever.
-                Err(SourceError::Io { source, .. }) if source.kind() == ErrorKind::UnexpectedEof => Reached::NoRecords,
+                Err(SourceError::Io { source, .. }) if source.kind() == ErrorKind::UnexpectedEof => {
+                    Reached::NoRecords
+                }
                 // Reading the file reports the error.
                 Err(_) => Reached::Unknown,
             };
@@ -169,8 +178,7 @@ impl Backlog {
         }
 
         let scanned: BTreeSet<&str> = scanned.iter().map(|chunk| chunk.file.as_str()).collect();
-        let holding: BTreeMap<&str, Option<i64>> =
-            position.iter().filter(|(_, at)| !at.done).map(|(name, at)| (name.as_str(), at.event_ms)).collect();
+        let holding = list_holding(position);
         let hold = |file: &UnreadFile| {
             let at = index.get(&file.name)?.position();
             let after = FilePosition { done: false, event_ms: file.reached.event_ms(), ..at };
@@ -185,12 +193,16 @@ impl Backlog {
             match holding.get(file.name.as_str()) {
                 // A running batch may advance its time, so it cannot stand for the others.
                 Some(_) if file.is_started => continue,
-                Some(_) if file.reached == Reached::NoRecords => updates.push(Chunk::tombstone(file.name.clone())),
+                Some(_) if file.reached == Reached::NoRecords => {
+                    updates.push(Chunk::tombstone(file.name.clone()))
+                }
                 Some(held_ms) if *held_ms < event_ms => updates.extend(hold(file)),
                 _ => {}
             }
 
-            if file.reached != Reached::NoRecords && earliest.is_none_or(|other| event_ms < other.reached.event_ms()) {
+            if file.reached != Reached::NoRecords
+                && earliest.is_none_or(|other| event_ms < other.reached.event_ms())
+            {
                 earliest = Some(file);
             }
         }
@@ -198,6 +210,11 @@ impl Backlog {
         updates.extend(earliest.filter(|file| !holding.contains_key(file.name.as_str())).and_then(hold));
         updates
     }
+}
+
+/// Returns the files that hold the watermark, with their times.
+fn list_holding(position: &Position) -> BTreeMap<&str, Option<i64>> {
+    position.iter().filter(|(_, at)| !at.done).map(|(name, at)| (name.as_str(), at.event_ms)).collect()
 }
 
 fn find_first_time(source: &Source, file: &UnreadFile, now_ms: i64) -> Result<Reached, SourceError> {

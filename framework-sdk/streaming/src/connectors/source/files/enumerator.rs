@@ -89,7 +89,11 @@ impl FileEnumerator {
             needs_migration: false,
             verifier: ContentVerifier::default(),
             renames: RenameDetector::default(),
-            backlog: Backlog::new(if aligns_splits(job) { BacklogMode::Aligned } else { BacklogMode::Untracked }),
+            backlog: Backlog::new(if aligns_splits(job) {
+                BacklogMode::Aligned
+            } else {
+                BacklogMode::Untracked
+            }),
             skipped: SkippedFiles::default(),
             is_prefix_unused: false,
             postponed: None,
@@ -301,7 +305,8 @@ impl FileEnumerator {
             .filter(|(name, file)| !file.done || self.unterminated.contains(*name))
             .collect();
         unread.sort_by_cached_key(|(name, _)| listing::reading_order(name));
-        self.backlog.replace(unread.into_iter().map(|(name, file)| UnreadFile::new(&self.dir, name, file)).collect());
+        self.backlog
+            .replace(unread.into_iter().map(|(name, file)| UnreadFile::new(&self.dir, name, file)).collect());
 
         let is_large = listing.files.len().max(listing.listed_keys) > ALWAYS_LISTED_FILES;
         self.next_listing_at = is_large.then(|| Instant::now() + listing_time * PAUSE_FACTOR);
@@ -356,7 +361,8 @@ impl FileEnumerator {
     /// Returns the file, ready to be read from the offset of its entry.
     fn open(&mut self, name: &str, entry: TrackedFile) -> Result<OpenFile, SourceError> {
         let open_files = get_unshared(&mut self.open_files);
-        if let Some(file) = open_files.iter().position(|file| file.name == name).map(|index| open_files.remove(index))
+        if let Some(file) =
+            open_files.iter().position(|file| file.name == name).map(|index| open_files.remove(index))
             && file.id() == entry.stamp.id
             && file.can_reuse_at(entry.offset)
         {
@@ -457,7 +463,8 @@ impl FileEnumerator {
         let others = || position.iter().filter(|(name, _)| !scanned.contains(name));
         // A postponed file may continue one that is gone, which holds the watermark meanwhile.
         let may_return = self.postponed.is_some() && self.backlog.mode == BacklogMode::Aligned;
-        let renamed = others().filter(|(name, at)| !at.done && self.index.get(name).map_or(!may_return, |file| file.done));
+        let renamed = others()
+            .filter(|(name, at)| !at.done && self.index.get(name).map_or(!may_return, |file| file.done));
         let excess =
             others().filter(|(_, at)| at.done).take(position.len().saturating_sub(MAX_POSITION_FILES));
 

@@ -103,7 +103,8 @@ impl TableFormat {
         let name = name.strip_prefix('.').and_then(|name| name.strip_suffix(".crc")).unwrap_or(name);
         let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         if let Some(stem) = name.strip_suffix(".avro") {
-            return stem.starts_with("snap-") || stem.rsplit_once("-m").is_some_and(|(_, count)| is_number(count));
+            return stem.starts_with("snap-")
+                || stem.rsplit_once("-m").is_some_and(|(_, count)| is_number(count));
         }
 
         let version = name.strip_prefix('v').unwrap_or(name).split(['-', '.']).next();
@@ -173,12 +174,17 @@ pub(super) fn check_listing(dir: &Directory, listing: &Listing) -> Result<(), So
 
 /// Refuses a directory without input files that has a table among its first `skipped` subdirectories. The advice to
 /// read them would only lead to this error.
-pub(super) fn check_skipped<'a>(dir: &Directory, skipped: impl Iterator<Item = &'a str>) -> Result<(), SourceError> {
+pub(super) fn check_skipped<'a>(
+    dir: &Directory,
+    skipped: impl Iterator<Item = &'a str>,
+) -> Result<(), SourceError> {
     if dir.ignore_table_log {
         return Ok(());
     }
 
-    for name in skipped.filter_map(|name| name.strip_suffix('/')).filter(|name| name.split('/').all(is_valid_segment)) {
+    for name in
+        skipped.filter_map(|name| name.strip_suffix('/')).filter(|name| name.split('/').all(is_valid_segment))
+    {
         if let Some(table) = find_table_at(dir, &dir.path.join(name))? {
             return Err(table.refuse(dir));
         }
@@ -220,7 +226,11 @@ fn find_table_at(dir: &Directory, root: &Path) -> Result<Option<LakeTable>, Sour
 }
 
 /// Returns the nearest table, at least `levels` above `dir`, that may own files of `file_format` in it.
-fn find_owner(dir: &Directory, file_format: FileFormat, levels: usize) -> Result<Option<LakeTable>, SourceError> {
+fn find_owner(
+    dir: &Directory,
+    file_format: FileFormat,
+    levels: usize,
+) -> Result<Option<LakeTable>, SourceError> {
     // The ancestors of a URI end with its bucket.
     let (path, min_components) = match dir.bucket {
         Some(_) => (dir.path.clone(), 2),

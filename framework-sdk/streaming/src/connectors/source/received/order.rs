@@ -53,7 +53,11 @@ pub(super) async fn peek(
 
     let heads = run_concurrently(reads).await;
     let now_ms = unix_time_ms().cast_signed();
-    names.into_iter().zip(heads).filter_map(|(name, head)| Some((name, find_first_time(job, &head?, now_ms)?))).collect()
+    names
+        .into_iter()
+        .zip(heads)
+        .filter_map(|(name, head)| Some((name, find_first_time(job, &head?, now_ms)?)))
+        .collect()
 }
 
 fn find_first_time(job: &Job, head: &Bytes, now_ms: i64) -> Option<i64> {
@@ -83,7 +87,8 @@ mod tests {
 
     #[test]
     fn the_first_time_of_a_wal_ignores_bad_records_and_the_far_future() {
-        let first_time = |lines: &str| find_first_time(&job(), &encode(None, lines.as_bytes()).unwrap().0.into(), 0);
+        let first_time =
+            |lines: &str| find_first_time(&job(), &encode(None, lines.as_bytes()).unwrap().0.into(), 0);
         assert_eq!(first_time("junk\n{\"t\":70}\n{\"t\":50}\n{\"t\":90}"), Some(50));
         assert_eq!(first_time("{\"t\":900000000}\n{}"), None);
     }
@@ -91,7 +96,8 @@ mod tests {
     #[test]
     fn the_wal_that_is_furthest_behind_is_read_first() {
         let at = |event_ms| FilePosition { offset: 0, records: 0, size: 9, done: false, event_ms };
-        let position = Position::from([("b".into(), at(Some(9))), ("c".into(), at(Some(3))), ("d".into(), at(None))]);
+        let position =
+            Position::from([("b".into(), at(Some(9))), ("c".into(), at(Some(3))), ("d".into(), at(None))]);
         let cursor = |name: &str| WalCursor { name: name.to_owned(), offset: 0, records: 0, end: 9 };
         let mut logs = ["a", "b", "c", "d"].map(|name| (cursor(name), WalReplicas::new(name)));
 

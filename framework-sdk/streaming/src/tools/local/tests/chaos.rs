@@ -7,6 +7,7 @@
 //! rule (which alone stops most stale drivers); for tables and topics, the commit markers. Both the recount and
 //! `recount.py` must then find errors.
 
+mod backlog;
 mod bounded_topic;
 mod cluster;
 mod final_rows;

@@ -1,6 +1,7 @@
 //! Tests of the file source, on real directories.
 
 mod identity;
+mod lake;
 mod scanning;
 mod selection;
 

@@ -220,3 +220,25 @@ fn a_check_names_the_wrong_setting() {
     let nested = edit(nested.as_toml(), &[("sink.endpoint", "http://127.0.0.1:1".into())]).unwrap();
     assert!(Job::from_toml_str(&nested).unwrap_err().to_string().contains("the same `endpoint`"));
 }
+
+#[test]
+fn a_lake_table_is_refused_at_its_root_from_above_and_from_within() {
+    let Some(fixture) = Fixture::new() else { return };
+    let logs = [
+        ("delta", "_delta_log/0.json", "Delta Lake"),
+        ("hudi", ".hoodie/hoodie.properties", "Hudi"),
+        ("iceberg", "metadata/6f2a-m0.avro", "Iceberg"),
+        ("spark", "_spark_metadata/0", "Spark Structured"),
+    ];
+    for (lake, log, name) in logs {
+        fixture.put(&format!("{lake}/t/day=1/a.parquet"), to_parquet(&["a".to_owned()]));
+        let check = |path: &str| check_input(&fixture.job(&format!("{lake}{path}"), "out", &[]));
+        assert_eq!(check("/t/day=1").unwrap().sampled_records, 1);
+
+        fixture.put(&format!("{lake}/t/{log}"), "{}");
+        for path in ["", "/t", "/t/day=1"] {
+            let error = check(path).unwrap_err().to_string();
+            assert!(error.contains(name), "{path}: {error}");
+        }
+    }
+}
