@@ -158,6 +158,8 @@ impl Lookup {
         let dir = Directory { path, dialect: table.dialect, ..Directory::default() };
         let mut source = Source::for_table(dir, columns, table.notation.clone());
         source.null_values.clone_from(&table.null_values);
+        source.optional_columns =
+            table.optional_columns.iter().filter(|name| **name != table.key).cloned().collect();
 
         let mut file = OpenFile::open(&source, &name, true).map_err(|error| self.explain(error))?;
         if !file.has_layout() {
@@ -193,8 +195,13 @@ impl Lookup {
             decoder.merge_absent(&mut absent);
         }
 
-        match absent.into_iter().flatten().next() {
-            Some(column) => Err(self.invalid(format!("no record has a member `{column}`"))),
+        match absent.into_iter().flatten().find(|column| !source.optional_columns.contains(column)) {
+            Some(column) if column == table.key => {
+                Err(self.invalid(format!("no record has a member `{column}`")))
+            }
+            Some(column) => Err(self.invalid(format!(
+                "no record has a member `{column}`; set `optional = true` on the column to read it as null"
+            ))),
             None => Ok(rows),
         }
     }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use tepui_streaming::infer::{escape_controls, infer_job};
+use tepui_streaming::infer::{InferOptions, escape_controls, infer_job_with};
 
 use crate::output::{self, Table, print_status};
 
@@ -22,13 +22,18 @@ pub(super) struct InitArgs {
     /// Job file to create. An existing file is never overwritten.
     #[arg(long, default_value = "job.toml", value_name = "FILE")]
     job: PathBuf,
+    /// Make each member of a nested object a column, such as `user.name`, instead of keeping the object as JSON.
+    #[arg(long)]
+    flatten: bool,
 }
 
 pub(super) fn run(args: &InitArgs) -> anyhow::Result<ExitCode> {
     let file_name = args.job.display().to_string();
     anyhow::ensure!(!args.job.exists(), "{file_name} already exists; choose another name with --job");
 
-    let inferred = infer_job(&args.path, &args.job)?;
+    let mut options = InferOptions::default();
+    options.flatten = args.flatten;
+    let inferred = infer_job_with(&args.path, &args.job, &options)?;
     File::create_new(&args.job)
         .and_then(|mut file| file.write_all(inferred.text.as_bytes()))
         .with_context(|| format!("create {file_name}"))?;

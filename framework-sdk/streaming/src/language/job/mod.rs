@@ -73,7 +73,7 @@ pub use spec::selection::{Selection, SelectionExpressions, Top};
 pub use spec::sink::{
     KafkaTarget, PostgresTable, Rolling, Sink, SinkCompression, SinkFormat, SinkTarget, SslMode, Webhook,
 };
-pub use spec::source::{EventTime, Input, Notation, OnBadRecord, OnLate, Source, TimeFormat};
+pub use spec::source::{DriftCheck, EventTime, Input, Notation, OnBadRecord, OnLate, Source, TimeFormat};
 pub use spec::split::Split;
 pub use spec::split::unnest::Unnest;
 pub use spec::{

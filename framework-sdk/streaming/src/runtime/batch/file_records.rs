@@ -76,6 +76,7 @@ impl SlotRunner {
         }
         progress.max_event_ms = progress.max_event_ms.max(earlier_max_ms);
 
+        decoder.finish_drift(&mut progress.drift).map_err(source_failure)?;
         decoder.merge_absent(&mut progress.absent_columns);
         Ok(found - ignored)
     }

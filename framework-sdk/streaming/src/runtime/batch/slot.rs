@@ -20,6 +20,7 @@ use crate::connectors::source::{RangeReader, RawRecords, SourceError};
 use crate::language::job::{Job, OnBadRecord, OnLate, Operator, SinkFormat};
 use crate::language::value::{CutColumns, Value};
 use crate::operators::{GroupTable, Observed, Pipeline, StatefulOperators};
+use crate::storage::register::DriftFinding;
 use crate::storage::shared_dirs::{self, SharedDir};
 use crate::storage::state::{self, RowBuffer, StateError};
 use crate::storage::{Disk, StorageLocation, names};
@@ -55,6 +56,7 @@ pub(super) struct SlotProgress {
     pub(super) max_event_ms: Option<i64>,
     pub(super) newest_ms: BTreeMap<String, i64>,
     pub(super) absent_columns: Option<BTreeSet<String>>,
+    pub(super) drift: Vec<DriftFinding>,
     dead_letters: DeadLetters,
     pub(super) cut_columns: CutColumns,
     groups: Option<GroupTable>,
@@ -167,6 +169,7 @@ impl SlotRunner {
             max_event_ms: progress.max_event_ms,
             newest_ms: progress.newest_ms,
             absent_columns: progress.absent_columns,
+            drift: progress.drift,
             memory_bytes: buffered as u64 + delta.as_ref().map_or(0, |file| file.bytes),
             delta,
             output,

@@ -11,7 +11,7 @@ use crate::language::value::CutColumns;
 use crate::storage::FileRef;
 use crate::storage::file_index::Fingerprint;
 use crate::storage::position::Range;
-use crate::storage::register::{OutputFile, SlotRanges};
+use crate::storage::register::{DriftFinding, OutputFile, SlotRanges};
 
 /// One attempt at one slot of a planned batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,6 +86,9 @@ pub(crate) struct SlotResult {
     /// The declared columns that no JSON record of the slot had. `None` if there was no such record.
     #[serde(default)]
     pub(crate) absent_columns: Option<BTreeSet<String>>,
+    /// Input that the declared columns do not cover, if the job looks for it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) drift: Vec<DriftFinding>,
     /// Estimated peak memory of the slot's groups, delta and output, without its input. 0 from an older executor.
     #[serde(default)]
     pub(crate) memory_bytes: u64,

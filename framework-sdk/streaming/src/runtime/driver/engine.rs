@@ -10,6 +10,7 @@
 //! It has no knowledge of sockets or masters: the register, the executors and the probe are injected.
 
 mod cut_digits;
+mod drift;
 mod early_merge;
 mod kafka;
 mod notes;
@@ -227,6 +228,12 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         for note in &self.extension.notes {
             info!(note, "note on the job");
         }
+        if self.register.totals.dropped_late > 0 {
+            warn!(
+                late = self.register.totals.dropped_late,
+                "the result is incomplete: late records are not in it"
+            );
+        }
         info!(batch = self.register.committed.batch, records = self.register.totals.records, "job finished");
         Ok(())
     }
@@ -304,6 +311,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let (results, next_scan, slot_time) = self.run_slots(&plan).await?;
         self.check_source(&next_scan)?;
         let mut extension = self.accept_results(&plan, &results)?;
+        drift::collect(&self.setup.job.source, &results, &mut extension.drift).await?;
 
         let merge_started = Instant::now();
         self.stalls.begin(StallReason::Checkpoint);
@@ -527,6 +535,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             Some(Err(error)) if error.is_absent() => return Err(EngineError::NoState(error)),
             resumed => resumed.transpose()?,
         };
+
+        if self.extension.holds_watermark {
+            self.enumerator.with_files(|enumerator| enumerator.keep_path_order()).await?;
+        }
 
         let Some(mut operators) = StatefulOperators::new(&self.setup.job) else { return Ok(()) };
         operators.withholds_rows = self.extension.withholds_rows;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::{EndOffsets, Register, WaitingOutput};
+use super::{DriftFinding, EndOffsets, Register, WaitingOutput};
 use crate::language::job::{Input, Job, Rules};
 use crate::language::value::CutColumns;
 use crate::storage::FileRef;
@@ -40,6 +40,9 @@ pub(crate) struct RegisterExtension {
     /// The declared columns that no JSON record has had. `None` before the first such record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) absent_columns: Option<BTreeSet<String>>,
+    /// Input that the declared columns have not covered.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) drift: Vec<DriftFinding>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) skipped_files: Option<u64>,
     /// Where the checkpoint and the shared directories were at the last commit, by job file key. Empty if an older

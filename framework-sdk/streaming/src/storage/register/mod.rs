@@ -8,6 +8,7 @@
 
 mod codec;
 mod document;
+mod drift;
 mod end_offsets;
 mod extension;
 mod store;
@@ -21,6 +22,7 @@ pub use codec::{CodecError, FORMAT, MAX_REGISTER_BYTES};
 pub(crate) use codec::{decode, encode, list_spilled};
 pub(crate) use document::MAX_STATS;
 pub use document::{BatchStats, Committed, DriverAddress, OutputFile, Plan, Register, SlotRanges, Totals};
+pub(crate) use drift::{DriftFinding, DriftKind, MAX_DRIFT_FINDINGS};
 pub(crate) use end_offsets::EndOffsets;
 pub(crate) use extension::RegisterExtension;
 pub use store::{CasOutcome, RegisterStore, StoreError, Versioned};

@@ -139,8 +139,8 @@ fn check_files(source: &Source, dir: &Directory, report: &mut InputReport) -> Re
         }
     }
 
-    for column in absent.unwrap_or_default() {
-        report.warnings.push(format!("no sampled record has the member `{column}`; check `source.columns`"));
+    for column in absent.unwrap_or_default().difference(&source.optional_columns) {
+        report.warnings.push(format!("no sampled record has the member `{column}`; check `source.columns`, or give it `optional = true`"));
     }
     Ok(())
 }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::numbers::DecimalMark;
+use super::numbers::{DecimalMark, find_version};
 use super::quote;
 use super::sample::{FieldKind, InputSample, SampledColumn};
-use super::times::{TimeSpelling, infer_spelling, is_finer_than_ms, suggest_epoch_format};
+use super::times::{TimeSpelling, choose_time_type, infer_spelling, is_finer_than_us, suggest_epoch_format};
 use crate::language::value::Type;
 
 /// What R, pandas, spreadsheets, databases and web servers write for a missing value.
@@ -24,6 +24,8 @@ pub(super) struct InferredColumn {
     pub(super) name: String,
     pub(super) kind: Type,
     pub(super) time_format: Option<String>,
+    /// Only some files have the column.
+    pub(super) is_optional: bool,
     pub(super) example: String,
     /// The `format` that would read this integer column as a time.
     pub(super) epoch_format: Option<&'static str>,
@@ -44,14 +46,30 @@ pub(super) fn infer_schema(sample: &InputSample) -> InferredSchema {
             name: column.name.clone(),
             kind: Type::Text,
             time_format: None,
+            is_optional: column.is_optional,
             example: format!("{:.40}", values.first().unwrap_or(&"")),
             epoch_format: None,
         };
 
         let is_bool = |value: &&str| matches!(*value, "true" | "True" | "TRUE" | "false" | "False" | "FALSE");
         let kind = match column.kind {
-            FieldKind::Typed(kind) if values.is_empty() || kind == Type::Float => Some(kind),
+            FieldKind::Typed(kind)
+                if values.is_empty() || matches!(kind, Type::Float | Type::Date | Type::Json) =>
+            {
+                Some(kind)
+            }
             _ if values.is_empty() => None,
+            FieldKind::JsonMixed => {
+                let name = &column.name;
+                schema.warnings.push(format!(
+                    "`{name}` is json, because only some of its values are strings; as text, all become strings"
+                ));
+                Some(Type::Json)
+            }
+            // The file's own precision counts, not that of the sample.
+            FieldKind::Typed(Type::TimeMicros) => {
+                schema.infer_time(&mut inferred, &values).and(Some(Type::TimeMicros))
+            }
             FieldKind::Typed(Type::Time) | FieldKind::JsonString => schema.infer_time(&mut inferred, &values),
             FieldKind::Typed(kind) if values.iter().all(|value| kind.parse(value).is_some()) => Some(kind),
             FieldKind::Typed(_) => {
@@ -63,7 +81,18 @@ pub(super) fn infer_schema(sample: &InputSample) -> InferredSchema {
                 None
             }
             _ if values.iter().all(is_bool) => Some(Type::Bool),
-            FieldKind::JsonLiteral => DecimalMark::Point.infer_type(&values),
+            FieldKind::Number => DecimalMark::Point.infer_type(&values),
+            // Text would put them in quotes.
+            FieldKind::JsonLiteral => infer_json_number(&values).or(Some(Type::Json)),
+            FieldKind::Untyped if find_version(&column.name, &values).is_some() => {
+                let name = &column.name;
+                let version = find_version(name, &values).unwrap_or_default();
+                schema.warnings.push(format!(
+                    "`{name}` stays text, because {version} looks like a version; if it is a number, give it \
+                     type = \"decimal\""
+                ));
+                Some(Type::Text)
+            }
             FieldKind::Untyped => schema
                 .infer_number(&column.name, &values, mark, sample.is_comma_separated)
                 .or_else(|| schema.infer_time(&mut inferred, &values)),
@@ -83,6 +112,15 @@ pub(super) fn infer_schema(sample: &InputSample) -> InferredSchema {
     schema
 }
 
+/// JSON has no codes among its numbers, so `1e5` is one too.
+fn infer_json_number(values: &[&str]) -> Option<Type> {
+    let signed: Vec<String> = values
+        .iter()
+        .map(|value| value.to_lowercase().replace('e', "e+").replace("++", "+").replace("+-", "-"))
+        .collect();
+    DecimalMark::Point.infer_type(&signed.iter().map(String::as_str).collect::<Vec<_>>())
+}
+
 /// Explains why a column of mostly numbers, or mostly times, is text.
 fn describe_outlier(name: &str, values: &[&str]) -> Option<String> {
     [(Type::Float, "number"), (Type::Time, "time")].into_iter().find_map(|(kind, noun)| {
@@ -98,7 +136,9 @@ fn describe_outlier(name: &str, values: &[&str]) -> Option<String> {
 
 /// Returns the mark that some column requires. The point wins if both are required.
 fn infer_decimal_mark(columns: &[SampledColumn]) -> Option<DecimalMark> {
-    let untyped = columns.iter().filter(|column| column.kind == FieldKind::Untyped).map(present_values);
+    let untyped = columns.iter().filter(|column| column.kind == FieldKind::Untyped).filter_map(|column| {
+        Some(present_values(column)).filter(|values| find_version(&column.name, values).is_none())
+    });
     let mut mark = None;
     for values in untyped.filter(|values| values.iter().any(|value| value.contains(['.', ',']))) {
         match (DecimalMark::Point.infer_type(&values), DecimalMark::Comma.infer_type(&values)) {
@@ -153,15 +193,17 @@ impl InferredSchema {
     fn infer_time(&mut self, column: &mut InferredColumn, values: &[&str]) -> Option<Type> {
         let InferredColumn { name, example, time_format, .. } = column;
         let spelling = infer_spelling(values)?;
+        let kind = choose_time_type(&spelling, values);
         if let TimeSpelling::Ambiguous(first, second) = &spelling {
+            let zone = if kind == Type::Date { "" } else { ", a `zone`," };
             self.warnings.push(format!(
                 "`{name}` stays text, because {example} may start with the day or the month; give it \
-                 type = \"time\", a `zone`, and format = \"{first}\" or \"{second}\""
+                 type = \"{kind}\"{zone} and format = \"{first}\" or \"{second}\""
             ));
             return None;
         }
 
-        if !matches!(spelling, TimeSpelling::WithOffset) {
+        if kind != Type::Date && !matches!(spelling, TimeSpelling::WithOffset) {
             self.keys.insert(
                 "zone = \"UTC\"  # for times without an offset; or a name like \"Europe/Berlin\"".to_owned(),
             );
@@ -173,10 +215,10 @@ impl InferredSchema {
             *time_format = Some(pattern);
         }
 
-        if values.iter().any(|value| is_finer_than_ms(value)) {
-            self.warnings.push(format!("`{name}` is truncated to milliseconds; as text it keeps all digits"));
+        if values.iter().any(|value| is_finer_than_us(value)) {
+            self.warnings.push(format!("`{name}` is truncated to microseconds; as text it keeps all digits"));
         }
-        Some(Type::Time)
+        Some(kind)
     }
 
     /// Declares the markers that occur in typed columns. They then apply to text too, where `NA` may be Namibia.
@@ -186,7 +228,7 @@ impl InferredSchema {
             let affected = self.columns.iter().zip(sampled);
             let affected: Vec<_> =
                 affected.filter(|(_, raw)| raw.values.iter().any(|value| value == marker)).collect();
-            if affected.iter().all(|(column, _)| column.kind == Type::Text) {
+            if affected.iter().all(|(column, _)| matches!(column.kind, Type::Text | Type::Json)) {
                 continue;
             }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use super::{SampleError, quote, resolve, resolve_parent};
 use crate::connectors::source::SourceError;
 use crate::connectors::source::files::{is_table_error, select_files};
-use crate::connectors::source::format::{classify, sniff};
+use crate::connectors::source::format::{SniffOptions, classify, sniff};
 use crate::language::job::{Directory, FileFormat, Input, Inputs};
 
 /// Number of lines from which the format of a text file is detected.
@@ -113,7 +113,9 @@ fn detect_format(dir: &Directory, name: &str) -> Result<FileFormat, SourceError>
         return Ok(FileFormat::Parquet);
     }
 
-    let read_as = |format| sniff(&Directory { format: Some(format), ..dir.clone() }, name, DETECTION_LINES);
+    let read_as = |format| {
+        sniff(&Directory { format: Some(format), ..dir.clone() }, name, SniffOptions::new(DETECTION_LINES))
+    };
     if read_as(FileFormat::JsonLines).is_ok_and(|json| json.rows.len() as u64 > json.malformed) {
         return Ok(FileFormat::JsonLines);
     }

@@ -6,6 +6,7 @@
 //! ```text
 //! locate.rs    a path → its files and their format
 //! sample.rs    files → their fields as text
+//! records.rs   the same for records from elsewhere
 //! columns.rs   fields → column types and null markers
 //! numbers.rs   number notations; times.rs: timestamp formats
 //! template.rs  the commented job file
@@ -16,6 +17,7 @@ mod check;
 mod columns;
 mod locate;
 mod numbers;
+mod records;
 mod sample;
 mod template;
 #[cfg(test)]
@@ -46,6 +48,14 @@ pub struct InferredJob {
     pub warnings: Vec<String>,
 }
 
+/// How a job is inferred.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct InferOptions {
+    /// The members of nested objects become columns such as `user.name`. Otherwise an object is one `json` column.
+    pub flatten: bool,
+}
+
 /// Why a job cannot be inferred from its input, or does not match it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -74,8 +84,20 @@ impl From<SourceError> for SampleError {
 /// # Errors
 /// If the input cannot be read or has no data.
 pub fn infer_job(input: &Path, job_file: &Path) -> Result<InferredJob, SampleError> {
+    infer_job_with(input, job_file, &InferOptions::default())
+}
+
+/// Like [`infer_job`], with options.
+///
+/// # Errors
+/// If the input cannot be read or has no data.
+pub fn infer_job_with(
+    input: &Path,
+    job_file: &Path,
+    options: &InferOptions,
+) -> Result<InferredJob, SampleError> {
     let base = resolve_parent(job_file)?;
-    let sample = sample::read_sample(input, &base)?;
+    let sample = sample::read_sample(input, &base, options)?;
     let schema = columns::infer_schema(&sample);
     if schema.columns.is_empty() {
         return Err(SampleError::NoData(input.to_owned()));
@@ -116,9 +138,14 @@ fn choose_name(input: &Path, job_file: &Path) -> String {
 
 /// Returns evenly spaced files, including the first and the last, and how many records to read from each.
 fn choose_files(files: &[String]) -> (Vec<&str>, usize) {
-    let count = files.len().min(MAX_SAMPLED_FILES);
-    let chosen = (0..count).map(|index| files[index * (files.len() - 1) / (count - 1).max(1)].as_str());
-    (chosen.collect(), MAX_SAMPLED_RECORDS / count.max(1))
+    let chosen = choose_evenly(files, MAX_SAMPLED_FILES);
+    let max_records = MAX_SAMPLED_RECORDS / chosen.len().max(1);
+    (chosen, max_records)
+}
+
+fn choose_evenly(files: &[String], max_count: usize) -> Vec<&str> {
+    let count = files.len().min(max_count);
+    (0..count).map(|index| files[index * (files.len() - 1) / (count - 1).max(1)].as_str()).collect()
 }
 
 /// Returns a TOML string on one line. TOML has all the escapes that are used in JSON, and also needs one for DEL.

@@ -1,9 +1,35 @@
 //! Inference of number types and of the decimal mark.
 
+use crate::connectors::source::format::drift::{MAX_FLOAT_DIGITS, VersionEvidence, split_words};
 use crate::language::value::Type;
 
-/// A float has no more significant digits than this.
-const MAX_FLOAT_DIGITS: usize = 17;
+/// The last word in the name of a column whose numbers have parts, not a fraction.
+const VERSION_WORDS: [&str; 10] =
+    ["version", "ver", "release", "revision", "rev", "firmware", "build", "section", "chapter", "clause"];
+
+/// Returns one of the `values` if they are version numbers, of which `1.10` differs from `1.1`.
+pub(super) fn find_version<'v>(name: &str, values: &[&'v str]) -> Option<&'v str> {
+    let is_part = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+    if !values.iter().all(|value| value.splitn(2, '.').all(is_part)) {
+        return None;
+    }
+
+    let mut evidence = VersionEvidence::new(name);
+    let mut padded = None;
+    for value in values {
+        if evidence.add(value) {
+            padded.get_or_insert(*value);
+        }
+    }
+
+    let words = split_words(name);
+    let last_word = words.iter().rfind(|word| !matches!(word.as_str(), "" | "no" | "number"));
+    let is_named = last_word.is_some_and(|word| VERSION_WORDS.contains(&word.as_str()));
+    if !is_named && !evidence.is_version() {
+        return None;
+    }
+    padded.or_else(|| values.iter().copied().find(|value| value.contains('.')))
+}
 
 /// The character before the fraction. The other one can separate thousands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

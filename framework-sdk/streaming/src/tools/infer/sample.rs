@@ -1,5 +1,6 @@
 //! Input sample: the fields of the first records of some files, by column, and the keys needed to read them.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -7,17 +8,23 @@ use regex::Regex;
 
 use super::columns::are_names_data;
 use super::locate::locate_input;
-use super::{SampleError, choose_files, quote};
+use super::{InferOptions, SampleError, choose_evenly, choose_files, quote};
 use crate::connectors::parquet::{open_rows, read_schema};
 use crate::connectors::source::SourceError;
 use crate::connectors::source::files::select_files;
-use crate::connectors::source::format::{partition_values, sniff};
+use crate::connectors::source::format::{JsonTypes, RawSample, SniffOptions, fold, partition_values, sniff};
 use crate::language::job::{Directory, FileFormat, MAX_COLUMNS};
 use crate::language::value::{Column, Type};
 use crate::tools::local::preview::{TextRow, read_json_rows};
 
 /// The sample of a Parquet file ends once its rows exceed this size as JSON.
 const MAX_PARQUET_BYTES: usize = 4 << 20;
+/// Beyond the sample, this many files show their first few records, and so their columns.
+const MAX_SKIMMED_FILES: usize = 1000;
+/// The same in S3, where each takes a request.
+const MAX_SKIMMED_OBJECTS: usize = 64;
+const SKIMMED_RECORDS: u64 = 10;
+const SKIMMED_BYTES: u64 = 32 << 10;
 /// The common and combined log formats of nginx and Apache.
 const ACCESS_LOG_PATTERN: &str = concat!(
     r#"^(?<client>\S+) \S+ (?<user>\S+) \[(?<time>[^\]]+)\] "(?<request>.*?)" (?<status>\d+) (?<bytes>\S+)"#,
@@ -33,6 +40,10 @@ pub(super) struct InputSample {
     pub(super) records: usize,
     pub(super) is_comma_separated: bool,
     pub(super) warnings: Vec<String>,
+    /// The columns that cannot be declared, of which a warning has told.
+    pub(super) left_out: BTreeSet<String>,
+    /// Number of sampled files that have columns.
+    tables: usize,
     /// Decided by the first file.
     lacks_header: Option<bool>,
 }
@@ -42,6 +53,7 @@ pub(super) struct SampledColumn {
     pub(super) kind: FieldKind,
     /// Without nulls.
     pub(super) values: Vec<String>,
+    pub(super) is_optional: bool,
     /// Number of sampled files that have the column.
     files: usize,
 }
@@ -52,16 +64,50 @@ pub(super) enum FieldKind {
     Untyped,
     JsonString,
     JsonLiteral,
+    /// Both strings and literals.
+    JsonMixed,
+    /// Numbers whose type differs from file to file.
+    Number,
     Typed(Type),
+}
+
+impl FieldKind {
+    fn of_member(types: JsonTypes) -> Self {
+        match types {
+            JsonTypes { has_nested: true, .. } => Self::Typed(Type::Json),
+            JsonTypes { has_string: true, has_literal: true, .. } => Self::JsonMixed,
+            JsonTypes { has_string: true, .. } => Self::JsonString,
+            _ => Self::JsonLiteral,
+        }
+    }
+
+    /// Returns the kind of a column that has values of both kinds, which differ.
+    fn combine(self, other: Self, format: FileFormat) -> Self {
+        let is_number =
+            |kind: Self| kind == Self::Number || matches!(kind, Self::Typed(kind) if kind.is_number());
+        if [self, other].contains(&Self::Typed(Type::Json)) {
+            Self::Typed(Type::Json)
+        } else if format == FileFormat::JsonLines {
+            Self::JsonMixed
+        } else if is_number(self) && is_number(other) {
+            Self::Number
+        } else {
+            Self::JsonString
+        }
+    }
 }
 
 impl SampledColumn {
     fn new(name: &str, kind: FieldKind) -> Self {
-        Self { name: name.to_owned(), kind, values: Vec::new(), files: 1 }
+        Self { name: name.to_owned(), kind, values: Vec::new(), is_optional: false, files: 1 }
     }
 }
 
-pub(super) fn read_sample(input: &Path, base: &Path) -> Result<InputSample, SampleError> {
+pub(super) fn read_sample(
+    input: &Path,
+    base: &Path,
+    options: &InferOptions,
+) -> Result<InputSample, SampleError> {
     let mut dir = locate_input(input, base)?;
     let files = select_files(&dir)?;
     let format = dir.format.unwrap_or(FileFormat::Csv);
@@ -90,41 +136,104 @@ pub(super) fn read_sample(input: &Path, base: &Path) -> Result<InputSample, Samp
     sample.keys.push(format!("format = \"{format}\""));
 
     let (chosen, max_records) = choose_files(&files);
-    let mut tables = 0;
-    for name in chosen {
-        let columns = match format {
-            FileFormat::Parquet => {
-                sample.read_parquet(&dir, name, max_records).map_err(SourceError::io(name))?
-            }
-            _ => sample.read_text(&mut dir, name, max_records)?,
-        };
-        if !columns.is_empty() {
-            tables += 1;
-        }
+    let limits = SniffOptions { flatten: options.flatten, ..SniffOptions::new(max_records as u64) };
+    for name in &chosen {
+        let columns = sample.read_file(&mut dir, name, limits)?;
         sample.merge(columns, format);
     }
 
-    if format != FileFormat::JsonLines {
-        for SampledColumn { name, .. } in sample.columns.extract_if(.., |column| column.files < tables) {
-            sample.warnings.push(format!("`{name}` is left out, because only some of the files have it"));
-        }
-        if tables > 1 && sample.columns.is_empty() {
-            let detail = "its files have no column in common; name one of the files instead";
-            return Err(SourceError::invalid(&input.display().to_string(), detail).into());
-        }
+    let limits = SniffOptions { max_records: SKIMMED_RECORDS, max_bytes: SKIMMED_BYTES, ..limits };
+    let skimmed =
+        choose_evenly(&files, if dir.bucket.is_some() { MAX_SKIMMED_OBJECTS } else { MAX_SKIMMED_FILES });
+    for name in skimmed.into_iter().filter(|name| !chosen.contains(name)) {
+        sample.skim(&dir, name, limits);
+    }
+
+    sample.mark_optional(format);
+    if format != FileFormat::JsonLines
+        && sample.tables > 1
+        && sample.columns.iter().all(|column| column.is_optional)
+    {
+        let detail = "its files have no column in common; name one of the files instead";
+        return Err(SourceError::invalid(&input.display().to_string(), detail).into());
     }
 
     if format == FileFormat::Lines {
         sample.split_lines();
     }
-    if sample.columns.len() > MAX_COLUMNS {
-        sample.warn(format!("only the first {MAX_COLUMNS} of {} columns are read", sample.columns.len()));
-        sample.columns.truncate(MAX_COLUMNS);
-    }
+    sample.limit_columns();
     Ok(sample)
 }
 
 impl InputSample {
+    /// Returns the sample of records that are not from files.
+    pub(super) fn from_records(raw: RawSample) -> Self {
+        let mut sample = Self::default();
+        let format = raw.format;
+        let columns = sample.split_columns(raw);
+        sample.merge(columns, format);
+        sample.limit_columns();
+        sample
+    }
+
+    fn limit_columns(&mut self) {
+        if self.columns.len() > MAX_COLUMNS {
+            self.warn(format!("only the first {MAX_COLUMNS} of {} columns are read", self.columns.len()));
+            self.columns.truncate(MAX_COLUMNS);
+        }
+    }
+
+    fn mark_optional(&mut self, format: FileFormat) {
+        for column in self.columns.iter_mut().filter(|column| column.files < self.tables) {
+            column.is_optional = true;
+            // Members come and go in JSON.
+            if format != FileFormat::JsonLines {
+                self.warnings
+                    .push(format!("only some of the files have `{}`; it is null in the others", column.name));
+            }
+        }
+    }
+
+    fn read_file(
+        &mut self,
+        dir: &mut Directory,
+        name: &str,
+        limits: SniffOptions,
+    ) -> Result<Vec<SampledColumn>, SourceError> {
+        if dir.format == Some(FileFormat::Parquet) {
+            self.read_parquet(dir, name, limits).map_err(SourceError::io(name))
+        } else {
+            self.read_text(dir, name, limits)
+        }
+    }
+
+    /// Adds the columns of a file, of which too little is read to change the dialect. The job reports its errors.
+    fn skim(&mut self, dir: &Directory, name: &str, limits: SniffOptions) {
+        let mut scratch = Self { lacks_header: self.lacks_header, ..Self::default() };
+        if let Ok(columns) = scratch.read_file(&mut dir.clone(), name, limits)
+            && scratch.records > 0
+        {
+            self.records += scratch.records;
+            self.merge(columns, dir.format.unwrap_or(FileFormat::Csv));
+        }
+    }
+
+    fn leave_out(&mut self, name: String, reason: &str) {
+        self.warn(format!("`{name}` is left out, because {reason}"));
+        self.left_out.insert(name);
+    }
+
+    fn split_columns(&mut self, raw: RawSample) -> Vec<SampledColumn> {
+        self.is_comma_separated |= raw.delimiter == Some(b',');
+        let kind = |types| {
+            if raw.format == FileFormat::JsonLines { FieldKind::of_member(types) } else { FieldKind::Untyped }
+        };
+        let named = raw.names.iter().zip(&raw.json_types);
+        let mut columns: Vec<_> = named.map(|(name, types)| SampledColumn::new(name, kind(*types))).collect();
+        self.add_rows(&mut columns, raw.rows);
+        columns
+    }
+
     fn warn(&mut self, text: String) {
         if !self.warnings.contains(&text) {
             self.warnings.push(text);
@@ -144,22 +253,22 @@ impl InputSample {
         &mut self,
         dir: &mut Directory,
         name: &str,
-        max_records: usize,
+        limits: SniffOptions,
     ) -> Result<Vec<SampledColumn>, SourceError> {
-        let mut raw = sniff(dir, name, max_records as u64)?;
+        let mut raw = sniff(dir, name, limits)?;
         if !raw.is_utf8 && dir.dialect.encoding.is_none() {
             dir.dialect.encoding = Some(encoding_rs::WINDOWS_1252);
             self.keys.push("encoding = \"windows-1252\"".to_owned());
             self.warn(format!(
                 "{name} is not UTF-8, so windows-1252 is assumed; change `encoding` if letters look wrong"
             ));
-            raw = sniff(dir, name, max_records as u64)?;
+            raw = sniff(dir, name, limits)?;
         }
 
         if raw.malformed > 0 && raw.format.is_delimited() && dir.dialect.escape.is_none() {
             let mut escaping = dir.clone();
             escaping.dialect.escape = Some(b'\\');
-            let retried = sniff(&escaping, name, max_records as u64)?;
+            let retried = sniff(&escaping, name, limits)?;
             if retried.malformed == 0 && retried.rows.len() > raw.rows.len() {
                 *dir = escaping;
                 raw = retried;
@@ -168,21 +277,18 @@ impl InputSample {
             }
         }
 
-        self.is_comma_separated |= raw.delimiter == Some(b',');
-        let kind = |is_string: &bool| match raw.format {
-            FileFormat::JsonLines if *is_string => FieldKind::JsonString,
-            FileFormat::JsonLines => FieldKind::JsonLiteral,
-            _ => FieldKind::Untyped,
-        };
-        let named = raw.names.iter().zip(&raw.is_string);
-        let mut columns: Vec<_> =
-            named.map(|(name, is_string)| SampledColumn::new(name, kind(is_string))).collect();
-        self.add_rows(&mut columns, raw.rows);
-
+        let format = raw.format;
+        let mut columns = self.split_columns(raw);
         let partitions = partition_values(name);
         let is_field = |column: &SampledColumn| partitions.iter().all(|(key, _)| *key != column.name);
         let Some(last_field) = columns.iter().rposition(is_field) else { return Ok(Vec::new()) };
-        if raw.format.is_delimited() {
+        for key in &mut columns[last_field + 1..] {
+            // Unless it is a member too, it has the text of a directory's name.
+            if key.kind == FieldKind::JsonLiteral {
+                key.kind = FieldKind::Untyped;
+            }
+        }
+        if format.is_delimited() {
             self.name_by_position(&mut columns[..=last_field]);
         }
         Ok(columns)
@@ -213,19 +319,23 @@ impl InputSample {
         &mut self,
         dir: &Directory,
         name: &str,
-        max_records: usize,
+        limits: SniffOptions,
     ) -> io::Result<Vec<SampledColumn>> {
         let mut file = dir.location().open_input(name)?;
         let mut readable = Vec::new();
         for (name, kind) in read_schema(&mut file)? {
             match kind {
                 Some(kind) => readable.push(Column { name, kind }),
-                None => self.warn(format!("`{name}` is left out, because its Parquet type is not supported")),
+                None => self.leave_out(name, "its Parquet type is not supported"),
             }
         }
 
-        let rows =
-            read_json_rows(&mut open_rows(file, &readable)?, &readable, max_records, MAX_PARQUET_BYTES)?;
+        let rows = read_json_rows(
+            &mut open_rows(file, &readable)?,
+            &readable,
+            limits.max_records as usize,
+            MAX_PARQUET_BYTES,
+        )?;
         let mut columns: Vec<_> = readable
             .iter()
             .map(|column| SampledColumn::new(&column.name, FieldKind::Typed(column.kind)))
@@ -237,7 +347,7 @@ impl InputSample {
             10 * column.values.iter().filter(|value| value.contains('\u{fffd}')).count() > column.values.len()
         };
         for SampledColumn { name, .. } in columns.extract_if(.., is_binary) {
-            self.warn(format!("`{name}` is left out, because it has binary values"));
+            self.leave_out(name, "it has binary values");
         }
 
         for (key, value) in partition_values(name) {
@@ -253,6 +363,10 @@ impl InputSample {
 
     /// Adds the columns of one file.
     fn merge(&mut self, columns: Vec<SampledColumn>, format: FileFormat) {
+        if !columns.is_empty() {
+            self.tables += 1;
+        }
+
         let names: Vec<String> = columns.iter().map(|column| column.name.clone()).collect();
         for (number, column) in (1..).zip(columns) {
             let name = &column.name;
@@ -261,13 +375,18 @@ impl InputSample {
                     self.warn(format!(
                         "column {number} is left out, because its name `{name}` is empty or not unique"
                     ));
+                    self.left_out.insert(name.clone());
                 }
                 continue;
             }
 
-            // Headers may differ in letter case from file to file.
+            // The spelling of a header may differ from file to file.
             let is_same = |known: &&mut SampledColumn| {
-                let is_alias = format != FileFormat::JsonLines && known.name.eq_ignore_ascii_case(name);
+                let is_alias = match format {
+                    FileFormat::JsonLines => false,
+                    FileFormat::Csv | FileFormat::Tsv => fold(&known.name).eq(fold(name)),
+                    _ => known.name.eq_ignore_ascii_case(name),
+                };
                 known.name == *name || (is_alias && !names.contains(&known.name))
             };
             let Some(known) = self.columns.iter_mut().find(is_same) else {
@@ -278,10 +397,7 @@ impl InputSample {
             known.kind = match (known.kind, column.kind) {
                 (old, new) if old == new || known.values.is_empty() => new,
                 (old, _) if column.values.is_empty() => old,
-                (FieldKind::Typed(old), FieldKind::Typed(new)) if old.is_number() && new.is_number() => {
-                    FieldKind::JsonLiteral
-                }
-                _ => FieldKind::JsonString,
+                (old, new) => old.combine(new, format),
             };
             known.files += 1;
             known.values.extend(column.values);

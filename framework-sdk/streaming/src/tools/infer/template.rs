@@ -23,6 +23,14 @@ pub(super) fn render_job(name: &str, base: &Path, sample: &InputSample, schema: 
     }
     columns.push_str(&render_columns(&schema.columns));
 
+    let left_out: Vec<String> =
+        sample.left_out.iter().take(MAX_COMMENTED_COLUMNS).map(|name| quote(name)).collect();
+    let ignored = if left_out.is_empty() {
+        String::new()
+    } else {
+        format!("ignored_columns = [{}]\n", left_out.join(", "))
+    };
+
     let records = sample.records;
     let steps = render_next_steps(&schema.columns);
     format!(
@@ -34,9 +42,11 @@ name = "{name}"
 kind = "files"
 path = {path}
 {keys}finite = true  # false keeps watching for new files and new lines
-on_bad_record = "fail"  # or "skip", or "dead_letter" to set them aside
+detect_drift = true  # report columns and values that the sample did not show
+{ignored}on_bad_record = "fail"  # or "skip", or "dead_letter" to set them aside
 
-# The types are inferred from {records} records. There are text, int, decimal, float, bool and time.
+# The types are inferred from {records} records. There are text, int, decimal, float, bool, date, time, time_us,
+# interval and json.
 {columns}
 {steps}
 [sink]
@@ -51,11 +61,12 @@ format = "csv"  # or "tsv", "jsonl", "parquet"
     )
 }
 
-fn render_columns(columns: &[InferredColumn]) -> String {
+pub(super) fn render_columns(columns: &[InferredColumn]) -> String {
     let declare = |column: &InferredColumn| {
         let format = column.time_format.as_ref().map(|format| format!(", format = \"{format}\""));
+        let optional = if column.is_optional { ", optional = true" } else { "" };
         format!(
-            "{{ name = {}, type = \"{}\"{} }},",
+            "{{ name = {}, type = \"{}\"{}{optional} }},",
             quote(&column.name),
             column.kind,
             format.unwrap_or_default()
@@ -68,7 +79,8 @@ fn render_columns(columns: &[InferredColumn]) -> String {
         let entry = declare(column);
         let mut comment = escape_controls(&column.example);
         if let Some(format) = column.epoch_format {
-            comment.push_str(&format!("; as a timestamp: type = \"time\", format = \"{format}\""));
+            let kind = if matches!(format, "unix_us" | "unix_ns") { Type::TimeMicros } else { Type::Time };
+            comment.push_str(&format!("; as a timestamp: type = \"{kind}\", format = \"{format}\""));
         }
         text.push_str(&if comment.is_empty() || index >= MAX_COMMENTED_COLUMNS {
             format!("    {entry}\n")
@@ -80,7 +92,7 @@ fn render_columns(columns: &[InferredColumn]) -> String {
 }
 
 /// Returns a filter and an aggregation that are valid once their lines are uncommented.
-fn render_next_steps(columns: &[InferredColumn]) -> String {
+pub(super) fn render_next_steps(columns: &[InferredColumn]) -> String {
     let find = |kind| columns.iter().find(|column| column.kind == kind).map(|column| column.name.as_str());
     let first = columns.first().map_or("", |column| &column.name);
     let filter = quote(&format!("{} is not null", quote_name(first)));
@@ -98,7 +110,7 @@ fn render_next_steps(columns: &[InferredColumn]) -> String {
     }
     text.push_str("#]\n");
 
-    if let Some(time) = find(Type::Time).map(quote) {
+    if let Some(time) = [Type::Time, Type::TimeMicros, Type::Date].into_iter().find_map(find).map(quote) {
         text.push_str(&format!(
             "\n# Aggregate each day separately:\n#[source.event_time]\n#column = {time}\n#[window]\n#size = \"1 day\"\n"
         ));

@@ -7,12 +7,16 @@ use crate::tools::local::LocalRun;
 
 fn create_files(files: &[(&str, &[u8])]) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
+    add_files(dir.path(), files);
+    dir
+}
+
+fn add_files(dir: &Path, files: &[(&str, &[u8])]) {
     for (name, content) in files {
-        let path = dir.path().join(name);
+        let path = dir.join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, content).unwrap();
     }
-    dir
 }
 
 /// Infers a job and runs it. Returns its columns, its output and its warnings.
@@ -55,7 +59,13 @@ async fn a_type_is_inferred_only_if_it_keeps_every_value_and_assumptions_are_rep
         (["2024-03-01T10:00:00+01:00", ""], "time", ["2024-03-01T09:00:00Z", ""], ""),
         (["2024-03-01 10:00:00", ""], "time", ["2024-03-01T10:00:00Z", ""], "UTC"),
         (["01/02/2024", "03/02/2024"], "text", ["01/02/2024", "03/02/2024"], "the day or the month"),
-        (["01/02/2024", "13/02/2024"], "time", ["2024-02-01T00:00:00Z", "2024-02-13T00:00:00Z"], "UTC"),
+        (["01/02/2024", "13/02/2024"], "date", ["2024-02-01", "2024-02-13"], ""),
+        (["2024-03-01", "0001-01-01"], "date", ["2024-03-01", "0001-01-01"], ""),
+        (["2024-03-01", "2024-03-01 10:00"], "time", ["2024-03-01T00:00:00Z", "2024-03-01T10:00:00Z"], "UTC"),
+        (["2024-03-01T10:00:00.123456Z", ""], "time_us", ["2024-03-01T10:00:00.123456Z", ""], ""),
+        (["2024-03-01T10:00:00.123456789Z", ""], "time_us", ["2024-03-01T10:00:00.123456Z", ""], "truncated"),
+        (["1.9", "1.10"], "text", ["1.9", "1.10"], "version"),
+        (["1.05", "1.10"], "decimal", ["1.05", "1.1"], ""),
         (["1/13/2024 3:04 PM", ""], "time", ["2024-01-13T15:04:00Z", ""], "UTC"),
         (["13/02/24", ""], "text", ["13/02/24", ""], ""),
     ] {
@@ -84,8 +94,8 @@ async fn the_layout_of_a_file_is_detected_and_its_neighbors_are_not_read() {
         (
             "a.log",
             b"{\"id\":\"1\"}\n{\"id\":\"2\",\"u\":{\"n\":1.250}}\n",
-            "id:text u.n:decimal",
-            "1| 2|1.25",
+            "id:text u:json",
+            "1| 2|{\"n\":1.250}",
             "",
         ),
         ("a.log", b"10:00,1 up\n10:01,2 down\n", "line:text", "10:00,1 up 10:01,2 down", ""),
@@ -103,12 +113,12 @@ async fn the_layout_of_a_file_is_detected_and_its_neighbors_are_not_read() {
 }
 
 #[tokio::test]
-async fn the_files_of_a_directory_contribute_their_common_columns_and_partition_keys() {
+async fn the_files_of_a_directory_contribute_their_columns_and_partition_keys() {
     let files: [(&str, &[u8]); 2] =
         [("in/y=1/a.csv", b"k,n\na,1\n"), ("in/y=2/a.csv", b"N,k,extra\n1.5,b,x\n")];
     let [columns, rows, warnings] = infer_and_run("in", &files).await;
-    assert_eq!([columns, rows], ["k:text n:decimal y:int", "a|1|1 b|1.5|2"]);
-    assert!(warnings.contains("`extra` is left out"), "{warnings}");
+    assert_eq!([columns, rows], ["k:text n:decimal y:int extra:text", "a|1|1| b|1.5|2|x"]);
+    assert!(warnings.contains("only some of the files have `extra`"), "{warnings}");
 }
 
 #[tokio::test]
@@ -147,4 +157,163 @@ fn the_check_fails_only_for_input_that_would_stop_the_job() {
     let join = "[tables.t]\npath = 't.csv'\nkey = 'n'\ncolumns = [{ name = 'x' }]\n[[operators]]\njoin = 't'";
     assert!(check(join, &[]).unwrap().contains("tables.t.path"));
     assert!(check(join, &[("t.csv", b"n,y\n1,a\n")]).unwrap_err().contains("`x`"));
+}
+
+/// Infers a job from the files `before`, adds the files `after`, and runs it. Returns its notes, or its error.
+async fn report_drift(before: &[(&str, &[u8])], after: &[(&str, &[u8])]) -> String {
+    let dir = create_files(before);
+    let inferred = infer_job(&dir.path().join("in"), &dir.path().join("job.toml")).unwrap();
+    add_files(dir.path(), after);
+
+    let job = Job::from_toml_str(&inferred.text).unwrap().with_base(dir.path()).unwrap();
+    let run = LocalRun::open(&job, 0).unwrap();
+    match run.run_until(std::future::pending()).await {
+        Ok(_) => run.progress().status.notes.join("\n"),
+        Err(error) => format!("failed: {error}"),
+    }
+}
+
+#[tokio::test]
+async fn a_job_reports_what_its_sample_missed() {
+    let csv: (&str, &[u8]) = ("in/a.csv", b",id,v\n0,1,1.5\n");
+    let json: (&str, &[u8]) = ("in/a.jsonl", b"{\"id\":1,\"note\":null}\n");
+    let cases: [(_, &str, &[u8], &[&str]); 9] = [
+        (csv, "in/b.csv", b"id,v,fax,\n2,2.25,,\n", &[]),
+        (csv, "in/b.csv", b"id,v,fax\n2,1,\n3,1,55\n", &["`fax` (line 3 of b.csv)", "ignored_columns"]),
+        (
+            csv,
+            "in/b.csv",
+            b"id,v\n02134,1\n",
+            &["failed", "line 2 of b.csv", "`id`: `02134`", "type = \"text\""],
+        ),
+        (csv, "in/b.csv", b"id,v\n2,1.9\n3,1.10\n", &["`v` (line 3 of b.csv)", "type = \"text\""]),
+        (csv, "in/day=1/b.csv", b"id,v\n2,1\n", &["`day` (line 2 of day=1/b.csv)"]),
+        (json, "in/b.jsonl", b"{\"id\":2,\"coupon\":null}\n", &[]),
+        (
+            json,
+            "in/b.jsonl",
+            b"{}\n{\"coupon\":\"x\"}\n",
+            &["`coupon` (line 2 of b.jsonl)", "source.columns"],
+        ),
+        (json, "in/b.jsonl", b"{\"note\":[1]}\n", &["`note` (line 1 of b.jsonl)", "type = \"json\""]),
+        (json, "in/b.jsonl", b"{\"id\":\"7\"}\n", &["`id` (line 1 of b.jsonl)", "type = \"json\""]),
+    ];
+    for (sampled, name, content, expected) in cases {
+        let report = report_drift(&[sampled], &[(name, content)]).await;
+        let is_complete = expected.iter().all(|part| report.contains(part));
+        assert!(is_complete && report.is_empty() == expected.is_empty(), "{expected:?}: {report}");
+    }
+}
+
+fn to_parquet(names: &[&str]) -> Vec<u8> {
+    use crate::language::value::{Type, Value};
+    let columns: Vec<_> =
+        names.iter().map(|name| Column { name: (*name).to_owned(), kind: Type::Int }).collect();
+    let mut rows = crate::connectors::parquet::ColumnBuffers::default();
+    rows.push(&vec![Value::Int(1); names.len()]);
+    crate::connectors::parquet::write_file(&columns, &rows, Default::default()).unwrap()
+}
+
+#[tokio::test]
+async fn parquet_files_may_differ_in_their_columns() {
+    let narrow = to_parquet(&["a"]);
+    let wide = to_parquet(&["a", "b"]);
+    let [columns, rows, _] = infer_and_run("in", &[("in/1.parquet", &narrow), ("in/2.parquet", &wide)]).await;
+    assert_eq!([columns, rows], ["a:int b:int", "1| 1|1"]);
+
+    let added = report_drift(&[("in/1.parquet", &narrow)], &[("in/2.parquet", &wide)]).await;
+    assert!(added.contains("`b` (row 1 of 2.parquet)"), "{added}");
+    let dropped = report_drift(&[("in/1.parquet", &wide)], &[("in/2.parquet", &narrow)]).await;
+    assert!(dropped.starts_with("failed") && dropped.contains("`optional = true`"), "{dropped}");
+}
+
+#[tokio::test]
+async fn a_column_is_optional_even_if_only_a_file_outside_the_sample_lacks_it() {
+    let names: Vec<String> = (0..30).map(|day| format!("in/day{day:02}.csv")).collect();
+    let mut files: Vec<(&str, &[u8])> =
+        names.iter().map(|name| (name.as_str(), &b"id,Fax No\n1,5\n"[..])).collect();
+    files[1].1 = b"id\n2\n";
+    files[2].1 = b"id,fax_no\n3,6\n";
+
+    let [columns, rows, _] = infer_and_run("in", &files).await;
+    assert_eq!(columns, "id:int Fax No:int");
+    assert!(rows.starts_with("1|5 2| 3|6 1|5"), "{rows}");
+}
+
+#[tokio::test]
+async fn a_json_copy_keeps_its_shape() {
+    let content = "{\"id\":1,\"user\":{\"name\":\"kim\"},\"tags\":[\"a\"],\"code\":7,\"big\":99999999999999999999}\n\
+                   {\"id\":2,\"user\":{},\"tags\":[],\"code\":\"7\",\"big\":1}\n";
+    let dir = create_files(&[("in/a.jsonl", content.as_bytes())]);
+    let inferred = infer_job(&dir.path().join("in"), &dir.path().join("job.toml")).unwrap();
+    let text = inferred.text.replace("format = \"csv\"", "format = \"jsonl\"");
+    let job = Job::from_toml_str(&text).unwrap().with_base(dir.path()).unwrap();
+    LocalRun::open(&job, 0).unwrap().run_until(std::future::pending()).await.unwrap();
+
+    let files = crate::tools::local::published_files(&job.sink.path).unwrap();
+    assert_eq!(files.iter().map(|file| fs::read_to_string(file).unwrap()).collect::<String>(), content);
+}
+
+#[test]
+fn records_are_flattened_on_request_and_versions_are_known_by_name() {
+    let describe = |schema: columns::InferredSchema| {
+        schema.columns.iter().map(|column| format!("{}:{}", column.name, column.kind)).collect::<Vec<_>>()
+    };
+    let json = [r#"{"u":{"n":1e5,"tags":[1]}}"#.to_owned()];
+    assert_eq!(describe(records::infer_json_records(&json, &InferOptions::default())), ["u:json"]);
+    let flat = records::infer_json_records(&json, &InferOptions { flatten: true });
+    assert_eq!(describe(flat), ["u.n:float", "u.tags:json"]);
+
+    let names = ["appVersion", "unit_price", "revision"].map(str::to_owned);
+    let rows = [["1.2", "1.9", "1"], ["1.3", "1.10", "2"]].map(|row| row.map(str::to_owned).to_vec());
+    let expected = ["appVersion:text", "unit_price:decimal", "revision:int"];
+    assert_eq!(describe(records::infer_text_rows(&names, &rows)), expected);
+}
+
+#[test]
+fn a_lake_table_is_refused_by_init_and_by_the_check_of_a_source_or_lookup_table() {
+    let data = to_parquet(&["n", "x"]);
+    let dir = create_files(&[("lake/db/t/_delta_log/0.json", b"{}\n"), ("lake/db/t/a.parquet", &data)]);
+    for input in ["lake", "lake/db/t", "lake/db/t/a.parquet"] {
+        let error = infer_job(&dir.path().join(input), &dir.path().join("job.toml")).unwrap_err();
+        assert!(error.to_string().contains("Delta Lake table"), "{input}: {error}");
+    }
+
+    let lookup = |path: &str| {
+        format!(
+            "tables.t = {{ path = '{path}', key = 'n', columns = [{{ name = 'x' }}] }}\noperators = [{{ join = 't' }}]"
+        )
+    };
+    for (source, rest) in
+        [("lake/db/t", String::new()), ("in", lookup("lake/db/t")), ("in", lookup("lake/db/t/a.parquet"))]
+    {
+        let text = format!(
+            "name = 'a'\nsink.kind = 'stdout'\nsource = {{ kind = 'files', path = '{source}', columns = [{{ name = 'n' }}] }}\n{rest}"
+        );
+        let error =
+            check_input(&Job::from_toml_str(&text).unwrap().with_base(dir.path()).unwrap()).unwrap_err();
+        assert!(error.to_string().contains("Delta Lake table"), "{rest}: {error}");
+    }
+}
+
+#[test]
+fn a_lookup_table_may_lack_an_optional_column() {
+    let dir = create_files(&[
+        ("t.csv", b"n\n1\n"),
+        ("t.jsonl", b"{\"n\":1}\n"),
+        ("t.parquet", &to_parquet(&["n"])),
+    ]);
+    for name in ["t.csv", "t.jsonl", "t.parquet"] {
+        let check = |is_optional: bool| {
+            let text = format!(
+                "name = 'a'\nsink.kind = 'stdout'\nsource = {{ kind = 'files', path = 'in', columns = [{{ name = 'n' }}] }}\n\
+                 tables.t = {{ path = '{name}', key = 'n', columns = [{{ name = 'x', optional = {is_optional} }}] }}\n\
+                 operators = [{{ join = 't' }}]"
+            );
+            check_input(&Job::from_toml_str(&text).unwrap().with_base(dir.path()).unwrap())
+        };
+        check(true).unwrap();
+        let error = check(false).unwrap_err().to_string();
+        assert!(error.contains("`optional = true`"), "{error}");
+    }
 }

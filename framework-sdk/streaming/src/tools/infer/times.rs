@@ -1,6 +1,7 @@
 //! Inference of timestamp formats.
 
 use crate::language::time::{Zone, parse_timestamp};
+use crate::language::value::Type;
 
 /// Orders of day and month that a `time` column reads only with a `format`.
 const DATE_PATTERNS: [&str; 6] = ["%d/%m/%Y", "%m/%d/%Y", "%d.%m.%Y", "%m.%d.%Y", "%d-%m-%Y", "%m-%d-%Y"];
@@ -44,12 +45,34 @@ fn matches_pattern(value: &str, pattern: &str) -> bool {
     date.is_ok_and(|date| date.year() >= 1000)
 }
 
-/// Returns whether a timestamp has digits that a `time` column drops.
-pub(super) fn is_finer_than_ms(value: &str) -> bool {
+/// Returns the narrowest type for values that have this spelling.
+pub(super) fn choose_time_type(spelling: &TimeSpelling, values: &[&str]) -> Type {
+    let is_date = match spelling {
+        TimeSpelling::WithOffset => false,
+        TimeSpelling::WithoutOffset => {
+            values.iter().all(|value| !value.contains(':') && Type::Date.parse(value).is_some())
+        }
+        TimeSpelling::Pattern(pattern) | TimeSpelling::Ambiguous(pattern, _) => !pattern.contains(':'),
+    };
+
+    if is_date {
+        Type::Date
+    } else if values.iter().any(|value| list_fraction_digits(value).count() > 3) {
+        // Even if they are zeros here: their writer has the precision.
+        Type::TimeMicros
+    } else {
+        Type::Time
+    }
+}
+
+/// Returns whether a timestamp has digits that a `time_us` column drops.
+pub(super) fn is_finer_than_us(value: &str) -> bool {
+    list_fraction_digits(value).skip(6).any(|digit| digit != b'0')
+}
+
+fn list_fraction_digits(value: &str) -> impl Iterator<Item = u8> {
     let fraction = value.split_once(':').and_then(|(_, rest)| rest.split_once(['.', ',']));
-    fraction.is_some_and(|(_, digits)| {
-        digits.bytes().take_while(u8::is_ascii_digit).skip(3).any(|digit| digit != b'0')
-    })
+    fraction.map_or("", |(_, digits)| digits).bytes().take_while(u8::is_ascii_digit)
 }
 
 /// Returns the `format` with which an integer column that is named like a time lies in the years 2001 to 2096.

@@ -80,7 +80,7 @@ impl OpenFile {
             InputFile::Object(object) => OpenedVersion::Object(object.clone()),
         };
 
-        let content = ContentReader::new(file, dir, &source.columns, name);
+        let content = ContentReader::new(file, dir, &source.columns, &source.optional_columns, name);
         let mut file = Self {
             name: name.to_owned(),
             source: source.clone(),
@@ -99,7 +99,14 @@ impl OpenFile {
                 return Err(SourceError::invalid(name, FormatError::HeadTooLong(MAX_HEAD_BYTES)));
             }
             file.fill(file.buffer.len().max(FIRST_READ_BYTES))?;
-            let layout = Layout::detect(dir, &source.columns, name, &file.buffer, file.remainder());
+            let layout = Layout::detect(
+                dir,
+                &source.columns,
+                &source.optional_columns,
+                name,
+                &file.buffer,
+                file.remainder(),
+            );
             file.layout = layout.map_err(|error| SourceError::invalid(name, error))?.map(Arc::new);
         }
 

@@ -1,6 +1,7 @@
 //! File content: the byte stream that offsets count. It is decompressed, UTF-16 is transcoded to UTF-8, and Parquet is
 //! rendered as JSON Lines. Text in other encodings is left as it is, and decoded record by record.
 
+use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::sync::Mutex;
 
@@ -8,6 +9,7 @@ use encoding_rs::{DecoderResult, Encoding, UTF_16BE, UTF_16LE};
 use flate2::bufread::MultiGzDecoder;
 use tepui_std_ext::sync::get_unshared;
 
+use super::drift::is_within;
 use super::error::FormatError;
 use super::name::partition_values;
 use crate::connectors::source::SourceError;
@@ -47,10 +49,16 @@ fn classify_error(error: io::Error) -> io::Error {
 }
 
 impl ContentReader {
-    pub(crate) fn new(file: InputFile, dir: &Directory, columns: &[Column], name: &str) -> io::Result<Self> {
+    pub(crate) fn new(
+        file: InputFile,
+        dir: &Directory,
+        columns: &[Column],
+        optional: &BTreeSet<String>,
+        name: &str,
+    ) -> io::Result<Self> {
         let compression = dir.compression.resolve(name);
         if dir.format_of(name) == FileFormat::Parquet {
-            return open_parquet(file, columns, name);
+            return open_parquet(file, columns, optional, name);
         }
 
         let mut content = match compression {
@@ -101,14 +109,22 @@ impl ContentReader {
     }
 }
 
-fn open_parquet(mut file: InputFile, columns: &[Column], name: &str) -> io::Result<ContentReader> {
+fn open_parquet(
+    mut file: InputFile,
+    columns: &[Column],
+    optional: &BTreeSet<String>,
+    name: &str,
+) -> io::Result<ContentReader> {
     let mut columns = columns.to_vec();
     let partitions = partition_values(name);
-    let is_key = |column: &Column| partitions.iter().any(|(key, _)| key.eq_ignore_ascii_case(&column.name));
-    if columns.iter().any(is_key) {
+    let may_be_absent = |column: &Column| {
+        optional.contains(&column.name)
+            || partitions.iter().any(|(key, _)| key.eq_ignore_ascii_case(&column.name))
+    };
+    if columns.iter().any(may_be_absent) {
         let stored = crate::connectors::parquet::read_schema(&mut file)?;
         columns.retain(|column| {
-            !is_key(column) || stored.iter().any(|(name, _)| name.eq_ignore_ascii_case(&column.name))
+            !may_be_absent(column) || stored.iter().any(|(name, _)| is_within(name, &column.name))
         });
     }
 
@@ -163,7 +179,8 @@ pub(crate) fn open_content(
 ) -> Result<Box<dyn Read + Send>, SourceError> {
     let dir = directory_of(source, name)?;
     let file = dir.location().open_input(name).map_err(SourceError::io(name))?;
-    let mut content = ContentReader::new(file, dir, &source.columns, name).map_err(SourceError::io(name))?;
+    let mut content = ContentReader::new(file, dir, &source.columns, &source.optional_columns, name)
+        .map_err(SourceError::io(name))?;
     content.advance(0, offset).map_err(SourceError::io(name))?;
     Ok(Box::new(content))
 }

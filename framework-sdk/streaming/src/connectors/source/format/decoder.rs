@@ -1,13 +1,14 @@
 //! Record decoder: turns a range of a file into typed rows. The result for a record does not depend on where its range
 //! starts or ends.
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use encoding_rs::UTF_8;
 use regex::CaptureLocations;
 
+use super::drift::DriftDetector;
 use super::error::FormatError;
 use super::json::JsonDecoder;
 use super::layout::{ColumnOrigin, Layout};
@@ -17,6 +18,7 @@ use crate::connectors::source::SourceError;
 use crate::connectors::source::decode::{DecodeError, FieldParser, Row};
 use crate::language::job::{FileFormat, Source};
 use crate::language::value::{CutColumns, Type, Value};
+use crate::storage::register::DriftFinding;
 
 /// Consecutive records, and the layout of their file.
 pub(crate) struct RangeData {
@@ -64,6 +66,7 @@ pub(crate) struct RecordDecoder<'a> {
     total_offset: OnceCell<Option<u64>>,
     json: Option<JsonDecoder>,
     groups: Option<CaptureLocations>,
+    drift: Option<Box<RefCell<DriftDetector<'a>>>>,
     fields: Vec<FieldSpan>,
     unescaped: String,
     /// The values of an earlier row, whose allocations the next one reuses.
@@ -96,6 +99,7 @@ impl<'a> RecordDecoder<'a> {
             total_offset: OnceCell::new(),
             json: is_json.then(|| JsonDecoder::new(source.columns.iter().map(|column| &*column.name))),
             groups: layout.pattern.as_ref().map(|pattern| pattern.0.capture_locations()),
+            drift: DriftDetector::new(source, name).map(|drift| Box::new(RefCell::new(drift))),
             fields: Vec::new(),
             unescaped: String::new(),
             spare: Vec::new(),
@@ -133,6 +137,20 @@ impl<'a> RecordDecoder<'a> {
         }
     }
 
+    /// Adds the drift that the range has shown to `findings`.
+    ///
+    /// # Errors
+    /// If the file cannot be read.
+    pub(crate) fn finish_drift(&mut self, findings: &mut Vec<DriftFinding>) -> Result<(), SourceError> {
+        let Some(mut drift) = self.drift.take().map(|drift| drift.into_inner()) else { return Ok(()) };
+        if self.range.start <= self.layout.start {
+            drift.offset = self.range.start;
+            drift.check_file(self.layout)?;
+        }
+        drift.finish(findings);
+        Ok(())
+    }
+
     fn transcode(&mut self, record: &[u8], offset: u64) -> Decoded {
         let Layout { encoding, format, syntax, .. } = self.layout;
         let Some(text) = encoding.decode_without_bom_handling_and_without_replacement(record) else {
@@ -151,6 +169,10 @@ impl<'a> RecordDecoder<'a> {
         fault: Option<QuoteFault>,
         offset: u64,
     ) -> Decoded {
+        if let Some(drift) = &mut self.drift {
+            drift.get_mut().offset = offset;
+        }
+
         let values = match fault {
             Some(QuoteFault::Stray) => Err(FormatError::StrayQuote.into()),
             Some(QuoteFault::Unclosed) => Err(FormatError::UnclosedQuote.into()),
@@ -295,6 +317,15 @@ impl<'a> RecordDecoder<'a> {
             };
             self.parser.parse_into(index, text, value)?;
         }
+
+        if let Some(drift) = &mut self.drift {
+            let fields = &self.fields;
+            drift.get_mut().check_fields(
+                layout,
+                |number| Some(fields.get(number)?.slice(record)),
+                &values,
+            )?;
+        }
         Ok(values)
     }
 
@@ -303,6 +334,9 @@ impl<'a> RecordDecoder<'a> {
         let is_missing =
             |origin: &ColumnOrigin| matches!(origin, ColumnOrigin::Field(index) if *index >= found);
         match self.layout.origins.iter().position(is_missing) {
+            Some(index) if self.layout.header.is_empty() => {
+                FormatError::MissingLastField { found, column: self.source.columns[index].name.clone() }
+            }
             Some(index) => {
                 FormatError::MissingField { found, column: self.source.columns[index].name.clone() }
             }
@@ -322,7 +356,7 @@ impl<'a> RecordDecoder<'a> {
         let members = json.members(record).map_err(|error| FormatError::from_json(&error, record))?;
         let is_parquet = self.layout.format == FileFormat::Parquet;
         let mut values = Vec::with_capacity(members.len());
-        for (index, member) in members.into_iter().enumerate() {
+        for (index, member) in members.iter().copied().enumerate() {
             let Some(member) = member else {
                 if matches!(self.layout.origins[index], ColumnOrigin::Partition(_)) {
                     json.mark_present(index);
@@ -347,6 +381,13 @@ impl<'a> RecordDecoder<'a> {
                 Some(text) => self.parser.parse_plain(index, &text)?,
             });
         }
+
+        if let Some(drift) = &self.drift
+            && !is_parquet
+        {
+            let present = members.iter().enumerate().filter_map(|(index, member)| Some((index, (*member)?)));
+            drift.borrow_mut().check_object(json, record, present, &values)?;
+        }
         Ok(values)
     }
 
@@ -357,13 +398,19 @@ impl<'a> RecordDecoder<'a> {
 
         let read = |(index, origin): (usize, &ColumnOrigin)| match origin {
             ColumnOrigin::Line => self.parser.parse_value(index, line),
-            ColumnOrigin::Partition(_) => self.read_partition(index),
+            ColumnOrigin::Partition(_) | ColumnOrigin::Absent => self.read_partition(index),
             ColumnOrigin::Field(group) => match self.groups.as_ref().and_then(|groups| groups.get(*group)) {
                 Some((start, end)) => self.parser.parse_value(index, &line[start..end]),
                 None => Ok(Value::Null),
             },
         };
-        self.layout.origins.iter().enumerate().map(read).collect()
+        let values = self.layout.origins.iter().enumerate().map(read).collect::<Result<Vec<_>, _>>()?;
+
+        if let (Some(drift), Some(groups)) = (&mut self.drift, &self.groups) {
+            let text_of = |number| groups.get(number).map(|(start, end)| &line.as_bytes()[start..end]);
+            drift.get_mut().check_fields(self.layout, text_of, &values)?;
+        }
+        Ok(values)
     }
 }
 

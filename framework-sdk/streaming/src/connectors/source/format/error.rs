@@ -16,6 +16,11 @@ pub(crate) enum FormatError {
     #[error("the record has {found} fields; column `{column}` is missing")]
     MissingField { found: usize, column: String },
     #[error(
+        "the record has {found} fields; column `{column}` is missing (if a whole file lacks the last columns, give \
+         them `optional = true`)"
+    )]
+    MissingLastField { found: usize, column: String },
+    #[error(
         "the record has {found} fields instead of {expected}; a field that contains the delimiter must be quoted \
          (if rows only differ at their end, set `ragged_rows = true`)"
     )]
@@ -46,9 +51,19 @@ pub(crate) enum FormatError {
     DuplicateColumn { column: String, first: usize, second: usize },
     #[error(
         "{file} has no column `{column}`: line {line} is `{text}`; correct `columns`, or set `delimiter`, \
-         `encoding`, `skip_lines` or `header = false`"
+         `encoding`, `skip_lines` or `header = false`; if only some files have the column, give it `optional = true`"
     )]
     MissingColumn { file: String, column: String, line: u64, text: String },
+    #[error(
+        "it has none of the declared columns: line {line} is `{text}`; correct `columns`, or set `delimiter`, \
+         `encoding`, `skip_lines` or `header = false`"
+    )]
+    NoKnownColumn { line: u64, text: String },
+    #[error(
+        "column `{column}`: `{text}` would become `{value}`; to keep it as it is, give the column `type = \"text\"` \
+         and start the job again, or else remove `detect_drift`"
+    )]
+    LostSpelling { column: String, text: String, value: String },
     #[error(
         "the header is in line {}, but the lines above it look like records; set `skip_lines = {lines}` to ignore them",
         .lines + 1
@@ -72,7 +87,8 @@ pub(crate) enum FormatError {
     #[error("the line does not match `source.pattern`")]
     PatternMismatch,
     #[error(
-        "column `{0}` needs a group `(?<{0}>...)` in `source.pattern`; the whole line is the column `line`"
+        "column `{0}` needs a group `(?<{0}>...)` in `source.pattern`, or `optional = true`; the whole line is the \
+         column `line`"
     )]
     MissingGroup(String),
 }

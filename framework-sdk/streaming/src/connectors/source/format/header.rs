@@ -1,5 +1,7 @@
-//! Header detection for CSV and TSV. The header is the first line that names all declared columns, under any of the
+//! Header detection for CSV and TSV. The header is the first line that names all required columns, under any of the
 //! usual delimiters. Nothing after it is considered, so the result does not change when the file grows.
+
+use std::ops::RangeInclusive;
 
 use super::error::{FormatError, excerpt};
 use super::layout::{ColumnOrigin, HeadLine, HeadLines, Layout, Remainder};
@@ -60,16 +62,25 @@ impl HeaderCandidate {
         select(&|name| !name.is_empty() && fold(name).eq(fold(&column.name)) && !is_declared(name))
     }
 
-    /// Returns the declared columns that neither this header nor the path provides.
+    /// Returns the required columns that neither this header nor the path provides. If none is required, a header must
+    /// have an optional one, or any title would do.
     fn find_missing<'c>(&self, layout: &Layout, columns: &'c [Column]) -> impl Iterator<Item = &'c Column> {
-        let required =
-            columns.iter().zip(&layout.origins).filter(|(_, origin)| **origin == ColumnOrigin::Line);
+        let lacks_all =
+            !layout.origins.contains(&ColumnOrigin::Line) && self.count_optional(layout, columns) == 0;
+        let wanted = if lacks_all { ColumnOrigin::Absent } else { ColumnOrigin::Line };
+        let required = columns.iter().zip(&layout.origins).filter(move |(_, origin)| **origin == wanted);
         required.map(|(column, _)| column).filter(move |column| self.find(column, columns).is_empty())
+    }
+
+    fn count_optional(&self, layout: &Layout, columns: &[Column]) -> usize {
+        let optional =
+            columns.iter().zip(&layout.origins).filter(|(_, origin)| **origin == ColumnOrigin::Absent);
+        optional.filter(|(column, _)| !self.find(column, columns).is_empty()).count()
     }
 }
 
 /// Maps `Unit Price`, `unit_price` and `unitPrice` to the same characters, but keeps `_id` apart from `id`.
-fn fold(name: &str) -> impl Iterator<Item = char> {
+pub(crate) fn fold(name: &str) -> impl Iterator<Item = char> {
     let is_separator = |c: char| c.is_whitespace() || matches!(c, '_' | '-');
     let kept = name.char_indices().filter(move |(index, c)| *index == 0 || !is_separator(*c));
     kept.flat_map(|(_, c)| c.to_lowercase())
@@ -115,7 +126,7 @@ pub(super) fn detect(
             let fits = if layout.dialect.has_header {
                 candidate.find_missing(&layout, columns).next().is_none()
             } else {
-                candidate.names.len() == count_required(&layout)
+                positional_widths(&layout).contains(&candidate.names.len())
             };
             fits && candidate.fault != Some(QuoteFault::Unclosed)
         };
@@ -133,15 +144,16 @@ pub(super) fn detect(
         }
 
         // Of equally wide candidates, the first wins.
-        let widest =
-            candidates.iter().rev().max_by_key(|c| c.names.len()).map_or(layout.syntax, |c| c.syntax);
+        let widest = candidates.iter().rev().max_by_key(|c| c.names.len());
+        let (syntax, width) = widest.map_or((layout.syntax, 1), |c| (c.syntax, c.names.len()));
         candidates.retain(is_match);
         if !layout.dialect.has_header {
-            layout.syntax = widest;
+            layout.syntax = syntax;
             layout.start = line.offset as u64;
-            return bind_by_position(layout, &candidates).map(Some);
+            return bind_by_position(layout, &candidates, width).map(Some);
         }
-        if let Some(header) = candidates.into_iter().next() {
+        if let Some(header) = candidates.into_iter().rev().max_by_key(|c| c.count_optional(&layout, columns))
+        {
             check_titles(&layout, &titles, &header, line.number)?;
             layout.start = head.len().min(line.offset + header.len + 1) as u64;
             return bind_by_name(layout, header, columns).map(Some);
@@ -165,8 +177,15 @@ pub(super) fn detect(
     Ok(None)
 }
 
-fn count_required(layout: &Layout) -> usize {
-    layout.origins.iter().filter(|origin| **origin == ColumnOrigin::Line).count()
+fn is_positional(origin: &ColumnOrigin) -> bool {
+    matches!(origin, ColumnOrigin::Line | ColumnOrigin::Absent)
+}
+
+/// Returns how many fields a file without a header may have. It can lack only the last columns.
+fn positional_widths(layout: &Layout) -> RangeInclusive<usize> {
+    let origins = || layout.origins.iter().filter(|origin| is_positional(origin));
+    let all = origins().count();
+    all - origins().rev().take_while(|origin| **origin == ColumnOrigin::Absent).count()..=all
 }
 
 /// Extends a candidate whose line ends within quotes to its whole record. Returns `false` if that needs more data.
@@ -183,9 +202,19 @@ fn extend(candidate: &mut HeaderCandidate, layout: &Layout, rest: &[u8], remaind
     frame.len < window.len() || remainder == Remainder::Nothing
 }
 
-fn bind_by_position(mut layout: Layout, matches: &[HeaderCandidate]) -> Result<Layout, FormatError> {
-    layout.width = count_required(&layout);
-    let mut well_formed = matches.iter().filter(|candidate| candidate.fault.is_none()).map(|c| c.syntax);
+/// `widest` is the greatest number of fields that the first line has under any delimiter.
+fn bind_by_position(
+    mut layout: Layout,
+    matches: &[HeaderCandidate],
+    widest: usize,
+) -> Result<Layout, FormatError> {
+    // A line that is too wide for the columns must not pass for one field under another delimiter.
+    let widths = positional_widths(&layout);
+    let found = matches.iter().map(|candidate| candidate.names.len()).max();
+    layout.width = found.filter(|width| *width > 1 || widest == 1).unwrap_or(*widths.end());
+
+    let fitting = matches.iter().filter(|candidate| candidate.names.len() == layout.width);
+    let mut well_formed = fitting.filter(|candidate| candidate.fault.is_none()).map(|c| c.syntax);
     match (well_formed.next(), well_formed.next()) {
         // One field fits any delimiter that the line lacks, which is no evidence for that delimiter.
         _ if layout.width == 1 => {}
@@ -197,9 +226,8 @@ fn bind_by_position(mut layout: Layout, matches: &[HeaderCandidate]) -> Result<L
 
     // Unlike in a header, a space in a record may be data.
     layout.syntax.is_padded = layout.dialect.trim == Some(true);
-    for (index, origin) in
-        layout.origins.iter_mut().filter(|origin| **origin == ColumnOrigin::Line).enumerate()
-    {
+    let origins = layout.origins.iter_mut().filter(|origin| is_positional(origin));
+    for (index, origin) in origins.take(layout.width).enumerate() {
         *origin = ColumnOrigin::Field(index);
     }
     Ok(layout)
@@ -273,10 +301,12 @@ fn explain_missing(
     let (line, closest) =
         attempts.min_by_key(|(_, candidate)| candidate.find_missing(layout, columns).count())?;
     let missing = closest.find_missing(layout, columns).next();
-    Some(missing.map_or(FormatError::UnclosedQuote, |column| FormatError::MissingColumn {
-        file: file.to_owned(),
-        column: column.name.clone(),
-        line: line.number,
-        text: excerpt(&layout.decode_lossy(line.text)),
-    }))
+    let Some(column) = missing else { return Some(FormatError::UnclosedQuote) };
+
+    let text = excerpt(&layout.decode_lossy(line.text));
+    let line = line.number;
+    if !layout.origins.contains(&ColumnOrigin::Line) {
+        return Some(FormatError::NoKnownColumn { line, text });
+    }
+    Some(FormatError::MissingColumn { file: file.to_owned(), column: column.name.clone(), line, text })
 }

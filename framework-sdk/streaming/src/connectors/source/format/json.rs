@@ -29,6 +29,7 @@ pub(crate) struct JsonDecoder {
     first_indices: Vec<usize>,
     seen: Vec<Cell<bool>>,
     has_decoded: Cell<bool>,
+    has_skipped: Cell<bool>,
 }
 
 impl JsonDecoder {
@@ -42,6 +43,7 @@ impl JsonDecoder {
                 .collect(),
             seen: vec![Cell::new(false); names.len()],
             has_decoded: Cell::new(false),
+            has_skipped: Cell::new(false),
             names,
         }
     }
@@ -99,6 +101,11 @@ impl JsonDecoder {
         })
     }
 
+    /// Returns whether a member that no column reads may have been skipped since the last call.
+    pub(crate) fn take_skipped(&self) -> bool {
+        self.has_skipped.take() || !self.paths.is_empty()
+    }
+
     /// Records that column `index` has a value from elsewhere.
     pub(super) fn mark_present(&self, index: usize) {
         self.seen[index].set(true);
@@ -132,6 +139,7 @@ impl<'de> Visitor<'de> for MembersVisitor<'_, 'de> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         while let Some((column, prefix)) = map.next_key_seed(self.key)? {
             if column.is_none() && prefix.is_none() {
+                self.key.decoder.has_skipped.set(true);
                 map.next_value::<IgnoredAny>()?;
                 continue;
             }

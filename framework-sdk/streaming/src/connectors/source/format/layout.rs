@@ -1,6 +1,7 @@
 //! File layout: where the records of one file start, how they are delimited, and where each declared column is.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use encoding_rs::{Encoding, UTF_8};
 
@@ -24,6 +25,8 @@ pub(super) enum ColumnOrigin {
     Line,
     /// A `key=value` directory. A field or member of the same name takes precedence.
     Partition(Option<String>),
+    /// An optional column, which is null unless a field, group or member has it.
+    Absent,
 }
 
 /// What follows the bytes that have been read from a file.
@@ -105,11 +108,18 @@ impl Layout {
     pub(crate) fn detect(
         dir: &Directory,
         columns: &[Column],
+        optional: &BTreeSet<String>,
         name: &str,
         head: &[u8],
         remainder: Remainder,
     ) -> Result<Option<Self>, FormatError> {
         let mut layout = Self::from_settings(dir, columns, name, head);
+        for (column, origin) in columns.iter().zip(&mut layout.origins) {
+            if *origin == ColumnOrigin::Line && optional.contains(&column.name) {
+                *origin = ColumnOrigin::Absent;
+            }
+        }
+
         if layout.format == FileFormat::Parquet {
             return Ok(Some(layout));
         }
@@ -136,6 +146,8 @@ impl Layout {
             let mut groups = self.pattern.iter().flat_map(|pattern| pattern.0.capture_names());
             if let Some(index) = groups.position(|group| group == Some(&column.name)) {
                 *origin = ColumnOrigin::Field(index);
+            } else if *origin == ColumnOrigin::Absent && (column.name == LINE_COLUMN || columns.len() == 1) {
+                *origin = ColumnOrigin::Line;
             } else if *origin == ColumnOrigin::Line && column.name != LINE_COLUMN && !is_single_column {
                 return Err(FormatError::MissingGroup(column.name.clone()));
             }

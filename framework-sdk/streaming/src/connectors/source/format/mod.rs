@@ -12,6 +12,7 @@
 //! json.rs       JSON objects, also of Kafka and receivers
 //! non_finite.rs the bare NaN and Infinity in JSON
 //! decoder.rs    records → rows
+//! drift.rs      input that the declared columns do not cover
 //! totals.rs     the total row of a spreadsheet
 //! sample.rs     reading a file outside a batch
 //! error.rs      errors
@@ -19,6 +20,7 @@
 
 pub(super) mod content;
 mod decoder;
+pub(crate) mod drift;
 mod error;
 mod header;
 mod json;
@@ -34,10 +36,11 @@ mod totals;
 pub(crate) use content::find_line;
 pub(crate) use decoder::{Decoded, RangeData, RecordDecoder};
 pub(crate) use error::{FormatError, bad_record};
+pub(crate) use header::fold;
 pub(crate) use json::JsonDecoder;
 pub(crate) use layout::Layout;
 pub(crate) use name::{classify, partition_values};
 pub(crate) use non_finite::{may_have_non_finite, replace_non_finite};
 pub use sample::read_file_in_batches;
-pub(crate) use sample::{decode_sample, sniff};
+pub(crate) use sample::{JsonTypes, RawSample, SniffOptions, decode_sample, sniff};
 pub(crate) use tokenizer::csv_message_fields;

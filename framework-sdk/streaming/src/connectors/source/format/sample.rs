@@ -29,6 +29,31 @@ const MAX_MEMBERS: usize = 1000;
 /// Number of bad records whose line is looked up, which reads the file again.
 const MAX_LOCATED_ERRORS: usize = 20;
 
+/// How much of a file is sampled, and how.
+#[derive(Clone, Copy)]
+pub(crate) struct SniffOptions {
+    pub(crate) max_records: u64,
+    pub(crate) max_bytes: u64,
+    /// The members of nested JSON objects are fields of their own.
+    pub(crate) flatten: bool,
+}
+
+impl SniffOptions {
+    pub(crate) fn new(max_records: u64) -> Self {
+        Self { max_records, max_bytes: MAX_SAMPLE_BYTES, flatten: false }
+    }
+}
+
+/// Which JSON types a member has had, other than null.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct JsonTypes {
+    pub(crate) has_string: bool,
+    /// A number, `true` or `false`.
+    pub(crate) has_literal: bool,
+    /// An object or an array.
+    pub(crate) has_nested: bool,
+}
+
 /// The first records of a file, as text.
 #[derive(Debug)]
 pub(crate) struct RawSample {
@@ -38,8 +63,8 @@ pub(crate) struct RawSample {
     pub(crate) names: Vec<String>,
     /// `None` is a null or missing JSON member, or a null partition.
     pub(crate) rows: Vec<Vec<Option<String>>>,
-    /// For each name, whether a value was a JSON string.
-    pub(crate) is_string: Vec<bool>,
+    /// For each name, the JSON types of its values.
+    pub(crate) json_types: Vec<JsonTypes>,
     /// Whether the text is valid in the directory's encoding, by default UTF-8.
     pub(crate) is_utf8: bool,
     /// Number of records that were left out.
@@ -47,32 +72,25 @@ pub(crate) struct RawSample {
 }
 
 /// Reads the start of a text file without declared columns.
-pub(crate) fn sniff(dir: &Directory, name: &str, max_records: u64) -> Result<RawSample, SourceError> {
+pub(crate) fn sniff(dir: &Directory, name: &str, options: SniffOptions) -> Result<RawSample, SourceError> {
+    let SniffOptions { max_records, max_bytes, flatten } = options;
     let mut head = Vec::new();
     dir.location()
         .open_input(name)
-        .and_then(|file| ContentReader::new(file, dir, &[], name))
-        .and_then(|content| content.take(MAX_SAMPLE_BYTES).read_to_end(&mut head))
+        .and_then(|file| ContentReader::new(file, dir, &[], &BTreeSet::new(), name))
+        .and_then(|content| content.take(max_bytes).read_to_end(&mut head))
         .map_err(SourceError::io(name))?;
 
     let invalid = |error| SourceError::invalid(name, error);
     layout::reject_binary(&head).map_err(invalid)?;
-    if head.len() as u64 == MAX_SAMPLE_BYTES {
+    if head.len() as u64 == max_bytes {
         head.truncate(memchr::memrchr2(b'\r', b'\n', &head).unwrap_or(head.len()));
     }
 
     let layout = Layout::from_settings(dir, &[], name, &head);
     let body = &head[HeadLines::new(&head, Remainder::Nothing, dir.dialect.skip_lines).offset..];
     let (text, has_errors) = layout.encoding.decode_without_bom_handling(body);
-    let mut sample = RawSample {
-        format: layout.format,
-        delimiter: None,
-        names: Vec::new(),
-        rows: Vec::new(),
-        is_string: Vec::new(),
-        is_utf8: !has_errors,
-        malformed: 0,
-    };
+    let mut sample = RawSample { is_utf8: !has_errors, ..RawSample::new(layout.format) };
 
     let limit = usize::try_from(max_records).unwrap_or(usize::MAX);
     let lines = text.split(['\r', '\n']).filter(|line| !line.trim().is_empty()).take(limit);
@@ -87,7 +105,7 @@ pub(crate) fn sniff(dir: &Directory, name: &str, max_records: u64) -> Result<Raw
         FileFormat::JsonLines | FileFormat::Parquet => {
             layout::reject_json_document(body).map_err(invalid)?;
             for line in lines {
-                sample.add_object(line);
+                sample.add_object(line, flatten);
             }
         }
     }
@@ -103,11 +121,23 @@ pub(crate) fn sniff(dir: &Directory, name: &str, max_records: u64) -> Result<Raw
             }
         }
     }
-    sample.is_string.resize(sample.names.len(), false);
+    sample.json_types.resize(sample.names.len(), JsonTypes::default());
     Ok(sample)
 }
 
 impl RawSample {
+    pub(crate) fn new(format: FileFormat) -> Self {
+        Self {
+            format,
+            delimiter: None,
+            names: Vec::new(),
+            rows: Vec::new(),
+            json_types: Vec::new(),
+            is_utf8: true,
+            malformed: 0,
+        }
+    }
+
     fn add_table(&mut self, layout: &Layout, text: &[u8], limit: usize) {
         let first = &text[..memchr::memchr2(b'\r', b'\n', text).unwrap_or(text.len())];
         let (delimiters, text) = match header::parse_delimiter_hint(first) {
@@ -150,9 +180,10 @@ impl RawSample {
         }
     }
 
-    fn add_object(&mut self, line: &str) {
+    /// Adds a JSON record. Earlier rows stay shorter if it has new members.
+    pub(crate) fn add_object(&mut self, line: &str, flatten: bool) {
         let mut leaves = Vec::new();
-        if flatten(line, "", 0, &mut leaves).is_err() {
+        if list_leaves(line, "", if flatten { MAX_DEPTH } else { 0 }, &mut leaves).is_err() {
             self.malformed += 1;
             return;
         }
@@ -165,10 +196,16 @@ impl RawSample {
             }
             if index == self.names.len() {
                 self.names.push(path);
-                self.is_string.push(false);
+                self.json_types.push(JsonTypes::default());
                 row.push(None);
             }
-            self.is_string[index] |= member.starts_with('"');
+
+            let types = &mut self.json_types[index];
+            match member.as_bytes().first() {
+                Some(b'"') => types.has_string = true,
+                Some(b'{' | b'[') => types.has_nested = true,
+                _ => types.has_literal |= member != "null",
+            }
             row[index] = JsonDecoder::unquote(member).ok().flatten().map(String::from);
         }
         self.rows.push(row);
@@ -198,22 +235,28 @@ fn split_rows(syntax: CsvSyntax, text: &[u8]) -> impl Iterator<Item = (&[u8], Ve
         .filter(|(_, row)| row.is_empty() || row.iter().any(|field| !field.is_empty()))
 }
 
-/// Appends the path and JSON text of each member of `object` that is not itself an object.
-fn flatten<'a>(
+/// Appends the path and JSON text of each member of `object`, and replaces objects by their members down to `levels`.
+fn list_leaves<'a>(
     object: &'a str,
     prefix: &str,
-    depth: usize,
+    levels: usize,
     leaves: &mut Vec<(String, &'a str)>,
 ) -> serde_json::Result<()> {
-    let mut json = serde_json::Deserializer::from_str(object);
-    for (name, member) in (&mut json).deserialize_map(OrderedMembers)? {
-        if member.get().starts_with('{') && depth < MAX_DEPTH {
-            flatten(member.get(), &format!("{prefix}{name}."), depth + 1, leaves)?;
+    for (name, member) in list_members(object)? {
+        if member.get().starts_with('{') && levels > 0 {
+            list_leaves(member.get(), &format!("{prefix}{name}."), levels - 1, leaves)?;
         } else if leaves.len() < MAX_MEMBERS {
             leaves.push((format!("{prefix}{name}"), member.get()));
         }
     }
-    json.end()
+    Ok(())
+}
+
+/// Returns the members of a JSON object, in their order.
+pub(super) fn list_members(object: &str) -> serde_json::Result<Vec<(String, &RawValue)>> {
+    let mut json = serde_json::Deserializer::from_str(object);
+    let members = (&mut json).deserialize_map(OrderedMembers)?;
+    json.end().map(|()| members)
 }
 
 /// Serde visitor that lists the members of an object in their order.

@@ -434,3 +434,62 @@ fn a_total_row_is_not_read_as_a_record_when_its_check_fails() {
     let last = RecordDecoder::new(&source, "a.csv", &range).last().unwrap();
     assert!(matches!(last.decoded, Decoded::Unreadable(error) if error.is_transient()));
 }
+
+#[test]
+fn an_optional_column_may_be_absent_from_a_file() {
+    let one = "columns = [{ name = 'a' }, { name = 'b', optional = true }]";
+    let all = "columns = [{ name = 'a', optional = true }, { name = 'b', optional = true }]";
+    let headerless = format!("{one}\nheader = false");
+    let pattern = format!("{one}\npattern = '(?<a>.)'");
+    for (name, keys, content, expected) in [
+        ("a.csv", one, "Title\n\na\n1\n", "1|null"),
+        ("a.csv", one, "B;a\n2;1\n", "1|2"),
+        ("b=2/a.csv", one, "a\n1\n", "1|2"),
+        ("a.csv", all, "Title\n\nc;b\n3;2\n", "null|2"),
+        ("a.csv", &headerless, "1\n2\n", "1|null / 2|null"),
+        ("a.csv", &headerless, "1;2\n", "1|2"),
+        ("a.jsonl", one, "{\"a\":1}\n", "1|null"),
+        ("a.log", &pattern, "1\n", "1|null"),
+    ] {
+        assert_eq!(read(name, keys, content), expected, "{keys}: {content}");
+    }
+
+    let required = format!("{TEXT_COLUMNS}\nheader = false");
+    for (keys, content, expected) in [
+        (TEXT_COLUMNS, "a\n1\n", "`optional = true`"),
+        (&required, "1\n", "`optional = true`"),
+        (all, "c,d\n1,2\n", "none of the declared columns"),
+        (&headerless, "1,2,3\n", "3 fields instead of 2"),
+    ] {
+        let result = read("a.csv", keys, content);
+        assert!(result.contains(expected), "{result}");
+    }
+}
+
+#[test]
+fn a_value_that_would_lose_its_spelling_is_bad_only_if_the_job_detects_drift() {
+    for (kind, text, value, is_lost) in [
+        ("int", "02134", "2134", true),
+        ("int", "+4930123", "4930123", true),
+        ("int", "12E3", "12000", true),
+        ("int", "0", "0", false),
+        ("decimal", "01.5", "1.5", true),
+        ("decimal", "-0.50", "-0.5", false),
+        ("float", "9007199254740993", "9007199254740992", true),
+        ("float", "1e3", "1000", false),
+        ("bool", "NO", "false", true),
+        ("bool", "False", "false", false),
+    ] {
+        let columns = format!("columns = [{{ name = 'a', type = '{kind}' }}]");
+        for (name, content) in
+            [("a.csv", format!("a\n{text}\n")), ("a.jsonl", format!("{{\"a\":\"{text}\"}}\n"))]
+        {
+            let lenient = read(name, &columns, &content);
+            assert_eq!(lenient.trim_end_matches(".0"), value);
+
+            let strict = read(name, &format!("{columns}\ndetect_drift = true"), &content);
+            let is_reported = strict.contains(&format!("column `a`: `{text}` would become"));
+            assert!(if is_lost { is_reported } else { strict == lenient }, "{text}: {strict}");
+        }
+    }
+}

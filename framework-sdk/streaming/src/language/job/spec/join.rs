@@ -24,6 +24,8 @@ pub struct LookupTable {
     pub null_values: Vec<String>,
     pub dialect: Dialect,
     pub notation: Notation,
+    /// The columns that the file may lack. They are then null.
+    pub optional_columns: BTreeSet<String>,
 }
 
 /// A lookup join: appends the columns of the table row whose key equals the value of a stream column.
@@ -51,9 +53,13 @@ pub(crate) fn read_table(name: &str, section: &mut Section<'_>) -> LookupTable {
     let null_values = section.texts("null_values", 16).unwrap_or_else(|| vec![String::new()]);
     let dialect = read_dialect(section);
     let mut notation = Notation::read(section);
+    let mut optional_columns = BTreeSet::new();
     let columns = section.sections("columns", MAX_COLUMNS, |s| {
         let column = Column { name: s.text("name"), kind: read_column_type(s, "type").unwrap_or(Type::Text) };
         notation.read_column(s, &column);
+        if s.boolean("optional", false) {
+            optional_columns.insert(column.name.clone());
+        }
         column
     });
 
@@ -65,7 +71,16 @@ pub(crate) fn read_table(name: &str, section: &mut Section<'_>) -> LookupTable {
         section.report("columns", format!("column `{}` is declared twice", column.name));
     }
 
-    LookupTable { name: name.to_owned(), path, key, columns, null_values, dialect, notation }
+    LookupTable {
+        name: name.to_owned(),
+        path,
+        key,
+        columns,
+        null_values,
+        dialect,
+        notation,
+        optional_columns,
+    }
 }
 
 pub(crate) fn read_join(

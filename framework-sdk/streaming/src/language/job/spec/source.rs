@@ -1,5 +1,6 @@
 //! The `[source]` section of a job file: its types and validation.
 
+mod drift;
 mod notation;
 
 use std::collections::BTreeSet;
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+pub use self::drift::DriftCheck;
 pub use self::notation::Notation;
 use super::directory::{self, Directory, read_directory};
 use super::generator::Generator;
@@ -36,6 +38,10 @@ pub struct Source {
     pub event_time: Option<EventTime>,
     pub on_bad_record: OnBadRecord,
     pub notation: Notation,
+    /// The columns that a file may lack. They are then null.
+    pub optional_columns: BTreeSet<String>,
+    /// Set if the job reports input that its columns do not cover.
+    pub drift: Option<DriftCheck>,
 }
 
 /// A replayable input. Received records are made replayable by a WAL.
@@ -113,6 +119,8 @@ impl Source {
             event_time: None,
             on_bad_record: OnBadRecord::Fail,
             notation,
+            optional_columns: BTreeSet::new(),
+            drift: None,
         }
     }
 
@@ -180,7 +188,8 @@ pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
     );
 
     let mut notation = Notation::read(section);
-    let columns = read_columns(section, &mut input, &mut notation);
+    let mut optional_columns = BTreeSet::new();
+    let columns = read_columns(section, &mut input, &mut notation, &mut optional_columns);
     if let Input::Files(dir) = &input {
         directory::check_columns(section, dir, &columns);
     }
@@ -188,10 +197,26 @@ pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
         .has("event_time")
         .then(|| section.section("event_time", |s| read_event_time(s, &columns, &mut notation)));
     notation.check_years(section, finite);
-    Source { input, finite, columns, null_values, event_time, on_bad_record, notation }
+    let drift = DriftCheck::read(section, &input);
+    Source {
+        input,
+        finite,
+        columns,
+        null_values,
+        event_time,
+        on_bad_record,
+        notation,
+        optional_columns,
+        drift,
+    }
 }
 
-fn read_columns(section: &mut Section<'_>, input: &mut Input, notation: &mut Notation) -> Vec<Column> {
+fn read_columns(
+    section: &mut Section<'_>,
+    input: &mut Input,
+    notation: &mut Notation,
+    optional: &mut BTreeSet<String>,
+) -> Vec<Column> {
     let present = section.has("columns");
     let mut names = BTreeSet::new();
     let columns = section.sections("columns", MAX_COLUMNS, |s| {
@@ -199,6 +224,10 @@ fn read_columns(section: &mut Section<'_>, input: &mut Input, notation: &mut Not
         let mut kind = read_column_type(s, "type");
         if !name.is_empty() && !names.insert(name.clone()) {
             s.report("name", format!("column `{name}` is declared twice"));
+        }
+
+        if !matches!(input, Input::Kafka(_)) && s.boolean("optional", false) {
+            optional.insert(name.clone());
         }
 
         if let Input::Kafka(topic) = input {
@@ -258,6 +287,8 @@ fn read_generator(section: &mut Section<'_>, nexmark: bool) -> Source {
             on_late: OnLate::Drop,
         }),
         notation: Notation::default(),
+        optional_columns: BTreeSet::new(),
+        drift: None,
         on_bad_record: OnBadRecord::Fail,
     }
 }

@@ -2,7 +2,7 @@
 
 use super::cut_digits::describe_cut_digits;
 use super::output::list_output_notes;
-use super::{Engine, MAX_ERROR_CHARS};
+use super::{Engine, MAX_ERROR_CHARS, drift};
 use crate::connectors::source::SourceError;
 use crate::language::job::{Input, Job, OnLate};
 use crate::runtime::driver::EngineError;
@@ -10,7 +10,7 @@ use crate::runtime::driver::publisher::Publisher;
 use crate::runtime::receiver;
 use crate::storage::register::{Register, RegisterExtension};
 
-/// Maximum length of a note in bytes. There are at most ten, so they fit in the register.
+/// Maximum length of a note in bytes. There are about a dozen at most, so they fit in the register.
 const MAX_NOTE_BYTES: usize = 400;
 
 impl<S, X, P> Engine<S, X, P> {
@@ -19,8 +19,11 @@ impl<S, X, P> Engine<S, X, P> {
         let files = self.enumerator.files();
 
         let mut notes = Vec::from_iter(late_note(job, register.totals.dropped_late));
-        if let Some(columns) = extension.absent_columns.as_ref().filter(|columns| !columns.is_empty()) {
-            let names = columns.iter().map(String::as_str).collect::<Vec<_>>().join("`, `");
+        notes.extend(drift::describe(&extension.drift));
+        let absent = extension.absent_columns.iter().flatten().map(String::as_str);
+        let required: Vec<_> = absent.filter(|name| !job.source.optional_columns.contains(*name)).collect();
+        if !required.is_empty() {
+            let names = required.join("`, `");
             notes.push(format!("these declared columns are in no JSON record, and always null: `{names}`"));
         }
         notes.extend(files.iter().flat_map(|files| files.notes()));

@@ -1,0 +1,82 @@
+//! Schema drift in the driver: keeps the slots' findings, and words them as notes.
+
+use super::blocking;
+use crate::connectors::source::format::find_line;
+use crate::language::job::{Input, Source};
+use crate::language::value::Type;
+use crate::runtime::batch::SlotResult;
+use crate::runtime::driver::EngineError;
+use crate::storage::register::{DriftFinding, DriftKind};
+
+/// Number of columns that one note names.
+const MAX_NAMED_COLUMNS: usize = 4;
+
+/// Adds the new findings of a batch to `findings`, with their lines, and removes those that the job file has resolved.
+pub(super) async fn collect(
+    source: &Source,
+    results: &[SlotResult],
+    findings: &mut Vec<DriftFinding>,
+) -> Result<(), EngineError> {
+    findings.retain(|finding| !is_resolved(source, finding));
+    let known = findings.len();
+    for finding in results.iter().flat_map(|result| &result.drift) {
+        finding.clone().add_to(findings);
+    }
+
+    if matches!(source.input, Input::Files(_)) {
+        for finding in &mut findings[known..] {
+            let source = source.clone();
+            let file = finding.file.clone();
+            let offset = finding.offset;
+            finding.line = blocking(move || find_line(&source, &file, offset)).await?;
+        }
+    }
+    Ok(())
+}
+
+fn is_resolved(source: &Source, finding: &DriftFinding) -> bool {
+    let Some(drift) = &source.drift else { return true };
+    let kind = source.columns.iter().find(|column| column.name == finding.column).map(|column| column.kind);
+    match finding.kind {
+        DriftKind::UndeclaredColumn => kind.is_some() || drift.ignored_columns.contains(&finding.column),
+        DriftKind::OtherJsonType => kind.is_none_or(|kind| kind == Type::Json),
+        DriftKind::Respelled => kind.is_none_or(|kind| kind == Type::Text),
+    }
+}
+
+/// Returns one note for each kind of finding. The remedy comes first, because a long note is cut.
+pub(super) fn describe(findings: &[DriftFinding]) -> Vec<String> {
+    let kinds = [
+        (
+            DriftKind::UndeclaredColumn,
+            "the input has columns that are not read; add them to `source.columns` with `optional = true`, or to \
+             `source.ignored_columns`",
+        ),
+        (
+            DriftKind::OtherJsonType,
+            "some values are converted from another JSON type; `type = \"json\"` keeps them as they are",
+        ),
+        (
+            DriftKind::Respelled,
+            "some numbers lose their zeros, as 1.10 and 01 do; `type = \"text\"` keeps them",
+        ),
+    ];
+
+    let notes = kinds.into_iter().filter_map(|(kind, text)| {
+        let mut places: Vec<String> =
+            findings.iter().filter(|finding| finding.kind == kind).map(locate).collect();
+        if places.len() > MAX_NAMED_COLUMNS {
+            places.splice(MAX_NAMED_COLUMNS.., ["and more".to_owned()]);
+        }
+        (!places.is_empty()).then(|| format!("{text}: {}", places.join(", ")))
+    });
+    notes.collect()
+}
+
+fn locate(finding: &DriftFinding) -> String {
+    let DriftFinding { column, file, offset, line, .. } = finding;
+    match line {
+        Some(line) => format!("`{column}` ({line} of {file})"),
+        None => format!("`{column}` (offset {offset} of {file})"),
+    }
+}
