@@ -7,6 +7,7 @@ use super::partition_name;
 use super::start::Offsets;
 use super::survey::Survey;
 use crate::connectors::source::SourceError;
+use crate::connectors::source::alignment::Horizon;
 use crate::connectors::source::scan::{Chunk, Scan};
 use crate::language::job::{KafkaTopic, OnGap};
 use crate::storage::position::{FilePosition, Position};
@@ -25,6 +26,13 @@ pub(super) struct PartitionBacklog {
     /// Maximum number of messages in the next batch. Without a survey, that many offsets are read.
     pub(super) share: u64,
     pub(super) survey: Option<Survey>,
+}
+
+impl PartitionBacklog {
+    /// Returns the latest event time that has been read.
+    pub(super) fn reached_ms(&self) -> Option<i64> {
+        self.at.as_ref()?.event_ms
+    }
 }
 
 /// Cuts the topic off at the end offsets in the position of a finite job. Partitions that were added later are dropped.
@@ -93,9 +101,18 @@ pub(super) fn list_backlogs(
     Ok(backlogs)
 }
 
-/// Divides `records` among the partitions, and forgets their surveys. Those with a small backlog are read in full, and
-/// the others get equal shares.
-pub(super) fn divide(backlogs: &mut [PartitionBacklog], records: u64) {
+/// Divides `records` among the partitions, and forgets their surveys. Those past `horizon` get what the others leave.
+pub(super) fn divide(backlogs: &mut [PartitionBacklog], records: u64, horizon: Horizon) {
+    backlogs.sort_by_key(|backlog| horizon.is_passed(backlog.reached_ms()));
+    let count = backlogs.partition_point(|backlog| !horizon.is_passed(backlog.reached_ms()));
+    let (behind, ahead) = backlogs.split_at_mut(count);
+
+    let left = divide_equally(behind, records);
+    divide_equally(ahead, left);
+}
+
+/// Partitions with a small backlog are read in full, and the others get equal shares. Returns the records left over.
+fn divide_equally(backlogs: &mut [PartitionBacklog], records: u64) -> u64 {
     // Smallest first, so that the larger ones share what those leave.
     backlogs.sort_by(|a, b| (a.readable, &a.name).cmp(&(b.readable, &b.name)));
     let count = backlogs.len() as u64;
@@ -105,6 +122,7 @@ pub(super) fn divide(backlogs: &mut [PartitionBacklog], records: u64) {
         backlog.survey = None;
         left -= backlog.share;
     }
+    left
 }
 
 /// Returns what the job waits for, if all that is left to read lies behind open transactions.
@@ -160,6 +178,7 @@ pub(super) fn into_scan(backlogs: Vec<PartitionBacklog>) -> Scan {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
+    use crate::connectors::source::alignment::PartitionAligner;
     use crate::language::job::{Input, Job};
 
     pub(crate) fn topic(extra: &str) -> KafkaTopic {
@@ -180,7 +199,7 @@ pub(super) mod tests {
         records: u64,
     ) -> Result<Scan, SourceError> {
         let mut backlogs = list_backlogs(topic, position, &Offsets::new(), offsets)?;
-        divide(&mut backlogs, records);
+        divide(&mut backlogs, records, Horizon::UNLIMITED);
         Ok(into_scan(backlogs))
     }
 
@@ -213,6 +232,48 @@ pub(super) mod tests {
             [("t-0", 20, 21), ("t-10", 20, 20)],
             "a new backlog is recorded even if nothing is read"
         );
+    }
+
+    #[test]
+    fn sparse_partitions_do_not_run_ahead_of_dense_ones() {
+        let text = "name = 'a'\nsink.kind = 'stdout'\nwindow.size = '1s'\n\
+                    aggregate.values = [{ function = 'count', as = 'n' }]\n\
+                    [source]\nkind = 'kafka'\nbrokers = 'h:1'\ntopic = 't'\n\
+                    columns = [{ name = 't', type = 'time' }]\nevent_time.column = 't'";
+        let job = Job::from_toml_str(text).unwrap();
+        let span_ms = 1_000_000;
+
+        for counts in [vec![100_000, 20_000, 5000, 300], vec![5000; 16], vec![400; 150]] {
+            let ends = counts.iter().map(|&end| PartitionOffsets { first: 0, stable: end, high: end });
+            let offsets: TopicOffsets = (0..).zip(ends).collect();
+            let mut aligner = PartitionAligner::new(&job).unwrap();
+            let mut position = Position::new();
+            while position.is_empty() || position.values().any(|at| !at.done) {
+                let mut backlogs = list_backlogs(&topic(""), &position, &Offsets::new(), &offsets).unwrap();
+                let unread = backlogs.iter().filter(|backlog| backlog.readable > 0);
+                let horizon = aligner.advance(unread.map(PartitionBacklog::reached_ms));
+                divide(&mut backlogs, 100, horizon);
+
+                // A scan does not know the times of the batch before it, which still runs.
+                for at in position.values_mut().filter(|at| at.offset > 0) {
+                    at.event_ms = Some((at.offset * span_ms / at.size).cast_signed());
+                }
+                for chunk in into_scan(backlogs).chunks {
+                    let event_ms = position.get(&chunk.file).and_then(|at| at.event_ms);
+                    position.insert(chunk.file, FilePosition { event_ms, ..chunk.after });
+                }
+
+                let slowest_ms = position.values().map(|at| at.offset * span_ms / at.size).min().unwrap();
+                let ahead =
+                    position.values().map(|at| at.offset.saturating_sub(slowest_ms * at.size / span_ms));
+                let most = ahead.max().unwrap();
+                assert!(
+                    most <= 700,
+                    "{most} records ahead of {slowest_ms} ms in {} partitions",
+                    counts.len()
+                );
+            }
+        }
     }
 
     #[test]

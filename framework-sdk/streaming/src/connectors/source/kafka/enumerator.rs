@@ -13,6 +13,7 @@ use super::start::{self, Offsets};
 use super::survey::survey_backlogs;
 use crate::connectors::kafka::{Connection, KafkaFault};
 use crate::connectors::source::SourceError;
+use crate::connectors::source::alignment::{Horizon, PartitionAligner};
 use crate::connectors::source::scan::{Scan, ScanLimits};
 use crate::language::job::{Begin, Job, KafkaTopic};
 use crate::storage::position::Position;
@@ -46,6 +47,7 @@ pub(crate) struct KafkaEnumerator {
     /// Most of the recent offsets held no message.
     is_sparse: bool,
     end: InputEnd,
+    aligner: Option<PartitionAligner>,
     /// Started by the first commit, if the job has a `mirror_group`.
     mirror: Option<GroupMirror>,
 }
@@ -60,6 +62,7 @@ impl KafkaEnumerator {
             message_bytes: None,
             is_sparse: false,
             end: if job.source.finite { InputEnd::Pending } else { InputEnd::Never },
+            aligner: PartitionAligner::new(job),
             mirror: None,
         }
     }
@@ -179,9 +182,17 @@ impl KafkaEnumerator {
         let records = limits.records.min(estimate).max(1);
         let readable: u64 = backlogs.iter().map(|backlog| backlog.readable).sum();
 
+        let reached =
+            backlogs.iter().filter(|backlog| backlog.readable > 0).map(PartitionBacklog::reached_ms);
+        let horizon = self.aligner.as_mut().map_or(Horizon::UNLIMITED, |aligner| aligner.advance(reached));
+
         if readable > records && (self.is_sparse || self.message_bytes.is_none()) {
             // The survey measures the messages, so it needs no assumption about their size.
-            backlog::divide(backlogs, if self.message_bytes.is_some() { records } else { limits.records });
+            backlog::divide(
+                backlogs,
+                if self.message_bytes.is_some() { records } else { limits.records },
+                horizon,
+            );
             match self.survey(backlogs, limits.bytes).await {
                 Ok(()) => return,
                 // The slots retry, and report what is wrong with the topic.
@@ -191,7 +202,7 @@ impl KafkaEnumerator {
                 }
             }
         }
-        backlog::divide(backlogs, records);
+        backlog::divide(backlogs, records, horizon);
     }
 
     async fn survey(&mut self, backlogs: &mut [PartitionBacklog], max_bytes: u64) -> Result<(), KafkaFault> {
