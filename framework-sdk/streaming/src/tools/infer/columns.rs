@@ -6,6 +6,7 @@ use super::numbers::{DecimalMark, find_version};
 use super::quote;
 use super::sample::{FieldKind, InputSample, SampledColumn};
 use super::times::{TimeSpelling, choose_time_type, infer_spelling, is_finer_than_us, suggest_epoch_format};
+use crate::connectors::source::format::replace_non_finite;
 use crate::language::value::Type;
 
 /// What R, pandas, spreadsheets, databases and web servers write for a missing value.
@@ -226,9 +227,15 @@ impl InferredSchema {
         let mut markers = vec![quote("")];
         for marker in NULL_MARKERS {
             let affected = self.columns.iter().zip(sampled);
-            let affected: Vec<_> =
-                affected.filter(|(_, raw)| raw.values.iter().any(|value| value == marker)).collect();
-            if affected.iter().all(|(column, _)| matches!(column.kind, Type::Text | Type::Json)) {
+            let has_marker = |kind: Type, value: &String| match kind {
+                // Python's bare `NaN`, at any depth.
+                Type::Json => replace_non_finite(value, |word| word != marker).is_err(),
+                _ => value == marker,
+            };
+            let affected: Vec<_> = affected
+                .filter(|(column, raw)| raw.values.iter().any(|value| has_marker(column.kind, value)))
+                .collect();
+            if affected.iter().all(|(column, _)| column.kind == Type::Text) {
                 continue;
             }
 

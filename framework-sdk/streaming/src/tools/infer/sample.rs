@@ -165,6 +165,26 @@ pub(super) fn read_sample(
     Ok(sample)
 }
 
+/// Replaces the dotted fields of each struct of a Parquet file by one `json` column, if that can be read.
+fn join_structs(dir: &Directory, name: &str, fields: &mut Vec<(String, Option<Type>)>) -> io::Result<()> {
+    let parents: BTreeSet<String> =
+        fields.iter().filter_map(|(name, _)| Some(name.split_once('.')?.0.to_owned())).collect();
+    for parent in parents {
+        // A name such as `Sepal.Length` has no struct.
+        let whole = [Column { name: parent.clone(), kind: Type::Json }];
+        let is_column = fields.iter().any(|(name, _)| name.eq_ignore_ascii_case(&parent));
+        if is_column || open_rows(dir.location().open_input(name)?, &whole).is_err() {
+            continue;
+        }
+
+        let is_field = |name: &str| name.split_once('.').is_some_and(|(first, _)| first == parent);
+        let index = fields.iter().position(|(name, _)| is_field(name)).unwrap_or_default();
+        fields.retain(|(name, _)| !is_field(name));
+        fields.insert(index, (parent, Some(Type::Json)));
+    }
+    Ok(())
+}
+
 impl InputSample {
     /// Returns the sample of records that are not from files.
     pub(super) fn from_records(raw: RawSample) -> Self {
@@ -323,7 +343,12 @@ impl InputSample {
     ) -> io::Result<Vec<SampledColumn>> {
         let mut file = dir.location().open_input(name)?;
         let mut readable = Vec::new();
-        for (name, kind) in read_schema(&mut file)? {
+        let mut fields = read_schema(&mut file)?;
+        if !limits.flatten {
+            join_structs(dir, name, &mut fields)?;
+        }
+
+        for (name, kind) in fields {
             match kind {
                 Some(kind) => readable.push(Column { name, kind }),
                 None => self.leave_out(name, "its Parquet type is not supported"),

@@ -254,6 +254,14 @@ async fn a_json_copy_keeps_its_shape() {
     assert_eq!(files.iter().map(|file| fs::read_to_string(file).unwrap()).collect::<String>(), content);
 }
 
+#[tokio::test]
+async fn the_nan_of_python_is_null_at_any_depth() {
+    let content = b"{\"n\":1.5,\"list\":[1]}\n{\"n\":NaN,\"list\":[NaN]}\n";
+    let [columns, rows, warnings] = infer_and_run("a.jsonl", &[("a.jsonl", content)]).await;
+    assert_eq!([columns, rows], ["n:decimal list:json", "1.5|[1] |[null]"]);
+    assert!(warnings.contains("`NaN` is read as null in `n`, `list`"), "{warnings}");
+}
+
 #[test]
 fn records_are_flattened_on_request_and_versions_are_known_by_name() {
     let describe = |schema: columns::InferredSchema| {

@@ -229,7 +229,6 @@ impl<'a> DriftDetector<'a> {
     fn find_unread_members(&mut self, object: &str, prefix: &str, depth: usize) {
         for (name, member) in list_members(object).unwrap_or_default() {
             let path = if prefix.is_empty() { name } else { format!("{prefix}{name}") };
-            let member = member.get();
             if member == "null" || self.declared.contains(path.as_str()) {
                 continue;
             }

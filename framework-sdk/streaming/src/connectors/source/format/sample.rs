@@ -14,6 +14,7 @@ use super::header::{self, HeaderCandidate};
 use super::json::{JsonDecoder, MAX_DEPTH};
 use super::layout::{self, HeadLines, LINE_COLUMN, Layout, Remainder};
 use super::name::partition_values;
+use super::non_finite::{mask_non_finite, unmask};
 use super::tokenizer::{CsvSyntax, Quoting, skip_line_breaks};
 use crate::connectors::source::decode::Row;
 use crate::connectors::source::files::open_file::OpenFile;
@@ -243,20 +244,28 @@ fn list_leaves<'a>(
     leaves: &mut Vec<(String, &'a str)>,
 ) -> serde_json::Result<()> {
     for (name, member) in list_members(object)? {
-        if member.get().starts_with('{') && levels > 0 {
-            list_leaves(member.get(), &format!("{prefix}{name}."), levels - 1, leaves)?;
+        if member.starts_with('{') && levels > 0 {
+            list_leaves(member, &format!("{prefix}{name}."), levels - 1, leaves)?;
         } else if leaves.len() < MAX_MEMBERS {
-            leaves.push((format!("{prefix}{name}"), member.get()));
+            leaves.push((format!("{prefix}{name}"), member));
         }
     }
     Ok(())
 }
 
-/// Returns the members of a JSON object, in their order.
-pub(super) fn list_members(object: &str) -> serde_json::Result<Vec<(String, &RawValue)>> {
-    let mut json = serde_json::Deserializer::from_str(object);
+/// Returns the names and JSON texts of an object's members, in their order. A text may have a bare `NaN`.
+pub(super) fn list_members(object: &str) -> serde_json::Result<Vec<(String, &str)>> {
+    let original = object.as_bytes();
+    let masked = mask_non_finite(original);
+    let valid = masked.as_deref().unwrap_or(original);
+
+    let mut json = serde_json::Deserializer::from_slice(valid);
     let members = (&mut json).deserialize_map(OrderedMembers)?;
-    json.end().map(|()| members)
+    json.end()?;
+    Ok(members
+        .into_iter()
+        .filter_map(|(name, member)| Some((name, unmask(member.get(), valid, original)?)))
+        .collect())
 }
 
 /// Serde visitor that lists the members of an object in their order.

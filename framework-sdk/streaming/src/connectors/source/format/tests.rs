@@ -412,8 +412,9 @@ fn sniffing_needs_no_declared_columns() {
         ("a.jsonl", "{\"z\":1,\"u\":{\"n\":\"k\"}}\n{\"a\":[1]}\n", "z|u.n|a 1|k| ||[1]"),
     ] {
         let (dir, _) = create(name, "", text);
+        let options = SniffOptions { flatten: true, ..SniffOptions::new(9) };
         let sample =
-            sniff(&Directory { path: dir.path().to_owned(), ..Directory::default() }, name, 9).unwrap();
+            sniff(&Directory { path: dir.path().to_owned(), ..Directory::default() }, name, options).unwrap();
         let rows =
             sample.rows.into_iter().map(|row| row.into_iter().map(Option::unwrap_or_default).collect());
         let lines: Vec<String> = [sample.names].into_iter().chain(rows).map(|row| row.join("|")).collect();

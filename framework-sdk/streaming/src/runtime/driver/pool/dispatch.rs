@@ -298,6 +298,7 @@ mod tests {
             newest_ms: BTreeMap::new(),
             absent_columns: None,
             cut_columns: Default::default(),
+            drift: Vec::new(),
             memory_bytes: 0,
             samples: Vec::new(),
             delta: None,
