@@ -75,7 +75,7 @@ impl MessageLimits {
         None
     }
 
-    /// Returns whether a batch of only this message is within the limit. Only one that is near or above it is compressed.
+    /// Returns whether a batch of only this message is within the limit. It is compressed only if in doubt.
     fn fits(&self, key: Option<&[u8]>, value: &[u8]) -> bool {
         let plain_bytes = measure_batch(key.map_or(0, |key| key.len() as u64), value.len() as u64);
         if self.add_codec_overhead(plain_bytes) <= self.max_bytes {

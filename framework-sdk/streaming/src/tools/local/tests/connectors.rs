@@ -137,7 +137,8 @@ async fn a_row_above_the_size_limit_is_a_bad_record() {
     let broker = Broker::fake().await;
     let large = "x".repeat(1024);
     let aggregate = "aggregate = { keys = ['k'], values = [{ function = 'max', column = 'v', as = 'v' }] }";
-    for (name, more) in [("rows", ""), ("groups", aggregate)] {
+    // A finite job writes its groups in its last batch.
+    for (name, more, batch) in [("rows", "", 1), ("groups", aggregate, 2)] {
         broker.create_topic(name, 1).await;
         let fixture = Fixture::new(&broker, name);
         let job =
@@ -150,7 +151,7 @@ async fn a_row_above_the_size_limit_is_a_bad_record() {
             fixture.read_output().await,
             [json!({ "k": "a", "v": "1" }), json!({ "k": "c", "v": "3" })]
         );
-        let path = fixture.dir.path().join(format!("state/dead-letters/{name}-b0000000001-s99999.jsonl"));
+        let path = fixture.dir.path().join(format!("state/dead-letters/{name}-b{batch:010}-s99999.jsonl"));
         let letter: Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
         assert_eq!(letter["record"], json!({ "k": "b", "v": large }).to_string());
     }
