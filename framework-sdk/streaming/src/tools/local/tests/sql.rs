@@ -1,6 +1,7 @@
 //! SQL jobs run by the engine, and compared with their TOML equivalents and with DuckDB.
 
 mod duckdb;
+mod everyday;
 mod final_rows;
 mod generator;
 

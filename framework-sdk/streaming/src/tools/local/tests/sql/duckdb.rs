@@ -1,33 +1,34 @@
-//! Differential test: generated queries over generated tables must give the same rows in Tepui and in DuckDB.
+//! Differential tests: a query must give the same rows in Tepui, over many batches, as in DuckDB with its default
+//! settings. If it has an `ORDER BY`, they must be in the same order.
 //!
-//! `TEPUI_DUCKDB` names DuckDB's executable; without it, the test is skipped with a message. `TEPUI_SQL_SEEDS` and
-//! `TEPUI_SQL_FIRST_SEED` select the seeds.
+//! `TEPUI_DUCKDB` names DuckDB's executable; without it, the tests are skipped with a message. `TEPUI_SQL_SEEDS` and
+//! `TEPUI_SQL_FIRST_SEED` select the seeds of the generated queries.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use anyhow::{Context as _, bail, ensure};
 use serde_json::Value as Json;
 use tepui_testkit::require_found;
 
-use super::generator::{Generator, Query};
-use crate::language::job::Job;
-use crate::language::job::edit;
-use crate::language::value::Column;
-use crate::tools::local::{published_files, run};
+use super::generator::Generator;
+use crate::language::job::{Job, edit};
+use crate::language::value::{Column, Type, Value};
+use crate::runtime::driver::NoProbe;
+use crate::storage::Disk;
+use crate::tools::local::{MemoryRegister, published_files, run_generation};
 
 const QUERIES_PER_SEED: usize = 20;
-/// An average has six decimal places in Tepui, and is a float in DuckDB.
-const TOLERANCE: f64 = 0.000_000_51;
+/// A decimal in the output has six places, whereas DuckDB's quotients and averages are floats.
+const DECIMAL_TOLERANCE: f64 = 0.000_000_51;
+/// DuckDB rounds after each addition of floats.
+const FLOAT_TOLERANCE: f64 = 1e-11;
 
 const JOB: &str = "
-name = 'generated'
 slots = 2
-batch = { interval_ms = 10, max_records = 30 }
-backpressure = { enabled = false }
-checkpoint = { shards = 2 }
-sink = { kind = 'files', format = 'jsonl' }
+batch = { interval_ms = 10, max_records = 15 }
 tables.labels = { path = 'labels.csv', key = 'code', columns = [{ name = 'label' }] }
 [source]
 kind = 'files'
@@ -46,97 +47,155 @@ columns = [
 ";
 
 const SCHEMA: &str = "
-SET autoinstall_known_extensions = false;
-SET threads = 1;
-SET integer_division = true;
 CREATE TABLE source (id BIGINT, i BIGINT, d DECIMAL(18, 2), f DOUBLE, s TEXT, b BOOLEAN, t TIMESTAMP);
 CREATE TABLE labels (code BIGINT, label TEXT);
 COPY source FROM 'in/rows.csv' (HEADER, AUTO_DETECT false);
 COPY labels FROM 'labels.csv' (HEADER, AUTO_DETECT false);
 ";
 
-#[derive(Debug, PartialEq, PartialOrd)]
-enum Cell {
-    Number(f64),
-    /// The JSON text of any other value.
-    Other(String),
+/// A query. Its two texts differ only if it uses windows or event time, which DuckDB lacks.
+#[derive(Clone)]
+pub(super) struct Query {
+    pub(super) tepui: String,
+    pub(super) duckdb: String,
 }
 
-fn read_rows(file: &Path, columns: &[Column]) -> Vec<Vec<Cell>> {
-    let read_row = |line: &str| {
-        let row: serde_json::Map<String, Json> = serde_json::from_str(line).unwrap();
-        assert_eq!(row.len(), columns.len(), "{line}");
-        let values = columns.iter().map(|column| &row[&column.name]);
-        values
-            .map(|value| value.as_f64().map_or_else(|| Cell::Other(value.to_string()), Cell::Number))
-            .collect()
-    };
-    fs::read_to_string(file).unwrap().lines().map(read_row).collect()
-}
-
-fn is_same_row(left: &[Cell], right: &[Cell]) -> bool {
-    left.iter().zip(right).all(|cells| match cells {
-        (Cell::Number(left), Cell::Number(right)) => (left - right).abs() < TOLERANCE,
-        (left, right) => left == right,
-    })
-}
-
-/// Writes the result of each query to `expected-INDEX.json`.
-fn run_duckdb(program: &OsStr, dir: &Path, queries: &[Query]) {
-    let mut script = SCHEMA.to_owned();
-    for (index, Query { duckdb, .. }) in queries.iter().enumerate() {
-        script +=
-            &format!("COPY ({duckdb}) TO 'expected-{index}.json' (TIMESTAMPFORMAT '%Y-%m-%dT%H:%M:%SZ');\n");
+impl Query {
+    pub(super) fn same(sql: &str) -> Self {
+        Self { tepui: sql.trim().to_owned(), duckdb: sql.trim().to_owned() }
     }
-    let output = Command::new(program)
-        .args(["-init", "/dev/null", "-bail", "-c", &script])
-        .current_dir(dir)
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    fn is_ordered(&self) -> bool {
+        let is_outermost = |before: &str| before.matches('(').count() == before.matches(')').count();
+        self.tepui.match_indices("ORDER BY").any(|(at, _)| is_outermost(&self.tepui[..at]))
+    }
 }
 
-/// Runs a query in Tepui, and returns the number of rows if they are those of DuckDB.
-async fn compare(dir: &Path, index: usize, query: &Query) -> anyhow::Result<usize> {
-    let changes = [
-        ("sql", query.tepui.as_str().into()),
-        ("sink.path", format!("out-{index}").into()),
-        ("checkpoint.path", format!("state-{index}").into()),
-    ];
-    let job = Job::from_toml_str(&edit(JOB, &changes)?)?.with_base(dir)?;
-    anyhow::ensure!(run(&job).await?.finished, "the job did not finish");
-    let columns = job.output_columns();
-    let mut actual: Vec<Vec<Cell>> = Vec::new();
-    for row in published_files(&job.sink.path)?.iter().flat_map(|file| read_rows(file, &columns)) {
-        if let Some(keys) = query.running_keys {
-            actual.retain(|earlier| earlier[..keys] != row[..keys]);
+/// The tables in a directory, as a job and as DuckDB's statements that load them.
+pub(super) struct Comparison<'a> {
+    pub(super) program: &'a OsStr,
+    pub(super) dir: &'a Path,
+    pub(super) job: &'a str,
+    pub(super) schema: &'a str,
+}
+
+pub(super) fn find_duckdb() -> Option<OsString> {
+    require_found("DuckDB in TEPUI_DUCKDB (.ci/duckdb)", std::env::var_os("TEPUI_DUCKDB"))
+}
+
+impl Comparison<'_> {
+    /// Returns for each query its number of rows, or how the results differ.
+    pub(super) async fn run(&self, queries: &[Query]) -> Vec<anyhow::Result<usize>> {
+        self.run_duckdb(queries);
+        let mut results = Vec::new();
+        for (index, query) in queries.iter().enumerate() {
+            results.push(Box::pin(self.compare(index, query)).await);
         }
-        actual.push(row);
+        results
     }
-    let mut expected = read_rows(&dir.join(format!("expected-{index}.json")), &columns);
-    for rows in [&mut actual, &mut expected] {
-        rows.sort_by(|left, right| left.partial_cmp(right).unwrap());
+
+    /// Writes the result of each query to `expected-INDEX.json`, as one array for each row.
+    fn run_duckdb(&self, queries: &[Query]) {
+        // One thread keeps the input order, on which the results without an `ORDER BY` depend.
+        let mut script =
+            format!("SET autoinstall_known_extensions = false;\nSET threads = 1;\n{}", self.schema);
+        for (index, Query { duckdb, .. }) in queries.iter().enumerate() {
+            script += &format!(
+                "CREATE OR REPLACE TABLE result AS {duckdb};\n\
+                 COPY (SELECT json_array(*COLUMNS(*)) AS fields FROM result) TO 'expected-{index}.json';\n"
+            );
+        }
+
+        let output = Command::new(self.program)
+            .args(["-init", "/dev/null", "-bail", "-c", &script])
+            .env("TZ", "UTC")
+            .current_dir(self.dir)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
-    for (actual, expected) in actual.iter().zip(&expected) {
-        anyhow::ensure!(is_same_row(actual, expected), "Tepui has {actual:?}, DuckDB has {expected:?}");
+
+    async fn compare(&self, index: usize, query: &Query) -> anyhow::Result<usize> {
+        let changes = [
+            ("name", "compared".into()),
+            ("sql", query.tepui.as_str().into()),
+            ("backpressure.enabled", false.into()),
+            ("sink.kind", "files".into()),
+            ("sink.format", "jsonl".into()),
+            ("sink.path", format!("out-{index}").into()),
+            ("checkpoint.shards", 2.into()),
+            ("checkpoint.path", format!("state-{index}").into()),
+        ];
+        let job = Job::from_toml_str(&edit(self.job, &changes)?)?.with_base(self.dir)?;
+        let register = MemoryRegister::default();
+        run_generation(&job, &register, register.next_generation(), NoProbe, Disk::VOLATILE).await?;
+
+        let columns = job.output_columns();
+        let mut actual: Vec<Vec<Json>> = Vec::new();
+        for file in published_files(&job.sink.path)? {
+            let to_row = |object: &Json| columns.iter().map(|column| object[&column.name].clone()).collect();
+            actual.extend(read_lines(&file)?.iter().map(to_row));
+        }
+        let expected = read_lines(&self.dir.join(format!("expected-{index}.json")))?;
+        ensure!(actual.len() == expected.len(), "Tepui has {} rows, DuckDB {}", actual.len(), expected.len());
+
+        let count = actual.len();
+        let candidates = if query.is_ordered() { 1 } else { count };
+        for row in &expected {
+            let row = row["fields"].as_array().context("DuckDB wrote no array")?;
+            match actual.iter().take(candidates).position(|own| is_same_row(own, row, &columns)) {
+                Some(position) => _ = actual.remove(position),
+                None => bail!(
+                    "DuckDB has {}, Tepui's next row is {}",
+                    Json::from(row.clone()),
+                    Json::from(actual.remove(0))
+                ),
+            }
+        }
+        Ok(count)
     }
-    anyhow::ensure!(
-        actual.len() == expected.len(),
-        "Tepui has {} rows, DuckDB {}",
-        actual.len(),
-        expected.len()
-    );
-    Ok(actual.len())
+}
+
+fn read_lines(file: &Path) -> anyhow::Result<Vec<Json>> {
+    Ok(fs::read_to_string(file)?.lines().map(serde_json::from_str).collect::<Result<_, _>>()?)
+}
+
+fn is_same_row(left: &[Json], right: &[Json], columns: &[Column]) -> bool {
+    left.len() == right.len()
+        && left
+            .iter()
+            .zip(right)
+            .zip(columns)
+            .all(|((left, right), column)| is_same(left, right, column.kind))
+}
+
+fn is_same(left: &Json, right: &Json, kind: Type) -> bool {
+    if let (Some(left), Some(right)) = (left.as_f64(), right.as_f64()) {
+        let rounding = if kind == Type::Decimal { DECIMAL_TOLERANCE } else { 0.0 };
+        return (left - right).abs() <= rounding + FLOAT_TOLERANCE * left.abs().max(1.0);
+    }
+
+    // The engines spell times and intervals differently, and DuckDB cuts off the fraction of a microsecond.
+    let to_micros = |json: &Json| {
+        let text = json.as_str()?;
+        match kind.parse(text) {
+            Some(Value::Interval(interval)) => Some(interval.span_micros()),
+            _ if !kind.is_time_or_date() => None,
+            _ => [format!("{text}Z"), format!("{text} 00:00Z"), text.to_owned()]
+                .iter()
+                .find_map(|text| Type::TimeMicros.parse(text)?.epoch_micros()),
+        }
+    };
+    match (to_micros(left), to_micros(right)) {
+        (Some(left), Some(right)) => (left - right).abs() <= i128::from(kind == Type::Interval),
+        _ => left == right,
+    }
 }
 
 #[tokio::test]
 #[ignore = "needs DuckDB; run by .ci/full sql"]
 async fn generated_queries_agree_with_duckdb() {
-    let Some(program) =
-        require_found("DuckDB in TEPUI_DUCKDB (.ci/duckdb)", std::env::var_os("TEPUI_DUCKDB"))
-    else {
-        return;
-    };
+    let Some(program) = find_duckdb() else { return };
     let setting =
         |name: &str, default: u64| std::env::var(name).map_or(default, |value| value.parse().unwrap());
     let first = setting("TEPUI_SQL_FIRST_SEED", 0);
@@ -146,10 +205,11 @@ async fn generated_queries_agree_with_duckdb() {
         fs::create_dir(dir.path().join("in")).unwrap();
         fs::write(dir.path().join("in/rows.csv"), generator.generate_table()).unwrap();
         fs::write(dir.path().join("labels.csv"), "code,label\n-3,ab\n0,zero\n1,\n2,a\n4,Ab\n").unwrap();
+
         let queries: Vec<Query> = (0..QUERIES_PER_SEED).map(|_| generator.generate_query()).collect();
-        run_duckdb(&program, dir.path(), &queries);
-        for (index, query) in queries.iter().enumerate() {
-            match Box::pin(compare(dir.path(), index, query)).await {
+        let comparison = Comparison { program: &program, dir: dir.path(), job: JOB, schema: SCHEMA };
+        for (query, result) in queries.iter().zip(comparison.run(&queries).await) {
+            match result {
                 Ok(rows) => row_counts.push(rows),
                 Err(error) => {
                     failures.push(format!("TEPUI_SQL_FIRST_SEED={seed}: {}\n  {error:#}", query.tepui))

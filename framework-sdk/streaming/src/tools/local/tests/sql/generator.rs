@@ -1,9 +1,12 @@
-//! Seeded generator of tables and of well-typed queries, each in Tepui's and in DuckDB's dialect.
+//! Seeded generator of tables and of well-typed queries.
 //!
-//! Expressions have the same text in both. They avoid the documented differences, such as the rounding of decimals.
+//! A query has the same text in Tepui and in DuckDB, except for windows and for `first` and `last`, which go by event
+//! time. DuckDB gets a plain query that spells out their definitions.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+
+use super::duckdb::Query;
 
 /// In a template, `#` and the name of a column stand for any expression of that column's type.
 const TYPES: [&str; 6] = ["#i", "#d", "#f", "#s", "#b", "#t"];
@@ -13,7 +16,7 @@ fn list_templates(column: &str) -> (&'static str, &'static str) {
     match column {
         "i" => (
             "i; i; id; 0; 2; -3",
-            "#i + #i; #i - #i; (#i) * (#i); #i * 2 - #i; (#i) / nullif(#i, 0); (#i) % 3; -(#i); abs(#i); length(#s);
+            "#i + #i; #i - #i; (#i) * (#i); #i * 2 - #i; greatest(#i, #i); (#i) % 3; -(#i); abs(#i); length(#s);
              CAST(floor(#d) AS BIGINT); EXTRACT(HOUR FROM #t); EXTRACT(DOW FROM #t); date_part('week', #t); month(#t);
              CASE #i WHEN 0 THEN #i WHEN 2 THEN NULL ELSE #i END; TRY_CAST(s AS BIGINT)",
         ),
@@ -44,12 +47,45 @@ fn list_templates(column: &str) -> (&'static str, &'static str) {
     }
 }
 
-pub(super) struct Query {
-    pub(super) tepui: String,
-    pub(super) duckdb: String,
-    /// For a running aggregate, the number of key columns. Only the last row of each key counts.
-    pub(super) running_keys: Option<usize>,
-}
+/// Aggregates, with the placeholders of their arguments. Those that `id` orders have no ties that matter.
+const AGGREGATES: [&str; 24] = [
+    "count(*)",
+    "count(@any)",
+    "count(DISTINCT @any)",
+    "min(@any)",
+    "max(@any)",
+    "sum(@number)",
+    "avg(@number)",
+    "sum(DISTINCT @number)",
+    "avg(DISTINCT @number)",
+    "sum((#d) / 7)",
+    "stddev_samp(@number)",
+    "stddev_pop(@number)",
+    "var_samp(@number)",
+    "var_pop(@number)",
+    "median(#i)",
+    "quantile_cont(#f, 0.3)",
+    "percentile_cont(0.75) WITHIN GROUP (ORDER BY i DESC)",
+    "quantile_disc(@any, 0.4)",
+    "bool_and(#b)",
+    "bool_or(#b)",
+    "min_by(d, id)",
+    "max_by(t, id)",
+    "string_agg(s, '-' ORDER BY s)",
+    "string_agg(DISTINCT s, '' ORDER BY s DESC)",
+];
+
+/// Expressions over aggregates.
+const SUMMARIES: [&str; 8] = [
+    "sum(#i) / nullif(sum(#i), 0)",
+    "sum(#d) / count(*)",
+    "avg(#i) * 1000000",
+    "avg((#d) / 3) * 300000 - min(#i)",
+    "round(sum(#d), 1)",
+    "max(#t) - min(#t)",
+    "coalesce(min(#s), 'none') || count(*)",
+    "CASE WHEN count(#b) > 2 THEN max(#f) END",
+];
 
 pub(super) struct Generator(SmallRng);
 
@@ -65,7 +101,7 @@ impl Generator {
     /// Returns a CSV file with nulls, and with event times out of order.
     pub(super) fn generate_table(&mut self) -> String {
         let mut csv = "id,i,d,f,s,b,t\n".to_owned();
-        for id in 0..self.0.random_range(10..80) {
+        for id in 0..self.0.random_range(30..100) {
             let fields = [
                 self.0.random_range(-4..6).to_string(),
                 format!("{:.2}", f64::from(self.0.random_range(-80..80)) / 20.0),
@@ -114,67 +150,91 @@ impl Generator {
             "SELECT #s AS s, #i AS i, #b AS b, t, f, d, id FROM source",
             "SELECT id, i, d, f, label AS s, b, t FROM source LEFT JOIN labels ON code = #i",
             "SELECT id, l.code AS i, d, f, s || label AS s, b, t FROM source JOIN labels l ON i = l.code",
-            "SELECT id, i, d, f, unnest(split(s, ',')) AS s, b, t FROM source",
+            "SELECT id, i, d, f, unnest(string_to_array(s, ',')) AS s, b, t FROM source",
             "SELECT DISTINCT ON (i, b) * FROM source",
         ]);
         let (input, is_distinct) = (self.expand(input, 1), input.contains("DISTINCT"));
         let filter =
             if is_distinct || self.0.random_bool(0.5) { String::new() } else { self.expand("WHERE #b", 3) };
-        let query = if is_distinct || self.0.random_bool(0.4) {
-            self.generate_aggregation(&filter)
-        } else {
-            let items =
-                ["s", "x", "i", "\"a b\""].map(|name| format!("{} AS {name}", self.generate_value(3)));
-            let sql = format!(
-                "SELECT {} {} FROM q {filter}",
-                self.pick(&["id,", "id,", "DISTINCT"]),
-                items.join(", ")
-            );
-            Query { tepui: sql.clone(), duckdb: sql, running_keys: None }
+        let query = match self.0.random_range(0..10) {
+            0..3 => self.generate_windows(&filter),
+            choice if choice < 6 || is_distinct => Query::same(&self.generate_aggregation(&filter)),
+            _ => Query::same(&self.generate_projection(&filter)),
         };
-        let reference = input.replace("split(s, ',')", "regexp_extract_all(s, '[^,]+')");
         Query {
             tepui: format!("WITH q AS ({input}) {}", query.tepui),
-            duckdb: format!("WITH q AS ({reference} ORDER BY id) {}", query.duckdb),
-            ..query
+            duckdb: format!("WITH q AS ({input}) {}", query.duckdb),
         }
     }
 
-    /// Returns an aggregate in both dialects.
-    fn generate_aggregate(&mut self) -> (String, String) {
-        let function =
-            self.pick(&["count(", "count(DISTINCT ", "min(", "max(", "sum(", "avg(", "first(", "last("]);
-        let argument = match function {
-            "sum(" | "avg(" => self.pick(&TYPES[..3]),
-            // The parts of a split have the same `id`, so the reference cannot order them.
-            "first(" | "last(" => self.pick(&["i", "d", "f", "b"]),
-            _ => self.pick(&TYPES),
+    fn generate_projection(&mut self, filter: &str) -> String {
+        let items = ["s", "x", "i", "\"a b\""].map(|name| format!("{} AS {name}", self.generate_value(3)));
+        let head = self.pick(&["id,", "id, (#d) / nullif(#i, 0),", "DISTINCT"]);
+        let order = if self.0.random_bool(0.5) {
+            self.generate_order(&["x", "s", "\"a b\"", "i", "1"])
+        } else {
+            String::new()
         };
-        let argument = self.expand(argument, 1);
-        let condition = self.0.random_bool(0.3).then(|| self.expand("#b", 1));
-        let filter =
-            condition.as_ref().map(|condition| format!(" FILTER (WHERE {condition})")).unwrap_or_default();
-        let call = format!("{function}{argument}){filter}");
-        let reference = match function {
-            "sum(" => format!("coalesce({call}, 0)"),
-            "first(" | "last(" => format!(
-                "{function}{argument} ORDER BY t, id) FILTER (WHERE {argument} IS NOT NULL AND ({}))",
-                condition.as_deref().unwrap_or("true")
-            ),
-            _ => call.clone(),
-        };
-        (call, reference)
+        format!("SELECT {} {} FROM q {filter} {order}", self.expand(head, 1), items.join(", "))
     }
 
-    fn generate_aggregation(&mut self, filter: &str) -> Query {
-        let key = self.generate_value(1);
-        let ((x, reference_x), (y, reference_y)) = (self.generate_aggregate(), self.generate_aggregate());
+    /// Returns an `ORDER BY` over `keys`, which must leave no tie between different rows, and perhaps a limit.
+    fn generate_order(&mut self, keys: &[&str]) -> String {
+        let directions = ["", " ASC NULLS FIRST", " DESC NULLS LAST", " DESC NULLS FIRST"];
+        let keys: Vec<String> = keys.iter().map(|key| format!("{key}{}", self.pick(&directions))).collect();
+        format!(
+            "ORDER BY {} {}",
+            keys.join(", "),
+            self.pick(&["", "LIMIT 4", "LIMIT 9 OFFSET 1", "OFFSET 1"])
+        )
+    }
+
+    fn generate_aggregate(&mut self) -> String {
+        if self.0.random_bool(0.25) {
+            let template = self.pick(&SUMMARIES);
+            return self.expand(template, 1);
+        }
+        let template = self
+            .pick(&AGGREGATES)
+            .replace("@any", self.pick(&TYPES))
+            .replace("@number", self.pick(&TYPES[..3]));
+        let filter = self.pick(&["", "", " FILTER (WHERE #b)"]);
+        self.expand(&(template + filter), 1)
+    }
+
+    fn generate_aggregation(&mut self, filter: &str) -> String {
+        let (key, x, y) = (self.generate_value(1), self.generate_aggregate(), self.generate_aggregate());
+        let having = self.pick(&["", "", "HAVING count(*) > 1", "HAVING max(i) < 5 OR sum(d) IS NULL"]);
+        match self.0.random_range(0..5) {
+            0 => format!("SELECT {x}, {y} FROM q {filter}"),
+            1 => format!("SELECT {x}, {y} FROM q {filter} GROUP BY b, i {having}"),
+            2 => format!(
+                "SELECT y, n * 2, k, x FROM (SELECT {key} AS k, {x} AS x, {y} AS y, count(*) AS n FROM q {filter} \
+                 GROUP BY 1 {having}) g WHERE n < 9 OR x IS NULL"
+            ),
+            _ => {
+                let order = self.generate_order(&["count(*)", "min(d)", "k"]);
+                format!("SELECT {x}, {key} AS k, {y} FROM q {filter} GROUP BY 2 {having} {order}")
+            }
+        }
+    }
+
+    /// Returns `first` or `last` in both dialects.
+    fn generate_timed_aggregate(&mut self) -> (String, String) {
+        let function = self.pick(&["first", "last"]);
+        // The parts of a split have the same `id`, so the reference cannot order them.
+        let argument = self.pick(&["i", "d", "f", "b"]);
+        (
+            format!("{function}({argument})"),
+            format!("{function}({argument} ORDER BY t, id) FILTER (WHERE {argument} IS NOT NULL)"),
+        )
+    }
+
+    fn generate_windows(&mut self, filter: &str) -> Query {
+        let (key, x) = (self.generate_value(1), self.generate_aggregate());
+        let (y, reference_y) = self.generate_timed_aggregate();
         let (window, bounds, rows) = self.pick(&WINDOWS);
-        let having = if window.is_empty() {
-            ""
-        } else {
-            self.pick(&["", "HAVING count(*) > 1", "HAVING n < 3 OR x IS NULL"])
-        };
+        let having = self.pick(&["", "HAVING count(*) > 1", "HAVING n < 3 OR x IS NULL"]);
         let has_top = !window.is_empty() && !window.contains("session") && self.0.random_bool(0.3);
         let top = |ties: &str| {
             let top =
@@ -188,11 +248,10 @@ impl Generator {
             ),
             duckdb: format!(
                 ", r AS (SELECT *, {key} AS k FROM q {filter}) SELECT * FROM (
-                 SELECT {bounds} k, count(*) AS n, {reference_x} AS x, {reference_y} AS y
+                 SELECT {bounds} k, count(*) AS n, {x} AS x, {reference_y} AS y
                  FROM ({rows}) GROUP BY k, w {having}) {}",
                 top(", k NULLS FIRST")
             ),
-            running_keys: window.is_empty().then_some(1),
         }
     }
 }
