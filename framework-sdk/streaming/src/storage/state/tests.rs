@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 use rand::rngs::SmallRng;
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedMutRandom, IndexedRandom};
 use rand::{Rng, SeedableRng};
 
 use super::{ShardedState, StateError, write};
 use crate::language::job::Job;
 use crate::language::value::Value;
 use crate::operators::tests::close;
-use crate::operators::{Accumulator, Aggregator, StatefulOperators};
+use crate::operators::{Accumulator, Aggregator, StatefulOperators, merge_sorted};
 use crate::storage::register::Committed;
 use crate::storage::{Disk, FileRef, read_verified};
 use crate::testing::seeds;
@@ -179,4 +179,37 @@ fn memory_follows_the_open_groups_as_windows_come_and_go() {
             assert!(table.memory_bytes() < 90 * table.len(), "{} bytes", table.memory_bytes());
         }
     }
+}
+
+/// A file's SHA-256 is checked before it is decoded, so only a faulty executor can cause this.
+#[test]
+fn mutated_accumulators_are_rejected_or_merged_without_a_panic() {
+    let functions =
+        [("stddev", 3), ("var_pop", 2), ("median", 2), ("mode", 0), ("string_agg", 0), ("avg_distinct", 2)];
+    let aggregator = Aggregator::new(&job(TUMBLING, &functions)).unwrap();
+    let (mut table, mut bytes) = (aggregator.new_table(), Vec::new());
+    for n in [3, -70, 3, i64::MAX] {
+        let row =
+            [Value::Text("a".into()), Value::Null, Value::Int(n), Value::float(n as f64 / 7.0).unwrap()];
+        aggregator.observe(&mut table, &row, 0, None).unwrap();
+    }
+    table.write(&mut bytes);
+
+    let (rng, mut rows) = (&mut SmallRng::seed_from_u64(0), 0);
+    for _ in 0..2000 {
+        let mut mutated = bytes[1..].to_vec();
+        for _ in 0..rng.random_range(1..4) {
+            *mutated.choose_mut(rng).unwrap() = *[0, 1, 3, 9, 0x7f, 0xff, rng.random()].choose(rng).unwrap();
+        }
+        let Some(group) = table.layout().read_group(&mut mutated.as_slice()) else { continue };
+        let mut merged = aggregator.new_table();
+        if merged.merge(&[group, group], false).is_ok() {
+            let ids = merged.take_closed(i64::MAX);
+            let mut groups = merge_sorted(vec![(&merged, &ids)]);
+            rows += usize::from(
+                aggregator.fill_row(merged.layout(), &groups.next().unwrap(), &mut Vec::new()).is_ok(),
+            );
+        }
+    }
+    assert!((100..1900).contains(&rows), "{rows} mutations gave a row");
 }
