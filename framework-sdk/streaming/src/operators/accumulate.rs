@@ -203,10 +203,7 @@ impl Accumulator {
 
     /// Returns an estimate of the memory that the accumulator points to.
     pub(super) fn heap_bytes(&self) -> usize {
-        let text = |value: &Value| match value {
-            Value::Text(text) | Value::Json(text) => text.len(),
-            _ => 0,
-        };
+        let text = Value::heap_bytes;
         let pair = |pair: &(Value, Value)| size_of_val(pair) + text(&pair.0) + text(&pair.1);
         // A B-tree node has room for 11 entries, and all but the root are at least half full.
         let tree = |entries: usize, entry_bytes: usize| (2 * entries).max(11) * entry_bytes;

@@ -353,6 +353,7 @@ fn bind_select_list(list: &[SelectItem], input: &Relation) -> Result<Vec<Item>, 
     let binder = Binder::new(input, &[]);
     let mut items = Vec::new();
     let mut unnamed = BTreeSet::new();
+    let mut column_names = BTreeSet::new();
     for item in list {
         match item {
             SelectItem::ExprWithAlias { expr, alias } => {
@@ -360,7 +361,12 @@ fn bind_select_list(list: &[SelectItem], input: &Relation) -> Result<Vec<Item>, 
             }
             SelectItem::UnnamedExpr(expr) => {
                 let value = binder.bind(expr)?;
-                unnamed.insert(items.len());
+                // A column keeps its name, unless an earlier one has the same.
+                let is_column =
+                    value.as_field().is_some_and(|index| column_names.insert(&input.fields[index].name));
+                if !is_column {
+                    unnamed.insert(items.len());
+                }
                 items.push(match value.node {
                     Node::Field(index) => input.select_field(index),
                     Node::WindowBound(name) => Item { name: name.to_owned(), value },

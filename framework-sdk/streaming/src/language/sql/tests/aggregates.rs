@@ -68,8 +68,8 @@ fn columns_without_a_name_get_that_of_postgresql() {
     for (sql, expected) in [
         ("SELECT count(*), sum(fare), SUM(dep_delay), sum(1) AS sum_1 FROM source", "count sum sum_2 sum_1"),
         (
-            "SELECT fare + 1, -fare, fare::text, fare, (abs(fare))::text FROM source",
-            "?column? ?column?_1 fare fare_1 abs",
+            "SELECT fare + 1, -fare, fare::text, fare, fare, (abs(fare))::text FROM source",
+            "?column? ?column?_1 fare_1 fare fare_2 abs",
         ),
         ("SELECT 1::bigint, CASE WHEN late THEN 1 END, trim(carrier) FROM source", "int8 case btrim"),
         (

@@ -1,8 +1,9 @@
 //! Tests of the everyday pipelines in `examples/`, and of edge cases of the stateful operators.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use super::sql::final_rows::StopAfter;
 use crate::language::job::{Job, edit};
 use crate::runtime::driver::{EngineError, NoProbe};
 use crate::storage::Disk;
@@ -24,13 +25,18 @@ fn read_rows(dir: &Path) -> Vec<String> {
     rows
 }
 
+/// Returns an example that writes to `dir/out`, and the directory of its input.
+fn read_example(name: &str, dir: &Path) -> (String, PathBuf) {
+    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples");
+    let path = |name: &str| toml::Value::from(dir.join(name).display().to_string());
+    let text = fs::read_to_string(examples.join(name)).unwrap();
+    (edit(&text, &[("sink.path", path("out")), ("checkpoint.path", path("state"))]).unwrap(), examples)
+}
+
 /// Runs an example, with its output in `out` within the returned directory.
 async fn run_example(name: &str) -> tempfile::TempDir {
-    let (dir, examples) =
-        (tempfile::tempdir().unwrap(), Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples"));
-    let path = |name: &str| toml::Value::from(dir.path().join(name).display().to_string());
-    let text = fs::read_to_string(examples.join(name)).unwrap();
-    let text = edit(&text, &[("sink.path", path("out")), ("checkpoint.path", path("state"))]).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let (text, examples) = read_example(name, dir.path());
     run(&text, &examples).await.unwrap();
     dir
 }
@@ -66,8 +72,15 @@ async fn the_nginx_example_counts_errors_per_minute() {
 
 #[tokio::test]
 async fn the_running_count_example_emits_only_updated_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let (text, examples) = read_example("running-count.toml", dir.path());
+    let (job, register) =
+        (Job::from_toml_str(&text).unwrap().with_base(&examples).unwrap(), MemoryRegister::default());
+    let stopped =
+        run_generation(&job, &register, register.next_generation(), StopAfter(2), Disk::VOLATILE).await;
+    assert!(matches!(stopped, Err(EngineError::Stopped(_))));
     assert_eq!(
-        read_rows(run_example("running-count.toml").await.path()),
+        read_rows(dir.path()),
         ["/docs,1,ben", "/home,3,ben", "/pricing,1,ana", "/docs,4,ana", "/home,5,ana"]
     );
 }

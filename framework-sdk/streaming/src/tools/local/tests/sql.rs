@@ -2,7 +2,7 @@
 
 mod duckdb;
 mod everyday;
-mod final_rows;
+pub(super) mod final_rows;
 mod generator;
 
 use std::path::{Path, PathBuf};

@@ -41,7 +41,7 @@ north,5,0.000001,2024-02-01T00:00:00Z
 
 /// Stops a driver once it has published this batch.
 #[derive(Clone, Copy)]
-struct StopAfter(u64);
+pub(crate) struct StopAfter(pub(crate) u64);
 
 const NEVER: StopAfter = StopAfter(u64::MAX);
 
