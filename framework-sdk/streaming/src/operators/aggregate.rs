@@ -119,7 +119,7 @@ impl Aggregator {
         };
 
         // The pipeline appends these columns to each row, with more places.
-        let precise_inputs = Vec::<String>::new();
+        let precise_inputs = job.list_precise_inputs();
         let locate = |column: &Column| match precise_inputs.iter().position(|name| *name == column.name) {
             Some(index) => columns.len() + index,
             None => index_of(&columns, &column.name),

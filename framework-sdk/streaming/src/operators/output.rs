@@ -7,8 +7,8 @@ use std::fmt::Write as _;
 
 use super::sort::{SortBuffer, Sorter};
 use crate::language::job::expr::{EvalError, parser};
-use crate::language::job::{Aggregate, Expr, Job, Term};
-use crate::language::value::{Column, Value};
+use crate::language::job::{Aggregate, Expr, Job, Rules, Term};
+use crate::language::value::{Column, Type, Value};
 
 /// Receives the results of a [`GroupSelector`].
 pub(crate) trait GroupOutput {
@@ -58,13 +58,19 @@ pub(crate) struct OutputOperators {
 
 impl OutputOperators {
     /// `unrounded` lists the values, by position, whose dividend and divisor follow the columns of a group.
-    pub(super) fn new(job: &Job, aggregate: &Aggregate, _unrounded: &[usize]) -> Self {
+    pub(super) fn new(job: &Job, aggregate: &Aggregate, unrounded: &[usize]) -> Self {
         let columns = aggregate.group_columns(job.pipeline_columns());
-        let scope = Scope(&columns);
+        let scope = Scope::new(&columns, columns.len() - aggregate.values.len(), unrounded);
         let selection = &aggregate.selection;
         let texts = &selection.expressions;
 
-        let having = selection.having.clone();
+        let having = match &texts.having {
+            Some(text) if job.rules >= Rules::V3 => Some(scope.parse_predicate(text)),
+            Some(text) => {
+                Expr::parse_under(text, &columns, job.rules).ok().or_else(|| selection.having.clone())
+            }
+            None => selection.having.clone(),
+        };
         let top = selection.top.map(|top| match &texts.rank {
             Some(text) if top.by == columns.len() => (top.groups, scope.parse_term(text)),
             _ => (top.groups, Term::Column(top.by)),
@@ -81,10 +87,18 @@ impl OutputOperators {
     /// Returns a selector for the groups of the batch that was planned at `batch_time_ms`.
     pub(crate) fn start<'a, O: GroupOutput>(
         &self,
-        _batch_time_ms: i64,
+        batch_time_ms: i64,
         output: &'a mut O,
     ) -> GroupSelector<'a, O> {
-        let operators = self.clone();
+        let mut operators = self.clone();
+        for predicate in operators.having.iter_mut().chain(&mut operators.filter) {
+            predicate.set_batch_time(batch_time_ms);
+        }
+        let selected = operators.select.iter_mut().map(|(_, term)| term);
+        for term in selected.chain(operators.top.iter_mut().map(|(_, term)| term)) {
+            term.set_batch_time(batch_time_ms);
+        }
+
         let sorted = operators.sorter.as_ref().map(Sorter::new_buffer);
         GroupSelector { operators, output, best: Vec::new(), selected: Vec::new(), sorted }
     }
@@ -99,7 +113,7 @@ impl OutputOperators {
 
         row.clear();
         for (name, term) in &self.select {
-            let value = term.evaluate(group);
+            let value = term.evaluate_total(group);
             row.push(
                 value
                     .map_err(|error| self.describe(&format!("column `{name}`"), &error, group))?
@@ -115,15 +129,37 @@ impl OutputOperators {
 }
 
 /// The columns over which the expressions of a selection are parsed.
-struct Scope<'a>(&'a [Column]);
+struct Scope<'a> {
+    visible: &'a [Column],
+    all: Vec<Column>,
+    /// The index of each unrounded value, of its dividend and of its divisor.
+    ratios: Vec<(usize, usize, usize)>,
+}
 
-impl Scope<'_> {
+impl<'a> Scope<'a> {
+    fn new(visible: &'a [Column], first_value: usize, unrounded: &[usize]) -> Self {
+        let mut all = visible.to_vec();
+        let mut ratios = Vec::new();
+        for position in unrounded {
+            ratios.push((first_value + position, all.len(), all.len() + 1));
+            // No expression can name these.
+            all.resize(all.len() + 2, Column { name: String::new(), kind: Type::Decimal });
+        }
+        Self { visible, all, ratios }
+    }
+
+    /// The quotients can take a valid expression beyond the parser's limits. It then sees the rounded values.
     fn parse_predicate(&self, text: &str) -> Expr {
-        Expr::parse(text, self.0).expect("validated with the job")
+        let parsed = parser::parse_predicate_with_ratios(text, &self.all, &self.ratios);
+        parsed.or_else(|_| Expr::parse(text, self.visible)).expect("validated with the job")
     }
 
     fn parse_term(&self, text: &str) -> Term {
-        parser::parse_term(text, self.0).expect("validated with the job").0
+        let plain = parser::parse_term(text, self.visible).expect("validated with the job").0;
+        if matches!(plain, Term::Column(_)) {
+            return plain;
+        }
+        parser::parse_term_with_ratios(text, &self.all, &self.ratios).map_or(plain, |(term, _)| term)
     }
 }
 
@@ -151,7 +187,7 @@ impl<O: GroupOutput> GroupSelector<'_, O> {
 
         let Some((count, rank)) = &operators.top else { return self.write(group) };
         let count = *count;
-        let rank = match rank.evaluate(group) {
+        let rank = match rank.evaluate_total(group) {
             Ok(rank) => rank.into_owned(),
             Err(error) => return self.output.reject(operators.describe("top", &error, group)),
         };

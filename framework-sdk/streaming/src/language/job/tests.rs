@@ -175,8 +175,8 @@ fn operators_and_aggregates_are_validated_against_their_input_columns() {
             "aggregate.values[2].column: `sum` and `avg` need a numeric column, not text",
         ),
         (
-            with("function = \"sum\"", "function = \"median\""),
-            "aggregate.values[2].function: unknown value `median`",
+            with("function = \"sum\"", "function = \"middle\""),
+            "aggregate.values[2].function: unknown value `middle`",
         ),
         (
             with("as = \"flights\"", "as = \"carrier\""),

@@ -304,11 +304,12 @@ impl<'a> GroupColumns<'a> {
     /// Returns a relation with these columns, for the expressions over them.
     fn to_relation(&self) -> Result<Relation, JobError> {
         let mut relation = Relation::default();
-        for Item { name, value } in &self.items {
+        for (index, Item { name, value }) in self.items.iter().enumerate() {
             if relation.has_column(name) {
                 return Err(unsupported(name, "two columns have this name; rename one with AS"));
             }
             relation.add_column(name, self.input.infer_type(value)?);
+            relation.fields[index].sql_type = self.input.find_sql_type(value);
         }
         Ok(relation)
     }

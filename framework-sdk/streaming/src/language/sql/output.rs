@@ -49,6 +49,7 @@ impl Output {
         let all = (0..base.fields.len()).map(|index| base.select_field(index)).collect();
         let mut relation = Relation::default();
         relation.fields.clone_from(&base.fields);
+        relation.columns.clone_from(&base.columns);
 
         let mut output = Self { base, aggregation, items: all, ordering: Ordering::default() };
         output.sort(ordering)?;

@@ -266,9 +266,11 @@ impl Relation {
 
     /// Makes `items` the only columns, in this order.
     pub(super) fn select(&mut self, items: &[Item]) -> Result<(), JobError> {
-        if let Some(output) = &mut self.output {
-            self.columns = output.select(items)?;
+        if let Some(mut output) = self.output.take() {
+            let columns = output.select(items)?;
             self.fields = items.iter().map(|item| self.derive_field(item)).collect();
+            self.columns = columns;
+            self.output = Some(output);
             return Ok(());
         }
 

@@ -33,7 +33,8 @@ impl Relation {
             },
             Node::Case { has_subject } => of_operand(1 + usize::from(*has_subject)),
             Node::Window("date_bin") => of_operand(1),
-            Node::Aggregate("min" | "max" | "first" | "last") => of_operand(0),
+            Node::Aggregate("min" | "max" | "first" | "last" | "min_by" | "max_by" | "mode")
+            | Node::Aggregate("percentile_cont" | "percentile_disc") => of_operand(0),
             Node::Function(name) => match name.as_str() {
                 "timezone" | "make_timestamp" | "localtimestamp" => SqlType::LocalTime,
                 "string_to_array" | "regexp_split_to_array" | "regexp_match" => SqlType::Array(Type::Text),
