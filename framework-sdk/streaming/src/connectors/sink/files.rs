@@ -80,9 +80,7 @@ impl FileSink {
         rows.rows += 1;
 
         // A committed row that its file cannot hold would block all others, so staging tries to write such rows.
-        let may_overflow = |(column, value): (&Column, &Value)| {
-            column.kind == Type::Int && !matches!(value, Value::Int(_) | Value::Null)
-        };
+        let may_overflow = |(column, value): (&Column, &Value)| matches!(value, Value::Decimal(millionths) if column.kind == Type::Int || i64::try_from(*millionths).is_err());
         if self.encoder.format == SinkFormat::Parquet && self.columns.iter().zip(row).any(may_overflow) {
             rows.columns.push(row);
         }

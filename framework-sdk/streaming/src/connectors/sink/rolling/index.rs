@@ -19,7 +19,7 @@ pub(super) const MAX_SPOOLS: usize = 128;
 /// How many spools are merged at once, unless there are many.
 const MIN_MERGED_SPOOLS: usize = 8;
 /// A merged spool is built in memory.
-const MAX_MERGED_BYTES: u64 = 16 << 20;
+pub(super) const MAX_MERGED_BYTES: u64 = 16 << 20;
 /// A spool of this size is cheap to write again.
 const SMALL_SPOOL_BYTES: u64 = 64 << 10;
 
@@ -135,7 +135,7 @@ pub(super) fn is_old(since_ms: Option<i64>, now_ms: i64, age: Duration) -> bool 
 
 /// Chooses adjacent spools to merge, given their waiting bytes. A spool joins only newer ones of at least half its
 /// size, so a row is rewritten a logarithmic number of times. Once there are many, any two that fit are merged.
-pub(super) fn choose_merge(bytes: &[u64]) -> Option<Range<usize>> {
+pub(super) fn choose_merge(bytes: &[u64], max_merged_bytes: u64) -> Option<Range<usize>> {
     let is_crowded = bytes.len() > MAX_SPOOLS / 2;
     let min_count = if is_crowded { 2 } else { MIN_MERGED_SPOOLS };
 
@@ -143,7 +143,7 @@ pub(super) fn choose_merge(bytes: &[u64]) -> Option<Range<usize>> {
         let mut start = end - 1;
         let mut total = bytes[start];
         while let Some(older) = bytes[..start].last()
-            && total + older <= MAX_MERGED_BYTES
+            && total + older <= max_merged_bytes
             && (is_crowded || *older <= SMALL_SPOOL_BYTES.max(2 * total))
         {
             total += older;
@@ -165,7 +165,7 @@ mod tests {
             let mut rewritten = 0;
             for _ in 0..batches {
                 spools.push(batch_bytes);
-                while let Some(range) = choose_merge(&spools) {
+                while let Some(range) = choose_merge(&spools, MAX_MERGED_BYTES) {
                     let merged: u64 = spools[range.clone()].iter().sum();
                     rewritten += merged;
                     spools.splice(range, [merged]);

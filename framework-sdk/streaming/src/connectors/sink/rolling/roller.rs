@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use super::index::{FileLayout, MAX_SPOOLS, OpenPartition, WaitingChunk, WaitingIndex, choose_merge, is_old};
+use super::index::{
+    FileLayout, MAX_MERGED_BYTES, MAX_SPOOLS, OpenPartition, WaitingChunk, WaitingIndex, choose_merge, is_old,
+};
 use super::listing::name_file;
 use super::partition::OVERLONG;
 use super::spool::{CHUNK_BYTES, Chunk, SpoolReader, take_row};
@@ -49,6 +51,8 @@ pub(crate) struct Roller {
     closed: Vec<OutputFile>,
     /// The chunks of rows that have no directory, with their spools.
     overlong: VecDeque<(FileRef, Chunk)>,
+    /// Tests lower it.
+    pub(super) max_merged_bytes: u64,
 }
 
 /// Returns whether waiting rows need a commit although no new rows have come.
@@ -107,6 +111,7 @@ impl Roller {
             index,
             closed: Vec::new(),
             overlong: VecDeque::new(),
+            max_merged_bytes: MAX_MERGED_BYTES,
         };
         if roller.index.layout != layout || job.sink.rolling.is_none() {
             roller.close_all()?;
@@ -274,7 +279,7 @@ impl Roller {
     fn limit_spools(&mut self) -> Result<(), FileFault> {
         loop {
             let bytes = self.drop_unused_spools();
-            if let Some(range) = choose_merge(&bytes) {
+            if let Some(range) = choose_merge(&bytes, self.max_merged_bytes) {
                 self.merge_spools(range)?;
             } else if bytes.len() > MAX_SPOOLS {
                 let is_oldest = |partition: &OpenPartition| {

@@ -241,3 +241,27 @@ pub(crate) fn read_first_rows(
     rows.truncate(max_rows);
     Ok(rows)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::Disk;
+    use crate::testing::Minio;
+
+    #[test]
+    fn a_spool_beyond_the_cache_is_read_from_a_bucket_in_ranges() {
+        let Some(server) = Minio::start(false) else { return };
+        let dir = server.location("spools");
+        let spool = Disk::VOLATILE.write_new(&dir, "a", b"0123456789").unwrap();
+        let mut reader = SpoolReader { cached_bytes: MAX_CACHED_BYTES, ..SpoolReader::new(dir.clone()) };
+
+        let chunk = Chunk::new(7, b"789", 1);
+        assert_eq!(reader.read_chunk(&spool, &chunk).unwrap(), b"789");
+        assert!(matches!(
+            reader.read_chunk(&spool, &Chunk::new(6, b"789", 1)),
+            Err(FileFault::Corrupt { .. })
+        ));
+        dir.remove(std::slice::from_ref(&spool.name)).unwrap();
+        assert!(reader.read_chunk(&spool, &chunk).unwrap_err().is_absent());
+    }
+}

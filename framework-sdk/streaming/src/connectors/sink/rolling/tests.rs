@@ -10,7 +10,7 @@ use parquet::file::reader::{FileReader, SerializedFileReader};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
-use super::index::WaitingIndex;
+use super::index::{MAX_MERGED_BYTES, MAX_SPOOLS, WaitingIndex};
 use super::*;
 use crate::connectors::sink::files::FileSink;
 use crate::language::job::{Job, edit};
@@ -99,19 +99,27 @@ struct Committer {
     sink: FileSink,
     waiting: WaitingOutput,
     files: Vec<OutputFile>,
+    max_merged_bytes: u64,
 }
 
 impl Committer {
     fn new(job: Job) -> Self {
         let sink = FileSink::new(&job, Disk::VOLATILE);
         sink.prepare().unwrap();
-        Self { job, sink, waiting: WaitingOutput::default(), files: Vec::new() }
+        Self {
+            job,
+            sink,
+            waiting: WaitingOutput::default(),
+            files: Vec::new(),
+            max_merged_bytes: MAX_MERGED_BYTES,
+        }
     }
 
     fn try_commit(&mut self, now_ms: i64, rows: &[(String, i64)]) -> Result<(), FileFault> {
         let rows: Vec<_> = rows.iter().map(|(k, n)| vec![Value::Text(k.clone()), Value::Int(*n)]).collect();
         let time = RollTime { batch: 1, generation: 1, now_ms, first_number: self.files.len() as u64 };
         let mut roller = Roller::open(&self.job, Disk::VOLATILE, self.waiting.clone(), time)?;
+        roller.max_merged_bytes = self.max_merged_bytes;
         if let Some(spool) = self.sink.stage(1, 1, 0, &rows)? {
             roller.add(spool.reference())?;
         }
@@ -215,6 +223,70 @@ fn a_partition_is_closed_by_its_own_age_or_when_too_many_are_open() {
     committer.commit(100, &["a"]);
     assert_eq!(fixture.read_output("out")[0], "k=a/part-0000000001.csv: n 0 10 100");
     assert_eq!((committer.waiting.rows, committer.waiting.since_ms), (1, Some(20)));
+}
+
+#[test]
+fn the_partitions_of_the_oldest_spool_are_closed_when_no_spools_can_be_merged() {
+    let fixture = Fixture::new(0);
+    let mut committer = Committer { max_merged_bytes: 1, ..Committer::new(fixture.job(&[])) };
+    committer.commit(0, &["old"]);
+    for now_ms in 1..=MAX_SPOOLS as i64 {
+        committer.commit(now_ms, &["new"]);
+    }
+    assert_eq!(fixture.read_output("out"), ["k=old/part-0000000000.csv: n 0"]);
+    assert_eq!((committer.waiting.spools.len(), committer.waiting.early_closes), (MAX_SPOOLS, 1));
+}
+
+#[test]
+fn a_row_that_parquet_cannot_hold_is_not_staged() {
+    let fixture = Fixture::new(0);
+    let sink = Committer::new(fixture.job(&[("sink.format", "parquet".into())])).sink;
+    let error = sink.stage(1, 1, 0, &[vec![Value::Null, Value::Decimal(1 << 100)]]).unwrap_err();
+    assert!(error.is_final() && error.to_string().contains("column `n`"), "{error}");
+}
+
+#[tokio::test]
+async fn a_job_with_another_column_closes_its_files_even_while_idle() {
+    let fixture = Fixture::new(2);
+    fixture.run_to(&fixture.job(&[]), 1).await;
+    let map = toml::Value::Table("map = 'n + 1'\nas = 'm'".parse().unwrap());
+    let changed = fixture.job(&[("operators", vec![map.clone()].into())]);
+    fixture.run_to(&changed, 2).await;
+    assert_eq!(
+        fixture.read_output("out"),
+        ["k=k0/part-0000000000.csv: n 0", "k=k1/part-0000000001.csv: n 1"]
+    );
+
+    fs::write(fixture.dir.path().join("in/b.csv"), "k,n\nk1,7\n").unwrap();
+    fixture.finish(&fixture.job(&[finite(), ("operators", vec![map].into())])).await.unwrap();
+    assert_eq!(fixture.read_output("out")[2], "k=k1/part-0000000002.csv: n,m 7,8");
+}
+
+#[tokio::test]
+async fn an_ordered_job_keeps_its_order_across_files() {
+    let fixture = Fixture::new(800);
+    let sql = ("sql", "select k, n from source order by n desc".into());
+    let job =
+        fixture.job(&[finite(), sql, ("sink.roll_size", "1KiB".into()), ("batch.max_records", 400.into())]);
+    assert_eq!(fixture.finish(&job).await.unwrap().totals.output_files, 4);
+
+    let root = job.output_dir();
+    let mut files = list_rolled_files(&root).unwrap();
+    files.sort();
+    let numbers = files.iter().flat_map(|(path, _)| read_numbers(&root, path, &job));
+    assert!(numbers.eq([0, 1].into_iter().flat_map(|key| (0..400).rev().map(move |n| 2 * n + key))));
+}
+
+#[tokio::test]
+async fn a_job_from_a_backup_of_the_masters_does_not_repeat_its_files() {
+    let fixture = Fixture::new(2);
+    let job = fixture.job(&[finite()]);
+    fixture.run_to(&job, 1).await;
+    fs::write(job.sink.path.join("part-0000000000.csv"), "").unwrap();
+
+    while fixture.register.next_generation() < crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE {}
+    let error = fixture.finish(&job).await.unwrap_err().to_string();
+    assert!(error.contains("already has files from part-0000000000 on"), "{error}");
 }
 
 #[test]

@@ -158,6 +158,17 @@ async fn a_row_above_the_size_limit_is_a_bad_record() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_dead_letter_of_a_message_keeps_its_binary_key_and_value() {
+    let broker = start_broker([Record::new("in", vec![0_u8, 255, 10]).key(vec![254_u8])]).await;
+    let fixture = Fixture::new(&broker, "out");
+    fixture.copy_topic("source.columns = [{ name = 'v' }]\nsource.on_bad_record = 'dead_letter'").await;
+
+    let file = fixture.dir.path().join("state/dead-letters").read_dir().unwrap().next().unwrap().unwrap();
+    let letter: Value = serde_json::from_slice(&std::fs::read(file.path()).unwrap()).unwrap();
+    assert_eq!((&letter["record_base64"], &letter["key_base64"]), (&json!("AP8K"), &json!("/g==")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn apache_kafka_gets_exactly_the_rows_that_its_topic_accepts() {
     let Some(server) = Apache::start() else { return };
     let broker = Broker::Apache(server);

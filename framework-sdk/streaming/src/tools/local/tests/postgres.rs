@@ -159,8 +159,13 @@ async fn a_value_that_postgres_cannot_store_is_a_bad_record() {
     let error = fixture.run(&server.url(), &[]).await.unwrap_err().to_string();
     assert!(error.contains("record at byte 10: a text value contains a NUL character"), "{error}");
     let register = fixture.run(&server.url(), &[("source.on_bad_record", text("skip"))]).await.unwrap();
-    assert_eq!(register.totals.bad_records, 2);
-    assert_eq!(Server::query(&server.url(), "SELECT n FROM rows").await, [["3"]]);
+    assert_eq!(register.totals.bad_records, 1);
+    let years = Server::query(
+        &server.url(),
+        "SELECT n, extract(year FROM t AT TIME ZONE 'UTC') FROM rows ORDER BY n",
+    )
+    .await;
+    assert_eq!(years, [["2", "-1"], ["3", "-"]], "the year 0 is 1 BC");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
