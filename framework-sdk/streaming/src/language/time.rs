@@ -75,14 +75,6 @@ fn parse_rfc3339(text: &str) -> Option<PreciseTime> {
     Some(PreciseTime { ms: local.ms - i64::from(offset_minutes) * 60_000, ..local })
 }
 
-/// Parses a date and time without an offset, as UTC.
-pub(crate) fn parse_date_time_utc_ms(text: &str) -> Option<i64> {
-    match parse_date_time(text)? {
-        (time, "") => Some(time.ms),
-        _ => None,
-    }
-}
-
 /// Formats as `2013-01-01T10:00:00Z`, with milliseconds only if they are nonzero.
 pub(crate) fn format_rfc3339_ms(ms: i64) -> String {
     let mut text = String::new();
@@ -249,8 +241,6 @@ mod tests {
         ] {
             assert_eq!(parse_rfc3339_ms(text), None, "{text}");
         }
-        assert_eq!(parse_date_time_utc_ms("2013-01-01 10:00:00"), Some(1_357_034_400_000));
-        assert_eq!(parse_date_time_utc_ms("2013-01-01 10:00:00Z"), None);
     }
 
     /// Reference implementation of the calendar. Years start in March, so that the leap day comes last.
@@ -293,7 +283,7 @@ mod tests {
         #[test]
         fn parsing_never_panics(text in "\\PC{0,40}") {
             let _ = parse_rfc3339_ms(&text);
-            let _ = parse_date_time_utc_ms(&text);
+            let _ = parse_date(&text);
         }
     }
 }

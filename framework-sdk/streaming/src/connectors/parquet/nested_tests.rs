@@ -10,10 +10,11 @@ use parquet::file::properties::{WriterProperties, WriterVersion};
 use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::parser::parse_message_type;
 
+use super::read_schema;
 use super::tests::{read, store};
-use super::{open_rows_under, read_schema};
-use crate::language::job::Rules;
-use crate::language::value::{Column, Type};
+use crate::connectors::source::format::decode_sample;
+use crate::language::job::{Job, Rules};
+use crate::language::value::Type;
 use crate::storage::InputFile;
 
 /// The values of a leaf column, its definition levels and its repetition levels.
@@ -139,13 +140,22 @@ fn a_corrupt_byte_in_a_map_gives_an_error_or_rows_of_json() {
     }
 }
 
+/// Returns the text that a job under `rules` reads.
 fn render_from_spark<T: DataType>(field: &str, value: T::T, keys: &[(&str, &str)], rules: Rules) -> String {
     let keys =
         keys.iter().map(|(key, value)| KeyValue::new(format!("org.apache.spark.{key}"), (*value).to_owned()));
     let properties = WriterProperties::builder().set_key_value_metadata(Some(keys.collect())).build();
-    let file = InputFile::Local(store(&write::<T>(field, &[(&[value], &[1], &[0])], properties)));
-    let rows = open_rows_under(file, &[Column { name: "a".to_owned(), kind: Type::Text }], rules).unwrap();
-    strip_names(&io::read_to_string(rows).unwrap()).replace('"', "")
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("a.parquet"), write::<T>(field, &[(&[value], &[1], &[0])], properties))
+        .unwrap();
+
+    let job = Job::from_toml_str(&format!(
+        "name = 'a'\n[source]\nkind = 'files'\npath = '{}'\nfinite = true\ncolumns = [{{ name = 'a' }}]\n\
+         [sink]\nkind = 'files'\npath = '/out'\n[checkpoint]\npath = '/state'\n",
+        dir.path().display()
+    ));
+    let sample = decode_sample(&job.unwrap().with_rules(rules).source, "a.parquet", 1).unwrap();
+    sample.rows[0].values[0].to_text().into_owned()
 }
 
 #[test]

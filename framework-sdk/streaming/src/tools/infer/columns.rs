@@ -7,6 +7,7 @@ use super::quote;
 use super::sample::{FieldKind, InputSample, SampledColumn};
 use super::times::{TimeSpelling, choose_time_type, infer_spelling, is_finer_than_us, suggest_epoch_format};
 use crate::connectors::source::format::replace_non_finite;
+use crate::language::time::parse_date_of_timestamp;
 use crate::language::value::Type;
 
 /// What R, pandas, spreadsheets, databases and web servers write for a missing value.
@@ -66,6 +67,16 @@ pub(super) fn infer_schema(sample: &InputSample) -> InferredSchema {
                     "`{name}` is json, because only some of its values are strings; as text, all become strings"
                 ));
                 Some(Type::Json)
+            }
+            FieldKind::Typed(kind)
+                if kind.is_time() && values.iter().any(|value| parse_date_of_timestamp(value).is_none()) =>
+            {
+                let name = &column.name;
+                schema.warnings.push(format!(
+                    "`{name}` stays text, because it has times outside the years 0000 to 9999, or in Spark's legacy \
+                     calendar"
+                ));
+                None
             }
             // The file's own precision counts, not that of the sample.
             FieldKind::Typed(Type::TimeMicros) => {

@@ -149,6 +149,11 @@ pub(super) fn read_sample(
         sample.skim(&dir, name, limits);
     }
 
+    if sample.columns.is_empty() && !sample.left_out.is_empty() {
+        let detail = format!("none of its columns can be read: {}", sample.warnings.join("; "));
+        return Err(SourceError::invalid(&input.display().to_string(), detail).into());
+    }
+
     sample.mark_optional(format);
     if format != FileFormat::JsonLines
         && sample.tables > 1

@@ -80,7 +80,7 @@ impl OpenFile {
             InputFile::Object(object) => OpenedVersion::Object(object.clone()),
         };
 
-        let content = ContentReader::new(file, dir, &source.columns, &source.optional_columns, name);
+        let content = ContentReader::new(file, dir, Some(source), name);
         let mut file = Self {
             name: name.to_owned(),
             source: source.clone(),

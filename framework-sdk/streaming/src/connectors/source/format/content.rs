@@ -1,7 +1,6 @@
 //! File content: the byte stream that offsets count. It is decompressed, UTF-16 is transcoded to UTF-8, and Parquet is
 //! rendered as JSON Lines. Text in other encodings is left as it is, and decoded record by record.
 
-use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::sync::Mutex;
 
@@ -49,16 +48,16 @@ fn classify_error(error: io::Error) -> io::Error {
 }
 
 impl ContentReader {
+    /// Opens a file of `dir`. Without a `source`, no column of a Parquet file is read.
     pub(crate) fn new(
         file: InputFile,
         dir: &Directory,
-        columns: &[Column],
-        optional: &BTreeSet<String>,
+        source: Option<&Source>,
         name: &str,
     ) -> io::Result<Self> {
         let compression = dir.compression.resolve(name);
         if dir.format_of(name) == FileFormat::Parquet {
-            return open_parquet(file, columns, optional, name);
+            return open_parquet(file, source, name);
         }
 
         let mut content = match compression {
@@ -109,16 +108,11 @@ impl ContentReader {
     }
 }
 
-fn open_parquet(
-    mut file: InputFile,
-    columns: &[Column],
-    optional: &BTreeSet<String>,
-    name: &str,
-) -> io::Result<ContentReader> {
-    let mut columns = columns.to_vec();
+fn open_parquet(mut file: InputFile, source: Option<&Source>, name: &str) -> io::Result<ContentReader> {
+    let mut columns = source.map(|source| source.columns.clone()).unwrap_or_default();
     let partitions = partition_values(name);
     let may_be_absent = |column: &Column| {
-        optional.contains(&column.name)
+        source.is_some_and(|source| source.optional_columns.contains(&column.name))
             || partitions.iter().any(|(key, _)| key.eq_ignore_ascii_case(&column.name))
     };
     if columns.iter().any(may_be_absent) {
@@ -128,7 +122,10 @@ fn open_parquet(
         });
     }
 
-    Ok(ContentReader::from_stream(Box::new(crate::connectors::parquet::open_rows(file, &columns)?)))
+    let rules = source.map(|source| source.notation.rules).unwrap_or_default();
+    Ok(ContentReader::from_stream(Box::new(crate::connectors::parquet::open_rows_under(
+        file, &columns, rules,
+    )?)))
 }
 
 /// Transcodes UTF-16 to UTF-8, including the byte order mark.
@@ -179,8 +176,7 @@ pub(crate) fn open_content(
 ) -> Result<Box<dyn Read + Send>, SourceError> {
     let dir = directory_of(source, name)?;
     let file = dir.location().open_input(name).map_err(SourceError::io(name))?;
-    let mut content = ContentReader::new(file, dir, &source.columns, &source.optional_columns, name)
-        .map_err(SourceError::io(name))?;
+    let mut content = ContentReader::new(file, dir, Some(source), name).map_err(SourceError::io(name))?;
     content.advance(0, offset).map_err(SourceError::io(name))?;
     Ok(Box::new(content))
 }

@@ -78,7 +78,7 @@ pub(crate) fn sniff(dir: &Directory, name: &str, options: SniffOptions) -> Resul
     let mut head = Vec::new();
     dir.location()
         .open_input(name)
-        .and_then(|file| ContentReader::new(file, dir, &[], &BTreeSet::new(), name))
+        .and_then(|file| ContentReader::new(file, dir, None, name))
         .and_then(|content| content.take(max_bytes).read_to_end(&mut head))
         .map_err(SourceError::io(name))?;
 

@@ -195,6 +195,17 @@ pub(super) fn list_output_notes(job: &Job, totals: &Totals, waiting: Option<&Wai
         );
     }
 
+    let has_batch_directories = matches!(job.sink.target, SinkTarget::Files) && job.sink.rolling.is_none();
+    if has_batch_directories
+        && job.output_columns().iter().any(|column| column.name.eq_ignore_ascii_case("batch"))
+    {
+        notes.push(
+            "Spark and DuckDB replace the column `batch` by the number in the directory names `batch=…`; rename it, or \
+             set `sink.roll_age`, which writes no such directories"
+                .to_owned(),
+        );
+    }
+
     let Some(waiting) = waiting else { return notes };
     notes.extend(describe_waiting_rows(waiting));
     if waiting.early_closes > 0 {

@@ -70,14 +70,11 @@ fn count_differences(
     let files = format!("'{directory}/**/*.{format}'");
     let read = match format {
         "parquet" => format!("read_parquet({files})"),
-        // DuckDB's JSON reader takes a number through a double, unless it reads it as text.
-        "jsonl" => {
-            format!("read_json({files}, columns = {{{}}})", types.replace("DECIMAL(38, 6)", "VARCHAR"))
-        }
+        "jsonl" => format!("read_json({files}, columns = {{{types}}})"),
         _ => format!("read_csv({files}, types = {{{types}}}, allow_quoted_nulls = false)"),
     };
 
-    let casts = list(|name, kind| format!("{name}::{kind}::VARCHAR"));
+    let casts = list(|name, kind| format!("{name}::{kind}"));
     let output = format!("SELECT {casts} FROM {read}");
     let input = format!("SELECT {casts} FROM ({expected}) AS expected({})", list(|name, _| name.to_owned()));
     format!(

@@ -45,7 +45,8 @@ async fn run(rest: &str, file: &str, content: &str) -> Result<(String, Vec<Strin
 #[tokio::test]
 async fn every_type_survives_a_chain_of_all_formats() {
     let columns = "columns = [{ name = 'd', type = 'date' }, { name = 't', type = 'time_us' }, \
-                   { name = 'i', type = 'interval' }, { name = 'j', type = 'json' }]\nzone = 'Asia/Tokyo'";
+                   { name = 'i', type = 'interval' }, { name = 'j', type = 'json' }]\n\
+                   zone = 'Asia/Tokyo'\nempty_rows = 'keep'";
     let input = concat!(
         r#"{"d":"9999-12-31","t":"1969-12-31T23:59:59.999999Z","i":"-1 days 02:00:00","#,
         r#""j":{"z":123456789012345678901234567890.10,"a":[null,"\"\n, \u00e9"],"e":{}}}"#,
@@ -78,6 +79,17 @@ async fn a_date_stays_in_its_month_in_the_windows_of_any_zone() {
         assert!(rows.iter().all(|row| row.starts_with(start)), "{output}");
         assert!(rows.len() == 2 && rows[0].ends_with(",2024-03-01,2"), "{output}");
     }
+}
+
+#[tokio::test]
+async fn a_date_stays_in_its_month_in_sql() {
+    let dir = create_input("a.csv", "day,amount\n2024-02-29,10\n2024-03-01,1\n");
+    let keys = "zone = 'Europe/Berlin'\ncolumns = [{ name = 'day', type = 'date' }, { name = 'amount', type = 'int' }]";
+    let text = create_job(dir.path(), "in", "out", "csv", keys).as_toml().to_owned();
+    let sql = "SELECT strftime(day, '%Y-%m') AS month, sum(amount) AS total FROM source GROUP BY 1";
+    let job = Job::from_toml_str(&edit(&text, &[("sql", sql.into())]).unwrap()).unwrap();
+    run_job(&job).await.unwrap();
+    assert_eq!(read_output(&job), "month,total\n2024-02,10\n2024-03,1\n");
 }
 
 #[tokio::test]
@@ -138,4 +150,10 @@ async fn a_log_without_years_crosses_the_new_year() {
     let text = create_job(Path::new("/"), "in", "out", "csv", column).as_toml().to_owned();
     let unbounded = Job::from_toml_str(&edit(&text, &[("source.finite", false.into())]).unwrap());
     assert!(unbounded.unwrap_err().to_string().contains("twelve months"));
+}
+
+#[tokio::test]
+async fn a_column_that_readers_replace_by_the_directory_name_gets_a_note() {
+    let (_, notes) = run("columns = [{ name = 'Batch' }]", "a.csv", "Batch\nlot 7\n").await.unwrap();
+    assert!(notes[0].contains("replace the column `batch`"), "{notes:?}");
 }
