@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::numbers::{DecimalMark, find_version};
+use super::numbers::{DecimalMark, Versions, detect_versions};
 use super::quote;
 use super::sample::{FieldKind, InputSample, SampledColumn};
 use super::times::{TimeSpelling, choose_time_type, infer_spelling, is_finer_than_us, suggest_epoch_format};
@@ -28,6 +28,8 @@ pub(super) struct InferredColumn {
     pub(super) time_format: Option<String>,
     /// Only some files have the column.
     pub(super) is_optional: bool,
+    /// A later value of this decimal column may be a version such as `1.10`.
+    pub(super) may_be_version: bool,
     pub(super) example: String,
     /// The `format` that would read this integer column as a time.
     pub(super) epoch_format: Option<&'static str>,
@@ -50,9 +52,15 @@ pub(super) fn infer_schema(sample: &InputSample) -> InferredSchema {
             time_format: None,
             is_optional: column.is_optional,
             example: format!("{:.40}", values.first().unwrap_or(&"")),
+            may_be_version: false,
             epoch_format: None,
         };
 
+        let versions = if column.kind == FieldKind::Untyped {
+            detect_versions(&column.name, &values)
+        } else {
+            Versions::No
+        };
         let is_bool = |value: &&str| matches!(*value, "true" | "True" | "TRUE" | "false" | "False" | "FALSE");
         let kind = match column.kind {
             FieldKind::Typed(kind)
@@ -96,9 +104,8 @@ pub(super) fn infer_schema(sample: &InputSample) -> InferredSchema {
             FieldKind::Number => DecimalMark::Point.infer_type(&values),
             // Text would put them in quotes.
             FieldKind::JsonLiteral => infer_json_number(&values).or(Some(Type::Json)),
-            FieldKind::Untyped if find_version(&column.name, &values).is_some() => {
+            FieldKind::Untyped if let Versions::Likely(version) = versions => {
                 let name = &column.name;
-                let version = find_version(name, &values).unwrap_or_default();
                 schema.warnings.push(format!(
                     "`{name}` stays text, because {version} looks like a version; if it is a number, give it \
                      type = \"decimal\""
@@ -117,6 +124,7 @@ pub(super) fn infer_schema(sample: &InputSample) -> InferredSchema {
         if inferred.kind == Type::Int && !values.is_empty() {
             inferred.epoch_format = suggest_epoch_format(&column.name, &values);
         }
+        inferred.may_be_version = inferred.kind == Type::Decimal && versions == Versions::Possible;
         schema.columns.push(inferred);
     }
 
@@ -149,7 +157,8 @@ fn describe_outlier(name: &str, values: &[&str]) -> Option<String> {
 /// Returns the mark that some column requires. The point wins if both are required.
 fn infer_decimal_mark(columns: &[SampledColumn]) -> Option<DecimalMark> {
     let untyped = columns.iter().filter(|column| column.kind == FieldKind::Untyped).filter_map(|column| {
-        Some(present_values(column)).filter(|values| find_version(&column.name, values).is_none())
+        Some(present_values(column))
+            .filter(|values| !matches!(detect_versions(&column.name, values), Versions::Likely(_)))
     });
     let mut mark = None;
     for values in untyped.filter(|values| values.iter().any(|value| value.contains(['.', ',']))) {

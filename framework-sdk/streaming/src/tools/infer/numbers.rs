@@ -1,34 +1,60 @@
 //! Inference of number types and of the decimal mark.
 
-use crate::connectors::source::format::drift::{MAX_FLOAT_DIGITS, VersionEvidence, split_words};
+use crate::connectors::source::format::drift::{MAX_FLOAT_DIGITS, is_padded};
 use crate::language::value::Type;
 
 /// The last word in the name of a column whose numbers have parts, not a fraction.
 const VERSION_WORDS: [&str; 10] =
     ["version", "ver", "release", "revision", "rev", "firmware", "build", "section", "chapter", "clause"];
+/// The words in the name of a column that holds no versions.
+const QUANTITY_WORDS: [&str; 12] = [
+    "amount", "price", "cost", "total", "sum", "fee", "tax", "rate", "balance", "revenue", "value", "weight",
+];
 
-/// Returns one of the `values` if they are version numbers, of which `1.10` differs from `1.1`.
-pub(super) fn find_version<'v>(name: &str, values: &[&'v str]) -> Option<&'v str> {
+/// Whether the numbers of a column are versions, of which `1.10` differs from `1.1`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Versions<'v> {
+    No,
+    /// None has a zero to lose, but the next one may be `1.10`.
+    Possible,
+    /// With an example.
+    Likely(&'v str),
+}
+
+/// Programs write numbers with a fixed number of places or with as few as possible, so `1.9` beside `1.10` is a version.
+pub(super) fn detect_versions<'v>(name: &str, values: &[&'v str]) -> Versions<'v> {
     let is_part = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+    let Some(example) = values.iter().copied().find(|value| value.contains('.')) else { return Versions::No };
     if !values.iter().all(|value| value.splitn(2, '.').all(is_part)) {
-        return None;
+        return Versions::No;
     }
 
-    let mut evidence = VersionEvidence::new(name);
-    let mut padded = None;
-    for value in values {
-        if evidence.add(value) {
-            padded.get_or_insert(*value);
-        }
-    }
-
+    let padded = values.iter().copied().find(|value| is_padded(value));
     let words = split_words(name);
     let last_word = words.iter().rfind(|word| !matches!(word.as_str(), "" | "no" | "number"));
-    let is_named = last_word.is_some_and(|word| VERSION_WORDS.contains(&word.as_str()));
-    if !is_named && !evidence.is_version() {
-        return None;
+    if last_word.is_some_and(|word| VERSION_WORDS.contains(&word.as_str())) {
+        return Versions::Likely(padded.unwrap_or(example));
     }
-    padded.or_else(|| values.iter().copied().find(|value| value.contains('.')))
+
+    let fractions = || values.iter().filter_map(|value| Some(value.split_once('.')?.1));
+    let is_quantity = words.iter().any(|word| QUANTITY_WORDS.contains(&word.as_str()))
+        || fractions().any(|fraction| fraction.len() > 1 && fraction.starts_with('0'));
+    if is_quantity || fractions().all(|fraction| fraction.len() > 1) {
+        return Versions::No;
+    }
+    padded.map_or(Versions::Possible, Versions::Likely)
+}
+
+/// Splits a name such as `appVersion` or `unit_price` into its words, in lower case.
+fn split_words(name: &str) -> Vec<String> {
+    let mut spaced = String::new();
+    for character in name.chars() {
+        if character.is_uppercase() && spaced.ends_with(char::is_lowercase) {
+            spaced.push(' ');
+        }
+        spaced.push(character);
+    }
+    spaced.split(|character: char| !character.is_alphabetic()).map(str::to_lowercase).collect()
 }
 
 /// The character before the fraction. The other one can separate thousands.

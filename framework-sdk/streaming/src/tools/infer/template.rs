@@ -11,6 +11,8 @@ use crate::language::value::Type;
 /// More would take a wide table beyond the size limit of a job file.
 const MAX_COMMENTED_WARNINGS: usize = 20;
 const MAX_COMMENTED_COLUMNS: usize = 64;
+pub(super) const DETECT_DRIFT: &str =
+    "detect_drift = true  # report columns and values that the sample did not show";
 
 pub(super) fn render_job(name: &str, base: &Path, sample: &InputSample, schema: &InferredSchema) -> String {
     let path = sample.dir.strip_prefix(base).unwrap_or(&sample.dir).to_string_lossy();
@@ -23,14 +25,7 @@ pub(super) fn render_job(name: &str, base: &Path, sample: &InputSample, schema: 
     }
     columns.push_str(&render_columns(&schema.columns));
 
-    let left_out: Vec<String> =
-        sample.left_out.iter().take(MAX_COMMENTED_COLUMNS).map(|name| quote(name)).collect();
-    let ignored = if left_out.is_empty() {
-        String::new()
-    } else {
-        format!("ignored_columns = [{}]\n", left_out.join(", "))
-    };
-
+    let drift = render_drift_keys(sample, schema);
     let records = sample.records;
     let steps = render_next_steps(&schema.columns);
     format!(
@@ -42,8 +37,7 @@ name = "{name}"
 kind = "files"
 path = {path}
 {keys}finite = true  # false keeps watching for new files and new lines
-detect_drift = true  # report columns and values that the sample did not show
-{ignored}on_bad_record = "fail"  # or "skip", or "dead_letter" to set them aside
+{drift}on_bad_record = "fail"  # or "skip", or "dead_letter" to set them aside
 
 # The types are inferred from {records} records. There are text, int, decimal, float, bool, date, time, time_us,
 # interval and json.
@@ -59,6 +53,25 @@ format = "csv"  # or "tsv", "jsonl", "parquet"
 #roll_age = "10m"
 "#
     )
+}
+
+fn render_drift_keys(sample: &InputSample, schema: &InferredSchema) -> String {
+    let mut text = DETECT_DRIFT.to_owned() + "\n";
+    let left_out: Vec<_> =
+        sample.left_out.iter().take(MAX_COMMENTED_COLUMNS).map(|name| quote(name)).collect();
+    if !left_out.is_empty() {
+        text.push_str(&format!("ignored_columns = [{}]\n", left_out.join(", ")));
+    }
+
+    let versions = schema.columns.iter().filter(|column| column.may_be_version);
+    let watched: Vec<_> = versions.map(|column| quote(&column.name)).collect();
+    if !watched.is_empty() {
+        text.push_str(&format!(
+            "watch_zeros = [{}]  # report a value such as 1.10, which becomes 1.1\n",
+            watched.join(", ")
+        ));
+    }
+    text
 }
 
 pub(super) fn render_columns(columns: &[InferredColumn]) -> String {

@@ -186,7 +186,7 @@ async fn a_job_reports_what_its_sample_missed() {
             b"id,v\n02134,1\n",
             &["failed", "line 2 of b.csv", "`id`: `02134`", "type = \"text\""],
         ),
-        (csv, "in/b.csv", b"id,v\n2,1.9\n3,1.10\n", &["`v` (line 3 of b.csv)", "type = \"text\""]),
+        (csv, "in/b.csv", b"id,v\n2,1.11\n3,1.10\n", &["`v` (line 3 of b.csv)", "type = \"text\""]),
         (csv, "in/day=1/b.csv", b"id,v\n2,1\n", &["`day` (line 2 of day=1/b.csv)"]),
         (json, "in/b.jsonl", b"{\"id\":2,\"coupon\":null}\n", &[]),
         (

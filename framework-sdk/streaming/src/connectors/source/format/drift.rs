@@ -14,8 +14,7 @@ use super::name::partition_values;
 use super::sample::list_members;
 use crate::connectors::parquet::read_schema;
 use crate::connectors::source::SourceError;
-use crate::language::job::{FileFormat, Source};
-use crate::language::value::number::Separators;
+use crate::language::job::{DriftCheck, FileFormat, Source};
 use crate::language::value::{Type, Value};
 use crate::storage::register::{DriftFinding, DriftKind, MAX_DRIFT_FINDINGS};
 
@@ -23,9 +22,6 @@ use crate::storage::register::{DriftFinding, DriftKind, MAX_DRIFT_FINDINGS};
 pub(crate) const MAX_FLOAT_DIGITS: usize = 17;
 /// Maximum length of a column's name in a finding, in characters.
 const MAX_NAME_CHARS: usize = 128;
-const QUANTITY_WORDS: [&str; 12] = [
-    "amount", "price", "cost", "total", "sum", "fee", "tax", "rate", "balance", "revenue", "value", "weight",
-];
 
 /// Returns whether `value` would not be the same to a reader as `text`, from which it was parsed.
 fn loses_spelling(text: &str, value: &Value) -> bool {
@@ -62,59 +58,19 @@ fn is_rounded(text: &str, value: &Value) -> bool {
     mantissa.trim_matches(['-', '0', '.', ',']).bytes().filter(u8::is_ascii_digit).count() > MAX_FLOAT_DIGITS
 }
 
-/// Splits a name such as `appVersion` or `unit_price` into its words, in lower case.
-pub(crate) fn split_words(name: &str) -> Vec<String> {
-    let mut spaced = String::new();
-    for character in name.chars() {
-        if character.is_uppercase() && spaced.ends_with(char::is_lowercase) {
-            spaced.push(' ');
-        }
-        spaced.push(character);
-    }
-    spaced.split(|character: char| !character.is_alphabetic()).map(str::to_lowercase).collect()
-}
-
-/// Recognizes version numbers among decimals. Programs write numbers with a fixed number of places or with as few as
-/// possible, so they do not write both `1.9` and `1.10`.
-#[derive(Clone, Default)]
-pub(crate) struct VersionEvidence {
-    has_short: bool,
-    has_padded: bool,
-    is_refuted: bool,
-}
-
-impl VersionEvidence {
-    pub(crate) fn new(column: &str) -> Self {
-        let is_quantity = split_words(column).iter().any(|word| QUANTITY_WORDS.contains(&word.as_str()));
-        Self { is_refuted: is_quantity, ..Self::default() }
-    }
-
-    /// Adds a value, and returns whether it is one like `1.10`.
-    pub(crate) fn add(&mut self, text: &str) -> bool {
-        let fraction = text.trim().split_once('.').map_or("", |(_, fraction)| fraction);
-        self.is_refuted |=
-            text.starts_with('-') || text.contains(',') || matches!(fraction.as_bytes(), [b'0', _, ..]);
-        self.has_short |= fraction.len() == 1;
-
-        let is_padded = fraction.len() > 1 && fraction.ends_with('0');
-        self.has_padded |= is_padded;
-        is_padded
-    }
-
-    pub(crate) fn is_version(&self) -> bool {
-        self.has_short && self.has_padded && !self.is_refuted
-    }
+/// Recognizes a number such as `1.10`, which as a version differs from `1.1`.
+pub(crate) fn is_padded(text: &str) -> bool {
+    text.split_once('.').is_some_and(|(_, fraction)| matches!(fraction.as_bytes(), [b'1'..=b'9', .., b'0']))
 }
 
 /// Looks for drift in the records of one range.
 pub(crate) struct DriftDetector<'a> {
     source: &'a Source,
+    keys: &'a DriftCheck,
     file: &'a str,
     /// The offset of the current record.
     pub(crate) offset: u64,
     declared: BTreeSet<&'a str>,
-    /// For each column, with the offset of its first value like `1.10`.
-    versions: Vec<(VersionEvidence, Option<u64>)>,
     /// The fields that no column reads and that have had no value, by number and name. `None` before the first record.
     unread_fields: Option<Vec<(usize, String)>>,
     findings: Vec<DriftFinding>,
@@ -123,17 +79,14 @@ pub(crate) struct DriftDetector<'a> {
 impl<'a> DriftDetector<'a> {
     /// Returns `None` if the job does not look for drift.
     pub(crate) fn new(source: &'a Source, file: &'a str) -> Option<Self> {
-        let ignored = source.drift.as_ref()?.ignored_columns.iter().map(String::as_str);
+        let keys = source.drift.as_ref()?;
+        let ignored = keys.ignored_columns.iter().map(String::as_str);
         Some(Self {
             source,
+            keys,
             file,
             offset: 0,
             declared: source.columns.iter().map(|column| column.name.as_str()).chain(ignored).collect(),
-            versions: source
-                .columns
-                .iter()
-                .map(|column| (VersionEvidence::new(&column.name), None))
-                .collect(),
             unread_fields: None,
             findings: Vec::new(),
         })
@@ -141,11 +94,12 @@ impl<'a> DriftDetector<'a> {
 
     /// Checks the value of column `index`, which was parsed from the untyped field `text`.
     fn check_field(&mut self, index: usize, text: &str, value: &Value) -> Result<(), FormatError> {
-        if matches!(value, Value::Decimal(_)) && self.source.notation.separators == Separators::default() {
-            let (evidence, first_offset) = &mut self.versions[index];
-            if evidence.add(text) {
-                first_offset.get_or_insert(self.offset);
-            }
+        let column = &self.source.columns[index].name;
+        if matches!(value, Value::Decimal(_))
+            && is_padded(text.trim())
+            && self.keys.watch_zeros.contains(column)
+        {
+            self.add(DriftKind::Respelled, column);
         }
         self.check_spelling(index, text, value)
     }
@@ -221,7 +175,7 @@ impl<'a> DriftDetector<'a> {
     }
 
     fn add_unread(&mut self, name: &str) {
-        if !self.source.drift.as_ref().is_some_and(|drift| drift.ignored_columns.contains(name)) {
+        if !self.keys.ignored_columns.contains(name) {
             self.add(DriftKind::UndeclaredColumn, name);
         }
     }
@@ -290,19 +244,7 @@ impl<'a> DriftDetector<'a> {
     }
 
     /// Adds the findings to `all`, unless they are there.
-    pub(crate) fn finish(mut self, all: &mut Vec<DriftFinding>) {
-        let source = self.source;
-        for (column, (evidence, first_offset)) in
-            source.columns.iter().zip(std::mem::take(&mut self.versions))
-        {
-            if let Some(offset) = first_offset
-                && evidence.is_version()
-            {
-                self.offset = offset;
-                self.add(DriftKind::Respelled, &column.name);
-            }
-        }
-
+    pub(crate) fn finish(self, all: &mut Vec<DriftFinding>) {
         for finding in self.findings {
             finding.add_to(all);
         }

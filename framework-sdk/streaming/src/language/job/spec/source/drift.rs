@@ -14,6 +14,8 @@ use crate::language::job::parse::validate::MAX_COLUMNS;
 pub struct DriftCheck {
     /// Columns of the input that are known, and not read.
     pub(crate) ignored_columns: BTreeSet<String>,
+    /// The decimal columns in which a value such as `1.10` is reported, since it may be a version.
+    pub(crate) watch_zeros: BTreeSet<String>,
 }
 
 impl DriftCheck {
@@ -23,7 +25,9 @@ impl DriftCheck {
         }
 
         let is_enabled = section.boolean("detect_drift", false);
-        let ignored = section.texts("ignored_columns", MAX_COLUMNS).unwrap_or_default();
-        is_enabled.then(|| Self { ignored_columns: ignored.into_iter().collect() })
+        let mut read_names = |key| section.texts(key, MAX_COLUMNS).into_iter().flatten().collect();
+        let keys =
+            Self { ignored_columns: read_names("ignored_columns"), watch_zeros: read_names("watch_zeros") };
+        is_enabled.then_some(keys)
     }
 }
