@@ -38,7 +38,7 @@ pub use runtime::program::{IntoRecords, Program};
 pub use runtime::{driver, executor, receiver, savepoint};
 pub use storage::state::StateError;
 pub use storage::{Disk, FileFault, FileRef, register};
-pub use tools::{checkpoint, infer, local, submit};
+pub use tools::{change, checkpoint, infer, local, submit};
 
 // Names from release 0.1.0.
 #[deprecated(note = "renamed to `IntoRecords`")]

@@ -271,7 +271,7 @@ fn the_plan_reports_the_guarantee_of_a_job() -> anyhow::Result<()> {
         let path = dir.path().join("job.toml");
         fs::write(&path, job.as_toml())?;
         let output = std::process::Command::new(crate::TEPUI)
-            .args(["stream", "plan", "--output", format])
+            .args(["stream", "plan", "--offline", "--output", format])
             .arg(path)
             .output()?;
         anyhow::ensure!(output.status.success(), "{output:?}");

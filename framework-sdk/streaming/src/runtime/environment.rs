@@ -12,7 +12,7 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
 use tracing::warn;
 
-use crate::language::job::Job;
+use crate::language::job::{Job, Signature};
 use crate::runtime::savepoint::SavepointUpload;
 use crate::storage::backends::cluster::ClusterAccess;
 
@@ -22,6 +22,8 @@ pub(crate) const JOB: &str = "TEPUI_JOB";
 pub(crate) const SAVEPOINT: &str = "TEPUI_SAVEPOINT";
 /// SHA-256 of that savepoint's manifest, if the savepoint was uploaded to the masters.
 pub(crate) const SAVEPOINT_UPLOAD: &str = "TEPUI_SAVEPOINT_UPLOAD";
+/// The signature of the job that built the position, as JSON, if a release wrote the register.
+pub(crate) const PREVIOUS_SIGNATURE: &str = "TEPUI_PREVIOUS_SIGNATURE";
 /// If set, the driver only publishes committed output and runs no batch.
 pub(crate) const PUBLISH_ONLY: &str = "TEPUI_RESTS";
 /// Set by a driver that requires TLS from its executors. An executor's own CA says nothing about its driver, which may
@@ -57,6 +59,8 @@ pub(crate) struct DriverOptions {
     pub(crate) savepoint: Option<PathBuf>,
     /// The source of the savepoint's files that this host lacks.
     pub(crate) savepoint_upload: Option<SavepointUpload>,
+    /// Stands in for the signature that the register of a release lacks.
+    pub(crate) previous_signature: Option<Signature>,
     /// Publish-only mode: publish committed output, then exit.
     pub(crate) publish_only: bool,
     /// A note about this driver, for the job's status.
@@ -71,6 +75,9 @@ pub(crate) fn driver_options() -> DriverOptions {
     DriverOptions {
         savepoint_upload: upload.map(|(manifest_sha256, driver)| SavepointUpload { manifest_sha256, driver }),
         savepoint: std::env::var_os(SAVEPOINT).map(PathBuf::from),
+        previous_signature: std::env::var(PREVIOUS_SIGNATURE)
+            .ok()
+            .and_then(|text| serde_json::from_str(&text).ok()),
         publish_only: std::env::var_os(PUBLISH_ONLY).is_some(),
         ..DriverOptions::default()
     }

@@ -79,8 +79,10 @@ impl DeadLetterFiles {
             let prefix = format!("{}-{}", job.name, names::batch_prefix(batch));
             files.in_store.retain(|name, _| !name.starts_with(&prefix));
         }
-        files.in_store.retain(|name, _| committed.contains(name));
-        files.in_dir.retain(|name| committed.contains(name));
+        let counts =
+            |name: &String| committed.contains(name) && !register.revisions.supersedes(&job.name, name);
+        files.in_store.retain(|name, _| counts(name));
+        files.in_dir.retain(counts);
         Ok(files)
     }
 

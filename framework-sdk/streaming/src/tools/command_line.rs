@@ -21,8 +21,8 @@ use crate::runtime::executor::executor_main;
 use crate::runtime::program::{Program, binary};
 use crate::tools::infer::check_input;
 use crate::tools::submit::{
-    attach_files, attach_savepoint, check_savepoint, check_storage, driver_spec, ensure_resumable,
-    find_previous, inherit_default_resources, inherit_memory, inherit_savepoint, list_sharing_warnings,
+    attach_files, attach_savepoint, check_savepoint, check_storage, driver_spec, find_previous,
+    inherit_default_resources, inherit_memory, inherit_savepoint, list_sharing_warnings, prepare_change,
     upload_program,
 };
 
@@ -176,7 +176,9 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
 
     let client = client()?;
     crate::tools::submit::apply_defaults(&client, &mut spec).await?;
-    ensure_resumable(&client, &spec).await?;
+    for note in Box::pin(prepare_change(&client, &mut spec)).await? {
+        print_stderr(&format!("note: {note}"));
+    }
 
     let previous = find_previous(&client, name).await?.and_then(|job| job.binary);
     if args.upload_binary || (!names_binary && previous.is_some_and(|uri| uri.starts_with(URI_PREFIX))) {

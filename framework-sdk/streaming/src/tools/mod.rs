@@ -4,10 +4,12 @@
 //! infer/            sample files → job file
 //! local/            the engine in one process
 //! submit.rs         job → driver specification
+//! change.rs         what a changed job file keeps of a position
 //! checkpoint.rs     an operator's access to dead letters and stored files
 //! command_line.rs   the command line of a program with user-defined functions
 //! ```
 
+pub mod change;
 pub mod checkpoint;
 mod command_line;
 pub mod infer;

@@ -1,6 +1,7 @@
 //! Job submission: converts between a validated job and the driver specification that the masters supervise, and runs
 //! the pre-submit checks.
 
+mod change;
 mod defaults;
 mod files;
 mod storage;
@@ -12,6 +13,7 @@ use tepui_proto::final_exit;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
 
+pub use self::change::{ensure_resumable, prepare_change};
 pub use self::defaults::{SubmitterDefaults, apply_defaults, find_defaults};
 pub use self::files::attach_files;
 pub(crate) use self::files::{find_previous, upload_program};
@@ -162,32 +164,6 @@ pub async fn inherit_memory(client: &Client, spec: &mut DriverSpec) -> anyhow::R
         memory::inherit(spec, &previous, job.driver_max_mem_mib);
     }
     Ok(())
-}
-
-/// Checks that the job in `spec` can resume from its position, if it has one. Its driver checks this too, but only
-/// after replacing a working driver.
-///
-/// # Errors
-/// If the job's topology is incompatible with its state, or no leading master responds.
-pub async fn ensure_resumable(client: &Client, spec: &DriverSpec) -> anyhow::Result<()> {
-    let Some(job) = job_of(spec)? else { return Ok(()) };
-    let name = &job.name;
-    let position = client.state_get(name, REGISTER_KEY).await.context("look up the job's position")?;
-    let register: serde_json::Value = serde_json::from_slice(position.value()).unwrap_or_default();
-    let Some(hash) = register["topology_hash"].as_str().filter(|hash| !job.can_resume(hash)) else {
-        return Ok(());
-    };
-
-    let drivers = client.get_drivers(Some(name)).await.context("look up the driver")?;
-    let before = drivers.first().and_then(|driver| job_of(driver.spec.as_ref()?).ok()?);
-    let keys = before
-        .filter(|before| before.can_resume(hash))
-        .map(|before| format!(" in `{}`", before.differences(&job).join("`, `")));
-    anyhow::bail!(
-        "{name} was not changed: its state comes from a job file that differs{}; \
-         to start from scratch, give the job another `name` and its own directories",
-        keys.unwrap_or_default()
-    )
 }
 
 async fn has_position(client: &Client, name: &str) -> anyhow::Result<bool> {

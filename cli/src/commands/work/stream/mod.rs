@@ -30,7 +30,7 @@ enum StreamCommand {
     Init(init::InitArgs),
     /// Run a stream in this process, without a cluster, and preview its output. An interrupted run resumes.
     Run(run::RunArgs),
-    /// Show the steps of a stream and its delivery guarantee. Contacts no cluster.
+    /// Show the steps of a stream, its delivery guarantee, and what it keeps of an earlier position. Changes nothing.
     Plan(plan::PlanArgs),
     /// Run a stream on a cluster. Unlike `tepui job run`, it takes savepoints, uploads and driver settings.
     Submit(Box<submit::StreamSubmitArgs>),
@@ -56,7 +56,7 @@ pub async fn run(args: StreamArgs) -> anyhow::Result<ExitCode> {
     match args.command {
         StreamCommand::Init(args) => init::run(&args),
         StreamCommand::Run(args) => Box::pin(run::run(args)).await,
-        StreamCommand::Plan(args) => plan::run(&args),
+        StreamCommand::Plan(args) => Box::pin(plan::run(&args)).await,
         StreamCommand::Submit(args) => submit::run(&args).await,
         StreamCommand::Status(args) => status::run(args).await,
         StreamCommand::Savepoint(args) => savepoint::run(args).await,

@@ -12,6 +12,7 @@ use serde::Serialize;
 use tepui_proto::stream_status::{StreamStatus, StreamTotals};
 use tepui_std_ext::duration::format_duration_ms;
 use tepui_streaming::Job;
+use tepui_streaming::change::ChangePlan;
 use tepui_streaming::driver::EngineError;
 use tepui_streaming::infer::escape_controls;
 use tepui_streaming::job::{OnBadRecord, SinkTarget};
@@ -78,12 +79,28 @@ pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
 
     let prints_rows = matches!(job.sink.target, SinkTarget::Stdout);
     let mut signals = ShutdownSignals::listen().context("install the signal handlers")?;
-    let run = LocalRun::open(&job, if prints_rows { 0 } else { args.preview.into() })?;
+    // An unreadable position is reported when the run is opened.
+    let change = ChangePlan::against_local_run(&job).ok().flatten();
+    let run = match (LocalRun::open(&job, if prints_rows { 0 } else { args.preview.into() }), &change) {
+        (Err(LocalRunError::JobChanged), Some(change)) => {
+            anyhow::bail!(
+                "the job differs from its last run in {}",
+                escape_controls(&change.describe_refusal())
+            )
+        }
+        (run, _) => run?,
+    };
 
     let before = run.progress().status;
     let resumed = before.committed.batch > 0;
     if resumed && !before.finished {
         print_status(&format!("{name} resumes after {}", format_count(before.totals.records, "record")));
+    }
+    if let Some(change) = change.filter(|change| change.accepted && !change.changes.is_empty()) {
+        print_status(&format!("from there on, it runs with the changed {}", change.changes.join(", ")));
+        for note in &change.notes {
+            print_status(&format!("note: {}", escape_controls(note)));
+        }
     }
     if !job.source.finite && !before.finished {
         print_status(&format!("{name} keeps reading new input; press Ctrl-C to stop it"));

@@ -9,12 +9,12 @@ use tepui_proto::stream_status::{REGISTER_KEY, StreamStatus};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::DriverSpec;
 use tepui_streaming::Job;
-use tepui_streaming::infer::check_input;
+use tepui_streaming::infer::{check_input, escape_controls};
 use tepui_streaming::job::Input;
 use tepui_streaming::local::ensure_no_local_run;
 use tepui_streaming::submit::{
     apply_defaults, attach_files, attach_savepoint, check_savepoint, check_storage, driver_spec,
-    ensure_resumable, inherit_default_resources, inherit_memory, inherit_savepoint, list_sharing_warnings,
+    inherit_default_resources, inherit_memory, inherit_savepoint, list_sharing_warnings, prepare_change,
 };
 
 use super::savepoint;
@@ -117,7 +117,9 @@ pub(crate) async fn prepare(
 
     flags.apply(&mut spec)?;
     apply_defaults(&client, &mut spec).await?;
-    ensure_resumable(&client, &spec).await?;
+    for note in Box::pin(prepare_change(&client, &mut spec)).await? {
+        print_status(&format!("note: {}", escape_controls(&note)));
+    }
 
     for message in Box::pin(attach_files(&client, &mut spec, local_files, !flags.clear_files)).await? {
         print_status(&message);

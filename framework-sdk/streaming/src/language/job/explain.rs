@@ -95,7 +95,7 @@ impl Job {
     }
 
     /// Returns the name and the description of the operator at `index`.
-    fn describe_operator(&self, index: usize, operator: &Operator) -> (&'static str, String) {
+    pub(super) fn describe_operator(&self, index: usize, operator: &Operator) -> (&'static str, String) {
         match operator {
             Operator::Filter(_) => ("filter", self.operator_text(index, "filter")),
             Operator::Map(column, _) => {
@@ -140,7 +140,7 @@ impl Job {
     }
 
     /// Returns an operator's expression as written in the job file.
-    fn operator_text(&self, index: usize, key: &str) -> String {
+    pub(super) fn operator_text(&self, index: usize, key: &str) -> String {
         self.text_of(|job| job.get("operators")?.get(index)?.get(key))
     }
 
@@ -211,12 +211,12 @@ fn describe_cluster(cluster: &KafkaCluster) -> String {
     format!("brokers {}{tls}{certificate}{oauth}", cluster.brokers)
 }
 
-fn describe_columns(columns: &[Column]) -> String {
+pub(super) fn describe_columns(columns: &[Column]) -> String {
     let each = columns.iter().map(|column| format!("{} {}", column.name, column.kind));
     each.collect::<Vec<_>>().join(", ")
 }
 
-fn describe_window(aggregate: &Aggregate, writes_final_rows: bool) -> String {
+pub(super) fn describe_window(aggregate: &Aggregate, writes_final_rows: bool) -> String {
     let time = format_millis;
     let shift = |offset_ms: i64| match offset_ms {
         0 => String::new(),
@@ -280,7 +280,7 @@ fn describe_sink(sink: &Sink) -> String {
     }
 }
 
-fn format_millis(ms: i64) -> String {
+pub(super) fn format_millis(ms: i64) -> String {
     format!("{}{}", if ms < 0 { "-" } else { "" }, DurationStyle::Exact.format_ms(ms.unsigned_abs()))
 }
 

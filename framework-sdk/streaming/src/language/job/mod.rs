@@ -20,6 +20,8 @@
 //! file.rs      the text of a job file, in any Unicode encoding
 //! rules.rs     the version of the rules by which a job computes
 //! topology.rs  the hash of the settings that committed state depends on
+//! signature/   those settings by their meaning, and the changes that they allow
+//! revisions.rs the batches that were planned before a change
 //! explain.rs   the human-readable plan
 //! error.rs     validation errors
 //!
@@ -32,7 +34,9 @@ mod explain;
 pub(crate) mod expr;
 mod file;
 mod parse;
+mod revisions;
 mod rules;
+pub(crate) mod signature;
 mod spec;
 #[cfg(test)]
 mod tests;
@@ -48,7 +52,10 @@ pub use file::read_job_text;
 pub use parse::edit::edit;
 pub use parse::inputs::Inputs;
 pub(crate) use parse::validate::{MAX_BATCH_RECORDS, MAX_COLUMNS};
+pub(crate) use revisions::Revisions;
 pub(crate) use rules::Rules;
+pub use signature::Conflict;
+pub(crate) use signature::Signature;
 pub(crate) use spec::artifact::JobArtifact;
 pub use spec::bucket::BucketAccess;
 pub(crate) use spec::bucket::{BucketConfig, BucketUse, is_valid_segment};

@@ -35,7 +35,7 @@ use super::expr::term::Term;
 use super::parse::validate;
 use super::{
     Call, Checkpoint, FunctionRegistry, Guarantee, Input, JobError, Join, OnBadRecord, OnLate, RestartPolicy,
-    Rules, Sink, SinkTarget, Source, Split, edit, topology,
+    Revisions, Rules, Sink, SinkTarget, Source, Split, edit, topology,
 };
 use crate::language::digest::hex_sha256;
 use crate::language::value::{Column, Type};
@@ -81,6 +81,10 @@ pub struct Job {
     pub(crate) wal_client: shared_client::SharedClient,
     /// The current rules after parsing. Drivers and executors replace them with those of the job's position.
     pub(crate) rules: Rules,
+    /// The job file sets `rules`, so it must not continue under older ones.
+    pub(crate) adopts_rules: bool,
+    /// Empty after parsing. Drivers and executors take them from the register.
+    pub(crate) revisions: Revisions,
     /// The TOML source. It is passed to drivers and executors, which validate it again.
     pub(crate) text: String,
 }
@@ -206,7 +210,7 @@ impl Job {
     }
 
     /// Returns the topology hash, which covers everything that determines the meaning of committed state. A driver
-    /// rejects a register written under a different hash.
+    /// continues a register with a different hash only if the position and the state keep their meaning.
     ///
     /// Batch sizes, executors and bad-record handling may change freely. So may directories, provided their contents
     /// move too: the source files, the state, and the published output of the last batch.
@@ -217,11 +221,6 @@ impl Job {
     /// Returns whether this job can resume from state written under `topology_hash`.
     pub(crate) fn can_resume(&self, topology_hash: &str) -> bool {
         topology::is_compatible(self, topology_hash)
-    }
-
-    /// Returns the job file keys that make the state of the two jobs incompatible.
-    pub(crate) fn differences(&self, other: &Self) -> Vec<&'static str> {
-        topology::differences(self, other)
     }
 
     /// Returns a hash of the job file's exact text. An executor accepts a driver with the same hash.

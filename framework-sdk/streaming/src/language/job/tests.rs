@@ -256,18 +256,15 @@ fn stateful_settings_are_part_of_the_topology_and_the_plan() {
             "deduplicate",
             "each seq within 2 h",
         ),
-        (
-            "window = { size = '1 week', zone = '?' }",
-            ["UTC", "Asia/Tokyo"],
-            "window.zone",
-            "7 d in Asia/Tokyo",
-        ),
+        ("window = { size = '1 week', zone = '?' }", ["UTC", "Asia/Tokyo"], "window", "7 d in Asia/Tokyo"),
         ("window.size = '?'", ["1 month", "1 year"], "window", "12 months in UTC"),
         ("window = { size = '1 day', offset = '?' }", ["8h", "-8h"], "window", "1 d, shifted by -8 h"),
     ] {
         let [old, new] =
             [old, new].map(|value| Job::from_toml_str(&generator_job(&keys.replace('?', value))).unwrap());
-        assert_eq!(old.differences(&new), [key]);
+        assert_ne!(old.topology_hash(), new.topology_hash(), "{key}");
+        let conflicts = super::Signature::of(&old).find_conflicts(&super::Signature::of(&new), true);
+        assert!(matches!(&conflicts[..], [only] if only.key.starts_with(key)), "{conflicts:?}");
         assert!(new.steps().iter().any(|found| found.text.contains(step)), "{:?}", new.steps());
     }
 }

@@ -1,6 +1,11 @@
 //! The topology hash: a fingerprint of the job settings that determine the meaning of committed state.
+//!
+//! Equal hashes need no further check. Otherwise the signatures decide whether one job can continue the other.
+
+use std::collections::BTreeMap;
 
 use serde::Serialize;
+use serde_json::value::RawValue;
 
 use super::spec::*;
 use super::{Generator, Input, Missing, OnBadRecord, SinkFormat, SinkTarget, Taken, TimeFormat};
@@ -73,35 +78,22 @@ pub(super) fn is_compatible(job: &Job, hash: &str) -> bool {
         .any(|policy| hash_with(job, policy) == hash)
 }
 
-/// Returns the job file keys that make the state of the two jobs incompatible.
-pub(super) fn differences(left: &Job, right: &Job) -> Vec<&'static str> {
-    let parts = |job: &Job| -> serde_json::Value {
-        serde_json::from_slice(&serialize(job, OnBadRecord::Fail)).unwrap_or_default()
-    };
-    let left = parts(left);
-    let right = parts(right);
-    KEYS.iter().filter(|(part, _)| left.get(part) != right.get(part)).map(|(_, key)| *key).collect()
+/// Returns the JSON of each field of the topology that is set.
+pub(super) fn list_parts(job: &Job) -> BTreeMap<String, Box<RawValue>> {
+    serde_json::from_slice(&serialize(job, OnBadRecord::Fail)).unwrap_or_default()
 }
 
-/// Fields of [`Topology`], and the corresponding job file keys.
-const KEYS: [(&str, &str); 16] = [
-    ("generator", "source"),
-    ("kafka", "source.topic"),
-    ("received", "source.kind"),
-    ("columns", "source.columns"),
-    ("null_values", "source.null_values"),
-    ("event_time", "source.event_time"),
-    ("operators", "operators"),
-    ("window", "window"),
-    ("keys", "aggregate.keys"),
-    ("values", "aggregate.values"),
-    ("sink_format", "sink.format"),
-    ("sink", "sink.kind"),
-    ("deduplicate", "deduplicate"),
-    ("zone", "window.zone"),
-    ("expire_after_ms", "aggregate.expire_after"),
-    ("order", "order"),
-];
+/// Returns `None` for the file sink.
+pub(super) fn sink_kind(job: &Job) -> Option<&'static str> {
+    match job.sink.target {
+        SinkTarget::Files => None,
+        SinkTarget::Postgres(_) => Some("postgres"),
+        SinkTarget::Webhook(_) => Some("webhook"),
+        SinkTarget::Table(_) => Some("register"),
+        SinkTarget::Stdout => Some("stdout"),
+        SinkTarget::Kafka(_) => Some("kafka"),
+    }
+}
 
 fn hash_with(job: &Job, on_bad_record: OnBadRecord) -> String {
     hex_sha256(&serialize(job, on_bad_record))
@@ -151,14 +143,7 @@ fn serialize(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
         keys: job.aggregate.as_ref().map(|a| a.keys.as_slice()),
         values: job.aggregate.as_ref().map(|a| a.values.as_slice()),
         sink_format: job.sink.format,
-        sink: match job.sink.target {
-            SinkTarget::Files => None,
-            SinkTarget::Postgres(_) => Some("postgres"),
-            SinkTarget::Webhook(_) => Some("webhook"),
-            SinkTarget::Table(_) => Some("register"),
-            SinkTarget::Stdout => Some("stdout"),
-            SinkTarget::Kafka(_) => Some("kafka"),
-        },
+        sink: sink_kind(job),
         deduplicate: job.deduplicate.as_ref(),
         zone: job.aggregate.as_ref().and_then(|a| a.zone.as_ref()),
         expire_after_ms,

@@ -158,7 +158,8 @@ impl DeadLetters {
         } else {
             String::new()
         };
-        let name = format!("{}-b{:010}-s{:05}{suffix}.jsonl", job.name, task.batch, task.slot);
+        let revision = job.revisions.suffix(task.batch);
+        let name = format!("{}-b{:010}-s{:05}{suffix}{revision}.jsonl", job.name, task.batch, task.slot);
         if !dir.is_directory() {
             return disk.write_if_absent(&dir, &name, &self.lines);
         }

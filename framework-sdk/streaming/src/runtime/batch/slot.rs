@@ -95,6 +95,7 @@ impl SlotRunner {
         if task.rules != self.job.rules {
             *self = Self::new(&self.job.with_rules(task.rules), self.disk);
         }
+        self.job.revisions.clone_from(&task.revisions);
 
         let mut progress = SlotProgress::default();
         self.pipeline

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use tepui_proto::stream_status::RecordSample;
 
-use crate::language::job::Rules;
+use crate::language::job::{Revisions, Rules};
 use crate::language::value::CutColumns;
 use crate::storage::FileRef;
 use crate::storage::file_index::Fingerprint;
@@ -33,6 +33,9 @@ pub(crate) struct SlotTask {
     /// The rules of the job's position.
     #[serde(default = "Rules::released")]
     pub(crate) rules: Rules,
+    /// Names the batch's dead letters, if it was planned before a change of the job.
+    #[serde(default, skip_serializing_if = "Revisions::is_empty")]
+    pub(crate) revisions: Revisions,
     /// The current names of files that were renamed after planning.
     #[serde(default)]
     pub(crate) moved: BTreeMap<String, String>,

@@ -9,6 +9,7 @@
 //! All its state is in the register or derived from it, and it never publishes output before the register commits it.
 //! It has no knowledge of sockets or masters: the register, the executors and the probe are injected.
 
+mod change;
 mod cut_digits;
 mod drift;
 mod early_merge;
@@ -36,7 +37,7 @@ use super::merge::Merger;
 use super::publisher::Publisher;
 use crate::connectors::sink::files::FileSink;
 use crate::connectors::source::{Scan, SourceError, SplitEnumerator};
-use crate::language::job::{Input, Job};
+use crate::language::job::{Input, Job, Rules, Signature};
 use crate::operators::{StatefulOperators, watermark_ms};
 use crate::runtime::batch::pacing::Pacer;
 use crate::runtime::batch::{self, BatchOutcome, SlotFailure, SlotResult, SlotTask, backpressure};
@@ -100,6 +101,8 @@ pub(crate) struct Engine<S, X, P> {
     shards: Option<ShardedState>,
     register: Register,
     extension: RegisterExtension,
+    /// The signature of the job, while the register is still that of another job file.
+    pending_change: Option<Signature>,
     version: u64,
     /// Files that the register's last encoding refers to.
     spilled: Vec<FileRef>,
@@ -132,6 +135,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             shards: None,
             register: Register::new(job),
             extension: RegisterExtension::default(),
+            pending_change: None,
             version: 0,
             spilled: Vec::new(),
             history: BatchHistory::default(),
@@ -143,19 +147,6 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             idle_watermark_ms: None,
             setup,
         }
-    }
-
-    /// Continues with the job under the rules of the claimed register.
-    fn apply_stored_rules(&mut self) {
-        if self.setup.job.rules == self.extension.rules {
-            return;
-        }
-
-        self.setup.job = self.setup.job.with_rules(self.extension.rules);
-        let job = &self.setup.job;
-        self.sink = FileSink::new(job, self.setup.disk);
-        self.publisher = Publisher::new(job, &self.sink, self.setup.disk);
-        self.enumerator = SplitEnumerator::new(job);
     }
 
     /// Runs until the input has ended and everything is published. In publish-only mode, just publishes. Call
@@ -266,6 +257,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             }
         }
 
+        Box::pin(self.apply_change()).await?;
+        for batch in [self.register.committed.batch, self.register.committed.batch + 1] {
+            self.remove_superseded_letters(batch).await;
+        }
         self.resume_end_offsets();
         self.check_rolled_output().await?;
         self.load_state().await?;
@@ -278,6 +273,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     }
 
     async fn run_publish_only(&mut self) -> Result<(), EngineError> {
+        Box::pin(self.apply_change()).await?;
         self.publish().await?;
         Box::pin(self.close_files()).await?;
         self.mark_published().await?;
@@ -296,6 +292,11 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
     pub(crate) fn register(&self) -> &Register {
         &self.register
+    }
+
+    /// Returns the rules that the job's batches run under, once the register is claimed.
+    pub(crate) fn rules(&self) -> Rules {
+        self.setup.job.rules
     }
 
     pub(crate) fn stalls(&self) -> StallTracker {
@@ -351,6 +352,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
         // Sweeping follows the publication, because it may delete the staged output.
         self.sweep().await;
+        self.remove_superseded_letters(batch).await;
         self.history.record(&self.register.stats, &self.setup.store).await;
         Ok(())
     }
@@ -476,6 +478,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             watermark_ms: self.register.committed.watermark_ms,
             legacy: self.extension.legacy,
             rules: self.extension.rules,
+            revisions: self.extension.revisions.select(plan.batch),
             moved: BTreeMap::new(),
             heads: ranges.iter().map(|range| self.enumerator.files()?.head(&range.file)).collect(),
         };

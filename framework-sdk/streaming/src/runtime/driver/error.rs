@@ -20,7 +20,7 @@ pub enum EngineError {
     #[error("another writer has changed this job's register (found version {version})")]
     Superseded { version: u64 },
     #[error(
-        "the job's state was written by an incompatible job file (topology {found}, now {mine}); \
+        "the job's state was written by an incompatible job file, which had {found}; this one has {mine}; \
          resubmit the old job file, or use a new job name"
     )]
     OtherTopology { found: String, mine: String },

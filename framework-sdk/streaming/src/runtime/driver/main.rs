@@ -165,9 +165,6 @@ pub(super) async fn run(
         key => key?,
     };
 
-    let admission = Admission::new(job, environment.generation, key);
-    let listener = Listener::new(listener, admission, connected.clone(), pool_events.clone());
-
     // Claim first: that fences older generations, and a finished job needs no framework.
     let claimed = tokio::select! {
         claimed = engine.claim() => claimed,
@@ -184,6 +181,9 @@ pub(super) async fn run(
         }
         Err(error) => return Ok(exit_code(Err(error))),
     }
+
+    let admission = Admission::new(&job.with_rules(engine.rules()), environment.generation, key);
+    let listener = Listener::new(listener, admission, connected.clone(), pool_events.clone());
 
     if may_have_moved {
         tokio::select! {

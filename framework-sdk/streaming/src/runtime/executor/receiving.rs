@@ -10,7 +10,7 @@ use super::{DriverLocation, DriverLocator};
 use crate::language::job::{Job, Receiver};
 use crate::runtime::environment;
 use crate::runtime::receiver::{RECEIVERS_KEY, ReceiverHost, run_receiver};
-use crate::storage::register::StoreError;
+use crate::storage::register::{REGISTER_KEY, StoreError, StoredJob};
 use crate::storage::{Disk, shared_dirs};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -37,6 +37,15 @@ pub(super) async fn run(
         let found =
             Box::pin(reader.lookup(RECEIVERS_KEY)).await.map_err(|error| StoreError(error.to_string()))?;
         Ok(found.value.unwrap_or_default().to_vec())
+    };
+
+    // A receiver checks records as the slots will, and so under the same rules.
+    let job = &loop {
+        let found = Box::pin(reader.lookup(REGISTER_KEY)).await.ok();
+        match found.and_then(|found| StoredJob::parse(&found.value?)) {
+            Some(stored) => break stored.resume(job).job,
+            None => tokio::time::sleep(RETRY_DELAY).await,
+        }
     };
 
     let host = ReceiverHost {

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, info, warn};
 
 use super::{DriverLocation, DriverLocator, HighestGeneration};
-use crate::language::job::Job;
+use crate::language::job::{Job, Rules};
 use crate::runtime::batch::slot::SlotRunner;
 use crate::runtime::batch::{SlotFailure, SlotTask};
 use crate::runtime::environment;
@@ -139,6 +139,7 @@ impl Worker {
             job_hash: self.job.text_hash(),
             work_hash: Some(self.job.work_hash()),
             reads_formats: true,
+            max_rules: Rules::default().number(),
             executor: self.name.clone(),
             capacity: self.capacity,
             highest_generation: highest.get(),

@@ -292,6 +292,7 @@ fn hello(job: &Job, highest_generation: u64, nonce: &str) -> FromExecutor {
         job_hash: job.text_hash(),
         work_hash: Some(job.work_hash()),
         reads_formats: true,
+        max_rules: 3,
         executor: "x".into(),
         capacity: 1,
         highest_generation,
@@ -345,11 +346,19 @@ async fn unauthenticated_and_newer_executors_are_rejected() {
         matches!(newer, Some(ToExecutor::Stop { exit: false, .. })),
         "the driver is the stale side: {newer:?}"
     );
+    let mut released = serde_json::to_value(hello(job, 0, "mine")).unwrap();
+    released.as_object_mut().unwrap().remove("max_rules").unwrap();
+    let released = try_handshake(job, serde_json::from_value(released).unwrap(), valid_proof).await;
+    assert!(
+        matches!(released, Some(ToExecutor::Stop { exit: true, .. })),
+        "it lacks the rules: {released:?}"
+    );
     let changed = |work_hash: Option<String>| FromExecutor::Hello {
         job: job.name.clone(),
         job_hash: "other".into(),
         work_hash,
         reads_formats: true,
+        max_rules: 3,
         executor: "x".into(),
         capacity: 1,
         highest_generation: 0,

@@ -25,7 +25,10 @@ pub enum SavepointError {
     Foreign { path: PathBuf, detail: String },
     #[error("{} has format {found}, which this version does not support", path.display())]
     UnknownFormat { path: PathBuf, found: u32 },
-    #[error("the savepoint is from an incompatible job: the job files differ in {0}")]
+    #[error(
+        "the savepoint is from an incompatible job: the job files differ in {0}; \
+         undo that, or start the job without the savepoint"
+    )]
     OtherTopology(String),
     #[error(
         "received records are stored on the agents under job name `{0}`, \

@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 
 use super::manifest::{FILE_NAME, Manifest};
 use super::{STATE_DIR, SavepointError, SavepointUpload};
+use crate::connectors::source::files::find_selection_conflict;
 use crate::language::digest::hex_sha256;
-use crate::language::job::{Input, Job};
+use crate::language::job::{Conflict, Input, Job, Revisions};
 use crate::runtime::receiver::read_disk_files;
 use crate::storage::backends::cluster::{self, RetentionRule};
-use crate::storage::register::{Committed, Register, RegisterExtension, RegisterSummary};
+use crate::storage::register::{Committed, Register, RegisterExtension, RegisterSummary, StoredJob};
 use crate::storage::wal::endpoint::WalEndpoint;
 use crate::storage::{
     Disk, FileFault, FileRef, StorageLocation, is_plain_name, names, read_verified, shared_dirs,
@@ -115,22 +116,23 @@ impl Savepoint {
         }
     }
 
+    /// Returns the saved position. The savepoint of a release has no signature, but it has the job file.
+    pub(crate) fn stored_job(&self) -> StoredJob {
+        let mut stored = StoredJob::new(&self.manifest.register, &self.manifest.extension);
+        let saved = Job::from_toml_str(&self.manifest.description).ok();
+        stored.complete(saved.and_then(|saved| stored.recognize(&saved)));
+        stored
+    }
+
     pub(crate) fn check_compatible(&self, job: &Job) -> Result<(), SavepointError> {
-        let register = &self.manifest.register;
-        if !job.can_resume(&register.topology_hash) {
-            let saved = Job::from_toml_str(&self.manifest.description);
-            let mut keys: Vec<String> = saved
-                .map(|saved| saved.differences(job))
-                .unwrap_or_default()
-                .iter()
-                .map(|key| format!("`{key}`"))
-                .collect();
-            if keys.is_empty() {
-                keys.push("a setting that this version cannot identify".to_owned());
-            }
-            return Err(SavepointError::OtherTopology(keys.join(", ")));
+        let stored = self.stored_job();
+        let mut conflicts = stored.resume(job).conflicts;
+        conflicts.extend(find_selection_conflict(&stored, job));
+        if !conflicts.is_empty() {
+            return Err(SavepointError::OtherTopology(Conflict::describe_all(&conflicts)));
         }
 
+        let register = &self.manifest.register;
         if matches!(job.source.input, Input::Received(_)) && job.name != register.job {
             return Err(SavepointError::Received(register.job.clone()));
         }
@@ -212,6 +214,7 @@ impl Savepoint {
             tracing::warn!("{warning}");
         }
 
+        extension.signature = self.stored_job().signature;
         extension.pinned_error = None;
         for segment in extension.files.iter_mut().flat_map(|index| &mut index.segments) {
             *segment = copy(segment)?;
@@ -229,6 +232,7 @@ impl Savepoint {
 
         if moved.is_none() {
             extension.moved_batches.clear();
+            extension.revisions = Revisions::default();
         } else if job.checkpoint.is_in_cluster() {
             extension.moved_batches.remove(&(batch + 1));
         } else {
@@ -239,6 +243,9 @@ impl Savepoint {
         }
 
         let mut register = Register {
+            // The register is that of the saved job, until the driver applies any change.
+            topology_hash: saved.topology_hash.clone(),
+            source_kind: saved.source_kind.clone(),
             source: saved.source.clone(),
             from: Some(self.dir.clone()),
             committed: Committed { batch, state, ..saved.committed.clone() },

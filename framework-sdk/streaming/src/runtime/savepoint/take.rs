@@ -119,7 +119,7 @@ fn copy_state(job: &Job, register: &[u8], pending: &Path) -> Result<Manifest, Sa
     let (register, mut extension) = register::decode(register, &dir)?;
     extension.planned_files = None;
 
-    if register.job != job.name || !job.can_resume(&register.topology_hash) {
+    if register.job != job.name || !job.with_rules(extension.rules).can_resume(&register.topology_hash) {
         return Err(SavepointError::OtherDescription);
     }
     if register.finished {

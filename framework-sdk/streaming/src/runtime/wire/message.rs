@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::language::job::Rules;
 use crate::runtime::batch::{SlotFailure, SlotResult, SlotTask};
 use crate::storage::backends::cluster::StoreDelay;
 
@@ -20,6 +21,9 @@ pub(crate) enum FromExecutor {
         /// Whether it reads every input format and notation. Release 0.1.0 would misread or reject some input.
         #[serde(default)]
         reads_formats: bool,
+        /// The version of the newest rules that it can compute under.
+        #[serde(default = "released_rules")]
+        max_rules: u32,
         /// The executor's task ID.
         executor: String,
         /// Number of slots that it runs concurrently.
@@ -43,6 +47,10 @@ pub(crate) enum FromExecutor {
         attempt: String,
         failure: SlotFailure,
     },
+}
+
+fn released_rules() -> u32 {
+    Rules::released().number()
 }
 
 /// From a driver to an executor.

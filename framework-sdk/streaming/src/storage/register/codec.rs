@@ -11,15 +11,22 @@ use super::extension::RegisterExtension;
 use crate::storage::{FileFault, FileRef, StorageLocation, read_verified};
 
 /// Format version of the document. Older versions can still be read. Version 2 has sharded state, version 3 the
-/// fingerprints of files, and version 4 the rules.
+/// fingerprints of files, and version 4 the rules and the signature.
 pub const FORMAT: u32 = 4;
 /// The masters' limit for a register's value.
 pub const MAX_REGISTER_BYTES: usize = 64 * 1024;
 /// Above this size, parts are spilled to files.
 const SPILL_ABOVE_BYTES: usize = 48 * 1024;
 /// JSON pointers of the parts that can be spilled, in the order in which they are spilled.
-const SPILLABLE: [&str; 6] =
-    ["/committed/position", "/plan/slots", "/plan/after", "/files", "/planned_files", "/absent_columns"];
+const SPILLABLE: [&str; 7] = [
+    "/committed/position",
+    "/plan/slots",
+    "/plan/after",
+    "/files",
+    "/planned_files",
+    "/absent_columns",
+    "/signature",
+];
 /// Key that marks a spilled part; no part has a key that starts with `$`.
 const FILE_KEY: &str = "$file";
 

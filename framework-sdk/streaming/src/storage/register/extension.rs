@@ -1,5 +1,5 @@
-//! The fields that format 3 adds to the register. They are stored beside those of [`Register`], a released struct that
-//! cannot grow.
+//! The fields that formats 3 and 4 add to the register. They are stored beside those of [`Register`], a released struct
+//! that cannot grow.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::{DriftFinding, EndOffsets, Register, WaitingOutput};
-use crate::language::job::{Input, Job, Rules};
+use crate::language::job::{Input, Job, Revisions, Rules, Signature};
 use crate::language::value::CutColumns;
 use crate::storage::FileRef;
 use crate::storage::file_index::IndexSnapshot;
@@ -23,6 +23,11 @@ pub(crate) struct RegisterExtension {
     /// The rules that the job's position was begun with.
     #[serde(default = "Rules::released")]
     pub(crate) rules: Rules,
+    /// Describes the job that has the register's topology hash. `None` if a release wrote the register.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) signature: Option<Signature>,
+    #[serde(skip_serializing_if = "Revisions::is_empty")]
+    pub(crate) revisions: Revisions,
     /// The job has no watermark before the end of its input, so no record is late.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) holds_watermark: bool,
@@ -85,9 +90,6 @@ impl RegisterExtension {
         self.end_offsets = self.end_offsets.after_restart(source.finite, register.plan.is_some());
         self.planned_files.take_if(|_| register.plan.is_none());
         self.legacy &= !is_new;
-        if is_new {
-            self.rules = job.rules;
-        }
         self.holds_watermark = can_hold && (is_new || self.holds_watermark);
     }
 

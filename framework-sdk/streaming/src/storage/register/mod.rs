@@ -11,6 +11,7 @@ mod document;
 mod drift;
 mod end_offsets;
 mod extension;
+mod resumption;
 mod store;
 mod summary;
 #[cfg(test)]
@@ -25,6 +26,7 @@ pub use document::{BatchStats, Committed, DriverAddress, OutputFile, Plan, Regis
 pub(crate) use drift::{DriftFinding, DriftKind, MAX_DRIFT_FINDINGS};
 pub(crate) use end_offsets::EndOffsets;
 pub(crate) use extension::RegisterExtension;
+pub(crate) use resumption::{Resumption, StoredJob};
 pub use store::{CasOutcome, RegisterStore, StoreError, Versioned};
 pub(crate) use summary::RegisterSummary;
 use tepui_proto::stream_status;

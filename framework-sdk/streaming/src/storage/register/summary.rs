@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use serde::Deserialize;
 
 use super::{DriverAddress, StateRefs, Totals};
+use crate::language::job::Revisions;
 
 /// A partial view of a stored register.
 #[derive(Debug, Default, Deserialize)]
@@ -24,6 +25,7 @@ pub(crate) struct RegisterSummary {
     pub(crate) paths: BTreeMap<String, PathBuf>,
     pub(crate) moved_batches: BTreeSet<u64>,
     pub(crate) rejections_counted: bool,
+    pub(crate) revisions: Revisions,
 }
 
 #[derive(Debug, Default, Deserialize)]

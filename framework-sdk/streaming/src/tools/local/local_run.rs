@@ -13,7 +13,7 @@ use super::LocalSlots;
 use super::error::LocalRunError;
 use super::file_register::FileRegister;
 use super::preview::{TextRow, read_output_rows, upsert_rows};
-use super::run_dir::{REGISTER_FILE, RunDir};
+use super::run_dir::{REGISTER_FILE, RunDir, read_local_register};
 use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::rolling::read_first_rows;
 use crate::language::job::{Input, Job, SinkTarget};
@@ -64,7 +64,7 @@ impl LocalRun {
         let is_known_to_sink = matches!(job.sink.target, SinkTarget::Postgres(_) | SinkTarget::Kafka(_));
         match dir.read_run(job, REGISTER_FILE)? {
             Some(run) if run.committed.batch > 0 || is_known_to_sink => {
-                if !job.can_resume(&run.topology_hash) {
+                if read_local_register(job)?.is_some_and(|stored| !stored.check(job).conflicts.is_empty()) {
                     return Err(LocalRunError::JobChanged);
                 }
                 if !dir.owns_sink()? {

@@ -30,6 +30,7 @@ pub use error::LocalRunError;
 pub use local_run::{LocalRun, RunProgress};
 pub use memory_register::MemoryRegister;
 pub use run_dir::ensure_no_local_run;
+pub(crate) use run_dir::read_local_register;
 pub(crate) use slots::LocalSlots;
 
 /// The base job of most tests here: counts and sums by key in 100 ms windows.

@@ -22,7 +22,7 @@ use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::rolling::list_rolled_files;
 use crate::language::job::{Job, SinkTarget};
 use crate::runtime::driver::EngineError;
-use crate::storage::register::Totals;
+use crate::storage::register::{self, StoredJob, Totals};
 use crate::storage::{Disk, FileFault, StorageLocation, names, remove_if_present, shared_dirs};
 
 const DIR_NAME: &str = "local";
@@ -51,11 +51,19 @@ pub fn ensure_no_local_run(job: &Job) -> Result<(), LocalRunError> {
     Ok(())
 }
 
+/// Reads the register of the local run of `job`, if there is one. It is replaced atomically, so this needs no lock.
+pub(crate) fn read_local_register(job: &Job) -> Result<Option<StoredJob>, LocalRunError> {
+    let path = job.checkpoint.path.join(DIR_NAME).join(REGISTER_FILE);
+    let Some(bytes) = read_if_present(&path)? else { return Ok(None) };
+    let (register, extension) =
+        register::decode(&bytes, &job.checkpoint.state_dir()).map_err(EngineError::from)?;
+    Ok((register.job == job.name).then(|| StoredJob::new(&register, &extension)))
+}
+
 /// The fields of a stored register that decide whether a run can resume.
 #[derive(Deserialize)]
 pub(super) struct StoredRun {
     job: String,
-    pub(super) topology_hash: String,
     pub(super) committed: CommitStatus,
     /// Present if the run has rolled files.
     waiting_output: Option<serde::de::IgnoredAny>,

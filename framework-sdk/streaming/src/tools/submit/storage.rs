@@ -18,7 +18,7 @@ use crate::storage::shared_dirs;
 use crate::tools::checkpoint::is_purged;
 
 /// The version that agents of releases 0.1.0 and 0.2.0 report. Their executable requires `checkpoint.path`.
-const OLD_AGENT_VERSION: &str = "0.1.0";
+pub(super) const OLD_AGENT_VERSION: &str = "0.1.0";
 
 /// Configures `spec`, the driver of `job`, to start from the savepoint in `dir`, and uploads that. The job must be new,
 /// or be moving its checkpoint with a savepoint of its last commit. Returns a warning for the user.

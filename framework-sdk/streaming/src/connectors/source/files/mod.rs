@@ -11,11 +11,13 @@
 //! enumerator.rs   split enumerator: finds record boundaries (driver)
 //! backlog.rs      the files with unread records: their order, and how they hold the watermark
 //! relocate.rs     finds files that were renamed after their ranges were planned
+//! columns_changed.rs  converts the index of Parquet files to other columns
 //! open_file.rs    an open, decompressed input file
 //! reader.rs       reads and verifies exactly one range (executors)
 //! ```
 
 mod backlog;
+mod columns_changed;
 mod enumerator;
 mod fingerprint;
 mod index;
@@ -30,6 +32,7 @@ mod relocate;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use columns_changed::{convert_index, find_selection_conflict};
 pub(crate) use enumerator::FileEnumerator;
 pub(crate) use lake::{find_lake_table, is_table_error};
 pub(crate) use listing::select_files;

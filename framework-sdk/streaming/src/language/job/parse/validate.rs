@@ -19,7 +19,7 @@ use crate::language::job::spec::sink::read_sink;
 use crate::language::job::spec::source::{Input, read_source};
 use crate::language::job::spec::split::Split;
 use crate::language::job::spec::*;
-use crate::language::job::{FunctionRegistry, JobArtifact, Rules, STREAM_JOIN_HINT, Unnest};
+use crate::language::job::{FunctionRegistry, JobArtifact, Revisions, Rules, STREAM_JOIN_HINT, Unnest};
 use crate::language::value::{Column, Type};
 
 const MAX_TEXT_BYTES: usize = 48 * 1024;
@@ -144,6 +144,7 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
     let supervision = root.section("supervision", restart::read_one_for_one);
     let binary = call::read_binary(&mut root);
     let artifacts = JobArtifact::read_all(&mut root);
+    let adopts_rules = Rules::read(&mut root);
     root.finish();
 
     Job {
@@ -171,6 +172,8 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
         functions: FunctionRegistry::default(),
         wal_client: Default::default(),
         rules,
+        adopts_rules,
+        revisions: Revisions::default(),
         text: text.to_owned(),
     }
 }

@@ -38,6 +38,7 @@ impl<S, X, P> Engine<S, X, P> {
         notes.extend(job.describe_final_rows(register.totals.output_rows > final_rows));
         notes.extend(job.sink.warnings());
         notes.extend(list_output_notes(job, &register.totals, extension.waiting_output.as_ref()));
+        notes.extend(job.rules.describe_outdated(job.has_keyed_state()));
         notes.extend(
             job.checkpoint.cluster().and_then(|cluster| cluster.find_delay()).map(|delay| delay.describe()),
         );

@@ -7,7 +7,6 @@ use tracing::{debug, info};
 
 use super::{Engine, SlotExecutor, blocking, millis};
 use crate::language::digest::hex_sha256;
-use crate::language::job::Input;
 use crate::runtime::driver::EngineError;
 use crate::runtime::probe::Probe;
 use crate::runtime::receiver;
@@ -46,6 +45,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             }
 
             extension.resume(&self.setup.job, &register);
+            let resumption = self.check_job(&mut register, &mut extension)?;
             register.generation = own_generation;
             register.trouble = extension.pinned_error.clone();
             register.warning = None;
@@ -56,13 +56,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             extension.wal_disks = receiver::snapshot_disks(job)?;
 
             register.guarantee = Some(self.setup.job.guarantee().to_string());
-            let kind = match self.setup.job.source.input {
-                Input::Files(_) => "files",
-                Input::Kafka(_) => "kafka",
-                Input::Generator(_) => "generator",
-                Input::Received(_) => "receivers",
-            };
-            register.source_kind = Some(kind.to_owned());
+            register.source_kind = Some(self.setup.job.source.input.kind_name().to_owned());
 
             // The sentinel files are written before the register names them, so an executor that misses one lacks the
             // directory.
@@ -79,7 +73,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 CasOutcome::Ok { version } => {
                     info!(generation = own_generation, batch = register.committed.batch, "register claimed");
                     self.set_register(register, extension, version, spilled);
-                    self.apply_stored_rules();
+                    self.set_job(resumption);
                     if !self.register.finished {
                         self.release_cluster_files();
                     }
@@ -232,16 +226,11 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
     async fn decode(&self, bytes: Vec<u8>) -> Result<(Register, RegisterExtension), EngineError> {
         let dir = self.setup.job.checkpoint.state_dir();
-        let (mut register, extension) = blocking(move || register::decode(&bytes, &dir)).await??;
+        let (register, extension) = blocking(move || register::decode(&bytes, &dir)).await??;
 
-        let own_hash = self.setup.job.topology_hash();
         if register.job != self.setup.job.name {
             return Err(EngineError::OtherJob(register.job));
         }
-        if !self.setup.job.can_resume(&register.topology_hash) {
-            return Err(EngineError::OtherTopology { found: register.topology_hash, mine: own_hash });
-        }
-        register.topology_hash = own_hash;
 
         let savepoint = &self.setup.options.savepoint;
         if savepoint.is_some() && *savepoint != register.from {

@@ -34,6 +34,8 @@ pub(crate) struct Admission {
     pub(crate) job_hash: String,
     pub(crate) work_hash: String,
     pub(crate) parses_input: bool,
+    /// The version of the rules that an executor must know.
+    rules: u32,
     pub(crate) generation: u64,
     pub(crate) key: JobKey,
     /// Whether executors without TLS are replaced. Those with TLS are always accepted.
@@ -50,7 +52,17 @@ impl Admission {
         let tls = Tls::new();
         let requires_tls = environment::cluster_ca().is_some();
         key.configure_tls(&tls);
-        Self { job: job.name.clone(), job_hash, work_hash, parses_input, generation, key, requires_tls, tls }
+        Self {
+            job: job.name.clone(),
+            job_hash,
+            work_hash,
+            parses_input,
+            rules: job.rules.number(),
+            generation,
+            key,
+            requires_tls,
+            tls,
+        }
     }
 }
 
@@ -171,6 +183,7 @@ async fn handshake(stream: TcpStream, admission: &Admission) -> Result<AdmittedE
         job_hash,
         work_hash,
         reads_formats,
+        max_rules,
         executor,
         capacity,
         highest_generation,
@@ -188,7 +201,8 @@ async fn handshake(stream: TcpStream, admission: &Admission) -> Result<AdmittedE
     } else if job_hash != admission.job_hash && work_hash.as_ref() != Some(&admission.work_hash) {
         // It was launched for an older job file and is of no use for this one.
         Some(("the executor has a different job file".to_owned(), true))
-    } else if admission.parses_input && !reads_formats {
+    } else if (admission.parses_input && !reads_formats) || max_rules < admission.rules {
+        // It would ignore the rules that a task names.
         Some(("the executor is from an older release".to_owned(), true))
     } else if admission.requires_tls && !connection.tls {
         // It lacks the CA too, so it could not find the next driver once the masters require TLS.

@@ -9,6 +9,7 @@
 
 mod backlog;
 mod bounded_topic;
+mod changes;
 mod cluster;
 mod final_rows;
 mod objects;

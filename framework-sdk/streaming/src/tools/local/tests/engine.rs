@@ -276,7 +276,7 @@ async fn state_is_compacted_and_survives_a_restart() {
         .await
         .unwrap_err();
     let stored = fixture.stored_register().await;
-    assert_eq!(stored["format"], 3);
+    assert_eq!(stored["format"], 4);
     assert_eq!(stored["committed"]["state"]["shards"].as_array().unwrap().len(), 8);
     fixture.run_to_end(&long[..1]).await.unwrap();
     let sum = |parity: i64| (0..300).filter(|n| n % 2 == parity).sum::<i64>();

@@ -1,5 +1,6 @@
 //! In-process tests of the engine: input handling, crash recovery, savepoints, sinks and the example jobs.
 
+mod changes;
 mod changing_files;
 mod chaos;
 mod connectors;

@@ -261,7 +261,8 @@ async fn an_incompatible_job_is_rejected_with_the_differing_keys() {
     let null_values = Value::Array(vec![text("NA")]);
     let other = own(&[("window.size", text("50ms")), ("source.null_values", null_values)]);
     let error = savepoint.check(&other).unwrap_err().to_string();
-    assert!(error.ends_with("differ in `source.null_values`, `window`"), "{error}");
+    assert!(error.contains(r#"differ in `source.null_values` (was [""], now ["NA"])"#), "{error}");
+    assert!(error.contains("and in `window` (was 100 ms, now 50 ms)"), "{error}");
     let rejection = run(&other, &MemoryRegister::default(), from_savepoint(fixture.savepoint()), NEVER)
         .await
         .unwrap_err();
@@ -332,7 +333,7 @@ async fn corrupt_or_invalid_savepoints_are_rejected() {
     let intact = fs::read_to_string(&file).unwrap();
     for (text, expected) in [
         (intact.replacen("\"batch\":7", "\"batch\":8", 1), "SHA-256"),
-        (intact.replacen("\"format\":3", "\"format\":9", 1), "format 9"),
+        (intact.replacen("\"format\":4", "\"format\":9", 1), "format 9"),
         ("{}".to_owned(), "is not a valid savepoint"),
     ] {
         assert_ne!(text, intact);

@@ -1,0 +1,313 @@
+//! The signature of a job: the settings that give its position, its state and its staged output their meaning.
+//!
+//! A register stores it beside the topology hash. The hash shows only that two job files differ; the signatures show
+//! whether one can continue the other, and if not, why. A signature holds no credential. Its keys and
+//! digests are a stored format.
+
+mod conflict;
+mod lineage;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::conflict::Conflict;
+use self::lineage::Lineage;
+use super::explain::{describe_columns, describe_window, format_millis};
+use super::{Aggregate, AggregateValue, Input, Job, SinkTarget, Window, topology};
+use crate::language::digest::hex_sha256;
+use crate::language::value::Column;
+
+const MAX_TEXT_BYTES: usize = 160;
+const DIGEST_CHARS: usize = 16;
+
+pub(crate) const SOURCE_KIND: &str = "source.kind";
+pub(crate) const SOURCE_TOPIC: &str = "source.topic";
+pub(crate) const SINK_KIND: &str = "sink.kind";
+pub(crate) const SINK_FORMAT: &str = "sink.format";
+pub(crate) const SOURCE_COLUMNS: &str = "source.columns";
+pub(crate) const OPERATORS: &str = "operators";
+const GENERATOR: &str = "source";
+const WATERMARK_DELAY: &str = "source.event_time.watermark_delay";
+const ROWS: &str = "operators (split, unnest, call)";
+const VALUES: &str = "aggregate.values";
+const KEYS: &str = "aggregate.keys";
+const DEDUPLICATION_KEYS: &str = "deduplicate.keys";
+
+/// The parts of the topology that [`Signature::of`] describes by their meaning. Any other part must stay as it is.
+const DESCRIBED_PARTS: [&str; 17] = [
+    "format",
+    "generator",
+    "kafka",
+    "received",
+    "columns",
+    "null_values",
+    "event_time",
+    "on_bad_record",
+    "operators",
+    "window",
+    "keys",
+    "values",
+    "sink_format",
+    "sink",
+    "deduplicate",
+    "zone",
+    "expire_after_ms",
+];
+
+/// What a job's position, state and staged output depend on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Signature {
+    /// The topology hash of the job that this describes.
+    pub(crate) hash: String,
+    pub(crate) is_stateful: bool,
+    /// By job file key. A setting that is not set has no entry.
+    settings: BTreeMap<String, Vec<Fact>>,
+    pub(crate) output: Vec<Column>,
+    /// The output columns by which the sink identifies a row.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    sink_key: Vec<String>,
+    /// The output column that marks a deletion.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    delete_when: Option<String>,
+}
+
+/// The value of a setting, or one item of it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Fact {
+    /// Equal digests mean the same.
+    digest: String,
+    /// Only for messages.
+    text: String,
+}
+
+impl Fact {
+    fn new(identity: &str, mut text: String) -> Self {
+        if text.len() > MAX_TEXT_BYTES {
+            text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
+            text.push('…');
+        }
+        Self { digest: hex_sha256(identity.as_bytes())[..DIGEST_CHARS].to_owned(), text }
+    }
+
+    /// Returns a fact whose text is its identity, and so must never be reworded.
+    fn named(text: &str) -> Self {
+        Self::new(text, text.to_owned())
+    }
+
+    fn duration(ms: i64) -> Self {
+        Self::new(&ms.to_string(), format_millis(ms))
+    }
+}
+
+impl Signature {
+    /// Returns the signature of `job`, which must be under the rules of its position.
+    pub(crate) fn of(job: &Job) -> Self {
+        let mut signature = Self {
+            hash: job.topology_hash(),
+            is_stateful: job.has_keyed_state(),
+            settings: BTreeMap::new(),
+            output: job.output_columns(),
+            sink_key: match &job.sink.target {
+                SinkTarget::Postgres(table) => table.key.clone(),
+                SinkTarget::Kafka(topic) => topic.key.clone(),
+                SinkTarget::Table(key) => key.clone(),
+                _ => Vec::new(),
+            },
+            delete_when: match &job.sink.target {
+                SinkTarget::Postgres(table) => table.delete_when.clone(),
+                _ => None,
+            },
+        };
+
+        signature.add_connectors(job);
+        let parts = topology::list_parts(job);
+        let part = |name: &str| parts.get(name).map_or("", |json| json.get());
+        let columns = describe_columns(&job.source.columns);
+        signature.add(SOURCE_COLUMNS, Fact::new(&[part("columns"), part("kafka")].concat(), columns));
+        signature.add(OPERATORS, Fact::new(part("operators"), describe_operators(job)));
+        for (name, json) in parts.iter().filter(|(name, _)| !DESCRIBED_PARTS.contains(&name.as_str())) {
+            signature.add(name, Fact::named(json.get()));
+        }
+
+        let lineage = Lineage::trace(job);
+        signature.add("source.null_values", Fact::named(part("null_values")));
+        if let Some(time) = &job.source.event_time {
+            let column = lineage.source(&time.column);
+            let format = to_json(&time.format);
+            let text = format!("{} in format {}", column.text, format.trim_matches('"'));
+            signature.add("source.event_time", Fact::new(&format!("{} {format}", column.digest), text));
+
+            let delay_ms = i64::try_from(time.watermark_delay.as_millis()).unwrap_or(i64::MAX);
+            signature.add(WATERMARK_DELAY, Fact::duration(delay_ms));
+        }
+        if signature.is_stateful {
+            signature.add_state(job, &lineage);
+        }
+        signature
+    }
+
+    /// Returns the signature under another hash of the same job, as an older build computed it.
+    pub(crate) fn with_hash(self, hash: String) -> Self {
+        Self { hash, ..self }
+    }
+
+    /// Returns the signature with the output that a release wrote for `job`. The hash does not cover `aggregate.select`.
+    pub(crate) fn with_released_output(self, job: &Job) -> Self {
+        let groups = job.aggregate.as_ref().map(|aggregate| aggregate.group_columns(job.pipeline_columns()));
+        Self { output: groups.unwrap_or(self.output), ..self }
+    }
+
+    fn add(&mut self, key: &str, fact: Fact) {
+        self.settings.entry(key.to_owned()).or_default().push(fact);
+    }
+
+    fn add_connectors(&mut self, job: &Job) {
+        self.add(SOURCE_KIND, Fact::named(job.source.input.kind_name()));
+        match &job.source.input {
+            Input::Kafka(topic) => self.add(SOURCE_TOPIC, Fact::named(&topic.topic)),
+            Input::Generator(generator) => self.add(GENERATOR, Fact::named(&to_json(generator))),
+            Input::Files(_) | Input::Received(_) => {}
+        }
+
+        self.add(SINK_KIND, Fact::named(topology::sink_kind(job).unwrap_or("files")));
+        if matches!(job.sink.target, SinkTarget::Files) {
+            self.add(SINK_FORMAT, Fact::named(to_json(&job.sink.format).trim_matches('"')));
+        }
+    }
+
+    fn add_state(&mut self, job: &Job, lineage: &Lineage) {
+        for step in &lineage.rows {
+            self.add(ROWS, step.clone());
+        }
+
+        if let Some(deduplicate) = &job.deduplicate {
+            for key in &deduplicate.keys {
+                self.add(DEDUPLICATION_KEYS, lineage.column(key));
+            }
+            if let Some(within_ms) = deduplicate.within_ms {
+                self.add("deduplicate.within", Fact::duration(within_ms));
+            }
+        }
+        if let Some(aggregate) = &job.aggregate {
+            self.add_aggregate(aggregate, lineage);
+        } else if job.order.is_some() {
+            // The state holds whole rows.
+            for column in job.pipeline_columns() {
+                self.add("order (columns)", lineage.column(&column.name));
+            }
+        }
+    }
+
+    fn add_aggregate(&mut self, aggregate: &Aggregate, lineage: &Lineage) {
+        match aggregate.window {
+            Window::Running { expire_after_ms: None } => {}
+            Window::Running { expire_after_ms: Some(ms) } => {
+                self.add("aggregate.expire_after", Fact::duration(ms));
+            }
+            window => {
+                let identity = to_json(&window) + &to_json(&aggregate.zone);
+                self.add("window", Fact::new(&identity, describe_window(aggregate, false)));
+            }
+        }
+
+        for key in &aggregate.keys {
+            self.add(KEYS, lineage.column(key));
+        }
+        for value in &aggregate.values {
+            self.add(VALUES, describe_value(value, lineage));
+        }
+    }
+
+    /// Returns the keys of the settings in which `other` differs.
+    pub(crate) fn list_changes<'a>(&'a self, other: &'a Self) -> Vec<&'a str> {
+        let mut keys: Vec<&str> =
+            self.settings.keys().chain(other.settings.keys()).map(String::as_str).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        keys.retain(|key| !self.digests(key).eq(other.digests(key)));
+        keys
+    }
+
+    /// Returns a job that has the sink of `job` and the output that this describes. It is good only for publishing.
+    pub(crate) fn restore_output(&self, job: &Job) -> Job {
+        if self.output == job.output_columns() {
+            return job.clone();
+        }
+
+        let mut job =
+            Job { operators: Vec::new(), deduplicate: None, aggregate: None, order: None, ..job.clone() };
+        job.source.columns.clone_from(&self.output);
+        let key = match &mut job.sink.target {
+            SinkTarget::Postgres(table) => {
+                table.delete_when.clone_from(&self.delete_when);
+                &mut table.key
+            }
+            SinkTarget::Kafka(topic) => &mut topic.key,
+            SinkTarget::Table(key) => key,
+            _ => return job,
+        };
+
+        // The new key is preferred, because the change may correct one that the sink rejects.
+        if !key.iter().all(|name| self.output.iter().any(|column| column.name == *name)) {
+            key.clone_from(&self.sink_key);
+        }
+        job
+    }
+
+    fn facts(&self, key: &str) -> &[Fact] {
+        self.settings.get(key).map_or(&[], Vec::as_slice)
+    }
+
+    fn digests(&self, key: &str) -> impl Iterator<Item = &str> {
+        self.facts(key).iter().map(|fact| fact.digest.as_str())
+    }
+}
+
+fn describe_operators(job: &Job) -> String {
+    let describe = |(index, operator)| {
+        let (name, text) = job.describe_operator(index, operator);
+        format!("{name} {text}")
+    };
+    format!("[{}]", job.operators.iter().enumerate().map(describe).collect::<Vec<_>>().join("; "))
+}
+
+/// Describes an accumulator by what it computes. Its name and that of its input do not matter.
+fn describe_value(value: &AggregateValue, lineage: &Lineage) -> Fact {
+    let with_inputs_named = |name_of: fn(Fact) -> String| {
+        let mut value = AggregateValue { name: String::new(), ..value.clone() };
+        let order = value.parameters.as_mut().and_then(|parameters| parameters.by.as_mut());
+        for input in value.column.iter_mut().chain(order) {
+            input.name = name_of(lineage.column(&input.name));
+        }
+        value
+    };
+
+    let identity = to_json(&with_inputs_named(|input| input.digest));
+    let text = with_inputs_named(|input| input.text).describe();
+    Fact::new(&identity, text.trim_end_matches(" as ").to_owned())
+}
+
+fn to_json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("plain data with string keys always serializes to JSON")
+}
+
+impl Input {
+    /// Returns the kind of a source's positions, as the register stores it.
+    pub(crate) fn kind_name(&self) -> &'static str {
+        match self {
+            Self::Files(_) => "files",
+            Self::Kafka(_) => "kafka",
+            Self::Generator(_) => "generator",
+            Self::Received(_) => "receivers",
+        }
+    }
+}
+
+impl Job {
+    pub(crate) fn has_keyed_state(&self) -> bool {
+        self.deduplicate.is_some() || self.aggregate.is_some() || self.order.is_some()
+    }
+}

@@ -1,0 +1,191 @@
+//! Column lineage: how each column that leaves the operators derives from the source.
+//!
+//! Two columns have the same digest if they have the same value for every record. Their names and indexes along the way
+//! do not matter, and neither do filters.
+
+use std::fmt::Display;
+
+use super::{Fact, to_json};
+use crate::language::job::{Input, Job, MessageFormat, Operator, Projection, Taken, Term};
+use crate::language::value::{Column, Type};
+
+/// Precedes the index of a column in the JSON of a term. In a JSON string, its quotes would be escaped.
+const COLUMN_MARKER: &str = "\"column\":";
+
+/// The origins of a job's columns and rows.
+pub(super) struct Lineage {
+    source: Vec<(Column, Fact)>,
+    columns: Vec<(Column, Fact)>,
+    /// The operators that turn one record into several, and so decide what an aggregation counts.
+    pub(super) rows: Vec<Fact>,
+}
+
+impl Lineage {
+    pub(super) fn trace(job: &Job) -> Self {
+        let source = trace_source(job);
+        let mut lineage = Self { columns: source.clone(), source, rows: Vec::new() };
+        let mut columns = job.source.columns.clone();
+
+        for (index, operator) in job.operators.iter().enumerate() {
+            let computed = lineage.compute(job, index, operator);
+            operator.apply_schema(&mut columns);
+
+            let trace = |column: &Column| {
+                let fact = computed.iter().find(|(name, _)| *name == column.name);
+                let fact = fact.map_or_else(|| lineage.column(&column.name), |(_, fact)| fact.clone());
+                (column.clone(), fact)
+            };
+            lineage.columns = columns.iter().map(trace).collect();
+        }
+        lineage
+    }
+
+    /// Returns the origin of a column of the source.
+    pub(super) fn source(&self, name: &str) -> Fact {
+        find(&self.source, name)
+    }
+
+    /// Returns the origin of a column that leaves the operators.
+    pub(super) fn column(&self, name: &str) -> Fact {
+        find(&self.columns, name)
+    }
+
+    /// Returns the columns that `operator` computes, by name.
+    fn compute(&mut self, job: &Job, index: usize, operator: &Operator) -> Vec<(String, Fact)> {
+        match operator {
+            Operator::Filter(_) => Vec::new(),
+            Operator::Map(column, term) => {
+                let fact = self.trace_term(column.kind, term, &job.operator_text(index, "map"));
+                vec![(column.name.clone(), fact)]
+            }
+            Operator::Project(projections) => {
+                projections.iter().map(|each| (each.output.name.clone(), self.project(each))).collect()
+            }
+            Operator::Split(split) => {
+                let input = self.column(&split.column);
+                let identity = format!("split {} {}", input.digest, to_json(&split.separator));
+                let parts = match &split.separator {
+                    Some(separator) => format!("parts between `{separator}`"),
+                    None => "words".to_owned(),
+                };
+                let fact = Fact::new(&identity, format!("{parts} of {}", input.text));
+                self.rows.push(fact.clone());
+                vec![(split.into.clone(), fact)]
+            }
+            Operator::Unnest(unnest) => {
+                let array = self.trace_term(Type::Json, &unnest.array, &job.operator_text(index, "unnest"));
+                let identity = format!("unnest {} {}", array.digest, unnest.keep_empty);
+                let empty = if unnest.keep_empty { ", or null if it has none" } else { "" };
+                let element = Fact::new(&identity, format!("the elements of {}{empty}", array.text));
+
+                let position =
+                    Fact::new(&format!("position {identity}"), format!("the position in {}", array.text));
+                let mut columns = vec![(unnest.output.name.clone(), convert(&element, &unnest.output.kind))];
+                columns.extend(unnest.position.clone().map(|name| (name, position)));
+                self.rows.push(element);
+                columns
+            }
+            Operator::Call(call) => {
+                // A function gets all columns by name, and may read any of them.
+                let mut inputs: Vec<_> =
+                    self.columns.iter().map(|(column, fact)| (&column.name, &fact.digest)).collect();
+                inputs.sort_unstable();
+                let names: Vec<&str> = inputs.iter().map(|(name, _)| name.as_str()).collect();
+                let text = format!("{}({})", call.function, names.join(", "));
+                let result = Fact::new(&format!("call {} {}", call.function, to_json(&inputs)), text);
+
+                let columns = derive_columns(&result, &call.columns);
+                self.rows.push(result);
+                columns
+            }
+            Operator::Join(join) => {
+                let on = self.column(&join.on.name);
+                let identity = format!("join {} {}", on.digest, join.table.key);
+                let row = Fact::new(&identity, format!("the row whose {} is {}", join.table.key, on.text));
+                derive_columns(&row, &join.table.columns)
+            }
+        }
+    }
+
+    fn project(&self, Projection { input, output, size }: &Projection) -> Fact {
+        let fact = self.column(input);
+        let keeps_type =
+            self.columns.iter().any(|(column, _)| column.name == *input && column.kind == output.kind);
+        match size {
+            Some(size) => convert(&fact, size),
+            None if keeps_type => fact,
+            None => convert(&fact, &output.kind),
+        }
+    }
+
+    /// Identifies a term by its tree, with the origin of each column in place of its index.
+    fn trace_term(&self, kind: Type, term: &Term, text: &str) -> Fact {
+        if let Term::Column(index) = term
+            && let Some((_, input)) = self.columns.get(*index)
+        {
+            return input.clone();
+        }
+
+        let json = to_json(term);
+        let mut identity = kind.to_string();
+        let mut inputs: Vec<&str> = Vec::new();
+        for piece in json.split(COLUMN_MARKER) {
+            let rest = piece.trim_start_matches(|c: char| c.is_ascii_digit());
+            let index = piece[..piece.len() - rest.len()].parse::<usize>().ok();
+            if let Some((_, input)) = index.and_then(|index| self.columns.get(index)) {
+                identity.push_str(&input.digest);
+                if !inputs.contains(&input.text.as_str()) {
+                    inputs.push(&input.text);
+                }
+            }
+            identity.push_str(rest);
+        }
+
+        let from = if inputs.is_empty() { String::new() } else { format!(" from {}", inputs.join(" and ")) };
+        Fact::new(&identity, format!("`{text}`{from}"))
+    }
+}
+
+fn convert(input: &Fact, target: &dyn Display) -> Fact {
+    Fact::new(&format!("cast {} {target}", input.digest), format!("{} as {target}", input.text))
+}
+
+fn find(columns: &[(Column, Fact)], name: &str) -> Fact {
+    let found = columns.iter().find(|(column, _)| column.name == name);
+    found.map_or_else(|| Fact::named(name), |(_, fact)| fact.clone())
+}
+
+/// Returns the columns of a record that a function or a lookup table yields.
+fn derive_columns(record: &Fact, columns: &[Column]) -> Vec<(String, Fact)> {
+    let derive = |Column { name, kind }: &Column| {
+        let identity = format!("{} {kind} {name}", record.digest);
+        (name.clone(), Fact::new(&identity, format!("{name} ({kind}) of {}", record.text)))
+    };
+    columns.iter().map(derive).collect()
+}
+
+/// Identifies a column of the source by where it is read: its name, its position among the fields, or its part of the
+/// message.
+fn trace_source(job: &Job) -> Vec<(Column, Fact)> {
+    let (taken, is_positional): (&[Taken], bool) = match &job.source.input {
+        Input::Files(dir) => (&[], !dir.dialect.has_header),
+        Input::Generator(_) => (&[], false),
+        Input::Kafka(topic) => (&topic.taken, topic.format == MessageFormat::Csv),
+        Input::Received(receiver) => (&[], receiver.format == MessageFormat::Csv),
+    };
+
+    let mut fields = 0;
+    let mut columns = Vec::new();
+    for (index, column) in job.source.columns.iter().enumerate() {
+        let origin = match taken.get(index) {
+            None | Some(Taken::Value) if is_positional => {
+                fields += 1;
+                format!(", field {fields}")
+            }
+            None | Some(Taken::Value) => String::new(),
+            Some(part) => format!(", from the {}", to_json(part).trim_matches('"')),
+        };
+        columns.push((column.clone(), Fact::named(&format!("{} ({}{origin})", column.name, column.kind))));
+    }
+    columns
+}

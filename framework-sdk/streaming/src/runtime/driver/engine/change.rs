@@ -1,0 +1,190 @@
+//! Job changes: moves a position from the job file that built it to the one that this driver runs.
+//!
+//! ```text
+//! claim, as the old job ─▶ publish the old job's last batch ─▶ one write: new signature, rules and file index ─▶ run
+//! ```
+//!
+//! Until that write the register is the old job's, so a successor repeats these steps, or runs the old file. The
+//! planned batch names only input, and runs as the new job.
+
+use std::mem;
+use std::time::SystemTime;
+
+use tracing::{info, warn};
+
+use super::{Engine, SlotExecutor, blocking};
+use crate::connectors::sink::files::FileSink;
+use crate::connectors::source::{SplitEnumerator, files};
+use crate::language::job::signature::SOURCE_COLUMNS;
+use crate::language::job::{Conflict, FileFormat, Input, Job, SinkTarget};
+use crate::runtime::driver::EngineError;
+use crate::runtime::driver::publisher::Publisher;
+use crate::runtime::probe::Probe;
+use crate::storage::names;
+use crate::storage::register::{Register, RegisterExtension, RegisterStore, Resumption, StoredJob};
+
+impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
+    /// Decides how the job continues a register that is about to be claimed. Unless the job has changed, the register
+    /// gets its signature at once.
+    ///
+    /// # Errors
+    /// If it cannot continue.
+    pub(super) fn check_job(
+        &self,
+        register: &mut Register,
+        extension: &mut RegisterExtension,
+    ) -> Result<Resumption, EngineError> {
+        let mut stored = StoredJob::new(register, extension);
+        stored.complete(self.setup.options.previous_signature.clone());
+        if stored.signature.is_none() {
+            let job = self.setup.job.with_rules(stored.rules);
+            stored.complete(stored.recognize(&job).map(|signature| signature.with_released_output(&job)));
+        }
+
+        let resumption = stored.resume(&self.setup.job);
+        if !resumption.conflicts.is_empty() {
+            return Err(refuse(&resumption.conflicts));
+        }
+
+        if resumption.is_changed {
+            extension.signature = stored.signature;
+            return Ok(resumption);
+        }
+        if !stored.has_position() {
+            // The sink may be another one, or have a marker with the old run ID already.
+            let run = Register::initial(&resumption.job).run;
+            register.run = run.map(|new| register.run.take().unwrap_or(new));
+        }
+        register.topology_hash.clone_from(&resumption.signature.hash);
+        extension.signature = Some(resumption.signature.clone());
+        extension.rules = resumption.job.rules;
+        Ok(resumption)
+    }
+
+    /// Continues with the job under the rules that the claimed register calls for.
+    pub(super) fn set_job(&mut self, resumption: Resumption) {
+        let Resumption { job, signature, is_changed, .. } = resumption;
+        if job.rules != self.setup.job.rules {
+            self.sink = FileSink::new(&job, self.setup.disk);
+            self.publisher = Publisher::new(&job, &self.sink, self.setup.disk);
+            self.enumerator = SplitEnumerator::new(&job);
+        }
+
+        self.setup.job = Job { revisions: self.extension.revisions.clone(), ..job };
+        self.pending_change = is_changed.then_some(signature);
+    }
+
+    /// Makes the register that of the changed job. Call it before the state is loaded and before anything is published.
+    pub(super) async fn apply_change(&mut self) -> Result<(), EngineError> {
+        let Some(signature) = self.pending_change.take() else { return Ok(()) };
+        let is_published = self.publish_as_before().await?;
+
+        let mut register = Register { topology_hash: signature.hash.clone(), ..self.register.clone() };
+        register.published |= is_published;
+        let mut extension = RegisterExtension { rules: self.setup.job.rules, ..self.extension.clone() };
+        if let Some(plan) = &register.plan {
+            // Its slots may have written dead letters already, for records that the new job accepts.
+            extension.revisions.insert(plan.batch, self.setup.generation);
+        }
+
+        let old = extension.signature.replace(signature.clone());
+        let has_same_columns = old.is_some_and(|old| !old.list_changes(&signature).contains(&SOURCE_COLUMNS));
+        if !has_same_columns || extension.rules != self.extension.rules {
+            extension.absent_columns = None;
+            self.convert_parquet_position(&mut register, &mut extension).await?;
+        }
+
+        self.write_extended(register, extension).await?;
+        self.setup.job.revisions = self.extension.revisions.clone();
+        info!(batch = self.register.committed.batch, "the job continues with the changed job file");
+        Ok(())
+    }
+
+    /// Publishes the last commit with the columns and rules that it was staged with, and returns whether it did. The
+    /// other sinks pass staged bytes on as they are.
+    async fn publish_as_before(&mut self) -> Result<bool, EngineError> {
+        let job = &self.setup.job;
+        let reads_rows =
+            matches!(job.sink.target, SinkTarget::Postgres(_) | SinkTarget::Kafka(_) | SinkTarget::Table(_));
+        if !reads_rows || !StoredJob::new(&self.register, &self.extension).has_pending_output() {
+            return Ok(false);
+        }
+
+        let old_job = job.with_rules(self.extension.rules);
+        let old_job = match &self.extension.signature {
+            Some(old) => old.restore_output(&old_job),
+            None => old_job,
+        };
+        let old_publisher = Publisher::new(&old_job, &self.sink, self.setup.disk);
+
+        let job = mem::replace(&mut self.setup.job, old_job);
+        let publisher = mem::replace(&mut self.publisher, old_publisher);
+        let published = Box::pin(self.publish()).await;
+        self.setup.job = job;
+        self.publisher = publisher;
+
+        match published {
+            Err(EngineError::Sink(mut refused)) => {
+                refused.message.push_str(
+                    " (this batch was committed before the job was changed, and needs the old columns)",
+                );
+                Err(refused.into())
+            }
+            published => published.map(|()| true),
+        }
+    }
+
+    /// Offsets in Parquet files depend on the declared columns. So the plan is dropped, and the index converted.
+    async fn convert_parquet_position(
+        &self,
+        register: &mut Register,
+        extension: &mut RegisterExtension,
+    ) -> Result<(), EngineError> {
+        let Input::Files(dir) = self.setup.job.source.input.clone() else { return Ok(()) };
+        let latest = extension.planned_files.as_ref().or(extension.files.as_ref());
+        let is_parquet = latest.and_then(|index| index.selection.format) == Some(FileFormat::Parquet);
+        if !is_parquet || register.finished {
+            return Ok(());
+        }
+
+        register.plan = None;
+        extension.planned_files = None;
+        let Some(index) = extension.files.take() else { return Ok(()) };
+
+        let job = self.setup.job.clone();
+        let disk = self.setup.disk;
+        let name = names::unique(register.committed.batch + 1, self.setup.generation, "files");
+        let convert = move || files::convert_index(&job, &dir, index, disk, &name, SystemTime::now());
+        extension.files = Some(blocking(convert).await??);
+        Ok(())
+    }
+
+    /// Deletes the dead letters that earlier job files wrote for `batch`. Readers skip those that remain: in the
+    /// masters' store, or from a slot that outlived its driver.
+    pub(super) async fn remove_superseded_letters(&self, batch: u64) {
+        let job = &self.setup.job;
+        if !job.revisions.contains(batch) || job.checkpoint.is_in_cluster() {
+            return;
+        }
+
+        let job = job.clone();
+        let removed = blocking(move || {
+            let dir = job.checkpoint.dead_letter_dir();
+            let mut names = dir.list()?;
+            names.retain(|name| job.revisions.supersedes(&job.name, name));
+            dir.remove(&names)
+        });
+        match removed.await {
+            Ok(Err(error)) if !error.is_absent() => warn!(%error, "failed to remove superseded dead letters"),
+            _ => {}
+        }
+    }
+}
+
+fn refuse(conflicts: &[Conflict]) -> EngineError {
+    let list = |value: fn(&Conflict) -> &str| {
+        let each = conflicts.iter().map(|conflict| format!("`{}`: {}", conflict.key, value(conflict)));
+        each.collect::<Vec<_>>().join(", ")
+    };
+    EngineError::OtherTopology { found: list(|conflict| &conflict.old), mine: list(|conflict| &conflict.new) }
+}

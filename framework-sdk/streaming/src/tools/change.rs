@@ -1,0 +1,197 @@
+//! Change plans: what a job file would keep of a running job, a savepoint or a local run. Nothing here writes.
+
+use std::fmt;
+use std::path::Path;
+
+use anyhow::Context;
+use serde::Serialize;
+use tepui_sdk::operator::Client;
+use tepui_sdk::tepui::operator::DriverSpec;
+
+use super::local::read_local_register;
+use super::submit::job_of;
+use crate::connectors::source::files::find_selection_conflict;
+use crate::language::job::signature::OPERATORS;
+use crate::language::job::{Conflict, Job, Signature, SinkTarget};
+use crate::language::value::Column;
+use crate::runtime::environment;
+use crate::runtime::savepoint::Savepoint;
+use crate::storage::register::{REGISTER_KEY, Resumption, StoredJob};
+
+/// What a job file would keep of a stored position.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct ChangePlan {
+    /// Where the position is.
+    pub against: PositionHolder,
+    /// Whether the job file can continue from it. Otherwise `conflicts` says why.
+    pub accepted: bool,
+    /// The last committed batch.
+    pub batch: u64,
+    /// The number of records before the position.
+    pub records: u64,
+    /// Whether the job has keyed state, which an accepted change keeps.
+    pub has_state: bool,
+    /// The version of the rules that the position was built with.
+    pub stored_rules: u32,
+    /// The version that the job would run under.
+    pub rules: u32,
+    /// The keys that change what the job computes or writes. Empty if the position does not show them.
+    pub changes: Vec<String>,
+    pub conflicts: Vec<Conflict>,
+    /// What the user should know or do before the change.
+    pub notes: Vec<String>,
+}
+
+/// What holds a position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum PositionHolder {
+    Cluster,
+    Savepoint,
+    LocalRun,
+}
+
+impl fmt::Display for PositionHolder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Cluster => "the job on the cluster",
+            Self::Savepoint => "the savepoint",
+            Self::LocalRun => "the local run",
+        })
+    }
+}
+
+impl ChangePlan {
+    /// Compares `job` with its namesake on a cluster. Returns `None` if that has no position.
+    ///
+    /// # Errors
+    /// If no leading master responds.
+    pub async fn against_cluster(client: &Client, job: &Job) -> anyhow::Result<Option<Self>> {
+        let stored = read_stored_job(client, &job.name).await?.filter(StoredJob::has_position);
+        Ok(stored.map(|stored| Self::new(PositionHolder::Cluster, &stored, job)))
+    }
+
+    /// Compares `job` with the savepoint in `dir`.
+    ///
+    /// # Errors
+    /// If `dir` holds no savepoint.
+    pub fn against_savepoint(job: &Job, dir: &Path) -> anyhow::Result<Self> {
+        let savepoint = Savepoint::locate(dir, None).context("open the savepoint")?;
+        Ok(Self::new(PositionHolder::Savepoint, &savepoint.stored_job(), job))
+    }
+
+    /// Compares `job` with its local run. Returns `None` if that has committed nothing.
+    ///
+    /// # Errors
+    /// If the run's register cannot be read.
+    pub fn against_local_run(job: &Job) -> anyhow::Result<Option<Self>> {
+        let job = job.for_local_run();
+        let stored = read_local_register(&job)?.filter(|stored| stored.batch() > 0);
+        Ok(stored.map(|stored| Self::new(PositionHolder::LocalRun, &stored, &job)))
+    }
+
+    pub(crate) fn new(against: PositionHolder, stored: &StoredJob, job: &Job) -> Self {
+        let Resumption { job, signature, mut conflicts, .. } = stored.check(job);
+        conflicts.extend(find_selection_conflict(stored, &job));
+
+        let old = stored.signature.as_ref();
+        let mut changes = old.map(|old| old.list_changes(&signature)).unwrap_or_default();
+        if old.is_some_and(|old| old.output != signature.output) {
+            changes.push("output columns");
+        }
+
+        let mut notes = Vec::new();
+        if conflicts.is_empty() {
+            notes.extend(old.and_then(|old| describe_output_change(&job, &old.output, &signature.output)));
+            if signature.is_stateful && changes.contains(&OPERATORS) {
+                let note = "the state keeps the records that the old operators let pass, so open windows and \
+                            running totals combine both";
+                notes.push(note.to_owned());
+            }
+            notes.extend(job.rules.describe_outdated(signature.is_stateful));
+        }
+
+        Self {
+            against,
+            accepted: conflicts.is_empty(),
+            batch: stored.batch(),
+            records: stored.totals.records,
+            has_state: old.unwrap_or(&signature).is_stateful,
+            stored_rules: stored.rules.number(),
+            rules: job.rules.number(),
+            changes: changes.into_iter().map(str::to_owned).collect(),
+            conflicts,
+            notes,
+        }
+    }
+
+    /// Returns what to do about a change that is not accepted.
+    pub fn remedy(&self) -> &'static str {
+        match self.against {
+            PositionHolder::Cluster => {
+                "undo that, or give the job another `name` and its own directories to start from scratch"
+            }
+            PositionHolder::Savepoint => "undo that, or start the job without the savepoint",
+            PositionHolder::LocalRun => {
+                "undo that, or use --fresh to delete that run's output and start over"
+            }
+        }
+    }
+
+    /// Returns the conflicts and the remedy, to follow "differs in".
+    pub fn describe_refusal(&self) -> String {
+        format!("{}; {}", Conflict::describe_all(&self.conflicts), self.remedy())
+    }
+}
+
+/// Reads the position of a job on a cluster. If its register has no signature, the last submission supplies it.
+pub(crate) async fn read_stored_job(client: &Client, name: &str) -> anyhow::Result<Option<StoredJob>> {
+    let register = client.state_get(name, REGISTER_KEY).await.context("look up the job's position")?;
+    let Some(mut stored) = StoredJob::parse(register.value()) else { return Ok(None) };
+    if stored.signature.is_none()
+        && let Some(previous) = find_previous_spec(client, name).await?
+    {
+        stored.complete(read_attached_signature(&previous));
+        stored.complete(job_of(&previous).ok().flatten().and_then(|job| stored.recognize(&job)));
+    }
+    Ok(Some(stored))
+}
+
+pub(crate) async fn find_previous_spec(client: &Client, name: &str) -> anyhow::Result<Option<DriverSpec>> {
+    let mut drivers = client.get_drivers(Some(name)).await.context("look up the driver")?;
+    Ok(drivers.pop().and_then(|driver| driver.spec))
+}
+
+pub(crate) fn read_attached_signature(spec: &DriverSpec) -> Option<Signature> {
+    serde_json::from_str(environment::get(spec.command.as_ref()?, environment::PREVIOUS_SIGNATURE)?).ok()
+}
+
+fn describe_output_change(job: &Job, old: &[Column], new: &[Column]) -> Option<String> {
+    let list_missing = |columns: &[Column], others: &[Column]| {
+        let missing = columns.iter().filter(|column| !others.contains(column));
+        missing.map(|column| format!("{} ({})", column.name, column.kind)).collect::<Vec<_>>().join(", ")
+    };
+    let added = list_missing(new, old);
+    let removed = list_missing(old, new);
+
+    let change = match (added.as_str(), removed.as_str()) {
+        _ if old == new => return None,
+        ("", "") => "has its columns in another order".to_owned(),
+        (_, "") => format!("gains {added}"),
+        ("", _) => format!("loses {removed}"),
+        _ => format!("gains {added} and loses {removed}"),
+    };
+    let advice = match &job.sink.target {
+        SinkTarget::Files => "; earlier files keep their columns, so readers must match them by name",
+        SinkTarget::Postgres(table) if !table.create && !added.is_empty() => {
+            "; the table must have the new columns, or the job stops until it does"
+        }
+        SinkTarget::Postgres(_) if !removed.is_empty() => {
+            "; alter an old column of the table only after the changed job has committed a batch"
+        }
+        _ => "",
+    };
+    Some(format!("the output {change}{advice}"))
+}
