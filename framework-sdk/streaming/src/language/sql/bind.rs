@@ -296,6 +296,13 @@ impl<'a> Binder<'a> {
             (Node::Text(text), DataType::Timestamp(..)) => Some(Node::Instant(to_utc_timestamp(text))),
             (Node::Text(text), DataType::Date) if !text.contains(':') => Some(Node::Date(text.clone())),
             (Node::Text(text), DataType::Interval { fields: None, precision: None }) => parse_interval(text),
+            (Node::Text(text), DataType::Time(None, TimezoneInfo::None | TimezoneInfo::WithoutTimeZone)) => {
+                let time = if text.contains(':') { parse_interval(text) } else { None };
+                Some(time.ok_or_else(|| unsupported(text, "expected a time of day such as '09:30'"))?)
+            }
+            (_, DataType::Time(None, TimezoneInfo::None | TimezoneInfo::WithoutTimeZone)) => {
+                return Ok(Scalar::call("time_of_day", vec![operand]));
+            }
             (Node::Text(_) | Node::Array, DataType::Array(_)) => return Ok(operand),
             _ => None,
         };

@@ -3,11 +3,12 @@
 //! All bind to `unnest(array, 'type')`, which becomes an `unnest` operator. `unnest(split(…))` is a `split` instead.
 
 use sqlparser::ast::{
-    self, Expr, FunctionArg, FunctionArgExpr, Join, JoinConstraint, JoinOperator, TableAlias, TableFactor,
+    self, Expr, FunctionArg, FunctionArgExpr, Join, JoinConstraint, JoinOperator, TableAlias,
+    TableAliasColumnDef, TableFactor,
 };
 
 use super::bind::{Binder, normalize, normalize_object, strip_parentheses};
-use super::bound_expr::{CONSTANTS, Node, Scalar};
+use super::bound_expr::{CONSTANTS, Node, Precedence, Scalar};
 use super::literal::read_cast_target;
 use super::relation::{Field, Item, Relation, make_unique};
 use super::sql_type::SqlType;
@@ -17,10 +18,12 @@ use crate::language::job::{JobError, Rules};
 use crate::language::value::{Column, Type};
 
 /// The functions, each with the one that computes its array. Each `json_` function is also known as `jsonb_`.
-const FUNCTIONS: [(&str, Option<&str>); 6] = [
+const FUNCTIONS: [(&str, Option<&str>); 8] = [
     ("unnest", None),
     ("json_array_elements", None),
     ("json_array_elements_text", None),
+    ("json_each", Some("json_entries")),
+    ("json_each_text", Some("json_entries")),
     ("json_object_keys", Some("json_keys")),
     ("string_to_table", Some("string_to_array")),
     ("regexp_split_to_table", Some("regexp_split_to_array")),
@@ -108,7 +111,7 @@ impl Relation {
         };
 
         let kind = match (name, self.find_sql_type(&array)) {
-            ("json_array_elements", _) => Type::Json,
+            ("json_array_elements" | "json_each" | "json_each_text", _) => Type::Json,
             ("unnest", SqlType::Array(kind)) => kind,
             _ => Type::Text,
         };
@@ -128,6 +131,9 @@ impl Relation {
 
         let table = call.alias.map_or_else(|| call.name.clone(), |alias| normalize(&alias.name));
         let named = call.alias.map_or(&[][..], |alias| alias.columns.as_slice());
+        if call.name.contains("_each") {
+            return self.join_members(call, array, &table, named, keep_empty);
+        }
         if named.len() > 1 + usize::from(call.with_ordinality) {
             return Err(unsupported(&table, "too many column names; a second one needs WITH ORDINALITY"));
         }
@@ -153,6 +159,35 @@ impl Relation {
         if is_free && position.is_none() && element != table {
             self.fields.push(Field { is_hidden: true, ..field(&table, &columns[0]) });
         }
+        Ok(())
+    }
+
+    /// Adds the columns `key` and `value` of `json_each` or `json_each_text`.
+    fn join_members(
+        &mut self,
+        call: &TableCall<'_>,
+        entries: &Scalar,
+        table: &str,
+        named: &[TableAliasColumnDef],
+        keep_empty: bool,
+    ) -> Result<(), JobError> {
+        if call.with_ordinality || named.len() > 2 || named.iter().any(|column| column.data_type.is_some()) {
+            return Err(unsupported(&call.name, "returns only a key and a value, whose types are fixed"));
+        }
+
+        let columns = self.push_unnest(entries, Type::Json, "entry", None, keep_empty)?;
+        let entry = self.fields.len();
+        self.fields.push(Field::new(None, &columns[0]));
+
+        let of_value = if call.name.ends_with("_text") { "->>" } else { "->" };
+        for (index, (member, symbol)) in [("key", "->>"), ("value", of_value)].into_iter().enumerate() {
+            let name = named.get(index).map_or(member.to_owned(), |own| normalize(&own.name));
+            let column = make_unique(&name, |name| self.has_column(name) || CONSTANTS.contains(&name));
+            let operands = vec![Node::Field(entry).into(), Node::Text(member.to_owned()).into()];
+            self.push_map(&column, &Scalar::new(Node::Infix(symbol, Precedence::Concat), operands))?;
+            self.fields.push(Field { column: Some(column), ..Field::new(Some(table), &name) });
+        }
+        self.fields.remove(entry);
         Ok(())
     }
 

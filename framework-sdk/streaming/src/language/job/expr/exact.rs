@@ -357,7 +357,7 @@ mod tests {
     fn digits_and_exponents_are_bounded() {
         let third = Exact::decode("1/3").unwrap();
         assert_eq!(third.to_text(), "0.33333333333333333333");
-        assert_eq!(third.raise(i32::MAX), Ok(Exact::whole(0)));
+        assert_eq!(third.raise(i32::MAX).unwrap().sign(), 0);
         assert_eq!(third.raise(i32::MIN), Err(Uncomputable::OutOfRange));
 
         let Ok(Exact::Wide(long)) = Exact::parse("1.000001").unwrap().raise(1000) else { panic!() };

@@ -3,6 +3,8 @@
 //!
 //! Positions count Unicode code points from 1. A null argument gives null, except in `concat`, `coalesce` and `nullif`.
 
+use jiff::Timestamp;
+use jiff::fmt::strtime;
 use regex::Regex;
 use serde::{Serialize, Serializer};
 
@@ -58,6 +60,8 @@ pub enum ScalarFunction {
     DatePart(TimePart, Zone),
     DateFormat(String, Zone),
     ToTimestamp(TimeParser),
+    /// The same with a `time_us` as its result.
+    ToTimestampMicros(TimeParser),
     #[serde(rename = "cast")]
     Convert(Conversion),
     TryConvert(Conversion),
@@ -104,10 +108,18 @@ impl ScalarFunction {
             Self::Extract(part, zone, _) => {
                 first.as_value().and_then(|value| part.extract_exactly(value, zone)).ok_or(OUT_OF_RANGE)
             }
-            Self::ToTimestamp(parser) => {
-                let ms =
-                    first.as_value().map_or_else(|| parser.parse(&first.to_text()), |v| parser.convert(v));
-                Ok(Value::Time(ms.ok_or(EvalError::Timestamp)?).into())
+            Self::ToTimestamp(parser) | Self::ToTimestampMicros(parser) => {
+                let time = match first.as_value() {
+                    Some(value) => parser.convert_precise(value),
+                    None => parser.parse_precise(&first.to_text()),
+                };
+                let time = time.ok_or(EvalError::Timestamp)?;
+                Ok(match self {
+                    Self::ToTimestampMicros(_) => {
+                        Value::TimeMicros(time.micros().ok_or(OUT_OF_RANGE)?).into()
+                    }
+                    _ => Value::Time(time.ms).into(),
+                })
             }
             _ => {
                 let second = second.as_ref().map(|datum| datum.as_value().ok_or(OUT_OF_RANGE)).transpose()?;
@@ -174,6 +186,11 @@ impl ScalarFunction {
                     .truncate(micros.div_euclid(1000), zone)?
                     .checked_mul(1000)
                     .map(Value::TimeMicros);
+            }
+            (Self::DateFormat(pattern, zone), Value::TimeMicros(micros)) => {
+                let time = Timestamp::from_microsecond(*micros).ok()?;
+                let time = jiff::ZonedDateTime::new(time, zone.time_zone().clone());
+                return strtime::format(pattern.as_str(), &time).ok().map(Value::Text);
             }
             (Self::DateTrunc(_, zone) | Self::DatePart(_, zone) | Self::DateFormat(_, zone), _) => {
                 to_instant(time, zone)?.div_euclid(1000).try_into().ok()?

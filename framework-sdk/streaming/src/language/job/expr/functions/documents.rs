@@ -150,6 +150,13 @@ pub(super) const FUNCTIONS: &[Function] = &[
         }),
     },
     Function {
+        names: &["json_entries"],
+        signatures: &["json -> array"],
+        description: "The members of an object, each as an object with `key` and `value`.",
+        example: (r#"json_entries('{"a": 1}')"#, r#"[{"key":"a","value":1}]"#),
+        implementation: Strict(list_entries),
+    },
+    Function {
         names: &["to_json"],
         signatures: &["value -> json"],
         description: "A value as JSON. Text becomes a string.",
@@ -231,6 +238,13 @@ pub(super) const FUNCTIONS: &[Function] = &[
         signatures: &["json_object_keys(json)"],
         description: "A row for each key.",
         example: (r#"json_object_keys('{"a": 1, "b": 2}')"#, "a; b"),
+        implementation: Syntax,
+    },
+    Function {
+        names: &["json_each", "json_each_text"],
+        signatures: &["json_each(json)", "json_each_text(json)"],
+        description: "In `FROM`, a row with `key` and `value` for each member. The value is JSON, or text.",
+        example: (r#"SELECT key, value FROM source, json_each_text('{"a": "x"}')"#, "a | x"),
         implementation: Syntax,
     },
     Function {
@@ -323,6 +337,16 @@ fn test_names(args: &Arguments<'_>) -> Result<Vec<bool>, EvalError> {
 
     let wanted = list_elements(args.text(1))?.filter_map(parts::unquote);
     Ok(wanted.map(|name| names.binary_search(&name).is_ok()).collect())
+}
+
+fn list_entries(args: &Arguments<'_>) -> Outcome {
+    let Some(members) = parts::members(args.text(0)) else { return invalid("a JSON value is not an object") };
+    let mut entries = String::from("[");
+    for (index, (key, value)) in members.enumerate() {
+        entries.extend([if index > 0 { "," } else { "" }, r#"{"key":"#, key, r#","value":"#, value, "}"]);
+        check_length(entries.len())?;
+    }
+    json(entries + "]")
 }
 
 fn merge(args: &Arguments<'_>) -> Outcome {

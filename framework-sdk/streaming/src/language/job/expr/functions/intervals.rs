@@ -127,9 +127,17 @@ fn scale(interval: Interval, operation: Arithmetic, factor: &Exact) -> Outcome {
     let (month_days, month_rest) = split_fraction(&month_rest.round(6, Rounding::HalfAwayFromZero)?)?;
     let (more_days, rest) = split_fraction(&day_rest.apply(Arithmetic::Add, &month_rest)?)?;
 
-    let micros =
-        rest.apply(Arithmetic::Multiply, &Exact::whole(DAY))?.apply(Arithmetic::Add, &scale(micros)?)?;
-    build(months, days + month_days + more_days, micros.to_i64().ok_or(OUT_OF_RANGE)?.into())
+    let carried =
+        rest.apply(Arithmetic::Multiply, &Exact::whole(DAY))?.round(0, Rounding::HalfAwayFromZero)?;
+    let micros = round_half_to_even(&carried.apply(Arithmetic::Add, &scale(micros)?)?)?;
+    build(months, days + month_days + more_days, micros)
+}
+
+fn round_half_to_even(number: &Exact) -> Result<i128, EvalError> {
+    let (whole, fraction) = split_fraction(number)?;
+    let to_half = fraction.abs()?.compare(&Exact::from_millionths(500_000));
+    let rounds_away = to_half.is_gt() || to_half.is_eq() && whole % 2 != 0;
+    Ok(whole + if rounds_away { fraction.sign() } else { 0 })
 }
 
 fn split_fraction(number: &Exact) -> Result<(i128, Exact), EvalError> {

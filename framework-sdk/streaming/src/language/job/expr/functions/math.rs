@@ -265,6 +265,27 @@ pub(super) const FUNCTIONS: &[Function] = &[
         implementation: Strict(|args| Datum::float(args.float(0).tanh())),
     },
     Function {
+        names: &["asinh"],
+        signatures: &["number -> float"],
+        description: "Inverse hyperbolic sine.",
+        example: ("asinh(0)", "0.0"),
+        implementation: Strict(|args| defined(args.float(0).asinh())),
+    },
+    Function {
+        names: &["acosh"],
+        signatures: &["number -> float"],
+        description: "Inverse hyperbolic cosine.",
+        example: ("acosh(1)", "0.0"),
+        implementation: Strict(|args| defined(args.float(0).acosh())),
+    },
+    Function {
+        names: &["atanh"],
+        signatures: &["number -> float"],
+        description: "Inverse hyperbolic tangent.",
+        example: ("atanh(0)", "0.0"),
+        implementation: Strict(|args| defined(args.float(0).atanh())),
+    },
+    Function {
         names: &["width_bucket"],
         signatures: &["number, number, number, int -> int"],
         description: "The bucket of a number, given both bounds and the count of buckets. It is 0 before \

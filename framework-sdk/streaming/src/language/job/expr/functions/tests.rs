@@ -97,13 +97,13 @@ fn every_example_has_its_result() {
 }
 
 /// Expressions that the releases accept, with their results then and now.
-const CORRECTED: [(&str, &str, &str); 16] = [
+const CORRECTED: [(&str, &str, &str); 17] = [
     ("CAST(round(bytes * (1.0 / 1024 / 1024 / 1024)) AS BIGINT)", "0", "3"),
     ("round(rate / 365 * balance, 2)", "240", "239.73"),
     ("bytes * bytes * 4 / bytes", "!out of range", "12884901888"),
     ("bytes * 1000.0 / 1024", "!out of range", "3145728000"),
     ("CASE WHEN rate / 100000 > 0 THEN coalesce(rate / 100000, 0) END * 100000", "null", "0.035"),
-    ("0.1000001 + 0.2 = 0.3000001", "false", "true"),
+    ("1.0000001 - 1 = 0.0000001", "false", "true"),
     (
         "SELECT daily * balance AS x FROM (SELECT rate / 365 AS daily, balance FROM source) t",
         "240",
@@ -116,6 +116,7 @@ const CORRECTED: [(&str, &str, &str); 16] = [
     ("extract(second FROM t)", "0", "0.5"),
     ("extract(epoch FROM t) * 1000", "1709334000000", "1709334000500"),
     ("extract(hour FROM t) / 2", "11", "11.5"),
+    ("to_timestamp(1709287200.000001)", "2024-03-01T10:00:00Z", "2024-03-01T10:00:00.000001Z"),
     ("DATE '2024-03-01'", "2024-03-01T00:00:00Z", "2024-03-01"),
     (r"s LIKE 'a\_b'", "false", "true"),
 ];
@@ -217,6 +218,7 @@ fn dates_and_times_convert_and_subtract() {
                 "2024-03-02T00:00:00Z",
             ),
             ("d::bigint", "!date cannot be cast to int"),
+            ("date_format(t + INTERVAL '1 us', '%S%.f')", "00.500001"),
             ("t + t", "!argument 2 is time"),
             ("to_char(t, '%Y')", "!use `date_format`"),
         ],
@@ -247,6 +249,11 @@ fn arrays_are_unnested() {
             ("SELECT s FROM source, unnest(j -> 'absent') AS t(v)", ""),
             ("SELECT a * b AS x FROM source, unnest(ARRAY[1, 2]) a, unnest('[3]') AS t(b BIGINT)", "3; 6"),
             ("SELECT parts[1] AS x FROM (SELECT string_to_array(s, '_') AS parts FROM source) t", "a"),
+            ("SELECT key, e.value FROM source, jsonb_each(j -> 'items' -> 0) e", "n | 1.50"),
+            (
+                "SELECT k, v FROM source, json_each_text('{\"a\": \"x\", \"b\": null}') AS t(k, v)",
+                "a | x; b | null",
+            ),
             ("unnest(j)", "!not an array"),
             ("unnest(bytes)", "!expected an array"),
             ("unnest(j -> 'tags') || unnest(j -> 'items')", "!only one is allowed"),

@@ -45,6 +45,30 @@ pub(super) const FUNCTIONS: &[Function] = &[
         implementation: Lenient(format),
     },
     Function {
+        names: &["quote_literal"],
+        signatures: &["value -> text"],
+        description: "As an SQL literal.",
+        example: ("quote_literal('it''s')", "'it''s'"),
+        implementation: Strict(|args| text(quote_literal(&args.values[0].to_text()))),
+    },
+    Function {
+        names: &["quote_nullable"],
+        signatures: &["value -> text"],
+        description: "The same, but `NULL` for null.",
+        example: ("quote_nullable(NULL)", "NULL"),
+        implementation: Lenient(|args| match &args.values[0] {
+            value if value.is_null() => text("NULL"),
+            value => text(quote_literal(&value.to_text())),
+        }),
+    },
+    Function {
+        names: &["quote_ident"],
+        signatures: &["text -> text"],
+        description: "As an SQL name.",
+        example: ("quote_ident('Order ID')", r#""Order ID""#),
+        implementation: Strict(|args| text(quote_identifier(args.text(0)))),
+    },
+    Function {
         names: &["length", "char_length", "character_length"],
         signatures: &["text -> int"],
         description: "The number of characters.",

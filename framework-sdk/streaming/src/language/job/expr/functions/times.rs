@@ -152,6 +152,16 @@ pub(super) const FUNCTIONS: &[Function] = &[
         }),
     },
     Function {
+        names: &["time_of_day"],
+        signatures: &["time -> interval"],
+        description: "The time since midnight. In SQL also a cast to `TIME`.",
+        example: ("time_of_day(TIMESTAMP '2024-03-01 10:30')", "10:30:00"),
+        implementation: Strict(|args| {
+            let (_, micros) = calendar::split_day(args.time(0)).ok_or(OUT_OF_RANGE)?;
+            Ok(Value::Interval(Interval::new(0, 0, micros)).into())
+        }),
+    },
+    Function {
         names: &["make_date"],
         signatures: &["int, int, int -> date"],
         description: "From year, month and day.",
@@ -192,7 +202,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         names: &["to_timestamp"],
         signatures: &["value[, 'format'[, 'zone']] -> time"],
-        description: "Read by a template, or in a [time format](expressions.md#time-formats). By default, \
+        description: "Read by a template, or in a [time format](types.md#time-formats). By default, \
                       a number is in seconds.",
         example: ("to_timestamp(1709287200)", "2024-03-01T10:00:00Z"),
         implementation: Resolved(resolve_to_timestamp),
@@ -358,8 +368,19 @@ fn resolve_to_timestamp(call: Call) -> Result<TypedTerm, ParseError> {
     let zone = call.zone(2)?;
     match TimeParser::new(format) {
         Ok(parser) => {
-            let function = ScalarFunction::ToTimestamp(parser.with_default_zone(Some(zone)));
-            Call { kind: Type::Time, ..call }.keep(0).finish(function)
+            let may_have_micros = match call.type_of(0) {
+                Some(Type::Int) => matches!(format, "unix_us" | "unix_ns"),
+                Some(Type::Time | Type::Date) => false,
+                _ => !format.contains('%') || format.contains(['f', 'N']),
+            };
+
+            let parser = parser.with_default_zone(Some(zone));
+            if may_have_micros && call.rules > Rules::V2 {
+                return Call { kind: Type::TimeMicros, ..call }
+                    .keep(0)
+                    .finish(ScalarFunction::ToTimestampMicros(parser));
+            }
+            Call { kind: Type::Time, ..call }.keep(0).finish(ScalarFunction::ToTimestamp(parser))
         }
         Err(_) if is_text && !format.contains('%') && format.to_ascii_uppercase().contains("YY") => {
             let call =

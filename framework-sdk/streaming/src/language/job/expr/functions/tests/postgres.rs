@@ -1,7 +1,7 @@
 //! Compares every function and operator with PostgreSQL, over a table of edge cases.
 //!
-//! `comparisons.txt` has an expression in each line. Both sides must give the same rows, or both an error. What follows
-//! `=>` replaces the expression for PostgreSQL, either because it lacks the function, or as a documented difference.
+//! `comparisons.txt` has an expression or a statement in each line. Both sides must give the same rows, or both an
+//! error. What follows `=>` is the equivalent for a function that PostgreSQL lacks, or has only for another type.
 
 use std::collections::BTreeSet;
 
@@ -212,6 +212,10 @@ fn list_comparisons() -> impl Iterator<Item = (&'static str, &'static str)> {
     lines.map(|line| line.split_once("  =>  ").unwrap_or((line, line)))
 }
 
+fn to_statement(text: &str) -> String {
+    if text.starts_with("SELECT") { text.to_owned() } else { format!("SELECT {text} AS result FROM source") }
+}
+
 /// In the rows after the first ten, each column is rotated against the others.
 fn list_records() -> Vec<Vec<&'static str>> {
     let record = |number: usize| {
@@ -249,13 +253,13 @@ async fn create_table(url: &str) {
     // An error in the statement itself must fail the test, so only errors in the data are caught.
     let setup = format!(
         "CREATE TABLE source (id integer, {}); INSERT INTO source VALUES {};
-         CREATE FUNCTION evaluate(expression text, id integer) RETURNS text LANGUAGE plpgsql SET timezone = 'UTC' AS $f$
+         CREATE FUNCTION evaluate(statement text, id integer) RETURNS text LANGUAGE plpgsql SET timezone = 'UTC' AS $f$
          DECLARE result text;
          BEGIN
-             EXECUTE 'SELECT coalesce(json_agg(result::text), ''[]'') FROM (SELECT ' || expression
-                 || ' AS result FROM source WHERE id = ' || id || ') t' INTO result;
+             EXECUTE 'WITH source AS MATERIALIZED (SELECT * FROM source WHERE id = ' || id
+                 || ') SELECT coalesce(json_agg(result::text), ''[]'') FROM (' || statement || ') t' INTO result;
              RETURN result;
-         EXCEPTION WHEN data_exception THEN RETURN 'error: ' || SQLERRM;
+         EXCEPTION WHEN data_exception OR program_limit_exceeded THEN RETURN 'error: ' || SQLERRM;
          END $f$",
         columns.join(", "),
         rows.collect::<Vec<_>>().join(", ")
@@ -334,9 +338,9 @@ async fn functions_agree_with_postgres() {
 
     let mut differences = Vec::new();
     for (ours, theirs) in list_comparisons() {
-        let query = format!("SELECT evaluate($e${theirs}$e$, id) FROM source ORDER BY id");
+        let query = format!("SELECT evaluate($e${}$e$, id) FROM source ORDER BY id", to_statement(theirs));
         let results = Postgres::query(&server.url(), &query).await;
-        let job = match parse_sql(&format!("SELECT {ours} AS result FROM source"), &fields) {
+        let job = match parse_sql(&to_statement(ours), &fields) {
             Ok(job) => job,
             Err(error) => {
                 differences.push(format!("{ours}: {error}"));
