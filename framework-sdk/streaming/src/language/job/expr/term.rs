@@ -224,7 +224,8 @@ impl Arithmetic {
             let Some((left, right)) = left.to_f64().zip(right.to_f64()) else { return Ok(Datum::NULL) };
             return Ok(self.apply_float(left, right)?.into());
         }
-        let (Some(left), Some(right)) = (left.to_exact(), right.to_exact()) else { return Ok(Datum::NULL) };
+        let Some(left) = left.to_exact() else { return Ok(Datum::NULL) };
+        let Some(right) = right.to_exact() else { return Ok(Datum::NULL) };
 
         let mut result = left.apply(self, &right)?;
         if kind == Type::Int {

@@ -174,10 +174,10 @@ impl Term {
     pub(super) fn find_epoch_type(&self) -> Option<Type> {
         match self {
             Self::Exact { function: Arithmetic::Multiply, left, right, .. } => {
-                let ((Self::Call { function, .. }, Self::Literal(Value::Int(factor)))
-                | (Self::Literal(Value::Int(factor)), Self::Call { function, .. })) = (&**left, &**right)
-                else {
-                    return None;
+                let (function, factor) = match (&**left, &**right) {
+                    (Self::Call { function, .. }, Self::Literal(Value::Int(factor)))
+                    | (Self::Literal(Value::Int(factor)), Self::Call { function, .. }) => (function, factor),
+                    _ => return None,
                 };
                 let ScalarFunction::Extract(TimePart::Epoch, _, from) = **function else { return None };
 

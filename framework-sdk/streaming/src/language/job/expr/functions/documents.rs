@@ -451,9 +451,8 @@ fn resolve_contains(call: Call) -> Result<TypedTerm, ParseError> {
 }
 
 fn contains(args: &Arguments<'_>) -> Outcome {
-    let (Prepared::Type(kind), Value::Json(array)) = (&args.builtin.prepared, args.value(0)) else {
-        return Ok(Datum::NULL);
-    };
+    let Prepared::Type(kind) = &args.builtin.prepared else { return Ok(Datum::NULL) };
+    let Value::Json(array) = args.value(0) else { return Ok(Datum::NULL) };
 
     let conversion = Conversion::new(Type::Json, *kind, None);
     let mut is_unknown = false;

@@ -244,10 +244,9 @@ fn count(args: &Arguments<'_>) -> Outcome {
 /// Finds the match that the third and fourth arguments name. The group follows the flags.
 fn find_nth<'a>(args: &'a Arguments<'_>, flags: usize) -> Result<Option<regex::Match<'a>>, EvalError> {
     let regex = find_regex(args, args.text(flags))?;
-    let skipped = usize::try_from(args.int_or(3, 1)?.saturating_sub(1));
-    let (Ok(skipped), Ok(group)) = (skipped, usize::try_from(args.int_or(flags + 1, 0)?)) else {
-        return invalid("matches count from 1, and groups from 0");
-    };
+    let skipped =
+        usize::try_from(args.int_or(3, 1)?.saturating_sub(1)).or(invalid("matches count from 1"))?;
+    let group = usize::try_from(args.int_or(flags + 1, 0)?).or(invalid("groups count from 0"))?;
 
     // Without groups, the whole match is also the first group.
     let group = if group == 1 && regex.captures_len() == 1 { 0 } else { group };
