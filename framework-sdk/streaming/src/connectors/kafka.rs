@@ -19,8 +19,10 @@ use krafka::{Kafka, ProtocolErrorKind};
 use tepui_tls::{install_crypto, is_certificate_error, normalize_pem};
 
 use self::client_certificate::ClientCertificate;
+pub use self::fetch::read_record_batches;
 pub(crate) use self::fetch::{FetchError, PartitionCursor};
 use self::oauth::Token;
+pub use self::oauth::read_token_response;
 pub(crate) use self::runtime::ClientRuntime;
 use crate::language::job::{KafkaCluster, KafkaMechanism, TokenSource, load_password};
 

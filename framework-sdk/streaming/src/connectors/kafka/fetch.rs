@@ -101,12 +101,16 @@ impl PartitionCursor {
             Box::pin(self.fetch(kafka)).await?;
         }
 
-        self.decode().map_err(|error| {
-            let fault = KafkaFault::from(error);
-            let place = format!("offset {} of {}-{}", self.offset(), self.topic, self.partition);
-            let message = format!("failed to decode the record batch at {place}: {}", fault.message);
-            FetchError::Kafka(KafkaFault { message, ..fault })
-        })
+        self.decode().map_err(|error| FetchError::Kafka(self.explain_decode_error(&error)))
+    }
+
+    /// Another fetch would return the same bytes.
+    fn explain_decode_error(&self, error: &KrafkaError) -> KafkaFault {
+        let place = format!("offset {} of {}-{}", self.offset(), self.topic, self.partition);
+        KafkaFault::permanent(format!(
+            "failed to decode the record batch at {place}: {error}; it is damaged, too large, or older than the \
+             message format of Kafka 0.11"
+        ))
     }
 
     async fn fetch(&mut self, kafka: &Kafka) -> Result<(), FetchError> {
@@ -206,6 +210,7 @@ impl PartitionCursor {
 
         let batch = RecordBatch::decode(&mut self.batches)?;
         if !is_marker {
+            check_offsets(&batch)?;
             return Ok(Some(batch));
         }
 
@@ -252,10 +257,50 @@ impl PartitionCursor {
     }
 }
 
+/// Plans divide a partition by offsets, so a message that is out of order could be lost or repeated.
+fn check_offsets(batch: &RecordBatch) -> Result<(), KrafkaError> {
+    let deltas = batch.records.iter().map(|record| record.offset_delta);
+    if batch.records.is_empty() || [0].into_iter().chain(deltas).chain([batch.last_offset_delta]).is_sorted()
+    {
+        return Ok(());
+    }
+    Err(KrafkaError::protocol_kind(
+        ProtocolErrorKind::InvalidValue,
+        "its offsets are out of order".to_owned(),
+    ))
+}
+
+/// Reads `offsets` from the record batches of one response, given the producer and first offset of each `aborted`
+/// transaction. Returns the offsets of the messages, and the next one to read. For the fuzzer; not a stable API.
+///
+/// # Errors
+/// If a batch cannot be decoded.
+pub fn read_record_batches(
+    batches: &[u8],
+    aborted: &[(i64, i64)],
+    offsets: std::ops::Range<u64>,
+) -> Result<(Vec<u64>, u64), String> {
+    let aborted =
+        aborted.iter().map(|&(producer_id, first_offset)| AbortedTransaction { producer_id, first_offset });
+    let mut cursor = PartitionCursor::new("t", 0, offsets);
+    cursor.load(Bytes::copy_from_slice(batches), aborted.collect());
+
+    let mut found = Vec::new();
+    loop {
+        let messages = cursor.decode().map_err(|error| error.to_string())?;
+        if messages.is_empty() {
+            return Ok((found, cursor.offset()));
+        }
+        found.extend(messages.iter().map(|message| message.offset));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use krafka::__private::protocol::Record;
+    use krafka::__private::util::crc32c;
     use krafka::Compression;
+    use krafka::testing::FakeBroker;
     use proptest::prelude::*;
 
     use super::*;
@@ -289,12 +334,7 @@ mod tests {
     }
 
     fn read(log: &[u8], aborted: &[(i64, i64)], offsets: std::ops::Range<u64>) -> (Vec<u64>, u64) {
-        let aborted = aborted
-            .iter()
-            .map(|&(producer_id, first_offset)| AbortedTransaction { producer_id, first_offset });
-        let mut cursor = PartitionCursor::new("t", 0, offsets);
-        cursor.load(Bytes::copy_from_slice(log), aborted.collect());
-        (cursor.decode().unwrap().iter().map(|message| message.offset).collect(), cursor.offset())
+        read_record_batches(log, aborted, offsets).unwrap()
     }
 
     #[test]
@@ -333,24 +373,49 @@ mod tests {
             batch.add_record(Record::new(None, Some(vec![0; 3 << 20].into())));
             batch
         };
-        assert_eq!(read(&encode(&[0, 10, 20].map(large)), &[], 0..30), (vec![0, 10], 20));
+        let mut cursor = PartitionCursor::new("t", 0, 0..30);
+        cursor.load(encode(&[0, 10, 20].map(large)).into(), Vec::new());
+        assert_eq!((cursor.decode().unwrap().len(), cursor.offset()), (2, 20));
+    }
+
+    #[tokio::test]
+    async fn a_batch_that_cannot_be_read_is_not_retried() {
+        let broker = FakeBroker::start().await.unwrap();
+        let kafka = broker.kafka().connect().await.unwrap();
+        let mut old_format = encode(&[batch(10, &[0])]);
+        old_format[16] = 1;
+
+        for (second, expected) in [
+            (old_format, "magic"),
+            (encode(&[batch(10, &[5, 1])]), "out of order"),
+            (encode(&[batch(10, &[10])]), "out of order"),
+            (encode(&[batch(10, &[-1])]), "out of order"),
+        ] {
+            let mut cursor = PartitionCursor::new("t", 0, 0..20);
+            cursor.load([encode(&[batch(0, &[0])]), second].concat().into(), Vec::new());
+            let fault = KafkaFault::from(cursor.read(&kafka).await.unwrap_err());
+            assert!(!fault.transient && fault.message.contains("at offset 10 of t-0"), "{fault}");
+            assert!(fault.message.contains(expected), "{fault}");
+        }
     }
 
     proptest! {
         #[test]
-        fn damaged_batches_never_move_a_cursor_out_of_its_range(
+        fn a_damaged_batch_with_a_valid_checksum_gives_ordered_offsets_or_an_error(
+            codec in 0..5_u8,
             damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
         ) {
-            let mut log = encode(&[batch(0, &[1, 5]), marker(1, 10, 0), of_producer(1, batch(20, &[0]))]);
+            let mut log = encode(&[batch(0, &[1, 4, 5, 8]).with_compression(Compression::from_u8(codec).unwrap())]);
             for (index, byte) in damage {
                 *index.get_mut(&mut log) = byte;
             }
+            let checksum = crc32c(&log[21..]);
+            log[17..21].copy_from_slice(&checksum.to_be_bytes());
 
-            let mut cursor = PartitionCursor::new("t", 0, 3..25);
-            cursor.load(log.into(), vec![AbortedTransaction { producer_id: 1, first_offset: 20 }]);
-            let messages = cursor.decode().unwrap_or_default();
-            prop_assert!(messages.iter().all(|message| (3..25).contains(&message.offset)));
-            prop_assert!((3..=25).contains(&cursor.offset()));
+            if let Ok((offsets, next)) = read_record_batches(&log, &[], 3..25) {
+                prop_assert!(offsets.is_sorted() && offsets.iter().all(|offset| (3..next).contains(offset)));
+                prop_assert!((3..=25).contains(&next));
+            }
         }
     }
 }

@@ -219,6 +219,14 @@ fn parse_response(status: StatusCode, body: &[u8], now_s: u64) -> Result<(String
     Ok((token.to_owned(), lifetime.clamp(Duration::from_secs(1), MAX_LIFETIME)))
 }
 
+/// Returns the token and the lifetime in a token endpoint's response. For the fuzzer; not a stable API.
+///
+/// # Errors
+/// If it has no token.
+pub fn read_token_response(status: StatusCode, body: &[u8]) -> Result<(String, Duration), String> {
+    parse_response(status, body, 1000).map_err(|fault| fault.message)
+}
+
 /// Reads a token that another program writes. The job waits for that program if it is late.
 async fn read_token_file(path: &Path, now_s: u64) -> Result<Token, KafkaFault> {
     let text = load_password(path).await.map_err(|error| KafkaFault::permanent(error.to_string()))?;

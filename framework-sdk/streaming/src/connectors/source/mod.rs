@@ -32,3 +32,6 @@ pub use error::SourceError;
 #[doc(hidden)]
 pub use format::read_file_in_batches;
 pub(crate) use scan::{Chunk, Scan, ScanLimits};
+
+#[doc(hidden)]
+pub use super::kafka::{read_record_batches, read_token_response};

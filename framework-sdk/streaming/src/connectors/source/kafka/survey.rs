@@ -67,7 +67,9 @@ async fn survey_partition(
         let before = cursor.offset();
         for message in cursor.read(kafka).await? {
             let count = survey.offsets.len() as u64;
-            if count == backlog.share || (count > 0 && survey.bytes + message.bytes() > max_bytes) {
+            let is_full = count >= backlog.share || (count > 0 && survey.bytes + message.bytes() > max_bytes);
+            // A faulty producer can give several messages one offset, and a batch cannot end between them.
+            if is_full && survey.offsets.last() != Some(&message.offset) {
                 survey.end = message.offset;
                 return Ok(());
             }

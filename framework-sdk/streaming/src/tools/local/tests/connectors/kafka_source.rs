@@ -208,6 +208,25 @@ async fn a_plan_holds_on_a_replica_that_is_less_compacted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_that_share_an_offset_are_read_once() {
+    use krafka::__private::protocol;
+
+    let job = TopicJob::new(1).await;
+    let mut batch = protocol::RecordBatch::new();
+    batch.last_offset_delta = 4;
+    for n in 0..5 {
+        batch.add_record(protocol::Record::new(None, Some(json!({ "n": n }).to_string().into())));
+    }
+    job.broker.with_state(|state| {
+        state.topics.get_mut("in").unwrap().partitions[0].log.push(batch.encode().unwrap());
+    });
+    job.skip_offsets(5);
+
+    job.finish("batch.max_records = 2").await.unwrap();
+    assert_eq!(job.read_output(), [0, 1, 2, 3, 4]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_job_starts_at_a_time_at_offsets_or_where_a_group_is() {
     for (from, expected) in [
         ("'1970-01-01T00:00:10.500Z'", Ok(&[11, 12][..])),
