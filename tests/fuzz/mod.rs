@@ -14,6 +14,7 @@
 mod allocation;
 mod corpus;
 mod encoders;
+mod kafka;
 mod master;
 mod mutate;
 mod parsers;
@@ -68,6 +69,7 @@ pub fn targets() -> Vec<Box<dyn FuzzTarget>> {
     all.extend(readers::targets());
     all.extend(registry::targets());
     all.extend(security::targets());
+    all.extend(kafka::targets());
     all.push(Box::new(master::MasterTarget::new(Arc::clone(&schema))));
     all.sort_by(|left, right| left.name().cmp(right.name()));
     all
