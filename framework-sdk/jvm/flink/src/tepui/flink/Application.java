@@ -232,7 +232,7 @@ final class Application {
         if (!sharing.attachCheckpointDirectory(new Path(directory))) {
             String marker = record.get(JobRecord.CHECKPOINT_MARKER).string();
             String cause = SharingCheck.describeUnsharedCheckpoints(marker, LaunchPlan.findHost());
-            record.failBeforeRestore(cause);
+            record.noteUnusableHost(cause);
             throw Exit.fail(Exit.FAILED, cause);
         }
     }

@@ -45,7 +45,9 @@ final class FastFailover {
         if (mayExist) {
             LOG.info("A file sink may continue files across checkpoints, so the job is not restored early");
         }
-        record.set(CONTINUES_FILES, mayExist);
+
+        // An earlier job of the application may still be running.
+        record.set(CONTINUES_FILES, mayExist || record.get(CONTINUES_FILES).bool(false));
     }
 
     synchronized void allow() {

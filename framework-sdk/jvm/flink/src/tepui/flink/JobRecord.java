@@ -203,6 +203,15 @@ final class JobRecord {
         }
     }
 
+    /** Leaves the run to an attempt on another host, unless it has to give back the state that it displaced. */
+    synchronized void noteUnusableHost(String cause) {
+        if (get("displaced").exists() && run().findCheckpoint(store) == null) {
+            failBeforeRestore(cause);
+        } else {
+            set("cause", cause);
+        }
+    }
+
     /** Ends this generation but not the run, since another attempt or host may succeed. Never returns. */
     Error giveUp(int code, String cause) {
         set("cause", cause);

@@ -284,6 +284,32 @@ public final class RecoveryTest {
         job.record.cleanUp();
         job.record.open(job.submission("fifth"), 5);
         Check.equal("chk-7", job.record.findCheckpoint());
+
+        // And for a host that lacks the directory for checkpoints.
+        job.record.open(job.submission("sixth").with("savepoint", savepoint.toString()), 6);
+        job.record.noteUnusableHost("cause");
+        Check.equal("chk-7", job.record.findCheckpoint());
+        FileUtils.deleteDirectory(job.directory);
+    }
+
+    static void aJobWithACheckpointOutlivesAHostThatLacksIt() throws Exception {
+        RecoveryTest job = new RecoveryTest();
+        job.record.set("displaced", "chk-1");
+        job.record.noteUnusableHost("cause");
+        Check.equal(JobRecord.State.ACTIVE, job.record.state());
+        Check.equal("chk-7", job.record.findCheckpoint());
+        FileUtils.deleteDirectory(job.directory);
+    }
+
+    static void aLaterJobDoesNotHideTheContinuedFilesOfAnEarlierOne() throws Exception {
+        RecoveryTest job = new RecoveryTest();
+        FastFailover failover = new FastFailover(null, null, job.record);
+        failover.noteContinuedFiles(false);
+        Check.equal(false, job.record.get("continues_files").bool(true));
+
+        failover.noteContinuedFiles(true);
+        failover.noteContinuedFiles(false);
+        Check.equal(true, job.record.get("continues_files").bool(false));
         FileUtils.deleteDirectory(job.directory);
     }
 
