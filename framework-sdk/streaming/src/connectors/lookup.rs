@@ -117,7 +117,7 @@ impl Lookup {
             || self.table_checked_at.is_none_or(|at| at.elapsed() >= TABLE_CHECK_INTERVAL)
         {
             if let Some(table) = find_lake_table(&self.table.path) {
-                return Err(self.invalid(table));
+                return Err(self.invalid(table.explain(&self.table.path)));
             }
             self.table_checked_at = Some(Instant::now());
         }

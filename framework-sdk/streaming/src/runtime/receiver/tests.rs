@@ -2,6 +2,7 @@
 //! count exactly once.
 
 mod admission;
+mod backlog;
 mod gone;
 mod rejections;
 mod silence;

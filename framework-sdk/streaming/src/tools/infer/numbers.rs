@@ -24,8 +24,10 @@ pub(super) enum Versions<'v> {
 /// Programs write numbers with a fixed number of places or with as few as possible, so `1.9` beside `1.10` is a version.
 pub(super) fn detect_versions<'v>(name: &str, values: &[&'v str]) -> Versions<'v> {
     let is_part = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-    let Some(example) = values.iter().copied().find(|value| value.contains('.')) else { return Versions::No };
-    if !values.iter().all(|value| value.splitn(2, '.').all(is_part)) {
+    let Some(example) = values.iter().copied().find(|value| value.contains(['.', ','])) else {
+        return Versions::No;
+    };
+    if !values.iter().all(|value| value.splitn(2, ['.', ',']).all(is_part)) {
         return Versions::No;
     }
 

@@ -272,9 +272,10 @@ fn records_are_flattened_on_request_and_versions_are_known_by_name() {
     let flat = records::infer_json_records(&json, &InferOptions { flatten: true });
     assert_eq!(describe(flat), ["u.n:float", "u.tags:json"]);
 
-    let names = ["appVersion", "unit_price", "revision"].map(str::to_owned);
-    let rows = [["1.2", "1.9", "1"], ["1.3", "1.10", "2"]].map(|row| row.map(str::to_owned).to_vec());
-    let expected = ["appVersion:text", "unit_price:decimal", "revision:int"];
+    let names = ["appVersion", "unit_price", "revision", "release"].map(str::to_owned);
+    let rows =
+        [["1.2", "1.9", "1", "1,9"], ["1.3", "1.10", "2", "1,10"]].map(|row| row.map(str::to_owned).to_vec());
+    let expected = ["appVersion:text", "unit_price:decimal", "revision:int", "release:text"];
     assert_eq!(describe(records::infer_text_rows(&names, &rows)), expected);
 }
 

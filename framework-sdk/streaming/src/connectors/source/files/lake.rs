@@ -122,28 +122,36 @@ impl TableFormat {
 }
 
 /// A table that is refused as input.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "{} is {} (it has `{}`), whose files also hold {}; read it with Spark or Flink, or export it to plain files \
-     in another directory",
-    .root.display(), .format.describe(), .format.log_dir(), .format.describe_harm()
-)]
+#[derive(Debug)]
 pub(crate) struct LakeTable {
     root: PathBuf,
     format: TableFormat,
 }
 
-/// The error of a source that would read a table.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}. To read all its files regardless, set `source.ignore_table_log = true`")]
-struct RefusedSource(LakeTable);
-
 impl LakeTable {
+    /// Returns why `input`, which the caller names, is not read, and what to do.
+    pub(crate) fn explain(&self, input: &Path) -> String {
+        let Self { root, format } = self;
+        let subject = if root == input { "it".to_owned() } else { root.display().to_string() };
+        format!(
+            "{subject} is {} (it has `{}`), whose files also hold {}; read it with Spark or Flink, or export it to \
+             plain files in another directory",
+            format.describe(),
+            format.log_dir(),
+            format.describe_harm()
+        )
+    }
+
     fn refuse(self, dir: &Directory) -> SourceError {
-        let error = io::Error::new(io::ErrorKind::InvalidData, RefusedSource(self));
+        let error = io::Error::new(io::ErrorKind::InvalidData, RefusedSource(self.explain(&dir.path)));
         SourceError::io(&dir.path.display().to_string())(error)
     }
 }
+
+/// The error of a source that would read a table.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}. To read all its files regardless, set `source.ignore_table_log = true`")]
+struct RefusedSource(String);
 
 /// Returns whether `error` refuses a table, which no other selection of files and no waiting resolves.
 pub(crate) fn is_table_error(error: &SourceError) -> bool {

@@ -43,7 +43,7 @@ fn a_table_is_refused_at_its_root_from_above_and_from_within() {
             }
         }
         for path in [root.clone(), root.join(data)] {
-            assert!(find_lake_table(&path).unwrap().to_string().contains(name));
+            assert!(find_lake_table(&path).unwrap().explain(&path).contains(name));
         }
 
         let regardless = Directory { path: inner, ignore_table_log: true, ..Directory::default() };
