@@ -21,7 +21,7 @@ pub(super) enum Versions<'v> {
     Likely(&'v str),
 }
 
-/// Programs write numbers with a fixed number of places or with as few as possible, so `1.9` beside `1.10` is a version.
+/// Programs write numbers with fixed places or with as few as possible, so `1.9` beside `1.10` is a version.
 pub(super) fn detect_versions<'v>(name: &str, values: &[&'v str]) -> Versions<'v> {
     let is_part = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
     let Some(example) = values.iter().copied().find(|value| value.contains(['.', ','])) else {

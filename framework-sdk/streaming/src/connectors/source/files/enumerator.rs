@@ -69,7 +69,7 @@ pub(crate) struct FileEnumerator {
     /// Until then, scans use the last listing.
     next_listing_at: Option<Instant>,
     next_table_check_at: Option<SystemTime>,
-    /// Partly read files, least recently read first. The mutex only makes the enumerator `Sync`, which decoders are not.
+    /// Partly read files, the latest one last. The mutex only makes the enumerator `Sync`, which decoders are not.
     open_files: Mutex<Vec<OpenFile>>,
     /// Why lines of a growing file stay unread, by file.
     waits: BTreeMap<String, String>,
