@@ -32,6 +32,8 @@ const TYPED_SAMPLES: &[&str] = &[
 /// Written by pyarrow without compression, with pages of version 1 and 2. `a.b` is a map of lists of structs.
 const NESTED_SAMPLES: &[&[u8]] =
     &[include_bytes!("samples/nested-v1.parquet"), include_bytes!("samples/nested-v2.parquet")];
+const DRIFT_KEYS: &str = "detect_drift = true\nwatch_zeros = ['x']\ncolumns = [{ name = 'n', type = 'int', optional = true }, \
+                          { name = 'a.b', optional = true }, { name = 'x', type = 'decimal', optional = true }]";
 const DICTIONARY: &[&str] = &[
     "\"", "\"\"", "\\", ",", ";", "\t", " ", "\r", "\n", "\u{feff}", "sep=", "# ", "a.b", "{", "}", "[",
     "\"a\":", "PAR1",
@@ -73,6 +75,8 @@ pub(super) fn targets() -> Vec<Box<dyn FuzzTarget>> {
         ("file-csv", "a.csv", "", Texts(CSV_SAMPLES)),
         ("file-csv-dialect", "a.csv", dialect, Texts(CSV_SAMPLES)),
         ("file-jsonl", "a.jsonl", "", Texts(JSON_SAMPLES)),
+        ("file-csv-drift", "a.csv", DRIFT_KEYS, Texts(CSV_SAMPLES)),
+        ("file-jsonl-drift", "a.jsonl", DRIFT_KEYS, Texts(JSON_SAMPLES)),
         ("file-lines", "a.log", pattern, Texts(&["1 a\r\n2 \u{e9} 1.5 01/Mar/2024:10:00:00 +0100\n"])),
         ("file-jsonl-types", "a.jsonl", TYPED_KEYS, Texts(TYPED_SAMPLES)),
         ("file-parquet-nested", "a.parquet", "", Files(NESTED_SAMPLES)),
@@ -95,7 +99,7 @@ fn create_job(root: &Path, source_keys: &str, sink_keys: &str) -> anyhow::Result
     fs::create_dir(root.join("in"))?;
     let columns = "columns = [{ name = 'n', type = 'int' }, { name = 'a.b' }, { name = 'x', type = 'decimal' }, \
                    { name = 't', type = 'time' }]";
-    let columns = if source_keys == TYPED_KEYS { "" } else { columns };
+    let columns = if source_keys.contains("columns") { "" } else { columns };
     let job = Job::from_toml_str(&format!(
         "name = 'a'\nslots = 1\n[source]\nkind = 'files'\npath = 'in'\nfinite = true\n{source_keys}\n\
          {columns}\n\
