@@ -85,6 +85,26 @@ fn init_never_overwrites_a_job_file() {
 }
 
 #[test]
+fn a_plan_says_what_a_changed_job_keeps_of_its_local_run() {
+    let job = JOB.replace("batch.interval_ms = 10", "batch = { interval_ms = 10, max_records = 1 }");
+    let dir = JobDir::new(&job, "é,n\nx,1\ny,many\n");
+    let plan =
+        || serde_json::from_str::<Value>(&dir.run("stream plan job.toml --offline -o json", 0, "")).unwrap();
+    assert_eq!(plan().get("change"), None);
+    dir.run("stream run job.toml", 1, "many");
+
+    dir.write("job.toml", format!("{job}[deduplicate]\nkeys = ['n']\n"));
+    assert_eq!(plan()["change"]["conflicts"][0]["new"], "n (int)");
+    dir.run("stream run job.toml", 1, "`deduplicate.keys` (was not set, now n (int))");
+
+    dir.write("job.toml", job.replace("'int'", "'text'"));
+    let change = &plan()["change"];
+    assert_eq!((&change["accepted"], &change["records"]), (&json!(true), &json!(1)));
+    assert!(dir.run("stream plan job.toml --offline", 0, "").contains("position  kept"));
+    dir.run("stream run job.toml", 0, "read 2 records (0 late, 0 bad), wrote 2 rows");
+}
+
+#[test]
 fn a_run_previews_its_output_and_starts_over_only_on_request() {
     let job = format!("{JOB}on_bad_record = 'dead_letter'\n");
     let dir = JobDir::new(&job, "é,n\n\"\u{1b}[2J\n\",1\ny,many\nz,\n");

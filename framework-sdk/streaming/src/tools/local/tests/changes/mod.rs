@@ -1,5 +1,7 @@
 //! Tests of changed job files and of stored rules: by resubmission, by savepoint and in a local run.
 
+mod stored_formats;
+
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;

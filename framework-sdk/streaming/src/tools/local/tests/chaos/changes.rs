@@ -8,6 +8,8 @@ use std::fs;
 use serde_json::Value;
 
 use super::*;
+use crate::connectors::sink::rolling::list_rolled_files;
+use crate::storage::StorageLocation;
 use crate::storage::register::RegisterSummary;
 
 const RECORDS: u64 = 120;
@@ -90,7 +92,14 @@ async fn read_rows(root: &Path, seed: u64, register: &MemoryRegister, sink_kind:
             table["rows"].as_object().unwrap().values().cloned().collect()
         }
         _ => {
-            let files = published_files(&root.join("out")).unwrap();
+            let out = StorageLocation::local(&root.join("out"));
+            let mut files = published_files(&out.path).unwrap();
+            if files.is_empty() {
+                files.extend(
+                    list_rolled_files(&out).unwrap().into_iter().map(|(name, _)| out.path.join(name)),
+                );
+                files.sort();
+            }
             let text: String = files.iter().map(|file| fs::read_to_string(file).unwrap()).collect();
             text.lines().map(parse).collect()
         }
@@ -153,7 +162,7 @@ async fn run_seed(seed: u64, sink_kind: SinkKind) -> (u64, SeedReport) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path();
-    let input = write_input(root, seed % 3 == 0).await;
+    let input = write_input(root, seed.is_multiple_of(3)).await;
 
     let sink = match &sink_kind {
         SinkKind::Postgres(url) => {
@@ -162,7 +171,8 @@ async fn run_seed(seed: u64, sink_kind: SinkKind) -> (u64, SeedReport) {
             format!("kind = 'postgres'\nurl = '{url}'\ntable = 'changes_{seed}'")
         }
         SinkKind::Register => "kind = 'register'\nkey = ['seq']".to_owned(),
-        _ => "kind = 'files'\npath = 'out'\nformat = 'jsonl'".to_owned(),
+        _ if seed % 4 < 2 => "kind = 'files'\npath = 'out'\nformat = 'jsonl'".to_owned(),
+        _ => "kind = 'files'\npath = 'out'\nformat = 'jsonl'\nroll_age = '1h'".to_owned(),
     };
     let is_stateful = matches!(sink_kind, SinkKind::Files) && seed % 2 == 1;
     let pipelines = if is_stateful { STATEFUL } else { [FIRST, SECOND] };

@@ -1,0 +1,100 @@
+//! The fixture of register format 4, savepoint format 4, state format 3 and the waiting rows of rolled files.
+//!
+//! It is a job after three of its six batches: one window is closed and waits for its file, and the next is open.
+
+use std::path::Path;
+
+use super::*;
+use crate::connectors::sink::rolling::list_rolled_files;
+
+const FIXTURE: &str = "tests/fixtures/stream-register-4/rolled-windows";
+const REGISTER_FILE: &str = "register.json";
+
+const JOB: &str = "source.event_time = { column = 'n', format = 'unix_ms', watermark_delay = '0s' }
+    operators = [{ map = 'n % 2', as = 'k' }, { map = 'n / 4.0', as = 'quarter' }]
+    window.size = '20ms'
+    aggregate.keys = ['k']
+    sink = { kind = 'files', path = 'out', partition_by = ['k'], roll_age = '24h' }
+    checkpoint.shards = 1";
+const VALUES: &str = "aggregate.values = [{ function = 'var_pop', column = 'n', as = 'var' }, \
+    { function = 'median', column = 'n', as = 'median' }, { function = 'sum', column = 'quarter', as = 'sum' }]";
+
+/// Cargo also sets the variable at run time, so an executable can use another checkout than its own.
+fn locate_fixture() -> PathBuf {
+    let package = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
+    Path::new(&package).join("../..").join(FIXTURE)
+}
+
+fn copy_tree(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        if entry.path().is_dir() {
+            copy_tree(&entry.path(), &to.join(entry.file_name()));
+        } else {
+            fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
+        }
+    }
+}
+
+fn open_fixture() -> Fixture {
+    let fixture = Fixture::new();
+    copy_tree(&locate_fixture(), fixture.dir.path());
+    fixture
+}
+
+fn assert_exact_output(job: &Job) {
+    let mut files = list_rolled_files(&job.output_dir()).unwrap();
+    files.sort();
+
+    let mut rows = Vec::new();
+    for (name, _) in files {
+        let text = fs::read_to_string(job.sink.path.join(name)).unwrap();
+        // Without the header and the window's bounds.
+        rows.extend(text.lines().skip(1).map(|line| line.splitn(3, ',').last().unwrap().to_owned()));
+    }
+    assert_eq!(rows, ["33,9,22.5", "33,29,72.5", "33,49,122.5", "33,10,25", "33,30,75", "33,50,125"]);
+}
+
+#[tokio::test]
+async fn a_stored_register_resumes_exactly() {
+    let fixture = open_fixture();
+    let stored = fs::read(fixture.dir.path().join(REGISTER_FILE)).unwrap();
+    fixture.register.writer(fixture.register.next_generation()).cas(0, stored).await.unwrap();
+
+    assert_eq!(fixture.finish(&[JOB, VALUES]).await.unwrap().totals.records, 60);
+    assert_exact_output(&fixture.job(&[JOB, VALUES]));
+}
+
+/// The added column gives another topology hash, so the stored signature must still be understood.
+#[tokio::test]
+async fn a_changed_job_starts_exactly_from_a_stored_savepoint() {
+    let fixture = open_fixture();
+    let second = [JOB, VALUES, WITH_SHOP, "name = 'second'\nsink.path = 'out2'\ncheckpoint.path = 'state2'"];
+    let options =
+        DriverOptions { savepoint: Some(fixture.dir.path().join("savepoint")), ..DriverOptions::default() };
+
+    assert_eq!(fixture.run_with(&second, options, None).await.unwrap().totals.records, 60);
+    assert_exact_output(&fixture.job(&second));
+}
+
+#[tokio::test]
+#[ignore = "writes a fixture into the source tree"]
+async fn record() {
+    let fixture = Fixture::new();
+    let rows: String = (0..60).map(|n| format!("{n},s\n")).collect();
+    fs::write(fixture.dir.path().join("in/a.csv"), format!("n,shop\n{rows}")).unwrap();
+    fixture.run_until(&[JOB, VALUES], Point::Published, 3).await;
+
+    let mut stored = fixture.stored().await;
+    assert_eq!(stored["waiting_output"]["rows"], 2);
+    fs::write(fixture.dir.path().join(REGISTER_FILE), fixture.read_register().await.unwrap()).unwrap();
+
+    // The next commit would prove this, but stopping the job would close its files.
+    stored["published"] = true.into();
+    let read = async || Ok(stored.to_string().into_bytes());
+    let dir = fixture.dir.path().join("savepoint");
+    take(&fixture.job(&[JOB, VALUES]), &dir, Duration::ZERO, read).await.unwrap();
+
+    assert!(!locate_fixture().exists(), "a recorded fixture never changes");
+    copy_tree(fixture.dir.path(), &locate_fixture());
+}
