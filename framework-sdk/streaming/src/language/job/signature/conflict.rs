@@ -101,7 +101,7 @@ fn describe(key: &str, old: &[Fact], new: &[Fact]) -> Conflict {
         VALUES if new.is_empty() => "the groups that are not written yet would be lost",
         VALUES => {
             "the stored groups have the old aggregates in the old order; keep them, and choose and order \
-                   the output with `aggregate.select`"
+                   the output with `aggregate.select`, or in SQL with an outer SELECT"
         }
         _ => conflict.reason,
     };
