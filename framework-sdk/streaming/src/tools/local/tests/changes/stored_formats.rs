@@ -52,7 +52,9 @@ fn assert_exact_output(job: &Job) {
         // Without the header and the window's bounds.
         rows.extend(text.lines().skip(1).map(|line| line.splitn(3, ',').last().unwrap().to_owned()));
     }
-    assert_eq!(rows, ["33,9,22.5", "33,29,72.5", "33,49,122.5", "33,10,25", "33,30,75", "33,50,125"]);
+    let even = ["33.0,9.0,22.5", "33.0,29.0,72.5", "33.0,49.0,122.5"];
+    let odd = ["33.0,10.0,25", "33.0,30.0,75", "33.0,50.0,125"];
+    assert_eq!(rows, [even, odd].concat());
 }
 
 #[tokio::test]
