@@ -308,10 +308,13 @@ mod tests {
 
     #[test]
     fn a_failed_expression_rejects_only_its_group() {
-        assert_eq!(select_keys("having = '9 / (v - 3) < 0'"), "a(having: division by zero)bc");
         assert_eq!(
-            select_keys("select = [{ map = 'upper(k)', as = 'k' }, { map = '9 / (v - 3)', as = 'x' }]"),
-            "ABC(column `x`: division by zero)ABC"
+            select_keys("having = '9 / (v - 1) > 0'"),
+            "abd(having: division by zero)(having: division by zero)"
+        );
+        assert_eq!(
+            select_keys("select = [{ map = 'upper(k)', as = 'k' }, { map = '9 / (v - 1)', as = 'x' }]"),
+            "ABCDA(column `x`: division by zero)(column `x`: division by zero)"
         );
     }
 }

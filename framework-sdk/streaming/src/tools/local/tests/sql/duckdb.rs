@@ -145,11 +145,11 @@ impl Comparison<'_> {
             let row = row["fields"].as_array().context("DuckDB wrote no array")?;
             match actual.iter().take(candidates).position(|own| is_same_row(own, row, &columns)) {
                 Some(position) => _ = actual.remove(position),
-                None => bail!(
-                    "DuckDB has {}, Tepui's next row is {}",
-                    Json::from(row.clone()),
-                    Json::from(actual.remove(0))
-                ),
+                None => {
+                    let closeness = |own: &&Vec<Json>| own.iter().zip(row).filter(|(a, b)| a == b).count();
+                    let closest = actual.iter().take(candidates).max_by_key(closeness).cloned();
+                    bail!("DuckDB has {}, Tepui {}", Json::from(row.clone()), Json::from(closest))
+                }
             }
         }
         Ok(count)
@@ -175,7 +175,7 @@ fn is_same(left: &Json, right: &Json, kind: Type) -> bool {
         return (left - right).abs() <= rounding + FLOAT_TOLERANCE * left.abs().max(1.0);
     }
 
-    // The engines spell times and intervals differently, and DuckDB cuts off the fraction of a microsecond.
+    // The engines spell times and intervals differently, and DuckDB truncates twice when it divides an interval.
     let to_micros = |json: &Json| {
         let text = json.as_str()?;
         match kind.parse(text) {
@@ -187,7 +187,7 @@ fn is_same(left: &Json, right: &Json, kind: Type) -> bool {
         }
     };
     match (to_micros(left), to_micros(right)) {
-        (Some(left), Some(right)) => (left - right).abs() <= i128::from(kind == Type::Interval),
+        (Some(left), Some(right)) => (left - right).abs() <= if kind == Type::Interval { 2 } else { 0 },
         _ => left == right,
     }
 }
