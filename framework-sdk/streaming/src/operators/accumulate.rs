@@ -251,7 +251,7 @@ impl Accumulator {
                 timed.as_ref().map_or(Value::Null, |timed| timed.1.clone())
             }
             Self::Moments(moments) => moments.result(spec.function, scale)?,
-            Self::Histogram(histogram) if histogram.values().len() == 0 => Value::Null,
+            Self::Histogram(histogram) if histogram.is_empty() => Value::Null,
             Self::Histogram(histogram) => {
                 let parameters = spec.parameters.as_ref().ok_or(Overflow)?;
                 histogram.result(spec.function, parameters, scale).ok_or(Overflow)?

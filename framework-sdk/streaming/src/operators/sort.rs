@@ -33,8 +33,23 @@ pub(crate) struct SortBuffer {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct PackedRow {
+    #[serde(with = "byte_string")]
     key: Box<[u8]>,
+    #[serde(with = "byte_string")]
     values: Box<[u8]>,
+}
+
+/// Copies bytes at once. Serde would otherwise visit each of them.
+mod byte_string {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(bytes)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Box<[u8]>, D::Error> {
+        <&[u8]>::deserialize(deserializer).map(Box::from)
+    }
 }
 
 impl Sorter {

@@ -46,6 +46,22 @@ pub(super) const AGGREGATES: [&str; 29] = [
     "string_agg",
 ];
 
+/// Common aggregates of databases. As unknown scalar functions, their arguments would be blamed for not being keys.
+const MISSING_AGGREGATES: [&str; 12] = [
+    "approx_count_distinct",
+    "approx_quantile",
+    "array_agg",
+    "bit_and",
+    "bit_or",
+    "corr",
+    "count_if",
+    "covar_pop",
+    "covar_samp",
+    "json_agg",
+    "jsonb_agg",
+    "list",
+];
+
 /// What a call has besides the aggregated value.
 #[derive(Default)]
 pub(super) struct Parameters {
@@ -89,6 +105,11 @@ impl Binder<'_> {
         function: &ast::Function,
         name: &str,
     ) -> Result<Option<Scalar>, JobError> {
+        if MISSING_AGGREGATES.contains(&name) {
+            let reason =
+                format!("this aggregate is not supported; available aggregates: {}", AGGREGATES.join(", "));
+            return Err(unsupported(name, reason));
+        }
         let Some(name) = AGGREGATES.into_iter().find(|known| *known == name) else { return Ok(None) };
         let (list, order) = read_call(function)?;
 

@@ -174,10 +174,11 @@ impl Output {
     fn expand(&self, value: &Scalar) -> Result<Scalar, JobError> {
         let value = substitute(value, &self.items);
         let mut nodes = 0;
-        if value.contains(&mut |_| {
+        let is_too_large = value.contains(&mut |_| {
             nodes += 1;
             nodes > MAX_EXPRESSION_NODES
-        }) {
+        });
+        if is_too_large {
             return Err(unsupported(
                 "SELECT",
                 format!("an expression over a subquery has more than {MAX_EXPRESSION_NODES} parts"),

@@ -203,10 +203,10 @@ impl Relation {
             return Ok(column.kind);
         }
 
-        let is_of_group = |node: &Node| {
+        let mut is_of_group = |node: &Node| {
             matches!(node, Node::Aggregate(_) | Node::WindowBound(_) | Node::Window("hop" | "session"))
         };
-        if value.contains(&mut |node| is_of_group(node)) {
+        if value.contains(&mut is_of_group) {
             let mut extended =
                 Self { fields: self.fields.clone(), columns: self.columns.clone(), ..Self::default() };
             let value = extended.replace_group_values(value)?;

@@ -28,6 +28,10 @@ impl Histogram {
         other.0.iter().try_for_each(|(value, count)| self.add(value, *count))
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn values(&self) -> impl ExactSizeIterator<Item = &Value> {
         self.0.keys()
     }

@@ -134,6 +134,7 @@ fn what_cannot_be_computed_is_an_error() {
         ("SELECT carrier FROM source GROUP BY 1 ORDER BY fare", "`fare`: must be in GROUP BY"),
         (&format!("SELECT * FROM {groups} JOIN carriers ON carrier = code"), "cannot follow the GROUP BY"),
         (&format!("SELECT DISTINCT n FROM {groups}"), "cannot follow the GROUP BY"),
+        ("SELECT array_agg(fare) FROM source GROUP BY late", "`array_agg`: this aggregate is not supported"),
         ("SELECT stddev(carrier) FROM source", "needs a numeric column, not text"),
         ("SELECT quantile_cont(fare, 95) FROM source", "a number from 0 to 1"),
         (

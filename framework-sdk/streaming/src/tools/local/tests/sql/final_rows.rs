@@ -11,6 +11,7 @@ use crate::runtime::environment::DriverOptions;
 use crate::runtime::savepoint::take;
 use crate::storage::Disk;
 use crate::storage::register::{self, Register, RegisterStore, StoreError};
+use crate::testing::Postgres;
 use crate::tools::local::{MemoryRegister, published_files, run_with_options};
 
 const JOB: &str = "
@@ -163,6 +164,23 @@ async fn rows_are_sorted_and_limited() {
         ),
     ])
     .await;
+}
+
+#[tokio::test]
+async fn a_table_gets_final_rows_under_their_default_names() {
+    let Some(server) = Postgres::start().await else { return };
+    let sink = format!("kind = 'postgres'\nurl = '{}'\ntable = 'totals'\ncreate = true", server.url());
+    let sink = toml::Value::Table(toml::from_str(&sink).unwrap());
+    let fixture = Fixture::new();
+    let sql = "SELECT shop, sum(n), sum(price), max(n) + 1, max(t) - min(t) FROM source GROUP BY shop";
+    fixture.run(&fixture.job(sql, &[("sink", sink)]), NEVER).await.unwrap();
+
+    let query =
+        r#"SELECT concat_ws('|', shop, sum, sum_1::float8, "?column?", "?column?_1") FROM totals ORDER BY 1"#;
+    assert_eq!(
+        Postgres::query(&server.url(), query).await.concat(),
+        ["north|10|15.350001|6|29 days 10:00:00.000002", "south|0|8.277|3|14:00:00", "west|00:00:00"]
+    );
 }
 
 #[tokio::test]
