@@ -156,7 +156,7 @@ impl StoredJob {
     /// Decides how `job` continues.
     pub(crate) fn resume(&self, job: &Job) -> Resumption {
         let adopts = job.adopts_rules && self.rules < Rules::default() && !self.finished;
-        let rules = if adopts || !self.has_position() { Rules::default() } else { self.rules };
+        let rules = if adopts || !self.has_position() { job.rules } else { self.rules };
         let resumed = job.with_rules(rules);
         let signature = Signature::of(&resumed);
 
