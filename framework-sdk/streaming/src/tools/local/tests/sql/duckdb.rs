@@ -175,7 +175,7 @@ fn is_same(left: &Json, right: &Json, kind: Type) -> bool {
         return (left - right).abs() <= rounding + FLOAT_TOLERANCE * left.abs().max(1.0);
     }
 
-    // The engines spell times and intervals differently, and DuckDB truncates twice when it divides an interval.
+    // The engines spell times and intervals differently, and may round an interpolated interval differently.
     let to_micros = |json: &Json| {
         let text = json.as_str()?;
         match kind.parse(text) {
@@ -187,7 +187,7 @@ fn is_same(left: &Json, right: &Json, kind: Type) -> bool {
         }
     };
     match (to_micros(left), to_micros(right)) {
-        (Some(left), Some(right)) => (left - right).abs() <= if kind == Type::Interval { 2 } else { 0 },
+        (Some(left), Some(right)) => (left - right).abs() <= i128::from(kind == Type::Interval),
         _ => left == right,
     }
 }

@@ -42,9 +42,10 @@ COPY shops FROM 'shops.csv' (HEADER, AUTO_DETECT false);
 "#;
 
 /// The queries whose results differ, each with the words by which the manual lists it.
-const DIFFERENCES: [(&str, &str); 5] = [
+const DIFFERENCES: [(&str, &str); 6] = [
     ("SELECT id / 2 FROM source", "`7 / 2`"),
     ("SELECT id FROM source ORDER BY quantity DESC, id LIMIT 5", "`ORDER BY x DESC`"),
+    ("SELECT avg(shipped - ordered) FROM source GROUP BY shop", "`avg` of intervals"),
     ("SELECT customer, first(discount) FROM source GROUP BY 1", "`first` and `last`"),
     ("SELECT 1.0 / (id - 7) FROM source", "division by zero"),
     ("SELECT quantile_cont(price, 0.1234567) FROM source WHERE id < 2", "Percentiles of decimals"),

@@ -38,7 +38,8 @@ SELECT ordered::date AS d, count(DISTINCT customer) FROM source GROUP BY d ORDER
 SELECT date_trunc('month', ordered) AS month, sum(price) FROM source GROUP BY 1 ORDER BY 1;
 SELECT EXTRACT(HOUR FROM ordered) AS hour, count(*) FROM source GROUP BY hour ORDER BY count(*) DESC, hour LIMIT 4;
 SELECT shop, min(day), max(day), max(day) - min(day) AS days, max(ordered) - min(ordered) FROM source GROUP BY shop;
-SELECT shop, avg(shipped - ordered), max(shipped - ordered), median(shipped - ordered) FROM source GROUP BY shop;
+SELECT shop, max(shipped - ordered), median(shipped - ordered), round(EXTRACT(EPOCH FROM avg(shipped - ordered)))
+FROM source GROUP BY shop;
 SELECT shop, avg(EXTRACT(EPOCH FROM shipped - ordered)) / 3600 AS hours FROM source GROUP BY shop;
 SELECT id FROM source WHERE shipped > ordered + INTERVAL '2 days' AND day >= DATE '2024-03-01' ORDER BY id;
 SELECT CASE WHEN price < 10 THEN 'low' WHEN price < 50 THEN 'middle' ELSE 'high' END AS band, count(*)
