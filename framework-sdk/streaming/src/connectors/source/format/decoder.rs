@@ -200,7 +200,8 @@ impl<'a> RecordDecoder<'a> {
 
     /// Returns the error for a record that is not UTF-8.
     fn explain_encoding(&self, record: &[u8]) -> Box<DecodeError> {
-        let (FileFormat::Parquet, Some(json)) = (self.layout.format, &self.json) else {
+        let is_parquet = self.layout.format == FileFormat::Parquet;
+        let Some(json) = (if is_parquet { self.json.as_ref() } else { None }) else {
             return FormatError::Encoding(UTF_8.name()).into();
         };
 
