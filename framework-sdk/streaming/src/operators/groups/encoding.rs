@@ -212,3 +212,27 @@ impl<'a> Reader<'a> {
         None
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_is_postcards_and_keeps_its_tags() {
+        for (tag, value) in [
+            (7, Value::Date(i32::MIN)),
+            (8, Value::TimeMicros(i64::MAX)),
+            (9, Value::Interval(Interval::new(-1, i32::MAX, i64::MIN))),
+            (10, Value::Json("[\"é\"]".to_owned())),
+        ] {
+            let mut bytes = Vec::new();
+            write_value(&value, &mut bytes);
+            assert_eq!((bytes[0], &bytes), (tag, &postcard::to_stdvec(&value).unwrap()));
+
+            let mut read = Value::Null;
+            Reader(&bytes).read_value().unwrap().assign_to(&mut read);
+            assert_eq!(read, value);
+        }
+        assert_eq!(size_of::<Value>(), 32);
+    }
+}

@@ -98,7 +98,10 @@ pub(super) fn suggest_for_date(text: &str, parser: &TimeParser) -> Option<String
     }
 
     let remedy = match text.trim().parse::<u32>() {
-        Ok(..100_000) => "if it counts the days since 1970, set `format = \"unix_days\"`",
+        Ok(..30_000) => "if it counts the days since 1970, set `format = \"unix_days\"`",
+        Ok(30_000..100_000) => {
+            "if it is the serial number of a spreadsheet, format the cells as dates and export again"
+        }
         Ok(10_000_101..=99_991_231) => "if it is year, month and day, set `format = \"%Y%m%d\"`",
         _ => "if the date exists, set `format` to its strftime pattern, such as \"%d/%m/%Y\"",
     };

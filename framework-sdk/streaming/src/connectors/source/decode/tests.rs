@@ -61,6 +61,7 @@ fn a_date_is_read_as_written_in_every_format_and_zone() {
         ("2024-02-30", "if the date exists"),
         ("01/03/2024", "strftime"),
         ("19783", "unix_days"),
+        ("45352", "spreadsheet"),
         ("5881580-07-11", "0000 to 9999"),
     ] {
         let error = decode(berlin, "type = 'date'", text).unwrap_err().to_string();

@@ -93,6 +93,23 @@ async fn a_date_stays_in_its_month_in_sql() {
 }
 
 #[tokio::test]
+async fn keys_of_each_type_are_grouped_and_ordered() {
+    for (kind, low, high) in [
+        ("date", "1969-12-31", "1970-01-02"),
+        ("time_us", "1969-12-31T23:59:59.999999Z", "1970-01-01T00:00:00.000001Z"),
+        ("interval", "1 day", "25:00:00"),
+        ("json", "[1]", "{}"),
+    ] {
+        let job = format!(
+            "columns = [{{ name = 'k', type = '{kind}' }}]\n\
+             [aggregate]\nkeys = ['k']\nvalues = [{{ function = 'count', as = 'n' }}]"
+        );
+        let (output, _) = run(&job, "a.csv", &format!("k\n{high}\n{low}\n{high}\n")).await.unwrap();
+        assert_eq!(output, format!("k,n\n{low},1\n{high},2\n"));
+    }
+}
+
+#[tokio::test]
 async fn a_lookup_table_has_dates_as_keys_and_reports_cut_digits() {
     let dir = create_input("a.csv", "day\n2024-03-01\n2024-03-02\n");
     fs::write(dir.path().join("days.csv"), "day,at\n1 Mar 2024,2024-03-01T00:00:00.0001Z\n").unwrap();
