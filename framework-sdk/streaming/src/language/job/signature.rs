@@ -154,7 +154,7 @@ impl Signature {
         Self { hash, ..self }
     }
 
-    /// Returns the signature with the output that a release wrote for `job`. The hash does not cover `aggregate.select`.
+    /// Returns the signature with the output that a release wrote for `job`, which had no `aggregate.select`.
     pub(crate) fn with_released_output(self, job: &Job) -> Self {
         let groups = job.aggregate.as_ref().map(|aggregate| aggregate.group_columns(job.pipeline_columns()));
         Self { output: groups.unwrap_or(self.output), ..self }
