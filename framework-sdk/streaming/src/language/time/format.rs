@@ -172,11 +172,6 @@ impl TimeParser {
         })
     }
 
-    /// Converts a value of any type to a time, rounded down to milliseconds.
-    pub(crate) fn convert(&self, value: &Value) -> Option<i64> {
-        self.convert_precise(value).map(|time| time.ms)
-    }
-
     /// Converts a value of any type to a time.
     pub(crate) fn convert_precise(&self, value: &Value) -> Option<PreciseTime> {
         match (value, self.format) {
