@@ -8,7 +8,7 @@ import java.util.List;
 import java.util.Properties;
 import java.util.stream.Collectors;
 
-/** The submitter's {@code log4j.properties}, which is not used, because it writes to the log files of Flink's scripts. */
+/** The submitter's {@code log4j.properties}. It is not used, because it writes to the files of Flink's scripts. */
 final class LoggingFile {
     private LoggingFile() {}
 
