@@ -6,10 +6,12 @@
 //! lookup.rs   loads the files of lookup tables
 //! kafka.rs    connections, for source and sink
 //! parquet/    Parquet, for source and sink
+//! registry/   messages with schemas, for Kafka's source and sink
 //! ```
 
 pub(crate) mod kafka;
 pub(crate) mod lookup;
 pub(crate) mod parquet;
+pub(crate) mod registry;
 pub mod sink;
 pub mod source;

@@ -27,6 +27,8 @@ const MAX_REASON_CHARS: usize = 1000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum StallReason {
     Source,
+    /// The source's schema registry.
+    Registry,
     Executors,
     Receivers,
     Checkpoint,
@@ -38,7 +40,7 @@ pub(crate) enum StallReason {
 impl StallReason {
     fn cause(self) -> StallCause {
         match self {
-            Self::Source => StallCause::Source,
+            Self::Source | Self::Registry => StallCause::Source,
             Self::Executors => StallCause::Executors,
             Self::Sink => StallCause::Sink,
             Self::Receivers | Self::Checkpoint | Self::Bucket | Self::Cluster => StallCause::Other,
@@ -48,6 +50,7 @@ impl StallReason {
     fn name(self) -> &'static str {
         match self {
             Self::Source => "its source",
+            Self::Registry => "its schema registry",
             Self::Executors => "its executors",
             Self::Receivers => "its receivers",
             Self::Checkpoint => "its state",

@@ -8,6 +8,8 @@ mod kafka;
 mod minio;
 mod postgres;
 #[cfg(test)]
+pub(crate) mod registry;
+#[cfg(test)]
 pub(crate) mod tls_front;
 
 use std::path::Path;

@@ -10,6 +10,7 @@ mod limits;
 mod producer;
 mod topics;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -22,7 +23,9 @@ use tokio::time::timeout;
 
 use super::PublishError;
 use crate::connectors::kafka::{Connection, KafkaFault, PartitionCursor, connect, list_offsets};
+use crate::connectors::registry::AvroEncoder;
 use crate::language::job::{Job, KafkaTarget};
+use crate::language::value::Column;
 use crate::storage::register::{OutputFile, Register};
 use crate::storage::{StorageLocation, fetch_verified};
 
@@ -49,6 +52,9 @@ pub(crate) struct KafkaPublisher {
     job: String,
     marker_topic: String,
     target: KafkaTarget,
+    columns: Vec<Column>,
+    /// Set once the registry has given the IDs of the job's Avro schemas.
+    avro: Option<Arc<AvroEncoder>>,
     staging: StorageLocation,
     producer: Option<SinkProducer>,
     /// The client that reads the topic's configuration before each commit.
@@ -73,6 +79,8 @@ impl KafkaPublisher {
             job: job.name.clone(),
             marker_topic: format!("{MARKER_TOPIC_PREFIX}{}", job.name),
             target: target.clone(),
+            columns: job.output_columns(),
+            avro: None,
             staging,
             producer: None,
             config_client: None,
@@ -94,7 +102,18 @@ impl KafkaPublisher {
         let mut limits = TopicConfig::read(kafka, &self.target.topic).await?.to_limits(&self.target)?;
         limits.legacy = self.legacy;
         self.config_client = client;
+
+        self.find_schemas().await?;
+        limits.avro.clone_from(&self.avro);
         Ok(limits)
+    }
+
+    async fn find_schemas(&mut self) -> Result<(), PublishError> {
+        if let (Some(output), None) = (&self.target.avro, &self.avro) {
+            let encoder = Box::pin(AvroEncoder::connect(output, &self.columns, &self.target.key)).await?;
+            self.avro = Some(Arc::new(encoder));
+        }
+        Ok(())
     }
 
     /// Sends the last committed batch in an open transaction. Returns `false` if it is empty or already published.
@@ -104,6 +123,8 @@ impl KafkaPublisher {
             return Ok(false);
         }
 
+        // This precedes the transaction, so that a registry that is down holds up no consumer.
+        self.find_schemas().await?;
         if let Some(producer) = &self.producer
             && !producer.is_current().await
         {
@@ -178,9 +199,20 @@ impl KafkaPublisher {
         let content = bytes::Bytes::from(fetch_verified(&self.staging, file.reference()).await?);
         let mut in_flight = FuturesOrdered::new();
         for line in content.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
-            let mut record = Record::new(&self.target.topic, content.slice_ref(line));
-            let key = message_key(&self.target.key, line, self.legacy)
-                .map_err(|error| PublishError::permanent("checkpoint.path", error.to_string()))?;
+            let unwritable = |reason: String| PublishError::permanent("checkpoint.path", reason);
+            let encoded = self.avro.as_ref().map(|avro| avro.encode(line)).transpose();
+            let (avro_key, value) = match encoded.map_err(|reason| unwritable(reason.to_owned()))? {
+                Some((key, value)) => (key, value.into()),
+                None => (None, content.slice_ref(line)),
+            };
+            let key = match avro_key {
+                Some(key) => Some(key),
+                None => message_key(&self.target.key, line, self.legacy)
+                    .map_err(|error| unwritable(error.to_string()))?
+                    .map(String::into_bytes),
+            };
+
+            let mut record = Record::new(&self.target.topic, value);
             if let Some(key) = key {
                 record = record.key(key);
             }

@@ -9,6 +9,7 @@ use std::borrow::Cow;
 use std::cell::Cell;
 
 use super::format::{FormatError, JsonDecoder, may_have_non_finite, replace_non_finite};
+use crate::connectors::registry::MessageError;
 use crate::language::job::Source;
 use crate::language::time::{self, TimeParser};
 use crate::language::value::number::{MAX_NUMBER_BYTES, Separators, parse_plain_digits};
@@ -53,6 +54,8 @@ pub(crate) enum DecodeError {
     JsonString(serde_json::Error),
     #[error(transparent)]
     Format(FormatError),
+    #[error(transparent)]
+    Message(MessageError),
     #[error("the message has more than one line")]
     MultipleLines,
     #[error("the message has {found} fields, but the job reads {expected} columns")]
@@ -92,6 +95,11 @@ impl<'a> FieldParser<'a> {
 
     pub(crate) fn columns(&self) -> &'a [Column] {
         &self.source.columns
+    }
+
+    /// Returns whether column `index` has a zone for times without an offset.
+    pub(crate) fn has_zone(&self, index: usize) -> bool {
+        self.time_parsers[index].zone.is_some()
     }
 
     /// Parses `text` as the value of column `index`.

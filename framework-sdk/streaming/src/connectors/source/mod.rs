@@ -26,6 +26,8 @@ mod nexmark;
 pub(crate) mod received;
 mod scan;
 
+#[doc(hidden)]
+pub use crate::connectors::registry::MessageFuzzer;
 pub use crate::storage::position::{FilePosition, Position, Range};
 pub(crate) use connector::{RangeReader, RawRecords, SplitEnumerator};
 pub use error::SourceError;

@@ -6,9 +6,7 @@ use tokio_postgres::config::Host;
 use toml::{Table, Value};
 
 use super::spec::*;
-use super::{
-    Begin, Generator, Input, Job, KafkaCluster, MessageFormat, Missing, Protocol, Sink, SinkTarget, Source,
-};
+use super::{Begin, Generator, Input, Job, KafkaCluster, Missing, Protocol, Sink, SinkTarget, Source};
 use crate::language::value::Column;
 
 /// One line of the plan.
@@ -66,6 +64,9 @@ impl Job {
         }
 
         add("sink", describe_sink(&self.sink));
+        for (part, text) in self.describe_output_schemas() {
+            add(part, text);
+        }
         if self.checkpoint.is_in_cluster() {
             add("state", "in the cluster, on a majority of the masters".to_owned());
         } else {
@@ -159,10 +160,7 @@ fn describe_source(source: &Source) -> String {
         }
         Input::Generator(generator) => describe_generator(generator),
         Input::Kafka(topic) => {
-            let format = match topic.format {
-                MessageFormat::Json => "JSON",
-                MessageFormat::Csv => "CSV",
-            };
+            let format = topic.format.title();
             let from = match &topic.start {
                 Some(start) => format!(", from {}", start.point.describe()),
                 None if topic.from == Begin::Latest => ", from the latest offset".to_owned(),
@@ -171,10 +169,7 @@ fn describe_source(source: &Source) -> String {
             format!("{format} in Kafka topic {}{from}, {}", topic.topic, describe_cluster(&topic.cluster))
         }
         Input::Received(receiver) => {
-            let format = match receiver.format {
-                MessageFormat::Json => "JSON",
-                MessageFormat::Csv => "CSV",
-            };
+            let format = receiver.format.title();
             let protocol = match receiver.protocol {
                 Protocol::Http => "HTTP",
                 Protocol::Tcp => "TCP",

@@ -8,6 +8,7 @@
 //! spec/        the validated job, with the types and validation of each section
 //!   source.rs, sink.rs, checkpoint.rs   the source, the sink, and where state is stored
 //!   kafka.rs, receiver.rs               Kafka clusters and topics; HTTP and TCP sources
+//!   registry.rs                         schema registries, Avro output and change streams
 //!   generator.rs, restart.rs            generated sources; restart policies
 //!   join.rs, split.rs, call.rs          lookup joins, the split operator, user-defined functions
 //!   directory.rs, deduplicate.rs        file formats and dialects; deduplication
@@ -73,6 +74,8 @@ pub use spec::kafka::{
     MessageFormat, OnGap, StartPoint, Taken, TokenEndpoint, TokenSource,
 };
 pub use spec::receiver::{Protocol, Receiver, TlsFiles};
+pub use spec::registry::{AvroOutput, MessageDecoding};
+pub(crate) use spec::registry::{BytesEncoding, RegistryLogin, SchemaRegistry, SemanticType};
 pub use spec::restart::{OnExhausted, RestartPolicy, Strategy};
 pub(crate) use spec::secrets::{load_password, sink_password_key};
 pub(crate) use spec::selection::order::{Order, SortKey};

@@ -12,6 +12,7 @@ pub(super) mod guarantee;
 pub(super) mod join;
 pub(super) mod kafka;
 pub(super) mod receiver;
+pub(super) mod registry;
 pub(super) mod restart;
 pub(super) mod secrets;
 pub(super) mod selection;
@@ -142,7 +143,7 @@ impl Job {
             }
             _ => None,
         });
-        fixed.map(|(key, path)| (key.to_owned(), path)).chain(tables)
+        fixed.map(|(key, path)| (key.to_owned(), path)).chain(tables).chain(self.registry_paths())
     }
 
     /// Returns the TOML that this job was parsed from.

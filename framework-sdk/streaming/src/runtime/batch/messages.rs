@@ -5,8 +5,10 @@ use bytes::Bytes;
 use super::dead_letters::OriginalRecord;
 use super::slot::{SlotProgress, SlotRunner, decode_error, source_failure};
 use super::task::{SlotFailure, SlotTask};
+use crate::connectors::registry::{ReadError, TreeDecoder};
 use crate::connectors::sink::kafka::MessageLimits;
 use crate::connectors::source::SourceError;
+use crate::connectors::source::decode::{DecodeError, Row};
 use crate::connectors::source::kafka::{Message, MessageDecoder};
 use crate::language::job::{Input, SinkTarget};
 use crate::storage::position::Range;
@@ -43,6 +45,13 @@ impl SlotRunner {
         let decoder = decoder.with_legacy(task.legacy);
         let skip_tombstones = matches!(&self.job.source.input, Input::Kafka(topic) if topic.skip_tombstones);
 
+        let mut trees = match (&self.job.source.input, &self.schemas.cache) {
+            (Input::Kafka(topic), Some(cache)) => {
+                TreeDecoder::new(&self.job.source, topic, cache, decoder.parser())
+            }
+            _ => None,
+        };
+
         let mut newest_ms = None;
         for message in messages {
             progress.bytes += message.bytes();
@@ -51,7 +60,17 @@ impl SlotRunner {
                 continue;
             }
 
-            let decoded = decoder.decode(message).map_err(decode_error).and_then(|row| {
+            let row = match &mut trees {
+                None => decoder.decode(message),
+                Some(trees) => {
+                    let Some(row) = self.decode_tree(trees, range, message, task)?.transpose() else {
+                        progress.filtered += 1;
+                        continue;
+                    };
+                    row
+                }
+            };
+            let decoded = row.map_err(decode_error).and_then(|row| {
                 let event_ms = row.event_ms;
                 self.process_row(row, task, progress)?;
                 newest_ms = newest_ms.max(event_ms);
@@ -82,11 +101,36 @@ impl SlotRunner {
 
         decoder.merge_cut(&mut progress.cut_columns);
         decoder.merge_absent(&mut progress.absent_columns);
+        if let Some(trees) = &trees {
+            trees.merge_absent(&mut progress.absent_columns);
+        }
         if let Some(newest_ms) = newest_ms {
             let latest_ms = progress.newest_ms.entry(range.file.clone()).or_insert(newest_ms);
             *latest_ms = newest_ms.max(*latest_ms);
         }
         Ok(messages.len() as u64)
+    }
+
+    /// Returns the message's row, none if it is filtered out, or why it is a bad record.
+    ///
+    /// # Errors
+    /// If the job must wait for its registry, or stop.
+    fn decode_tree(
+        &self,
+        trees: &mut TreeDecoder<'_>,
+        range: &Range,
+        message: &Message,
+        task: &SlotTask,
+    ) -> Result<Result<Option<Row>, Box<DecodeError>>, SlotFailure> {
+        let locate = || format!("{}, message at offset {}", range.file, message.offset);
+        match trees.decode(message) {
+            Ok(row) => Ok(Ok(row)),
+            Err(ReadError::Bad(error)) => Ok(Err(error)),
+            Err(ReadError::Stalled { part, id, reason }) => {
+                Err(self.schemas.stall(task, part, id, locate(), &reason))
+            }
+            Err(ReadError::Fatal(reason)) => Err(SlotFailure::fatal(format!("{}: {reason}", locate()))),
+        }
     }
 
     /// Processes `records` as a slot planned at `now_ms` would, and discards the results.

@@ -6,6 +6,7 @@
 //! slot.rs          runs a slot: read, compute, stage (file I/O only)
 //! file_records.rs  decodes the records of a file range for a slot
 //! messages.rs      decodes the messages of a topic or receiver for a slot
+//! schemas.rs       a slot's schemas, and its stall while the registry is unavailable
 //! screen.rs        finds staged rows that the sink cannot take
 //! rejected_rows.rs stores the rows that PostgreSQL has rejected
 //! rolled_files.rs  turns spools into waiting rows and closed files
@@ -29,6 +30,7 @@ mod plan;
 mod rejected_rows;
 mod rolled_files;
 mod samples;
+mod schemas;
 pub(crate) mod screen;
 pub(crate) mod slot;
 mod task;
@@ -40,5 +42,6 @@ pub(crate) use dead_letters::FIRST_REJECTION_SLOT;
 pub(crate) use plan::plan_next;
 pub(crate) use rejected_rows::collect_rejected_rows;
 pub(crate) use rolled_files::RollRequest;
+pub(crate) use schemas::AttemptError;
 pub use task::SlotFailure;
 pub(crate) use task::{SlotResult, SlotTask};

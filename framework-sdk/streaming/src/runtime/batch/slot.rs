@@ -10,6 +10,7 @@ use tepui_proto::stream_status::RecordSample;
 use super::bad_record::{FatalRecordError, RecordError};
 use super::dead_letters::{DeadLetters, OriginalRecord};
 use super::samples::{sample_bad, sample_late};
+use super::schemas::SlotSchemas;
 use super::task::{SlotFailure, SlotResult, SlotTask};
 use crate::connectors::lookup::Lookup;
 use crate::connectors::sink::files::FileSink;
@@ -33,6 +34,7 @@ pub(crate) struct SlotRunner {
     pub(super) fans_out: bool,
     stateful: Option<StatefulOperators>,
     reader: RangeReader,
+    pub(super) schemas: SlotSchemas,
     sink: FileSink,
     /// Pipeline columns that become the sink's key, and must not be null.
     sink_key: Vec<usize>,
@@ -79,6 +81,7 @@ impl SlotRunner {
             fans_out: job.operators.iter().any(Operator::fans_out),
             stateful: StatefulOperators::new(job),
             reader: RangeReader::new(job),
+            schemas: SlotSchemas::new(job),
             sink: FileSink::new(job, disk),
             sink_key: find_key_inputs(job),
             sink_rejects_values: matches!(job.sink.format, SinkFormat::Copy | SinkFormat::Lines),

@@ -16,7 +16,7 @@ use tracing::{debug, info, warn};
 use super::{DriverLocation, DriverLocator, HighestGeneration};
 use crate::language::job::{Job, Rules};
 use crate::runtime::batch::slot::SlotRunner;
-use crate::runtime::batch::{SlotFailure, SlotTask};
+use crate::runtime::batch::{AttemptError, SlotFailure, SlotTask};
 use crate::runtime::environment;
 use crate::runtime::wire::auth;
 use crate::runtime::wire::{
@@ -239,17 +239,18 @@ impl Worker {
             let handle = tokio::task::spawn_blocking(move || {
                 let cached = lock(&idle).pop();
                 let mut runner = cached.unwrap_or_else(|| SlotRunner::new(&job, disk));
-                let result = runner.run(&task);
+                let result = runner.attempt(&task);
                 lock(&idle).push(runner);
                 result
             });
-            let result = handle
-                .await
-                .unwrap_or_else(|error| Err(SlotFailure::fatal(format!("the slot panicked: {error}"))));
+            let result = handle.await.unwrap_or_else(|error| {
+                Err(AttemptError::Failed(SlotFailure::fatal(format!("the slot panicked: {error}"))))
+            });
 
             let response = match result {
                 Ok(done) => FromExecutor::Done { done },
-                Err(failure) => FromExecutor::Failed { attempt, failure },
+                Err(AttemptError::Failed(failure)) => FromExecutor::Failed { attempt, failure },
+                Err(AttemptError::Stalled(reason)) => FromExecutor::Stalled { attempt, reason },
             };
             if responses.send(response).await.is_err() {
                 debug!("the session has ended; dropping the slot result");

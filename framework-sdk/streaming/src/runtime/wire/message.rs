@@ -47,6 +47,11 @@ pub(crate) enum FromExecutor {
         attempt: String,
         failure: SlotFailure,
     },
+    /// The attempt needs a schema that the registry does not provide at present. Older drivers run no such jobs.
+    Stalled {
+        attempt: String,
+        reason: String,
+    },
 }
 
 fn released_rules() -> u32 {

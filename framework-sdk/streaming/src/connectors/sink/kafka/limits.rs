@@ -1,6 +1,7 @@
 //! Message keys, and the limits by which a broker rejects a message.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use krafka::__private::protocol::{Record, RecordBatch};
@@ -8,6 +9,7 @@ use krafka::Compression;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use crate::connectors::registry::AvroEncoder;
 use crate::language::job::{KafkaCompression, KafkaTarget};
 
 /// The producer's buffer, less room for its own accounting.
@@ -30,6 +32,8 @@ pub(crate) struct MessageLimits {
     pub(super) needs_key: bool,
     /// See [`message_key`].
     pub(super) legacy: bool,
+    /// Rows are measured as it encodes them.
+    pub(super) avro: Option<Arc<AvroEncoder>>,
 }
 
 impl MessageLimits {
@@ -43,6 +47,7 @@ impl MessageLimits {
             stored_codec: Compression::None,
             needs_key: false,
             legacy: false,
+            avro: None,
         }
     }
 
@@ -54,7 +59,8 @@ impl MessageLimits {
 
     /// Returns whether staged rows of this total size need to be checked.
     pub(crate) fn may_reject(&self, bytes: u64) -> bool {
-        self.needs_key
+        self.avro.is_some()
+            || self.needs_key
             || self.add_codec_overhead(measure_batch(bytes * self.key.len() as u64, bytes)) > self.max_bytes
     }
 
@@ -64,12 +70,20 @@ impl MessageLimits {
             return None;
         }
 
-        let key = message_key(&self.key, line, self.legacy).ok()?;
+        let (avro_key, avro_value) = match self.avro.as_ref().map(|avro| avro.encode(line)) {
+            Some(Ok((key, value))) => (key, Some(value)),
+            Some(Err(reason)) => return Some(reason),
+            None => (None, None),
+        };
+        let key = match avro_key {
+            Some(key) => Some(key),
+            None => message_key(&self.key, line, self.legacy).ok()?.map(String::into_bytes),
+        };
         if self.needs_key && key.is_none() {
             return Some("the column of `sink.key` is null, which a compacted topic rejects");
         }
 
-        if !self.fits(key.as_ref().map(String::as_bytes), line) {
+        if !self.fits(key.as_deref(), avro_value.as_deref().unwrap_or(line)) {
             return Some("the row exceeds the topic's `max.message.bytes` or `sink.max_message_bytes`");
         }
         None
@@ -170,6 +184,7 @@ mod tests {
     #[test]
     fn the_limit_applies_to_a_message_as_it_is_sent_and_as_it_is_stored() {
         let limits = |sent_codec, stored_codec| MessageLimits {
+            avro: None,
             key: Vec::new(),
             max_bytes: 1000,
             sent_codec,

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use krafka::ConsumerRecord;
 
+use super::partition_name;
+use crate::connectors::registry::{MessageError, MessagePart, SchemaHeaders, find_schema_id};
 use crate::connectors::source::decode::{DecodeError, FieldParser, Row};
 use crate::connectors::source::format::{JsonDecoder, csv_message_fields};
 use crate::language::job::{MessageFormat, Source, Taken};
@@ -21,6 +23,7 @@ pub(crate) struct Message {
     timestamp_ms: i64,
     key: Option<Bytes>,
     value: Option<Bytes>,
+    schema_headers: Option<Box<SchemaHeaders>>,
 }
 
 impl From<ConsumerRecord> for Message {
@@ -31,6 +34,7 @@ impl From<ConsumerRecord> for Message {
             timestamp_ms: record.timestamp,
             key: record.key,
             value: record.value,
+            schema_headers: SchemaHeaders::find(&record.headers),
         }
     }
 }
@@ -38,7 +42,57 @@ impl From<ConsumerRecord> for Message {
 impl Message {
     /// Wraps a received line as a message that has only a value.
     pub(crate) fn from_line(offset: u64, value: Bytes) -> Self {
-        Self { partition: 0, offset, timestamp_ms: 0, key: None, value: Some(value) }
+        Self { offset, ..Self::from_parts(None, Some(value)) }
+    }
+
+    /// Returns a message that is in no topic.
+    pub(crate) fn from_parts(key: Option<Bytes>, value: Option<Bytes>) -> Self {
+        Self { partition: 0, offset: 0, timestamp_ms: 0, key, value, schema_headers: None }
+    }
+
+    pub(crate) fn value(&self) -> Option<&[u8]> {
+        self.value.as_deref()
+    }
+
+    pub(crate) fn schema_headers(&self) -> Option<&SchemaHeaders> {
+        self.schema_headers.as_deref()
+    }
+
+    /// Returns what orders messages by age, as far as possible across partitions.
+    pub(crate) fn timestamp_and_offset(&self) -> (i64, u64) {
+        (self.timestamp_ms, self.offset)
+    }
+
+    /// Says where the message is in `topic`.
+    pub(crate) fn describe(&self, topic: &str) -> String {
+        format!("{}, message at offset {}", partition_name(topic, self.partition), self.offset)
+    }
+
+    /// Returns the value of column `index`, which is read from the key as text or from the metadata.
+    #[inline]
+    pub(crate) fn read_part(
+        &self,
+        part: Taken,
+        index: usize,
+        parser: &FieldParser<'_>,
+    ) -> Result<Value, Box<DecodeError>> {
+        Ok(match (part, &self.key) {
+            (Taken::Key, Some(key)) => {
+                let invalid =
+                    |_| self.find_framing_error(MessagePart::Key).unwrap_or(DecodeError::KeyNotUtf8);
+                parser.parse_value(index, str::from_utf8(key).map_err(invalid)?)?
+            }
+            (Taken::Partition, _) => Value::Int(i64::from(self.partition)),
+            (Taken::Offset, _) => Value::Int(i64::try_from(self.offset).unwrap_or(i64::MAX)),
+            (Taken::Timestamp, _) if self.timestamp_ms != NO_TIMESTAMP => Value::Time(self.timestamp_ms),
+            _ => Value::Null,
+        })
+    }
+
+    /// Returns the error for a part that the job reads as plain, if it names a schema.
+    #[cold]
+    pub(crate) fn find_framing_error(&self, part: MessagePart) -> Option<DecodeError> {
+        find_schema_id(self, part).map(|id| DecodeError::Message(MessageError::Framed { part, id }))
     }
 
     pub(crate) fn is_tombstone(&self) -> bool {
@@ -89,6 +143,10 @@ impl<'a> MessageDecoder<'a> {
         self.parser.merge_cut(cut);
     }
 
+    pub(crate) fn parser(&self) -> &FieldParser<'a> {
+        &self.parser
+    }
+
     /// Narrows `absent` to the JSON columns that no decoded message had.
     pub(crate) fn merge_absent(&self, absent: &mut Option<BTreeSet<String>>) {
         self.json.merge_absent(absent);
@@ -96,12 +154,18 @@ impl<'a> MessageDecoder<'a> {
 
     /// Decodes one message. The value columns of a tombstone are null.
     pub(crate) fn decode(&self, message: &Message) -> Result<Row, Box<DecodeError>> {
+        let explain =
+            |error: Box<DecodeError>| message.find_framing_error(MessagePart::Value).map_or(error, Box::new);
         let (members, fields) = match self.format {
             _ if self.width == 0 || message.is_tombstone() => Default::default(),
-            MessageFormat::Json => {
-                (self.json.members(message.text()).map_err(DecodeError::NotJsonObject)?, Vec::new())
+            MessageFormat::Csv => {
+                (Default::default(), csv_message_fields(message.text(), self.width).map_err(explain)?)
             }
-            MessageFormat::Csv => (Default::default(), csv_message_fields(message.text(), self.width)?),
+            // `TreeDecoder` reads the formats with schemas.
+            _ => {
+                let members = self.json.members(message.text());
+                (members.map_err(|error| explain(DecodeError::NotJsonObject(error).into()))?, Vec::new())
+            }
         };
         let mut members = members.iter().copied();
         let mut fields = fields.into_iter();
@@ -114,17 +178,7 @@ impl<'a> MessageDecoder<'a> {
                     (None, Some(text)) => self.parser.parse_value(index, &text)?,
                     (None, None) => Value::Null,
                 },
-                Taken::Key => match &message.key {
-                    Some(key) => {
-                        let key = str::from_utf8(key).map_err(|_| DecodeError::KeyNotUtf8)?;
-                        self.parser.parse_value(index, key)?
-                    }
-                    None => Value::Null,
-                },
-                Taken::Partition => Value::Int(i64::from(message.partition)),
-                Taken::Offset => Value::Int(i64::try_from(message.offset).unwrap_or(i64::MAX)),
-                Taken::Timestamp if message.timestamp_ms == NO_TIMESTAMP => Value::Null,
-                Taken::Timestamp => Value::Time(message.timestamp_ms),
+                _ => message.read_part(*part, index, &self.parser)?,
             });
         }
 
@@ -152,6 +206,7 @@ mod tests {
             timestamp_ms: 5,
             key: Some(Bytes::from_static(b"key")),
             value: value.map(|text| Bytes::from_static(text.as_bytes())),
+            schema_headers: None,
         };
         MessageDecoder::new(&job.source, topic.format, &topic.taken).decode(&message)
     }

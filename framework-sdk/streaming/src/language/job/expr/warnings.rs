@@ -7,9 +7,10 @@ use crate::language::job::Job;
 use crate::language::value::Column;
 
 impl Job {
-    /// Returns the likely mistakes in the job's expressions, such as a comparison of two literals, each with its key.
+    /// Returns the likely mistakes in the job's expressions, such as a comparison of two literals, and in its use of a
+    /// change stream, each with its key.
     pub fn expression_warnings(&self) -> Vec<String> {
-        self.check_expressions(find_warnings)
+        [self.check_expressions(find_warnings), self.change_stream_warnings()].concat()
     }
 
     /// Returns a mistake that keeps a new job from running. It is no validation error, because a job that release

@@ -12,6 +12,7 @@ use serde::Serialize;
 pub use self::oauth::{KafkaOauth, TokenEndpoint, TokenSource};
 pub use self::start::{KafkaStart, StartPoint};
 use super::receiver::{TlsFiles, read_tls};
+use super::registry::MessageDecoding;
 use super::secrets::{read_password_path, secret_name};
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::read_path;
@@ -96,6 +97,7 @@ pub struct KafkaTopic {
     pub on_gap: OnGap,
     /// Filter out messages without a value, instead of reading their value columns as null.
     pub skip_tombstones: bool,
+    pub decoding: MessageDecoding,
 }
 
 /// Encoding of a message's value.
@@ -105,6 +107,10 @@ pub enum MessageFormat {
     Json,
     /// One CSV record. Its fields map, in order, to the columns that are read from the value.
     Csv,
+    /// This and the following formats are in Confluent's wire format, which names a schema in a registry.
+    Avro,
+    Protobuf,
+    JsonSchema,
 }
 
 /// The part of a message that a column is read from.
@@ -116,6 +122,10 @@ pub enum Taken {
     Partition,
     Offset,
     Timestamp,
+    /// Whether a change event is a deletion.
+    Deleted,
+    /// A field of a change event itself, not of its row.
+    Envelope,
 }
 
 /// Start position of a job that has never run. Partitions added later are read from their beginning.
@@ -232,14 +242,12 @@ impl KafkaTopic {
     /// Reads every setting except the columns.
     pub(crate) fn read(section: &mut Section<'_>) -> Self {
         let (from, start) = start::read_from(section);
+        let format = section.choice("format", &MessageFormat::NAMES, Some(MessageFormat::Json));
         Self {
             cluster: KafkaCluster::read(section),
             topic: read_topic(section),
-            format: section.choice(
-                "format",
-                &[("json", MessageFormat::Json), ("csv", MessageFormat::Csv)],
-                Some(MessageFormat::Json),
-            ),
+            format,
+            decoding: MessageDecoding::read(section, format),
             taken: Vec::new(),
             skip_tombstones: section.boolean("skip_tombstones", false),
             from,

@@ -110,6 +110,7 @@ impl Job {
             .chain(sink)
             .chain(receiver.into_iter().map(|(_, path)| path))
             .chain(credentials.iter().map(PathBuf::as_path))
+            .chain(self.list_registry_files().into_iter().map(|(_, path)| path))
             .filter_map(secret_name);
         let passwords = names.map(|name| format!("{name},file={SECRETS_DIR}/{name}"));
 

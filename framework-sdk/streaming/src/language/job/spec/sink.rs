@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bucket::{BucketAccess, BucketUse, read_files_path};
 use super::kafka::{KafkaCluster, KafkaCompression, read_topic};
+use super::registry::AvroOutput;
 use super::secrets::{read_password_path, sink_password_key};
 use crate::language::job::expr;
 use crate::language::job::parse::section::Section;
@@ -77,7 +78,7 @@ pub enum SinkTarget {
     Stdout,
 }
 
-/// A Kafka topic that receives rows as JSON, one transaction per batch.
+/// A Kafka topic that receives rows as JSON or Avro, one transaction per batch.
 #[derive(Clone, Debug)]
 pub struct KafkaTarget {
     pub cluster: KafkaCluster,
@@ -87,6 +88,8 @@ pub struct KafkaTarget {
     /// Size limit of a message, in addition to the topic's own.
     pub max_message_bytes: Option<u64>,
     pub compression: KafkaCompression,
+    /// `None` if rows are written as JSON.
+    pub avro: Option<AvroOutput>,
 }
 
 /// A PostgreSQL table and its connection settings.
@@ -226,15 +229,7 @@ pub(crate) fn read_sink(section: &mut Section<'_>, columns: &[Column], checkpoin
             SinkTarget::Table(key)
         }
         SinkKind::Stdout => SinkTarget::Stdout,
-        SinkKind::Kafka => SinkTarget::Kafka(Box::new(KafkaTarget {
-            cluster: KafkaCluster::read(section),
-            topic: read_topic(section),
-            key: read_key(section, columns),
-            max_message_bytes: section
-                .has("max_message_bytes")
-                .then(|| section.bytes("max_message_bytes", 1 << 20, 1 << 10, 1 << 30)),
-            compression: KafkaCompression::read(section),
-        })),
+        SinkKind::Kafka => SinkTarget::Kafka(Box::new(read_kafka(section, columns))),
     };
 
     Sink {
@@ -245,6 +240,22 @@ pub(crate) fn read_sink(section: &mut Section<'_>, columns: &[Column], checkpoin
         escape_formulas: false,
         bucket: None,
         rolling: None,
+    }
+}
+
+fn read_kafka(section: &mut Section<'_>, columns: &[Column]) -> KafkaTarget {
+    let cluster = KafkaCluster::read(section);
+    let topic = read_topic(section);
+    let key = read_key(section, columns);
+    KafkaTarget {
+        avro: AvroOutput::read(section, &topic, columns, &key),
+        cluster,
+        topic,
+        key,
+        max_message_bytes: section
+            .has("max_message_bytes")
+            .then(|| section.bytes("max_message_bytes", 1 << 20, 1 << 10, 1 << 30)),
+        compression: KafkaCompression::read(section),
     }
 }
 

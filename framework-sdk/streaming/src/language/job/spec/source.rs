@@ -226,7 +226,7 @@ fn read_columns(
             s.report("name", format!("column `{name}` is declared twice"));
         }
 
-        if !matches!(input, Input::Kafka(_)) && s.boolean("optional", false) {
+        if s.boolean("optional", false) {
             optional.insert(name.clone());
         }
 
@@ -237,6 +237,8 @@ fn read_columns(
                 ("partition", (Taken::Partition, Some(Type::Int))),
                 ("offset", (Taken::Offset, Some(Type::Int))),
                 ("timestamp", (Taken::Timestamp, Some(Type::Time))),
+                ("deleted", (Taken::Deleted, Some(Type::Bool))),
+                ("envelope", (Taken::Envelope, None)),
             ];
             let (part, fixed) = s.choice("from", &parts, Some(parts[0].1));
             if let (Some(fixed), Some(found)) = (fixed, kind.filter(|kind| Some(*kind) != fixed)) {
@@ -244,6 +246,7 @@ fn read_columns(
             }
             kind = fixed.or(kind);
             topic.taken.push(part);
+            topic.decoding.read_column(s, kind.unwrap_or(Type::Text), part, topic.format);
         }
 
         let column = Column { name, kind: kind.unwrap_or(Type::Text) };
@@ -253,6 +256,9 @@ fn read_columns(
 
     if let Input::Received(receiver) = input {
         receiver.taken = vec![Taken::Value; columns.len()];
+    }
+    if let Input::Kafka(topic) = input {
+        topic.decoding.check_columns(section, &topic.taken);
     }
     if columns.is_empty() {
         section.report("columns", if present { "must list at least one column" } else { "missing" });

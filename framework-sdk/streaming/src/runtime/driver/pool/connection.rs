@@ -74,6 +74,9 @@ async fn receive(
             FromExecutor::Failed { attempt, failure } => {
                 PoolEvent::Failed { connection: id, attempt, failure }
             }
+            FromExecutor::Stalled { attempt, reason } => {
+                PoolEvent::Stalled { connection: id, attempt, reason }
+            }
             FromExecutor::Hello { .. } | FromExecutor::Proof { .. } => {
                 return "unexpected second handshake".to_owned();
             }

@@ -21,6 +21,8 @@ const MAX_CONCURRENT_ATTEMPTS: usize = 2;
 /// A slot is a straggler once it has run this multiple of the median slot duration, and at least the minimum below.
 const STRAGGLER_FACTOR: u64 = 4;
 const STRAGGLER_MIN_MS: u64 = 1000;
+/// Time between two attempts at a slot that waits for the schema registry.
+const STALL_RETRY_DELAY_MS: u64 = 1000;
 
 #[derive(Debug)]
 struct Attempt {
@@ -43,7 +45,15 @@ struct Slot {
     lost: BTreeSet<String>,
     /// Number of executors that were killed while running this slot.
     killed: u32,
+    stall: Option<Stall>,
     result: Option<SlotResult>,
+}
+
+/// Why the last attempt at a slot has stalled, and when the next may start.
+#[derive(Debug)]
+struct Stall {
+    reason: String,
+    retry_at_ms: u64,
 }
 
 impl Slot {
@@ -58,6 +68,7 @@ impl Slot {
             avoid: None,
             lost,
             killed: 0,
+            stall: None,
             result: None,
         }
     }
@@ -119,7 +130,7 @@ impl SlotScheduler {
                     is_slow && awaited.count() < MAX_CONCURRENT_ATTEMPTS
                 }
             };
-            if !needs_attempt {
+            if !needs_attempt || slot.stall.as_ref().is_some_and(|stall| now_ms < stall.retry_at_ms) {
                 continue;
             }
 
@@ -168,6 +179,7 @@ impl SlotScheduler {
         slot.avoid = slot.running.iter().find(|a| a.id == attempt).map(|a| a.connection);
         slot.running.retain(|a| a.id != attempt);
         slot.last_failure = Some(failure.message.clone());
+        slot.stall = None;
 
         let fault = if failure.transient { ComponentError::Transient } else { ComponentError::Permanent };
         match slot.restarts.decide(now_ms, &fault(failure.message.clone()), 0.0) {
@@ -176,6 +188,23 @@ impl SlotScheduler {
             RestartDecision::Escalate => Err(failure),
             RestartDecision::Stop => Err(SlotFailure::fatal(failure.message)),
         }
+    }
+
+    /// Records an attempt that needs a schema which the registry does not provide. This does not count as a failure.
+    pub(super) fn on_stalled(&mut self, now_ms: u64, attempt: &str, reason: String) {
+        let found = self.slots.iter_mut().find(|slot| slot.running.iter().any(|a| a.id == attempt));
+        let Some(slot) = found else { return };
+
+        // Another host may reach the registry.
+        slot.avoid = slot.running.iter().find(|a| a.id == attempt).map(|a| a.connection);
+        slot.running.retain(|a| a.id != attempt);
+        slot.stall = Some(Stall { reason, retry_at_ms: now_ms + STALL_RETRY_DELAY_MS });
+    }
+
+    /// Returns the reason of the first unfinished slot that has stalled.
+    pub(super) fn find_stall(&self) -> Option<&str> {
+        let mut unfinished = self.slots.iter().filter(|slot| slot.result.is_none());
+        unfinished.find_map(|slot| Some(slot.stall.as_ref()?.reason.as_str()))
     }
 
     /// Handles an executor that has stopped responding. Its slots also run elsewhere.
@@ -474,6 +503,21 @@ mod tests {
             fixture.scheduler.on_failed(0, "t1", SlotFailure::fatal("data")),
             Err(SlotFailure::fatal("data"))
         );
+    }
+
+    #[test]
+    fn a_stalled_slot_is_retried_after_a_delay_and_without_a_limit() {
+        let mut fixture = Fixture::supervised(1, "max_restarts = 0");
+        for now_ms in (0..20).map(|n| n * STALL_RETRY_DELAY_MS) {
+            let (_, _, attempt) = fixture.assign(now_ms, &[(A, 1)]).remove(0);
+            fixture.scheduler.on_stalled(now_ms, &attempt, "down".to_owned());
+            assert_eq!(fixture.assign(now_ms + STALL_RETRY_DELAY_MS - 1, &[(A, 1)]), []);
+        }
+
+        assert_eq!(fixture.assign(60_000, &[(A, 5), (B, 1)]), starts(&[(2, 0, "t21")]));
+        assert_eq!(fixture.scheduler.find_stall(), Some("down"));
+        fixture.scheduler.on_done(60_001, done(0, "t21"));
+        assert_eq!(fixture.scheduler.find_stall(), None);
     }
 
     #[test]

@@ -44,6 +44,7 @@ pub(crate) enum PoolEvent {
     Left { connection: ConnectionId },
     Done { connection: ConnectionId, result: Box<SlotResult> },
     Failed { connection: ConnectionId, attempt: String, failure: SlotFailure },
+    Stalled { connection: ConnectionId, attempt: String, reason: String },
     Killed { executor: String, reason: String },
 }
 

@@ -136,6 +136,12 @@ impl<P: Probe> PoolSlots<P> {
                 }
                 scheduler.on_failed(self.now_ms(), &attempt, failure)?;
             }
+            PoolEvent::Stalled { connection, attempt, reason } => {
+                if let Some(executor) = self.executors.get_mut(&connection) {
+                    executor.running.remove(&attempt);
+                }
+                scheduler.on_stalled(self.now_ms(), &attempt, reason);
+            }
         }
         Ok(())
     }
@@ -160,6 +166,7 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
                 work.early_results.report(result);
                 reported += 1;
             }
+            stalls.set(StallReason::Registry, scheduler.find_stall());
             if let Some(results) = scheduler.take_results() {
                 stalls.set(StallReason::Executors, None);
                 return Ok(results);
@@ -171,7 +178,7 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
                 Some(delay.describe())
             } else if self.executors.is_empty() {
                 Some(self.warning().unwrap_or_else(|| NO_EXECUTORS.to_owned()))
-            } else if start.elapsed() >= WARNING_INTERVAL {
+            } else if start.elapsed() >= WARNING_INTERVAL && scheduler.find_stall().is_none() {
                 scheduler.describe_unfinished()
             } else {
                 None
@@ -184,7 +191,10 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
                 let executors = self.executors.len();
                 warn!(
                     batch = work.batch,
-                    waiting, executors, "slots are still running or waiting for executors"
+                    waiting,
+                    executors,
+                    registry = scheduler.find_stall(),
+                    "slots are still running or waiting for executors"
                 );
             }
 

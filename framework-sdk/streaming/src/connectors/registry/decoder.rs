@@ -1,0 +1,287 @@
+//! Row decoder for messages that are trees: finds the field of each column, and converts it to the column's type.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::cache::{CachedSchema, SchemaCache};
+use super::datum::{Absence, Datum};
+use super::debezium::{Change, Placeholder, infer_meaning};
+use super::error::{MessageError, PayloadError, ReadError};
+use super::framing::{MessagePart, find_schema_id, read_frame};
+use super::json::{self, ConnectReader};
+use super::render::{Rendered, read_ticks, render, render_as};
+use crate::connectors::source::decode::{FieldParser, Row};
+use crate::connectors::source::kafka::Message;
+use crate::language::job::{BytesEncoding, KafkaTopic, MessageFormat, SemanticType, Source, Taken};
+use crate::language::value::{Type, Value};
+
+/// A decoded key or value.
+struct Tree<'a> {
+    root: Datum<'a>,
+    part: MessagePart,
+    /// False for JSON without Kafka Connect's wrapper.
+    has_types: bool,
+}
+
+/// Decodes the messages of one source.
+pub(crate) struct TreeDecoder<'a> {
+    source: &'a Source,
+    topic: &'a KafkaTopic,
+    schemas: &'a SchemaCache,
+    parser: &'a FieldParser<'a>,
+    /// For keys and for values.
+    connect: [ConnectReader; 2],
+    placeholder: Option<Placeholder>,
+    /// For each column, whether a message had its field. `None` until a message has had the chance.
+    seen: Option<Vec<bool>>,
+}
+
+impl<'a> TreeDecoder<'a> {
+    /// Returns `None` if the topic has plain JSON or CSV.
+    pub(crate) fn new(
+        source: &'a Source,
+        topic: &'a KafkaTopic,
+        schemas: &'a SchemaCache,
+        parser: &'a FieldParser<'a>,
+    ) -> Option<Self> {
+        if topic.decoding.fields.is_empty() {
+            return None;
+        }
+
+        let placeholder =
+            topic.decoding.debezium.as_ref().map(|debezium| debezium.unavailable_value.as_str());
+        let placeholder = placeholder.filter(|text| !text.is_empty()).map(Placeholder::new);
+        Some(Self { source, topic, schemas, parser, connect: Default::default(), placeholder, seen: None })
+    }
+
+    /// Narrows `absent` to the columns that no decoded message had, and that have no default.
+    pub(crate) fn merge_absent(&self, absent: &mut Option<BTreeSet<String>>) {
+        let Some(seen) = &self.seen else { return };
+        let unseen =
+            self.source.columns.iter().zip(seen).filter(|(_, seen)| !**seen).map(|(column, _)| &column.name);
+        let common = unseen.filter(|name| absent.as_ref().is_none_or(|before| before.contains(*name)));
+        *absent = Some(common.cloned().collect());
+    }
+
+    /// Returns the row of a message, or `None` if the job filters it out.
+    pub(crate) fn decode(&mut self, message: &Message) -> Result<Option<Row>, ReadError> {
+        let topic = self.topic;
+        let mut value_schema = None;
+        let value = self.read_tree(message, MessagePart::Value, topic.format, &mut value_schema)?;
+
+        let change = match &topic.decoding.debezium {
+            Some(debezium) => match Change::read(&value.root)? {
+                Change::Truncate if debezium.skips_truncates => return Ok(None),
+                change => change,
+            },
+            None => Change::Upsert(&value.root),
+        };
+        let (row, is_deleted) = match change {
+            Change::Upsert(row) => (row, false),
+            Change::Delete(row) => (row, true),
+            Change::Truncate => {
+                return Err(ReadError::Fatal(
+                    "the source table was truncated, which no row can express; empty the sink and start a new job after \
+                     this message with `source.from`, or set `source.on_truncate = \"skip\"` to keep the earlier rows"
+                        .to_owned(),
+                ));
+            }
+        };
+
+        let mut key_schema = None;
+        let key = match topic.decoding.key_format {
+            Some(format) if is_deleted || topic.taken.contains(&Taken::Key) => {
+                Some(self.read_tree(message, MessagePart::Key, format, &mut key_schema)?)
+            }
+            _ => None,
+        };
+
+        // Beside the key, `before` may hold zeros and defaults instead of the old values.
+        let deleted_key = key.as_ref().filter(|key| is_deleted && key.root.members().is_some());
+        let has_key_column = message.raw_key().is_some() && topic.taken.contains(&Taken::Key);
+        if is_deleted && deleted_key.is_none() && *row == Datum::Null && !has_key_column {
+            return Err(MessageError::NoDeletedKey.into());
+        }
+
+        let mut values = Vec::with_capacity(topic.taken.len());
+        for (index, part) in topic.taken.iter().enumerate() {
+            values.push(match (part, &key, deleted_key) {
+                (Taken::Value, _, Some(key)) => match self.find(index, &key.root) {
+                    Ok(field) => self.convert(index, field, key)?,
+                    Err(_) => Value::Null,
+                },
+                (Taken::Value, _, None) => self.read_column(index, row, &value, message)?,
+                (Taken::Envelope, ..) => self.read_column(index, &value.root, &value, message)?,
+                (Taken::Key, Some(key), _) => self.read_column(index, &key.root, key, message)?,
+                (Taken::Key, None, _) => match message.find_framing_error(MessagePart::Key) {
+                    // Such a key may also be valid UTF-8.
+                    Some(error) => return Err(ReadError::Bad(error.into())),
+                    None => message.read_part(Taken::Key, index, self.parser)?,
+                },
+                (Taken::Deleted, ..) => Value::Bool(is_deleted),
+                _ => message.read_part(*part, index, self.parser)?,
+            });
+        }
+        Ok(Some(self.parser.build_row(values)?))
+    }
+
+    /// Decodes the key or the value. `schema` keeps the writer's schema, whose names the tree borrows.
+    fn read_tree<'m>(
+        &mut self,
+        message: &'m Message,
+        part: MessagePart,
+        format: MessageFormat,
+        schema: &'m mut Option<Arc<CachedSchema>>,
+    ) -> Result<Tree<'m>, ReadError> {
+        let Some(mut bytes) = part.select(message) else {
+            return Ok(Tree { root: Datum::Null, part, has_types: true });
+        };
+
+        if format != MessageFormat::Json {
+            let frame = read_frame(message, part, bytes)?;
+            if format.needs_schema() {
+                let schema = schema.insert(self.schemas.get(part, frame.id)?);
+                return Ok(Tree {
+                    root: self.schemas.decode(schema, &frame, part, format)?,
+                    part,
+                    has_types: true,
+                });
+            }
+            bytes = frame.payload;
+        }
+
+        let parsed = if self.topic.decoding.debezium.is_some() {
+            self.connect[part as usize].parse(bytes).map(|(root, schema)| (root, schema.is_some()))
+        } else {
+            json::parse(bytes).map(|root| (root, false))
+        };
+        match parsed {
+            Ok((root, has_types)) => Ok(Tree { root, part, has_types }),
+            Err(cause) => Err(match message.find_framing_error(part) {
+                Some(error) if format == MessageFormat::Json => ReadError::Bad(error.into()),
+                _ => MessageError::NotJson { part, cause }.into(),
+            }),
+        }
+    }
+
+    /// Returns the field of column `index`, by its name or else by an alias.
+    fn find<'d, 'm>(&self, index: usize, record: &'d Datum<'m>) -> Result<&'d Datum<'m>, Absence> {
+        let mut found = record.find(&self.source.columns[index].name);
+        for alias in &self.topic.decoding.fields[index].aliases {
+            found = found.or_else(|absence| match record.find(alias) {
+                Err(other) if other != Absence::Parent => Err(absence),
+                by_alias => by_alias,
+            });
+        }
+        found
+    }
+
+    /// Reads column `index` from `record`, which is in `tree`.
+    fn read_column(
+        &mut self,
+        index: usize,
+        record: &Datum<'_>,
+        tree: &Tree<'_>,
+        message: &Message,
+    ) -> Result<Value, ReadError> {
+        let topic = self.topic;
+        let fields = &topic.decoding.fields;
+        if *record == Datum::Null {
+            return Ok(Value::Null);
+        }
+
+        // A key or value that is not a record is the whole of its only column.
+        let is_only_column = || topic.taken.iter().filter(|part| **part == topic.taken[index]).count() == 1;
+        let found = match record.members() {
+            Some(_) => self.find(index, record),
+            None if is_only_column() => Ok(record),
+            None => return Err(MessageError::NotRecord(tree.part).into()),
+        };
+
+        let default = &fields[index].default;
+        let seen = self.seen.get_or_insert_with(|| {
+            let is_sought = |part: &Taken| matches!(part, Taken::Value | Taken::Envelope);
+            fields
+                .iter()
+                .zip(&topic.taken)
+                .map(|(field, part)| field.default.is_some() || !is_sought(part))
+                .collect()
+        });
+        seen[index] |= !matches!(found, Err(Absence::Member));
+
+        match (found, default) {
+            (Ok(field), _) => self.convert(index, field, tree),
+            (Err(Absence::Field | Absence::Member), Some(default)) => Ok(default.clone()),
+            (Err(Absence::Parent | Absence::Member), _) => Ok(Value::Null),
+            (Err(Absence::Field), None) => {
+                let id = find_schema_id(message, tree.part).map(|id| id.to_string()).unwrap_or_default();
+                let names: Vec<_> =
+                    record.members().unwrap_or_default().iter().take(20).map(|field| &*field.name).collect();
+                Err(ReadError::Fatal(format!(
+                    "schema {id} of the {} has no field `{}`; give the column a `default`, `optional = true`, or the \
+                     field's name in `aliases`, or check `source.registry.url` (it has {:.300})",
+                    tree.part,
+                    self.source.columns[index].name,
+                    names.join(", ").escape_debug().to_string()
+                )))
+            }
+        }
+    }
+
+    /// Converts a field of `tree` to the type of column `index`.
+    fn convert(&self, index: usize, field: &Datum<'_>, tree: &Tree<'_>) -> Result<Value, ReadError> {
+        let column = &self.source.columns[index];
+        let options = &self.topic.decoding.fields[index];
+        let is_change = self.topic.decoding.debezium.is_some();
+        let invalid = |cause| MessageError::Column { column: column.name.clone(), cause };
+        if self.placeholder.as_ref().is_some_and(|placeholder| placeholder.matches(field)) {
+            return Err(MessageError::Unavailable(column.name.clone()).into());
+        }
+
+        let meaning = match (field, options.semantic_type) {
+            (Datum::Semantic(stated, _), _) => Some(*stated),
+            (_, None) if is_change && !tree.has_types => {
+                infer_meaning(field, column.kind).map_err(invalid)?
+            }
+            (_, declared) => declared,
+        };
+        let encoded = field.without_meaning();
+        let meaning = match (meaning, column.kind) {
+            // An `int` column takes the count of days or ticks.
+            (Some(meaning), Type::Int) if meaning.is_count() => None,
+            // Debezium's convention.
+            (Some(SemanticType::LocalTimestamp(digits)), kind)
+                if is_change && kind.is_time() && !self.parser.has_zone(index) =>
+            {
+                Some(SemanticType::Timestamp(digits))
+            }
+            (Some(SemanticType::Duration(9)), Type::Interval)
+                if read_ticks(encoded).is_ok_and(|ns| ns % 1000 != 0) =>
+            {
+                let cause = "an interval cannot hold nanoseconds; read the duration as `text` or `int`";
+                return Err(invalid(PayloadError::Invalid(cause)).into());
+            }
+            (meaning, _) => meaning,
+        };
+
+        let encoding = if column.kind == Type::Json { BytesEncoding::Base64 } else { options.encoding };
+        let rendered = match (meaning, encoded, column.kind) {
+            (None, Datum::Int(number), Type::Int) if self.source.null_values.is_empty() => {
+                return Ok(Value::Int(*number));
+            }
+            (None, Datum::Symbol(number, _), Type::Int) => return Ok(Value::Int((*number).into())),
+            (None, Datum::Text(text), kind) if kind != Type::Json => {
+                return Ok(self.parser.parse_value(index, text)?);
+            }
+            (None, ..) => render(encoded, encoding),
+            (Some(meaning), ..) => render_as(meaning, encoded, encoding),
+        };
+
+        Ok(match (rendered.map_err(invalid)?, column.kind) {
+            (Rendered::Null, _) => Value::Null,
+            (Rendered::Json(text), Type::Json) => Value::from_valid_json(&text),
+            (Rendered::Text(text), Type::Json) => Value::Json(serde_json::Value::from(text).to_string()),
+            (Rendered::Text(text) | Rendered::Json(text), _) => self.parser.parse_plain(index, &text)?,
+        })
+    }
+}

@@ -1,0 +1,136 @@
+//! Protobuf schemas: compiles the texts of a registry into descriptors.
+//!
+//! Registries do not store the files of Google and Confluent that a schema imports, so their types are declared here.
+//! Custom options do not affect decoding. They are removed, so that the files that declare them are not needed.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use prost::Message as _;
+use prost_reflect::FileDescriptor;
+use prost_reflect::prost_types::{
+    DescriptorProto, EnumDescriptorProto, FileDescriptorProto, UninterpretedOption,
+};
+use protox::file::{File, FileResolver, GoogleFileResolver};
+use protox::{Compiler, Error};
+
+use super::client::SchemaTexts;
+use super::error::SchemaError;
+
+const ROOT_FILE: &str = "tepui-root.proto";
+
+/// The path and the declarations of files that registries take for granted.
+const BUILT_IN_FILES: [(&str, &str); 10] = [
+    (
+        "confluent/type/decimal.proto",
+        "package confluent.type; message Decimal { bytes value = 1; uint32 precision = 2; int32 scale = 3; }",
+    ),
+    ("confluent/types/decimal.proto", "import public \"confluent/type/decimal.proto\";"),
+    (
+        "google/type/date.proto",
+        "package google.type; message Date { int32 year = 1; int32 month = 2; int32 day = 3; }",
+    ),
+    (
+        "google/type/timeofday.proto",
+        "package google.type; message TimeOfDay { int32 hours = 1; int32 minutes = 2; int32 seconds = 3; int32 nanos = 4; }",
+    ),
+    ("google/type/decimal.proto", "package google.type; message Decimal { string value = 1; }"),
+    (
+        "google/type/money.proto",
+        "package google.type; message Money { string currency_code = 1; int64 units = 2; int32 nanos = 3; }",
+    ),
+    (
+        "google/type/latlng.proto",
+        "package google.type; message LatLng { double latitude = 1; double longitude = 2; }",
+    ),
+    (
+        "google/type/fraction.proto",
+        "package google.type; message Fraction { int64 numerator = 1; int64 denominator = 2; }",
+    ),
+    (
+        "google/type/interval.proto",
+        "package google.type; import \"google/protobuf/timestamp.proto\"; \
+         message Interval { google.protobuf.Timestamp start_time = 1; google.protobuf.Timestamp end_time = 2; }",
+    ),
+    (
+        "google/type/dayofweek.proto",
+        "package google.type; enum DayOfWeek { DAY_OF_WEEK_UNSPECIFIED = 0; MONDAY = 1; TUESDAY = 2; WEDNESDAY = 3; \
+         THURSDAY = 4; FRIDAY = 5; SATURDAY = 6; SUNDAY = 7; }",
+    ),
+];
+
+/// Returns the file of a schema.
+pub(super) fn compile(texts: &SchemaTexts) -> Result<FileDescriptor, SchemaError> {
+    let mut files: BTreeMap<String, String> = texts.references.iter().cloned().collect();
+    files.insert(ROOT_FILE.to_owned(), texts.text.clone());
+
+    let mut compiler = Compiler::with_file_resolver(RegistryFiles(files));
+    compiler.open_file(ROOT_FILE)?;
+    compiler.descriptor_pool().get_file_by_name(ROOT_FILE).ok_or(SchemaError::Invalid("it is not a file"))
+}
+
+/// Resolves imports without touching the file system.
+struct RegistryFiles(BTreeMap<String, String>);
+
+impl FileResolver for RegistryFiles {
+    fn open_file(&self, name: &str) -> Result<File, Error> {
+        if let Ok(file) = GoogleFileResolver::new().open_file(name) {
+            return Ok(file);
+        }
+
+        let built_in = BUILT_IN_FILES.iter().find(|(path, _)| *path == name);
+        let (None, Some(text)) = (built_in, self.0.get(name)) else {
+            // Any other import is empty, which is an error only if one of its types is used.
+            let declarations = built_in.map_or("", |(_, declarations)| declarations);
+            return File::from_source(name, &format!("syntax = \"proto3\"; {declarations}"));
+        };
+
+        // Some clients register a serialized descriptor, and some registries return it as it came.
+        let mut file = match BASE64.decode(text) {
+            Ok(bytes) => FileDescriptorProto::decode(&*bytes).map_err(Error::new)?,
+            Err(_) => File::from_source(name, text)?.into(),
+        };
+        file.name = Some(name.to_owned());
+        file.source_code_info = None;
+        file.options = None;
+        file.service.clear();
+        file.extension.clear();
+        file.message_type.iter_mut().for_each(simplify_message);
+        file.enum_type.iter_mut().for_each(simplify_enum);
+        Ok(file.into())
+    }
+}
+
+fn simplify_message(message: &mut DescriptorProto) {
+    if let Some(options) = &mut message.options {
+        // Confluent's registry spells out the entries of maps.
+        let is_entry = options.map_entry() || is_set(&options.uninterpreted_option, "map_entry");
+        let is_pair = message.field.iter().map(|field| field.number()).eq([1, 2]);
+        options.map_entry = Some(is_entry && is_pair);
+        options.uninterpreted_option.clear();
+    }
+
+    message.extension.clear();
+    message.field.iter_mut().for_each(|field| field.options = None);
+    message.oneof_decl.iter_mut().for_each(|oneof| oneof.options = None);
+    message.extension_range.iter_mut().for_each(|range| range.options = None);
+    message.nested_type.iter_mut().for_each(simplify_message);
+    message.enum_type.iter_mut().for_each(simplify_enum);
+}
+
+fn simplify_enum(symbols: &mut EnumDescriptorProto) {
+    if let Some(options) = &mut symbols.options {
+        options.allow_alias =
+            Some(options.allow_alias() || is_set(&options.uninterpreted_option, "allow_alias"));
+        options.uninterpreted_option.clear();
+    }
+    symbols.value.iter_mut().for_each(|value| value.options = None);
+}
+
+fn is_set(options: &[UninterpretedOption], name: &str) -> bool {
+    options.iter().any(|option| {
+        matches!(&option.name[..], [part] if part.name_part == name && !part.is_extension)
+            && option.identifier_value() == "true"
+    })
+}

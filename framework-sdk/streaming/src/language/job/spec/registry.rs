@@ -1,0 +1,315 @@
+//! Schema settings of a Kafka source or sink: the registry, and how the fields of a message become columns.
+//!
+//! The job's columns are the reader's schema. Defaults and aliases come from the job file and never from a subject's
+//! latest version, so a batch gives the same rows whenever it runs.
+
+mod changes;
+mod output;
+mod semantic_type;
+
+use std::path::{Path, PathBuf};
+
+use reqwest::Url;
+
+pub(crate) use self::changes::Debezium;
+pub use self::output::AvroOutput;
+pub(crate) use self::semantic_type::SemanticType;
+use super::kafka::{MessageFormat, Taken};
+use super::secrets::{read_secret_path, secret_name};
+use crate::language::job::parse::section::Section;
+use crate::language::job::parse::validate::read_path;
+use crate::language::job::{Input, Job, SinkTarget};
+use crate::language::value::{Type, Value};
+
+const MAX_URLS: usize = 8;
+const MAX_ALIASES: usize = 16;
+const MAX_BAD_SCHEMA_IDS: usize = 1000;
+
+/// Connection settings of a Confluent-compatible schema registry.
+#[derive(Clone, Debug)]
+pub(crate) struct SchemaRegistry {
+    /// Servers of the same registry.
+    pub(crate) urls: Vec<Url>,
+    pub(crate) login: RegistryLogin,
+    pub(crate) ca_file: Option<PathBuf>,
+    /// The PEM files of the client's certificate chain and key.
+    pub(crate) identity: Option<(PathBuf, PathBuf)>,
+}
+
+/// Credentials, which are read for every request, so that they can be rotated.
+#[derive(Clone, Debug)]
+pub(crate) enum RegistryLogin {
+    None,
+    Basic { user: String, password_file: PathBuf },
+    Bearer { token_file: PathBuf },
+}
+
+/// How a Kafka source decodes its messages, beyond the format of their values.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct MessageDecoding {
+    pub(crate) registry: Option<SchemaRegistry>,
+    /// Messages with these schema IDs are bad records.
+    pub(crate) bad_schema_ids: Vec<String>,
+    /// The job stops once a schema has failed on this many messages without decoding any.
+    pub(crate) max_undecodable: u64,
+    /// `None` if keys are text.
+    pub(crate) key_format: Option<MessageFormat>,
+    pub(crate) debezium: Option<Debezium>,
+    /// One for each column, if messages are decoded into trees. Empty for plain JSON and CSV.
+    pub(crate) fields: Vec<FieldOptions>,
+}
+
+/// How one column finds and reads its field.
+#[derive(Clone, Debug)]
+pub(crate) struct FieldOptions {
+    /// Other names of the field.
+    pub(crate) aliases: Vec<String>,
+    /// The value for messages that lack the field: `default`, or null if the column is `optional`.
+    pub(crate) default: Option<Value>,
+    /// The meaning of a field whose schema states none.
+    pub(crate) semantic_type: Option<SemanticType>,
+    pub(crate) encoding: BytesEncoding,
+}
+
+/// How bytes become text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BytesEncoding {
+    Utf8,
+    Base64,
+    /// As PostgreSQL writes `bytea`: `\x00ff`.
+    Hex,
+}
+
+impl MessageFormat {
+    /// The values of `format` in a Kafka source.
+    pub(crate) const NAMES: [(&str, Self); 5] = [
+        ("json", Self::Json),
+        ("csv", Self::Csv),
+        ("avro", Self::Avro),
+        ("protobuf", Self::Protobuf),
+        ("json_schema", Self::JsonSchema),
+    ];
+
+    /// Returns the name in a job file.
+    pub(crate) fn name(self) -> &'static str {
+        Self::NAMES.iter().find(|(_, format)| *format == self).map_or("", |(name, _)| name)
+    }
+
+    /// Returns the name in prose.
+    pub(crate) fn title(self) -> &'static str {
+        match self {
+            Self::Json => "JSON",
+            Self::Csv => "CSV",
+            Self::Avro => "Avro",
+            Self::Protobuf => "Protobuf",
+            Self::JsonSchema => "JSON Schema",
+        }
+    }
+
+    /// Returns whether a message cannot be decoded without its writer's schema.
+    pub(crate) fn needs_schema(self) -> bool {
+        matches!(self, Self::Avro | Self::Protobuf)
+    }
+}
+
+impl SchemaRegistry {
+    fn read(section: &mut Section<'_>) -> Self {
+        let urls = read_urls(section);
+        let password_file = read_secret_path(section, "password");
+        let token_file = read_secret_path(section, "token");
+        let user = section.has("user").then(|| section.text("user"));
+        let login = match (user, password_file, token_file) {
+            (None, None, None) => RegistryLogin::None,
+            (Some(user), Some(password_file), None) => RegistryLogin::Basic { user, password_file },
+            (None, None, Some(token_file)) => RegistryLogin::Bearer { token_file },
+            _ => {
+                section.report(
+                    "",
+                    "set either `user` with `password_file` or `password_secret`, or `token_file` or `token_secret`",
+                );
+                RegistryLogin::None
+            }
+        };
+
+        let ca_file = section.has("ca_file").then(|| read_path(section, "ca_file"));
+        let certificate = read_secret_path(section, "tls_cert");
+        let key = read_secret_path(section, "tls_key");
+        if certificate.is_some() != key.is_some() {
+            section.report(
+                "",
+                "a client certificate needs both `tls_cert_file` and `tls_key_file`, or their secrets",
+            );
+        }
+        if (ca_file.is_some() || key.is_some()) && urls.iter().any(|url| url.scheme() == "http") {
+            section.report("url", "must start with https:// if a CA or a client certificate is set");
+        }
+        Self { urls, login, ca_file, identity: certificate.zip(key) }
+    }
+
+    /// Returns the files and secrets that the client reads, each with the key that names it as a file.
+    fn list_files(&self) -> Vec<(&'static str, &Path)> {
+        let mut files = Vec::from_iter(self.ca_file.as_deref().map(|path| ("ca_file", path)));
+        match &self.login {
+            RegistryLogin::None => {}
+            RegistryLogin::Basic { password_file, .. } => files.push(("password_file", password_file)),
+            RegistryLogin::Bearer { token_file } => files.push(("token_file", token_file)),
+        }
+        if let Some((certificate, key)) = &self.identity {
+            files.extend([("tls_cert_file", certificate.as_path()), ("tls_key_file", key.as_path())]);
+        }
+        files
+    }
+}
+
+fn read_urls(section: &mut Section<'_>) -> Vec<Url> {
+    let text = section.text("url");
+    let is_plain = |url: &Url| {
+        matches!(url.scheme(), "http" | "https")
+            && url.username().is_empty()
+            && url.password().is_none()
+            && url.query().is_none()
+            && url.fragment().is_none()
+    };
+
+    let urls: Option<Vec<Url>> =
+        text.split(',').map(|url| Url::parse(url.trim()).ok().filter(is_plain)).collect();
+    let urls = urls.filter(|urls| urls.len() <= MAX_URLS);
+    if urls.is_none() && !text.is_empty() {
+        // The text may hold a password, so it is not quoted.
+        section.report(
+            "url",
+            format!(
+                "expected up to {MAX_URLS} comma-separated http:// or https:// URLs without a query; credentials go \
+                 into `user` and `password_file`"
+            ),
+        );
+    }
+    urls.unwrap_or_default()
+}
+
+impl MessageDecoding {
+    /// Reads the keys of a source whose values have `format`.
+    pub(crate) fn read(section: &mut Section<'_>, format: MessageFormat) -> Self {
+        let debezium = Debezium::read(section, format);
+        let key_formats = [
+            ("text", None),
+            ("json", Some(MessageFormat::Json)),
+            ("avro", Some(MessageFormat::Avro)),
+            ("protobuf", Some(MessageFormat::Protobuf)),
+            ("json_schema", Some(MessageFormat::JsonSchema)),
+        ];
+        let key_format = section.choice("key_format", &key_formats, Some(debezium.as_ref().map(|_| format)));
+        if format == MessageFormat::Csv && key_format.is_some() && debezium.is_none() {
+            section.report("key_format", "must be `text` with `format = \"csv\"`");
+        }
+
+        let mut decoding = Self { key_format, debezium, ..Self::default() };
+        let formats = [Some(format), key_format];
+        let needs_registry = formats.into_iter().flatten().any(MessageFormat::needs_schema);
+        if !section.has("registry") {
+            if needs_registry {
+                section
+                    .report("registry", "missing: Avro and Protobuf need the `url` of their schema registry");
+            }
+            return decoding;
+        }
+
+        if !needs_registry && !formats.contains(&Some(MessageFormat::JsonSchema)) {
+            section.report("registry", "has no effect; set `format` to `avro`, `protobuf` or `json_schema`");
+        }
+        section.section("registry", |section| {
+            decoding.registry = Some(SchemaRegistry::read(section));
+            decoding.bad_schema_ids = section.texts("bad_schema_ids", MAX_BAD_SCHEMA_IDS).unwrap_or_default();
+            decoding.max_undecodable = section.integer("max_undecodable", 10, 1, 1 << 40);
+        });
+        decoding
+    }
+
+    /// Reads the keys of one entry of `columns`, which is read from `part` of a message in `format`.
+    pub(crate) fn read_column(
+        &mut self,
+        section: &mut Section<'_>,
+        kind: Type,
+        part: Taken,
+        format: MessageFormat,
+    ) {
+        if self.debezium.is_none() && matches!(part, Taken::Deleted | Taken::Envelope) {
+            section.report("from", "needs `source.envelope = \"debezium\"`");
+        }
+        let is_plain = matches!(format, MessageFormat::Json | MessageFormat::Csv);
+        if is_plain && self.key_format.is_none() && self.debezium.is_none() {
+            return;
+        }
+
+        // A mirror writes bytes to a `bytea` column.
+        let encoding = if self.debezium.is_some() { BytesEncoding::Hex } else { BytesEncoding::Utf8 };
+        let encodings =
+            [("utf-8", BytesEncoding::Utf8), ("base64", BytesEncoding::Base64), ("hex", BytesEncoding::Hex)];
+        let is_optional = section.peek("optional").and_then(toml::Value::as_bool) == Some(true);
+        self.fields.push(FieldOptions {
+            aliases: section.texts("aliases", MAX_ALIASES).unwrap_or_default(),
+            default: read_default(section, kind).or(is_optional.then_some(Value::Null)),
+            semantic_type: SemanticType::read(section),
+            encoding: section.choice("encoding", &encodings, Some(encoding)),
+        });
+    }
+
+    /// Checks the columns as a whole, given the message part of each.
+    pub(crate) fn check_columns(&self, section: &mut Section<'_>, parts: &[Taken]) {
+        if self.debezium.is_some() && !parts.contains(&Taken::Deleted) {
+            section.report(
+                "columns",
+                "add `{ name = \"deleted\", from = \"deleted\" }`; without it, a deletion would look like an update",
+            );
+        }
+    }
+}
+
+fn read_default(section: &mut Section<'_>, kind: Type) -> Option<Value> {
+    if !section.has("default") {
+        return None;
+    }
+
+    let text = match section.peek("default") {
+        Some(toml::Value::Boolean(_)) => section.boolean("default", false).to_string(),
+        Some(&toml::Value::Integer(number)) => {
+            section.number("default", 0.0, f64::MIN, f64::MAX);
+            number.to_string()
+        }
+        Some(toml::Value::Float(_)) => section.number("default", 0.0, f64::MIN, f64::MAX).to_string(),
+        _ => section.optional_text("default")?,
+    };
+    let value = kind.parse(&text);
+    if value.is_none() {
+        section.report("default", format!("`{text}` is not a valid {kind}"));
+    }
+    value
+}
+
+impl Job {
+    /// Returns the paths that the clients of the job's registries read, except secrets, each with its key.
+    pub(crate) fn registry_paths(&self) -> Vec<(String, &Path)> {
+        let mut files = self.list_registry_files();
+        files.retain(|(_, path)| secret_name(path).is_none());
+        files
+    }
+
+    /// Returns the files and secrets that the clients of the job's registries read, each with its key.
+    pub(super) fn list_registry_files(&self) -> Vec<(String, &Path)> {
+        let mut registries = Vec::new();
+        if let Input::Kafka(topic) = &self.source.input {
+            registries.extend(topic.decoding.registry.as_ref().map(|registry| ("source", registry)));
+        }
+        if let SinkTarget::Kafka(target) = &self.sink.target {
+            registries.extend(target.avro.as_ref().map(|avro| ("sink", &avro.registry)));
+        }
+
+        let mut files = Vec::new();
+        for (section, registry) in registries {
+            let listed = registry.list_files().into_iter();
+            files.extend(listed.map(|(key, path)| (format!("{section}.registry.{key}"), path)));
+        }
+        files
+    }
+}

@@ -1,0 +1,144 @@
+//! Avro output of the Kafka sink: its keys, and the schemas that follow from the output columns.
+
+use serde_json::json;
+
+use super::SchemaRegistry;
+use crate::language::job::parse::section::Section;
+use crate::language::job::{Job, SinkTarget};
+use crate::language::value::{Column, DECIMAL_DIGITS, Type};
+
+/// The most that Spark, Flink and Parquet read.
+const DECIMAL_PRECISION: u32 = 38;
+const PRIMITIVE_NAMES: [&str; 8] = ["null", "boolean", "int", "long", "float", "double", "bytes", "string"];
+
+/// Settings of a Kafka sink that writes Avro.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct AvroOutput {
+    pub(crate) registry: SchemaRegistry,
+    pub(crate) subject: String,
+    /// `None` if keys are text.
+    pub(crate) key_subject: Option<String>,
+    /// If not, the subjects must have the schemas already.
+    pub(crate) registers: bool,
+    record_name: String,
+}
+
+impl AvroOutput {
+    /// Reads `format`, and the other keys if it is `avro`. `columns` are the output columns.
+    pub(crate) fn read(
+        section: &mut Section<'_>,
+        topic: &str,
+        columns: &[Column],
+        key: &[String],
+    ) -> Option<Self> {
+        if !section.choice("format", &[("json", false), ("avro", true)], Some(false)) {
+            return None;
+        }
+
+        for Column { name, .. } in columns.iter().filter(|column| !is_valid_name(&column.name)) {
+            section.report(
+                "format",
+                format!(
+                    "column `{name}` is not a valid Avro name, which has only ASCII letters, digits and `_`, and does \
+                     not start with a digit; rename it with `AS` or `project`"
+                ),
+            );
+        }
+
+        let record_name = section.optional_text("record_name").unwrap_or_else(|| "tepui.Row".to_owned());
+        let is_primitive = record_name.rsplit('.').next().is_some_and(|name| PRIMITIVE_NAMES.contains(&name));
+        if is_primitive || !record_name.split('.').all(is_valid_name) {
+            section.report("record_name", "expected an Avro name such as `com.example.Order`");
+        }
+
+        let has_avro_key = section.choice("key_format", &[("text", false), ("avro", true)], Some(false));
+        if has_avro_key && key.is_empty() {
+            section.report("key_format", "needs `key`");
+        }
+        if has_avro_key && key.iter().enumerate().any(|(index, name)| key[..index].contains(name)) {
+            section.report("key", "lists a column twice");
+        }
+
+        let mut read_subject = |name: &str, suffix: &str| {
+            if section.has(name) { section.text(name) } else { format!("{topic}-{suffix}") }
+        };
+        let subject = read_subject("subject", "value");
+        let key_subject = has_avro_key.then(|| read_subject("key_subject", "key"));
+        Some(Self {
+            registry: section.section("registry", SchemaRegistry::read),
+            subject,
+            key_subject,
+            registers: section.boolean("auto_register", true),
+            record_name,
+        })
+    }
+
+    /// Returns the schema of values with these columns.
+    pub(crate) fn value_schema(&self, columns: &[Column]) -> String {
+        derive_schema(&self.record_name, columns)
+    }
+
+    /// Returns the columns that `key` names, in its order.
+    pub(crate) fn select_key(columns: &[Column], key: &[String]) -> Vec<Column> {
+        key.iter().filter_map(|name| columns.iter().find(|column| column.name == *name).cloned()).collect()
+    }
+
+    /// Returns the schema of keys with these columns.
+    pub(crate) fn key_schema(&self, columns: &[Column]) -> String {
+        derive_schema(&format!("{}Key", self.record_name), columns)
+    }
+}
+
+impl Job {
+    /// Returns a line of the plan for each Avro schema of the output.
+    pub(crate) fn describe_output_schemas(&self) -> Vec<(&'static str, String)> {
+        let SinkTarget::Kafka(target) = &self.sink.target else { return Vec::new() };
+        let Some(output) = &target.avro else { return Vec::new() };
+        let columns = self.output_columns();
+
+        let mut lines = vec![(
+            "schema",
+            format!("Avro in subject {}: {}", output.subject, output.value_schema(&columns)),
+        )];
+        if let Some(subject) = &output.key_subject {
+            let schema = output.key_schema(&AvroOutput::select_key(&columns, &target.key));
+            lines.push(("key schema", format!("Avro in subject {subject}: {schema}")));
+        }
+        lines
+    }
+}
+
+fn is_valid_name(name: &str) -> bool {
+    name.starts_with(|first: char| !first.is_ascii_digit())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+}
+
+/// Every field is nullable and defaults to null, so adding or removing a column is compatible in both directions.
+fn derive_schema(full_name: &str, columns: &[Column]) -> String {
+    let describe = |column: &Column| {
+        let kind = match column.kind {
+            Type::Bool => json!("boolean"),
+            Type::Int => json!("long"),
+            Type::Float => json!("double"),
+            Type::Decimal => json!({
+                "type": "bytes", "logicalType": "decimal", "precision": DECIMAL_PRECISION, "scale": DECIMAL_DIGITS,
+            }),
+            Type::Date => json!({ "type": "int", "logicalType": "date" }),
+            Type::Time => json!({ "type": "long", "logicalType": "timestamp-millis" }),
+            Type::TimeMicros => json!({ "type": "long", "logicalType": "timestamp-micros" }),
+            // Avro's `duration` has neither a sign nor microseconds.
+            Type::Text | Type::Json | Type::Interval => json!("string"),
+        };
+        json!({ "name": column.name, "type": ["null", kind], "default": null })
+    };
+
+    let fields: Vec<_> = columns.iter().map(describe).collect();
+    let schema = match full_name.rsplit_once('.') {
+        Some((namespace, name)) => {
+            json!({ "type": "record", "name": name, "namespace": namespace, "fields": fields })
+        }
+        None => json!({ "type": "record", "name": full_name, "fields": fields }),
+    };
+    schema.to_string()
+}
