@@ -1,5 +1,5 @@
 //! Input check: decodes the first records of some of a job's files, and loads its lookup tables. It writes nothing and
-//! contacts no server but the buckets of its source and sink.
+//! contacts no server but the buckets of its source and sink, or its topic and that topic's registry.
 //!
 //! A job may be submitted from a host that does not mount its input, so input that is not accessible is only a warning.
 
@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use super::topic::check_topic;
 use super::{SampleError, choose_files, escape_controls};
 use crate::connectors::lookup::check_table;
 use crate::connectors::source::SourceError;
@@ -34,6 +35,9 @@ impl fmt::Display for InputReport {
         }
 
         match self.sampled_files {
+            0 if self.sampled_records > 0 => {
+                write!(f, "sampled the topic, messages: {}", self.sampled_records)
+            }
             0 => f.write_str("no input was sampled"),
             sampled => write!(
                 f,
@@ -44,7 +48,7 @@ impl fmt::Display for InputReport {
     }
 }
 
-/// Checks a job against a sample of its input files. Other sources are not sampled.
+/// Checks a job against a sample of its input files or its topic. Other sources are not sampled.
 ///
 /// # Errors
 /// If the sample or a lookup table would stop a new job.
@@ -55,6 +59,9 @@ pub fn check_input(job: &Job) -> Result<InputReport, SampleError> {
         && check_bucket(&dir.path, dir.bucket.as_ref(), &mut report)?
     {
         check_files(&job.source, dir, &mut report)?;
+    }
+    if let Input::Kafka(topic) = &job.source.input {
+        check_topic(&job.source, topic, &mut report)?;
     }
 
     for operator in &job.operators {

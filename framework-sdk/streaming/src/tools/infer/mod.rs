@@ -11,6 +11,7 @@
 //! numbers.rs   number notations; times.rs: timestamp formats
 //! template.rs  the commented job file
 //! check.rs     checks a job against its input
+//! topic.rs     inference and the check for a Kafka topic
 //! ```
 
 mod check;
@@ -23,11 +24,13 @@ mod template;
 #[cfg(test)]
 mod tests;
 mod times;
+mod topic;
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 pub use check::{InputReport, check_input};
+pub use topic::infer_topic_job;
 
 use crate::connectors::source::SourceError;
 use crate::language::job::{Job, JobError};
@@ -68,6 +71,8 @@ pub enum SampleError {
     Source(SourceError),
     #[error("{}", escape_controls(.0))]
     Table(String),
+    #[error("{}", escape_controls(.0))]
+    Topic(String),
     #[error("the inferred job is invalid: {0}")]
     Job(#[from] JobError),
 }
