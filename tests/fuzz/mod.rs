@@ -16,6 +16,7 @@ mod corpus;
 mod encoders;
 mod kafka;
 mod master;
+mod messages;
 mod mutate;
 mod parsers;
 mod random;
@@ -66,6 +67,7 @@ pub fn targets() -> Vec<Box<dyn FuzzTarget>> {
     let schema = schema::Schema::new();
     let mut all = wire::targets(&schema);
     all.extend(parsers::targets(&schema));
+    all.extend(messages::targets());
     all.extend(readers::targets());
     all.extend(registry::targets());
     all.extend(security::targets());

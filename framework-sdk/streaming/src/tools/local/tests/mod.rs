@@ -14,6 +14,7 @@ mod pipelines;
 mod postgres;
 mod s3;
 mod savepoints;
+mod schemas;
 mod sql;
 mod table;
 mod values;

@@ -1,0 +1,119 @@
+//! Tests of `stream init` from a topic. Each inferred job runs unedited.
+
+use super::*;
+use crate::tools::infer::{InferOptions, InferredJob, infer_topic_job};
+
+/// Infers a job in `dir`.
+pub(super) fn infer(
+    brokers: &str,
+    topic: &str,
+    registry: Option<&str>,
+    dir: &Path,
+    flatten: bool,
+) -> Result<InferredJob, String> {
+    let mut keys = vec![("brokers", brokers), ("topic", topic)];
+    keys.extend(registry.map(|url| ("registry.url", url)));
+    let keys: Vec<_> = keys.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+    let options = InferOptions { flatten, ..InferOptions::default() };
+    tokio::task::block_in_place(|| infer_topic_job(&keys, &dir.join("job.toml"), &options))
+        .map_err(|error| error.to_string())
+}
+
+/// Runs an inferred job in `dir`, and returns its rows.
+pub(super) async fn run_inferred(text: &str, dir: &Path) -> Result<Vec<Value>, String> {
+    let text = crate::language::job::edit(text, &[("batch.interval_ms", 10.into())]).unwrap();
+    let job = Job::from_toml_str(&text).unwrap().with_base(dir).unwrap();
+    Box::pin(crate::tools::local::run(&job)).await.map_err(|error| error.to_string())?;
+    Ok(if job.sink.path.starts_with(dir.join("output")) { read_rows(&job.sink.path) } else { Vec::new() })
+}
+
+impl Fixture {
+    fn infer(&self, flatten: bool) -> Result<InferredJob, String> {
+        infer(&self.broker.servers(), "in", Some(&self.registry.url()), self.dir.path(), flatten)
+    }
+
+    /// Returns the inferred columns as `name:type`, and the job's rows.
+    async fn infer_and_run(&self, flatten: bool) -> (String, Vec<Value>) {
+        let inferred = self.infer(flatten).unwrap();
+        let columns: Vec<_> =
+            inferred.columns.iter().map(|column| format!("{}:{}", column.name, column.kind)).collect();
+        let rows = run_inferred(&inferred.text, self.dir.path()).await;
+        (columns.join(" "), rows.unwrap_or_else(|error| panic!("{error}\n{}", inferred.text)))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_newest_avro_schema_gives_the_types_defaults_and_aliases() {
+    let fixture = Fixture::start().await;
+    let old = r#"{"type": "record", "name": "R", "fields": [{"name": "n", "type": "int"}, {"name": "gone", "type": "int"}]}"#;
+    let new = r#"{"type": "record", "name": "R", "fields": [
+        {"name": "count", "aliases": ["n"], "type": "long"},
+        {"name": "day", "type": {"type": "int", "logicalType": "date"}, "default": 1},
+        {"name": "raw", "type": "bytes", "default": "\u00ff"},
+        {"name": "at", "type": {"type": "long", "logicalType": "timestamp-nanos"}, "default": 0},
+        {"name": "next", "type": ["null", "R"], "default": null}]}"#;
+    let old = frame(fixture.registry.add("in-value", "AVRO", old), b"\x02\x04");
+    let new = frame(fixture.registry.add("in-value", "AVRO", new), b"\x06\x04\x00\x02\x00");
+    let key = frame(fixture.registry.add("in-key", "AVRO", r#""string""#), b"\x02k");
+    fixture.produce([Record::new("in", new).key(key), Record::new("in", old)]).await;
+
+    let (columns, rows) = fixture.infer_and_run(false).await;
+    assert_eq!(columns, "count:int day:date raw:text at:text next:json gone:int key:text");
+    let expected = [
+        json!({ "count": 3, "day": "1970-01-03", "raw": "", "at": "1970-01-01T00:00:00.000000001Z", "next": null, "gone": null, "key": "k" }),
+        json!({ "count": 1, "day": "1970-01-02", "raw": "/w==", "at": "1970-01-01T00:00:00Z", "next": null, "gone": 2, "key": null }),
+    ];
+    assert_eq!(rows, expected);
+
+    let error = infer(&fixture.broker.servers(), "in", None, fixture.dir.path(), false).unwrap_err();
+    assert_has(&error, "--registry");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_topic_has_the_columns_of_its_subject() {
+    let protobuf =
+        "syntax = 'proto3'; message M { uint64 id = 1; N n = 2; } message N { repeated string tags = 1; }";
+    let json = r#"{"type": "object", "properties": {"a": {"type": ["integer", "null"]}, "b": {"type": "string", "format": "date"}}}"#;
+    for (kind, schema, expected) in
+        [("PROTOBUF", protobuf, "id:int n.tags:json"), ("JSON", json, "a:int b:date")]
+    {
+        let fixture = Fixture::start().await;
+        assert_has(&fixture.infer(true).unwrap_err(), "has no message");
+        fixture.registry.add("in-value", kind, schema);
+        assert_eq!(fixture.infer_and_run(true).await, (expected.to_owned(), Vec::new()));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn plain_messages_give_their_types() {
+    for (value, columns, row) in [
+        (
+            r#"{"key":1,"o":{"a":2}}"#,
+            "key:int o:json message_key:text",
+            json!({ "key": 1, "o": { "a": 2 }, "message_key": "k" }),
+        ),
+        (
+            "7,\"a,b\"",
+            "column1:int column2:text key:text",
+            json!({ "column1": 7, "column2": "a,b", "key": "k" }),
+        ),
+    ] {
+        let fixture = Fixture::start().await;
+        fixture.produce([Record::new("in", value).key("k")]).await;
+        assert_eq!(fixture.infer_and_run(false).await, (columns.to_owned(), vec![row]));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn debezium_is_detected() {
+    let fixture = Fixture::start().await;
+    fixture.registry.add("in-value", "AVRO", ENVELOPE);
+    fixture.produce([create_change("in", "c", 1, 1), create_change("in", "d", 1, 0)]).await;
+
+    assert_has(&fixture.infer(false).unwrap().text, "#key = [\"id\"]\n#delete_when = \"deleted\"");
+    let rows = vec![
+        json!({ "id": 1, "day": "1970-01-02", "deleted": false }),
+        json!({ "id": 1, "day": null, "deleted": true }),
+    ];
+    assert_eq!(fixture.infer_and_run(false).await, ("id:int day:date deleted:bool".to_owned(), rows));
+}
