@@ -79,12 +79,12 @@ impl FileResolver for RegistryFiles {
             return Ok(file);
         }
 
-        let built_in = BUILT_IN_FILES.iter().find(|(path, _)| *path == name);
-        let (None, Some(text)) = (built_in, self.0.get(name)) else {
-            // Any other import is empty, which is an error only if one of its types is used.
-            let declarations = built_in.map_or("", |(_, declarations)| declarations);
-            return File::from_source(name, &format!("syntax = \"proto3\"; {declarations}"));
-        };
+        let declare = |text: &str| File::from_source(name, &format!("syntax = \"proto3\"; {text}"));
+        if let Some((_, declarations)) = BUILT_IN_FILES.iter().find(|(path, _)| *path == name) {
+            return declare(declarations);
+        }
+        // Any other import is empty, which is an error only if one of its types is used.
+        let Some(text) = self.0.get(name) else { return declare("") };
 
         // Some clients register a serialized descriptor, and some registries return it as it came.
         let mut file = match BASE64.decode(text) {

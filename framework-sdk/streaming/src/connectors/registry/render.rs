@@ -106,7 +106,7 @@ pub(super) fn render_as<'d>(
         (SemanticType::TimeOfDay(digits), _) => format_time_of_day(read_ticks(encoded)?, digits),
         (SemanticType::Timestamp(digits), _) => format_timestamp(read_ticks(encoded)?, digits, "Z")?,
         (SemanticType::LocalTimestamp(digits), _) => format_timestamp(read_ticks(encoded)?, digits, "")?,
-        (SemanticType::Duration(digits), _) => format_duration(read_ticks(encoded)?, digits),
+        (SemanticType::Duration(digits), _) => format_ticks_as_interval(read_ticks(encoded)?, digits),
         (SemanticType::CalendarDuration, Datum::Bytes(bytes)) => format_calendar_duration(bytes)?,
         (SemanticType::Uuid, Datum::Bytes(bytes)) => {
             uuid::Uuid::from_slice(bytes).map_err(|_| WRONG_ENCODING)?.to_string()
@@ -116,9 +116,8 @@ pub(super) fn render_as<'d>(
             return render_decimal(&read_bytes(encoded)?, i64::from(scale));
         }
         (SemanticType::VariableDecimal, _) => {
-            let (Some(value), Some(Datum::Int(scale))) = (encoded.get("value"), encoded.get("scale")) else {
-                return Err(WRONG_ENCODING);
-            };
+            let value = encoded.get("value").ok_or(WRONG_ENCODING)?;
+            let Some(Datum::Int(scale)) = encoded.get("scale") else { return Err(WRONG_ENCODING) };
             return render_decimal(&read_bytes(value.without_meaning())?, *scale);
         }
         (SemanticType::BigDecimal, Datum::Bytes(bytes)) => {
@@ -207,7 +206,7 @@ fn format_timestamp(ticks: i128, digits: u32, suffix: &str) -> Result<String, Pa
     Ok(format!("{date}T{}{suffix}", format_time_of_day(ticks.rem_euclid(day_ticks), digits)))
 }
 
-fn format_duration(ticks: i128, digits: u32) -> String {
+fn format_ticks_as_interval(ticks: i128, digits: u32) -> String {
     let microsecond = 10_i128.pow(digits.saturating_sub(6));
     match i64::try_from(ticks / microsecond) {
         Ok(micros) if ticks % microsecond == 0 => format_interval(Interval::new(0, 0, micros)),

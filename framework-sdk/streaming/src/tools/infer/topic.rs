@@ -22,8 +22,8 @@ const MAX_SAMPLED_MESSAGES: usize = 2000;
 /// More would take a wide table beyond the size limit of a job file.
 const MAX_COMMENTED_WARNINGS: usize = 20;
 
-/// Infers a job from a topic. `connection` has the keys of `[source]` that name the topic, its cluster and its registry.
-/// Relative paths in it start at the working directory. Blocking.
+/// Infers a job from a topic. `connection` has the keys of `[source]` that name the topic, its cluster and its
+/// registry. Relative paths in it start at the working directory. Blocking.
 ///
 /// # Errors
 /// If the topic or its schemas cannot be read, or it has neither messages nor a schema.

@@ -1,7 +1,3 @@
-// Runs Debezium's PostgreSQL connector, and prints each change as three converters of Kafka Connect encode it.
-// Arguments: the server's port, the registry's URL, and the statements to run after the snapshot. The last statement
-// must insert into the table `done`. Each line has a topic, a key and a value, the last two in Base64 or as `-`.
-
 import io.debezium.embedded.Connect;
 import io.debezium.engine.DebeziumEngine;
 import io.debezium.engine.format.ChangeEventFormat;
@@ -14,6 +10,13 @@ import org.apache.kafka.connect.json.JsonConverter;
 import org.apache.kafka.connect.source.SourceRecord;
 import org.apache.kafka.connect.storage.Converter;
 
+/**
+ * Runs Debezium's PostgreSQL connector, and prints each change as three converters of Kafka Connect encode it.
+ *
+ * <p>The arguments are the server's port, the registry's URL, and the statements to run after the snapshot. The last
+ * statement must insert into the table {@code done}. Each line has a topic, a key and a value, the last two in Base64
+ * or as {@code -}.
+ */
 public class Capture {
     static Converter create(String format, String registry, boolean isKey) {
         if (format.equals("avro")) {
@@ -71,7 +74,8 @@ public class Capture {
                 }
                 formats.forEach((format, converters) -> print(record, format, converters));
 
-                if (record.value() instanceof Struct value && "last".equals(value.getStruct("source").get("snapshot"))) {
+                if (record.value() instanceof Struct value
+                        && "last".equals(value.getStruct("source").get("snapshot"))) {
                     String url = "jdbc:postgresql://127.0.0.1:" + arguments[0] + "/postgres";
                     try (var connection = DriverManager.getConnection(url, "debezium", "debezium")) {
                         connection.createStatement().execute(arguments[2]);
