@@ -8,7 +8,7 @@ use tepui_testkit::{child_process, require_found};
 use crate::TEPUI;
 
 #[test]
-#[ignore = "needs Apache Kafka, and `confluent-kafka` in $TEPUI_PYTHON; `.ci/full streams` runs it"]
+#[ignore = "needs Apache Kafka, and `confluent-kafka` in $TEPUI_PYTHON; `.ci/full kafka` runs it"]
 fn a_secured_apache_kafka_works_with_other_clients() {
     let configured = std::env::var_os("TEPUI_KAFKA_DIR").map(PathBuf::from);
     let installed = Path::new(TEPUI).ancestors().skip(2).take(2).map(|dir| dir.join("kafka"));
