@@ -14,9 +14,13 @@ use std::path::{Path, PathBuf};
 use tepui_proto::outcome::TaskOutcome;
 use tracing::debug;
 
-use crate::language::job::{Input, Job};
+use crate::language::job::{Input, Job, Rolling, SinkTarget};
 use crate::storage::register::RegisterSummary;
 use crate::storage::{Disk, FileFault, StorageLocation, names};
+
+/// With the name of a job, it names the file by which that job reserves a sink for its rolled files. The name is like
+/// those of batch 0, so the file is removed with them once the job has finished.
+const RESERVATION_PREFIX: &str = "b0000000000-g000000-owner-";
 
 /// A directory that the driver and its executors must share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -151,6 +155,31 @@ pub(crate) fn claim_owner(job: &Job) -> Result<String, FileFault> {
     Ok(name.map_err(FileFault::io("read", &location.path.join(OWNER_FILE)))?.trim().to_owned())
 }
 
+/// Returns the name of the job's reservation, in its staging directory.
+pub(crate) fn name_reservation(job: &Job) -> String {
+    format!("{RESERVATION_PREFIX}{}", job.name)
+}
+
+/// Reserves the sink, if the job rolls its files. Returns false if another job has a reservation: each would sweep the
+/// other's waiting rows.
+pub(crate) fn reserve_sink(job: &Job, disk: Disk) -> Result<bool, FileFault> {
+    let staging = job.staging_dir();
+    let own = name_reservation(job);
+    if job.sink.rolling.is_some() {
+        disk.write_if_absent(&staging, &own, b"")?;
+    }
+
+    let is_taken = staging.list()?.iter().any(|name| is_foreign_reservation(job, name));
+    if is_taken {
+        staging.remove(&[own])?;
+    }
+    Ok(!is_taken)
+}
+
+fn is_foreign_reservation(job: &Job, name: &str) -> bool {
+    name.strip_prefix(RESERVATION_PREFIX).is_some_and(|owner| owner != job.name)
+}
+
 /// Returns whether a file with this name shows that its directory is in use.
 type IsUsed = fn(&str) -> bool;
 
@@ -184,11 +213,34 @@ fn find_used_dir_among(
             Err(error) if error.is_absent() => continue,
             names => names?,
         };
-        if names.iter().any(|name| is_used(name) || job.sink.may_hold_rolled_files(name)) {
+        let is_sink = matches!(job.sink.target, SinkTarget::Files) && dir.path == job.sink.path;
+        if names.iter().any(|name| is_used(name) || is_foreign_reservation(job, name))
+            || (is_sink && has_rolled_files(job, names))
+        {
             return Ok(Some(dir.path));
         }
     }
     Ok(None)
+}
+
+/// Returns whether the sink, which has the entries `names`, holds rolled files or would mix them with other partitions.
+fn has_rolled_files(job: &Job, mut names: Vec<String>) -> bool {
+    let is_rolled = |name: &String| Rolling::parse_file_number(name).is_some();
+    if job.sink.rolling.is_some() {
+        return names.iter().any(|name| is_rolled(name) || name.contains('='));
+    }
+
+    // The directories of batches may stand beside the job's input, and beside partitions that other programs wrote.
+    if matches!(&job.source.input, Input::Files(source) if source.path.starts_with(&job.sink.path)) {
+        return false;
+    }
+    let mut dir = job.output_dir();
+    for _ in 0..Rolling::MAX_PARTITION_COLUMNS {
+        let Some(partition) = names.iter().find(|name| name.contains('=')) else { break };
+        dir = dir.join(partition);
+        names = dir.list().unwrap_or_default();
+    }
+    names.iter().any(is_rolled)
 }
 
 /// Returns the first directory that lacks this sentinel file, or a missing source. Returns `None` if there is no name

@@ -19,7 +19,7 @@ use crate::runtime::driver::{EngineError, Point, Probe, Stopped};
 use crate::runtime::environment::DriverOptions;
 use crate::runtime::savepoint;
 use crate::storage::register::{OutputFile, Register, RegisterStore, WaitingOutput};
-use crate::storage::{Disk, FileFault, StorageLocation};
+use crate::storage::{Disk, FileFault, StorageLocation, shared_dirs};
 use crate::tools::local::{LocalRun, MemoryRegister, published_files, run_with_options};
 
 const JOB: &str = "name = 'a'\nslots = 2\nbackpressure.enabled = false\ncheckpoint.path = 'state'\n\
@@ -368,6 +368,45 @@ async fn a_finite_job_writes_one_file_for_each_partition_and_leaves_nothing_stag
     // A reader may take published files away.
     fs::remove_dir_all(job.sink.path.join("k=k0")).unwrap();
     fixture.finish(&job).await.unwrap();
+}
+
+#[tokio::test]
+async fn no_layout_joins_the_rolled_files_of_a_finished_job() {
+    let fixture = Fixture::new(2);
+    fixture.finish(&fixture.job(&[finite()])).await.unwrap();
+
+    for keys in [", partition_by = ['n']", ", roll_age = '1s'", ""] {
+        let text = JOB.replace(", partition_by = ['k']", keys);
+        let text = edit(&text, &[finite(), ("name", "b".into()), ("checkpoint.path", "b".into())]).unwrap();
+        let other = Job::from_toml_str(&text).unwrap().with_base(fixture.dir.path()).unwrap();
+        assert!(matches!(crate::tools::local::run(&other).await, Err(EngineError::Used(_))), "{keys}");
+    }
+}
+
+#[tokio::test]
+async fn a_job_that_rolls_files_has_its_sink_before_it_has_input() {
+    #[derive(Clone)]
+    struct StopAtRecovery;
+
+    impl Probe for StopAtRecovery {
+        async fn reach(&self, point: Point, _: u64) -> Result<(), Stopped> {
+            if point == Point::Recovered { Err(Stopped(point)) } else { Ok(()) }
+        }
+    }
+
+    let fixture = Fixture::new(2);
+    let job = fixture.job(&[finite()]);
+    let register = &fixture.register;
+    let options = DriverOptions::default();
+    let started =
+        run_with_options(&job, register, register.next_generation(), StopAtRecovery, Disk::VOLATILE, options);
+    assert!(matches!(started.await, Err(EngineError::Stopped(_))));
+
+    let other = fixture.job(&[finite(), ("name", "b".into()), ("checkpoint.path", "b".into())]);
+    assert!(matches!(crate::tools::local::run(&other).await, Err(EngineError::Used(_))));
+    // One that has passed that check at the same moment withdraws.
+    assert!(!shared_dirs::reserve_sink(&other, Disk::VOLATILE).unwrap());
+    assert_eq!(fixture.finish(&job).await.unwrap().totals.output_rows, 2);
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use tracing::{debug, warn};
 use super::{Engine, blocking};
 use crate::runtime::driver::EngineError;
 use crate::storage::backends::cluster::{OUTPUT_DIR, RetentionRule, STATE_DIR};
-use crate::storage::names;
+use crate::storage::{names, shared_dirs};
 
 impl<S, X, P> Engine<S, X, P> {
     /// Call it only when the last commit is published. Staged files can be removed two commits after their batch, and
@@ -27,6 +27,7 @@ impl<S, X, P> Engine<S, X, P> {
         } else {
             keep.extend(self.register.driver.as_ref().and_then(|driver| driver.mark.clone()));
             keep.extend(self.extension.waiting_files().map(|file| file.name.clone()));
+            keep.insert(shared_dirs::name_reservation(&self.setup.job));
             self.release_cluster_files();
             None
         };

@@ -4,12 +4,10 @@ use std::time::Duration;
 
 use tepui_std_ext::duration::DurationStyle;
 
-use super::Sink;
 use crate::language::job::expr;
 use crate::language::job::parse::section::Section;
 use crate::language::value::Column;
 
-const MAX_PARTITION_COLUMNS: usize = 8;
 /// Leaves most of a directory's name to the value.
 const MAX_NAME_BYTES: usize = 64;
 const DEFAULT_AGE: Duration = Duration::from_secs(600);
@@ -36,6 +34,8 @@ impl Default for Rolling {
 }
 
 impl Rolling {
+    pub(crate) const MAX_PARTITION_COLUMNS: usize = 8;
+
     /// Describes the settings for a job's plan.
     pub(crate) fn describe(&self) -> String {
         let size = match self.size_bytes {
@@ -58,16 +58,6 @@ impl Rolling {
     }
 }
 
-impl Sink {
-    /// Returns whether `name`, an entry of the sink's directory, is like those that this sink's rolled files make.
-    pub(crate) fn may_hold_rolled_files(&self, name: &str) -> bool {
-        let Some(rolling) = &self.rolling else { return false };
-        let key = name.split_once('=').map(|(key, _)| key);
-        rolling.partition_by.iter().any(|own| Some(own.as_str()) == key)
-            || Rolling::parse_file_number(name).is_some()
-    }
-}
-
 /// Returns `None` if the section has none of the keys.
 pub(super) fn read_rolling(section: &mut Section<'_>, columns: &[Column]) -> Option<Rolling> {
     if !section.has("partition_by") && section.has("max_open_partitions") {
@@ -77,7 +67,7 @@ pub(super) fn read_rolling(section: &mut Section<'_>, columns: &[Column]) -> Opt
         return None;
     }
 
-    let partition_by = section.texts("partition_by", MAX_PARTITION_COLUMNS).unwrap_or_default();
+    let partition_by = section.texts("partition_by", Rolling::MAX_PARTITION_COLUMNS).unwrap_or_default();
     for (index, name) in partition_by.iter().enumerate() {
         if let Some(problem) = check_column(name, &partition_by[..index], columns) {
             section.report(&format!("partition_by[{index}]"), problem);
