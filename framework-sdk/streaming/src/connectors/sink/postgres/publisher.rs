@@ -15,6 +15,7 @@ use super::sql::{self, Statements};
 use crate::connectors::sink::PublishError;
 use crate::connectors::sink::staged::StagedReader;
 use crate::language::job::{Job, OnBadRecord, PostgresTable, SinkTarget};
+use crate::language::value::Column;
 use crate::storage::StorageLocation;
 use crate::storage::register::Register;
 
@@ -135,6 +136,17 @@ impl PostgresPublisher {
         rows.iter().map(|row| Rejection::parse(row).ok_or_else(invalid)).collect()
     }
 
+    /// With `sink.create`, adds the job's columns that are not among `old_columns`. Any other column that the table
+    /// lacks was renamed or dropped there, or the table is the wrong one, so that remains an error.
+    pub(crate) async fn add_columns(&mut self, old_columns: &[Column]) -> Result<(), PublishError> {
+        let mut new_columns = self.statements.add_columns.clone();
+        new_columns.retain(|(name, _)| old_columns.iter().all(|old| old.name != *name));
+        if !new_columns.is_empty() {
+            self.session = Some(self.open_session(&new_columns).await?);
+        }
+        Ok(())
+    }
+
     fn explain(&self, error: BatchError) -> PublishError {
         match error {
             // The script has found that the table is at fault.
@@ -151,11 +163,14 @@ impl PostgresPublisher {
     async fn take_session(&mut self) -> Result<Session, PublishError> {
         match self.session.take().filter(|session| !session.client.is_closed()) {
             Some(session) => Ok(session),
-            // Some proxies accept a connection and then never respond.
-            None => {
-                await_response(OPEN_TIMEOUT, Box::pin(Session::open(&self.target, &self.statements))).await?
-            }
+            None => self.open_session(&[]).await,
         }
+    }
+
+    async fn open_session(&self, new_columns: &[(String, String)]) -> Result<Session, PublishError> {
+        // Some proxies accept a connection and then never respond.
+        await_response(OPEN_TIMEOUT, Box::pin(Session::open(&self.target, &self.statements, new_columns)))
+            .await?
     }
 
     /// Reads the marker and returns whether the last committed batch has been applied.

@@ -20,7 +20,7 @@ const LINES_TABLE: &str = r#""tepui.lines""#;
 const LINE_TEXT: &str = "convert_from(line, 'UTF8')";
 /// Foreign key, unique and exclusion violations. A later row of the batch may resolve them.
 const ORDER_DEPENDENT_CODES: &str = "'23503', '23505', '23P01'";
-/// How often those rows are tried again, as long as others are accepted.
+/// How often those rows are tried again: once, since they may be valid together, and then while others are accepted.
 const MAX_EXTRA_PASSES: u32 = 8;
 const MAX_REASON_CHARS: u32 = 1000;
 /// Rejections that are read at a time. Each page becomes one file of dead letters, so this must not change.
@@ -129,7 +129,7 @@ pub(super) fn commit_batch(statements: &Statements, register: &Register, rows: u
                     END;
                 END LOOP;
 
-                EXIT WHEN NOT has_accepted OR this_pass = {MAX_EXTRA_PASSES};
+                EXIT WHEN (this_pass > 0 AND NOT has_accepted) OR this_pass = {MAX_EXTRA_PASSES};
                 this_pass := this_pass + 1;
                 UPDATE pg_temp.{LINES_TABLE} AS lines SET pass = this_pass, place = retried.new_place, code = NULL
                     FROM (SELECT pass, place, row_number() OVER (ORDER BY number) AS new_place

@@ -34,7 +34,12 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) async fn open(target: &PostgresTable, statements: &Statements) -> Result<Self, PublishError> {
+    /// `new_columns` are those of [`Statements::add_columns`] to add, if the table lacks them.
+    pub(super) async fn open(
+        target: &PostgresTable,
+        statements: &Statements,
+        new_columns: &[(String, String)],
+    ) -> Result<Self, PublishError> {
         let mut server = target.server.clone();
         if server.get_connect_timeout().is_none() {
             server.connect_timeout(CONNECT_TIMEOUT);
@@ -57,6 +62,9 @@ impl Session {
 
         let mut session = Self::negotiate(server, target).await?;
         session.create_tables(statements).await?;
+        for (name, add_column) in new_columns {
+            session.add_if_missing(&statements.table, name, add_column).await?;
+        }
 
         let described = session.run_transaction(&statements.describe_table).await?;
         let Some(row_type) = described.as_ref().and_then(|row| row.get(0)) else {
@@ -136,17 +144,18 @@ impl Session {
     async fn create_tables(&self, statements: &Statements) -> Result<(), PublishError> {
         self.create_if_missing(sql::MARKER_TABLE, sql::CREATE_MARKER_TABLE).await?;
         let Some(create) = &statements.create_table else { return Ok(()) };
-        self.create_if_missing(&statements.table, create).await?;
+        self.create_if_missing(&statements.table, create).await
+    }
 
-        // A changed job may have more columns. Altering locks the table even if it changes nothing, so check first.
-        let table = sql::literal(&statements.table);
-        let found = self
-            .query(&format!("SELECT attname FROM pg_attribute WHERE attrelid = {table}::regclass"))
-            .await?;
-        for (name, add_column) in &statements.add_columns {
-            if !found.iter().any(|row| row.get(0) == Some(name.as_str())) {
-                self.run_transaction(add_column).await?;
-            }
+    async fn add_if_missing(&self, table: &str, column: &str, add_column: &str) -> Result<(), PublishError> {
+        // Check first, because altering locks the table and needs its owner, even if it changes nothing.
+        let find = format!(
+            "SELECT 1 FROM pg_attribute WHERE attrelid = {}::regclass AND attname = {}",
+            sql::literal(table),
+            sql::literal(column)
+        );
+        if self.run_transaction(&find).await?.is_none() {
+            self.run_transaction(add_column).await?;
         }
         Ok(())
     }

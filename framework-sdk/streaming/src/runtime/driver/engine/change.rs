@@ -78,6 +78,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     pub(super) async fn apply_change(&mut self) -> Result<(), EngineError> {
         let Some(signature) = self.pending_change.take() else { return Ok(()) };
         let is_published = self.publish_as_before().await?;
+        Box::pin(self.add_new_columns()).await?;
 
         let mut register = Register { topology_hash: signature.hash.clone(), ..self.register.clone() };
         register.published |= is_published;

@@ -6,15 +6,16 @@ use std::path::Path;
 use tepui_std_ext::clock::unix_time_ms;
 
 use super::{Engine, SlotExecutor, blocking};
-use crate::connectors::sink::Refused;
 use crate::connectors::sink::rolling::{has_due_files, list_rolled_files, read_closed_files};
 use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
+use crate::connectors::sink::{PublishRetry, Refused};
 use crate::language::job::{Input, Job, SinkTarget};
 use crate::runtime::batch::{RollRequest, collect_rejected_rows};
 use crate::runtime::driver::EngineError;
 use crate::runtime::driver::publisher::{Publisher, publish_files};
 use crate::runtime::probe::Probe;
 use crate::storage::register::{Register, RegisterExtension, RegisterStore, Totals, WaitingOutput};
+use crate::storage::shared_dirs;
 
 /// A job with this many files, and on average fewer rows in each, is told that it can roll them.
 const SMALL_FILES_THRESHOLD: u64 = 1000;
@@ -33,6 +34,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         if job.sink.rolling.is_none() {
             return Ok(());
         }
+        self.reserve_sink().await?;
 
         // Listing a large sink would delay every failover.
         let may_be_behind = self.register.generation >= GENERATIONS_PER_RESTORE;
@@ -42,6 +44,33 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             if may_be_behind { check_newest_file(&job, next_number) } else { Ok(()) }
         })
         .await?
+    }
+
+    /// Until its first commit, checks that no other job rolls files in the job's sink.
+    async fn reserve_sink(&mut self) -> Result<(), EngineError> {
+        if self.register.committed.batch > 0 || !matches!(self.setup.job.sink.target, SinkTarget::Files) {
+            return Ok(());
+        }
+
+        let job = self.setup.job.clone();
+        let disk = self.setup.disk;
+        if blocking(move || shared_dirs::reserve_sink(&job, disk)).await?? {
+            return Ok(());
+        }
+        Err(EngineError::Used(self.setup.job.sink.path.clone()))
+    }
+
+    /// Adds the output columns that a pending change introduces to a table that the job may create. Safe to repeat.
+    pub(super) async fn add_new_columns(&mut self) -> Result<(), EngineError> {
+        let Publisher::Postgres(sink) = &mut self.publisher else { return Ok(()) };
+        let Some(old) = &self.extension.signature else { return Ok(()) };
+
+        let mut retry = PublishRetry::new(&self.stalls);
+        while let Err(error) = sink.add_columns(&old.output).await {
+            retry.back_off(error).await?;
+        }
+        retry.finish();
+        Ok(())
     }
 
     /// Returns whether rows have waited long enough to need a batch of their own.
@@ -56,6 +85,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         register: &mut Register,
         extension: &mut RegisterExtension,
     ) -> Result<(), EngineError> {
+        // Another job may have come while this one was waiting for its first input.
+        self.reserve_sink().await?;
+
         extension.rejections_counted = false;
         let partition_by = self.setup.job.sink.rolling.as_ref().map(|rolling| rolling.partition_by.clone());
         if partition_by.is_none() && extension.waiting_output.is_none() {

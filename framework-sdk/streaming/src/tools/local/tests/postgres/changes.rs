@@ -7,6 +7,16 @@ const CHANGES_JOB: &str = "name = '{table}'\nslots = 2\nbatch.interval_ms = 10\n
     [source]\nkind = 'files'\npath = 'in'\nfinite = true\non_bad_record = 'dead_letter'\n\
     columns = [{ name = 'id', type = 'int' }, { name = 'v' }]";
 
+/// Stops the driver at its first commit, before that is published.
+#[derive(Clone)]
+struct StopAtCommit;
+
+impl Probe for StopAtCommit {
+    async fn reach(&self, point: Point, _: u64) -> Result<(), Stopped> {
+        if point == Point::Committed { Err(Stopped(point)) } else { Ok(()) }
+    }
+}
+
 /// A job that copies CSV lines of `id` and `v` into a table.
 struct TableJob {
     fixture: Fixture,
@@ -29,10 +39,17 @@ impl TableJob {
     }
 
     async fn run(&self, changes: &[(&str, Value)]) -> Result<Register, EngineError> {
+        self.run_with(changes, crate::runtime::driver::NoProbe).await
+    }
+
+    async fn run_with(
+        &self,
+        changes: &[(&str, Value)],
+        probe: impl Probe + Clone + 'static,
+    ) -> Result<Register, EngineError> {
         let job = Job::from_toml_str(&edit(&self.text, changes).unwrap()).unwrap();
         let job = job.with_base(self.fixture.dir.path()).unwrap();
         let register = &self.fixture.register;
-        let probe = crate::runtime::driver::NoProbe;
         Box::pin(run_generation(&job, register, register.next_generation(), probe, Disk::VOLATILE)).await
     }
 
@@ -70,8 +87,7 @@ async fn the_last_change_of_a_key_wins_in_any_batch_size() {
         assert_eq!(read_table(&url, table).await, "2,d 4,c 5,-");
     }
 
-    // `create` adds the columns that are missing, but not that of `delete_when`.
-    Server::query(&url, "CREATE TABLE made (id int PRIMARY KEY)").await;
+    // `create` leaves out the column of `delete_when`.
     TableJob::new(&url, "made", "1,a").with_deletions().run(&[("sink.create", true.into())]).await.unwrap();
     assert_eq!(Server::query(&url, "SELECT * FROM made").await, [["1", "a"]]);
 
@@ -82,6 +98,27 @@ async fn the_last_change_of_a_key_wins_in_any_batch_size() {
         let error = Job::from_toml_str(&edit(&job.text, &[change]).unwrap()).unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn create_adds_only_the_columns_that_a_change_introduces() {
+    let Some(server) = Server::start().await else { return };
+    let url = server.url();
+    let job = TableJob::new(&url, "grown", "1,a\n2,b");
+    let old = vec![("sink.create", true.into()), ("batch.max_records", 1.into())];
+    assert!(matches!(job.run_with(&old, StopAtCommit).await, Err(EngineError::Stopped(_))));
+
+    Server::query(&url, "ALTER TABLE grown RENAME v TO renamed").await;
+    let error = job.run(&old).await.unwrap_err();
+    assert!(error.is_final() && error.to_string().contains("add the column"), "{error}");
+    Server::query(&url, "ALTER TABLE grown RENAME renamed TO v").await;
+
+    let map = Value::Table("map = 'id * 10'\nas = 'tens'".parse().unwrap());
+    job.run(&[old, vec![("operators", vec![map].into())]].concat()).await.unwrap();
+    assert_eq!(
+        Server::query(&url, "SELECT * FROM grown ORDER BY id").await,
+        [["1", "a", "-"], ["2", "b", "20"]]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -143,6 +180,12 @@ async fn a_rejected_row_takes_no_other_row_with_it() {
     let job = TableJob::new(&url, "tree", "1,2\n2,3\n7,8\n3,\n3,1");
     assert_eq!(job.run(&[]).await.unwrap().totals.bad_records, 2);
     assert_eq!(read_table(&url, "tree").await, "1,2 2,3 3,-");
+
+    // Rows that are valid only together are accepted, even if no other row is.
+    Server::query(&url, "CREATE TABLE pair (id int PRIMARY KEY, v int REFERENCES pair)").await;
+    let job = TableJob::new(&url, "pair", "1,2\n3,no\n2,1");
+    assert_eq!(job.run(&[]).await.unwrap().totals.bad_records, 1);
+    assert_eq!(read_table(&url, "pair").await, "1,2 2,1");
 
     // But a row that is tried again does not replace a later one.
     let job = TableJob::new(&url, "owners", "1,3\n7,8\n1,\n3,");
