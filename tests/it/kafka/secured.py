@@ -3,14 +3,30 @@
 Usage: secured.py TEPUI KAFKA_DIR [CHECK...]. It needs Java, OpenSSL and the package `confluent-kafka`. The broker and
 the token endpoint listen on loopback, and end with the script.
 """
-import base64, contextlib, datetime, http.server, json, os, pathlib, signal, socket, ssl, subprocess, sys, tempfile
-import threading, time, urllib.parse
+import base64
+import contextlib
+import datetime
+import http.server
+import json
+import os
+import pathlib
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+import typing
+import urllib.parse
 
 from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 TEPUI = os.path.abspath(sys.argv[1])
-JAVA = ["java", "-Xmx400m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", os.path.abspath(sys.argv[2]) + "/lib/*"]
+CLASS_PATH = os.path.abspath(sys.argv[2]) + "/lib/*"
+JAVA = ["java", "-Xmx400m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", CLASS_PATH]
 SECRET = "hunter2+/="
 TOKEN_SECONDS = 6
 CODECS = ["gzip", "snappy", "lz4", "zstd"]
@@ -76,7 +92,7 @@ class TokenEndpoint(http.server.BaseHTTPRequestHandler):
     """Issues tokens whose audience is the requested scope."""
     url = None
     is_down = False
-    issued = []
+    issued: typing.ClassVar[list[str]] = []
 
     def do_POST(self):
         form = urllib.parse.parse_qs(self.rfile.read(int(self.headers["Content-Length"])).decode())
@@ -122,7 +138,8 @@ def background(command, log):
 def start_broker():
     jwks = f"file://{os.getcwd()}/jwks.json"
     module = "org.apache.kafka.common.security.oauthbearer.OAuthBearer"
-    sasl = "".join(f"""listener.name.{name}.oauthbearer.sasl.jaas.config={module}LoginModule required unsecuredLoginStringClaim_sub="b";
+    login = f'{module}LoginModule required unsecuredLoginStringClaim_sub="b";'
+    sasl = "".join(f"""listener.name.{name}.oauthbearer.sasl.jaas.config={login}
 listener.name.{name}.oauthbearer.sasl.server.callback.handler.class={module}ValidatorCallbackHandler
 """ for name in ["oauth", "clear"])
     write("kafka.properties", f"""process.roles=broker,controller
@@ -246,7 +263,7 @@ def screen_log(text):
 
 def run(name, topic, source, sink, config=None):
     command = define(name, topic, source + "finite = true\n", sink, config)
-    result = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     return result.returncode, screen_log(result.stderr)
 
 
@@ -326,7 +343,7 @@ def check_start():
     produce("timed", ["old", "older"], partition=1, timestamp=second * 1000 - 1)
     for number in range(3):
         produce("timed", [number], partition=0, timestamp=(second - 1 + number) * 1000)
-    moment = datetime.datetime.fromtimestamp(second, datetime.timezone.utc).isoformat()
+    moment = datetime.datetime.fromtimestamp(second, datetime.UTC).isoformat()
     assert copy("at-time", "timed", plain() + f'from = "{moment}"\n', plain()) == ["1", "2"]
 
     consumer = Consumer({**CLIENT, "group.id": "moved"})
@@ -371,7 +388,7 @@ def check_renewal_outage_and_lag():
         while len(TokenEndpoint.issued) < first + 4:
             produce("live", [count])
             count += 1
-            until("the copy", lambda: has_values("follows", count))
+            until("the copy", lambda count=count: has_values("follows", count))
         assert "WARN" not in read("follows.log"), read("follows.log")
         until("the mirror", lambda: committed("lag", "live") == count)
 
@@ -424,7 +441,7 @@ def main():
             try:
                 checks[name]()
                 print("ok:", name, flush=True)
-            except Exception:
+            except Exception:  # noqa: BLE001 - The other checks still run.
                 sys.excepthook(*sys.exc_info())
                 failed.append(name)
     assert not failed, failed

@@ -19,7 +19,7 @@ command, brokers, url = sys.argv[1:]
 registry = SchemaRegistryClient({"url": url})
 # Apicurio Registry has none of the calls by which the default strategy finds a subject.
 SETTINGS = {"subject.name.strategy.type": "TOPIC"}
-AT = datetime.datetime(2024, 3, 1, 10, 0, 0, 123456, datetime.timezone.utc)
+AT = datetime.datetime(2024, 3, 1, 10, 0, 0, 123456, datetime.UTC)
 
 PROTO = """
 syntax = "proto3";

@@ -1,6 +1,6 @@
 //! Tests against Apicurio Registry, confluent-kafka for Python, and Debezium's PostgreSQL connector.
 //!
-//! `.ci/registry` installs them, and `.ci/full streams` runs these tests.
+//! `.ci/registry` installs them, and `.ci/full kafka` runs these tests.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -59,7 +59,7 @@ async fn run_topic(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs .ci/kafka and .ci/registry; run by .ci/full streams"]
+#[ignore = "needs .ci/kafka and .ci/registry; run by .ci/full kafka"]
 async fn confluent_kafka_for_python_and_a_job_read_each_others_messages() {
     let dir = tempfile::tempdir().unwrap();
     let (_registry, root) = start_registry(dir.path());
@@ -164,7 +164,7 @@ const BARE_COLUMNS: &str = "columns = [
 ]";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs .ci/postgres and .ci/registry; run by .ci/full streams"]
+#[ignore = "needs .ci/postgres and .ci/registry; run by .ci/full kafka"]
 async fn the_changes_of_debezium_give_a_copy_of_the_table() {
     let dir = tempfile::tempdir().unwrap();
     let (_registry, root) = start_registry(dir.path());
