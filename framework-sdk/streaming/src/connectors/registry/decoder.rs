@@ -198,6 +198,7 @@ impl<'a> TreeDecoder<'a> {
             None => return Err(MessageError::NotRecord(tree.part).into()),
         };
 
+        let name = &self.source.columns[index].name;
         let default = &fields[index].default;
         let seen = self.seen.get_or_insert_with(|| {
             let is_sought = |part: &Taken| matches!(part, Taken::Value | Taken::Envelope);
@@ -213,15 +214,15 @@ impl<'a> TreeDecoder<'a> {
             (Ok(field), _) => self.convert(index, field, tree),
             (Err(Absence::Field | Absence::Member), Some(default)) => Ok(default.clone()),
             (Err(Absence::Parent | Absence::Member), _) => Ok(Value::Null),
+            (Err(Absence::Field), None) if self.source.optional_columns.contains(name) => Ok(Value::Null),
             (Err(Absence::Field), None) => {
                 let id = find_schema_id(message, tree.part).map(|id| id.to_string()).unwrap_or_default();
                 let names: Vec<_> =
                     record.members().unwrap_or_default().iter().take(20).map(|field| &*field.name).collect();
                 Err(ReadError::Fatal(format!(
-                    "schema {id} of the {} has no field `{}`; give the column a `default`, `optional = true`, or the \
+                    "schema {id} of the {} has no field `{name}`; give the column a `default`, `optional = true`, or the \
                      field's name in `aliases`, or check `source.registry.url` (it has {:.300})",
                     tree.part,
-                    self.source.columns[index].name,
                     names.join(", ").escape_debug().to_string()
                 )))
             }

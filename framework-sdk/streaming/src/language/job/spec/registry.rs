@@ -65,7 +65,7 @@ pub struct MessageDecoding {
 pub(crate) struct FieldOptions {
     /// Other names of the field.
     pub(crate) aliases: Vec<String>,
-    /// The value for messages that lack the field: `default`, or null if the column is `optional`.
+    /// The value for messages that lack the field.
     pub(crate) default: Option<Value>,
     /// The meaning of a field whose schema states none.
     pub(crate) semantic_type: Option<SemanticType>,
@@ -246,10 +246,9 @@ impl MessageDecoding {
         let encoding = if self.debezium.is_some() { BytesEncoding::Hex } else { BytesEncoding::Utf8 };
         let encodings =
             [("utf-8", BytesEncoding::Utf8), ("base64", BytesEncoding::Base64), ("hex", BytesEncoding::Hex)];
-        let is_optional = section.peek("optional").and_then(toml::Value::as_bool) == Some(true);
         self.fields.push(FieldOptions {
             aliases: section.texts("aliases", MAX_ALIASES).unwrap_or_default(),
-            default: read_default(section, kind).or(is_optional.then_some(Value::Null)),
+            default: read_default(section, kind),
             semantic_type: SemanticType::read(section),
             encoding: section.choice("encoding", &encodings, Some(encoding)),
         });
