@@ -61,8 +61,9 @@ impl FileSink {
         let root = job.output_dir();
         let staging = job.staging_dir();
         let columns = job.output_columns();
-        let encoder =
-            RowEncoder::new(job.sink.format, &columns).with_escaped_formulas(job.sink.escape_formulas);
+        let encoder = RowEncoder::new(job.sink.format, &columns)
+            .with_escaped_formulas(job.sink.escape_formulas)
+            .with_rules(job.rules);
         let partitioner = job.sink.rolling.as_ref().map(|rolling| Partitioner::new(job, rolling));
         Self { root, staging, encoder, columns, compression: job.sink.compression, partitioner, disk }
     }

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use crate::connectors::parquet::ColumnBuffers;
 use crate::connectors::sink::rolling::SpoolBuffer;
-use crate::language::job::SinkFormat;
+use crate::language::job::{Rules, SinkFormat};
 use crate::language::value::number::split_digits;
 use crate::language::value::{Column, Value, write_json_string};
 
@@ -35,6 +35,8 @@ pub(crate) struct RowEncoder {
     /// The column names.
     header: Vec<Value>,
     escapes_formulas: bool,
+    /// See [`is_misread_bare`]. Output that a release began stays without these quotes.
+    quotes_misread_text: bool,
     /// The `"name":` prefix of each JSON member.
     names: Vec<String>,
 }
@@ -43,12 +45,17 @@ impl RowEncoder {
     pub(crate) fn new(format: SinkFormat, columns: &[Column]) -> Self {
         let header = columns.iter().map(|column| Value::Text(column.name.clone())).collect();
         let names = columns.iter().map(|column| format!("{}:", quoted(&column.name))).collect();
-        Self { format, header, escapes_formulas: false, names }
+        Self { format, header, escapes_formulas: false, quotes_misread_text: true, names }
     }
 
     /// Sets whether CSV and TSV text that a spreadsheet would evaluate is prefixed with an apostrophe.
     pub(crate) fn with_escaped_formulas(self, escapes_formulas: bool) -> Self {
         Self { escapes_formulas, ..self }
+    }
+
+    /// Sets the rules of the job whose output this is.
+    pub(crate) fn with_rules(self, rules: Rules) -> Self {
+        Self { quotes_misread_text: rules >= Rules::V3, ..self }
     }
 
     /// Adds one row to a file.
@@ -58,9 +65,9 @@ impl RowEncoder {
             SinkFormat::Csv | SinkFormat::Tsv => {
                 let delimiter = if self.format == SinkFormat::Csv { b',' } else { b'\t' };
                 if file.rows == 1 {
-                    write_csv_line(&self.header, delimiter, self.escapes_formulas, file);
+                    write_csv_line(&self.header, delimiter, self, file);
                 }
-                write_csv_line(row, delimiter, self.escapes_formulas, file);
+                write_csv_line(row, delimiter, self, file);
             }
             SinkFormat::Lines => {
                 // Validation allows only one column.
@@ -97,7 +104,8 @@ pub(crate) fn rejection_reason(format: SinkFormat, value: &Value) -> Option<&'st
     }
 }
 
-fn write_csv_line(row: &[Value], delimiter: u8, escapes_formulas: bool, file: &mut EncodedRows) {
+fn write_csv_line(row: &[Value], delimiter: u8, encoder: &RowEncoder, file: &mut EncodedRows) {
+    let RowEncoder { escapes_formulas, quotes_misread_text, .. } = *encoder;
     let EncodedRows { text, last_times, .. } = file;
     let start = text.len();
     for (index, value) in row.iter().enumerate() {
@@ -109,7 +117,9 @@ fn write_csv_line(row: &[Value], delimiter: u8, escapes_formulas: bool, file: &m
         let needs_quotes = |byte| byte == delimiter || matches!(byte, b'"' | b'\r' | b'\n');
         match value {
             Value::Text(field) | Value::Json(field)
-                if is_escaped || is_misread_bare(field) || field.bytes().any(needs_quotes) =>
+                if is_escaped
+                    || (quotes_misread_text && is_misread_bare(field))
+                    || field.bytes().any(needs_quotes) =>
             {
                 text.push_str(if is_escaped { "\"'" } else { "\"" });
                 text.push_str(&field.replace('"', "\"\""));
@@ -244,6 +254,11 @@ mod tests {
         let columns = ["a", "b"].map(|name| Column { name: name.to_owned(), kind: Type::Text });
         let rows = ["", "'x'", "#1", "it's #1"].map(|text| vec![Value::Text(text.into()), Value::Null]);
         assert_eq!(encoded(SinkFormat::Csv, &columns, &rows), "a,b\n\"\",\n\"'x'\",\n\"#1\",\nit's #1,\n");
+
+        let released = RowEncoder::new(SinkFormat::Csv, &columns).with_rules(Rules::V2);
+        let mut file = EncodedRows::default();
+        rows.iter().for_each(|row| released.add(row, &mut file));
+        assert_eq!(file.text, "a,b\n,\n'x',\n#1,\nit's #1,\n");
     }
 
     #[test]
