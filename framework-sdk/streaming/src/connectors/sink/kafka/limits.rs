@@ -152,25 +152,29 @@ pub(super) fn message_key(
         return Ok(None);
     }
 
-    if legacy {
-        let row: Value = serde_json::from_slice(line)?;
-        let values: Vec<&Value> = columns.iter().map(|name| &row[name]).collect();
-        return Ok(Some(match values[..] {
+    // Raw values keep every digit of a decimal. A `json` column may also hold what `Value` and `String` cannot: any
+    // depth, any exponent, and half of a surrogate pair.
+    let row: BTreeMap<String, &RawValue> = serde_json::from_slice(line)?;
+    let texts: Vec<&str> = columns.iter().map(|name| row.get(name).map_or("null", |raw| raw.get())).collect();
+
+    if legacy
+        && let Ok(values) =
+            texts.iter().map(|text| serde_json::from_str(text)).collect::<Result<Vec<Value>, _>>()
+    {
+        return Ok(Some(match &values[..] {
             [Value::String(text)] => text.clone(),
             [other] => other.to_string(),
             _ => serde_json::to_string(&values)?,
         }));
     }
 
-    // Raw values keep every digit of a decimal.
-    let row: BTreeMap<String, &RawValue> = serde_json::from_slice(line)?;
-    let values: Vec<&str> =
-        columns.iter().map(|name| row.get(name).map_or("null", |raw| raw.get())).collect();
-    Ok(match values[..] {
+    Ok(match texts[..] {
         ["null"] => None,
-        [text] if text.starts_with('"') => Some(serde_json::from_str(text)?),
+        [text] if text.starts_with('"') => {
+            Some(serde_json::from_str(text).unwrap_or_else(|_| text.to_owned()))
+        }
         [other] => Some(other.to_owned()),
-        _ => Some(format!("[{}]", values.join(","))),
+        _ => Some(format!("[{}]", texts.join(","))),
     })
 }
 
@@ -211,6 +215,15 @@ mod tests {
             let columns: Vec<String> = columns.split(' ').map(str::to_owned).collect();
             let key = message_key(&columns, br#"{"n":null,"s":"a","d":0.000001}"#, true);
             assert_eq!(key.unwrap().unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn every_json_value_can_be_in_a_keyed_row() {
+        let line = br#"{"s":"a","half":"\ud800","large":[1e999]}"#;
+        for legacy in [false, true] {
+            let key = |column: &str| message_key(&[column.to_owned()], line, legacy).unwrap().unwrap();
+            assert_eq!(["s", "half", "large"].map(key), ["a", r#""\ud800""#, "[1e999]"]);
         }
     }
 
