@@ -7,6 +7,7 @@ use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
 use serde_json::value::RawValue;
 
+use crate::connectors::source::format::{mask_non_finite, unmask};
 use crate::language::job::MessageFormat;
 use crate::storage::wal::MAX_REQUEST_BYTES;
 use crate::storage::wal::block::split_records;
@@ -87,16 +88,21 @@ fn is_document(body: &[u8]) -> bool {
 
 /// Writes each JSON value on its own line, with arrays replaced by their elements. Numbers keep their digits.
 fn flatten_json(body: &[u8]) -> serde_json::Result<Vec<u8>> {
+    // Python's bare `NaN` is passed on, for `null_values` to decide.
+    let masked = mask_non_finite(body);
+    let valid = masked.as_deref().unwrap_or(body);
+
     let mut lines = Vec::with_capacity(body.len() + 1);
     let mut append = |record: &RawValue| {
+        let record = unmask(record.get(), valid, body).expect("a mask replaces only whole ASCII words");
         // JSON strings contain no raw line breaks, so this removes only insignificant whitespace.
-        for part in record.get().lines() {
+        for part in record.lines() {
             lines.extend_from_slice(part.trim_ascii().as_bytes());
         }
         lines.push(b'\n');
     };
 
-    for value in serde_json::Deserializer::from_slice(body).into_iter::<&RawValue>() {
+    for value in serde_json::Deserializer::from_slice(valid).into_iter::<&RawValue>() {
         let value = value?;
         if value.get().starts_with('[') {
             for element in serde_json::from_str::<Vec<&RawValue>>(value.get())? {
@@ -122,6 +128,7 @@ mod tests {
     fn json_documents_become_lines() {
         for (body, lines) in [
             ("[]", ""),
+            ("[{\"a\": NaN}, {\"a\":\n [-Infinity]}]", "{\"a\": NaN}\n{\"a\":[-Infinity]}\n"),
             ("\u{feff}[{\"a\":0.10}, {\"a\":[1]}]", "{\"a\":0.10}\n{\"a\":[1]}\n"),
             ("{\r\n  \"a\": \" x\\n \"\r\n}\n{\n}", "{\"a\": \" x\\n \"}\n{}\n"),
             ("{\"a\":\n{\"a\":2}\n", "{\"a\":\n{\"a\":2}\n"),

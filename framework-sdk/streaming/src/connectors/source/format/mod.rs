@@ -40,7 +40,7 @@ pub(crate) use header::fold;
 pub(crate) use json::JsonDecoder;
 pub(crate) use layout::Layout;
 pub(crate) use name::{classify, partition_values};
-pub(crate) use non_finite::{may_have_non_finite, replace_non_finite};
+pub(crate) use non_finite::{mask_non_finite, may_have_non_finite, replace_non_finite, unmask};
 pub use sample::read_file_in_batches;
 pub(crate) use sample::{JsonTypes, RawSample, SniffOptions, decode_sample, sniff};
 pub(crate) use tokenizer::csv_message_fields;
