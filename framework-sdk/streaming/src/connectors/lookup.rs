@@ -85,7 +85,7 @@ impl Pipeline<Lookup> {
 
 impl LookupRows for Lookup {
     fn get(&self, key: &Value) -> Option<&[Value]> {
-        self.rows.by_key.get(key).map(Vec::as_slice)
+        self.rows.by_key.get(&*key.to_match_key()).map(Vec::as_slice)
     }
 }
 
@@ -185,7 +185,7 @@ impl Lookup {
                     }
                 };
 
-                let key = values.remove(0);
+                let key = values.remove(0).to_match_key().into_owned();
                 // A null key matches no row.
                 if !key.is_null() && rows.by_key.insert(key, values).is_some() {
                     return Err(invalid_at(record.offset, &"duplicate key"));

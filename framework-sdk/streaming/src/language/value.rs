@@ -238,6 +238,15 @@ impl Value {
         }
     }
 
+    /// Returns a stand-in for a key that is matched but never written. Intervals of one length have the same.
+    #[inline]
+    pub(crate) fn to_match_key(&self) -> Cow<'_, Self> {
+        match self {
+            Self::Interval(interval) => Cow::Owned(Self::Decimal(interval.span_micros())),
+            _ => Cow::Borrowed(self),
+        }
+    }
+
     /// Returns the length of the text that the value holds on the heap.
     pub(crate) fn heap_bytes(&self) -> usize {
         if let Self::Text(text) | Self::Json(text) = self { text.len() } else { 0 }

@@ -242,7 +242,7 @@ impl Accumulator {
             Self::Floats(sum) => Value::float(sum.sum()).ok_or(Overflow)?,
             Self::Distinct(values) => match spec.function {
                 AggregateFunction::CountDistinct => {
-                    Value::Int(i64::try_from(values.len()).unwrap_or(i64::MAX))
+                    Value::Int(i64::try_from(count_distinct(values)).unwrap_or(i64::MAX))
                 }
                 AggregateFunction::StringAggDistinct => join(values.iter().collect(), spec, scale),
                 _ => return Self::sum_of(values, spec)?.result(spec, scale, Rules::V3),
@@ -287,7 +287,7 @@ impl Accumulator {
 
     fn sum_of(values: &BTreeSet<Value>, spec: &AggregateValue) -> Result<Self, Overflow> {
         let mut sum = Self::empty_sum(spec.output);
-        values.iter().try_for_each(|value| sum.add(Some(value), 0))?;
+        skip_equal(values).try_for_each(|value| sum.add(Some(value), 0))?;
         Ok(sum)
     }
 }
@@ -348,6 +348,16 @@ fn join(mut values: Vec<&Value>, spec: &AggregateValue, scale: i128) -> Value {
     let to_text = |value: &Value| round_to_column(value.clone(), scale).to_text().into_owned();
     let texts: Vec<_> = values.into_iter().map(to_text).collect();
     Value::Text(texts.join(parameters.separator.as_str()))
+}
+
+fn count_distinct(values: &BTreeSet<Value>) -> usize {
+    if matches!(values.first(), Some(Value::Interval(_))) { skip_equal(values).count() } else { values.len() }
+}
+
+/// Returns the first of each run of equal values. A set keeps both `1 day` and `24:00:00`, next to each other.
+fn skip_equal(values: &BTreeSet<Value>) -> impl Iterator<Item = &Value> {
+    let mut previous: Option<&Value> = None;
+    values.iter().filter(move |&value| previous.replace(value).is_none_or(|last| last.compare(value).is_ne()))
 }
 
 fn insert_distinct(values: &mut BTreeSet<Value>, value: &Value) {

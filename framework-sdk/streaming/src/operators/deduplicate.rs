@@ -33,7 +33,7 @@ impl Deduplicator {
     }
 
     pub(crate) fn key_of(&self, row: &[Value], time_ms: i64) -> SeenKey {
-        let values: Vec<&Value> = self.keys.iter().map(|index| &row[*index]).collect();
+        let values: Vec<_> = self.keys.iter().map(|index| row[*index].to_match_key()).collect();
         let bytes = postcard::to_extend(&values, Vec::with_capacity(64)).expect("values always serialize");
         (bytes.as_slice().into(), time_ms)
     }

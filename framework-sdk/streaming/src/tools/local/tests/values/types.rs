@@ -110,6 +110,28 @@ async fn keys_of_each_type_are_grouped_and_ordered() {
 }
 
 #[tokio::test]
+async fn intervals_of_one_length_match_as_distinct_values_duplicates_and_lookup_keys() {
+    let columns = "columns = [{ name = 'k', type = 'interval' }]";
+    let input = "k\n1 day\n25 h\n24 h\n";
+    let distinct = format!(
+        "{columns}\n[aggregate]\nvalues = [{{ function = 'count_distinct', column = 'k', as = 'n' }}]"
+    );
+    assert_eq!(run(&distinct, "a.csv", input).await.unwrap().0, "n\n2\n");
+    let deduplicate = format!("{columns}\n[deduplicate]\nkeys = ['k']");
+    assert_eq!(run(&deduplicate, "a.csv", input).await.unwrap().0, "k\n1 day\n25:00:00\n");
+
+    let dir = create_input("a.csv", input);
+    fs::write(dir.path().join("plans.csv"), "k,plan\nP1D,daily\n").unwrap();
+    let join = format!(
+        "{columns}\n[[operators]]\njoin = 'plans'\n\
+         [tables.plans]\npath = 'plans.csv'\nkey = 'k'\ncolumns = [{{ name = 'plan' }}]"
+    );
+    let job = create_job(dir.path(), "in", "out", "csv", &join);
+    run_job(&job).await.unwrap();
+    assert_eq!(read_output(&job), "k,plan\n1 day,daily\n25:00:00,\n24:00:00,daily\n");
+}
+
+#[tokio::test]
 async fn a_lookup_table_has_dates_as_keys_and_reports_cut_digits() {
     let dir = create_input("a.csv", "day\n2024-03-01\n2024-03-02\n");
     fs::write(dir.path().join("days.csv"), "day,at\n1 Mar 2024,2024-03-01T00:00:00.0001Z\n").unwrap();
