@@ -34,6 +34,20 @@ pub struct FilePosition {
     pub event_ms: Option<i64>,
 }
 
+impl FilePosition {
+    /// Returns the entry that results if a plan replaces `known` with this one.
+    ///
+    /// The plan was made while the previous batch was still running, so its event time may be outdated, and the later
+    /// one counts. The exception is a finished split that the plan only marks as unread: it also holds the watermark
+    /// for others that wait and have no such entry, so it keeps the time for which it was chosen.
+    pub(crate) fn apply_to(&self, known: Option<&Self>) -> Self {
+        let Some(known) = known else { return self.clone() };
+        let only_holds = known.done && !self.done && self.records <= known.records && self.event_ms.is_some();
+        let event_ms = if only_holds { self.event_ms } else { self.event_ms.max(known.event_ms) };
+        Self { event_ms, ..self.clone() }
+    }
+}
+
 /// Consecutive records of one file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
@@ -63,4 +77,25 @@ pub(crate) fn watermark_event_ms(job: &Job, position: &Position, newest_ms: Opti
 
     let lagging = position.values().filter(|progress| !progress.done).map(|progress| progress.event_ms);
     lagging.fold(newest_ms, Ord::min)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_running_batch_does_not_raise_the_time_with_which_a_file_stands_for_others() {
+        let at = |records, done, event_ms| FilePosition { offset: records, records, size: 9, done, event_ms };
+        let finished = at(5, true, Some(100));
+        assert_eq!(at(5, false, Some(30)).apply_to(Some(&finished)).event_ms, Some(30));
+        assert_eq!(
+            at(0, false, Some(30)).apply_to(Some(&finished)).event_ms,
+            Some(30),
+            "a new file of that name"
+        );
+
+        assert_eq!(at(7, false, Some(30)).apply_to(Some(&finished)).event_ms, Some(100));
+        assert_eq!(at(5, false, None).apply_to(Some(&finished)).event_ms, Some(100));
+        assert_eq!(at(5, false, Some(30)).apply_to(Some(&at(5, false, Some(100)))).event_ms, Some(100));
+    }
 }

@@ -9,7 +9,7 @@ use super::codec::FORMAT;
 use crate::language::digest::hex_sha256;
 use crate::language::job::{Job, SinkTarget};
 use crate::storage::FileRef;
-use crate::storage::position::{FilePosition, Position, Range, TOMBSTONE};
+use crate::storage::position::{Position, Range, TOMBSTONE};
 use crate::storage::state::StateRefs;
 
 /// Number of recent batches whose statistics the register keeps.
@@ -224,9 +224,7 @@ impl Register {
     pub(crate) fn planned_position(&self) -> Position {
         let mut position = self.committed.position.clone();
         for (name, after) in self.plan.iter().flat_map(|plan| &plan.after) {
-            // The plan was made while the previous batch was still running, so its event time may be outdated.
-            let known = position.get(name).and_then(|progress| progress.event_ms);
-            let after = FilePosition { event_ms: after.event_ms.max(known), ..after.clone() };
+            let after = after.apply_to(position.get(name));
             if after.offset == TOMBSTONE {
                 position.remove(name);
             } else {

@@ -4,7 +4,7 @@
 //! There may be a million such files, so of those that wait only the earliest enters the position. A file's first time
 //! is looked up only if a scan leaves the file unread, so a job that keeps up with its input opens no file twice.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind;
 
 use super::index::FileIndex;
@@ -177,7 +177,9 @@ impl Backlog {
             return Vec::new();
         }
 
-        let scanned: BTreeSet<&str> = scanned.iter().map(|chunk| chunk.file.as_str()).collect();
+        // Of the files that a scan has read, only the last one can be back in the queue.
+        let is_scanned = |file: &UnreadFile| scanned.iter().any(|chunk| chunk.file == file.name);
+        let waiting = self.queue.iter().skip(usize::from(self.queue.front().is_some_and(is_scanned)));
         let holding = list_holding(position);
         let hold = |file: &UnreadFile| {
             let at = index.get(&file.name)?.position();
@@ -188,7 +190,7 @@ impl Backlog {
         let deferred = self.deferred.iter().filter(|file| file.reached != Reached::Unknown);
         let mut updates = Vec::new();
         let mut earliest: Option<&UnreadFile> = None;
-        for file in self.queue.iter().chain(deferred).filter(|file| !scanned.contains(file.name.as_str())) {
+        for file in waiting.chain(deferred) {
             let event_ms = file.reached.event_ms();
             match holding.get(file.name.as_str()) {
                 // A running batch may advance its time, so it cannot stand for the others.
