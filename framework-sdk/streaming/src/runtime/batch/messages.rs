@@ -9,7 +9,7 @@ use crate::connectors::registry::{ReadError, TreeDecoder};
 use crate::connectors::sink::kafka::MessageLimits;
 use crate::connectors::source::SourceError;
 use crate::connectors::source::decode::{DecodeError, Row};
-use crate::connectors::source::kafka::{Message, MessageDecoder};
+use crate::connectors::source::kafka::{Message, MessageDecoder, MessageDrift};
 use crate::language::job::{Input, SinkTarget};
 use crate::storage::position::Range;
 
@@ -52,6 +52,7 @@ impl SlotRunner {
             _ => None,
         };
 
+        let mut drift = MessageDrift::new(&self.job.source, &range.file);
         let mut newest_ms = None;
         for message in messages {
             progress.bytes += message.bytes();
@@ -69,6 +70,10 @@ impl SlotRunner {
                     };
                     row
                 }
+            };
+            let row = match &mut drift {
+                None => row,
+                Some(drift) => row.and_then(|row| drift.check(message, row)),
             };
             let decoded = row.map_err(decode_error).and_then(|row| {
                 let event_ms = row.event_ms;
@@ -99,6 +104,9 @@ impl SlotRunner {
             self.check_output_size(progress)?;
         }
 
+        if let Some(drift) = drift {
+            drift.finish(&mut progress.drift);
+        }
         decoder.merge_cut(&mut progress.cut_columns);
         decoder.merge_absent(&mut progress.absent_columns);
         if let Some(trees) = &trees {

@@ -1,5 +1,6 @@
 //! Job file template: a job that copies its input, with comments that show the next steps on the user's own columns.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::columns::{InferredColumn, InferredSchema};
@@ -11,8 +12,7 @@ use crate::language::value::Type;
 /// More would take a wide table beyond the size limit of a job file.
 const MAX_COMMENTED_WARNINGS: usize = 20;
 const MAX_COMMENTED_COLUMNS: usize = 64;
-pub(super) const DETECT_DRIFT: &str =
-    "detect_drift = true  # report columns and values that the sample did not show";
+const DETECT_DRIFT: &str = "detect_drift = true  # report columns and values that the sample did not show";
 
 pub(super) fn render_job(name: &str, base: &Path, sample: &InputSample, schema: &InferredSchema) -> String {
     let path = sample.dir.strip_prefix(base).unwrap_or(&sample.dir).to_string_lossy();
@@ -25,7 +25,7 @@ pub(super) fn render_job(name: &str, base: &Path, sample: &InputSample, schema: 
     }
     columns.push_str(&render_columns(&schema.columns));
 
-    let drift = render_drift_keys(sample, schema);
+    let drift = render_drift_keys(&sample.left_out, schema);
     let records = sample.records;
     let steps = render_next_steps(&schema.columns);
     format!(
@@ -55,10 +55,9 @@ format = "csv"  # or "tsv", "jsonl", "parquet"
     )
 }
 
-fn render_drift_keys(sample: &InputSample, schema: &InferredSchema) -> String {
+pub(super) fn render_drift_keys(left_out: &BTreeSet<String>, schema: &InferredSchema) -> String {
     let mut text = DETECT_DRIFT.to_owned() + "\n";
-    let left_out: Vec<_> =
-        sample.left_out.iter().take(MAX_COMMENTED_COLUMNS).map(|name| quote(name)).collect();
+    let left_out: Vec<_> = left_out.iter().take(MAX_COMMENTED_COLUMNS).map(|name| quote(name)).collect();
     if !left_out.is_empty() {
         text.push_str(&format!("ignored_columns = [{}]\n", left_out.join(", ")));
     }

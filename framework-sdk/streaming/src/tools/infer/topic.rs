@@ -1,10 +1,11 @@
 //! Schema inference and input checks for a Kafka topic. Both read its oldest and newest messages.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::columns::{InferredColumn, InferredSchema};
 use super::records::{infer_json_records, infer_text_rows};
-use super::template::render_next_steps;
+use super::template::{render_drift_keys, render_next_steps};
 use super::{
     InferOptions, InferredJob, InputReport, SampleError, choose_name, escape_controls, quote, resolve_parent,
 };
@@ -180,6 +181,8 @@ fn parse_connection(lines: &str, has_registry: bool) -> Result<KafkaTopic, Sampl
 struct Draft {
     format: &'static str,
     uses_registry: bool,
+    /// The types come from the sample alone.
+    detects_drift: bool,
     /// Has the columns of the value.
     schema: InferredSchema,
     /// The entries of `columns`.
@@ -240,6 +243,7 @@ impl Draft {
                 .push(format!("{{ name = {}, from = \"key\" }}", quote(&draft.choose_unused("key"))));
         }
 
+        draft.detects_drift = !is_framed(&values) && !values.is_debezium;
         if !values.is_debezium && messages.iter().any(Message::is_tombstone) {
             draft
                 .schema
@@ -387,6 +391,11 @@ impl Draft {
     fn render(&self, name: &str, connection: &str, messages: usize) -> String {
         let format = self.format;
         let keys: String = self.schema.keys.iter().flat_map(|line| [line, "\n"]).collect();
+        let drift = if self.detects_drift {
+            render_drift_keys(&BTreeSet::new(), &self.schema)
+        } else {
+            String::new()
+        };
         let warnings = self.schema.warnings.iter().take(MAX_COMMENTED_WARNINGS);
         let warnings: String =
             warnings.map(|text| format!("# Check: {:.300}\n", escape_controls(text))).collect();
@@ -411,7 +420,7 @@ name = "{name}"
 kind = "kafka"
 {connection}format = "{format}"
 {keys}finite = true  # false keeps reading new messages
-on_bad_record = "fail"  # or "skip", or "dead_letter" to set them aside
+{drift}on_bad_record = "fail"  # or "skip", or "dead_letter" to set them aside
 
 # The columns are inferred from {messages} messages, and from their schemas if they have any.
 {warnings}columns = [

@@ -86,14 +86,14 @@ impl<'a> DriftDetector<'a> {
             keys,
             file,
             offset: 0,
-            declared: source.columns.iter().map(|column| column.name.as_str()).chain(ignored).collect(),
+            declared: source.list_field_names().into_iter().chain(ignored).collect(),
             unread_fields: None,
             findings: Vec::new(),
         })
     }
 
     /// Checks the value of column `index`, which was parsed from the untyped field `text`.
-    fn check_field(&mut self, index: usize, text: &str, value: &Value) -> Result<(), FormatError> {
+    pub(crate) fn check_field(&mut self, index: usize, text: &str, value: &Value) -> Result<(), FormatError> {
         let column = &self.source.columns[index].name;
         if matches!(value, Value::Decimal(_))
             && is_padded(text.trim())
@@ -259,7 +259,7 @@ fn list_unread_fields(layout: &Layout) -> Vec<(usize, String)> {
 }
 
 /// Returns whether the Parquet column or partition key `name` is `column` or one of its fields, in any letter case.
-pub(super) fn is_within(name: &str, column: &str) -> bool {
+pub(crate) fn is_within(name: &str, column: &str) -> bool {
     let name = name.trim().to_lowercase();
     name.strip_prefix(&column.trim().to_lowercase())
         .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))

@@ -14,10 +14,12 @@
 //! mirror.rs      copies the committed position to a consumer group (driver)
 //! reader.rs      reads exactly one range (executors)
 //! message.rs     a message → typed values
+//! drift.rs       messages that the declared columns do not cover
 //! sample.rs      some messages, from which columns are inferred
 //! ```
 
 mod backlog;
+mod drift;
 mod enumerator;
 mod message;
 mod mirror;
@@ -27,6 +29,7 @@ mod sample;
 mod start;
 mod survey;
 
+pub(crate) use drift::MessageDrift;
 pub(crate) use enumerator::KafkaEnumerator;
 pub(crate) use message::{Message, MessageDecoder};
 pub(crate) use reader::KafkaRangeReader;

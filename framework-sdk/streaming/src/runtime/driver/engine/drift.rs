@@ -1,8 +1,9 @@
 //! Schema drift in the driver: keeps the slots' findings, and words them as notes.
 
 use super::blocking;
+use crate::connectors::source::format::drift::is_within;
 use crate::connectors::source::format::find_line;
-use crate::language::job::{Input, Source};
+use crate::language::job::{FileFormat, Input, Source};
 use crate::language::value::Type;
 use crate::runtime::batch::SlotResult;
 use crate::runtime::driver::EngineError;
@@ -38,7 +39,13 @@ fn is_resolved(source: &Source, finding: &DriftFinding) -> bool {
     let Some(drift) = &source.drift else { return true };
     let kind = source.columns.iter().find(|column| column.name == finding.column).map(|column| column.kind);
     match finding.kind {
-        DriftKind::UndeclaredColumn => kind.is_some() || drift.ignored_columns.contains(&finding.column),
+        DriftKind::UndeclaredColumn => {
+            // A struct is reported by its fields, and may be declared as a whole.
+            let is_parquet = matches!(&source.input, Input::Files(dir) if dir.format_of(&finding.file) == FileFormat::Parquet);
+            let ignored = drift.ignored_columns.iter().map(String::as_str);
+            let mut names = source.list_field_names().into_iter().chain(ignored);
+            names.any(|name| name == finding.column || (is_parquet && is_within(&finding.column, name)))
+        }
         DriftKind::OtherJsonType => kind.is_none_or(|kind| kind == Type::Json),
         DriftKind::Respelled => kind.is_none_or(|kind| kind == Type::Text),
     }
@@ -78,5 +85,27 @@ fn locate(finding: &DriftFinding) -> String {
     match line {
         Some(line) => format!("`{column}` ({line} of {file})"),
         None => format!("`{column}` (offset {offset} of {file})"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::language::job::Inputs;
+
+    #[test]
+    fn a_declared_struct_resolves_its_fields_but_a_csv_column_only_itself() {
+        let text = "[source]\nkind = 'files'\npath = '/in'\ndetect_drift = true\n\
+                    columns = [{ name = 'user', type = 'json' }]";
+        let source = Inputs::from_toml_str(text).unwrap().source;
+        let resolves = |column: &str, file: &str| {
+            let kind = DriftKind::UndeclaredColumn;
+            let finding =
+                DriftFinding { kind, column: column.into(), file: file.into(), offset: 0, line: None };
+            is_resolved(&source, &finding)
+        };
+
+        assert!(resolves("user.id", "a.parquet") && resolves("user", "a.csv"));
+        assert!(!resolves("user_id", "a.parquet") && !resolves("user.1", "a.csv"));
     }
 }

@@ -4,9 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use super::Input;
+use super::{Input, Source};
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::MAX_COLUMNS;
+use crate::language::job::{MessageFormat, Taken};
 
 /// The settings of `detect_drift = true`.
 #[derive(Clone, Debug, Default)]
@@ -18,9 +19,39 @@ pub struct DriftCheck {
     pub(crate) watch_zeros: BTreeSet<String>,
 }
 
+impl Source {
+    /// Returns the names by which columns read the fields of a record. For a message, that is its value.
+    pub(crate) fn list_field_names(&self) -> Vec<&str> {
+        let names = self.columns.iter().map(|column| column.name.as_str());
+        let Input::Kafka(topic) = &self.input else { return names.collect() };
+
+        let mut read = Vec::new();
+        for (index, name) in names.enumerate().filter(|(index, _)| topic.taken[*index] == Taken::Value) {
+            let aliases = topic.decoding.fields.get(index).into_iter().flat_map(|field| &field.aliases);
+            read.push(name);
+            read.extend(aliases.map(String::as_str));
+        }
+        read
+    }
+}
+
 impl DriftCheck {
     pub(super) fn read(section: &mut Section<'_>, input: &Input) -> Option<Self> {
-        if !matches!(input, Input::Files(_)) {
+        let is_supported = match input {
+            Input::Files(_) => true,
+            Input::Kafka(topic) => {
+                matches!(topic.format, MessageFormat::Json | MessageFormat::Csv)
+                    && topic.decoding.debezium.is_none()
+            }
+            Input::Generator(_) | Input::Received(_) => false,
+        };
+        if !is_supported {
+            if section.has("detect_drift") {
+                section.reject(
+                    "detect_drift",
+                    "applies only to files, and to Kafka messages in plain JSON or CSV",
+                );
+            }
             return None;
         }
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::tools::infer::{InferOptions, InferredJob, infer_topic_job};
+use crate::tools::local::LocalRun;
 
 /// Infers a job in `dir`.
 pub(super) fn infer(
@@ -101,6 +102,33 @@ async fn plain_messages_give_their_types() {
         let fixture = Fixture::start().await;
         fixture.produce([Record::new("in", value).key("k")]).await;
         assert_eq!(fixture.infer_and_run(false).await, (columns.to_owned(), vec![row]));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_reports_what_the_sample_of_a_plain_topic_missed() {
+    let json = r#"{"code":1}"#;
+    for (sampled, later, expected) in [
+        (json, r#"{"code":2,"coupon":null}"#, ""),
+        (json, r#"{"code":2,"coupon":"x"}"#, "`coupon` (offset 2 of in-0)"),
+        (json, r#"{"code":2,"key":"not the message's"}"#, "`key` (offset 2 of in-0)"),
+        (json, r#"{"code":"02134"}"#, "`02134` would become `2134`"),
+        ("1,a", "2,007", ""),
+        ("1,a", "02134,b", "`02134` would become `2134`"),
+        ("1.5,a", "1.10,b", "`column1` (offset 2 of in-0)"),
+    ] {
+        let fixture = Fixture::start().await;
+        fixture.produce([Record::new("in", sampled).key("k")]).await;
+        let text = fixture.infer(false).unwrap().text;
+        fixture.produce([Record::tombstone("in", "k"), Record::new("in", later)]).await;
+
+        let job = Job::from_toml_str(&text).unwrap().with_base(fixture.dir.path()).unwrap();
+        let run = LocalRun::open(&job, 0).unwrap();
+        let report = match Box::pin(run.run_until(std::future::pending())).await {
+            Ok(_) => run.progress().status.notes.join("\n"),
+            Err(error) => error.to_string(),
+        };
+        assert!(report.contains(expected) && report.is_empty() == expected.is_empty(), "{later}: {report}");
     }
 }
 
