@@ -131,7 +131,7 @@ impl Fixture {
     async fn with_driver<T>(&self, work: impl Future<Output = T>) -> Result<T, EngineError> {
         let job = self.load_job();
         let generation = self.register.next_generation();
-        let mut engine = Engine::new(EngineSetup {
+        let mut engine = Box::new(Engine::new(EngineSetup {
             job: job.clone(),
             store: self.register.writer(generation),
             slots: LocalSlots::new(&job, Disk::VOLATILE, NoProbe),
@@ -140,8 +140,8 @@ impl Fixture {
             generation,
             address: None,
             options: DriverOptions::default(),
-        });
-        engine.claim().await?;
+        }));
+        Box::pin(engine.claim()).await?;
 
         let store = self.register.writer(generation);
         tokio::select! {
