@@ -51,9 +51,14 @@ async fn the_flights_example_gives_the_known_results() {
             let record = record.unwrap();
             let before = windows.insert((record[0].to_owned(), record[2].to_owned()), file.clone());
             assert_eq!(before, None, "{record:?} twice");
+            assert_eq!(
+                record[5].is_empty(),
+                &record[4] == "0",
+                "only a sum of no delays is null: {record:?}"
+            );
             let sum = sums.entry(record[2].to_owned()).or_default();
-            for (index, sum) in sum.iter_mut().enumerate() {
-                *sum += record[3 + index].parse::<i64>().unwrap();
+            for (sum, field) in sum.iter_mut().zip(record.iter().skip(3)) {
+                *sum += if field.is_empty() { 0 } else { field.parse::<i64>().unwrap() };
             }
         }
     }
