@@ -113,13 +113,13 @@ impl Aggregator {
     /// Returns `None` for a job that neither aggregates nor sorts.
     pub(crate) fn new(job: &Job) -> Option<Self> {
         let columns = job.pipeline_columns();
-        let (spec, sorter) = match &job.aggregate {
-            Some(spec) => (spec.clone(), None),
-            None => (plan_sole_group(), Some(Sorter::new(job.order.as_ref()?, &columns))),
-        };
-
         // The pipeline appends these columns to each row, with more places.
         let precise_inputs = job.list_precise_inputs();
+        let (spec, sorter) = match &job.aggregate {
+            Some(spec) => (spec.clone(), None),
+            None => (plan_sole_group(), Some(Sorter::new(job.order.as_ref()?, &columns, &precise_inputs))),
+        };
+
         let locate = |column: &Column| match precise_inputs.iter().position(|name| *name == column.name) {
             Some(index) => columns.len() + index,
             None => index_of(&columns, &column.name),
@@ -145,7 +145,8 @@ impl Aggregator {
             let value = &spec.values[*position];
             value.output == Type::Decimal && (is_average(value) || scales[*position] == PRECISE_SCALE)
         };
-        let candidates = if spec.selection.expressions.is_empty() { 0 } else { spec.values.len() };
+        let only_writes_values = spec.selection.expressions.is_empty() && job.order.is_none();
+        let candidates = if only_writes_values { 0 } else { spec.values.len() };
         let unrounded: Vec<usize> = (0..candidates).filter(is_rounded).collect();
         let output = job.aggregate.as_ref().map(|spec| OutputOperators::new(job, spec, &unrounded));
 

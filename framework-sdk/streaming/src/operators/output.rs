@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 
 use super::sort::{SortBuffer, Sorter};
-use crate::language::job::expr::{EvalError, parser};
+use crate::language::job::expr::{EvalError, parser, quote_name};
 use crate::language::job::{Aggregate, Expr, Job, Rules, Term};
 use crate::language::value::{Column, Type, Value};
 
@@ -54,6 +54,8 @@ pub(crate) struct OutputOperators {
     filter: Option<Expr>,
     select: Vec<(String, Term)>,
     sorter: Option<Sorter>,
+    /// The sort keys that are rounded in the output.
+    precise_keys: Vec<Term>,
 }
 
 impl OutputOperators {
@@ -79,9 +81,21 @@ impl OutputOperators {
         let select = texts.select.iter().map(|(column, text)| (column.name.clone(), scope.parse_term(text)));
         let select = select.collect();
 
-        let sorter =
-            job.order.as_ref().map(|order| Sorter::new(order, &selection.apply_schema(columns.clone())));
-        Self { columns, having, top, filter, select, sorter }
+        let outputs = selection.apply_schema(columns.clone());
+        let parse_rounded = |column: &Column| {
+            let selected = texts.select.iter().find(|(own, _)| own.name == column.name);
+            let text = selected.map_or_else(|| quote_name(&column.name), |(_, text)| text.clone());
+            Some((column.name.clone(), scope.parse_unrounded(&text)?))
+        };
+        let is_decimal_key = |column: &&Column| {
+            let mut keys = job.order.iter().flat_map(|order| &order.by);
+            column.kind == Type::Decimal && keys.any(|key| key.column == column.name)
+        };
+        let (precise_names, precise_keys): (Vec<String>, Vec<Term>) =
+            outputs.iter().filter(is_decimal_key).filter_map(parse_rounded).unzip();
+
+        let sorter = job.order.as_ref().map(|order| Sorter::new(order, &outputs, &precise_names));
+        Self { columns, having, top, filter, select, sorter, precise_keys }
     }
 
     /// Returns a selector for the groups of the batch that was planned at `batch_time_ms`.
@@ -95,7 +109,8 @@ impl OutputOperators {
             predicate.set_batch_time(batch_time_ms);
         }
         let selected = operators.select.iter_mut().map(|(_, term)| term);
-        for term in selected.chain(operators.top.iter_mut().map(|(_, term)| term)) {
+        let rank = operators.top.iter_mut().map(|(_, term)| term);
+        for term in selected.chain(rank).chain(&mut operators.precise_keys) {
             term.set_batch_time(batch_time_ms);
         }
 
@@ -160,6 +175,12 @@ impl<'a> Scope<'a> {
             return plain;
         }
         parser::parse_term_with_ratios(text, &self.all, &self.ratios).map_or(plain, |(term, _)| term)
+    }
+
+    /// Returns `None` for a column that has all its digits.
+    fn parse_unrounded(&self, text: &str) -> Option<Term> {
+        let term = parser::parse_term_with_ratios(text, &self.all, &self.ratios).ok()?.0;
+        (!matches!(term, Term::Column(_))).then_some(term)
     }
 }
 
@@ -236,7 +257,13 @@ impl<O: GroupOutput> GroupSelector<'_, O> {
         };
 
         match (&operators.sorter, &mut self.sorted) {
-            (Some(sorter), Some(sorted)) => sorter.add(sorted, row),
+            (Some(sorter), Some(sorted)) if operators.precise_keys.is_empty() => sorter.add(sorted, row),
+            (Some(sorter), Some(sorted)) => {
+                // A number that is too large for more places is sorted by those that it has.
+                let evaluate = |key: &Term| key.evaluate_precisely(group).unwrap_or(Value::Null);
+                let keys = operators.precise_keys.iter().map(evaluate);
+                sorter.add(sorted, &row.iter().cloned().chain(keys).collect::<Vec<_>>());
+            }
             _ => self.output.write(row)?,
         }
         Ok(())

@@ -53,10 +53,19 @@ mod byte_string {
 }
 
 impl Sorter {
-    /// `columns` are those of the rows to sort.
-    pub(super) fn new(order: &Order, columns: &[Column]) -> Self {
+    /// The rows to sort have `columns`, and then those named in `precise` again, with more places. These break the ties
+    /// that rounding makes.
+    pub(super) fn new(order: &Order, columns: &[Column], precise: &[String]) -> Self {
+        let mut keys = Vec::new();
+        for key in &order.by {
+            keys.push((index_of(columns, &key.column), key.clone()));
+            if let Some(position) = precise.iter().position(|name| *name == key.column) {
+                keys.push((columns.len() + position, key.clone()));
+            }
+        }
+
         Self {
-            keys: order.by.iter().map(|key| (index_of(columns, &key.column), key.clone())).collect(),
+            keys,
             outputs: (0..columns.len()).filter(|index| !order.drop.contains(&columns[*index].name)).collect(),
             offset: order.offset,
             end: order.limit.map_or(u64::MAX, |limit| limit.saturating_add(order.offset)),
@@ -217,7 +226,7 @@ mod tests {
                 SortKey { column: index.to_string(), descending, nulls_first }
             };
             let order = Order { by: keys.iter().map(key).collect(), limit, offset, drop: vec!["0".to_owned()] };
-            let sorter = Sorter::new(&order, &columns);
+            let sorter = Sorter::new(&order, &columns, &[]);
 
             let mut state = sorter.new_buffer();
             for slot in rows.chunks(slot_rows) {

@@ -52,19 +52,25 @@ fn find(columns: &[Column], name: &str) -> Option<usize> {
 }
 
 impl Job {
-    /// Returns the computed `decimal` columns that are aggregated and would lose digits. For each of them, the pipeline
-    /// appends the value in units of 10^-18 to its rows.
+    /// Returns the computed `decimal` columns that are aggregated or sorted by, and would lose digits. For each of
+    /// them, the pipeline appends the value in units of 10^-18 to its rows.
     pub(crate) fn list_precise_inputs(&self) -> Vec<String> {
-        let Some(aggregate) = &self.aggregate else { return Vec::new() };
-        if self.rules == Rules::V2 {
-            return Vec::new();
-        }
+        let names: Vec<&String> = match (&self.aggregate, &self.order) {
+            _ if self.rules == Rules::V2 => return Vec::new(),
+            (Some(aggregate), _) => {
+                let values = aggregate.values.iter();
+                let columns = values.flat_map(|value| value.column.iter().chain(value.order_column()));
+                columns.map(|column| &column.name).collect()
+            }
+            (None, Some(order)) => order.by.iter().map(|key| &key.column).collect(),
+            (None, None) => return Vec::new(),
+        };
 
         let long = self.list_long_columns();
         let mut inputs = Vec::new();
-        for column in aggregate.values.iter().filter_map(|value| value.column.as_ref()) {
-            if long.contains(&column.name) && !inputs.contains(&column.name) {
-                inputs.push(column.name.clone());
+        for name in names {
+            if long.contains(name) && !inputs.contains(name) {
+                inputs.push(name.clone());
             }
         }
         inputs

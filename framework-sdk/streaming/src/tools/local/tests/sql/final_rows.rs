@@ -167,6 +167,27 @@ async fn rows_are_sorted_and_limited() {
 }
 
 #[tokio::test]
+async fn decimals_are_ordered_before_they_are_rounded() {
+    assert_results(&[
+        ("SELECT n, n / 1000000000.0 AS x FROM source ORDER BY x, price DESC LIMIT 2", "n,x | -2,0 | 1,0"),
+        ("SELECT DISTINCT n, n / 1000000000.0 AS x FROM source ORDER BY x LIMIT 1", "n,x | -2,0"),
+        (
+            "SELECT shop FROM source GROUP BY shop ORDER BY sum(n) / 1000000000.0",
+            "shop | south | north | west",
+        ),
+        (
+            "SELECT shop, avg(n / 1000000000.0) AS x FROM source GROUP BY 1 ORDER BY x LIMIT 1",
+            "shop,x | south,0",
+        ),
+        (
+            "SELECT max_by(n, n / 1000000000.0), min_by(n, price / 1000000000) FROM source",
+            "max_by,min_by | 5,5",
+        ),
+    ])
+    .await;
+}
+
+#[tokio::test]
 async fn a_table_gets_final_rows_under_their_default_names() {
     let Some(server) = Postgres::start().await else { return };
     let sink = format!("kind = 'postgres'\nurl = '{}'\ntable = 'totals'\ncreate = true", server.url());
