@@ -231,6 +231,11 @@ impl Aggregator {
         };
         let mut layout = GroupLayout::new(self.keys.len(), accumulators, self.has_sessions());
         layout.precise_values = self.precise_values;
+        for (position, value) in self.spec.values.iter().enumerate() {
+            if value.function == AggregateFunction::Sum {
+                layout.drop_count(position);
+            }
+        }
 
         let gap_ms = if let Windows::Sessions { gap_ms } = self.windows { gap_ms } else { 0 };
         GroupTable::new(layout, gap_ms)
@@ -455,6 +460,20 @@ mod tests {
             let result = &close(&aggregator, &mut partials, i64::MAX)[0][3..];
             assert_eq!(result, [Value::Int(1), Value::Int(0), sum, Value::Null, Value::Null, Value::Null]);
         }
+    }
+
+    #[test]
+    fn a_sum_that_can_be_null_takes_no_more_memory_than_in_a_release() {
+        let measure = |rules| {
+            let job = Job::from_toml_str(JOB).unwrap().with_rules(rules);
+            let aggregator = Aggregator::new(&job).unwrap();
+            let mut groups = aggregator.new_table();
+            for window in 0..5000 {
+                aggregator.observe(&mut groups, &row(1, Some(window)), window * 100, None).unwrap();
+            }
+            groups.memory_bytes()
+        };
+        assert_eq!(measure(Rules::V3), measure(Rules::V2));
     }
 
     proptest! {

@@ -22,6 +22,8 @@ enum Cell {
     Sum(usize),
     /// A sum, then a count.
     Avg(usize),
+    /// See [`load_nullable_sum`]. A file has it as an average whose count only says whether there was a value.
+    NullableSum(usize),
     External(usize),
 }
 
@@ -82,6 +84,20 @@ impl GroupLayout {
         layout
     }
 
+    /// Makes the accumulator at `position` forget its count, if it is an exact average of which only the sum is read.
+    /// Call it before the layout has any group.
+    pub(crate) fn drop_count(&mut self, position: usize) {
+        let Cell::Avg(at) = self.cells[position].1 else { return };
+        self.cells[position].1 = Cell::NullableSum(at);
+        self.inline_bytes -= COUNT_BYTES;
+
+        for (_, cell) in &mut self.cells[position + 1..] {
+            if let Cell::Count(at) | Cell::Sum(at) | Cell::Avg(at) | Cell::NullableSum(at) = cell {
+                *at -= COUNT_BYTES;
+            }
+        }
+    }
+
     /// Returns whether release 0.2.0 would read these groups correctly.
     pub(crate) fn is_released(&self) -> bool {
         self.precise_values == 0 && self.external.iter().all(Accumulator::is_released)
@@ -111,6 +127,7 @@ impl GroupLayout {
                     add_sum(inline, at, addend)?;
                     add_count(inline, at + SUM_BYTES, 1)?;
                 }
+                Cell::NullableSum(at) => add_nullable_sum(inline, at, addend)?,
                 Cell::External(index) => match (value, input.by) {
                     (Some(value), Some(by)) => external[index].add_ordered(value, &row[by]),
                     _ => external[index].add(value, time)?,
@@ -138,6 +155,12 @@ impl GroupLayout {
                     add_sum(inline, at, reader.read_signed().ok_or(Overflow)?)?;
                     add_count(inline, at + SUM_BYTES, reader.read_unsigned().ok_or(Overflow)?)?;
                 }
+                Cell::NullableSum(at) => {
+                    let sum = reader.read_signed().ok_or(Overflow)?;
+                    if reader.read_unsigned().ok_or(Overflow)? > 0 {
+                        add_nullable_sum(inline, at, sum)?;
+                    }
+                }
                 Cell::External(index) => {
                     let (other, rest) = postcard::take_from_bytes(tagged).map_err(|_| Overflow)?;
                     reader.0 = rest;
@@ -163,6 +186,10 @@ impl GroupLayout {
                 sum: load_sum(inline, at),
                 count: load_count(inline, at + SUM_BYTES),
             }),
+            Cell::NullableSum(at) => {
+                let sum = load_nullable_sum(inline, at);
+                visit(&Accumulator::Avg { sum: sum.unwrap_or(0), count: sum.is_some().into() })
+            }
             Cell::External(index) => visit(&group.external[index]),
         }
     }
@@ -199,6 +226,11 @@ impl GroupLayout {
                     write_signed(load_sum(group.inline, at), out);
                     write_unsigned(load_count(group.inline, at + SUM_BYTES), out);
                 }
+                Cell::NullableSum(at) => {
+                    let sum = load_nullable_sum(group.inline, at);
+                    write_signed(sum.unwrap_or(0), out);
+                    write_unsigned(sum.is_some().into(), out);
+                }
                 Cell::External(index) => write_external(&group.external[index], out),
             }
         }
@@ -227,7 +259,7 @@ impl GroupLayout {
             match *cell {
                 Cell::Count(_) => _ = reader.read_unsigned()?,
                 Cell::Sum(_) => _ = reader.read_signed()?,
-                Cell::Avg(_) => _ = (reader.read_signed()?, reader.read_unsigned()?),
+                Cell::Avg(_) | Cell::NullableSum(_) => _ = (reader.read_signed()?, reader.read_unsigned()?),
                 Cell::External(index) => skip_external(&self.external[index], tagged, &mut reader)?,
             }
         }
@@ -302,6 +334,21 @@ fn load_count(inline: &[u8], at: usize) -> u64 {
 #[inline]
 fn load_sum(inline: &[u8], at: usize) -> i128 {
     i128::from_ne_bytes(load(inline, at))
+}
+
+/// The sign bit is stored inverted, so that the zeros of a new group are `i128::MIN`, which stands for no values.
+#[inline]
+fn load_nullable_sum(inline: &[u8], at: usize) -> Option<i128> {
+    let stored = load_sum(inline, at);
+    (stored != 0).then_some(stored ^ i128::MIN)
+}
+
+#[inline]
+fn add_nullable_sum(inline: &mut [u8], at: usize, addend: i128) -> Result<(), Overflow> {
+    let sum = load_nullable_sum(inline, at).unwrap_or(0).checked_add(addend);
+    let sum = sum.filter(|sum| *sum != i128::MIN).ok_or(Overflow)?;
+    store(inline, at, (sum ^ i128::MIN).to_ne_bytes());
+    Ok(())
 }
 
 #[inline]

@@ -107,8 +107,12 @@ fn check_seed(seed: u64, batches: i64, rows: usize, spread: i64) {
                 let accumulators = group.or_insert_with(|| {
                     specs.iter().map(|spec| Accumulator::empty(spec, job.rules)).collect()
                 });
-                for (accumulator, (_, column)) in accumulators.iter_mut().zip(functions) {
+                for (accumulator, (function, column)) in accumulators.iter_mut().zip(functions) {
                     accumulator.add(Some(&row[*column]), time_ms).unwrap();
+                    // A sum stores only whether it had a value.
+                    if let ("sum", Accumulator::Avg { count, .. }) = (*function, accumulator) {
+                        *count = (*count).min(1);
+                    }
                 }
             }
         }
