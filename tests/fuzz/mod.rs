@@ -25,6 +25,7 @@ mod registry;
 mod run;
 mod schema;
 mod security;
+mod statements;
 mod tree;
 mod wire;
 
@@ -71,6 +72,7 @@ pub fn targets() -> Vec<Box<dyn FuzzTarget>> {
     all.extend(readers::targets());
     all.extend(registry::targets());
     all.extend(security::targets());
+    all.extend(statements::targets());
     all.extend(kafka::targets());
     all.push(Box::new(master::MasterTarget::new(Arc::clone(&schema))));
     all.sort_by(|left, right| left.name().cmp(right.name()));
