@@ -319,7 +319,7 @@ impl<'a> Binder<'a> {
         Ok(Scalar::new(node, vec![operand]))
     }
 
-    /// Returns the target of a cast to `TIMESTAMP`, which keeps microseconds where there can be any.
+    /// Returns the target of a cast to `TIMESTAMP`, which keeps microseconds unless the releases accept it.
     fn choose_time_type(
         self,
         value: &Scalar,
@@ -333,9 +333,7 @@ impl<'a> Binder<'a> {
                 let reason = "the unit is ambiguous; use TIMESTAMP(3) for milliseconds, or to_timestamp(…) for seconds";
                 Err(unsupported(format!("CAST AS {data_type}"), reason))
             }
-            (Ok(Type::Text | Type::Json | Type::TimeMicros) | Err(_), None) => {
-                CastTarget::parse("timestamp(6)").map_err(invalid)
-            }
+            (Ok(Type::Json | Type::TimeMicros), None) => CastTarget::parse("timestamp(6)").map_err(invalid),
             _ => read_cast_target(data_type),
         }
     }

@@ -9,6 +9,9 @@ use super::unsupported;
 use crate::language::job::JobError;
 use crate::language::value::{self, Type};
 
+/// A job file expression has at most this many bytes, and so no more nodes.
+const MAX_EXPANDED_NODES: usize = 4096;
+
 impl Binder<'_> {
     pub(super) fn bind_prefix(self, operator: &UnaryOperator, operand: &Expr) -> Result<Scalar, JobError> {
         let function = match operator {
@@ -107,6 +110,19 @@ impl Binder<'_> {
                 Ok(Scalar::new(Node::In, [tested].into_iter().chain(elements).collect()).negate_if(!is_any))
             }
             Node::Array => {
+                // The left side is repeated for each element, so nested tests would grow exponentially.
+                let mut nodes = 0;
+                let is_too_large = tested.contains(&mut |_| {
+                    nodes += bound.operands.len();
+                    nodes > MAX_EXPANDED_NODES
+                });
+                if is_too_large {
+                    return Err(unsupported(
+                        array,
+                        "this test is too large; compute its left side in a subquery",
+                    ));
+                }
+
                 let tests = elements.map(|element| self.bind_operator(tested.clone(), operator, element));
                 Ok(Scalar::new(if is_any { Node::Or } else { Node::And }, tests.collect::<Result<_, _>>()?))
             }
@@ -168,10 +184,8 @@ fn negate(operand: Scalar) -> Scalar {
     }
 }
 
-/// Builds a test with `like` or `ilike`, whose default escape character in a job file is none.
+/// Builds a test with `like` or `ilike`.
 pub(super) fn like(word: &'static str, text: Scalar, pattern: Scalar, escape: Option<Scalar>) -> Scalar {
-    let may_escape = !matches!(&pattern.node, Node::Text(pattern) if !pattern.contains('\\'));
-    let escape = escape.or_else(|| may_escape.then(|| Node::DefaultEscape.into()));
     Scalar::new(Node::Like(word), [text, pattern].into_iter().chain(escape).collect())
 }
 

@@ -44,8 +44,6 @@ pub(super) enum Node {
     },
     /// `ARRAY[…]`.
     Array,
-    /// The escape character of a `LIKE` that names none.
-    DefaultEscape,
     Or,
     And,
     Not,
@@ -212,10 +210,9 @@ impl Scalar {
             Node::Text(text) if text.contains('\'') && !text.contains('"') => format!("\"{text}\""),
             Node::Text(text) => quote_text(text),
             Node::Timestamp(text) | Node::Instant(text) => format!("timestamp {}", quote_text(text)),
-            Node::Date(text) => format!("date {}", quote_text(text)),
+            Node::Date(text) => format!("cast({} as date)", quote_text(text)),
             Node::Span { value, .. } => format!("interval '{value}'"),
             Node::Array => format!("json_build_array({})", parts.join(", ")),
-            Node::DefaultEscape => "default".to_owned(),
             Node::Window("date_bin") => format!("date_bin({})", parts.join(", ")),
             Node::Interval(interval) => format!("interval '{interval}'"),
             Node::Or => parts.join(" or "),

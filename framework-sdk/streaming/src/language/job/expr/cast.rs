@@ -1,4 +1,4 @@
-//! Casts: the names of their target types, and the conversions, which round and truncate as PostgreSQL's do.
+//! Casts: the names of their target types, and the conversions, which round as PostgreSQL's do.
 
 use std::fmt;
 
@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::datum::Datum;
 use super::exact::{Exact, Rounding};
+use super::warnings::Difference;
 use super::{EvalError, json};
 use crate::language::job::Rules;
 use crate::language::time::{self, Zone};
@@ -20,7 +21,6 @@ const MAX_PRECISION: u32 = 100;
 pub enum CastSize {
     /// Digits in all, and after the point.
     Digits(u32, i32),
-    Chars(u32),
     /// Digits after the point of the seconds.
     Fraction(u32),
 }
@@ -30,13 +30,15 @@ pub enum CastSize {
 pub(crate) struct CastTarget {
     pub(crate) kind: Type,
     pub(crate) size: Option<CastSize>,
+    /// The `n` of `varchar(n)`, which has no effect.
+    length: Option<u32>,
     /// What the releases made of this name, if they accepted it in SQL or in a job file.
     released: Option<Type>,
 }
 
 impl From<Type> for CastTarget {
     fn from(kind: Type) -> Self {
-        Self { kind, size: None, released: is_released(kind).then_some(kind) }
+        Self { kind, size: None, length: None, released: is_released(kind).then_some(kind) }
     }
 }
 
@@ -59,7 +61,7 @@ impl CastTarget {
     }
 
     fn from_parts(name: &str, size: &[i32]) -> Option<Self> {
-        let sized = |kind, size, released| Some(Self { kind, size: Some(size), released });
+        let sized = |kind, size, released| Some(Self { kind, size: Some(size), length: None, released });
         match (name, size) {
             ("decimal" | "numeric", [precision]) => Self::from_parts(name, &[*precision, 0]),
             ("decimal" | "numeric", [precision @ 1..=100, scale @ -100..=100]) => {
@@ -67,7 +69,7 @@ impl CastTarget {
                 sized(Type::Decimal, CastSize::Digits(precision.unsigned_abs(), *scale), released)
             }
             ("varchar", [length @ 0..=i32::MAX]) => {
-                sized(Type::Text, CastSize::Chars(length.unsigned_abs()), Some(Type::Text))
+                Some(Self { length: Some(length.unsigned_abs()), ..Type::Text.into() })
             }
             ("timestamp" | "timestamptz", [digits @ 0..=9]) => {
                 let kind = if *digits > 3 { Type::TimeMicros } else { Type::Time };
@@ -96,14 +98,20 @@ impl CastTarget {
         self.released.filter(|to| rules == Rules::V2 && is_released(from.unwrap_or(*to)))
     }
 
-    /// Returns whether it asks for more places than a `decimal` column has.
-    pub(crate) fn is_long_decimal(self) -> bool {
-        matches!(self.size, Some(CastSize::Digits(_, scale)) if scale > DECIMAL_DIGITS)
+    /// Returns whether SQL can cast a column to it with a `project`. New casts to more places than a `decimal` column
+    /// has need a `map`, which carries them on.
+    pub(crate) fn fits_projection(self) -> bool {
+        self.released.is_some()
+            || !matches!(self.size, Some(CastSize::Digits(_, scale)) if scale > DECIMAL_DIGITS)
     }
 
-    /// Returns whether SQL can cast a column to it with a `project`, in which a decimal stays a decimal.
-    pub(crate) fn fits_projection(self) -> bool {
-        !self.is_long_decimal() || self.released.is_some()
+    /// Returns how a database's cast from that type differs, if it does.
+    pub(super) fn find_difference(self, from: Option<Type>) -> Option<Difference> {
+        match (from, self.kind, self.size) {
+            _ if self.length.is_some() => Some(Difference::Length),
+            (Some(Type::Text), Type::Time, None) => Some(Difference::CastMicros),
+            _ => None,
+        }
     }
 
     /// Rejects a cast that would fail for every value.
@@ -127,6 +135,9 @@ impl CastTarget {
 
 impl fmt::Display for CastTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(length) = self.length {
+            return write!(f, "varchar({length})");
+        }
         match self.size {
             Some(size) => write!(f, "{size}"),
             None if self.kind == Type::Json && self.released.is_none() => f.write_str("jsonb"),
@@ -140,7 +151,6 @@ impl fmt::Display for CastSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Digits(precision, scale) => write!(f, "decimal({precision},{scale})"),
-            Self::Chars(length) => write!(f, "varchar({length})"),
             Self::Fraction(digits) => write!(f, "timestamp({digits})"),
         }
     }
@@ -168,7 +178,7 @@ impl Conversion {
 
         let Some(number) = self.convert(datum).ok_or(failure)?.to_exact() else { return Ok(Datum::NULL) };
         let rounded = number.round(scale.into(), Rounding::HalfAwayFromZero)?;
-        let limit = Exact::whole(10).raise(precision.cast_signed() - scale)?;
+        let limit = Exact::power_of_ten(precision.cast_signed() - scale)?;
         if rounded.abs()?.compare(&limit).is_ge() {
             return Err(EvalError::Precision { precision, scale });
         }
@@ -188,7 +198,7 @@ impl Conversion {
     fn convert(self, datum: &Datum<'_>) -> Option<Datum<'static>> {
         let value = match (datum.as_value(), self.to) {
             (Some(Value::Null), _) => Value::Null,
-            (_, Type::Text) => Value::Text(self.truncate(&datum.to_text()).to_owned()),
+            (_, Type::Text) => Value::Text(datum.to_text().into_owned()),
             (Some(Value::Json(json)), to) if to != Type::Json => {
                 let scalar = match json.as_bytes().first()? {
                     b'-' | b'0'..=b'9' if to.is_number() => Datum::Exact(Exact::parse(json)?, Type::Decimal),
@@ -222,13 +232,11 @@ impl Conversion {
         Some(value.into())
     }
 
-    fn truncate(self, text: &str) -> &str {
-        let Some(CastSize::Chars(length)) = self.size else { return text };
-        text.char_indices().nth(length as usize).map_or(text, |(end, _)| &text[..end])
-    }
-
     fn to_time(self, mut micros: i128) -> Option<Value> {
-        if let Some(CastSize::Fraction(digits)) = self.size {
+        // As in the releases, the milliseconds of a text are rounded down.
+        if let Some(CastSize::Fraction(digits)) = self.size
+            && (self.from, digits) != (Type::Text, 3)
+        {
             let unit = 10_i128.pow(6 - digits);
             micros = value::divide_rounded(micros, unit)? * unit;
         }

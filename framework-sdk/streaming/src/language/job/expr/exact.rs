@@ -18,6 +18,8 @@ const QUOTIENT_TEXT_DIGITS: i64 = 20;
 const FLOAT_DIGITS: usize = 15;
 const MAX_TEXT_BYTES: usize = 4096;
 const MILLION: i128 = 1_000_000;
+/// From here on, those digits would not reach the sixth place.
+const LARGE_FLOAT: f64 = 1e9;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Exact {
@@ -94,10 +96,14 @@ impl Ratio {
             let units = divide(self.numerator, self.denominator.checked_mul(unit)?)?;
             return Some(Self { numerator: units.checked_mul(unit)?, denominator: 1 });
         }
-        Some(Self {
-            numerator: divide(self.numerator.checked_mul(unit)?, self.denominator)?,
-            denominator: unit,
-        })
+
+        let numerator = match self.numerator.checked_mul(unit) {
+            Some(scaled) => divide(scaled, self.denominator)?,
+            // A product of several decimals has such a denominator.
+            None if self.denominator % unit == 0 => divide(self.numerator, self.denominator / unit)?,
+            None => return None,
+        };
+        Some(Self { numerator, denominator: unit })
     }
 }
 
@@ -116,8 +122,26 @@ impl Exact {
         match value {
             Value::Int(number) => Some(Self::whole((*number).into())),
             Value::Decimal(millionths) => Some(Self::from_millionths(*millionths)),
-            Value::Float(float) => Self::parse(&format!("{:.*e}", FLOAT_DIGITS - 1, float.get())),
+            Value::Float(float) if float.get().abs() >= LARGE_FLOAT => Self::parse(&value.to_text()),
+            Value::Float(float) => Self::from_small_float(float.get()),
             _ => None,
+        }
+    }
+
+    fn from_small_float(float: f64) -> Option<Self> {
+        let text = format!("{float:.*e}", FLOAT_DIGITS - 1);
+        let (mantissa, exponent) = text.split_once('e')?;
+        let places = (FLOAT_DIGITS - 1).checked_add_signed(-exponent.parse::<isize>().ok()?)?;
+        let Some(denominator) = 10_i128.checked_pow(places.try_into().ok()?) else {
+            return Self::parse(&text);
+        };
+        Some(Self::Ratio(Ratio { numerator: mantissa.replacen('.', "", 1).parse().ok()?, denominator }))
+    }
+
+    pub(super) fn power_of_ten(exponent: i32) -> Result<Self, Uncomputable> {
+        match u32::try_from(exponent).ok().and_then(|exponent| 10_i128.checked_pow(exponent)) {
+            Some(power) => Ok(Self::whole(power)),
+            None => Self::whole(10).raise(exponent),
         }
     }
 
@@ -280,9 +304,24 @@ impl Exact {
         }
     }
 
+    /// Returns the number in millionths, if that needs neither rounding nor wide arithmetic.
+    pub(super) fn to_whole_millionths(&self) -> Option<i128> {
+        let Self::Ratio(ratio) = self else { return None };
+        if ratio.denominator == MILLION {
+            return Some(ratio.numerator);
+        }
+
+        let scaled = ratio.numerator.checked_mul(MILLION)?;
+        let millionths = scaled / ratio.denominator;
+        (millionths * ratio.denominator == scaled).then_some(millionths)
+    }
+
     /// Returns the nearest integer.
     pub(super) fn to_i64(&self) -> Option<i64> {
-        self.to_units(0)?.try_into().ok()
+        match self {
+            Self::Ratio(Ratio { numerator, denominator: 1 }) => (*numerator).try_into().ok(),
+            _ => self.to_units(0)?.try_into().ok(),
+        }
     }
 
     /// Returns the number in units of its last place, rounded half away from zero.
@@ -305,9 +344,13 @@ impl Exact {
         let is_exact = |number: i128| number.unsigned_abs() < 1 << f64::MANTISSA_DIGITS;
         if let Self::Ratio(ratio) = self {
             let is_small = |ratio: &Ratio| is_exact(ratio.numerator) && is_exact(ratio.denominator);
-            if let Some(small) =
-                Some(*ratio).filter(is_small).or_else(|| Some(ratio.reduce()).filter(is_small))
-            {
+            let in_millionths =
+                || self.to_whole_millionths().map(|numerator| Ratio { numerator, denominator: MILLION });
+            let small = Some(*ratio)
+                .filter(is_small)
+                .or_else(|| in_millionths().filter(is_small))
+                .or_else(|| Some(ratio.reduce()).filter(is_small));
+            if let Some(small) = small {
                 return small.numerator as f64 / small.denominator as f64;
             }
         }
@@ -316,8 +359,8 @@ impl Exact {
 
     /// Returns the digits without an exponent, and without zeros at the end of a fraction.
     pub(super) fn to_text(&self) -> String {
-        if let Self::Ratio(Ratio { numerator, denominator: MILLION }) = self {
-            return Value::Decimal(*numerator).to_text().into_owned();
+        if let Some(millionths) = self.to_whole_millionths() {
+            return Value::Decimal(millionths).to_text().into_owned();
         }
 
         let mut wide = self.to_wide().normalized();

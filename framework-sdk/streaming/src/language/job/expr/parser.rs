@@ -7,7 +7,7 @@
 //! test    := ("==" | "=" | "!=" | "<>" | "<" | "<=" | ">" | ">=") (concat | ("any" | "all") "(" or ")")
 //!          | "is" ["not"] ("null" | "true" | "false" | "unknown" | "distinct" "from" concat)
 //!          | ["not"] ("in" "(" list ")" | "between" concat "and" concat)
-//!          | ["not"] ("like" | "ilike" | "similar" "to") concat ["escape" (text | "default")]
+//!          | ["not"] ("like" | "ilike" | "similar" "to") concat ["escape" text]
 //! concat  := sum (("||" | "->" | "~" | "&" | …) sum)*
 //! sum     := product (("+" | "-") product)*
 //! product := power (("*" | "/" | "%") power)*
@@ -24,11 +24,14 @@
 mod operand;
 mod operators;
 
+use std::collections::BTreeSet;
+
 use self::operators::OTHER_OPERATORS;
 use super::functions::{fit_argument, resolve, resolve_like, resolve_similar};
 use super::lexer::{Token, lex, quote_name};
 use super::term::{Arithmetic, Term};
 use super::typed::{TypedTerm, equate, order};
+use super::warnings::Difference;
 use super::{Expr, Operator};
 use crate::language::job::Rules;
 use crate::language::value::{Column, Type, Value};
@@ -109,10 +112,16 @@ fn expand_ratio(leaf: &mut Term, ratios: &[Ratio]) {
 /// Returns the likely mistakes in a valid expression.
 pub(super) fn find_warnings(text: &str, columns: &[Column]) -> Vec<String> {
     let warnings = parse(text, columns, Rules::default(), |parser| {
-        parser.or(0)?;
+        let parsed = parser.or(0)?;
+        let asks_for_more_places = parsed.term.asks_for_more_places();
+        if asks_for_more_places && parsed.into_column(parser.rules).1 == Type::Decimal {
+            parser.differences.insert(Difference::Places);
+        }
+
         let constant = "a comparison has no column, so its result is the same for every record";
         let constant = parser.has_constant_test.then(|| constant.to_owned());
-        Ok(constant.into_iter().chain(parser.find_misquoted_column(parser.tokens)).collect())
+        let mistakes = constant.into_iter().chain(parser.find_misquoted_column(parser.tokens));
+        Ok(mistakes.chain(parser.differences.iter().map(|difference| difference.describe())).collect())
     });
     warnings.unwrap_or_default()
 }
@@ -158,6 +167,7 @@ fn parse_under<T>(
         last_column: None,
         has_constant_test: false,
         misquoted_test: None,
+        differences: BTreeSet::new(),
     };
 
     let parsed = rule(&mut parser).map_err(|error| match parser.find_misquoted_column(&tokens) {
@@ -182,6 +192,7 @@ struct Parser<'a> {
     has_constant_test: bool,
     /// The hint for a constant test with a literal that was meant as a column.
     misquoted_test: Option<String>,
+    differences: BTreeSet<Difference>,
 }
 
 impl<'a> Parser<'a> {
@@ -367,6 +378,9 @@ impl<'a> Parser<'a> {
         let test = if is_similar {
             resolve_similar(left, &pattern, self.escape(Some('\\'))?)?
         } else {
+            if !self.is_ahead(0, &["escape"]) && has_backslash(pattern.term.clone()) {
+                self.differences.insert(Difference::Backslash);
+            }
             resolve_like(left, pattern, self.escape(None)?, ignores_case)?
         };
         self.require_predicate(test)
@@ -376,10 +390,6 @@ impl<'a> Parser<'a> {
     fn escape(&mut self, absent: Option<char>) -> ParseResult<Option<char>> {
         if !self.take("escape") {
             return Ok(absent);
-        }
-        // SQL's default, which the releases lack.
-        if self.take("default") {
-            return Ok((self.rules > Rules::V2).then_some('\\'));
         }
 
         match self.expect_text("a character in quotes")? {
@@ -480,6 +490,14 @@ fn check_depth(depth: usize) -> ParseResult<()> {
         return Err(ParseError(format!("expression is nested deeper than {MAX_DEPTH} levels")));
     }
     Ok(())
+}
+
+fn has_backslash(mut pattern: Term) -> bool {
+    let mut found = false;
+    pattern.visit_leaves(&mut |leaf| {
+        found |= matches!(leaf, Term::Literal(Value::Text(text)) if text.contains('\\'))
+    });
+    found
 }
 
 fn negate_if(negated: bool, expr: Expr) -> Expr {

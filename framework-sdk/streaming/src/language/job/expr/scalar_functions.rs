@@ -65,7 +65,7 @@ pub enum ScalarFunction {
     #[serde(rename = "cast")]
     Convert(Conversion),
     TryConvert(Conversion),
-    /// `extract` with the fraction of the seconds. The type is that of its argument.
+    /// `extract`, with the type of its argument. It keeps the fraction of the seconds of a `time_us` or an interval.
     #[serde(rename = "date_part")]
     Extract(TimePart, Zone, #[serde(skip)] Type),
     /// Serializes as its name, as the variants without fields do.
@@ -105,7 +105,10 @@ impl ScalarFunction {
         match self {
             Self::Convert(conversion) => conversion.apply(&first),
             Self::TryConvert(conversion) => Ok(conversion.apply(&first).unwrap_or(Datum::NULL)),
-            Self::Extract(part, zone, _) => {
+            Self::TryCast(to) if first.as_value().is_none() => {
+                Ok(try_cast_exact(first, *to).unwrap_or(Value::Null).into())
+            }
+            Self::Extract(part, zone, Type::TimeMicros | Type::Interval) => {
                 first.as_value().and_then(|value| part.extract_exactly(value, zone)).ok_or(OUT_OF_RANGE)
             }
             Self::ToTimestamp(parser) | Self::ToTimestampMicros(parser) => {
@@ -192,16 +195,22 @@ impl ScalarFunction {
                 let time = jiff::ZonedDateTime::new(time, zone.time_zone().clone());
                 return strtime::format(pattern.as_str(), &time).ok().map(Value::Text);
             }
-            (Self::DateTrunc(_, zone) | Self::DatePart(_, zone) | Self::DateFormat(_, zone), _) => {
-                to_instant(time, zone)?.div_euclid(1000).try_into().ok()?
-            }
+            (
+                Self::DateTrunc(_, zone)
+                | Self::DatePart(_, zone)
+                | Self::Extract(_, zone, _)
+                | Self::DateFormat(_, zone),
+                _,
+            ) => to_instant(time, zone)?.div_euclid(1000).try_into().ok()?,
             _ => return None,
         };
 
         match self {
             Self::AddMillis(added) => ms.checked_add(*added).map(Value::Time),
             Self::DateTrunc(unit, zone) => unit.truncate(ms, zone).map(Value::Time),
-            Self::DatePart(part, zone) => part.extract(ms, zone).map(Value::Int),
+            Self::DatePart(part, zone) | Self::Extract(part, zone, _) => {
+                part.extract(ms, zone).map(Value::Int)
+            }
             Self::DateFormat(pattern, zone) => {
                 time::format_with_pattern(ms, pattern, zone).ok().map(Value::Text)
             }
@@ -239,6 +248,14 @@ impl ScalarFunction {
             _ => (result.checked_abs()? < DECIMAL_LIMIT).then_some(Value::Decimal(result)),
         }
     }
+}
+
+/// Applies `try_cast` to a number that may be too large for a `decimal` column.
+fn try_cast_exact(number: Datum<'_>, to: Type) -> Option<Value> {
+    if to == Type::Int {
+        return number.to_exact()?.to_whole().map(Value::Int);
+    }
+    number.store(DECIMAL_LIMIT).ok()?.cast(to)
 }
 
 fn as_int(argument: Option<&Value>) -> Option<i64> {

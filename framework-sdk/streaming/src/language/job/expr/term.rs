@@ -113,11 +113,8 @@ impl Term {
     pub(crate) fn carry(&self, row: &[Value]) -> Result<Value, EvalError> {
         Ok(match self.compute(row)? {
             Datum::Value(value) => value.into_owned(),
-            Datum::Exact(number, _) => match number.to_millionths() {
-                Some(millionths)
-                    if (1 - DECIMAL_LIMIT..DECIMAL_LIMIT).contains(&millionths)
-                        && number.compare(&Exact::from_millionths(millionths)).is_eq() =>
-                {
+            Datum::Exact(number, _) => match number.to_whole_millionths() {
+                Some(millionths) if (1 - DECIMAL_LIMIT..DECIMAL_LIMIT).contains(&millionths) => {
                     Value::Decimal(millionths)
                 }
                 _ => Value::Text(number.encode()),

@@ -68,7 +68,7 @@ impl TypedTerm {
     }
 
     /// Parses a date literal. One with a time of day is a time.
-    pub(super) fn date(text: &str, rules: Rules) -> Result<Self, ParseError> {
+    fn date(text: &str, rules: Rules) -> Result<Self, ParseError> {
         match Type::Date.parse(text) {
             Some(date) if !text.contains(':') => Ok(Self::literal(date, Type::Date)),
             _ => Self::time(text, rules),
@@ -112,7 +112,7 @@ impl TypedTerm {
     /// Returns the term for a column, and the column's type.
     pub(super) fn into_column(self, rules: Rules) -> (Term, Type) {
         let kind = match self.kind {
-            Some(Type::Decimal) if self.term.has_long_digits() => Type::Float,
+            Some(Type::Decimal) if self.term.has_long_literal() => Type::Float,
             Some(Type::Decimal) => self.term.find_epoch_type().unwrap_or(Type::Decimal),
             kind => kind.unwrap_or(Type::Text),
         };
@@ -168,12 +168,21 @@ impl TypedTerm {
         }
 
         let to = target.kind;
+        if to == Type::Date
+            && let Some(text) = self.as_text_literal().filter(|text| !text.contains(':'))
+        {
+            // This is SQL's date literal, which the releases read as a time.
+            if rules == Rules::V2 {
+                return Self::time(text, rules);
+            }
+            self = Self::date(text, rules)?;
+        }
         if matches!(to, Type::Interval | Type::Json) {
             self.coerce(to, rules)?;
         }
         match self.kind {
             // A cast to `decimal` decides the type of the column, even if its operand is one.
-            Some(from) if from != to || target.size.is_some() || self.term.has_long_digits() => {
+            Some(from) if from != to || target.size.is_some() || self.term.has_long_literal() => {
                 target.check_source(from).map_err(ParseError)?;
                 Ok(Self { term: self.term.convert(Conversion::new(from, to, target.size)), kind: Some(to) })
             }
@@ -181,8 +190,9 @@ impl TypedTerm {
         }
     }
 
-    /// Applies `try_cast`.
+    /// Applies `try_cast`. As in the releases, it gives null for a number that an `int` or a `decimal` cannot hold.
     pub(super) fn try_cast(self, target: CastTarget, rules: Rules) -> Self {
+        let rules = if matches!(target.kind, Type::Int | Type::Decimal) { Rules::V2 } else { rules };
         let (function, to) = match target.to_released(self.kind, rules) {
             Some(to) => (ScalarFunction::TryCast(to), to),
             None => {

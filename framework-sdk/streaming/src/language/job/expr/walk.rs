@@ -87,29 +87,38 @@ impl Term {
         });
     }
 
-    /// Returns whether a `decimal` that this term computes has a long literal or a long cast among its operands. Its
-    /// column is then a float, in which small numbers keep their digits.
-    pub(super) fn has_long_digits(&self) -> bool {
+    /// Returns whether a `decimal` that this term computes has a long literal among its operands. Its column is then
+    /// a float, as in the releases.
+    pub(super) fn has_long_literal(&self) -> bool {
         match self {
             Self::Number(_) => true,
             Self::Exact { left, right, kind: Type::Decimal, .. } => {
-                left.has_long_digits() || right.has_long_digits()
+                left.has_long_literal() || right.has_long_literal()
             }
             Self::Case { branches, otherwise, .. } => {
-                otherwise.has_long_digits() || branches.iter().any(|(_, then)| then.has_long_digits())
+                otherwise.has_long_literal() || branches.iter().any(|(_, then)| then.has_long_literal())
             }
             Self::Call { function, arguments } => match &**function {
-                ScalarFunction::Convert(cast) | ScalarFunction::TryConvert(cast) => {
-                    matches!(cast.size, Some(CastSize::Digits(_, scale)) if scale > DECIMAL_DIGITS)
+                ScalarFunction::Convert(_) | ScalarFunction::TryConvert(_) | ScalarFunction::TryCast(_) => {
+                    false
                 }
-                ScalarFunction::Builtin(builtin) if builtin.is_rounding() => match arguments.as_slice() {
-                    [_, Self::Literal(Value::Int(places))] if *places > DECIMAL_DIGITS.into() => {
-                        !matches!(arguments[0], Self::Column(_) | Self::Literal(_))
-                    }
-                    _ => arguments[0].has_long_digits(),
-                },
-                _ => arguments.iter().any(Self::has_long_digits),
+                ScalarFunction::NullIf => arguments[0].has_long_literal(),
+                _ => arguments.iter().any(Self::has_long_literal),
             },
+            _ => false,
+        }
+    }
+
+    /// Returns whether its last step rounds or casts to more places than a `decimal` column has.
+    pub(super) fn asks_for_more_places(&self) -> bool {
+        let Self::Call { function, arguments } = self else { return false };
+        match (&**function, arguments.as_slice()) {
+            (ScalarFunction::Convert(cast) | ScalarFunction::TryConvert(cast), _) => {
+                matches!(cast.size, Some(CastSize::Digits(_, scale)) if scale > DECIMAL_DIGITS)
+            }
+            (ScalarFunction::Builtin(builtin), [_, Self::Literal(Value::Int(places))]) => {
+                builtin.is_rounding() && *places > DECIMAL_DIGITS.into()
+            }
             _ => false,
         }
     }
@@ -148,7 +157,12 @@ impl Term {
                     _ if cast.from == Type::Decimal => most(&mut arguments.iter()),
                     _ => None,
                 },
-                (ScalarFunction::Extract(..), _) => Some(stored),
+                (
+                    ScalarFunction::Extract(_, _, Type::Time | Type::Date)
+                    | ScalarFunction::TryCast(Type::Int),
+                    _,
+                ) => Some(0),
+                (ScalarFunction::Extract(..) | ScalarFunction::TryCast(_), _) => Some(stored),
                 (ScalarFunction::Builtin(builtin), [_]) if builtin.is_rounding() => Some(0),
                 (ScalarFunction::Builtin(builtin), [_, Self::Literal(Value::Int(places))])
                     if builtin.is_rounding() =>
@@ -169,8 +183,8 @@ impl Term {
         }
     }
 
-    /// Returns the type of the column for `extract(epoch from t) * 1000` and its kin, which are too large for a
-    /// decimal.
+    /// Returns the type of the column for `extract(epoch from t) * 1000` of a `time_us`, and its kin, which are too
+    /// large for a decimal.
     pub(super) fn find_epoch_type(&self) -> Option<Type> {
         match self {
             Self::Exact { function: Arithmetic::Multiply, left, right, .. } => {
@@ -179,11 +193,10 @@ impl Term {
                     | (Self::Literal(Value::Int(factor)), Self::Call { function, .. }) => (function, factor),
                     _ => return None,
                 };
-                let ScalarFunction::Extract(TimePart::Epoch, _, from) = **function else { return None };
-
-                let per_second = if from == Type::TimeMicros { 1_000_000 } else { 1000 };
-                let kind = if factor % per_second == 0 { Type::Int } else { Type::Float };
-                (from != Type::Interval && *factor >= 1000).then_some(kind)
+                let is_epoch =
+                    matches!(**function, ScalarFunction::Extract(TimePart::Epoch, _, Type::TimeMicros));
+                let kind = if factor % 1_000_000 == 0 { Type::Int } else { Type::Float };
+                (is_epoch && *factor >= 1000).then_some(kind)
             }
             Self::Call { function, arguments } => match (&**function, arguments.as_slice()) {
                 (ScalarFunction::Builtin(builtin), [number]) if builtin.is_rounding() => {

@@ -78,7 +78,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         names: &["TRY_CAST"],
         signatures: &["TRY_CAST(a AS type)"],
-        description: "Like `CAST`, but null if the value does not convert.",
+        description: "Like `CAST`, but null if the value does not convert, or has a fraction that an `int` would lose.",
         example: ("TRY_CAST('n/a' AS BIGINT)", "null"),
         implementation: Syntax,
     },

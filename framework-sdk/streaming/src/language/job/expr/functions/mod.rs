@@ -38,6 +38,7 @@ pub(super) use self::documents::normalize_json;
 pub(super) use self::patterns::{resolve_like, resolve_similar};
 use self::resolve::Call;
 pub(super) use self::resolve::{fit_argument, resolve};
+pub(super) use self::times::find_time_difference;
 use super::cast::build_time;
 use super::datum::Datum;
 use super::exact::Exact;

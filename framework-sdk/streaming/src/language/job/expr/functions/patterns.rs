@@ -27,8 +27,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         names: &["LIKE", "ILIKE"],
         signatures: &["a [NOT] LIKE pattern [ESCAPE 'c']", "a [NOT] ILIKE pattern [ESCAPE 'c']"],
-        description: "`%` stands for any text and `_` for one character. `ILIKE` ignores case. In SQL, the \
-                      default escape is a backslash.",
+        description: "`%` stands for any text and `_` for one character. `ILIKE` ignores case. There is no \
+                      default escape.",
         example: ("'Köln' LIKE 'K_l%'", "true"),
         implementation: Syntax,
     },

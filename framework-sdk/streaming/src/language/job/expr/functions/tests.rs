@@ -72,14 +72,14 @@ fn run(job: Result<Job, String>) -> String {
     }
 }
 
+fn to_statement(text: &str) -> String {
+    if text.starts_with("SELECT") { text.to_owned() } else { format!("SELECT {text} AS result FROM source") }
+}
+
 /// Checks the rows of statements. A result that starts with `!` is a part of the error.
 fn assert_rows(rules: Rules, cases: &[(&str, &str)]) {
     let differences = cases.iter().filter_map(|(sql, expected)| {
-        let sql = if sql.starts_with("SELECT") {
-            (*sql).to_owned()
-        } else {
-            format!("SELECT {sql} AS x FROM source")
-        };
+        let sql = to_statement(sql);
         let found = run(parse_sql(&sql, &RECORD).map(|job| job.with_rules(rules)));
         let is_right = match expected.strip_prefix('!') {
             Some(part) => found.starts_with("error: ") && found.contains(part),
@@ -97,7 +97,7 @@ fn every_example_has_its_result() {
 }
 
 /// Expressions that the releases accept, with their results then and now.
-const CORRECTED: [(&str, &str, &str); 17] = [
+const CORRECTED: [(&str, &str, &str); 11] = [
     ("CAST(round(bytes * (1.0 / 1024 / 1024 / 1024)) AS BIGINT)", "0", "3"),
     ("round(rate / 365 * balance, 2)", "240", "239.73"),
     ("bytes * bytes * 4 / bytes", "!out of range", "12884901888"),
@@ -112,14 +112,78 @@ const CORRECTED: [(&str, &str, &str); 17] = [
     ("SELECT daily FROM (SELECT rate / 365 AS daily FROM source) t WHERE daily < 0.000096", "", "0.000096"),
     ("CAST(rate * 100 AS BIGINT)", "!cannot be cast", "4"),
     ("CAST(rate AS INTEGER)", "!cannot be converted", "0"),
-    ("CAST(s AS VARCHAR(2))", "a_b", "a_"),
-    ("extract(second FROM t)", "0", "0.5"),
-    ("extract(epoch FROM t) * 1000", "1709334000000", "1709334000500"),
-    ("extract(hour FROM t) / 2", "11", "11.5"),
-    ("to_timestamp(1709287200.000001)", "2024-03-01T10:00:00Z", "2024-03-01T10:00:00.000001Z"),
     ("DATE '2024-03-01'", "2024-03-01T00:00:00Z", "2024-03-01"),
-    (r"s LIKE 'a\_b'", "false", "true"),
 ];
+
+/// Expressions whose results stay those of the releases, each with a part of its warning.
+const KEPT: [(&str, &str, &str); 19] = [
+    ("extract(hour FROM t) / 2", "11", "quotient is truncated"),
+    ("hour(t) / 2", "11", ""),
+    ("extract(second FROM t)", "0", "whole seconds"),
+    ("date_part('epoch', t) * 1000", "1709334000000", "whole seconds"),
+    (r"'C:\logs\a' LIKE 'C:\logs\%'", "true", "stands for itself"),
+    (r"s LIKE 'a\_b'", "false", "stands for itself"),
+    ("CAST(s AS VARCHAR(2))", "a_b", "does not cut"),
+    ("CAST(upper(s) AS VARCHAR(2))", "A_B", "does not cut"),
+    ("to_timestamp(1709287200.000001)", "2024-03-01T10:00:00Z", "`to_time_us`"),
+    ("to_timestamp(1.5)::bigint", "1500", "`to_time_us`"),
+    ("t::text::timestamp::bigint", "1709334000500", "only milliseconds"),
+    (
+        "SELECT x::timestamp AS x FROM (SELECT t::text AS x FROM source) t",
+        "2024-03-01T23:00:00.500Z",
+        "only milliseconds",
+    ),
+    ("('2024-03-01T10:00:00' || '.9999Z')::timestamp(3)", "2024-03-01T10:00:00.999Z", ""),
+    ("round(rate / 365, 10)", "0.000096", "six places"),
+    ("CAST(rate / 365 AS DECIMAL(38,10))", "0.000096", "six places"),
+    ("nullif(balance, 0.00000001)", "2500000", ""),
+    ("CAST(balance * 0 + 12345678901.234567e0 AS DECIMAL)", "12345678901.234568", ""),
+    ("TRY_CAST(rate * 100 AS BIGINT)", "null", ""),
+    ("TRY_CAST(bytes * 1000 AS DECIMAL)", "null", ""),
+];
+
+fn list_differences(sql: &str) -> Vec<String> {
+    let mut warnings = parse_sql(&to_statement(sql), &RECORD).unwrap().expression_warnings();
+    warnings.retain(|warning| warning.contains("PostgreSQL"));
+    warnings
+}
+
+#[test]
+fn documented_results_of_the_releases_stay_and_get_a_warning() {
+    for rules in [Rules::V2, Rules::V3] {
+        assert_rows(rules, &KEPT.map(|(sql, result, _)| (sql, result)));
+    }
+    for (sql, _, part) in KEPT {
+        let warnings = list_differences(sql);
+        assert_eq!(warnings.len(), usize::from(!part.is_empty()), "{sql}: {warnings:?}");
+        assert!(warnings.iter().all(|warning| warning.contains(part)), "{sql}: {warnings:?}");
+    }
+    assert_eq!(list_differences("SELECT round(avg(rate), 8) FROM source").len(), 1);
+}
+
+#[test]
+fn the_advice_of_a_warning_gives_its_result_without_one() {
+    let advised = [
+        ("extract(hour FROM t) / 2.0", "11.5"),
+        ("div(extract(hour FROM t), 2)", "11"),
+        ("extract(second FROM t::timestamp(6))", "0.5"),
+        (r"s LIKE 'a\_b' ESCAPE '\'", "true"),
+        (r"s LIKE 'a\_b' ESCAPE ''", "false"),
+        ("('2024-03-01T10:00:00' || '.9999Z')::timestamp(6)", "2024-03-01T10:00:00.999900Z"),
+        ("to_time(1709287200.000001)", "2024-03-01T10:00:00Z"),
+        ("round(rate / 365, 10)::double precision", "9.58904e-5"),
+    ];
+    assert_rows(Rules::V3, &advised);
+    for (sql, _) in advised {
+        assert_eq!(list_differences(sql), [""; 0], "{sql}");
+    }
+}
+
+#[test]
+fn nested_tests_of_arrays_are_bounded() {
+    let nested = (0..16).fold("true".to_owned(), |inner, _| format!("({inner} < ANY(ARRAY[true, false]))"));
+    assert_rows(Rules::V3, &[(nested.as_str(), "!this test is too large")]);
+}
 
 #[test]
 fn corrections_apply_only_under_the_current_rules() {
@@ -171,7 +235,9 @@ fn only_a_stored_number_is_rounded_or_out_of_range() {
             ("CAST(bytes * 1000.0 AS BIGINT)", "3221225472000"),
             ("bytes * bytes * 4", "!out of range"),
             ("rate * 0.00000001", "3.5e-10"),
-            ("round(rate / 365, 10)", "9.58904e-5"),
+            ("TRY_CAST(bytes * 1000.0 AS BIGINT)", "3221225472000"),
+            ("balance * balance * rate * rate * 1.0 / 1000", "7656250"),
+            ("CAST(0.1e0 + 0.2e0 AS DECIMAL) = 0.3", "true"),
             (
                 "100000000000000000000000000000000000000000 / 10000000000000000000000000000000000000000",
                 "10.0",
@@ -285,6 +351,8 @@ fn job_files_have_the_operators_too() {
         ("map = \"'b' = any(j -> 'tags') and 3 != all(array[1, 2]) and position('b' in s) = 1 | 2\"", "true"),
         ("map = \"(t at time zone 'Europe/Berlin')::date + 1 - current_date\"", "2"),
         ("map = \"d + interval '1 month' + interval '-1h30m' * 2\"", "2024-07-31T21:00:00Z"),
+        ("map = \"date '2024-03-01'\"", "2024-03-01T00:00:00Z"),
+        ("map = \"d - '2024-06-01'::date\"", "30"),
         ("unnest = \"j -> 'items'\", type = 'json', position = 'n'", r#"{"n":1.50}; {"n":2}"#),
     ] {
         let keys = format!("operators = [{{ {operator}, as = 'x' }}, {{ project = [{{ column = 'x' }}] }}]");

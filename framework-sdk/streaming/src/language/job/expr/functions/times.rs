@@ -2,13 +2,13 @@
 
 use super::Implementation::{Resolved, Strict, Syntax};
 use super::{Arguments, Call, Function, Outcome, Prepared, int, invalid, text};
-use crate::language::job::Rules;
 use crate::language::job::expr::calendar::{self, SECOND_US, TimePart, TimeUnit};
 use crate::language::job::expr::parser::ParseError;
 use crate::language::job::expr::scalar_functions::ScalarFunction;
 use crate::language::job::expr::template::{NumberTemplate, TimeTemplate};
 use crate::language::job::expr::term::Term;
 use crate::language::job::expr::typed::TypedTerm;
+use crate::language::job::expr::warnings::Difference;
 use crate::language::job::expr::{EvalError, OUT_OF_RANGE};
 use crate::language::time::{self, DAY_US, TimeParser, civil_of_days, days_of_civil};
 use crate::language::value::{Interval, Type, Value};
@@ -17,7 +17,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         names: &["DATE", "TIMESTAMP"],
         signatures: &["DATE '2024-03-01'", "TIMESTAMP '2024-03-01 10:00+01'"],
-        description: "Literals. A time without an offset is in UTC.",
+        description: "Literals. A time without an offset is in UTC. In a job file both are \
+                      times, and a date is `'2024-03-01'::date`.",
         example: ("TIMESTAMP '2024-03-01 10:00'", "2024-03-01T10:00:00Z"),
         implementation: Syntax,
     },
@@ -208,6 +209,13 @@ pub(super) const FUNCTIONS: &[Function] = &[
         implementation: Resolved(resolve_to_timestamp),
     },
     Function {
+        names: &["to_time", "to_time_us"],
+        signatures: &["value[, 'format'[, 'zone']] -> time"],
+        description: "The same in a time format, as a `time` or a `time_us`.",
+        example: ("to_time_us(1709287200.000001)", "2024-03-01T10:00:00.000001Z"),
+        implementation: Resolved(resolve_to_timestamp),
+    },
+    Function {
         names: &["date_format", "strftime"],
         signatures: &["time, 'pattern'[, 'zone'] -> text"],
         description: "Written by a `strftime` pattern.",
@@ -285,10 +293,9 @@ fn resolve_extract(call: Call) -> Result<TypedTerm, ParseError> {
         return Err(ParseError(format!("an interval has no field `{name}`")));
     }
 
-    if call.rules == Rules::V2 && from == Type::Time {
-        return call.keep(1).finish(ScalarFunction::DatePart(part, zone));
-    }
-    let kind = if part.has_fraction() { Type::Decimal } else { Type::Int };
+    // The releases give integers for a `time`.
+    let has_fraction = part.has_fraction() && matches!(from, Type::TimeMicros | Type::Interval);
+    let kind = if has_fraction { Type::Decimal } else { Type::Int };
     Call { kind, ..call }.keep(1).finish(ScalarFunction::Extract(part, zone, from))
 }
 
@@ -362,27 +369,53 @@ fn read(args: &Arguments<'_>) -> Result<(i128, Option<i64>), EvalError> {
         .ok_or(EvalError::Invalid("a text does not match its template, or is no valid time"))
 }
 
+/// Returns how a call drops a part of a second that PostgreSQL keeps, if it does.
+pub(in crate::language::job::expr) fn find_time_difference(
+    name: &str,
+    arguments: &[TypedTerm],
+) -> Option<Difference> {
+    let literal = |index: usize| arguments.get(index).and_then(TypedTerm::as_text_literal);
+    match name {
+        "extract" | "date_part" => {
+            let part = find_unit(literal(0)?, &TimePart::NAMES).ok()?;
+            let is_cut = matches!(part, TimePart::Second | TimePart::Epoch)
+                && arguments.get(1)?.kind == Some(Type::Time);
+            is_cut.then_some(Difference::ExtractedSeconds)
+        }
+        "to_timestamp" => {
+            let is_cut = match (arguments.first()?.kind?, literal(1)) {
+                (Type::Time | Type::TimeMicros | Type::Date, _) => false,
+                (Type::Int, format) => matches!(format, Some("unix_us" | "unix_ns")),
+                (_, Some(pattern)) if pattern.contains('%') => pattern.contains(['f', 'N']),
+                (_, format) => format.is_none_or(|format| TimeParser::new(format).is_ok()),
+            };
+            is_cut.then_some(Difference::ParsedMicros)
+        }
+        _ => None,
+    }
+}
+
 fn resolve_to_timestamp(call: Call) -> Result<TypedTerm, ParseError> {
     let is_text = call.type_of(0) == Some(Type::Text);
     let format = call.literal(1).unwrap_or(if is_text { "rfc3339" } else { "unix_s" });
     let zone = call.zone(2)?;
+    let is_general = call.name == "to_timestamp";
     match TimeParser::new(format) {
         Ok(parser) => {
-            let may_have_micros = match call.type_of(0) {
-                Some(Type::Int) => matches!(format, "unix_us" | "unix_ns"),
-                Some(Type::Time | Type::Date) => false,
-                _ => !format.contains('%') || format.contains(['f', 'N']),
-            };
-
             let parser = parser.with_default_zone(Some(zone));
-            if may_have_micros && call.rules > Rules::V2 {
+            if call.name == "to_time_us" || is_general && call.type_of(0) == Some(Type::TimeMicros) {
                 return Call { kind: Type::TimeMicros, ..call }
                     .keep(0)
                     .finish(ScalarFunction::ToTimestampMicros(parser));
             }
             Call { kind: Type::Time, ..call }.keep(0).finish(ScalarFunction::ToTimestamp(parser))
         }
-        Err(_) if is_text && !format.contains('%') && format.to_ascii_uppercase().contains("YY") => {
+        Err(_)
+            if is_general
+                && is_text
+                && !format.contains('%')
+                && format.to_ascii_uppercase().contains("YY") =>
+        {
             let call =
                 Call { name: "to_timestamp_by_template", kind: Type::TimeMicros, ..prepare_reading(call)? };
             call.strict(|args| match read(args)? {

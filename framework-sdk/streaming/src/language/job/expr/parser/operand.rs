@@ -1,10 +1,9 @@
 //! The grammar rules for operands: literals, columns, function calls and `case`.
 
 use super::{ParseError, ParseResult, Parser, check_depth};
-use crate::language::job::Rules;
 use crate::language::job::expr::available_columns;
 use crate::language::job::expr::cast::CastTarget;
-use crate::language::job::expr::functions::resolve;
+use crate::language::job::expr::functions::{find_time_difference, resolve};
 use crate::language::job::expr::lexer::Token;
 use crate::language::job::expr::term::Term;
 use crate::language::job::expr::typed::{TypedTerm, equate, widen};
@@ -50,9 +49,6 @@ impl Parser<'_> {
         let is_column = self.find_column(word).is_some();
         match (word.to_ascii_lowercase().as_str(), self.peek(0)) {
             ("case", _) if !is_column || self.is_ahead(0, &["when", "("]) => self.case(depth),
-            ("date", Some(Token::Text(..))) if self.rules > Rules::V2 => {
-                TypedTerm::date(self.expect_text("a date")?, self.rules)
-            }
             ("timestamp" | "timestamptz" | "date", Some(Token::Text(..))) => {
                 TypedTerm::time(self.expect_text("a time")?, self.rules)
             }
@@ -97,7 +93,7 @@ impl Parser<'_> {
             "cast" | "try_cast" => {
                 let value = self.or(depth)?;
                 self.expect("as")?;
-                let target = self.type_name()?;
+                let target = self.cast_target(&value)?;
                 self.expect(")")?;
                 return if name == "cast" {
                     value.cast(target, self.rules)
@@ -129,10 +125,12 @@ impl Parser<'_> {
         if arguments.is_empty() && name != "pi" {
             self.last_column = Some(self.position - 1);
         }
+        self.differences.extend(find_time_difference(name, &arguments));
         resolve(&name.replacen("jsonb", "json", 1), arguments, self.rules)
     }
 
-    pub(super) fn type_name(&mut self) -> ParseResult<CastTarget> {
+    /// Parses the name of the type to which `value` is cast.
+    pub(super) fn cast_target(&mut self, value: &TypedTerm) -> ParseResult<CastTarget> {
         let mut name = self.next("a type")?.as_str().to_ascii_lowercase();
         if name == "double" {
             self.take("precision");
@@ -142,7 +140,10 @@ impl Parser<'_> {
                 name.push_str(self.next("`)`")?.as_str());
             }
         }
-        CastTarget::parse(&name).map_err(ParseError)
+
+        let target = CastTarget::parse(&name).map_err(ParseError)?;
+        self.differences.extend(target.find_difference(value.kind));
+        Ok(target)
     }
 
     fn case(&mut self, depth: usize) -> ParseResult {

@@ -7,6 +7,7 @@ use crate::language::job::expr::lexer::Token;
 use crate::language::job::expr::scalar_functions::ScalarFunction;
 use crate::language::job::expr::term::{Arithmetic, Term};
 use crate::language::job::expr::typed::TypedTerm;
+use crate::language::job::expr::warnings::Difference;
 use crate::language::job::parse::units::parse_signed_duration_ms;
 use crate::language::value::{Type, Value};
 
@@ -130,7 +131,7 @@ impl Parser<'_> {
         loop {
             value = if self.take("::") {
                 self.count_operation()?;
-                value.cast(self.type_name()?, self.rules)?
+                self.cast_target(&value).and_then(|target| value.cast(target, self.rules))?
             } else if self.take("[") {
                 let key = self.or(depth + 1)?;
                 self.expect("]")?;
@@ -167,16 +168,16 @@ impl Parser<'_> {
         }
 
         self.count_operation()?;
-        let Some((function, mut kind)) =
+        let Some((function, kind)) =
             Arithmetic::from_symbol(symbol).zip(Arithmetic::result_type(left_type, right_type))
         else {
             return Err(ParseError(format!(
                 "`{symbol}` needs numeric operands, not {left_type} and {right_type}"
             )));
         };
-        let is_extracted = self.rules > Rules::V2 && (left.term.is_extracted() || right.term.is_extracted());
+        let is_extracted = left.term.is_extracted() || right.term.is_extracted();
         if kind == Type::Int && function == Arithmetic::Divide && is_extracted {
-            kind = Type::Decimal;
+            self.differences.insert(Difference::ExtractedQuotient);
         }
 
         let left = Box::new(left.term);

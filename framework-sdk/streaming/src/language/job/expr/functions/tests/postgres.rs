@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::super::resolve::{is_name, list_functions};
-use super::{apply, parse_sql};
+use super::{apply, parse_sql, to_statement};
 use crate::language::time::{Zone, parse_precise};
 use crate::language::value::{Type, Value};
 use crate::testing::Postgres;
@@ -210,10 +210,6 @@ const COLUMNS: [(&str, Type, [&str; ROWS]); 18] = [
 fn list_comparisons() -> impl Iterator<Item = (&'static str, &'static str)> {
     let lines = COMPARISONS.lines().filter(|line| !line.is_empty() && !line.starts_with("--"));
     lines.map(|line| line.split_once("  =>  ").unwrap_or((line, line)))
-}
-
-fn to_statement(text: &str) -> String {
-    if text.starts_with("SELECT") { text.to_owned() } else { format!("SELECT {text} AS result FROM source") }
 }
 
 /// In the rows after the first ten, each column is rotated against the others.
