@@ -422,7 +422,7 @@ proptest! {
                 let mut arguments = Vec::new();
                 for (parameter, choice) in parameters.filter(|parameter| !parameter.is_empty()).zip(&choices) {
                     if parameter.starts_with('\'') {
-                        arguments.push(TypedTerm::text(if parameter == "'zone'" { "Asia/Tokyo" } else { choice.get(&literals) }));
+                        arguments.push(TypedTerm::text(if parameter == "'zone'" { "Asia/Tokyo" } else { literals[choice.index(literals.len())] }));
                         continue;
                     }
                     let (value, kind) = choice.get(&list_extremes(parameter)).clone();
