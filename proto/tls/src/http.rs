@@ -3,9 +3,11 @@
 //! The library's defaults would send cluster traffic to the environment's proxy, fail on a host without CA
 //! certificates, and wait forever.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use reqwest::ClientBuilder;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use crate::{Alpn, Expect, Tls, TrustRoots, Verification, install_crypto};
 
@@ -27,6 +29,8 @@ pub enum TlsPolicy<'a> {
     Cluster(&'a Tls, Expect, Alpn),
     /// Servers outside the cluster, verified by name.
     External(TrustRoots, Alpn),
+    /// Like `External`, and the client presents this certificate.
+    ExternalMutual(TrustRoots, Alpn, Arc<CertifiedKey>),
     /// Any server, as for the health checks of local tasks.
     Unverified,
 }
@@ -72,6 +76,12 @@ pub fn client_builder(proxy: ProxyPolicy, tls: TlsPolicy<'_>, timeouts: TimeoutP
         TlsPolicy::External(roots, alpn) => {
             let mut config = roots.into_client_config(Verification::Full);
             config.alpn_protocols = alpn.protocols();
+            builder.tls_backend_preconfigured(config)
+        }
+        TlsPolicy::ExternalMutual(roots, alpn, certificate) => {
+            let mut config = roots.into_client_config(Verification::Full);
+            config.alpn_protocols = alpn.protocols();
+            config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certificate));
             builder.tls_backend_preconfigured(config)
         }
         TlsPolicy::Unverified => builder.tls_danger_accept_invalid_certs(true),

@@ -18,7 +18,7 @@ use krafka::error::{ErrorCode, KrafkaError};
 use krafka::{Kafka, ProtocolErrorKind};
 use tepui_tls::{install_crypto, is_certificate_error, normalize_pem};
 
-use self::client_certificate::ClientCertificate;
+pub(crate) use self::client_certificate::ClientCertificate;
 pub use self::fetch::read_record_batches;
 pub(crate) use self::fetch::{FetchError, PartitionCursor};
 use self::oauth::Token;

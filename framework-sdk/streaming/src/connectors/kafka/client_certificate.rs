@@ -1,4 +1,4 @@
-//! The certificate that a client presents to Kafka brokers. No error quotes the content of its files.
+//! The certificate that a client presents to Kafka brokers or a schema registry. No error quotes its files' content.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,17 +13,17 @@ use super::KafkaFault;
 use crate::language::job::load_password;
 
 /// A certificate chain and its key.
-pub(super) struct ClientCertificate {
+pub(crate) struct ClientCertificate {
     pub(super) chain_pem: String,
     pub(super) key_pem: String,
-    pub(super) certified: Arc<CertifiedKey>,
+    pub(crate) certified: Arc<CertifiedKey>,
     /// The client library rejects the certificate, although brokers may not. This is the case for X.509 version 1,
     /// which `openssl x509 -req` writes if it is given no extensions.
     pub(super) needs_tunnel: bool,
 }
 
 impl ClientCertificate {
-    pub(super) async fn load(cert_file: &Path, key_file: &Path) -> Result<Self, KafkaFault> {
+    pub(crate) async fn load(cert_file: &Path, key_file: &Path) -> Result<Self, KafkaFault> {
         const CONVERT: &str = "convert a PKCS #12 file with `openssl pkcs12 -nodes`";
         let invalid =
             |path: &Path, reason: &str| KafkaFault::permanent(format!("{}: {reason}", path.display()));

@@ -12,6 +12,7 @@ use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tepui_tls::{Alpn, TrustRoots};
 
 use super::framing::SchemaId;
+use crate::connectors::kafka::ClientCertificate;
 use crate::language::job::{MessageFormat, RegistryLogin, SchemaRegistry, load_password};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -196,7 +197,7 @@ impl RegistryClient {
     async fn send_to(&mut self, url: Url, body: Option<&str>) -> Result<Value, RegistryError> {
         let http = match &self.http {
             Some(http) => http,
-            None => self.http.insert(build_http_client(&self.settings)?),
+            None => self.http.insert(build_http_client(&self.settings).await?),
         };
         let request = match body {
             Some(body) => {
@@ -237,7 +238,7 @@ impl RegistryClient {
     }
 }
 
-fn build_http_client(settings: &SchemaRegistry) -> Result<reqwest::Client, RegistryError> {
+async fn build_http_client(settings: &SchemaRegistry) -> Result<reqwest::Client, RegistryError> {
     let roots = match &settings.ca_file {
         Some(path) => TrustRoots::read_file(path).map_err(|error| {
             RegistryError::Unavailable(format!("failed to read {}: {error}", path.display()))
@@ -245,7 +246,14 @@ fn build_http_client(settings: &SchemaRegistry) -> Result<reqwest::Client, Regis
         None if settings.urls.iter().all(|url| url.scheme() == "http") => TrustRoots::none(),
         None => TrustRoots::host_and_bundled(),
     };
-    let tls = TlsPolicy::External(roots, Alpn::Http1);
+    let tls = match &settings.identity {
+        Some((chain, key)) => {
+            let loaded = ClientCertificate::load(chain, key).await;
+            let certificate = loaded.map_err(|fault| RegistryError::Unavailable(fault.message))?;
+            TlsPolicy::ExternalMutual(roots, Alpn::Http1, certificate.certified)
+        }
+        None => TlsPolicy::External(roots, Alpn::Http1),
+    };
 
     let timeouts = TimeoutPolicy::ConnectAndTotal { connect: CONNECT_TIMEOUT, total: REQUEST_TIMEOUT };
     // A redirect would take the credentials to a URL that the job did not configure. Requests are too rare for a pool.

@@ -231,6 +231,63 @@ async fn credentials_and_certificates_are_checked_and_any_server_will_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_client_presents_its_certificate() {
+    use std::io::{BufRead as _, BufReader, Write as _};
+    use std::sync::Arc;
+
+    use rustls::pki_types::pem::PemObject as _;
+    use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+    tepui_tls::install_crypto();
+    let [ca, chain, key] = ["ca.pem", "server.pem", "server.key"].map(certificate_path);
+    let mut roots = rustls::RootCertStore::empty();
+    let now = tepui_tls::unix_now();
+    let client_ca = tepui_tls::Ca::generate(now, tepui_tls::CA_LIFETIME).unwrap();
+    roots.add(CertificateDer::from_pem_slice(client_ca.certificate().as_bytes()).unwrap()).unwrap();
+    let verifier = rustls::server::WebPkiClientVerifier::builder(Arc::new(roots)).build().unwrap();
+    let config = rustls::ServerConfig::builder().with_client_cert_verifier(verifier);
+    let certificates = vec![CertificateDer::from_pem_file(&chain).unwrap()];
+    let config =
+        Arc::new(config.with_single_cert(certificates, PrivateKeyDer::from_pem_file(&key).unwrap()).unwrap());
+
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let server = std::thread::spawn(move || {
+        for stream in listener.incoming().take(2) {
+            let connection = rustls::ServerConnection::new(Arc::clone(&config)).unwrap();
+            let mut stream = rustls::StreamOwned::new(connection, stream.unwrap());
+            if BufReader::new(&mut stream).lines().map_while(Result::ok).any(|line| line.is_empty()) {
+                let body = json!({ "schema": NUMBER }).to_string();
+                write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+                stream.flush().unwrap();
+            }
+        }
+    });
+
+    let fixture = Fixture::start().await;
+    fixture.produce_numbers(1, 0..1).await;
+    let client_key = tepui_tls::PrivateKey::generate().unwrap();
+    let client = tepui_tls::Identity {
+        cluster: "c".to_owned(),
+        kind: tepui_tls::HostKind::Agent,
+        host: "h".to_owned(),
+    };
+    let issued =
+        client_ca.issue(&client, &client_key.public_key(), &[], now, tepui_tls::CERTIFICATE_LIFETIME);
+    std::fs::write(fixture.dir.path().join("client.pem"), issued.unwrap()).unwrap();
+    std::fs::write(fixture.dir.path().join("client.key"), client_key.to_pem()).unwrap();
+
+    let ca = ca.display();
+    let anonymous =
+        format!("{NUMBERS}\nsource.registry.url = 'https://{address}'\nsource.registry.ca_file = '{ca}'");
+    assert_has(&fixture.check(&anonymous), "would wait");
+    let identity =
+        "source.registry.tls_cert_file = 'client.pem'\nsource.registry.tls_key_file = 'client.key'";
+    assert_eq!(fixture.check(&format!("{anonymous}\n{identity}")), "sampled the topic, messages: 1");
+    server.join().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn references_and_ids_in_headers_are_followed() {
     let fixture = Fixture::start().await;
     let registry = &fixture.registry;
