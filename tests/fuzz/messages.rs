@@ -134,7 +134,7 @@ impl FuzzTarget for MessageTarget {
     }
 
     fn relative_cost(&self) -> u64 {
-        if self.mutated == Mutated::Schema { 40 } else { 5 }
+        if self.mutated == Mutated::Schema { 100 } else { 20 }
     }
 
     fn feed(&mut self, input: &[u8]) -> Result<String, String> {
