@@ -105,6 +105,25 @@ fn a_plan_says_what_a_changed_job_keeps_of_its_local_run() {
 }
 
 #[test]
+fn a_plan_without_a_cluster_prints_only_the_steps() {
+    let job = JOB.replace("batch.interval_ms = 10", "batch = { interval_ms = 10, max_records = 1 }");
+    let dir = JobDir::new(&job, "é,n\nx,1\ny,many\n");
+    let steps = dir.run("stream plan job.toml --offline", 0, "");
+
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent = format!("stream plan job.toml --masters {} --timeout 10ms", listener.local_addr().unwrap());
+    assert_eq!(dir.run(&silent, 0, "not compared"), steps);
+    let output =
+        dir.command("stream plan job.toml --offline").env("TEPUI_MASTERS", "zk://a").output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stdout), steps);
+
+    // A local run takes precedence over the default masters, which are then not contacted.
+    dir.run("stream run job.toml", 1, "many");
+    assert!(dir.run("stream plan job.toml --offline", 0, "").contains("the local run"));
+    assert_eq!(dir.run("stream plan job.toml", 0, "position  kept"), steps);
+}
+
+#[test]
 fn a_run_previews_its_output_and_starts_over_only_on_request() {
     let job = format!("{JOB}on_bad_record = 'dead_letter'\n");
     let dir = JobDir::new(&job, "é,n\n\"\u{1b}[2J\n\",1\ny,many\nz,\n");

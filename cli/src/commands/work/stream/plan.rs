@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::Context;
 use serde::Serialize;
 use tepui_streaming::Job;
-use tepui_streaming::change::ChangePlan;
+use tepui_streaming::change::{ChangePlan, PositionHolder};
 use tepui_streaming::infer::escape_controls;
 use tepui_streaming::job::{Guarantee, Step};
 use tokio::net::TcpStream;
@@ -28,7 +29,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
   tepui stream plan job.toml --from old    compare with a savepoint
   tepui stream plan job.toml --offline     contact no cluster
 
-The exit code is 0 for every valid file. With `--output json`, `change.accepted` says whether the job can continue.")]
+The exit code is 0 for every valid file. With `--output json`, `change.accepted` says whether the job can continue.
+Without --offline, a comparison with a local run goes to standard error.")]
+// The steps need no cluster, so neither a silent master nor an unusable $TEPUI_MASTERS may withhold them.
+#[command(mut_arg("timeout", |arg| arg.default_value("3secs")))]
+#[command(mut_arg("masters", |arg| arg.value_parser(clap::value_parser!(String))))]
 pub(super) struct PlanArgs {
     /// Job file (TOML).
     job: PathBuf,
@@ -61,13 +66,16 @@ pub(super) async fn run(args: &PlanArgs) -> anyhow::Result<ExitCode> {
         Guarantee::AtLeastOnce { because } => ("at-least-once", Some(because)),
     };
 
-    let change = match &args.from {
+    let mut change = match &args.from {
         Some(dir) => Some(ChangePlan::against_savepoint(&job, dir)?),
         None => Box::pin(find_change(&job, args)).await.unwrap_or_else(|error| {
             print_status(&format!("warning: the job was not compared with its position: {error:#}"));
             None
         }),
     };
+
+    // Without a cluster or a flag, standard output depends only on the job file.
+    let aside = change.take_if(|change| change.against == PositionHolder::LocalRun && !args.offline);
     let plan = Plan { name: job.name.clone(), guarantee, because, steps: job.steps(), change };
 
     output::print(args.client.output, &plan, || {
@@ -78,6 +86,10 @@ pub(super) async fn run(args: &PlanArgs) -> anyhow::Result<ExitCode> {
         let change = plan.change.as_ref().map(render_change).unwrap_or_default();
         format!("{}: {}\n\n{}{change}", job.name, job.guarantee(), table.render())
     })?;
+
+    if let Some(change) = aside {
+        print_status(render_change(&change).trim_end());
+    }
     Ok(ExitCode::SUCCESS)
 }
 
@@ -95,7 +107,10 @@ async fn find_change(job: &Job, args: &PlanArgs) -> anyhow::Result<Option<Change
         }
         return Ok(local);
     }
-    Ok(ChangePlan::against_cluster(&args.client.client()?, job).await?.or(local))
+
+    let client = args.client.client()?;
+    let change = timeout(args.client.timeout, ChangePlan::against_cluster(&client, job)).await;
+    Ok(change.context("no leading master responded within --timeout")??.or(local))
 }
 
 /// A client would retry for its whole timeout, although most users of this command have no cluster yet.
