@@ -37,7 +37,7 @@ const KEYS: &str = "aggregate.keys";
 const DEDUPLICATION_KEYS: &str = "deduplicate.keys";
 
 /// The parts of the topology that [`Signature::of`] describes by their meaning. Any other part must stay as it is.
-const DESCRIBED_PARTS: [&str; 17] = [
+const DESCRIBED_PARTS: [&str; 18] = [
     "format",
     "generator",
     "kafka",
@@ -55,6 +55,7 @@ const DESCRIBED_PARTS: [&str; 17] = [
     "deduplicate",
     "zone",
     "expire_after_ms",
+    "decoding",
 ];
 
 /// What a job's position, state and staged output depend on.
@@ -126,7 +127,10 @@ impl Signature {
         let parts = topology::list_parts(job);
         let part = |name: &str| parts.get(name).map_or("", |json| json.get());
         let columns = describe_columns(&job.source.columns);
-        signature.add(SOURCE_COLUMNS, Fact::new(&[part("columns"), part("kafka")].concat(), columns));
+        signature.add(
+            SOURCE_COLUMNS,
+            Fact::new(&[part("columns"), part("kafka"), part("decoding")].concat(), columns),
+        );
         signature.add(OPERATORS, Fact::new(part("operators"), describe_operators(job)));
         for (name, json) in parts.iter().filter(|(name, _)| !DESCRIBED_PARTS.contains(&name.as_str())) {
             signature.add(name, Fact::named(json.get()));
@@ -193,10 +197,18 @@ impl Signature {
         }
         if let Some(aggregate) = &job.aggregate {
             self.add_aggregate(aggregate, lineage);
-        } else if job.order.is_some() {
+        } else if let Some(order) = &job.order {
             // The state holds whole rows.
             for column in job.pipeline_columns() {
                 self.add("order (columns)", lineage.column(&column.name));
+            }
+
+            // `order` itself holds only names, which can move to other columns.
+            for key in &order.by {
+                self.add("order.by", lineage.column(&key.column));
+            }
+            for name in &order.drop {
+                self.add("order.drop", lineage.column(name));
             }
         }
     }

@@ -115,9 +115,15 @@ impl Job {
         Ok(Self { functions: self.functions.clone(), ..job }.with_rules(self.rules))
     }
 
-    /// Returns the job under `rules`.
+    /// Returns whether the job's expressions fit the types that they have under `rules`.
+    pub(crate) fn is_valid_under(&self, rules: Rules) -> bool {
+        validate::reread_expressions(self, rules).is_some()
+    }
+
+    /// Returns the job under `rules`. One that is not valid under them keeps its expressions.
     pub(crate) fn with_rules(&self, rules: Rules) -> Self {
-        let mut job = validate::reread_expressions(self, rules);
+        let mut job =
+            validate::reread_expressions(self, rules).unwrap_or_else(|| Self { rules, ..self.clone() });
         job.source.notation.rules = rules;
         job
     }

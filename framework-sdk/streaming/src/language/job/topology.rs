@@ -8,10 +8,12 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::spec::*;
-use super::{Generator, Input, Missing, OnBadRecord, SinkFormat, SinkTarget, Taken, TimeFormat};
+use super::{
+    BytesEncoding, Generator, Input, Missing, OnBadRecord, SinkFormat, SinkTarget, Source, Taken, TimeFormat,
+};
 use crate::language::digest::hex_sha256;
 use crate::language::time::Zone;
-use crate::language::value::Column;
+use crate::language::value::{Column, Type};
 
 /// Incremented when the meaning of state or positions changes between versions of this crate.
 const FORMAT: u32 = 1;
@@ -48,6 +50,9 @@ struct Topology<'a> {
     expire_after_ms: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     order: Option<&'a Order>,
+    /// The result of [`describe_decoding`] for each column that has one.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    decoding: BTreeMap<&'a str, String>,
 }
 
 #[derive(Serialize)]
@@ -93,6 +98,34 @@ pub(super) fn sink_kind(job: &Job) -> Option<&'static str> {
         SinkTarget::Stdout => Some("stdout"),
         SinkTarget::Kafka(_) => Some("kafka"),
     }
+}
+
+/// Returns the settings by which a column of a topic gets other values from the same messages. The text is a stored
+/// format. Aliases and defaults are not among them: they let a column follow its field through a schema change.
+pub(super) fn describe_decoding(source: &Source, index: usize) -> Option<String> {
+    let Input::Kafka(topic) = &source.input else { return None };
+    let decoding = &topic.decoding;
+    let field = decoding.fields.get(index)?;
+
+    let mut settings = Vec::new();
+    match topic.taken.get(index)? {
+        Taken::Value if decoding.debezium.is_some() => settings.push("envelope debezium".to_owned()),
+        Taken::Key if decoding.key_format.is_some() => settings.push("one of its fields".to_owned()),
+        Taken::Value | Taken::Key | Taken::Envelope => {}
+        Taken::Partition | Taken::Offset | Taken::Timestamp | Taken::Deleted => return None,
+    }
+
+    let is_text = matches!(source.columns.get(index)?.kind, Type::Text | Type::Json);
+    match field.encoding {
+        BytesEncoding::Base64 if is_text => settings.push("encoding base64".to_owned()),
+        BytesEncoding::Hex if is_text => settings.push("encoding hex".to_owned()),
+        _ => {}
+    }
+
+    if let Some(meaning) = &field.semantic_type {
+        settings.push(format!("read as {}", serde_json::to_string(meaning).unwrap_or_default()));
+    }
+    (!settings.is_empty()).then(|| settings.join(", "))
 }
 
 fn hash_with(job: &Job, on_bad_record: OnBadRecord) -> String {
@@ -148,6 +181,9 @@ fn serialize(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
         zone: job.aggregate.as_ref().and_then(|a| a.zone.as_ref()),
         expire_after_ms,
         order: job.order.as_ref(),
+        decoding: (source.columns.iter().enumerate())
+            .filter_map(|(index, column)| Some((column.name.as_str(), describe_decoding(source, index)?)))
+            .collect(),
     };
     serde_json::to_vec(&topology).expect("plain data with string keys always serializes to JSON")
 }

@@ -169,6 +169,12 @@ impl StoredJob {
 
         let has_same_output = self.signature.as_ref().is_none_or(|old| old.output == signature.output);
         let is_changed = self.has_position() && !(has_same_hash && has_same_output && rules == self.rules);
+        if is_changed && !job.is_valid_under(rules) {
+            // All its expressions would follow the current rules, although they hash as before.
+            let reason = "an expression needs the types `date` or `time_us` where the old rules give `time`; cast \
+                          it, or in a job without state, set `rules = 3`";
+            conflicts.push(Conflict { reason, ..Conflict::new("rules", "2", "3") });
+        }
         Resumption { job: resumed, signature, is_changed, conflicts }
     }
 

@@ -61,18 +61,18 @@ pub(crate) fn parse_job(text: &str) -> Result<Job, JobError> {
 }
 
 /// Returns `job` under `rules`, on which the trees and types of its expressions depend, and so its state's columns.
-pub(crate) fn reread_expressions(job: &Job, rules: Rules) -> Job {
+/// Returns `None` if the job is not valid with those types.
+pub(crate) fn reread_expressions(job: &Job, rules: Rules) -> Option<Job> {
     let mut changed = Job { rules, ..job.clone() };
     if rules == job.rules {
-        return changed;
+        return Some(changed);
     }
 
     let mut problems = Vec::new();
     let table = toml::from_str(&job.text).unwrap_or_default();
     let reread = read_job(Section::root(table, &mut problems), &job.text, rules);
-    // A job that is valid only with the current types was never run by a release, and has no results to keep.
     if !problems.is_empty() {
-        return changed;
+        return None;
     }
 
     for (operator, reread) in changed.operators.iter_mut().zip(reread.operators) {
@@ -82,7 +82,7 @@ pub(crate) fn reread_expressions(job: &Job, rules: Rules) -> Job {
             (operator, reread) => *operator = reread,
         }
     }
-    Job { deduplicate: reread.deduplicate, aggregate: reread.aggregate, order: reread.order, ..changed }
+    Some(Job { deduplicate: reread.deduplicate, aggregate: reread.aggregate, order: reread.order, ..changed })
 }
 
 fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {

@@ -6,7 +6,7 @@
 use std::fmt::Display;
 
 use super::{Fact, to_json};
-use crate::language::job::{Input, Job, MessageFormat, Operator, Projection, Taken, Term};
+use crate::language::job::{Input, Job, MessageFormat, Operator, Projection, Taken, Term, topology};
 use crate::language::value::{Column, Type};
 
 /// Precedes the index of a column in the JSON of a term. In a JSON string, its quotes would be escaped.
@@ -68,21 +68,21 @@ impl Lineage {
                     Some(separator) => format!("parts between `{separator}`"),
                     None => "words".to_owned(),
                 };
-                let fact = Fact::new(&identity, format!("{parts} of {}", input.text));
-                self.rows.push(fact.clone());
+                let fact = self.add_rows(&identity, format!("{parts} of {}", input.text));
                 vec![(split.into.clone(), fact)]
             }
             Operator::Unnest(unnest) => {
                 let array = self.trace_term(Type::Json, &unnest.array, &job.operator_text(index, "unnest"));
                 let identity = format!("unnest {} {}", array.digest, unnest.keep_empty);
                 let empty = if unnest.keep_empty { ", or null if it has none" } else { "" };
-                let element = Fact::new(&identity, format!("the elements of {}{empty}", array.text));
+                let element = self.add_rows(&identity, format!("the elements of {}{empty}", array.text));
 
-                let position =
-                    Fact::new(&format!("position {identity}"), format!("the position in {}", array.text));
+                let position = Fact::new(
+                    &format!("position {}", element.digest),
+                    format!("the position in {}", array.text),
+                );
                 let mut columns = vec![(unnest.output.name.clone(), convert(&element, &unnest.output.kind))];
                 columns.extend(unnest.position.clone().map(|name| (name, position)));
-                self.rows.push(element);
                 columns
             }
             Operator::Call(call) => {
@@ -105,6 +105,16 @@ impl Lineage {
                 derive_columns(&row, &join.table.columns)
             }
         }
+    }
+
+    /// Adds an operator that gives a record for each element, and returns the element's origin. Two passes over one
+    /// array give all pairs, so their elements differ.
+    fn add_rows(&mut self, identity: &str, text: String) -> Fact {
+        let pass = self.rows.len() + 1;
+        let text = if pass > 1 { format!("{text} (pass {pass})") } else { text };
+        let fact = Fact::new(&format!("{identity} {pass}"), text);
+        self.rows.push(fact.clone());
+        fact
     }
 
     fn project(&self, Projection { input, output, size }: &Projection) -> Fact {
@@ -177,7 +187,7 @@ fn trace_source(job: &Job) -> Vec<(Column, Fact)> {
     let mut fields = 0;
     let mut columns = Vec::new();
     for (index, column) in job.source.columns.iter().enumerate() {
-        let origin = match taken.get(index) {
+        let mut origin = match taken.get(index) {
             None | Some(Taken::Value) if is_positional => {
                 fields += 1;
                 format!(", field {fields}")
@@ -185,6 +195,9 @@ fn trace_source(job: &Job) -> Vec<(Column, Fact)> {
             None | Some(Taken::Value) => String::new(),
             Some(part) => format!(", from the {}", to_json(part).trim_matches('"')),
         };
+        if let Some(decoding) = topology::describe_decoding(&job.source, index) {
+            origin = format!("{origin}, {decoding}");
+        }
         columns.push((column.clone(), Fact::named(&format!("{} ({}{origin})", column.name, column.kind))));
     }
     columns

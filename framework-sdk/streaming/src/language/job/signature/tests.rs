@@ -127,6 +127,55 @@ fn every_argument_of_an_aggregate_has_a_lineage() {
 }
 
 #[test]
+fn two_passes_over_one_array_give_different_columns() {
+    let base = "operators = [{ unnest = 'cast(shop as json)', as = 'a' }, { unnest = 'cast(shop as json)', as = 'b' }]
+        aggregate.keys = ['a', 'b']";
+    assert_eq!(find_conflicts(base, "aggregate.keys = ['b', 'a']")[0].key, KEYS);
+}
+
+#[test]
+fn sorted_rows_keep_the_columns_that_they_are_sorted_by() {
+    let project = |first: &str, second: &str| {
+        format!(
+            "operators = [{{ project = [{{ column = 'price', as = '{first}' }}, \
+             {{ column = 'at', as = '{second}' }}] }}]"
+        )
+    };
+    let base =
+        format!("source.finite = true\norder = {{ by = [{{ column = 'x' }}] }}\n{}", project("x", "y"));
+    assert_eq!(find_conflicts(&base, &project("x", "z")), []);
+    assert_eq!(find_conflicts(&base, &project("y", "x"))[0].key, "order.by");
+
+    let base = format!("{base}\norder = {{ limit = 1, drop = ['x'] }}");
+    assert_eq!(find_conflicts(&base, &project("y", "x"))[0].key, "order.drop");
+}
+
+#[test]
+fn the_decoding_of_a_field_is_part_of_its_lineage() {
+    let columns = |shop: &str, more: &str| {
+        format!("source.columns = [{{ name = 'shop'{shop} }}, {{ name = 'at', type = 'time' }}{more}]")
+    };
+    let avro =
+        "source.format = 'avro'\nsource.registry = { url = 'http://registry' }\naggregate.keys = ['shop']";
+    let debezium =
+        format!("source.envelope = 'debezium'\n{}", columns("", ", { name = 'gone', from = 'deleted' }"));
+    for (old, new, expected) in [
+        ("", columns(", encoding = 'base64'", ""), "encoding base64"),
+        (", scale = 2", columns(", scale = 3", ""), "{\"Decimal\":3}"),
+        (", from = 'key'", "source.key_format = 'json'".to_owned(), "one of its fields"),
+        ("", debezium, "envelope debezium"),
+    ] {
+        let base = format!("{avro}\n{}", columns(old, ""));
+        assert_ne!(sign(&base).hash, sign(&format!("{base}\n{new}")).hash, "{new}");
+        let conflicts = find_conflicts(&base, &new);
+        assert!(conflicts[0].key == KEYS && conflicts[0].new.contains(expected), "{conflicts:?}");
+    }
+
+    let base = format!("{avro}\n{}", columns("", ""));
+    assert_eq!(find_conflicts(&base, &columns(", aliases = ['store'], default = 'none'", "")), []);
+}
+
+#[test]
 fn state_cannot_appear_or_vanish_after_the_first_commit() {
     let stateless = sign("");
     let stateful = sign(STATE);

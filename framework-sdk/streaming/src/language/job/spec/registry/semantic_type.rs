@@ -1,9 +1,11 @@
 //! Semantic types: what a number, a string or bytes stand for. Avro and Kafka Connect call them logical types.
 
+use serde::Serialize;
+
 use crate::language::job::parse::section::Section;
 
 /// The meaning of an encoded value. A number of digits is the precision of a second: 3 for milliseconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(crate) enum SemanticType {
     /// Days since 1970.
     Date,

@@ -213,6 +213,19 @@ async fn released_state_can_change_once_its_signature_is_known_but_keeps_its_rul
 }
 
 #[tokio::test]
+async fn a_change_that_needs_the_current_types_does_not_bring_the_current_arithmetic() {
+    let thirds = "{ map = 'n / 3.0 * 3', as = 'k' }";
+    let next_day = "{ map = \"date '2024-01-01'\", as = 'd' }, { map = 'd + 1', as = 'e' }";
+    let changed = format!("operators = [{thirds}, {next_day}]");
+    let fixture = Fixture::new();
+    fixture.run_as_release(&[&format!("operators = [{thirds}]")]).await;
+
+    let error = fixture.finish(&[&changed]).await.unwrap_err();
+    assert!(error.to_string().contains("had `rules`: 2"), "{error}");
+    assert_eq!(fixture.finish(&[&changed, "rules = 3"]).await.unwrap().totals.records, 30);
+}
+
+#[tokio::test]
 async fn a_changed_job_starts_from_a_savepoint_under_its_rules() {
     let mut fixture = Fixture::new();
     fixture.run_as_release(&[SUM]).await;
