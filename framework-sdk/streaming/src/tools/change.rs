@@ -11,8 +11,8 @@ use tepui_sdk::tepui::operator::DriverSpec;
 use super::local::read_local_register;
 use super::submit::job_of;
 use crate::connectors::source::files::find_selection_conflict;
-use crate::language::job::signature::OPERATORS;
-use crate::language::job::{Conflict, Job, Signature, SinkTarget};
+use crate::language::job::signature::{OPERATORS, SOURCE_COLUMNS};
+use crate::language::job::{Conflict, Input, Job, Signature, SinkTarget};
 use crate::language::value::Column;
 use crate::runtime::environment;
 use crate::runtime::savepoint::Savepoint;
@@ -108,6 +108,13 @@ impl ChangePlan {
             if signature.is_stateful && changes.contains(&OPERATORS) {
                 let note = "the state keeps the records that the old operators let pass, so open windows and \
                             running totals combine both";
+                notes.push(note.to_owned());
+            }
+            if changes.contains(&SOURCE_COLUMNS)
+                && matches!(&job.source.input, Input::Kafka(topic) if topic.decoding.registry.is_some())
+            {
+                let note = "the columns were not compared with the topic's schemas; `tepui stream submit --check` \
+                            does that";
                 notes.push(note.to_owned());
             }
             notes.extend(job.rules.describe_outdated(signature.is_stateful));

@@ -30,6 +30,8 @@ pub(super) struct AvroSchema {
 pub(super) struct AvroType {
     pub(super) shape: Shape,
     pub(super) meaning: Option<SemanticType>,
+    /// The number of digits of a decimal.
+    pub(super) precision: Option<i32>,
 }
 
 /// How a value is encoded.
@@ -144,7 +146,7 @@ impl Compiler {
 
         // A recursive type refers to itself before it is complete.
         let index = self.types.len();
-        self.types.push(AvroType { shape: Shape::Null, meaning: None });
+        self.types.push(AvroType { shape: Shape::Null, meaning: None, precision: None });
         if let Some(name) = schema.name() {
             self.named.insert(name.fullname(None), index);
         }
@@ -166,7 +168,11 @@ impl Compiler {
                 (shape, meaning.or(connect))
             }
         };
-        self.types[index] = AvroType { shape, meaning };
+        let precision = match schema {
+            Schema::Decimal(decimal) => i32::try_from(decimal.precision.get()).ok(),
+            _ => None,
+        };
+        self.types[index] = AvroType { shape, meaning, precision };
         Ok(index)
     }
 

@@ -125,6 +125,19 @@ impl<'a> TreeDecoder<'a> {
         Ok(Some(self.parser.build_row(values)?))
     }
 
+    /// Returns the first of `columns` whose field the message's key lacks, and which a deletion would leave null.
+    pub(crate) fn find_missing_key_field(&mut self, message: &Message, columns: &[usize]) -> Option<usize> {
+        if columns.is_empty() {
+            return None;
+        }
+
+        let format = self.topic.decoding.key_format?;
+        let mut schema = None;
+        let key = self.read_tree(message, MessagePart::Key, format, &mut schema).ok()?;
+        let is_record = key.root.members().is_some();
+        columns.iter().copied().find(|index| is_record && self.find(*index, &key.root).is_err())
+    }
+
     /// Decodes the key or the value. `schema` keeps the writer's schema, whose names the tree borrows.
     fn read_tree<'m>(
         &mut self,

@@ -11,6 +11,11 @@ use super::render::{Rendered, render};
 use crate::language::job::{BytesEncoding, SemanticType};
 use crate::language::value::{DECIMAL_DIGITS, Type};
 
+/// The digits that a `decimal` has before its point.
+const DECIMAL_WHOLE_DIGITS: i32 = 12;
+/// An `int` holds every number with this many digits.
+const INT_DIGITS: i32 = 18;
+
 /// A record type, whose fields are listed on demand because it may contain itself.
 pub(super) enum RecordType<'s> {
     Avro(&'s AvroSchema, TypeIndex),
@@ -25,10 +30,38 @@ pub(super) enum FieldType<'s> {
     Exact(Type),
     /// The column type holds most values. Text holds all.
     Usually(Type),
+    /// A number that a `decimal` may be too small for, with its precision and scale if the schema has both.
+    WideDecimal(Option<(i32, i32)>),
+    /// A number with this scale, which is more than a `decimal` has.
+    FineDecimal(i32),
     /// A date and time without a zone.
     Local(Type),
     Bytes,
     Record(RecordType<'s>),
+}
+
+impl FieldType<'_> {
+    /// Returns what a user should know about the column's type, as the rest of a sentence that starts with its name.
+    pub(super) fn describe_caveat(&self) -> Option<String> {
+        match self {
+            Self::WideDecimal(size) => {
+                let allowed = match size {
+                    Some((precision, scale)) => format!("has decimal({precision},{scale})"),
+                    None => "sets no limit".to_owned(),
+                };
+                Some(format!(
+                    "is a decimal, which holds {DECIMAL_WHOLE_DIGITS} digits before the point and {DECIMAL_DIGITS} \
+                     after it, but the schema {allowed}; a value with more is a bad record, and type = \"text\" \
+                     keeps all digits"
+                ))
+            }
+            Self::FineDecimal(scale) => Some(format!(
+                "is text, because it has {scale} digits after the point and a decimal holds {DECIMAL_DIGITS}; with \
+                 type = \"float\" it is rounded"
+            )),
+            _ => None,
+        }
+    }
 }
 
 pub(super) struct Field<'s> {
@@ -74,7 +107,19 @@ impl<'s> RecordType<'s> {
     }
 }
 
-fn classify_meaning(meaning: SemanticType) -> FieldType<'static> {
+fn classify_decimal(precision: Option<i32>, scale: i32) -> FieldType<'static> {
+    match precision {
+        _ if scale > DECIMAL_DIGITS => FieldType::FineDecimal(scale),
+        Some(digits) if digits.saturating_sub(scale) <= DECIMAL_WHOLE_DIGITS => {
+            FieldType::Exact(Type::Decimal)
+        }
+        Some(..=INT_DIGITS) if scale == 0 => FieldType::Exact(Type::Int),
+        _ => FieldType::WideDecimal(precision.map(|digits| (digits, scale))),
+    }
+}
+
+/// `precision` is that of a decimal.
+fn classify_meaning(meaning: SemanticType, precision: Option<i32>) -> FieldType<'static> {
     match meaning {
         SemanticType::Date | SemanticType::IsoDate => FieldType::Exact(Type::Date),
         SemanticType::Timestamp(..=3) => FieldType::Exact(Type::Time),
@@ -83,14 +128,11 @@ fn classify_meaning(meaning: SemanticType) -> FieldType<'static> {
         SemanticType::LocalTimestamp(..=3) => FieldType::Local(Type::Time),
         SemanticType::LocalTimestamp(_) => FieldType::Local(Type::TimeMicros),
         SemanticType::Duration(_) | SemanticType::CalendarDuration => FieldType::Usually(Type::Interval),
-        SemanticType::Decimal(..=DECIMAL_DIGITS)
-        | SemanticType::VariableDecimal
-        | SemanticType::BigDecimal => FieldType::Usually(Type::Decimal),
+        SemanticType::Decimal(scale) => classify_decimal(precision, scale),
+        SemanticType::VariableDecimal | SemanticType::BigDecimal => FieldType::WideDecimal(None),
         SemanticType::Json => FieldType::Exact(Type::Json),
         SemanticType::Bytes => FieldType::Bytes,
-        SemanticType::Decimal(_) | SemanticType::TimeOfDay(_) | SemanticType::Uuid | SemanticType::Text => {
-            FieldType::Exact(Type::Text)
-        }
+        SemanticType::TimeOfDay(_) | SemanticType::Uuid | SemanticType::Text => FieldType::Exact(Type::Text),
     }
 }
 
@@ -107,7 +149,7 @@ fn unwrap_nullable(schema: &AvroSchema, index: TypeIndex) -> TypeIndex {
 pub(super) fn classify_avro(schema: &AvroSchema, index: TypeIndex) -> FieldType<'_> {
     let index = unwrap_nullable(schema, index);
     if let Some(meaning) = schema.types[index].meaning {
-        return classify_meaning(meaning);
+        return classify_meaning(meaning, schema.types[index].precision);
     }
 
     match schema.types[index].shape {
@@ -172,11 +214,11 @@ pub(super) fn classify_protobuf(kind: Kind) -> FieldType<'static> {
         Kind::Bytes => FieldType::Bytes,
         Kind::Message(message) => match WellKnownType::find(&message) {
             None => FieldType::Record(RecordType::Protobuf(message)),
-            Some(WellKnownType::Nanos(meaning)) => classify_meaning(meaning),
+            Some(WellKnownType::Nanos(meaning)) => classify_meaning(meaning, None),
             Some(WellKnownType::Date) => FieldType::Usually(Type::Date),
             Some(WellKnownType::TimeOfDay) => FieldType::Exact(Type::Text),
-            Some(WellKnownType::Decimal) => FieldType::Usually(Type::Decimal),
-            Some(WellKnownType::Wrapper) if message.name() == "Decimal" => FieldType::Usually(Type::Decimal),
+            Some(WellKnownType::Decimal) => FieldType::WideDecimal(None),
+            Some(WellKnownType::Wrapper) if message.name() == "Decimal" => FieldType::WideDecimal(None),
             Some(WellKnownType::Wrapper) => match message.get_field_by_name("value") {
                 Some(value) if value.kind().as_message().is_none() => classify_protobuf(value.kind()),
                 _ => FieldType::Exact(Type::Json),
@@ -188,7 +230,7 @@ pub(super) fn classify_protobuf(kind: Kind) -> FieldType<'static> {
 
 pub(super) fn classify_connect(kind: &ConnectType) -> FieldType<'_> {
     if let Some(meaning) = kind.meaning() {
-        return classify_meaning(meaning);
+        return classify_meaning(meaning, kind.precision());
     }
 
     match kind.kind.as_str() {

@@ -47,6 +47,8 @@ pub(crate) struct SampledField {
     pub(crate) default: FieldDefault,
     pub(crate) is_binary: bool,
     pub(crate) lacks_zone: bool,
+    /// A warning about `kind`, without the column's name.
+    pub(crate) caveat: Option<String>,
     /// Some values of the field may not fit `kind`.
     may_not_fit: bool,
 }
@@ -207,7 +209,8 @@ impl PartSample {
                     continue;
                 }
                 FieldType::Record(_) => Type::Json,
-                FieldType::Bytes => Type::Text,
+                FieldType::Bytes | FieldType::FineDecimal(_) => Type::Text,
+                FieldType::WideDecimal(_) => Type::Decimal,
                 FieldType::Exact(kind) | FieldType::Usually(kind) | FieldType::Local(kind) => *kind,
             };
             self.fields.push(SampledField {
@@ -219,7 +222,11 @@ impl PartSample {
                 }),
                 is_binary: matches!(kind, FieldType::Bytes),
                 lacks_zone: matches!(kind, FieldType::Local(_)),
-                may_not_fit: matches!(kind, FieldType::Usually(_) | FieldType::Local(_)),
+                caveat: kind.describe_caveat(),
+                may_not_fit: matches!(
+                    kind,
+                    FieldType::Usually(_) | FieldType::WideDecimal(_) | FieldType::Local(_)
+                ),
             });
         }
     }
@@ -246,6 +253,7 @@ impl PartSample {
                             field.name, field.kind
                         ));
                         field.kind = Type::Text;
+                        field.caveat = None;
                         field.may_not_fit = false;
                         field.lacks_zone = false;
                     }

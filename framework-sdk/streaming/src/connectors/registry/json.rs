@@ -110,9 +110,16 @@ pub(super) struct ConnectType {
 #[derive(Deserialize)]
 struct ConnectParameters {
     scale: Option<String>,
+    #[serde(rename = "connect.decimal.precision")]
+    precision: Option<String>,
 }
 
 impl ConnectType {
+    /// Returns the number of digits of a decimal.
+    pub(super) fn precision(&self) -> Option<i32> {
+        self.parameters.as_ref()?.precision.as_ref()?.parse().ok()
+    }
+
     pub(super) fn meaning(&self) -> Option<SemanticType> {
         let scale = self.parameters.as_ref().and_then(|parameters| parameters.scale.as_deref());
         let named = self.name.as_deref().and_then(|name| SemanticType::from_connect(name, scale));

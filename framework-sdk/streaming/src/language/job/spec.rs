@@ -96,7 +96,9 @@ impl Job {
     /// # Errors
     /// All problems found, each with its key.
     pub fn from_toml_str(text: &str) -> Result<Self, JobError> {
-        validate::parse_job(text)
+        let job = validate::parse_job(text)?;
+        job.check_mirror()?;
+        Ok(job)
     }
 
     /// Returns the job with relative paths resolved against `base`.

@@ -14,6 +14,13 @@ pub(super) enum RecordError {
     /// The sink's format cannot represent a value, for this reason.
     #[error("{0}")]
     Unwritable(&'static str),
+    #[error("a column of `sink.key` is null: `{0}`")]
+    NullKey(String),
+    #[error(
+        "a column of `sink.key` is null: `{0}`; a deletion has only the fields of the message's key, so `sink.key` \
+         must consist of those"
+    )]
+    NullKeyOfChange(String),
     #[error("column `{column}` is further in the future than `source.event_time.max_ahead` allows")]
     TooFarAhead { column: String },
     #[error("the record has no event time")]

@@ -18,7 +18,7 @@ use crate::connectors::sink::postgres::find_key_inputs;
 use crate::connectors::sink::{EncodedRows, rejection_reason};
 use crate::connectors::source::decode::{DecodeError, Row};
 use crate::connectors::source::{RangeReader, RawRecords, SourceError};
-use crate::language::job::{Job, OnBadRecord, OnLate, Operator, SinkFormat};
+use crate::language::job::{Input, Job, OnBadRecord, OnLate, Operator, SinkFormat};
 use crate::language::value::{CutColumns, Value};
 use crate::operators::{GroupTable, Observed, Pipeline, StatefulOperators};
 use crate::storage::register::DriftFinding;
@@ -292,11 +292,21 @@ impl SlotRunner {
             if let Some(reason) = reason {
                 return Err(RecordError::Unwritable(reason).into());
             }
-            if self.sink_key.iter().any(|index| values[*index].is_null()) {
-                return Err(RecordError::Unwritable("a column of `sink.key` is null").into());
+            if let Some(index) = self.sink_key.iter().find(|index| values[**index].is_null()) {
+                return Err(self.describe_null_key(*index));
             }
         }
         Ok(())
+    }
+
+    /// Returns the error for a null in the pipeline column `index`, which becomes part of the sink's key.
+    #[cold]
+    fn describe_null_key(&self, index: usize) -> Box<RecordError> {
+        let name = self.job.pipeline_columns().swap_remove(index).name;
+        Box::new(match &self.job.source.input {
+            Input::Kafka(topic) if topic.decoding.debezium.is_some() => RecordError::NullKeyOfChange(name),
+            _ => RecordError::NullKey(name),
+        })
     }
 
     /// Adds all the rows produced from one record, or none of them.

@@ -61,7 +61,7 @@ pub fn check_input(job: &Job) -> Result<InputReport, SampleError> {
         check_files(&job.source, dir, &mut report)?;
     }
     if let Input::Kafka(topic) = &job.source.input {
-        check_topic(&job.source, topic, &mut report)?;
+        check_topic(job, topic, &mut report)?;
     }
 
     for operator in &job.operators {

@@ -14,9 +14,7 @@ use crate::connectors::registry::{
     FieldDefault, MessagePart, PartSample, ReadError, SampledField, SchemaCache, TreeDecoder, find_schema_id,
 };
 use crate::connectors::source::kafka::{Message, MessageDecoder, sample_messages};
-use crate::language::job::{
-    Begin, Input, Inputs, Job, KafkaTopic, MAX_COLUMNS, MessageFormat, OnBadRecord, Source,
-};
+use crate::language::job::{Begin, Input, Inputs, Job, KafkaTopic, MAX_COLUMNS, MessageFormat, OnBadRecord};
 use crate::language::value::Type;
 
 const MAX_SAMPLED_MESSAGES: usize = 2000;
@@ -54,7 +52,7 @@ pub fn infer_topic_job(
     let job = Job::from_toml_str(&text)?.with_base(&base)?;
 
     let mut report = InputReport::default();
-    if let Err(error) = run_on_thread(|| check_messages(&job.source, &messages, &mut report)) {
+    if let Err(error) = run_on_thread(|| check_messages(&job, &messages, &mut report)) {
         report.warnings.push(format!("the job will fail on this input: {error}"));
     }
     let warnings =
@@ -62,14 +60,14 @@ pub fn infer_topic_job(
     Ok(InferredJob { text, columns: job.source.columns, warnings })
 }
 
-/// Checks a source against a sample of its topic. A topic that this host cannot read is only a warning.
+/// Checks a job against a sample of its topic. A topic that this host cannot read is only a warning.
 pub(super) fn check_topic(
-    source: &Source,
+    job: &Job,
     topic: &KafkaTopic,
     report: &mut InputReport,
 ) -> Result<(), SampleError> {
     run_on_thread(|| match read_sample(topic) {
-        Ok(messages) => check_messages(source, &messages, report),
+        Ok(messages) => check_messages(job, &messages, report),
         Err(error) => {
             report.warnings.push(format!("topic {} is not readable from this host: {error}", topic.topic));
             Ok(())
@@ -89,11 +87,8 @@ fn read_sample(topic: &KafkaTopic) -> Result<Vec<Message>, String> {
     ClientRuntime::start().and_then(|runtime| runtime.block_on(sample)).map_err(|error| error.to_string())
 }
 
-fn check_messages(
-    source: &Source,
-    messages: &[Message],
-    report: &mut InputReport,
-) -> Result<(), SampleError> {
+fn check_messages(job: &Job, messages: &[Message], report: &mut InputReport) -> Result<(), SampleError> {
+    let source = &job.source;
     let Input::Kafka(topic) = &source.input else { return Ok(()) };
     let schemas = SchemaCache::new(&topic.decoding);
     let plain = MessageDecoder::new(source, topic.format, &topic.taken);
@@ -120,6 +115,20 @@ fn check_messages(
         }
     }
     report.sampled_records = messages.len();
+
+    // The sample need not have a deletion to show that one would fail.
+    let keys = job.list_deletion_keys();
+    if let Some(trees) = &mut trees
+        && let Some(newest) = messages.iter().max_by_key(|message| message.timestamp_and_offset())
+        && let Some(index) = trees.find_missing_key_field(newest, &keys)
+    {
+        return Err(SampleError::Topic(format!(
+            "sink.key: needs `{}`, which is not in the key of {}; a deletion has only the fields of the message's \
+             key, so `sink.key` must consist of those",
+            source.columns[index].name,
+            newest.describe(&topic.topic)
+        )));
+    }
 
     match (bad.iter().find(|(_, stops)| *stops), bad.first()) {
         (Some((text, _)), _) if topic.from == Begin::Earliest && topic.start.is_none() => {
@@ -327,6 +336,7 @@ impl Draft {
             None => {}
         }
 
+        self.schema.warnings.extend(field.caveat.as_ref().map(|caveat| format!("`{name}` {caveat}")));
         if field.is_binary && !is_change {
             entry.push_str(", encoding = \"base64\"");
         }

@@ -64,7 +64,8 @@ fn a_job_that_would_not_mirror_its_table_is_warned_of() {
     for (rest, expected) in [
         (mirror.clone(), ""),
         (format!("{mirror}\n[[operators]]\nmap = 'gone or id < 0'\nas = 'gone'"), ""),
-        (format!("{mirror}\n[[operators]]\nfilter = 'id > 0'"), "operators[0]: can drop changes"),
+        (format!("{mirror}\n[[operators]]\nfilter = 'id > 0'"), ""),
+        ("[[operators]]\nfilter = 'id > 0'".to_owned(), "the filter on `id` drops changes"),
         (format!("{mirror}\n[deduplicate]\nkeys = ['id']\nwithin = '1h'"), "deduplicate: keeps the first"),
         (table.to_owned(), "sink: deleted rows stay"),
         ("[[operators]]\nproject = [{ column = 'id' }]".to_owned(), "sink: the output lacks `gone`"),
@@ -75,5 +76,36 @@ fn a_job_that_would_not_mirror_its_table_is_warned_of() {
             warnings.starts_with(expected) && warnings.is_empty() == expected.is_empty(),
             "{rest}: {warnings}"
         );
+    }
+}
+
+#[test]
+fn a_mirror_that_would_keep_stale_rows_is_refused() {
+    let parse = |sql: &str| {
+        let text = format!(
+            "name = 'a'\nsql = '{sql}'\ncheckpoint.path = '/c'\n[source]\nkind = 'kafka'\nbrokers = '127.0.0.1:1'\n\
+             topic = 't'\nenvelope = 'debezium'\ncolumns = [{{ name = 'id', type = 'int' }}, \
+             {{ name = 'n', type = 'int' }}, {{ name = 'xs', type = 'json' }}, \
+             {{ name = 'shop', type = 'int', from = 'key' }}, {{ name = 'gone', from = 'deleted' }}]\n\
+             [sink]\nkind = 'postgres'\nurl = 'postgres://u@h/d'\ntable = 't'\nkey = ['id']\ndelete_when = 'gone'"
+        );
+        crate::language::job::Job::from_toml_str(&text).map_err(|error| error.to_string())
+    };
+
+    for (sql, expected) in [
+        ("SELECT * FROM source WHERE n > 0", "compute `gone OR (condition) IS NOT TRUE` as `gone`"),
+        ("SELECT * FROM source WHERE gone OR n > 0", "the filter on `n`"),
+        ("SELECT * FROM (SELECT id, n * 2 AS m, gone FROM source) AS t WHERE m > 0", "the filter on `n`"),
+        ("SELECT id, x, gone FROM source, unnest(xs) AS t(x)", "the unnest on `xs`"),
+    ] {
+        assert_has(&parse(sql).unwrap_err(), expected);
+    }
+    for sql in [
+        "SELECT id, n, gone OR (n > 0) IS NOT TRUE AS gone FROM source",
+        "SELECT id + 1 AS id, n, gone FROM source WHERE id > 0 AND shop = 1",
+    ] {
+        let job = parse(sql).unwrap();
+        assert_eq!(job.change_stream_warnings(), [""; 0], "{sql}");
+        assert_eq!(job.list_deletion_keys(), [0], "{sql}");
     }
 }

@@ -1,7 +1,9 @@
-//! Change streams: the keys of a source of Debezium's change events, and warnings about jobs that would misread them.
+//! Change streams: the keys of a source of Debezium's change events, and checks of jobs that would misread them.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::language::job::parse::section::Section;
-use crate::language::job::{Input, Job, MessageFormat, Missing, Operator, SinkTarget, Taken};
+use crate::language::job::{Input, Job, JobError, MessageFormat, Missing, Operator, SinkTarget, Taken, Term};
 
 /// Settings of a source whose messages are Debezium's change events.
 #[derive(Clone, Debug)]
@@ -29,8 +31,125 @@ impl Debezium {
     }
 }
 
+/// The columns of the source, by index, that decide which row a change is for, and whether it reaches the sink.
+#[derive(Default)]
+struct Lineage {
+    /// Those from which the key of a PostgreSQL sink is computed.
+    key: BTreeSet<usize>,
+    /// Each operator that can drop a change, with those on which that depends.
+    drops: Vec<(&'static str, BTreeSet<usize>)>,
+}
+
 impl Job {
-    /// Returns the ways in which the job's output differs from the table whose changes it reads, each with its key.
+    /// Refuses a mirror that would keep rows which the source table has deleted or changed.
+    ///
+    /// A rejected change cannot simply become a deletion: a filter may as well select one of several tables or tenants,
+    /// whose keys overlap.
+    pub(crate) fn check_mirror(&self) -> Result<(), JobError> {
+        let (Input::Kafka(topic), SinkTarget::Postgres(table)) = (&self.source.input, &self.sink.target)
+        else {
+            return Ok(());
+        };
+        let Some(marker) = topic.taken.iter().position(|part| *part == Taken::Deleted) else { return Ok(()) };
+        if table.delete_when.is_none() || self.aggregate.is_some() {
+            return Ok(());
+        }
+
+        let marker = &self.source.columns[marker].name;
+        match self.trace_changes().and_then(|lineage| self.describe_lost_changes(&lineage, marker)) {
+            Some(problem) => Err(JobError::single("", problem)),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the source's columns, by index, that a deletion must take from the message's key to fill `sink.key`.
+    pub(crate) fn list_deletion_keys(&self) -> Vec<usize> {
+        let Input::Kafka(topic) = &self.source.input else { return Vec::new() };
+        if topic.decoding.debezium.is_none() || self.aggregate.is_some() {
+            return Vec::new();
+        }
+
+        let key = self.trace_changes().unwrap_or_default().key;
+        key.into_iter().filter(|index| topic.taken[*index] == Taken::Value).collect()
+    }
+
+    /// Follows the columns of the source through the operators. Returns `None` if a function hides their way.
+    fn trace_changes(&self) -> Option<Lineage> {
+        let mut columns = self.source.columns.clone();
+        let mut origins: BTreeMap<String, BTreeSet<usize>> = columns
+            .iter()
+            .zip(0..)
+            .map(|(column, index)| (column.name.clone(), BTreeSet::from([index])))
+            .collect();
+        let mut lineage = Lineage::default();
+
+        for operator in &self.operators {
+            let trace = |name: &str| origins.get(name).cloned().unwrap_or_default();
+            let trace_term = |term: &Term| -> BTreeSet<usize> {
+                term.list_inputs().into_iter().flat_map(|input| trace(&columns[input].name)).collect()
+            };
+
+            // The parts of a value get no origin: a deletion cannot name them, so they make no column a key.
+            let outputs: Vec<(String, BTreeSet<usize>)> = match operator {
+                Operator::Call(_) => return None,
+                Operator::Filter(expr) => {
+                    lineage.drops.push(("filter", trace_term(&Term::Predicate(Box::new(expr.clone())))));
+                    Vec::new()
+                }
+                Operator::Map(output, term) => vec![(output.name.clone(), trace_term(term))],
+                Operator::Project(projections) => {
+                    projections.iter().map(|own| (own.output.name.clone(), trace(&own.input))).collect()
+                }
+                Operator::Join(join) => {
+                    if join.missing == Missing::Drop {
+                        lineage.drops.push(("inner join", trace(&join.on.name)));
+                    }
+                    join.table.columns.iter().map(|own| (own.name.clone(), trace(&join.on.name))).collect()
+                }
+                Operator::Split(split) => {
+                    lineage.drops.push(("split", trace(&split.column)));
+                    vec![(split.into.clone(), BTreeSet::new())]
+                }
+                Operator::Unnest(unnest) => {
+                    lineage.drops.push(("unnest", trace_term(&unnest.array)));
+                    unnest.list_outputs().into_iter().map(|own| (own.name, BTreeSet::new())).collect()
+                }
+            };
+            origins.extend(outputs);
+            operator.apply_schema(&mut columns);
+        }
+
+        if let SinkTarget::Postgres(table) = &self.sink.target {
+            lineage.key = table.key.iter().filter_map(|name| origins.get(name)).flatten().copied().collect();
+        }
+        Some(lineage)
+    }
+
+    /// Describes the first operator that drops changes by a field of the row that is not known to be in its key.
+    fn describe_lost_changes(&self, lineage: &Lineage, marker: &str) -> Option<String> {
+        let Input::Kafka(topic) = &self.source.input else { return None };
+        let can_change =
+            |index: &&usize| topic.taken[**index] == Taken::Value && !lineage.key.contains(*index);
+        let (operator, index) = lineage
+            .drops
+            .iter()
+            .find_map(|(operator, inputs)| Some((*operator, *inputs.iter().find(can_change)?)))?;
+
+        let name = &self.source.columns[index].name;
+        let remedy = match operator {
+            "filter" => format!(
+                "instead of the filter or WHERE, compute `{marker} OR (condition) IS NOT TRUE` as `{marker}`"
+            ),
+            "inner join" => "use a left join, which keeps every change".to_owned(),
+            _ => "write the column whole, and expand it where it is read".to_owned(),
+        };
+        Some(format!(
+            "the {operator} on `{name}` drops changes, so rows that are deleted or stop matching would stay in the \
+             output; {remedy}; if `{name}` is part of the message's key, give it `from = \"key\"`"
+        ))
+    }
+
+    /// Returns the ways in which the job's output differs from the table whose changes it reads.
     pub(crate) fn change_stream_warnings(&self) -> Vec<String> {
         let Input::Kafka(topic) = &self.source.input else { return Vec::new() };
         let mut columns = self.source.columns.iter().zip(&topic.taken);
@@ -53,18 +172,13 @@ impl Job {
             return warnings;
         }
 
-        for (index, operator) in self.operators.iter().enumerate() {
-            let drops_changes = match operator {
-                Operator::Map(..) | Operator::Project(_) => false,
-                Operator::Join(join) => join.missing == Missing::Drop,
-                _ => true,
-            };
-            if drops_changes {
-                warnings.push(format!(
-                    "operators[{index}]: can drop changes, so rows that are deleted or stop matching stay in the \
-                     output, unless it reads only key columns; instead of a filter, set `{marker}` to true with a `map`"
-                ));
-            }
+        match self.trace_changes() {
+            Some(lineage) => warnings.extend(self.describe_lost_changes(&lineage, marker)),
+            None => warnings.push(
+                "operators: a function must return a row for every change, deletions included, or stale rows stay in \
+                 the output"
+                    .to_owned(),
+            ),
         }
 
         match &self.sink.target {

@@ -145,3 +145,46 @@ async fn debezium_is_detected() {
     ];
     assert_eq!(fixture.infer_and_run(false).await, ("id:int day:date deleted:bool".to_owned(), rows));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_decimal_that_its_column_cannot_hold_is_warned_of() {
+    let fixture = Fixture::start().await;
+    let fields = [("fits", 18, 6), ("whole", 18, 0), ("wide", 20, 2), ("fine", 12, 8)].map(
+        |(name, precision, scale)| {
+            let kind =
+                json!({ "type": "bytes", "logicalType": "decimal", "precision": precision, "scale": scale });
+            json!({ "name": name, "type": kind })
+        },
+    );
+    let schema = json!({ "type": "record", "name": "R", "fields": fields }).to_string();
+    let id = fixture.registry.add("in-value", "AVRO", &schema);
+    fixture.produce([Record::new("in", frame(id, &b"\x02\x07".repeat(4)))]).await;
+
+    let warnings = fixture.infer(false).unwrap().warnings;
+    assert_eq!(warnings.len(), 2, "{warnings:?}");
+    assert_has(&warnings[0], "`wide` is a decimal, which holds 12 digits");
+    assert_has(&warnings[0], "decimal(20,2)");
+    assert_has(&warnings[1], "`fine` is text, because it has 8 digits");
+
+    let (columns, rows) = fixture.infer_and_run(false).await;
+    assert_eq!(columns, "fits:decimal whole:int wide:decimal fine:text");
+    assert_eq!(rows[0]["whole"], 7);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_that_deletions_lack_is_found_without_a_deletion() {
+    let fixture = Fixture::start().await;
+    fixture.registry.add("in-value", "AVRO", ENVELOPE);
+    fixture.produce([create_change("in", "c", 1, 1)]).await;
+
+    let check = |key: &str| {
+        fixture.check(&format!(
+            "source.format = 'avro'\nsource.key_format = 'json'\nsource.envelope = 'debezium'\n\
+             source.columns = [{{ name = 'id', type = 'int' }}, {{ name = 'day', type = 'date' }}, \
+             {{ name = 'gone', from = 'deleted' }}]\nsink.kind = 'postgres'\n\
+             sink.url = 'postgres://u@127.0.0.1:1/d'\nsink.table = 't'\nsink.key = ['{key}']\nsink.delete_when = 'gone'"
+        ))
+    };
+    assert_eq!(check("id"), "sampled the topic, messages: 1");
+    assert_has(&check("day"), "error: sink.key: needs `day`, which is not in the key");
+}
