@@ -20,6 +20,8 @@ pub(crate) use self::json::write_json_string;
 use self::number::ScaledNumber;
 use crate::language::time;
 
+/// The error for anything that would compare or sort `json` values.
+pub(crate) const JSON_HAS_NO_ORDER: &str = "json has no order; cast it, as in `cast(j ->> 'n' as int)`";
 /// Number of decimal places in a decimal.
 pub(crate) const DECIMAL_DIGITS: i32 = 6;
 const DECIMAL_ONE: i128 = 1_000_000;

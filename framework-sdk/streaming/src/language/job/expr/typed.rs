@@ -11,7 +11,7 @@ use super::{Expr, Operator};
 use crate::language::job::Rules;
 use crate::language::job::parse::units::parse_signed_duration_ms;
 use crate::language::time::{self, Zone};
-use crate::language::value::{Interval, Type, Value};
+use crate::language::value::{Interval, JSON_HAS_NO_ORDER, Type, Value};
 
 /// A term and its type.
 #[derive(Clone)]
@@ -240,7 +240,7 @@ pub(super) fn equate(terms: &mut [TypedTerm], rules: Rules) -> Result<(), ParseE
 /// Prepares `terms` for tests of their order.
 pub(super) fn order(terms: &mut [TypedTerm], rules: Rules) -> Result<(), ParseError> {
     if unify(terms, "compared", rules)? == Some(Type::Json) {
-        return Err(ParseError("json has no order; cast it, as in `cast(j ->> 'n' as int)`".to_owned()));
+        return Err(ParseError(JSON_HAS_NO_ORDER.to_owned()));
     }
     Ok(())
 }

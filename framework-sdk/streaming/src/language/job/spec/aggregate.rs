@@ -10,7 +10,7 @@ use super::window::{MAX_WINDOW, MIN_WINDOW, Window, millis, read_window};
 use crate::language::job::expr;
 use crate::language::job::parse::section::Section;
 use crate::language::time::Zone;
-use crate::language::value::{Column, Type};
+use crate::language::value::{Column, JSON_HAS_NO_ORDER, Type};
 
 const MAX_AGGREGATES: usize = 64;
 const MAX_KEYS: usize = 16;
@@ -131,6 +131,11 @@ impl AggregateFunction {
 
     pub(crate) fn name(self) -> &'static str {
         FUNCTIONS.iter().find(|(_, known)| *known == self).map_or("", |(name, _)| name)
+    }
+
+    /// Returns whether the result is chosen by the order of the values.
+    pub(crate) fn orders_values(self) -> bool {
+        matches!(self, Self::Min | Self::Max | Self::PercentileDisc)
     }
 
     /// Returns the type of the result for values of type `input`.
@@ -264,7 +269,11 @@ fn read_aggregate_value(section: &mut Section<'_>, columns: &[Column]) -> Aggreg
     if function != AggregateFunction::Count && !section.has("column") {
         section.report("column", "missing: every function except `count` needs a column");
     }
-    let column = read_column(section, "column", columns);
+    let column = if function.orders_values() {
+        read_ordered_column(section, "column", columns)
+    } else {
+        read_column(section, "column", columns)
+    };
 
     let output = function.result_type(column.as_ref().map_or(Type::Int, |column| column.kind));
     if let (Err(message), Some(_)) = (&output, &column) {
@@ -291,7 +300,10 @@ fn read_parameters(
             if !section.has("by") {
                 section.report("by", "missing: name the column that selects the record");
             }
-            return Some(AggregateParameters { by: read_column(section, "by", columns), ..parameters });
+            return Some(AggregateParameters {
+                by: read_ordered_column(section, "by", columns),
+                ..parameters
+            });
         }
         AggregateFunction::PercentileCont | AggregateFunction::PercentileDisc => {
             if !section.has("fraction") {
@@ -302,7 +314,7 @@ fn read_parameters(
         AggregateFunction::StringAgg | AggregateFunction::StringAggDistinct => {
             parameters.separator = section.optional_text("separator").unwrap_or_else(|| ",".to_owned());
             if function == AggregateFunction::StringAgg {
-                parameters.by = read_column(section, "by", columns);
+                parameters.by = read_ordered_column(section, "by", columns);
             }
         }
         AggregateFunction::Mode => {}
@@ -325,4 +337,17 @@ pub(in crate::language::job) fn read_column(
         section.report(key, format!("unknown column `{name}`{}", expr::available_columns(columns)));
     }
     column
+}
+
+/// Like [`read_column`], for a column whose values must have an order.
+pub(in crate::language::job) fn read_ordered_column(
+    section: &mut Section<'_>,
+    key: &str,
+    columns: &[Column],
+) -> Option<Column> {
+    let column = read_column(section, key, columns)?;
+    if column.kind == Type::Json {
+        section.report(key, JSON_HAS_NO_ORDER);
+    }
+    Some(column)
 }

@@ -12,7 +12,7 @@ use crate::language::job::expr::parser::parse_term;
 use crate::language::job::expr::{Expr, quote_name};
 use crate::language::job::parse::section::Section;
 use crate::language::job::{MAX_COLUMNS, Rules, Term};
-use crate::language::value::{Column, Type};
+use crate::language::value::{Column, JSON_HAS_NO_ORDER, Type};
 
 const MAX_TOP: u64 = 10_000;
 
@@ -168,10 +168,17 @@ fn read_top(section: &mut Section<'_>, columns: &[Column], window: Window) -> Op
         let groups = usize::try_from(s.integer("n", 1, 1, MAX_TOP)).unwrap_or(usize::MAX);
         let text = Some(s.text("by")).filter(|text| !text.is_empty())?;
         if let Some(by) = columns.iter().position(|column| column.name == text) {
+            if columns[by].kind == Type::Json {
+                s.report("by", JSON_HAS_NO_ORDER);
+            }
             return Some((quote_name(&text), Top { groups, by }));
         }
 
-        let (term, _) = parse_term(&text, columns).map_err(|error| s.report("by", error.to_string())).ok()?;
+        let (term, kind) =
+            parse_term(&text, columns).map_err(|error| s.report("by", error.to_string())).ok()?;
+        if kind == Type::Json {
+            s.report("by", JSON_HAS_NO_ORDER);
+        }
         if matches!(term, Term::Literal(_)) {
             s.report("by", "is a constant; name a column, or write an expression over the columns");
         }

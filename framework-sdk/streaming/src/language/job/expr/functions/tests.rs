@@ -361,6 +361,35 @@ fn job_files_have_the_operators_too() {
 }
 
 #[test]
+fn nothing_orders_json() {
+    for sql in [
+        "SELECT max(j -> 'n') FROM source",
+        "SELECT min(j) FROM source",
+        "SELECT min_by(s, j) FROM source",
+        "SELECT max_by(s, j -> 'n') FROM source",
+        "SELECT quantile_disc(j, 0.5) FROM source",
+        "SELECT string_agg(s, ',' ORDER BY j) FROM source",
+        "SELECT s FROM source ORDER BY j -> 'n' DESC LIMIT 1",
+        "SELECT j, count(*) FROM source GROUP BY j ORDER BY j",
+    ] {
+        assert!(
+            parse_sql(sql, &RECORD).is_err_and(|error| error.contains("json has no order; cast")),
+            "{sql}"
+        );
+    }
+    for by in ["j", "j -> 0"] {
+        let keys =
+            format!("window.size = '1h'\naggregate = {{ keys = ['j'], top = {{ n = 1, by = '{by}' }} }}");
+        assert!(
+            parse_job(&keys, &RECORD).is_err_and(|error| error.contains("top.by: json has no order")),
+            "{by}"
+        );
+    }
+
+    parse_sql("SELECT max_by(j, t), first(j), max(cast(j ->> 'n' as int)) FROM source", &RECORD).unwrap();
+}
+
+#[test]
 fn mistakes_and_large_results_are_errors() {
     assert_rows(
         Rules::V3,

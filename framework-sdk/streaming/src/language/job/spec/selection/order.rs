@@ -5,7 +5,7 @@ use serde::Serialize;
 use crate::language::job::MAX_COLUMNS;
 use crate::language::job::expr::available_columns;
 use crate::language::job::parse::section::Section;
-use crate::language::job::spec::aggregate::read_column;
+use crate::language::job::spec::aggregate::read_ordered_column;
 use crate::language::value::Column;
 
 const MAX_SORT_KEYS: usize = 32;
@@ -94,7 +94,8 @@ fn read_sort_key(section: &mut Section<'_>, columns: &[Column]) -> SortKey {
     if !section.has("column") {
         section.report("column", "missing");
     }
-    let column = read_column(section, "column", columns).map(|column| column.name).unwrap_or_default();
+    let column =
+        read_ordered_column(section, "column", columns).map(|column| column.name).unwrap_or_default();
     let descending = section.boolean("descending", false);
 
     // As in PostgreSQL, null is by default greater than every value.
