@@ -44,6 +44,8 @@ pub(super) enum Node {
     },
     /// `ARRAY[…]`.
     Array,
+    /// `column[number]` on JSON. It means `->`, but keeps its brackets for the warning about them.
+    Subscript,
     Or,
     And,
     Not,
@@ -187,6 +189,7 @@ impl Scalar {
             _ if matches!(self.node, Node::Or | Node::And | Node::Not) => {
                 return operand.render_condition(precedence, fields);
             }
+            _ if self.node == Node::Subscript => Precedence::Atom,
             Precedence::Test => Precedence::Concat,
             Precedence::Or | Precedence::And | Precedence::Atom => Precedence::Or,
             // The remaining operators are left-associative.
@@ -213,6 +216,7 @@ impl Scalar {
             Node::Date(text) => format!("cast({} as date)", quote_text(text)),
             Node::Span { value, .. } => format!("interval '{value}'"),
             Node::Array => format!("json_build_array({})", parts.join(", ")),
+            Node::Subscript => format!("{}[{}]", parts[0], parts[1]),
             Node::Window("date_bin") => format!("date_bin({})", parts.join(", ")),
             Node::Interval(interval) => format!("interval '{interval}'"),
             Node::Or => parts.join(" or "),

@@ -57,7 +57,11 @@ impl Relation {
     /// Returns `value[key]`.
     pub(super) fn bind_subscript(&self, value: Scalar, key: Scalar) -> Scalar {
         let SqlType::Array(kind) = self.find_sql_type(&value) else {
-            return Scalar::new(Node::Infix("->", Precedence::Concat), vec![value, key]);
+            let node = match (&value.node, &key.node) {
+                (Node::Field(_), Node::Number(_)) => Node::Subscript,
+                _ => Node::Infix("->", Precedence::Concat),
+            };
+            return Scalar::new(node, vec![value, key]);
         };
 
         let element = Scalar::call("array_element", vec![value, key]);

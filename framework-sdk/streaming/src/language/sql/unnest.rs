@@ -34,9 +34,10 @@ fn find_function(name: &str) -> Option<(&'static str, Option<&'static str>)> {
 }
 
 /// Returns the array and the type of its elements, if `value` is a call that [`Relation::bind_unnest`] has bound.
-fn read_unnest(value: &Scalar) -> Option<(&Scalar, Type)> {
+/// The type is `None` if nothing declares one.
+fn read_unnest(value: &Scalar) -> Option<(&Scalar, Option<Type>)> {
     let [array, Scalar { node: Node::Text(kind), .. }] = value.as_call("unnest")? else { return None };
-    Some((array, Type::from_name(kind)?))
+    Some((array, Type::from_name(kind)))
 }
 
 /// A function in `FROM`.
@@ -111,11 +112,13 @@ impl Relation {
         };
 
         let kind = match (name, self.find_sql_type(&array)) {
-            ("json_array_elements" | "json_each" | "json_each_text", _) => Type::Json,
-            ("unnest", SqlType::Array(kind)) => kind,
-            _ => Type::Text,
+            ("json_array_elements" | "json_each" | "json_each_text", _) => Some(Type::Json),
+            ("unnest", SqlType::Array(kind)) => Some(kind),
+            ("unnest", _) => None,
+            _ => Some(Type::Text),
         };
-        Ok(Some(Scalar::call("unnest", vec![array, Node::Text(kind.to_string()).into()])))
+        let kind = kind.map(|kind| kind.to_string()).unwrap_or_default();
+        Ok(Some(Scalar::call("unnest", vec![array, Node::Text(kind).into()])))
     }
 
     /// Adds the rows and the columns of a function in `FROM`.
@@ -138,7 +141,7 @@ impl Relation {
             return Err(unsupported(&table, "too many column names; a second one needs WITH ORDINALITY"));
         }
         if let Some(data_type) = named.first().and_then(|column| column.data_type.as_ref()) {
-            kind = read_cast_target(data_type)?.kind;
+            kind = Some(read_cast_target(data_type)?.kind);
         }
 
         let name = |index: usize, default: &str| {
@@ -175,7 +178,7 @@ impl Relation {
             return Err(unsupported(&call.name, "returns only a key and a value, whose types are fixed"));
         }
 
-        let columns = self.push_unnest(entries, Type::Json, "entry", None, keep_empty)?;
+        let columns = self.push_unnest(entries, Some(Type::Json), "entry", None, keep_empty)?;
         let entry = self.fields.len();
         self.fields.push(Field::new(None, &columns[0]));
 
@@ -217,18 +220,22 @@ impl Relation {
     fn push_unnest(
         &mut self,
         array: &Scalar,
-        kind: Type,
+        kind: Option<Type>,
         element: &str,
         position: Option<&str>,
         keep_empty: bool,
     ) -> Result<Vec<String>, JobError> {
         let text = array.render_value(&self.fields)?;
         parse_array(&text, &self.columns, Rules::default()).map_err(|error| unsupported(&text, error))?;
-        let mut operator = build_table([("unnest", text.into()), ("type", kind.to_string().into())]);
+        let mut operator = build_table([("unnest", text.into())]);
+        if let Some(kind) = kind {
+            operator.insert("type".to_owned(), kind.to_string().into());
+        }
         if keep_empty {
             operator.insert("keep_empty".to_owned(), true.into());
         }
 
+        let kind = kind.unwrap_or(Type::Text);
         let mut columns = Vec::new();
         for (key, name, kind) in [("as", Some(element), kind), ("position", position, Type::Int)] {
             let Some(name) = name else { continue };

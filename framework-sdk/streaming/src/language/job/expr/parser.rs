@@ -121,9 +121,26 @@ pub(super) fn find_warnings(text: &str, columns: &[Column]) -> Vec<String> {
         let constant = "a comparison has no column, so its result is the same for every record";
         let constant = parser.has_constant_test.then(|| constant.to_owned());
         let mistakes = constant.into_iter().chain(parser.find_misquoted_column(parser.tokens));
+        let mistakes = mistakes.chain(find_ambiguous_index(parser.tokens));
         Ok(mistakes.chain(parser.differences.iter().map(|difference| difference.describe())).collect())
     });
     warnings.unwrap_or_default()
+}
+
+/// Returns a warning about `column[n]`, whose author may take the column for an array that counts from 1.
+fn find_ambiguous_index(tokens: &[Token]) -> Option<String> {
+    tokens.windows(4).find_map(|window| {
+        let [before, open, index, close] = window else { return None };
+        let is_column = !["array", "]", ")"].iter().any(|word| before.is(word));
+        let is_subscript = open.is("[") && close.is("]") && matches!(index, Token::Number(_));
+        let index: u32 = index.as_str().parse().ok()?;
+        (is_column && is_subscript && index > 0).then(|| {
+            format!(
+                "the elements of json count from 0, so `[{index}]` skips {index}; write `-> {index}` if you mean that, \
+                 or `array_element(…, {index})` to count from 1"
+            )
+        })
+    })
 }
 
 /// Returns an error if a valid expression compares only literals, one of which was evidently meant as a column.

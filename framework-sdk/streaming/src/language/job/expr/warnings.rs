@@ -4,8 +4,9 @@ use toml::{Table, Value};
 
 use super::cast::CastTarget;
 use super::parser::{find_misquoted_test, find_warnings};
-use crate::language::job::Job;
-use crate::language::value::Column;
+use super::quote_name;
+use crate::language::job::{Job, Operator, Term};
+use crate::language::value::{Column, Type};
 
 /// A result that stays as the releases defined it, although a database gives another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,8 +61,13 @@ impl Job {
     /// Returns the likely mistakes in the job's expressions, such as a comparison of two literals, and in its use of a
     /// change stream, each with its key.
     pub fn expression_warnings(&self) -> Vec<String> {
-        [self.check_expressions(find_warnings), self.check_projections(), self.change_stream_warnings()]
-            .concat()
+        [
+            self.check_expressions(find_warnings),
+            self.check_projections(),
+            self.check_order_of_elements(),
+            self.change_stream_warnings(),
+        ]
+        .concat()
     }
 
     /// Returns the warnings about the casts in `project`, which are no expressions.
@@ -86,6 +92,64 @@ impl Job {
     /// 0.1.0 has begun with it must still resume.
     pub(crate) fn expression_error(&self) -> Option<String> {
         self.check_expressions(|text, columns| Vec::from_iter(find_misquoted_test(text, columns))).pop()
+    }
+
+    /// Returns a warning if the job orders the elements of an array that are text only by default.
+    fn check_order_of_elements(&self) -> Vec<String> {
+        let mut elements = self.list_untyped_elements();
+        let mut is_ordered = false;
+        if let Some(aggregate) = &self.aggregate {
+            let inputs = aggregate.values.iter().filter(|value| value.function.orders_values());
+            let inputs = inputs.filter_map(|value| value.column.as_ref());
+            let orders = aggregate.values.iter().filter_map(|value| value.order_column());
+            is_ordered = inputs.chain(orders).any(|column| elements.contains(&column.name));
+
+            elements.retain(|name| aggregate.keys.contains(name));
+            let is_element = |text: &String| elements.iter().any(|name| quote_name(name) == *text);
+            let expressions = &aggregate.selection.expressions;
+            is_ordered |= expressions.rank.as_ref().is_some_and(is_element);
+            if !expressions.select.is_empty() {
+                let copies = expressions.select.iter().filter(|(_, text)| is_element(text));
+                elements = copies.map(|(column, _)| column.name.clone()).collect();
+            }
+        }
+
+        is_ordered |= self.order.iter().flat_map(|order| &order.by).any(|key| elements.contains(&key.column));
+        let warning = "unnest: the elements have no type, so they are ordered as text, in which 9 follows 10; name \
+                       their type, as in `FROM source, unnest(xs) AS t(x BIGINT)`, or with the operator's `type`";
+        Vec::from_iter(is_ordered.then(|| warning.to_owned()))
+    }
+
+    /// Returns the columns after the operators that are copies of the element of an `unnest` without `type`.
+    fn list_untyped_elements(&self) -> Vec<String> {
+        let file: Table = toml::from_str(self.as_toml()).unwrap_or_default();
+        let mut columns = self.source.columns.clone();
+        let mut elements: Vec<String> = Vec::new();
+        for (index, operator) in self.operators.iter().enumerate() {
+            match operator {
+                Operator::Unnest(unnest) => {
+                    let kind = file.get("operators").and_then(|operators| operators.get(index)?.get("type"));
+                    elements.retain(|name| *name != unnest.output.name);
+                    elements.extend(kind.is_none().then(|| unnest.output.name.clone()));
+                }
+                Operator::Map(output, term) => {
+                    let is_copy =
+                        matches!(term, Term::Column(input) if elements.contains(&columns[*input].name));
+                    elements.retain(|name| *name != output.name);
+                    elements.extend(is_copy.then(|| output.name.clone()));
+                }
+                Operator::Project(projections) => {
+                    let copies = projections
+                        .iter()
+                        .filter(|each| each.output.kind == Type::Text && elements.contains(&each.input));
+                    elements = copies.map(|each| each.output.name.clone()).collect();
+                }
+                Operator::Call(_) => elements.clear(),
+                Operator::Filter(_) | Operator::Split(_) | Operator::Join(_) => {}
+            }
+            operator.apply_schema(&mut columns);
+        }
+        elements
     }
 
     fn check_expressions(&self, find: fn(&str, &[Column]) -> Vec<String>) -> Vec<String> {

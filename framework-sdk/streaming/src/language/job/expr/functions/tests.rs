@@ -390,6 +390,39 @@ fn nothing_orders_json() {
 }
 
 #[test]
+fn elements_that_are_ordered_as_text_or_counted_from_zero_get_a_warning() {
+    let as_text = Some("ordered as text");
+    for (sql, expected) in [
+        ("SELECT max(x) FROM source, unnest(j) AS t(x)", as_text),
+        ("SELECT min_by(s, y) FROM (SELECT s, unnest(j) AS y FROM source) t", as_text),
+        ("SELECT x AS y FROM source, unnest(j) AS t(x) ORDER BY y", as_text),
+        ("SELECT count(*), x AS y FROM source, unnest(j) AS t(x) GROUP BY x ORDER BY y", as_text),
+        ("SELECT max(x) FROM source, unnest(j) AS t(x BIGINT)", None),
+        ("SELECT max(x) FROM source, unnest(j) AS t(x TEXT)", None),
+        ("SELECT max(x::bigint), count(x) FROM source, unnest(j) AS t(x)", None),
+        ("SELECT max(x) FROM source, unnest(string_to_array(s, '_')) AS t(x)", None),
+        ("SELECT j[1] AS x FROM source", Some("count from 0")),
+        ("SELECT s FROM source WHERE j[2]::int > 0", Some("count from 0")),
+        ("SELECT j[0] AS a, j[-1] AS b, j -> 1 AS c, j['1'] AS d, (ARRAY[1])[1] AS e FROM source", None),
+    ] {
+        let warnings = parse_sql(sql, &RECORD).unwrap().expression_warnings().concat();
+        assert!(expected.map_or(warnings.is_empty(), |part| warnings.contains(part)), "{sql}: {warnings}");
+    }
+}
+
+#[test]
+fn the_listed_differences_from_duckdb_hold() {
+    assert_rows(
+        Rules::V3,
+        &[
+            ("SELECT a[1] AS x, a[-1] AS y FROM (SELECT j -> 'tags' AS a FROM source) t", "null | \"b\""),
+            ("strftime(t, '%f %6f')", "5 500000"),
+            ("epoch(t)", "1709334000"),
+        ],
+    );
+}
+
+#[test]
 fn mistakes_and_large_results_are_errors() {
     assert_rows(
         Rules::V3,
