@@ -183,7 +183,11 @@ impl<'a> Planner<'a> {
             return Err(unsupported("HAVING", "requires GROUP BY; filter records with WHERE"));
         }
         if select.qualify.is_some() {
-            return Err(unsupported("QUALIFY", "requires GROUP BY; remove duplicates with DISTINCT ON (…)"));
+            return Err(unsupported(
+                "QUALIFY",
+                "requires GROUP BY; for the latest record of each key, group by the key and select max_by(column, time); \
+                 for the first in the input, use DISTINCT ON (…) without ORDER BY",
+            ));
         }
 
         if relation.output.is_some() || trailer.sorts(level) {

@@ -139,6 +139,7 @@ fn clauses_without_a_translation_are_errors() {
         ("SELECT * FROM source s SORT BY fare", "`SORT BY`"),
         ("SELECT * FROM source HAVING late", "`HAVING`"),
         ("SELECT * FROM source s QUALIFY late", "`QUALIFY`"),
+        ("SELECT * FROM source s QUALIFY late", "max_by(column, time)"),
         ("SELECT true AS x FROM (SELECT late AS \"true\" FROM source) t", "the name of this literal"),
         ("SELECT TOP 1 * FROM source", "`TOP`"),
         ("SELECT fare INTO other FROM source", "`INTO`"),

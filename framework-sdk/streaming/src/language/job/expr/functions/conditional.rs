@@ -7,8 +7,9 @@ use super::{Apply, Arguments, Call, Function, Outcome, int};
 use crate::language::job::expr::datum::Datum;
 use crate::language::job::expr::parser::ParseError;
 use crate::language::job::expr::scalar_functions::ScalarFunction;
+use crate::language::job::expr::term::Term;
 use crate::language::job::expr::typed::{TypedTerm, equate, order, unify, widen};
-use crate::language::value::Type;
+use crate::language::value::{Type, Value};
 
 pub(super) const FUNCTIONS: &[Function] = &[
     Function {
@@ -67,6 +68,13 @@ pub(super) const FUNCTIONS: &[Function] = &[
         description: "The result of the first branch that applies. The others are not evaluated.",
         example: ("CASE WHEN 1 > 2 THEN 'a' ELSE 'b' END", "b"),
         implementation: Syntax,
+    },
+    Function {
+        names: &["if"],
+        signatures: &["bool, value, value -> value"],
+        description: "`CASE WHEN a THEN b ELSE c END`.",
+        example: ("if(1 > 2, 1 / 0, 2.5)", "2.5"),
+        implementation: Resolved(resolve_if),
     },
     Function {
         names: &["CAST", "::"],
@@ -133,6 +141,15 @@ fn resolve_distinct(mut call: Call) -> Result<TypedTerm, ParseError> {
         let right = &args.values[1];
         super::boolean(left.compare(right).map_or(left.is_null() != right.is_null(), Ordering::is_ne))
     })
+}
+
+fn resolve_if(mut call: Call) -> Result<TypedTerm, ParseError> {
+    let condition = call.arguments.remove(0).term;
+    let (mut results, kind) = widen(call.arguments, call.rules)?;
+    let branches = vec![(condition, results.remove(0).term)];
+    let otherwise = Box::new(results.remove(0).term);
+    let operand = Box::new(Term::Literal(Value::Bool(true)));
+    Ok(TypedTerm { term: Term::Case { operand, branches, otherwise }, kind })
 }
 
 fn resolve_coalesce(call: Call) -> Result<TypedTerm, ParseError> {

@@ -126,6 +126,11 @@ fn describe_unknown(name: &str) -> ParseError {
         list_functions().flat_map(|function| function.names.iter().copied()).filter(|name| is_name(name));
     ParseError(if VOLATILE.contains(&name) {
         format!("`{name}` is not supported, because a batch must give the same rows when it runs again")
+    } else if matches!(name, "date_diff" | "datediff" | "timestampdiff") {
+        format!(
+            "unknown function `{name}`; subtract instead: `b::date - a::date` gives days, and \
+             `extract(epoch from b - a)` seconds"
+        )
     } else if names.clone().any(|known| known == name) {
         format!(
             "`{name}` returns several rows, so it belongs in FROM, in a SELECT list, or in an `unnest` operator"

@@ -428,6 +428,7 @@ fn mistakes_and_large_results_are_errors() {
         Rules::V3,
         &[
             ("greatst(1, 2)", "!did you mean `greatest`?"),
+            ("date_diff('day', t, done)", "!`b::date - a::date` gives days"),
             ("random()", "!must give the same rows"),
             ("lpad(bytes, 3)", "!expected `lpad(text, int[, text])`, but argument 1 is int"),
             ("s ~ '(a'", "!invalid pattern"),
