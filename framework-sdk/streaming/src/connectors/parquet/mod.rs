@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! fields.rs  the fields of a file, and the leaf columns that each consists of
+//! arrow.rs   the durations in the Arrow schema of a footer
 //! schema.rs  how the values of a leaf column are to be interpreted
 //! reader.rs  a file → JSON lines, which the file source reads like decompressed text
 //! pages.rs   the pages of a column, from a file or an object
@@ -13,6 +14,7 @@
 //!
 //! Only the column-level API of the `parquet` crate is used. Its Arrow and record APIs are slow to compile.
 
+mod arrow;
 mod cursor;
 mod fields;
 mod levels;
@@ -29,7 +31,7 @@ mod writer;
 
 use std::io;
 
-pub(crate) use reader::{open_rows, open_rows_under, read_schema};
+pub(crate) use reader::{open_rows, open_rows_under, read_durations, read_schema};
 pub(crate) use render::HYBRID_CALENDAR_MARK;
 pub(crate) use writer::{ColumnBuffers, ParquetWriter, write_file};
 

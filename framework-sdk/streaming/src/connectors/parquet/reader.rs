@@ -8,6 +8,7 @@ use parquet::basic::Compression;
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{ColumnChunkMetaData, ParquetMetaData, ParquetMetaDataReader};
 
+use super::arrow::list_durations;
 use super::cursor::{ColumnCursor, open_cursor};
 use super::fields::{Fields, member_prefix};
 use super::nested::Node;
@@ -69,6 +70,17 @@ pub(crate) fn open_rows_under(
 pub(crate) fn read_schema(file: &mut InputFile) -> io::Result<Vec<(String, Option<Type>)>> {
     let metadata = read_footer(file)?;
     Ok(Fields::new(metadata.file_metadata(), Rules::default()).describe())
+}
+
+/// Returns the name and unit of each column that Arrow wrote as a duration. To Parquet, it is a plain integer.
+///
+/// # Errors
+/// As for [`open_rows`].
+pub(crate) fn read_durations(file: &mut InputFile) -> io::Result<Vec<(String, &'static str)>> {
+    let metadata = read_footer(file)?;
+    let mut entries = metadata.file_metadata().key_value_metadata().into_iter().flatten();
+    let schema = entries.find(|entry| entry.key == "ARROW:schema").and_then(|entry| entry.value.as_deref());
+    Ok(schema.and_then(list_durations).unwrap_or_default())
 }
 
 fn read_footer(file: &mut InputFile) -> io::Result<ParquetMetaData> {

@@ -14,7 +14,12 @@ pub(super) fn infer_json_records(records: &[String], options: &InferOptions) -> 
     }
 
     let malformed = raw.malformed;
-    let mut schema = infer_schema(&InputSample::from_records(raw));
+    let mut sample = InputSample::from_records(raw);
+    if options.flatten {
+        sample.drop_null_objects();
+    }
+
+    let mut schema = infer_schema(&sample);
     if malformed > 0 {
         schema
             .warnings

@@ -9,7 +9,7 @@ use regex::Regex;
 use super::columns::are_names_data;
 use super::locate::locate_input;
 use super::{InferOptions, SampleError, choose_evenly, choose_files, quote};
-use crate::connectors::parquet::{open_rows, read_schema};
+use crate::connectors::parquet::{open_rows, read_durations, read_schema};
 use crate::connectors::source::SourceError;
 use crate::connectors::source::files::select_files;
 use crate::connectors::source::format::{JsonTypes, RawSample, SniffOptions, fold, partition_values, sniff};
@@ -154,6 +154,9 @@ pub(super) fn read_sample(
         return Err(SourceError::invalid(&input.display().to_string(), detail).into());
     }
 
+    if options.flatten {
+        sample.drop_null_objects();
+    }
     sample.mark_optional(format);
     if format != FileFormat::JsonLines
         && sample.tables > 1
@@ -199,6 +202,18 @@ impl InputSample {
         sample.merge(columns, format);
         sample.limit_columns();
         sample
+    }
+
+    /// Removes the column of each flattened object that some record has as null. Its members have columns.
+    pub(super) fn drop_null_objects(&mut self) {
+        let paths = self.columns.iter().map(|column| &column.name);
+        let parents: BTreeSet<String> =
+            paths.flat_map(|path| path.match_indices('.').map(|(end, _)| path[..end].to_owned())).collect();
+        self.columns.retain(|column| {
+            column.kind != FieldKind::JsonLiteral
+                || !column.values.is_empty()
+                || !parents.contains(&column.name)
+        });
     }
 
     fn limit_columns(&mut self) {
@@ -351,6 +366,10 @@ impl InputSample {
         let mut fields = read_schema(&mut file)?;
         if !limits.flatten {
             join_structs(dir, name, &mut fields)?;
+        }
+
+        for (name, unit) in read_durations(&mut file)? {
+            self.warn(format!("`{name}` is a duration, and is read as its number of {unit}"));
         }
 
         for (name, kind) in fields {

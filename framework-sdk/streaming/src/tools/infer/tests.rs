@@ -263,6 +263,18 @@ async fn the_nan_of_python_is_null_at_any_depth() {
 }
 
 #[test]
+fn a_flattened_object_that_can_be_null_has_no_column_of_its_own() {
+    let lines = [r#"{"user":{"name":"a"},"note":null}"#, r#"{"user":null}"#].map(str::to_owned);
+    let options = InferOptions { flatten: true };
+    let of_topic = records::infer_json_records(&lines, &options);
+    assert_eq!(Vec::from_iter(of_topic.columns.iter().map(|column| &column.name)), ["user.name", "note"]);
+
+    let dir = create_files(&[("in/a.jsonl", lines.join("\n").as_bytes())]);
+    let of_file = sample::read_sample(&dir.path().join("in"), dir.path(), &options).unwrap();
+    assert_eq!(Vec::from_iter(of_file.columns.iter().map(|column| &column.name)), ["user.name", "note"]);
+}
+
+#[test]
 fn records_are_flattened_on_request_and_versions_are_known_by_name() {
     let describe = |schema: columns::InferredSchema| {
         schema.columns.iter().map(|column| format!("{}:{}", column.name, column.kind)).collect::<Vec<_>>()
