@@ -451,6 +451,7 @@ fn list_extremes(parameter: &str) -> Vec<(Value, Type)> {
     };
     let ints = [i64::MIN, -1, 0, 1, 2, 13, i64::MAX];
     let mut values = vec![(Value::Null, Type::Text)];
+    values.extend(parse(Type::Bool, &["true", "false"]));
     values.extend(ints.map(|number| (Value::Int(number), Type::Int)));
     values.extend(parse(Type::Decimal, &["-999999999999.999999", "0.000001"]));
     values.extend(parse(Type::Float, &["1.7e308", "-5e-324"]));
