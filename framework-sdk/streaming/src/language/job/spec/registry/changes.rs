@@ -46,10 +46,8 @@ impl Job {
     /// A rejected change cannot simply become a deletion: a filter may as well select one of several tables or tenants,
     /// whose keys overlap.
     pub(crate) fn check_mirror(&self) -> Result<(), JobError> {
-        let (Input::Kafka(topic), SinkTarget::Postgres(table)) = (&self.source.input, &self.sink.target)
-        else {
-            return Ok(());
-        };
+        let Input::Kafka(topic) = &self.source.input else { return Ok(()) };
+        let SinkTarget::Postgres(table) = &self.sink.target else { return Ok(()) };
         let Some(marker) = topic.taken.iter().position(|part| *part == Taken::Deleted) else { return Ok(()) };
         if table.delete_when.is_none() || self.aggregate.is_some() {
             return Ok(());
