@@ -191,7 +191,10 @@ fn describe_output_change(job: &Job, old: &[Column], new: &[Column]) -> Option<S
         _ => format!("gains {added} and loses {removed}"),
     };
     let advice = match &job.sink.target {
-        SinkTarget::Files => "; earlier files keep their columns, so readers must match them by name",
+        SinkTarget::Files => {
+            "; earlier files keep their columns, so readers must match them by name and widen their types, as DuckDB \
+             does only with `union_by_name = true`"
+        }
         SinkTarget::Postgres(table) if !table.create && !added.is_empty() => {
             "; the table must have the new columns, or the job stops until it does"
         }
@@ -201,4 +204,20 @@ fn describe_output_change(job: &Job, old: &[Column], new: &[Column]) -> Option<S
         _ => "",
     };
     Some(format!("the output {change}{advice}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::language::value::Type;
+
+    #[test]
+    fn the_note_about_a_changed_type_names_the_option_of_duckdb() {
+        let text = "name = 'a'\nsink = { kind = 'files', path = '/out' }\ncheckpoint.path = '/state'\n\
+                    source = { kind = 'files', path = '/in', columns = [{ name = 'v' }] }";
+        let job = Job::from_toml_str(text).unwrap();
+        let columns = |kind| [Column { name: "v".to_owned(), kind }];
+        let note = describe_output_change(&job, &columns(Type::Int), &columns(Type::Decimal)).unwrap();
+        assert!(note.contains("`union_by_name = true`"), "{note}");
+    }
 }
