@@ -62,7 +62,7 @@ pub struct SubmitArgs {
 /// Flags that `tepui submit` and `tepui stream submit` share.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct SubmitFlags {
-    /// Validate the stream against a sample of its input files and print its delivery guarantee, without submitting it.
+    /// Validate the stream against a sample of its input and print its delivery guarantee, without submitting it.
     /// For a command, check only the flags and files.
     #[arg(long, requires = "job")]
     pub(super) check: bool,
