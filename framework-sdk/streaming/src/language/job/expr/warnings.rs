@@ -130,13 +130,17 @@ impl Job {
                 Operator::Unnest(unnest) => {
                     let kind = file.get("operators").and_then(|operators| operators.get(index)?.get("type"));
                     elements.retain(|name| *name != unnest.output.name);
-                    elements.extend(kind.is_none().then(|| unnest.output.name.clone()));
+                    if kind.is_none() {
+                        elements.push(unnest.output.name.clone());
+                    }
                 }
                 Operator::Map(output, term) => {
                     let is_copy =
                         matches!(term, Term::Column(input) if elements.contains(&columns[*input].name));
                     elements.retain(|name| *name != output.name);
-                    elements.extend(is_copy.then(|| output.name.clone()));
+                    if is_copy {
+                        elements.push(output.name.clone());
+                    }
                 }
                 Operator::Project(projections) => {
                     let copies = projections

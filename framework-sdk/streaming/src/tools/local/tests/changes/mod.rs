@@ -215,8 +215,10 @@ async fn released_state_can_change_once_its_signature_is_known_but_keeps_its_rul
 #[tokio::test]
 async fn a_change_that_needs_the_current_types_does_not_bring_the_current_arithmetic() {
     let thirds = "{ map = 'n / 3.0 * 3', as = 'k' }";
-    let next_day = "{ map = \"date '2024-01-01'\", as = 'd' }, { map = 'd + 1', as = 'e' }";
-    let changed = format!("operators = [{thirds}, {next_day}]");
+    // Under the rules of the releases, this cast gives text.
+    let needs_json =
+        "{ map = \"cast('[1]' as json)\", as = 'd' }, { map = 'coalesce(d, to_json(n))', as = 'e' }";
+    let changed = format!("operators = [{thirds}, {needs_json}]");
     let fixture = Fixture::new();
     fixture.run_as_release(&[&format!("operators = [{thirds}]")]).await;
 
