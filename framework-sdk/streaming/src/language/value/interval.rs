@@ -60,22 +60,6 @@ impl Interval {
         days * i128::from(DAY_US) + i128::from(self.micros)
     }
 
-    /// Returns the one interval that stands for all of this length: whole days and the rest, as in a difference of
-    /// times. It has months only if the days do not fit.
-    pub(crate) fn to_canonical(self) -> Self {
-        let saturate =
-            |count: i128| i32::try_from(count).unwrap_or(if count < 0 { i32::MIN } else { i32::MAX });
-        let day = i128::from(DAY_US);
-        let span = self.span_micros();
-        let months = if i32::try_from(span / day).is_ok() { 0 } else { saturate(span / day / MONTH_DAYS) };
-
-        let rest = span - i128::from(months) * MONTH_DAYS * day;
-        let days = saturate(rest / day);
-        let micros =
-            i64::try_from(rest - i128::from(days) * day).expect("at most a day or the old microseconds");
-        Self { months, days, micros }
-    }
-
     /// Returns PostgreSQL's form without its plus signs, which DuckDB does not read.
     pub(crate) fn to_portable_text(self) -> String {
         self.to_string().replace('+', "")

@@ -64,15 +64,6 @@ pub(super) fn write_signed(number: i128, out: &mut Vec<u8>) {
     write_unsigned(zigzag as u64, out);
 }
 
-/// Writes a value so that equal ones have the same bytes.
-#[inline]
-pub(super) fn write_key(value: &Value, out: &mut Vec<u8>) {
-    match value {
-        Value::Interval(interval) => write_value(&Value::Interval(interval.to_canonical()), out),
-        _ => write_value(value, out),
-    }
-}
-
 #[inline]
 pub(super) fn write_value(value: &Value, out: &mut Vec<u8>) {
     let (tag, number) = match value {
@@ -225,23 +216,6 @@ impl<'a> Reader<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_key_of_an_extreme_interval_keeps_its_length() {
-        for interval in [
-            Interval::new(i32::MAX, i32::MAX, i64::MAX),
-            Interval::new(i32::MIN, i32::MIN, i64::MIN),
-            Interval::new(i32::MAX, i32::MIN, -1),
-            Interval::new(0, 1, -1),
-        ] {
-            let mut bytes = Vec::new();
-            write_key(&Value::Interval(interval), &mut bytes);
-            let key = Reader(&bytes).read_value();
-            assert!(
-                matches!(key, Some(PackedValue::Interval(key)) if key.span_micros() == interval.span_micros())
-            );
-        }
-    }
 
     #[test]
     fn the_encoding_is_postcards_and_keeps_its_tags() {

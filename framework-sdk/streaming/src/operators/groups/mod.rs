@@ -111,7 +111,7 @@ impl GroupTable {
         let mut is_added = false;
         key.clear();
         for index in keys {
-            encoding::write_key(&row[*index], &mut key);
+            encoding::write_value(&row[*index], &mut key);
         }
 
         for start_ms in starts {

@@ -97,7 +97,7 @@ async fn keys_of_each_type_are_grouped_and_ordered() {
     for (kind, low, high) in [
         ("date", "1969-12-31", "1970-01-02"),
         ("time_us", "1969-12-31T23:59:59.999999Z", "1970-01-01T00:00:00.000001Z"),
-        ("interval", "23:00:00", "1 day 01:00:00"),
+        ("interval", "1 day", "25:00:00"),
         ("json", "[1]", "{}"),
     ] {
         let job = format!(
@@ -107,14 +107,6 @@ async fn keys_of_each_type_are_grouped_and_ordered() {
         let (output, _) = run(&job, "a.csv", &format!("k\n{high}\n{low}\n{high}\n")).await.unwrap();
         assert_eq!(output, format!("k,n\n{low},1\n{high},2\n"));
     }
-}
-
-#[tokio::test]
-async fn intervals_of_one_length_are_one_group() {
-    let job = "columns = [{ name = 'k', type = 'interval' }]\n\
-               [aggregate]\nkeys = ['k']\nvalues = [{ function = 'count', as = 'n' }]";
-    let input = "k\n24:00:00\n1 day\n2 days -24 h\n1 mon\n720 h\n";
-    assert_eq!(run(job, "a.csv", input).await.unwrap().0, "k,n\n1 day,3\n30 days,2\n");
 }
 
 #[tokio::test]
