@@ -250,9 +250,14 @@ impl InputSample {
     /// Adds the columns of a file, of which too little is read to change the dialect. The job reports its errors.
     fn skim(&mut self, dir: &Directory, name: &str, limits: SniffOptions) {
         let mut scratch = Self { lacks_header: self.lacks_header, ..Self::default() };
-        if let Ok(columns) = scratch.read_file(&mut dir.clone(), name, limits)
+        let mut own = dir.clone();
+        if let Ok(columns) = scratch.read_file(&mut own, name, limits)
             && scratch.records > 0
         {
+            if own.dialect.encoding != dir.dialect.encoding {
+                self.warn("some files are not UTF-8; convert them, or set `encoding`".to_owned());
+            }
+
             self.records += scratch.records;
             self.merge(columns, dir.format.unwrap_or(FileFormat::Csv));
         }

@@ -247,13 +247,19 @@ impl TimeTemplate {
         let mut reading = Reading { month: 1, day: 1, ..Reading::default() };
         for (index, piece) in self.0.iter().enumerate() {
             let next = self.0.get(index + 1);
+            let is_signed = text.starts_with(['+', '-']);
             text = match piece {
                 _ if text.trim().is_empty() => break,
+                // Writers omit a fraction of zero, with its point.
+                Piece::Character('.') if is_signed && is_offset(self.0.get(index + 2)) => text,
+                Piece::Pattern(Pattern { field: Field::Fraction, .. }) if is_signed && is_offset(next) => {
+                    text
+                }
                 Piece::Character(character) if character.is_alphanumeric() => {
                     text.strip_prefix(|_: char| true)?
                 }
                 // The sign of an offset is no separator.
-                Piece::Character(_) if text.starts_with(['+', '-']) && is_offset(next) => text,
+                Piece::Character(_) if is_signed && is_offset(next) => text,
                 Piece::Character(_) => text.strip_prefix(|c: char| !c.is_alphanumeric()).unwrap_or(text),
                 Piece::Pattern(pattern) => {
                     let is_adjacent = matches!(next, Some(Piece::Pattern(_)));
@@ -364,6 +370,14 @@ impl Reading {
         let (digits, rest) = text.split_at(text.bytes().take(limit).take_while(u8::is_ascii_digit).count());
         let number = i64::from(digits.parse::<i32>().ok()?);
         self.set(pattern.field, number, digits.len())?;
+
+        if pattern.name == "OF"
+            && let Some(after) = rest.strip_prefix(':')
+        {
+            let minutes = after.get(..2)?.parse::<u8>().ok()?;
+            self.set(Field::OffsetMinutes, minutes.into(), 2)?;
+            return after.get(2..);
+        }
         rest.get(if pattern.ordinal.is_some() { 2 } else { 0 }..)
     }
 
@@ -498,5 +512,22 @@ impl NumberTemplate {
         let width = if self.is_compact { 0 } else { self.whole.len() + 1 };
         let point = if self.fraction.is_some() { "." } else { "" };
         Some(format!("{}{whole:>width$}{point}{fraction}{}", self.prefix, self.suffix))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_offset_keeps_its_minutes_and_is_no_fraction() {
+        let template = TimeTemplate::parse("YYYY-MM-DD HH24:MI:SS.USOF").unwrap();
+        let midnight = template.read("2024-01-05").unwrap().0;
+        for (time, micros, minutes) in
+            [("00:00:00.5+05:30", 500_000, 330), ("00:00:00+05", 0, 300), ("00:00:00-03:30", 0, -210)]
+        {
+            let expected = (midnight + micros, Some(minutes * MINUTE_US));
+            assert_eq!(template.read(&format!("2024-01-05 {time}")), Some(expected), "{time}");
+        }
     }
 }
