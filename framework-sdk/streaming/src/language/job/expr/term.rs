@@ -57,7 +57,7 @@ pub enum Term {
     },
     /// A literal with more digits than a column holds.
     Number(Box<LongNumber>),
-    /// A `decimal` column that was computed by [`Term::carry`].
+    /// A `decimal` column that was computed by `Term::carry`.
     Carried(usize),
     /// The time at which the batch was planned, once it is set.
     BatchTime(#[serde(skip)] Option<i64>),
