@@ -23,7 +23,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const DEFAULT_MESSAGE_BYTES: u64 = 32 << 10;
 /// With more offsets than this for each message, a survey is worth its second fetch.
 const MAX_DENSE_OFFSETS: u64 = 3;
-/// How long a survey goes on before its batch is planned with what it has found.
+/// How long a survey runs before its batch is planned with what it has found.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Where the input ends.
