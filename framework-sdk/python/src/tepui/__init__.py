@@ -1,0 +1,1 @@
+"""Client, scheduler API and stream sender for Tepui clusters."""
