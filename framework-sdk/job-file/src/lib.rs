@@ -1,6 +1,8 @@
 //! Typed TOML reader that the job files of streams, services and batch jobs share.
 
+pub mod json;
 pub mod section;
+pub mod trace;
 pub mod units;
 
 use std::fmt;

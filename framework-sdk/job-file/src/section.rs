@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use toml::{Table, Value};
 
+use crate::trace::{self, Request};
 use crate::{Problem, units};
 
 /// A table being read, and the list that collects its problems.
@@ -48,28 +49,37 @@ impl<'a> Section<'a> {
     }
 
     pub fn has(&self, key: &str) -> bool {
+        self.note(key, Request::Presence);
         self.known_keys.borrow_mut().insert(key.to_owned());
         self.table.contains_key(key)
     }
 
     /// Returns a value without reading it, for a key that has several forms.
     pub fn peek(&self, key: &str) -> Option<&Value> {
+        self.note(key, Request::Peek);
         self.table.get(key)
     }
 
-    fn take(&mut self, key: &str) -> Option<Value> {
+    fn note(&self, key: &str, request: Request) {
+        trace::note(&self.path, key, request);
+    }
+
+    /// Every value is read through this function, so no key can be missing from the trace.
+    fn take(&mut self, key: &str, request: Request) -> Option<Value> {
+        self.note(key, request);
         self.known_keys.get_mut().insert(key.to_owned());
         self.table.remove(key)
     }
 
     /// Returns the keys that have not been read yet.
     pub fn unread_keys(&self) -> Vec<String> {
+        self.note("", Request::Keys);
         self.table.keys().cloned().collect()
     }
 
     /// Reads the sub-table `key`. A missing table reads as empty, so that its required keys are reported.
     pub fn section<T>(&mut self, key: &str, read: impl FnOnce(&mut Section<'_>) -> T) -> T {
-        let table = match self.take(key) {
+        let table = match self.take(key, Request::Table) {
             None => Table::new(),
             Some(Value::Table(table)) => table,
             Some(other) => {
@@ -98,7 +108,7 @@ impl<'a> Section<'a> {
         mut read: impl FnMut(&str, &mut Section<'_>) -> T,
     ) -> Vec<T> {
         self.section(key, |section| {
-            let names: Vec<String> = section.table.keys().cloned().collect();
+            let names = section.unread_keys();
             if names.len() > limit {
                 section.report("", format!("has {} entries, at most {limit} are allowed", names.len()));
             }
@@ -118,7 +128,7 @@ impl<'a> Section<'a> {
         limit: usize,
         mut read: impl FnMut(&mut Section<'_>) -> T,
     ) -> Vec<T> {
-        let items = match self.take(key) {
+        let items = match self.take(key, Request::Tables { limit }) {
             None => Vec::new(),
             Some(Value::Array(items)) => items,
             Some(other) => {
@@ -153,7 +163,11 @@ impl<'a> Section<'a> {
     }
 
     pub fn optional_text(&mut self, key: &str) -> Option<String> {
-        match self.take(key)? {
+        self.take_text(key, Request::Text)
+    }
+
+    fn take_text(&mut self, key: &str, request: Request) -> Option<String> {
+        match self.take(key, request)? {
             Value::String(text) => Some(text),
             other => {
                 self.report(key, format!("expected a string, found {}", other.type_str()));
@@ -165,6 +179,10 @@ impl<'a> Section<'a> {
     /// Reads a required, non-empty string. Returns an empty string after recording a problem.
     pub fn text(&mut self, key: &str) -> String {
         let present = self.has(key);
+        if !present {
+            self.note(key, Request::Required);
+        }
+
         match self.optional_text(key) {
             Some(text) if !text.is_empty() => return text,
             Some(_) => self.report(key, "must not be empty"),
@@ -176,26 +194,31 @@ impl<'a> Section<'a> {
 
     /// Reads one of `choices`. A missing key yields `default`, or a problem if there is no default.
     pub fn choice<T: Copy>(&mut self, key: &str, choices: &[(&str, T)], default: Option<T>) -> T {
-        let fallback = default.unwrap_or(choices[0].1);
-        if !self.has(key) {
-            if default.is_none() {
-                self.report(key, format!("missing, expected {}", one_of(choices)));
-            }
-            return fallback;
-        }
-
-        let Some(text) = self.optional_text(key) else { return fallback };
-        match choices.iter().find(|(name, _)| *name == text) {
-            Some((_, value)) => *value,
-            None => {
-                self.report(key, format!("unknown value `{text}`, expected {}", one_of(choices)));
-                fallback
-            }
+        let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
+        match self.choose(key, &names, default.is_none()) {
+            Some(index) => choices[index].1,
+            None => default.unwrap_or(choices[0].1),
         }
     }
 
+    /// Returns the index of the value among `names`.
+    fn choose(&mut self, key: &str, names: &[&str], is_required: bool) -> Option<usize> {
+        if is_required && !self.has(key) {
+            self.note(key, Request::Required);
+            self.report(key, format!("missing, expected {}", one_of(names)));
+        }
+
+        let text =
+            self.take_text(key, Request::Choice(names.iter().map(|name| (*name).to_owned()).collect()))?;
+        let index = names.iter().position(|name| *name == text);
+        if index.is_none() {
+            self.report(key, format!("unknown value `{text}`, expected {}", one_of(names)));
+        }
+        index
+    }
+
     pub fn boolean(&mut self, key: &str, default: bool) -> bool {
-        match self.take(key) {
+        match self.take(key, Request::Boolean) {
             None => default,
             Some(Value::Boolean(value)) => value,
             Some(other) => {
@@ -206,7 +229,7 @@ impl<'a> Section<'a> {
     }
 
     pub fn integer(&mut self, key: &str, default: u64, min: u64, max: u64) -> u64 {
-        let value = match self.take(key) {
+        let value = match self.take(key, Request::Integer { min, max }) {
             None => return default,
             Some(Value::Integer(value)) => u64::try_from(value).ok(),
             Some(other) => {
@@ -225,7 +248,7 @@ impl<'a> Section<'a> {
     }
 
     pub fn number(&mut self, key: &str, default: f64, min: f64, max: f64) -> f64 {
-        let value = match self.take(key) {
+        let value = match self.take(key, Request::Number { min, max }) {
             None => return default,
             #[expect(clippy::cast_precision_loss, reason = "the accepted range is far below 2^53")]
             Some(Value::Integer(value)) => value as f64,
@@ -245,9 +268,9 @@ impl<'a> Section<'a> {
 
     /// Reads a size in bytes: an integer, or a string such as `8MiB`.
     pub fn bytes(&mut self, key: &str, default: u64, min: u64, max: u64) -> u64 {
-        if let Some(Value::String(text)) = self.table.get(key) {
+        if let Some(Value::String(text)) = self.peek(key) {
             let parsed = tepui_proto::size::parse(text).ok();
-            self.take(key);
+            self.take(key, Request::Text);
             return match parsed {
                 Some(value) if (min..=max).contains(&value) => value,
                 Some(_) => {
@@ -266,12 +289,12 @@ impl<'a> Section<'a> {
 
     /// Reads a size in MiB: an integer, or a string such as `4GiB`, which is rounded up.
     pub fn mebibytes(&mut self, key: &str, default: u64, min: u64, max: u64) -> u64 {
-        let Some(Value::String(text)) = self.table.get(key) else {
+        let Some(Value::String(text)) = self.peek(key) else {
             return self.integer(key, default, min, max);
         };
 
         let parsed = tepui_proto::size::parse_mib(text).map(|mib| mib.ceil() as u64);
-        self.take(key);
+        self.take(key, Request::Text);
         match parsed {
             Ok(mib) if (min..=max).contains(&mib) => return mib,
             Ok(_) => self.report(key, format!("must be between {min} and {max} MiB")),
@@ -318,8 +341,8 @@ impl<'a> Section<'a> {
 
     /// Reads a number of calendar months, such as `1 month` or `1 year`. Leaves any other value unread.
     pub fn months(&mut self, key: &str, max: u32) -> Option<u32> {
-        let months = units::parse_months(self.table.get(key)?.as_str()?)?;
-        self.take(key);
+        let months = units::parse_months(self.peek(key)?.as_str()?)?;
+        self.take(key, Request::Text);
         let months = u32::try_from(months).ok().filter(|months| (1..=max).contains(months));
         if months.is_none() {
             self.report(key, format!("must be between 1 and {max} months"));
@@ -328,7 +351,7 @@ impl<'a> Section<'a> {
     }
 
     pub fn texts(&mut self, key: &str, limit: usize) -> Option<Vec<String>> {
-        let items = match self.take(key)? {
+        let items = match self.take(key, Request::Texts { limit })? {
             Value::Array(items) => items,
             other => {
                 self.report(key, format!("expected an array of strings, found {}", other.type_str()));
@@ -380,7 +403,7 @@ pub fn suggest_name<'n>(name: &str, known: impl Iterator<Item = &'n str> + Clone
     close.min().map(|(_, other)| format!("; did you mean `{other}`?")).unwrap_or_default()
 }
 
-fn one_of<T>(choices: &[(&str, T)]) -> String {
-    let names: Vec<String> = choices.iter().map(|(name, _)| format!("`{name}`")).collect();
+fn one_of(names: &[&str]) -> String {
+    let names: Vec<String> = names.iter().map(|name| format!("`{name}`")).collect();
     if names.len() == 1 { names.join("") } else { format!("one of {}", names.join(", ")) }
 }

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use toml::de::{DeTable, DeValue};
 
+use super::{JobFile, JobFileError};
+
 /// The line of every key and array item, by its full path.
 #[derive(Debug, Default)]
 pub(super) struct KeyLines(BTreeMap<String, usize>);
@@ -36,6 +38,22 @@ impl KeyLines {
     pub(super) fn find(&self, key: &str) -> Option<usize> {
         let mut parents = std::iter::successors(Some(key), |key| Some(key.rsplit_once(['.', '['])?.0));
         parents.find_map(|key| self.0.get(key).copied())
+    }
+}
+
+impl JobFile {
+    /// Leaves the lines out of later messages, for a text that the user did not write, such as converted JSON.
+    #[must_use]
+    pub fn without_lines(self) -> Self {
+        Self { lines: KeyLines::default(), ..self }
+    }
+}
+
+impl JobFileError {
+    /// Removes the lines, for a text that the user did not write, such as converted JSON.
+    #[must_use]
+    pub fn without_lines(self) -> Self {
+        Self(self.0.into_iter().map(|(_, problem)| (None, problem)).collect())
     }
 }
 
