@@ -238,6 +238,13 @@ impl Transport {
         self
     }
 
+    /// Returns a client on the same connections that sends this value of `Authorization`, or none, whatever the
+    /// environment has. A master calls for its own clients with it. Not a stable interface.
+    #[doc(hidden)]
+    pub fn with_authorization(&self, value: Option<&str>) -> Self {
+        Self { authorization: value.and_then(to_sensitive), ..self.clone() }
+    }
+
     /// Sends a request to `address` (`host:port`) and reads the whole response.
     pub async fn send(&self, address: &str, request: &Request) -> Result<Answer, TransportError> {
         Ok(self.send_detailed(address, request).await?)

@@ -284,6 +284,8 @@ pub struct Config {
     pub artifacts: ArtifactLimits,
     /// Bounds on the checkpoints of streams.
     pub checkpoints: CheckpointLimits,
+    /// The handlers of the resource routes. Without them, those routes return 404.
+    pub gateway: Option<Arc<dyn crate::Gateway>>,
     /// For tests: once set, this master's state diverges when it applies the next entry.
     #[doc(hidden)]
     pub inject_divergence: Arc<AtomicBool>,
@@ -366,6 +368,7 @@ impl Config {
             limits: Limits::default(),
             artifacts: ArtifactLimits::default(),
             checkpoints: CheckpointLimits::default(),
+            gateway: None,
             inject_divergence: Arc::default(),
         }
     }

@@ -37,6 +37,7 @@ pub use artifacts::ArtifactLimits;
 pub use config::{
     Authentication, Config, ConfigError, Limits, LogConfig, MasterAddress, OfferConfig, SetVerbosity, Timers,
 };
+pub use http::gateway::{Gateway, GatewayRequest, GatewayResponse};
 pub use http::route_paths;
 pub use rate_limits::{RateLimitsError, parse_rate_limits};
 pub use secret::Secret;

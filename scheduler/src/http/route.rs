@@ -43,6 +43,10 @@ pub(crate) enum Route {
     View,
     /// Their actions.
     Actions,
+    /// The resource routes of jobs and streams.
+    Gateway,
+    /// Their OpenAPI description, and the schemas of job files.
+    ApiDescription,
     Health,
     Version,
     Redirect,
@@ -94,6 +98,7 @@ impl Route {
             Route::Operator
             | Route::Secrets
             | Route::Actions
+            | Route::Gateway
             | Route::Auth(AuthEndpoint::WhoAmI | AuthEndpoint::CanI | AuthEndpoint::Ticket)
             | Route::TepuiOperator
             | Route::Checkpoints
@@ -119,6 +124,7 @@ impl Route {
             | Route::Artifacts
             | Route::SecretRelease
             | Route::DnsZone
+            | Route::ApiDescription
             | Route::Auth(AuthEndpoint::Session | AuthEndpoint::Review | AuthEndpoint::ArtifactToken)
             | Route::Masters
             | Route::Health
@@ -256,12 +262,16 @@ const TABLE: &Table<Route> = &[
     ("tepui/v1/endpoints/prometheus", Tail::None, Route::Endpoints(DiscoveryFormat::Prometheus)),
     ("tepui/v1/endpoints/traefik", Tail::None, Route::Endpoints(DiscoveryFormat::Traefik)),
     ("tepui/v1/events", Tail::None, Route::Events),
+    ("tepui/v1/jobs", Tail::Any, Route::Gateway),
     ("tepui/v1/masters", Tail::None, Route::Masters),
+    ("tepui/v1/openapi.json", Tail::None, Route::ApiDescription),
     ("tepui/v1/operator", Tail::None, Route::TepuiOperator),
     ("tepui/v1/sandbox", Tail::None, Route::Sandbox),
     ("tepui/v1/scheduler", Tail::None, Route::SchedulerBatch),
+    ("tepui/v1/schemas", Tail::Any, Route::ApiDescription),
     ("tepui/v1/secrets", Tail::None, Route::Secrets),
     ("tepui/v1/secrets/release", Tail::None, Route::SecretRelease),
+    ("tepui/v1/streams", Tail::Any, Route::Gateway),
     ("tepui/v1/view", Tail::Any, Route::View),
     ("unreserve", Tail::Any, Route::Resources(ResourceEndpoint::Unreserve)),
     ("version", Tail::Any, Route::Version),

@@ -21,7 +21,7 @@ use crate::http::legacy::{self, teardown};
 use crate::http::middleware::{gzip, redirect};
 use crate::http::response::render;
 use crate::http::route::{self, LegacyRead, Route};
-use crate::http::{App, dashboard, metrics};
+use crate::http::{App, dashboard, gateway, metrics};
 use crate::security;
 
 /// Returns the whole public API as one service.
@@ -62,6 +62,7 @@ async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
     masters::add_header(&app, route, &mut response);
+    let response = gateway::convert_error(&app, route, response).await;
 
     app.metrics.count_response(response.status());
     if gzip { gzip::compress_response(&app, response).await } else { response }
@@ -89,6 +90,7 @@ async fn handle(
         Route::Endpoints(format) => Box::pin(discovery::handle(app, format, request, caller)).await,
         Route::View => Box::pin(views::handle(app, request, caller)).await,
         Route::Actions => Box::pin(actions::handle(app, request, caller)).await,
+        Route::Gateway | Route::ApiDescription => Box::pin(gateway::handle(app, request, caller)).await,
         Route::Events => events::handle(app, &request, caller),
         Route::Masters => masters::handle(app, &request),
         Route::Health => Ok(response::empty(StatusCode::OK)),

@@ -116,8 +116,7 @@ pub(super) fn verify_user(
         return Verification::Absent;
     };
     if secret.starts_with(signed::PREFIX) {
-        return agent_id
-            .map_or(Verification::Unknown, |id| verify_signed(app, registry, Audience::Agent(id), &secret));
+        return verify_signed(app, registry, agent_id.map_or(Audience::Gateway, Audience::Agent), &secret);
     }
 
     let Ok(token) = JoinToken::parse(&secret) else { return Verification::Unknown };

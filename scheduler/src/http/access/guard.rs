@@ -52,6 +52,7 @@ pub(crate) fn for_route(route: Route) -> Guard {
         Route::Health | Route::Version | Route::Security(SecurityEndpoint::Policy) => Guard::Public,
         Route::Masters
         | Route::Redirect
+        | Route::ApiDescription
         | Route::Asset(_)
         | Route::Diagnostics(Diagnostic::Help)
         | Route::Auth(AuthEndpoint::Session) => Guard::Open,
@@ -88,6 +89,8 @@ pub(crate) fn for_route(route: Route) -> Guard {
         Route::Legacy(LegacyRead::Flags) => Guard::Action(Action::ViewFlags),
         // Each action also needs the rights of the call that it becomes.
         Route::Actions => VIEW,
+        // Its handlers make ordinary calls with the caller's credentials.
+        Route::Gateway => VIEW,
         Route::Events
         | Route::View
         | Route::Endpoints(_)

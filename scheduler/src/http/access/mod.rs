@@ -25,4 +25,4 @@ pub(crate) use self::admission::{admit, finish};
 pub(crate) use self::audit::AuditLog;
 pub(crate) use self::caller::Caller;
 pub(crate) use self::credentials::DRIVER_TOKEN_HEADER;
-pub(crate) use self::session::SESSION_HEADER;
+pub(crate) use self::session::{SESSION_HEADER, find_authorization};

@@ -33,6 +33,8 @@ use crate::view::viewer::Identity;
 pub(crate) const SESSION_HEADER: &str = "tepui-session";
 const COOKIE_PREFIX: &str = "__Host-tepui-session=";
 const SESSION_LIFETIME_S: u64 = 12 * 3600;
+/// Longer than any request to a resource route.
+const DELEGATION_LIFETIME_MS: u64 = 5 * 60_000;
 const AUDIT_OBJECT: &str = "the dashboard";
 
 pub(super) async fn handle(app: &App, request: Request, mut caller: Caller) -> Result<Response, HttpError> {
@@ -127,8 +129,21 @@ pub(super) fn verify_cookie(
 
 /// Returns the session key of a request to a route that accepts one.
 pub(super) fn get_key<'a>(route: Route, caller: &Caller, headers: &'a HeaderMap) -> Option<&'a str> {
-    let is_accepted = caller.is_tls() && matches!(route, Route::View | Route::Actions | Route::Sandbox);
+    let is_accepted =
+        caller.is_tls() && matches!(route, Route::View | Route::Actions | Route::Sandbox | Route::Gateway);
     get_header(headers, SESSION_HEADER).filter(|key| is_accepted && !key.is_empty())
+}
+
+/// Returns the value of `Authorization` for the calls that a resource route makes. Their routes take no session key, so
+/// it is exchanged for a short-lived credential that never leaves the masters.
+pub(crate) fn find_authorization(app: &App, caller: &Caller, headers: &HeaderMap) -> Option<String> {
+    if get_key(Route::Gateway, caller, headers).is_none() {
+        return get_header(headers, "authorization").map(str::to_owned);
+    }
+
+    // The rounding makes repeated credentials equal, so that they hit the gateway's cache.
+    let until_ms = (unix_time_ms() + DELEGATION_LIFETIME_MS).next_multiple_of(DELEGATION_LIFETIME_MS);
+    caller.delegate(app, Audience::Gateway, until_ms).map(|(credential, _)| format!("Bearer {credential}"))
 }
 
 pub(super) fn verify_key(app: &App, registry: &Registry, key: &str) -> Option<(Identity, Proof)> {

@@ -15,6 +15,8 @@ pub(crate) enum Audience<'a> {
     Agent(&'a str),
     Dashboard,
     SessionKey,
+    /// The calls that a master makes for a client with a session key.
+    Gateway,
     Artifact(ArtifactId),
 }
 
@@ -31,6 +33,7 @@ fn compute_mac(key: &SealingKey, audience: Audience<'_>, payload: &str) -> Strin
         Audience::Agent(id) => ("ticket", id.to_owned()),
         Audience::Dashboard => ("session", String::new()),
         Audience::SessionKey => ("session-key", String::new()),
+        Audience::Gateway => ("gateway", String::new()),
         Audience::Artifact(id) => ("artifact", id.to_path()),
     };
     // A payload has no dot.

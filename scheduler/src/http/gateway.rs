@@ -1,0 +1,105 @@
+//! The hook for the resource routes, such as `/tepui/v1/jobs`. The master authenticates a request, reads its body and
+//! audits its result. The program that runs the master supplies the handlers, so the master knows nothing of jobs.
+
+use std::fmt;
+
+use axum::body::to_bytes;
+use axum::extract::Request;
+use axum::response::Response;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use hyper::StatusCode;
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
+use hyper::http::request::Parts;
+use tepui_http::HttpError;
+
+use crate::http::App;
+use crate::http::access::{self, Caller};
+use crate::http::middleware::admission::read_body;
+use crate::http::route::Route;
+use crate::security::api::AuditDetail;
+
+const MAX_BODY_BYTES: usize = 1 << 20;
+const MAX_REASON_BYTES: usize = 32 << 10;
+const JSON: &str = "application/json";
+
+/// The handlers of the resource routes. They are clients of the cluster, with the credentials of each request.
+pub trait Gateway: fmt::Debug + Send + Sync {
+    /// Serves one request.
+    fn handle(&self, request: GatewayRequest) -> BoxFuture<'_, GatewayResponse>;
+
+    /// Returns the JSON body for an error of the master itself, such as a 401.
+    fn encode_error(&self, status: StatusCode, reason: &str) -> Vec<u8>;
+}
+
+/// An admitted request.
+pub struct GatewayRequest {
+    /// Its method, URI and headers.
+    pub head: Parts,
+    /// Its whole body.
+    pub body: Bytes,
+    /// The authenticated user.
+    pub principal: Option<String>,
+    /// The value of `Authorization` that gives a call to any master the rights of the caller.
+    pub authorization: Option<String>,
+    /// The cluster's CAs in PEM, if the request came over TLS. Calls for the caller must then use TLS too.
+    pub ca_pem: Option<String>,
+    /// The API addresses of the masters, this one first.
+    pub masters: Vec<String>,
+}
+
+/// The result of a request.
+pub struct GatewayResponse {
+    /// The response for the client.
+    pub response: Response,
+    /// What the request changed. The audit log records it with the client's own address.
+    pub audit_detail: Option<String>,
+}
+
+/// Handles one request.
+pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Result<Response, HttpError> {
+    let gateway = app.gateway.as_ref();
+    let gateway = gateway.ok_or_else(|| HttpError::not_found("this master serves no resource routes"))?;
+    let (head, body) = request.into_parts();
+    let body = read_body(body, MAX_BODY_BYTES).await?;
+
+    let mut masters = vec![app.info.api_address.clone()];
+    let members = app.replica.status().members.into_values().map(|(peer, _)| peer.api_addr);
+    masters.extend(members.filter(|address| *address != app.info.api_address));
+
+    let request = GatewayRequest {
+        principal: caller.to_principal(),
+        authorization: access::find_authorization(app, caller, &head.headers),
+        ca_pem: if caller.is_tls() { app.security.tls().trusted_pem() } else { None },
+        masters,
+        head,
+        body,
+    };
+    let GatewayResponse { mut response, audit_detail } = tokio::select! {
+        result = gateway.handle(request) => result,
+        () = app.stop.cancelled() => return Err(HttpError::unavailable("this master is shutting down")),
+    };
+
+    if let Some(detail) = audit_detail {
+        response.extensions_mut().insert(AuditDetail(detail));
+    }
+    Ok(response)
+}
+
+/// Gives the master's own errors on a resource route the same form as those of the handlers.
+pub(crate) async fn convert_error(app: &App, route: Option<Route>, response: Response) -> Response {
+    let (Some(Route::Gateway | Route::ApiDescription), Some(gateway)) = (route, &app.gateway) else {
+        return response;
+    };
+    let is_json = response.headers().get(CONTENT_TYPE).is_some_and(|value| value == JSON);
+    if is_json || response.status().as_u16() < 400 {
+        return response;
+    }
+
+    let (mut head, body) = response.into_parts();
+    let reason = to_bytes(body, MAX_REASON_BYTES).await.unwrap_or_default();
+    let body = gateway.encode_error(head.status, String::from_utf8_lossy(&reason).trim_end());
+    head.headers.remove(CONTENT_LENGTH);
+    head.headers.insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
+    Response::from_parts(head, body.into())
+}
