@@ -103,10 +103,11 @@ impl RunningHandler {
         mut self,
         stream: Option<OwnedSemaphorePermit>,
         eviction: CancellationToken,
-        reuse: Reuse,
+        mut reuse: Reuse,
     ) -> Result<Response, Infallible> {
         let mut response = self.future.as_mut().expect("the handler has not run yet").await?;
         self.future = None;
+        reuse.discard_rest(response.status()).await;
         reuse.announce(&mut response);
 
         let length = response.body().size_hint().exact();

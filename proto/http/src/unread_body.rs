@@ -2,55 +2,103 @@
 //!
 //! Hyper then closes an HTTP/1 connection, but it notices that only after it has written the response head. Without
 //! `Connection: close` in that head, a client puts the connection back into its pool and loses its next request.
+//!
+//! In HTTP/2, hyper resets the stream after the response. The protocol allows that, but curl reports the reset instead
+//! of the response. So the rest of the body is discarded before the response is sent.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::header::CONNECTION;
 use axum::http::{HeaderValue, Request, StatusCode, Version};
 use axum::response::Response;
 use bytes::Bytes;
+use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 /// Hyper discards an unread body of up to this size, which arrives with its head, and keeps the connection.
 const DISCARDED_BYTES: u64 = 4 << 10;
+/// A 429 does not wait for more than this of an HTTP/2 body, because its purpose is to slow the client down.
+const MAX_THROTTLED_BYTES: u64 = 1 << 20;
+/// How long a response waits for the rest of an HTTP/2 body, and for each of its frames.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
+const DISCARD_PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether the connection can outlive the response to one request.
 pub(crate) enum Reuse {
     /// An HTTP/2 connection always does.
     Always,
+    /// So does this HTTP/2 connection. The channel returns the body if the handler drops it unread.
+    AfterDiscarding(oneshot::Receiver<Incoming>),
     UnlessTimedOut,
     UnlessUnread(Arc<AtomicBool>),
 }
 
 struct TrackedBody {
-    inner: Incoming,
+    /// Present until the body is dropped.
+    inner: Option<Incoming>,
     ended: bool,
-    unread: Arc<AtomicBool>,
+    if_unread: Option<IfUnread>,
+}
+
+/// What happens to a body that is dropped before its end.
+enum IfUnread {
+    Flag(Arc<AtomicBool>),
+    Return(oneshot::Sender<Incoming>),
+}
+
+impl TrackedBody {
+    fn wrap(request: Request<Incoming>, if_unread: IfUnread) -> Request<Body> {
+        request.map(|inner| Body::new(Self { inner: Some(inner), ended: false, if_unread: Some(if_unread) }))
+    }
 }
 
 /// Starts to track the body of a request.
 pub(crate) fn track(request: Request<Incoming>) -> (Request<Body>, Reuse) {
     if request.version() == Version::HTTP_2 {
-        return (request.map(Body::new), Reuse::Always);
+        // A body without a length may be a stream that only the response ends.
+        if request.body().size_hint().exact().is_none_or(|length| length == 0) {
+            return (request.map(Body::new), Reuse::Always);
+        }
+
+        let (sender, receiver) = oneshot::channel();
+        return (TrackedBody::wrap(request, IfUnread::Return(sender)), Reuse::AfterDiscarding(receiver));
     }
     if request.body().size_hint().exact().is_some_and(|length| length <= DISCARDED_BYTES) {
         return (request.map(Body::new), Reuse::UnlessTimedOut);
     }
 
     let unread = Arc::new(AtomicBool::new(false));
-    let request = request.map(|inner| Body::new(TrackedBody { inner, ended: false, unread: unread.clone() }));
-    (request, Reuse::UnlessUnread(unread))
+    (TrackedBody::wrap(request, IfUnread::Flag(unread.clone())), Reuse::UnlessUnread(unread))
 }
 
 impl Reuse {
+    /// Discards what the handler has left of an HTTP/2 body, for a limited time.
+    pub(crate) async fn discard_rest(&mut self, status: StatusCode) {
+        let Reuse::AfterDiscarding(returned) = self else { return };
+        let Ok(mut body) = returned.try_recv() else { return };
+
+        let is_large = body.size_hint().lower() > MAX_THROTTLED_BYTES;
+        if status == StatusCode::REQUEST_TIMEOUT || (status == StatusCode::TOO_MANY_REQUESTS && is_large) {
+            return;
+        }
+
+        let discard = async move {
+            while let Ok(Some(Ok(_frame))) = timeout(DISCARD_PAUSE_TIMEOUT, body.frame()).await {}
+        };
+        let _timed_out = Box::pin(timeout(DISCARD_TIMEOUT, discard)).await;
+    }
+
     /// Adds `Connection: close` to a response after which the connection closes.
     pub(crate) fn announce(&self, response: &mut Response) {
         let closes = match self {
-            Reuse::Always => false,
+            Reuse::Always | Reuse::AfterDiscarding(_) => false,
             Reuse::UnlessTimedOut => response.status() == StatusCode::REQUEST_TIMEOUT,
             Reuse::UnlessUnread(unread) => unread.load(Ordering::Relaxed),
         };
@@ -68,22 +116,31 @@ impl HttpBody for TrackedBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        let frame = ready!(Pin::new(&mut self.inner).poll_frame(context));
+        let Some(inner) = &mut self.inner else { return Poll::Ready(None) };
+        let frame = ready!(Pin::new(inner).poll_frame(context));
         self.ended |= frame.is_none();
         Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
+        self.inner.as_ref().is_none_or(Incoming::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
+        self.inner.as_ref().map(Incoming::size_hint).unwrap_or_default()
     }
 }
 
 impl Drop for TrackedBody {
     fn drop(&mut self) {
-        self.unread.store(!self.ended && !self.inner.is_end_stream(), Ordering::Relaxed);
+        if self.ended || self.is_end_stream() {
+            return;
+        }
+
+        match self.if_unread.take().zip(self.inner.take()) {
+            Some((IfUnread::Flag(unread), _)) => unread.store(true, Ordering::Relaxed),
+            Some((IfUnread::Return(sender), inner)) => drop(sender.send(inner)),
+            None => {}
+        }
     }
 }
