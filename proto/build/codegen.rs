@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt::{Error, Write};
 
-use crate::schema::{Field, Kind, Message, Schema, Shape};
+use crate::schema::{Enum, Field, Kind, Message, Schema, Shape};
 
 /// Messages that also accept a string form, such as `"10mins"`.
 const TEXT_FORMS: [&str; 2] = ["mesos.v1.DurationInfo", "google.protobuf.Duration"];
@@ -19,8 +19,9 @@ const RECURSIVE_MESSAGE: &str = "mesos.v1.ContainerID";
 
 pub(crate) fn generate(schema: &Schema) -> Result<String, Error> {
     let mut out = String::new();
-    for path in &schema.enums {
+    for Enum { path, names } in &schema.enums {
         writeln!(out, "impl crate::json::Enumeration for {path} {{")?;
+        writeln!(out, "    const NAMES: &'static [&'static str] = &{names:?};")?;
         writeln!(
             out,
             "    fn name(number: i32) -> Option<&'static str> {{ Self::try_from(number).ok().map(|v| v.as_str_name()) }}"
@@ -180,7 +181,10 @@ fn generate_packed(out: &mut String, message: &Message) -> Result<(), Error> {
 
         let form = match &field.kind {
             Kind::Plain(name) => (*name).to_owned(),
-            Kind::Enum(path) => format!("Name(<{path} as crate::json::Enumeration>::name)"),
+            Kind::Enum(path) => {
+                let enumeration = format!("<{path} as crate::json::Enumeration>");
+                format!("Name({enumeration}::name, {enumeration}::NAMES)")
+            }
             Kind::Message(path) => {
                 let is_boxed = *path == message.path
                     || crate::BOXED.contains(&format!(".{}.{}", message.name, field.name).as_str());

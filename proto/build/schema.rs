@@ -11,7 +11,14 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, Fi
 #[derive(Default)]
 pub(crate) struct Schema {
     pub(crate) messages: Vec<Message>,
-    pub(crate) enums: Vec<String>,
+    pub(crate) enums: Vec<Enum>,
+}
+
+pub(crate) struct Enum {
+    /// Absolute Rust path.
+    pub(crate) path: String,
+    /// Protobuf names of the values.
+    pub(crate) names: Vec<String>,
 }
 
 pub(crate) struct Message {
@@ -83,7 +90,9 @@ impl Schema {
     }
 
     fn enumeration(&mut self, module: &str, item: &EnumDescriptorProto) {
-        self.enums.push(format!("{module}::{}", item.name().to_upper_camel_case()));
+        let path = format!("{module}::{}", item.name().to_upper_camel_case());
+        let names = item.value.iter().map(|value| value.name().to_owned()).collect();
+        self.enums.push(Enum { path, names });
     }
 
     fn message(

@@ -45,7 +45,7 @@ pub use drivers::{
     child_driver, discovery, dns, failure, fencing, final_exit, job_driver, registers, restarts,
     stream_status, transient_exit,
 };
-pub use encoding::{decoded_size, json, media_type, recordio, wire};
+pub use encoding::{decoded_size, json, media_type, recordio, unknown, wire};
 pub use generated::{google, mesos, tepui};
 #[cfg(feature = "connections")]
 pub use http::connections;

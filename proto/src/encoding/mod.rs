@@ -4,4 +4,5 @@ pub mod decoded_size;
 pub mod json;
 pub mod media_type;
 pub mod recordio;
+pub mod unknown;
 pub mod wire;

@@ -101,6 +101,8 @@ pub trait Message: Default + Sized {
 
 /// Conversion between enum numbers and names, generated for every enum.
 pub(crate) trait Enumeration {
+    const NAMES: &'static [&'static str];
+
     fn name(number: i32) -> Option<&'static str>;
     fn number(name: &str) -> Option<i32>;
 }

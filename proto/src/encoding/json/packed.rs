@@ -132,7 +132,8 @@ pub(crate) enum Form {
     Int64,
     Uint32,
     Uint64,
-    Name(fn(i32) -> Option<&'static str>),
+    /// The enum's lookup from a number to a name, and all its names.
+    Name(fn(i32) -> Option<&'static str>, &'static [&'static str]),
     /// The message's fields, and its size on the heap: zero if it is stored inline in its parent.
     Message(fn() -> &'static [Field], usize),
 }
@@ -199,7 +200,7 @@ impl Field {
 
     fn write(&self, value: Value<'_>, first: bool, out: &mut Vec<u8>) -> Result<(), Error> {
         // Unknown enum values are omitted. A list that has only unknown values is written as empty.
-        let is_known = if let Form::Name(name) = self.form { name(value.int()).is_some() } else { true };
+        let is_known = if let Form::Name(name, _) = self.form { name(value.int()).is_some() } else { true };
         if first && (is_known || self.shape != Shape::One) {
             self.begin(out);
         }
@@ -239,7 +240,7 @@ impl Form {
             Form::Int64 => text::<kinds::Int64>(value.number as i64, out),
             Form::Uint32 => text::<kinds::Uint32>(value.number as u32, out),
             Form::Uint64 => text::<kinds::Uint64>(value.number, out),
-            Form::Name(name) => quoted(name(value.int()).unwrap_or_default().as_bytes(), out),
+            Form::Name(name, _) => quoted(name(value.int()).unwrap_or_default().as_bytes(), out),
             Form::Message(is_known, _) => message(is_known(), value.bytes, out),
         }
     }
