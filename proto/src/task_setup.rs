@@ -32,6 +32,10 @@ pub struct TaskSetup {
     /// Consecutive failures of the task's `check` after which a success is no longer reported.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub check_failures: Option<u32>,
+    /// The directory of the init steps and the command, which the task's user must be able to enter. A relative path
+    /// starts where the command would otherwise run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub working_dir: Option<String>,
 }
 
 /// A file of a task.
@@ -74,7 +78,7 @@ impl TaskSetup {
 
     /// Returns whether the command must not run on an agent that ignores the setup.
     pub fn is_required(&self) -> bool {
-        !self.files.is_empty() || !self.init.is_empty()
+        !self.files.is_empty() || !self.init.is_empty() || self.working_dir.is_some()
     }
 }
 

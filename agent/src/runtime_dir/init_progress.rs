@@ -29,6 +29,10 @@ pub(crate) enum InitProgress {
     NoCommand {
         errno: i32,
     },
+    /// The working directory could not be entered, so nothing has run.
+    NoDirectory {
+        errno: i32,
+    },
 }
 
 impl InitProgress {
@@ -48,6 +52,7 @@ impl InitProgress {
             Self::NoShell { step, errno } => (3, step, errno),
             Self::Done => (4, 0, 0),
             Self::NoCommand { errno } => (5, 0, errno),
+            Self::NoDirectory { errno } => (6, 0, errno),
         };
 
         let mut bytes = [tag, step, 0, 0, 0, 0, 0, 0];
@@ -71,6 +76,7 @@ impl InitProgress {
             3 => Ok(Self::NoShell { step, errno: value }),
             4 => Ok(Self::Done),
             5 => Ok(Self::NoCommand { errno: value }),
+            6 => Ok(Self::NoDirectory { errno: value }),
             _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the progress of the init steps is corrupt")),
         }
     }

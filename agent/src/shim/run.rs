@@ -162,7 +162,7 @@ fn run_command(
     let secret_links = crate::secrets::store::expose(dir, &mut spec)?;
     let task_setup = setup::take(&mut spec)?;
     // Before the `started` record, after which an agent may ask for the progress.
-    let init = InitRunner::new(dir, &spec, &task_setup.init)?;
+    let init = InitRunner::new(dir, &spec, &task_setup)?;
     records::reserve_exit(lock)?;
 
     let ShimState { started, signals, resolver } = match state {
@@ -239,10 +239,9 @@ fn run_command(
     // Do this before writing the exit record, after which the agent may forget the task and garbage-collect its
     // sandbox. The working directory is the sandbox.
     reset_age(Path::new("."));
-    if !task_setup.init.is_empty()
-        && !kill_requested
+    if !kill_requested
         && exceeded.is_none()
-        && let Some(message) = setup::describe_failure(dir, &spec, &task_setup.init, status)
+        && let Some(message) = setup::describe_failure(dir, &spec, &task_setup, status)
     {
         return Ok((ExitRecord::NotStarted { message, abandoned: false }, false));
     }

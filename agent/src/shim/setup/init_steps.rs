@@ -1,4 +1,4 @@
-//! Init steps: shell commands that run in a container before its command.
+//! Init steps: shell commands that run in a container before its command, and the working directory of both.
 //!
 //! The process that is about to exec the command, and so is in the container and confined, runs them as its children.
 //! A shell in its place would drop variables such as `discovery.type` from the command's environment.
@@ -18,6 +18,7 @@ use nix::unistd::{ForkResult, fork};
 use rustix::process::{WaitOptions, wait};
 use tepui_proto::outcome::{Cause, TaskOutcome};
 use tepui_proto::redact::redact_text;
+use tepui_proto::task_setup::TaskSetup;
 use tepui_proto::text::truncate;
 
 use crate::runtime_dir::init_progress::InitProgress;
@@ -59,6 +60,7 @@ impl StringArray {
 
 /// The init steps and the command of a container, prepared so that running them does not allocate.
 pub(in crate::shim) struct InitRunner {
+    working_dir: Option<CString>,
     steps: Vec<StringArray>,
     program: CString,
     arguments: StringArray,
@@ -67,19 +69,21 @@ pub(in crate::shim) struct InitRunner {
 }
 
 impl InitRunner {
-    /// Returns `None` if there are no steps. Otherwise records in the runtime directory that the first is running.
+    /// Returns `None` if there are no steps and no working directory. Otherwise records in the runtime directory that
+    /// the first step is running.
     pub(in crate::shim) fn new(
         dir: &Path,
         spec: &ContainerSpec,
-        steps: &[String],
+        setup: &TaskSetup,
     ) -> io::Result<Option<Self>> {
-        if steps.is_empty() {
+        if !is_needed(setup) {
             return Ok(None);
         }
 
-        let steps = steps.iter().map(|step| StringArray::new([SHELL.to_bytes(), b"-c", step.as_bytes()]));
+        let steps = setup.init.iter().map(|step| StringArray::new([SHELL.to_bytes(), b"-c", step.as_bytes()]));
         let argv = [spec.name.as_ref().unwrap_or(&spec.program)].into_iter().chain(&spec.arguments);
         Ok(Some(Self {
+            working_dir: setup.working_dir.as_deref().map(CString::new).transpose()?,
             steps: steps.collect::<io::Result<_>>()?,
             program: CString::new(spec.program.as_str())?,
             arguments: StringArray::new(argv.map(String::as_str))?,
@@ -95,6 +99,13 @@ impl InitRunner {
         close_all_except(self.progress.as_raw_fd());
         // SAFETY: this process has one thread, and the array lives until it execs or exits.
         unsafe { environ = self.environment.pointers.as_ptr() };
+
+        // The privileges are dropped by now, so the path leads nowhere that the command could not go itself.
+        if let Some(dir) = &self.working_dir
+            && let Err(errno) = nix::unistd::chdir(dir.as_c_str())
+        {
+            self.fail(InitProgress::NoDirectory { errno: errno as i32 });
+        }
 
         for (step, arguments) in (0..).zip(&self.steps) {
             self.record(InitProgress::Running { step });
@@ -122,6 +133,10 @@ impl InitRunner {
         self.record(progress);
         exit(FAILED)
     }
+}
+
+fn is_needed(setup: &TaskSetup) -> bool {
+    !setup.init.is_empty() || setup.working_dir.is_some()
 }
 
 /// Returns the environment that the command would get without init steps.
@@ -189,9 +204,14 @@ fn close_all_except(kept: i32) {
 pub(in crate::shim) fn describe_failure(
     dir: &Path,
     spec: &ContainerSpec,
-    steps: &[String],
+    setup: &TaskSetup,
     status: i32,
 ) -> Option<String> {
+    if !is_needed(setup) {
+        return None;
+    }
+
+    let steps = &setup.init;
     let name = |step: u8| {
         let text = steps.get(usize::from(step)).map_or("", |text| text.trim());
         let text = redact_text(text);
@@ -207,11 +227,18 @@ pub(in crate::shim) fn describe_failure(
 
     match InitProgress::read(dir).ok()? {
         InitProgress::Done => None,
+        InitProgress::Running { .. } if steps.is_empty() => None,
         InitProgress::Running { step } => describe_exit(step, status),
         InitProgress::Failed { step, status } => describe_exit(step, status),
         InitProgress::NoShell { step, errno } => {
             Some(format!("{} needs /bin/sh: {}", name(step), io::Error::from_raw_os_error(errno)))
         }
+        InitProgress::NoDirectory { errno } => Some(format!(
+            "failed to enter the working directory {:?} {}: {}",
+            setup.working_dir.as_deref().unwrap_or_default(),
+            if spec.has_image() { "in the container" } else { "on the agent's host" },
+            io::Error::from_raw_os_error(errno)
+        )),
         InitProgress::NoCommand { errno } => {
             Some(format!("failed to start {}: {}", spec.program, io::Error::from_raw_os_error(errno)))
         }

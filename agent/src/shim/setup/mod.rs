@@ -32,6 +32,11 @@ pub(super) fn take(spec: &mut ContainerSpec) -> io::Result<TaskSetup> {
         return Err(io::Error::other(message));
     }
 
+    // Programs that no shell starts would trust an inherited value.
+    if let Some(dir) = setup.working_dir.as_ref().filter(|dir| dir.starts_with('/')) {
+        spec.environment.push(("PWD".to_owned(), dir.clone()));
+    }
+
     // A reused runtime directory would keep the progress of the init steps.
     spec.reuse_shim = false;
     Ok(setup)

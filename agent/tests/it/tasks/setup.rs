@@ -65,6 +65,11 @@ async fn files_and_init_steps_precede_the_command() {
             json!({"files": [{"path": "a", "content": "\n${B}", "template": true}]}),
             "variable \"B\" in line 2",
         ),
+        (
+            json!({"working_dir": "missing", "init": ["echo no"]}),
+            "failed to enter the working directory \"missing\" on the agent's host: No such file",
+        ),
+        (json!({"working_dir": "/dev/null"}), "Not a directory"),
         (json!({"files": [{"path": "/a", "content": ""}]}), "relative to the sandbox"),
         (json!({"files": [{"path": "../a", "content": ""}]}), "without '..'"),
     ];
@@ -97,7 +102,8 @@ async fn an_entrypoint_sees_the_files_and_the_effects_of_init_steps() {
         {"path": "/etc/app/plain", "content": "is=plain\n"},
         {"path": "/etc/app/secret", "content": "is=${WORD}\n", "template": true},
     ]);
-    let mut task = build_task("t", "", &json!({"files": files, "init": ["cat /etc/app/* > /tmp/made"]}));
+    let setup = json!({"files": files, "init": ["cat * > /tmp/made"], "working_dir": "/etc/app"});
+    let mut task = build_task("t", "", &setup);
     task.command.as_mut().unwrap().shell = Some(false);
     task.container =
         Some(serde_json::from_value(json!({"type": "DOCKER", "docker": {"image": "app"}})).unwrap());
