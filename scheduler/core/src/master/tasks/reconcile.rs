@@ -363,7 +363,12 @@ impl Master {
         status.state = Some(state as i32);
         status.source = Some(v1::task_status::Source::Master as i32);
         status.reason = Some(Reason::Reconciliation as i32);
-        status.tepui_outcome = Some(Box::new(self.describe_latest_state(record)));
+        let mut outcome = self.describe_latest_state(record);
+        if explains_end && let Some(reported) = &status.tepui_outcome {
+            outcome.exit_code = reported.exit_code;
+            outcome.signal = reported.signal;
+        }
+        status.tepui_outcome = Some(Box::new(outcome));
         status.tepui_preemption = self.find_preemption(key, state);
         status.timestamp = Some(seconds(self.now.wall_ms));
         status.uuid = None;

@@ -162,13 +162,18 @@ impl Master {
     }
 
     /// Removes the outcome from a status that is to be committed, unless the registry keeps it. It does so for drivers,
-    /// whose restart the next leader may have to decide, but not while an older master would drop the field.
+    /// whose restart the next leader may have to decide, and for an unsuccessful exit, of which a scheduler may learn
+    /// only by reconciliation. It keeps none while an older master would drop the field.
     pub(crate) fn trim_outcome(&self, framework: &str, status: &mut v1::TaskStatus) {
         // The task's kill marker already holds the eviction.
         status.tepui_preemption = None;
         status.tepui_agents = None;
 
-        if framework != DRIVERS_FRAMEWORK || self.registry.feature_level < TYPED_OUTCOME_LEVEL {
+        let outcome = status.tepui_outcome.as_deref();
+        let has_exit = outcome.is_some_and(|outcome| outcome.exit_code.or(outcome.signal).is_some());
+        let has_failed = has_exit && status.state() != TaskState::TaskFinished;
+        let is_needed = framework == DRIVERS_FRAMEWORK || has_failed;
+        if !is_needed || self.registry.feature_level < TYPED_OUTCOME_LEVEL {
             status.tepui_outcome = None;
         }
     }
