@@ -25,7 +25,7 @@ const DELAY_PER_JOB: Duration = Duration::from_micros(500);
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 const MAX_CONCURRENT_POLLS: usize = 32;
 /// Maximum size of the JSON of one driver's list, and of all lists.
-const MAX_LIST_BYTES: usize = 4 << 20;
+const MAX_LIST_BYTES: usize = 8 << 20;
 const MAX_TOTAL_BYTES: usize = 32 << 20;
 
 /// Lists by driver name.

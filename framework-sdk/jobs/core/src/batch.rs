@@ -3,13 +3,13 @@
 //! A success is final. Every attempt that may have run counts against `retries`, whether it failed or was lost,
 //! unless it was preempted.
 
-use tepui_jobs_status::{Counts, JobState, RunStatus, WaitingCause};
+use tepui_jobs_status::{Counts, JobState, WaitingCause};
 
 use crate::command::Rejection;
 use crate::context::{Context, Deadlines};
 use crate::indexes::{FAILED, INDEXES_PER_PAGE, IndexTable, SUCCEEDED};
 use crate::job::{Job, WaitingReason, backoff_ms};
-use crate::storage::records::{RecordId, RunRecord, StopCause, TaskRecord};
+use crate::storage::records::{RecordId, RunProgress, RunRecord, StopCause, TaskRecord};
 use crate::tasks::TaskEnd;
 
 /// Runs that a job remembers, including the active ones.
@@ -37,7 +37,7 @@ impl Job {
 
         let run = self.record.runs.last().map_or(1, |last| last.status.run + 1);
         let table = IndexTable::new(self.spec().count);
-        let status = RunStatus {
+        let status = RunProgress {
             run,
             state: JobState::Pending,
             counts: table.counts(),
@@ -222,6 +222,9 @@ impl Job {
         run.aborted = false;
         run.status.finished_at_ms = None;
         run.status.started_at_ms = now_ms;
+        let number = run.status.run;
+        self.record_remaining_exit(number);
+
         // A stopped schedule stays stopped.
         self.edit().stopped &= self.spec().schedule.is_some();
         Ok(())

@@ -17,6 +17,9 @@ pub enum Command {
     List { after: Option<String> },
     /// Describes a job, with the tasks of one index if that is given.
     Status { name: String, index: Option<u32> },
+    /// Describes a job for a client that waits for its end, and keeps it from expiring before that client has the
+    /// result. Earlier releases refuse it, so use [`Self::poll_again`].
+    Watch { name: String },
     /// Sets the count of a service.
     Scale { name: String, count: u32 },
     /// Returns a service to its previous healthy version.
@@ -34,7 +37,16 @@ pub enum Command {
 impl Command {
     /// Returns whether the command changes nothing.
     pub fn is_read_only(&self) -> bool {
-        matches!(self, Self::Plan { .. } | Self::List { .. } | Self::Status { .. })
+        matches!(self, Self::Plan { .. } | Self::List { .. } | Self::Status { .. } | Self::Watch { .. })
+    }
+
+    /// Returns the command with which a client that waits for a job gets the status that follows `last`.
+    pub fn poll_again(last: &JobStatus) -> Self {
+        let name = last.summary.name.clone();
+        match last.summary.expire_after_ms {
+            Some(_) => Self::Watch { name },
+            None => Self::Status { name, index: None },
+        }
     }
 }
 
@@ -76,4 +88,7 @@ pub enum Rejection {
     /// The job's state, or a limit, does not allow the command.
     #[error("{0}")]
     Conflict(String),
+    /// The driver has no room. The same command can succeed once other jobs have expired or been purged.
+    #[error("{0}")]
+    Full(String),
 }

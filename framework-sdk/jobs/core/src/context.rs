@@ -8,6 +8,7 @@ use tepui_proto::v1::scheduler::call::reconcile;
 
 use crate::io::{Config, Effect};
 use crate::placement::{AbandonedVolumes, FixedPorts, Watch};
+use crate::storage::expired_keys::ExpiredKeys;
 use crate::storage::records::SchedulerRecord;
 use crate::storage::store::RecordStore;
 
@@ -60,6 +61,7 @@ pub(crate) struct Context {
     pub(crate) fixed_ports: FixedPorts,
     pub(crate) watch: Watch,
     pub(crate) abandoned: AbandonedVolumes,
+    pub(crate) expired_keys: ExpiredKeys,
 }
 
 impl Context {

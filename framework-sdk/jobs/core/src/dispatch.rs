@@ -12,7 +12,9 @@ use crate::spec::{JobKind, JobSpec, MAX_SERVICE_COUNT};
 use crate::storage::records::{RecordId, hash, push_bounded};
 use crate::storage::store::DEFINITION_LIMIT_PERCENT;
 
+/// Jobs that have ended and await their expiry count only against the second limit.
 const MAX_JOBS: usize = 4_000;
+const MAX_JOBS_WITH_EXPIRING: usize = 8_000;
 const JOBS_PER_PAGE: usize = 250;
 const MAX_REMEMBERED_REQUESTS: usize = 32;
 
@@ -41,6 +43,13 @@ impl JobScheduler {
             Command::Status { name, index } => {
                 let job = self.jobs.get(name.as_str()).ok_or_else(|| not_found(&name))?;
                 Ok(Response::Status(Box::new(job.describe(&self.context, index))))
+            }
+            Command::Watch { name } => {
+                let job = self.jobs.get_mut(name.as_str()).ok_or_else(|| not_found(&name))?;
+                job.note_waiter(self.context.now_ms);
+                let name = job.name.clone();
+                self.update_expiry(&name);
+                Ok(Response::Status(Box::new(self.jobs[&name].describe(&self.context, None))))
             }
             Command::Plan { mut spec } => {
                 spec.inherit_uploads(self.spec(&spec.name));
@@ -86,8 +95,10 @@ impl JobScheduler {
     }
 
     fn find_request(&self, name: &str, key: Option<u64>) -> Option<Applied> {
+        let key = key?;
         let requests = self.jobs.get(name).map_or(&self.context.record.purges, |job| &job.record.requests);
-        requests.iter().find(|(known, _)| Some(*known) == key).map(|(_, applied)| *applied)
+        let found = requests.iter().find(|(known, _)| *known == key).map(|(_, applied)| *applied);
+        found.or_else(|| self.context.expired_keys.find(name, key))
     }
 
     fn apply(&mut self, name: &str, key: Option<u64>, change: &JobChange<'_>) -> Result<Response, Rejection> {
@@ -136,15 +147,28 @@ impl JobScheduler {
                 "a run is in progress; wait until it has ended, or stop it"
             }
             Some((_, old)) if old == spec => return Ok(()),
-            None if self.jobs.len() >= MAX_JOBS => {
-                &format!("there are {MAX_JOBS} jobs in this role; purge some")
-            }
-            _ if self.context.store.used_percent() >= DEFINITION_LIMIT_PERCENT => {
-                crate::placement::STORE_FULL
-            }
-            _ => return Ok(()),
+            _ => return self.check_room(&spec.name),
         };
         Err(Rejection::Conflict(format!("cannot run job '{}': {problem}", spec.name)))
+    }
+
+    /// Checks that another definition of this name can be stored.
+    fn check_room(&self, name: &str) -> Result<(), Rejection> {
+        let is_new = !self.jobs.contains_key(name);
+        let problem: &str = if is_new && self.jobs.len() - self.expiries.count() >= MAX_JOBS {
+            &format!(
+                "there are {MAX_JOBS} jobs in this role; purge some, or wait until those with `expire_after` end"
+            )
+        } else if is_new && self.jobs.len() >= MAX_JOBS_WITH_EXPIRING {
+            &format!(
+                "there are {MAX_JOBS_WITH_EXPIRING} jobs in this role; purge some, or wait until they expire"
+            )
+        } else if self.context.store.used_percent() >= DEFINITION_LIMIT_PERCENT {
+            crate::placement::STORE_FULL
+        } else {
+            return Ok(());
+        };
+        Err(Rejection::Full(format!("cannot run job '{name}': {problem}")))
     }
 
     fn validate_dependencies(&self, spec: &JobSpec) -> Result<(), String> {

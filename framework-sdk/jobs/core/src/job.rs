@@ -9,6 +9,8 @@ use tepui_proto::discovery::{self, Instance, Service, ServicePort};
 use tepui_proto::text::truncate;
 
 use crate::context::{Context, Deadlines, JobName};
+use crate::exits::ExitRecord;
+use crate::expiry::JobExpiry;
 use crate::indexes::IndexTable;
 use crate::placement::{Demand, PlacementState};
 use crate::service::{ServiceState, StartGate};
@@ -27,6 +29,8 @@ const INSTANCES_PER_PAGE: usize = 64;
 pub(crate) struct Job {
     pub(crate) name: JobName,
     pub(crate) record: JobRecord,
+    pub(crate) exits: ExitRecord,
+    pub(crate) expiry: JobExpiry,
     /// Every version that a record refers to. Boxed, because a map node has room for eleven.
     pub(crate) specs: BTreeMap<u64, Box<JobSpec>>,
     /// By launch number.
@@ -113,7 +117,7 @@ impl Job {
             self.record.events.clear();
         }
         if self.is_purged() {
-            self.unsaved.insert(RecordId::State);
+            self.unsaved.extend([RecordId::State, RecordId::Exits]);
             self.unsaved.extend(self.specs.keys().map(|&version| RecordId::Spec { version }));
             self.drop_tables(|_| true);
         }
@@ -163,6 +167,7 @@ impl Job {
             _ if self.is_purged() => None,
             RecordId::Spec { version } => Some(encode(&self.specs.get(&version)?.encode())),
             RecordId::Gate => (self.service.gate == StartGate::Closed).then(|| encode(&())),
+            RecordId::Exits => (!self.exits.is_empty()).then(|| encode(&self.exits)),
             RecordId::Repair => self.service.is_repair.then(|| encode(&())),
             RecordId::State => Some(encode(&self.record)),
             RecordId::Restart => Some(encode(&self.restart_through?)),

@@ -14,6 +14,8 @@ mod context;
 mod demands;
 mod directed;
 mod dispatch;
+mod exits;
+mod expiry;
 mod indexes;
 mod io;
 mod job;

@@ -13,6 +13,7 @@ use crate::calls;
 use crate::context::{Context, DrainNotice, JobName, Outbox};
 use crate::demands::StatedDemands;
 use crate::directed::DirectedOffers;
+use crate::expiry::Expiries;
 use crate::io::{Config, Effect, Input};
 use crate::job::{Job, WaitingReason};
 use crate::offers::{OfferPool, is_imminent};
@@ -45,6 +46,7 @@ pub struct JobScheduler {
     pub(crate) queue: BTreeSet<QueueKey>,
     /// Jobs that wait for the key's job.
     pub(crate) dependents: BTreeMap<JobName, BTreeSet<JobName>>,
+    pub(crate) expiries: Expiries,
     pub(crate) pool: OfferPool,
     pub(crate) directed: DirectedOffers,
     pub(crate) stated: StatedDemands,
@@ -86,6 +88,10 @@ impl JobScheduler {
                     *until_ms = now_ms + DRAIN_TTL_MS;
                 }
                 self.forget_subscription();
+                // A new driver has had no clients that could have lost it.
+                if self.context.record.last_launch > 0 {
+                    self.expiries.pause(now_ms);
+                }
 
                 self.reconcile_at_ms = now_ms;
                 for job in self.jobs.values_mut() {
@@ -171,6 +177,8 @@ impl JobScheduler {
             self.directed.deadline_ms(),
             self.stated.deadline_ms,
             self.context.abandoned.deadline_ms(),
+            self.expiries.deadline_ms(),
+            self.context.expired_keys.deadline_ms(),
         ];
         deadlines.into_iter().flatten().chain([self.reconcile_at_ms]).min()
     }
@@ -334,6 +342,7 @@ impl JobScheduler {
             self.needs_placement |= job.demand.seen_generation != self.pool.generation;
         }
         self.unsaved.insert(name.clone());
+        self.update_expiry(name);
     }
 
     /// Releases or fails the job's oldest run that waits for `after`.
@@ -398,12 +407,20 @@ impl JobScheduler {
         if budget > 0 && std::mem::take(&mut self.needs_placement) && !self.pool.agents.is_empty() {
             let is_full = self.context.store.used_percent() >= LAUNCH_LIMIT_PERCENT;
             let mut limit = if is_full { 0 } else { budget };
+            let mut unfit = BTreeSet::new();
             for (.., name) in &self.queue {
                 // A purge launches nothing, so it needs no budget.
                 let Some(job) = self.jobs.get_mut(name).filter(|job| limit > 0 || job.record.purge) else {
                     continue;
                 };
+                if job.demand.skip_if_unfit(&self.context, &self.pool, &unfit) {
+                    continue;
+                }
+
                 let placed = job.place(&mut self.context, &mut self.pool, limit);
+                if placed == 0 && job.demand.seen_generation == self.pool.generation {
+                    unfit.extend(job.demand.shape);
+                }
                 limit = limit.saturating_sub(placed);
                 if placed > 0 {
                     self.stated.repeat();
@@ -481,10 +498,12 @@ impl JobScheduler {
         for job_changes in changes {
             context.store.enqueue(job_changes);
         }
-        // Last, so that no reservation is released while a stored pin names it.
+        // After the jobs, so that no reservation is released while a stored pin names it.
         context.store.enqueue(Vec::from_iter(context.abandoned.take_change()));
+        // After the other jobs, so that a dependent's release is stored before its dependency is gone.
+        self.expire_jobs();
 
-        self.committing = Some(std::mem::take(&mut context.outbox));
+        self.committing = Some(std::mem::take(&mut self.context.outbox));
         self.continue_commit();
     }
 

@@ -13,6 +13,9 @@ use tepui_proto::{dns, secret, v1};
 pub(crate) use self::setup::passes_checks;
 use crate::spec::{HealthCheck, JobKind, JobSpec, TaskTemplate};
 
+/// Where a container sees its sandbox.
+const SANDBOX: &str = "/mnt/mesos/sandbox";
+
 /// The variables that describe a task's place in its job.
 pub(crate) const RESERVED_VARIABLES: [&str; 9] = [
     "TEPUI_JOB_NAME",

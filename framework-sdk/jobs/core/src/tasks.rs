@@ -9,6 +9,7 @@ use tepui_proto::v1::{TaskState, TaskStatus};
 
 use crate::calls;
 use crate::context::{Context, Deadlines};
+use crate::exits::Exit;
 use crate::job::{Job, MAX_MESSAGE_BYTES};
 use crate::spec::JobKind;
 use crate::storage::records::{RecordId, StopCause, TASKS_PER_PAGE, TaskRecord};
@@ -41,6 +42,8 @@ pub(crate) struct Task {
     /// It is stopping within `max_unavailable`, and no kill has been sent yet.
     pub(crate) is_stop_revocable: bool,
     pub(crate) message: String,
+    /// Of its terminal update.
+    exit: Exit,
     pub(crate) reconcile_at_ms: u64,
     kill_at_ms: u64,
     timer_ms: Option<u64>,
@@ -160,6 +163,7 @@ impl Job {
     pub(crate) fn on_update(&mut self, context: &mut Context, launch: u64, status: &TaskStatus) {
         let Some(task) = self.tasks.get_mut(&launch) else { return };
         if let Some(outcome) = classify(&task.record, status) {
+            task.exit = Exit::from_status(status);
             // The message of a reconciliation does not name the cause.
             let cause = status.tepui_preemption.as_deref().map(describe_preemption);
             let cause = if outcome == TaskEnd::Preempted { cause.as_deref() } else { None };
@@ -318,6 +322,10 @@ impl Job {
                 context.batch_usage.insert(record.agent.clone(), usage);
             }
             self.on_attempt_ended(context, record, outcome);
+        }
+
+        if outcome != TaskEnd::Succeeded {
+            self.record_exit(record, task.exit);
         }
     }
 

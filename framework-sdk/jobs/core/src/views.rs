@@ -6,10 +6,11 @@ use tepui_jobs_status::needs::JobNeeds;
 use tepui_jobs_status::{Counts, Endpoint, JobState, JobStatus, JobSummary, Plan, RunStatus, TaskSummary};
 
 use crate::context::Context;
+use crate::exits::Exit;
 use crate::job::{Job, WaitingReason};
 use crate::placement::{STORE_FULL, may_stop_first};
 use crate::spec::{JobKind, JobSpec};
-use crate::storage::records::{RunRecord, TaskRecord};
+use crate::storage::records::{RunRecord, StoredTask, TaskRecord};
 use crate::storage::store::LAUNCH_LIMIT_PERCENT;
 use crate::tasks::format_task_id;
 
@@ -39,6 +40,7 @@ impl Job {
         let waiting_reason = waiting_reason.or_else(|| self.blocked_reason.clone());
         let waiting_reason = self.explain_suspension(context.now_ms).or(waiting_reason);
 
+        let exit = run.map(|run| self.exits.find_for_run(run)).unwrap_or_default();
         JobSummary {
             name: self.name.to_string(),
             kind: self.spec().kind.as_str().to_owned(),
@@ -51,6 +53,10 @@ impl Job {
             demand: self.describe_demand(),
             blocked: self.list_blocked(context),
             needs: self.find_needs(state),
+            exit_code: exit.code,
+            signal: exit.signal,
+            expire_after_ms: self.spec().expire_after_ms,
+            expires_at_ms: self.expiry.due_at_ms,
         }
     }
 
@@ -120,8 +126,8 @@ impl Job {
         (state, counts)
     }
 
-    pub(crate) fn summarize_task(&self, task: &TaskRecord, state: &str, message: &str) -> TaskSummary {
-        TaskSummary {
+    pub(crate) fn summarize_task(&self, task: &TaskRecord, state: &str, message: &str) -> StoredTask {
+        StoredTask {
             task_id: format_task_id(&self.name, task),
             index: task.index,
             attempt: u32::from(task.failures) + 1,
@@ -135,7 +141,8 @@ impl Job {
 
     pub(crate) fn describe(&self, context: &Context, index: Option<u32>) -> JobStatus {
         let is_selected = |other: u32| index.is_none_or(|index| index == other);
-        let terminated = self.record.terminated.iter().filter(|task| is_selected(task.index)).cloned();
+        let terminated = self.record.terminated.iter().filter(|task| is_selected(task.index));
+        let terminated = terminated.map(|task| add_exit(task.clone(), self.exits.find_for_task(task)));
         let active = self.tasks.values().filter(|task| is_selected(task.record.index)).map(|task| {
             let state = match &task.record {
                 _ if task.unreachable_at_ms.is_some() => "unreachable",
@@ -145,7 +152,7 @@ impl Job {
                 TaskRecord { running_at_ms: Some(_), .. } => "running",
                 _ => "starting",
             };
-            self.summarize_task(&task.record, state, &task.message)
+            add_exit(self.summarize_task(&task.record, state, &task.message), Exit::default())
         });
 
         let endpoints =
@@ -162,11 +169,17 @@ impl Job {
         let runs = self.record.runs.iter().map(|run| {
             let (state, counts) = self.run_progress(run);
             let failed = self.index_tables.get(&run.status.run).map(|table| table.describe_failed());
+            let exit = self.exits.find_for_run(run);
             RunStatus {
+                run: run.status.run,
                 state,
                 counts,
                 failed_indexes: failed.unwrap_or_else(|| run.status.failed_indexes.clone()),
-                ..run.status
+                scheduled_at_ms: run.status.scheduled_at_ms,
+                started_at_ms: run.status.started_at_ms,
+                finished_at_ms: run.status.finished_at_ms,
+                exit_code: exit.code,
+                signal: exit.signal,
             }
         });
 
@@ -231,4 +244,10 @@ impl Job {
         plan.start = if spec.per_agent { 0 } else { spec.count - occupied.len() as u32 };
         plan
     }
+}
+
+fn add_exit(task: StoredTask, exit: Exit) -> TaskSummary {
+    let StoredTask { task_id, index, attempt, version, agent_id, host, state, message } = task;
+    let Exit { code: exit_code, signal } = exit;
+    TaskSummary { task_id, index, attempt, version, agent_id, host, state, message, exit_code, signal }
 }

@@ -170,8 +170,7 @@ impl JobClient {
             _ => None,
         };
         // Every retry carries the same key, by which the driver recognizes a command that it has applied.
-        let body =
-            CommandRequest { key: uuid::Uuid::new_v4().simple().to_string(), command: command.clone() };
+        let body = CommandRequest::new(uuid::Uuid::new_v4().simple().to_string(), command.clone());
         let request = call::SendRequest {
             name: Some(self.name.clone()),
             body: Some(serde_json::to_vec(&body).map_err(to_malformed)?.into()),

@@ -37,10 +37,15 @@ const MAX_SLEEP_MS: u64 = 10_000;
 const MAX_CLOCK_STEP_MS: u64 = 60_000;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
+struct OpenRequest {
+    relay_id: Option<String>,
+    knows_full: bool,
+}
+
 pub(super) struct EventLoop {
     scheduler: JobScheduler,
-    /// The relay's ID of each command that the core has.
-    requests: BTreeMap<u64, Option<String>>,
+    /// The commands that the core has.
+    requests: BTreeMap<u64, OpenRequest>,
     last_request: u64,
     responses: Vec<RelayedMessage>,
     /// Updates of failed tasks whose report is to be read before the core gets them.
@@ -102,7 +107,7 @@ impl EventLoop {
                         sequence += 1;
                         writing = registers.write_batch(sequence, to_writes(write)).boxed().fuse();
                     }
-                    Effect::Respond { id, result } => self.respond(id, &result),
+                    Effect::Respond { id, result } => self.respond(id, result),
                     Effect::Call(_) | Effect::Acknowledge(_) => calls.push(effect),
                 }
             }
@@ -189,7 +194,7 @@ impl EventLoop {
         {
             let rejection = Err(Rejection::Conflict(format!("the command may not be stored: {reason}")));
             while let Some(id) = self.requests.keys().next().copied() {
-                self.respond(id, &rejection);
+                self.respond(id, rejection.clone());
             }
         }
 
@@ -204,10 +209,12 @@ impl EventLoop {
     fn on_request(&mut self, request: RelayedMessage) {
         self.last_request += 1;
         let id = self.last_request;
-        self.requests.insert(id, request.id.clone());
+        let parsed: serde_json::Result<CommandRequest> = serde_json::from_slice(request.body());
+        let knows_full = parsed.as_ref().is_ok_and(|parsed| parsed.knows_full);
+        self.requests.insert(id, OpenRequest { relay_id: request.id.clone(), knows_full });
 
-        let reason = match serde_json::from_slice(request.body()) {
-            Ok(CommandRequest { key, command }) if command.is_read_only() || !request.read_only() => {
+        let reason = match parsed {
+            Ok(CommandRequest { key, command, .. }) if command.is_read_only() || !request.read_only() => {
                 return self
                     .scheduler
                     .handle(unix_time_ms(), Input::Command { id, key, command: Box::new(command) });
@@ -217,13 +224,18 @@ impl EventLoop {
                 format!("failed to parse the command: {error}; after an upgrade, restart the job driver")
             }
         };
-        self.respond(id, &Err(Rejection::Invalid(reason)));
+        self.respond(id, Err(Rejection::Invalid(reason)));
     }
 
-    fn respond(&mut self, id: u64, result: &Result<Response, Rejection>) {
-        let Some(id) = self.requests.remove(&id) else { return };
+    fn respond(&mut self, id: u64, result: Result<Response, Rejection>) {
+        let Some(OpenRequest { relay_id: id, knows_full }) = self.requests.remove(&id) else { return };
+        let result = match result {
+            Err(Rejection::Full(reason)) if !knows_full => Err(Rejection::Conflict(reason)),
+            other => other,
+        };
+
         // The client reports a missing body as malformed.
-        let body = serde_json::to_vec(result).ok().map(Into::into);
+        let body = serde_json::to_vec(&result).ok().map(Into::into);
         self.responses.push(RelayedMessage { id, body, read_only: None });
     }
 }

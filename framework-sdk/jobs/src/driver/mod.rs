@@ -23,4 +23,13 @@ struct CommandRequest {
     /// Idempotency key.
     key: String,
     command: Command,
+    /// The client can read `Rejection::Full`. Those of earlier releases get a conflict in its place.
+    #[serde(default)]
+    knows_full: bool,
+}
+
+impl CommandRequest {
+    fn new(key: String, command: Command) -> Self {
+        Self { key, command, knows_full: true }
+    }
 }

@@ -38,7 +38,7 @@ impl OfflineScheduler {
 
         for entry in queued {
             let result = match serde_json::from_slice(&entry.value.unwrap_or_default()) {
-                Ok(CommandRequest { key, command }) => this.execute(&key, command),
+                Ok(CommandRequest { key, command, .. }) => this.execute(&key, command),
                 Err(error) => Err(Rejection::Invalid(format!("failed to parse the command: {error}"))),
             };
             this.rejections.extend(result.err());

@@ -13,8 +13,11 @@ use toml::Value;
 
 const MAX_ENTRIES: usize = 256;
 /// Each key with its names in other schedulers.
-const KEY_SYNONYMS: [(&str, &[&str]); 18] = [
+const KEY_SYNONYMS: [(&str, &[&str]); 21] = [
     ("name", &["id"]),
+    ("generate_name", &["generatename", "name_prefix"]),
+    ("working_dir", &["workingdir", "workdir", "work_dir", "working_directory", "cwd", "chdir"]),
+    ("expire_after", &["ttl", "ttlsecondsafterfinished", "ttl_seconds_after_finished", "expiry", "expire"]),
     ("kind", &["type"]),
     ("count", &["instances", "replicas"]),
     ("command", &["cmd"]),
@@ -47,16 +50,18 @@ const FILE_SYNONYMS: [(&str, &[&str]); 4] = [
     ("mode", &["perms", "permissions"]),
 ];
 /// TOML puts a key into the table whose header precedes it, so these also appear in tables by mistake.
-const TOP_LEVEL_KEYS: &str = "after args command constraints container_ports count env fetch files fixed_ports \
-    force_pull gang health image image_secret init kill_grace_period kind labels lost_after max_parallel max_per_agent \
-    max_unavailable name network per_agent persistent_volumes ports preemptible priority readiness resources restart \
-    retries role routes schedule secrets shm_size shutdown_delay spark spread timeout update user volumes";
+const TOP_LEVEL_KEYS: &str = "after args command constraints container_ports count env expire_after fetch files \
+    fixed_ports force_pull gang generate_name health image image_secret init kill_grace_period kind labels lost_after \
+    max_parallel max_per_agent max_unavailable name network per_agent persistent_volumes ports preemptible priority \
+    readiness resources restart retries role routes schedule secrets shm_size shutdown_delay spark spread timeout \
+    update user volumes working_dir";
 const NUMERIC_KEYS: [&str; 7] =
     ["count", "priority", "retries", "shm_size", "max_parallel", "max_per_agent", "max_unavailable"];
 pub(super) const MOVE_UP: &str = "if it is meant for the job, move it above the first [table]";
 const CHECK_SYNONYMS: [(&str, &[&str]); 3] =
     [("http", &["path"]), ("port", &["tcp"]), ("failures", &["retries"])];
 
+/// Reads a job without its name.
 pub(super) fn read_job(root: &mut Section<'_>) -> JobSpec {
     reject_synonyms(root, &KEY_SYNONYMS);
     let default = JobSpec::new("", JobKind::Service, "");
@@ -68,17 +73,13 @@ pub(super) fn read_job(root: &mut Section<'_>) -> JobSpec {
         }
     }
 
-    if !root.has("name") {
-        root.report("name", "missing; add a line such as name = \"web\"");
-    }
-
     let per_agent = root.boolean("per_agent", false);
     if per_agent && root.has("count") {
         root.report("count", "`per_agent` determines the count; remove one of the two");
     }
 
     JobSpec {
-        name: root.optional_text("name").unwrap_or_default(),
+        name: String::new(),
         kind,
         count: read_count(root, "count").unwrap_or(default.count),
         per_agent,
@@ -114,6 +115,7 @@ pub(super) fn read_job(root: &mut Section<'_>) -> JobSpec {
         } else {
             root.has("schedule").then(|| read_table(root, "schedule", read_schedule))
         },
+        expire_after_ms: read_ms(root, "expire_after"),
         clear_uploads: false,
     }
 }
@@ -176,6 +178,7 @@ fn read_task(root: &mut Section<'_>, mut resources: BTreeMap<String, f64>) -> Ta
         image_secret: root.optional_text("image_secret"),
         network: root.optional_text("network").filter(|network| network != "host"),
         user: root.optional_text("user"),
+        working_dir: root.optional_text("working_dir"),
         env: root.section("env", read_texts),
         labels: root.section("labels", read_texts),
         secrets: read_list(root, "secrets"),

@@ -5,6 +5,7 @@ mod denials;
 mod keys;
 mod lines;
 mod local_files;
+mod names;
 mod spark;
 #[cfg(test)]
 mod tests;
@@ -32,6 +33,8 @@ pub struct JobFile {
     pub uploads: Vec<Upload>,
     /// The application of `[spark]`, which must become the command of `spec` before the job is submitted.
     pub spark: Option<SparkApplication>,
+    /// The value of `generate_name`.
+    name_prefix: Option<String>,
     lines: KeyLines,
 }
 
@@ -56,6 +59,7 @@ impl JobFile {
         let mut root = Section::root(table, &mut problems).with_unknown_key_hint(UNKNOWN_KEY_HINT);
         let resources = spark::inspect_job_keys(&mut root);
         let mut spec = keys::read_job(&mut root);
+        let name_prefix = names::read(&mut root, &mut spec);
         let spark = spark::read(&mut root, &mut spec, dir, resources);
         let role = root.optional_text("role");
         if let Some(Err(error)) = role.as_deref().map(tepui_proto::role::validate) {
@@ -80,7 +84,7 @@ impl JobFile {
 
         let lines = KeyLines::new(text);
         if problems.is_empty() {
-            return Ok(Self { spec, role, uploads, spark, lines });
+            return Ok(Self { spec, role, uploads, spark, name_prefix, lines });
         }
 
         let mut located: Vec<_> =
@@ -88,6 +92,14 @@ impl JobFile {
         located.sort_by_key(|(line, _)| line.unwrap_or(usize::MAX));
         located.truncate(MAX_REPORTED_PROBLEMS);
         Err(JobFileError(located))
+    }
+
+    /// Replaces a generated name, which is random at first, with the one that every submission with this idempotency
+    /// key gets. A job with a `name` keeps it.
+    pub fn name_after_key(&mut self, key: &str) {
+        if let Some(prefix) = &self.name_prefix {
+            self.spec.name = names::generate(prefix, key);
+        }
     }
 
     /// Returns what the job sets to no effect, or probably in the wrong place.

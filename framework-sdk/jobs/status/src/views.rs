@@ -69,6 +69,15 @@ pub struct JobSummary {
     /// What not every agent may have. Absent from a driver of 0.2.0.
     #[serde(default, skip_serializing_if = "JobNeeds::is_empty")]
     pub needs: JobNeeds,
+    /// Those of the latest run.
+    pub exit_code: Option<u32>,
+    pub signal: Option<u32>,
+    /// How long the job is kept after its end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expire_after_ms: Option<u64>,
+    /// When it is deleted. Absent while it runs, or while another job needs its result.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at_ms: Option<u64>,
 }
 
 impl JobSummary {
@@ -190,6 +199,10 @@ pub struct RunStatus {
     pub scheduled_at_ms: Option<u64>,
     pub started_at_ms: u64,
     pub finished_at_ms: Option<u64>,
+    /// 0 if the run succeeded. If it ended otherwise, that of the first attempt that was an index's last, and never 0.
+    pub exit_code: Option<u32>,
+    /// The signal that ended that attempt, in place of an exit code.
+    pub signal: Option<u32>,
 }
 
 /// One attempt of an index.
@@ -206,6 +219,10 @@ pub struct TaskSummary {
     /// `stopped`.
     pub state: String,
     pub message: String,
+    /// Present if the command has exited.
+    pub exit_code: Option<u32>,
+    /// Present if a signal has ended the command.
+    pub signal: Option<u32>,
 }
 
 /// A named port of a healthy instance.
@@ -272,6 +289,10 @@ mod tests {
                 demand: None,
                 blocked: Vec::new(),
                 needs: JobNeeds::default(),
+                exit_code: None,
+                signal: None,
+                expire_after_ms: None,
+                expires_at_ms: None,
             };
             assert_eq!(summary.waiting(), Some((expected, reason)));
         }

@@ -1,20 +1,24 @@
 //! A job's demand: how many of its tasks wait, its place in the queue, and why no offer has met it.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_jobs_status::{JobDemand, WaitingCause};
 
 use super::QueueKey;
 use crate::context::{Context, Deadlines};
 use crate::job::{Job, WaitingReason};
-use crate::storage::records::PinRecord;
+use crate::offers::OfferPool;
+use crate::spec::{JobKind, JobSpec};
+use crate::storage::records::{PinRecord, hash};
 
 /// Time for offers to arrive before a job with `spread` chooses among them.
 const GATHER_MS: u64 = 150;
 const MAX_REJECTIONS: usize = 4;
 /// A rejection that no offer has repeated this long after the end of its decline filter is no longer shown.
 const REJECTION_TTL_MS: u64 = 7_000;
+/// A job that is like one which does not fit tries offers this often, to keep its own rejections current.
+const REJECTION_REFRESH_MS: u64 = 5_000;
 
 /// What a job needs from offers.
 #[derive(Default)]
@@ -22,6 +26,8 @@ pub(crate) struct Demand {
     pub(crate) tasks: u32,
     /// Present while the job wants offers.
     pub(crate) key: Option<QueueKey>,
+    /// Equal for jobs that wait with one task, and that every offer suits alike.
+    pub(crate) shape: Option<u64>,
     /// Offers that were declined may now fit.
     pub(crate) renewed: bool,
     /// The newest generation of offers that did not fit.
@@ -37,6 +43,23 @@ pub(crate) struct Demand {
 }
 
 impl Demand {
+    /// Passes over the offers at hand if they did not suit an earlier job of the same shape. Returns whether it did.
+    /// This keeps a long queue of similar jobs cheap.
+    pub(crate) fn skip_if_unfit(
+        &mut self,
+        context: &Context,
+        pool: &OfferPool,
+        unfit: &BTreeSet<u64>,
+    ) -> bool {
+        let is_explained =
+            self.rejections.values().any(|(_, at_ms)| at_ms + REJECTION_REFRESH_MS > context.now_ms);
+        let skips = is_explained && self.shape.is_some_and(|shape| unfit.contains(&shape));
+        if skips {
+            self.seen_generation = pool.generation;
+        }
+        skips
+    }
+
     /// Keeps a few recent rejections for the job's status.
     pub(super) fn note_rejections(&mut self, context: &Context, rejections: Vec<(String, String)>) {
         if !rejections.is_empty() {
@@ -53,6 +76,22 @@ impl Demand {
 
 fn is_rejection_current(context: &Context, at_ms: u64) -> bool {
     at_ms + context.refused_ms + REJECTION_TTL_MS > context.now_ms
+}
+
+/// Returns a hash of all that decides whether an offer suits a task, unless that depends on the job's other tasks.
+fn find_shape(spec: &JobSpec) -> Option<u64> {
+    let task = &spec.task;
+    let is_independent = spec.kind == JobKind::Batch
+        && !spec.gang
+        && spec.spread.is_empty()
+        && spec.max_per_agent.is_none()
+        && task.fixed_ports.is_empty();
+    if !is_independent {
+        return None;
+    }
+
+    let constraints: Vec<String> = task.constraints.iter().map(ToString::to_string).collect();
+    Some(hash(&format!("{} {:?} {constraints:?} {}", spec.priority, task.resources, task.ports.len())))
 }
 
 impl Job {
@@ -115,6 +154,7 @@ impl Job {
             demand.rejections.clear();
             demand.uncovered.clear();
         }
+        demand.shape = if tasks == 1 { find_shape(spec) } else { None };
         demand.tasks = tasks;
         demand.key = key;
     }

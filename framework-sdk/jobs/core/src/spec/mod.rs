@@ -16,7 +16,7 @@ use crate::schedule::Schedule;
 pub use files::ConfigFile;
 pub use needs::mentions_names;
 pub use tepui_jobs_status::constraint::{Constraint, ConstraintError, attribute_value, offer_attributes};
-pub use validate::{MAX_BATCH_COUNT, MAX_SERVICE_COUNT, MAX_SPEC_BYTES, SpecError};
+pub use validate::{MAX_BATCH_COUNT, MAX_SERVICE_COUNT, MAX_SPEC_BYTES, SpecError, is_name};
 
 /// Whether tasks run until they are stopped or until they exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,6 +76,9 @@ pub struct JobSpec {
     pub after: Vec<String>,
     pub gang: bool,
     pub schedule: Option<Schedule>,
+    /// The job is deleted this long after the end of its latest run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expire_after_ms: Option<u64>,
 
     /// This submission drops the uploads of the current version. It is never stored.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -111,6 +114,7 @@ impl Default for JobSpec {
             after: Vec::new(),
             gang: false,
             schedule: None,
+            expire_after_ms: None,
             clear_uploads: false,
         }
     }
@@ -131,6 +135,9 @@ pub struct TaskTemplate {
     /// `bridge`, `none` or the name of a CNI network. The default is the host's network.
     pub network: Option<String>,
     pub user: Option<String>,
+    /// An absolute path, or one in the sandbox.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub working_dir: Option<String>,
     pub env: BTreeMap<String, String>,
     pub labels: BTreeMap<String, String>,
     /// Bindings in the syntax of `--secret`.

@@ -32,6 +32,7 @@ impl JobSpec {
         let task = &self.task;
         let keys = [
             ("`after`", self.kind == JobKind::Service && !self.after.is_empty()),
+            ("`expire_after`", self.expire_after_ms.is_some()),
             ("`files`", !task.files.is_empty()),
             ("`fixed_ports`", !task.fixed_ports.is_empty()),
             ("`init`", !task.init.is_empty()),
@@ -40,6 +41,7 @@ impl JobSpec {
             ("`readiness`", task.readiness.is_some()),
             ("`shm_size`", task.shm_size.is_some()),
             ("`[spark]`", task.spark.is_some()),
+            ("`working_dir`", task.working_dir.is_some()),
             ("uploaded files", !task.uploads.is_empty()),
         ];
         keys.into_iter().filter_map(|(key, is_set)| is_set.then_some(key))

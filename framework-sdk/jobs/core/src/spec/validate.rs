@@ -18,6 +18,8 @@ pub const MAX_SPEC_BYTES: usize = 24 << 10;
 /// Each page of published endpoints repeats the rules, and must fit in one register.
 const MAX_ROUTES_BYTES: usize = 4 << 10;
 const MAX_PORTS: usize = 16;
+/// Linux's `PATH_MAX`, with room for the path of the sandbox.
+const MAX_PATH_BYTES: usize = 4000;
 const MAX_DURATION_MS: u64 = 366 * 86_400_000;
 const NAME_RULE: &str =
     "a name has 1 to 63 lowercase letters, digits, `-` and `_`, and begins with a letter or digit";
@@ -56,6 +58,7 @@ impl JobSpec {
         validator.check_job(self);
         validator.check_durations(self);
         validator.check_command(&self.task);
+        validator.check_working_dir(&self.task);
         validator.check_variables(&self.task);
         validator.check_fetch(&self.task);
         validator.check_files(self);
@@ -133,10 +136,16 @@ impl Validator {
             ("timeout", task.timeout_ms.is_some(), JobKind::Batch),
             ("gang", job.gang, JobKind::Batch),
             ("schedule", job.schedule.is_some(), JobKind::Batch),
+            ("expire_after", job.expire_after_ms.is_some(), JobKind::Batch),
         ] {
             self.require(!is_set || job.kind == kind, key, &format!("needs kind = \"{}\"", kind.as_str()));
         }
 
+        self.require(
+            job.expire_after_ms.is_none() || job.schedule.is_none(),
+            "expire_after",
+            "a job with a `schedule` never ends; remove one of the two",
+        );
         self.0.extend(job.schedule.as_ref().and_then(|schedule| schedule.validate().err()));
     }
 
@@ -160,6 +169,7 @@ impl Validator {
             ("readiness.timeout", Some(readiness.timeout_ms), 10),
             ("kill_grace_period", task.kill_grace_period_ms, 0),
             ("timeout", task.timeout_ms, 1),
+            ("expire_after", job.expire_after_ms, 1000),
             ("spark.lease", task.spark.map(|driver| driver.lease_ms), child_driver::MIN_LEASE_MS),
             ("schedule.starting_deadline", deadline_ms, 1000),
         ] {
@@ -220,6 +230,21 @@ impl Validator {
         self.require(task.shm_size != Some(0), "shm_size", "expected a size in MiB, such as 256");
         if let Some(Err(error)) = task.image_secret.as_deref().map(secret::validate_name) {
             self.require(false, "image_secret", &error.to_string());
+        }
+    }
+
+    fn check_working_dir(&mut self, task: &TaskTemplate) {
+        let Some(dir) = &task.working_dir else { return };
+        for (holds, message) in [
+            (is_command(dir), "expected a path without NUL, such as \"/srv/project\""),
+            (dir.len() <= MAX_PATH_BYTES, &*format!("the path has more than {MAX_PATH_BYTES} bytes")),
+            (
+                !dir.starts_with(['~', '$']),
+                "`~` and variables are not expanded; write an absolute path, or one relative to the sandbox",
+            ),
+            (task.spark.is_none(), "a Spark driver runs in its sandbox; remove this key"),
+        ] {
+            self.require(holds, "working_dir", message);
         }
     }
 
@@ -459,7 +484,8 @@ fn is_command(text: &str) -> bool {
     !text.trim().is_empty() && !text.contains('\0')
 }
 
-fn is_name(name: &str) -> bool {
+/// Returns whether a job or a port may have this name.
+pub fn is_name(name: &str) -> bool {
     (1..=63).contains(&name.len())
         && !name.starts_with(['-', '_'])
         && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_'))

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tepui_jobs_status::{JobEvent, RunStatus, TaskSummary};
+use tepui_jobs_status::{Counts, JobEvent, JobState};
 use tepui_proto::resources::Resources;
 
 use crate::command::Applied;
@@ -17,6 +17,7 @@ use crate::command::Applied;
 pub const RECORD_PREFIX: &str = "job.";
 /// Earlier releases refuse an unknown key under [`RECORD_PREFIX`], and ignore these.
 const RESTART_PREFIX: &str = "restart.";
+const EXITS_PREFIX: &str = "exits.";
 const GATE_PREFIX: &str = "gate.";
 const REPAIR_PREFIX: &str = "repair.";
 const RESERVATION_PREFIX: &str = "reservation.";
@@ -39,6 +40,7 @@ pub struct RecordError {
 pub(crate) enum RecordId {
     Spec { version: u64 },
     Gate,
+    Exits,
     State,
     Restart,
     Repair,
@@ -53,6 +55,7 @@ impl RecordId {
         match self {
             Self::Spec { version } => format!("{RECORD_PREFIX}{job}.spec.{version}"),
             Self::Gate => format!("{GATE_PREFIX}{job}"),
+            Self::Exits => format!("{EXITS_PREFIX}{job}"),
             Self::State => format!("{RECORD_PREFIX}{job}.state"),
             Self::Restart => format!("{RESTART_PREFIX}{job}"),
             Self::Repair => format!("{REPAIR_PREFIX}{job}"),
@@ -64,9 +67,12 @@ impl RecordId {
     }
 
     pub(crate) fn parse(key: &str) -> Option<(&str, Self)> {
-        for (prefix, id) in
-            [(GATE_PREFIX, Self::Gate), (RESTART_PREFIX, Self::Restart), (REPAIR_PREFIX, Self::Repair)]
-        {
+        for (prefix, id) in [
+            (EXITS_PREFIX, Self::Exits),
+            (GATE_PREFIX, Self::Gate),
+            (RESTART_PREFIX, Self::Restart),
+            (REPAIR_PREFIX, Self::Repair),
+        ] {
             if let Some(job) = key.strip_prefix(prefix) {
                 return Some((job, id));
             }
@@ -121,20 +127,45 @@ pub(crate) struct JobRecord {
     pub(crate) runs: Vec<RunRecord>,
     /// Hashed idempotency keys of recent changes.
     pub(crate) requests: VecDeque<(u64, Applied)>,
-    pub(crate) terminated: VecDeque<TaskSummary>,
+    pub(crate) terminated: VecDeque<StoredTask>,
     pub(crate) events: VecDeque<JobEvent>,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RunRecord {
     /// Its state, counts and failed indexes are filled in when the run finishes.
-    pub(crate) status: RunStatus,
+    pub(crate) status: RunProgress,
     pub(crate) version: u64,
     /// The jobs in `after` have succeeded.
     pub(crate) released: bool,
     pub(crate) canceled: bool,
     /// The run fails once its tasks have terminated.
     pub(crate) aborted: bool,
+}
+
+/// The stored part of a run's status.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RunProgress {
+    pub(crate) run: u64,
+    pub(crate) state: JobState,
+    pub(crate) counts: Counts,
+    pub(crate) failed_indexes: String,
+    pub(crate) scheduled_at_ms: Option<u64>,
+    pub(crate) started_at_ms: u64,
+    pub(crate) finished_at_ms: Option<u64>,
+}
+
+/// The stored part of a task's summary.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct StoredTask {
+    pub(crate) task_id: String,
+    pub(crate) index: u32,
+    pub(crate) attempt: u32,
+    pub(crate) version: u64,
+    pub(crate) agent_id: String,
+    pub(crate) host: String,
+    pub(crate) state: String,
+    pub(crate) message: String,
 }
 
 impl RunRecord {

@@ -14,6 +14,7 @@ use crate::job::Job;
 use crate::placement::{AbandonedVolumes, Owner};
 use crate::service::StartGate;
 use crate::spec::JobSpec;
+use crate::storage::expired_keys::ExpiredKeys;
 use crate::storage::records::{
     ABANDONED_KEY, PinRecord, RECORD_PREFIX, RecordError, RecordId, SCHEDULER_KEY, StopCause, TaskRecord,
     decode,
@@ -32,6 +33,9 @@ pub(crate) fn load_jobs(
         } else if key == ABANDONED_KEY {
             context.abandoned =
                 AbandonedVolumes::load(&value).map_err(|reason| RecordError { key, reason })?;
+        } else if let Some(page) = ExpiredKeys::parse_key(&key) {
+            let loaded = context.expired_keys.load_page(page, &value, context.now_ms);
+            loaded.map_err(|reason| RecordError { key, reason })?;
         } else if let Some((name, id)) = RecordId::parse(&key) {
             by_job.entry(name.into()).or_default().insert(id, value);
         } else if key.starts_with(RECORD_PREFIX) {
@@ -57,7 +61,8 @@ pub(crate) fn load_jobs(
             jobs.insert(name, job);
         } else {
             let orphans = job.placement.owners.keys().map(|&index| RecordId::Reservation { index });
-            let orphans = orphans.chain([RecordId::Gate, RecordId::Restart, RecordId::Repair]);
+            let orphans =
+                orphans.chain([RecordId::Gate, RecordId::Exits, RecordId::Restart, RecordId::Repair]);
             context.store.enqueue(orphans.map(|id| (id.key(&name), None)).collect());
         }
     }
@@ -80,6 +85,7 @@ impl Job {
             RecordId::Reservation { index } => {
                 _ = self.placement.owners.insert(index, Owner::new(decode(value)?))
             }
+            RecordId::Exits => self.exits = decode(value)?,
             RecordId::Gate => self.service.gate = StartGate::Closed,
             RecordId::Repair => self.service.is_repair = true,
             RecordId::Restart => self.restart_through = Some(decode(value)?),

@@ -3,10 +3,8 @@
 use tepui_proto::child_driver::{FAILURE_FILE, FAILURE_VARIABLE, LEASE_LABEL};
 use tepui_proto::v1;
 
+use super::SANDBOX;
 use crate::spec::SparkDriver;
-
-/// Where a container sees its sandbox.
-const SANDBOX: &str = "/mnt/mesos/sandbox";
 
 /// Asks the masters for a token and a lease, and starts the command in the sandbox whatever the image says.
 pub(super) fn add_to_task(driver: SparkDriver, task: &mut v1::TaskInfo) {

@@ -1,9 +1,10 @@
-//! The parts of a task for configuration files, init steps and readiness.
+//! The parts of a task for configuration files, init steps, the working directory and readiness.
 
 use tepui_proto::task_setup::{self, SetupFile, TaskSetup};
 use tepui_proto::v1;
 use tepui_proto::v1::check_info;
 
+use super::SANDBOX;
 use crate::spec::{ReadinessCheck, TaskTemplate};
 
 /// Adds the setup to a command, if the task needs one.
@@ -11,6 +12,10 @@ pub(super) fn add_to_command(task: &TaskTemplate, command: &mut v1::CommandInfo)
     let mut setup = TaskSetup::default();
     setup.init.clone_from(&task.init);
     setup.check_failures = task.readiness.as_ref().map(|readiness| readiness.failures);
+    setup.working_dir = task.working_dir.as_ref().map(|dir| {
+        // The agent would start from the image's own directory.
+        if task.image.is_some() && !dir.starts_with('/') { format!("{SANDBOX}/{dir}") } else { dir.clone() }
+    });
 
     for (index, file) in task.files.iter().enumerate() {
         let mut entry = SetupFile::default();

@@ -63,7 +63,7 @@ impl JobClient {
         let is_stop = matches!(body.command, Command::Stop { .. });
         if queued >= MAX_QUEUED_CHANGES && !is_stop {
             let reason = format!("{queued} changes already wait for job driver {}: {reason}", self.name);
-            return Err(Rejection::Conflict(reason).into());
+            return Err(Rejection::Full(reason).into());
         }
 
         let call = call::QueueRequest {

@@ -1,0 +1,143 @@
+//! Expiry: deletes a batch job some time after its end, unless another job or a client still needs its result.
+//!
+//! The time follows from the stored end of the latest run. What delays it is either derived from other jobs' records,
+//! or short-lived and covered by a pause after each subscription.
+
+use std::collections::BTreeSet;
+
+use crate::context::JobName;
+use crate::job::Job;
+use crate::scheduler::JobScheduler;
+
+/// How long a job is kept after a client that waits for it has last seen it unfinished.
+const WAITER_TIMEOUT_MS: u64 = 30_000;
+/// Once one such client has the result, any others have this long to get it.
+const OTHER_WAITERS_MS: u64 = 2_000;
+/// Time for clients to return after a restart of the driver or a change of the leader.
+const RECONNECT_MS: u64 = 10_000;
+/// Keeps a backlog of expired jobs from delaying commands.
+const MAX_JOBS_PER_COMMIT: usize = 200;
+
+#[derive(Default)]
+pub(crate) struct Expiries {
+    /// Jobs that have ended, by the time of their deletion.
+    due: BTreeSet<(u64, JobName)>,
+    /// Each job whose result is needed, with a job that needs it.
+    needed: BTreeSet<(JobName, JobName)>,
+    paused_until_ms: u64,
+}
+
+/// A job's entries in [`Expiries`], and its waiters.
+#[derive(Default)]
+pub(crate) struct JobExpiry {
+    pub(crate) due_at_ms: Option<u64>,
+    needs: BTreeSet<JobName>,
+    held_until_ms: u64,
+}
+
+impl Expiries {
+    /// Returns how many jobs only await their deletion.
+    pub(crate) fn count(&self) -> usize {
+        self.due.len()
+    }
+
+    pub(crate) fn deadline_ms(&self) -> Option<u64> {
+        self.due.first().map(|(at_ms, _)| self.paused_until_ms.max(*at_ms))
+    }
+
+    pub(crate) fn pause(&mut self, now_ms: u64) {
+        self.paused_until_ms = now_ms + RECONNECT_MS;
+    }
+
+    fn is_needed(&self, name: &JobName) -> bool {
+        let next = self.needed.range((name.clone(), JobName::default())..).next();
+        next.is_some_and(|(needed, _)| needed == name)
+    }
+}
+
+impl Job {
+    /// Notes that a client which waits for the job's end gets its status.
+    pub(crate) fn note_waiter(&mut self, now_ms: u64) {
+        self.expiry.held_until_ms = match self.find_end_ms() {
+            Some(_) => self.expiry.held_until_ms.min(now_ms + OTHER_WAITERS_MS),
+            None => now_ms + WAITER_TIMEOUT_MS,
+        };
+    }
+
+    fn find_end_ms(&self) -> Option<u64> {
+        if self.active_runs().next().is_some() || !self.tasks.is_empty() {
+            return None;
+        }
+        self.record.runs.last()?.status.finished_at_ms
+    }
+
+    /// Returns the jobs whose results this one has yet to look at. A schedule does so for every run.
+    fn list_needed_jobs(&self) -> BTreeSet<JobName> {
+        let held = self.active_runs().filter(|run| !run.released);
+        let mut specs: Vec<_> = held.map(|run| &*self.specs[&run.version]).collect();
+        if self.awaits_dependencies() || (self.spec().schedule.is_some() && !self.record.stopped) {
+            specs.push(self.spec());
+        }
+        specs.into_iter().flat_map(|spec| &spec.after).map(|name| JobName::from(name.as_str())).collect()
+    }
+}
+
+impl JobScheduler {
+    /// Brings a job's expiry up to date, and has that of its dependencies checked if its need for them has changed.
+    pub(crate) fn update_expiry(&mut self, name: &JobName) {
+        let Some(job) = self.jobs.get_mut(name) else { return };
+        let expiries = &mut self.expiries;
+
+        let needs = job.list_needed_jobs();
+        for dependency in needs.symmetric_difference(&job.expiry.needs) {
+            let entry = (dependency.clone(), name.clone());
+            if needs.contains(dependency) {
+                expiries.needed.insert(entry);
+            } else {
+                expiries.needed.remove(&entry);
+            }
+            self.changed.insert(dependency.clone());
+        }
+        job.expiry.needs = needs;
+
+        let due_at_ms = match (job.spec().expire_after_ms, job.find_end_ms()) {
+            (Some(after_ms), Some(end_ms)) if !job.record.purge && !expiries.is_needed(name) => {
+                Some(job.expiry.held_until_ms.max(end_ms + after_ms))
+            }
+            _ => None,
+        };
+        if let Some(before) = std::mem::replace(&mut job.expiry.due_at_ms, due_at_ms) {
+            expiries.due.remove(&(before, name.clone()));
+        }
+        expiries.due.extend(due_at_ms.map(|at_ms| (at_ms, name.clone())));
+    }
+
+    /// Removes the jobs that are due, and queues the deletion of their records.
+    pub(crate) fn expire_jobs(&mut self) {
+        let context = &mut self.context;
+        let now_ms = context.now_ms;
+        if context.subscribed_at_ms.is_none() {
+            return;
+        }
+
+        let mut deletions = Vec::new();
+        while deletions.len() < MAX_JOBS_PER_COMMIT
+            && self.expiries.deadline_ms().is_some_and(|at_ms| at_ms <= now_ms)
+            && let Some((_, name)) = self.expiries.due.pop_first()
+            && let Some(mut job) = self.jobs.remove(&name)
+        {
+            for (key, applied) in &job.record.requests {
+                context.expired_keys.insert(now_ms, &name, *key, *applied);
+            }
+            context.set_timer(&name, None, &mut job.timer_ms, None);
+            job.record.purge = true;
+            deletions.push(job.take_changes(&context.store));
+        }
+
+        // First, so that a successor knows each key in one place or the other.
+        context.store.enqueue(context.expired_keys.take_changes(now_ms));
+        for changes in deletions {
+            context.store.enqueue(changes);
+        }
+    }
+}
