@@ -26,6 +26,7 @@
 //! explain.rs   the human-readable plan
 //! error.rs     validation errors
 //!
+//! pattern_budget.rs  the compilation of regular expressions, within a server's budget
 //! user_functions.rs  the registry of user-defined functions
 //! ```
 
@@ -35,6 +36,7 @@ mod explain;
 pub(crate) mod expr;
 mod file;
 mod parse;
+pub(crate) mod pattern_budget;
 mod revisions;
 mod rules;
 pub(crate) mod signature;
@@ -53,6 +55,7 @@ pub use file::read_job_text;
 pub use parse::edit::edit;
 pub use parse::inputs::Inputs;
 pub(crate) use parse::validate::{MAX_BATCH_RECORDS, MAX_COLUMNS};
+pub use pattern_budget::PatternBudget;
 pub(crate) use revisions::Revisions;
 pub(crate) use rules::Rules;
 pub use signature::Conflict;

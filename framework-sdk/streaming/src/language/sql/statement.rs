@@ -11,7 +11,7 @@ use toml::Table;
 
 use super::invalid;
 use super::query::Planner;
-use crate::language::job::{Inputs, JobError};
+use crate::language::job::{Inputs, JobError, PatternBudget};
 
 /// The translated job contains the statement, and cannot be larger.
 const MAX_STATEMENT_BYTES: usize = 48 * 1024;
@@ -42,9 +42,15 @@ const STACK_BYTES: usize = 256 << 20;
 
 /// Returns the job keys that `sql` stands for.
 pub(super) fn translate(sql: &str, inputs: &Inputs) -> Result<Table, JobError> {
-    let plan = || match parse(sql)?.as_slice() {
-        [Statement::Query(query)] => Planner::new(inputs)?.plan_statement(query),
-        _ => Err(invalid("expected one SELECT")),
+    let budget = PatternBudget::current();
+    let plan = || {
+        if let Some(budget) = &budget {
+            budget.install();
+        }
+        match parse(sql)?.as_slice() {
+            [Statement::Query(query)] => Planner::new(inputs)?.plan_statement(query),
+            _ => Err(invalid("expected one SELECT")),
+        }
     };
 
     thread::scope(|scope| {

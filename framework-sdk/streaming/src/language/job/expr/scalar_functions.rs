@@ -15,6 +15,7 @@ use super::functions::Builtin;
 use super::parser::ParseError;
 use super::term::Term;
 use super::{EvalError, OUT_OF_RANGE, Operator};
+use crate::language::job::pattern_budget;
 use crate::language::time::{self, TimeParser, Zone};
 use crate::language::value::{self, DECIMAL_DIGITS, DECIMAL_LIMIT, Type, Value};
 
@@ -322,7 +323,9 @@ pub struct TextPattern(Regex);
 
 impl TextPattern {
     pub(super) fn new(pattern: &str) -> Result<Self, ParseError> {
-        Regex::new(pattern).map(Self).map_err(|error| ParseError(format!("invalid pattern: {error}")))
+        pattern_budget::compile(pattern)
+            .map(Self)
+            .map_err(|error| ParseError(format!("invalid pattern: {error}")))
     }
 
     pub(super) fn from_like(

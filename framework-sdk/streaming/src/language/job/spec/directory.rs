@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bucket::{BucketAccess, BucketUse, read_files_path};
 use crate::language::job::parse::section::Section;
+use crate::language::job::pattern_budget;
 use crate::language::value::Column;
 
 const MAX_INCLUDE_PATTERNS: usize = 32;
@@ -160,7 +161,7 @@ pub(crate) fn read_directory(section: &mut Section<'_>) -> Directory {
     if let Some(format) = format {
         reject_keys_of_other_formats(section, format);
     }
-    let pattern = section.optional_text("pattern").and_then(|text| match Regex::new(&text) {
+    let pattern = section.optional_text("pattern").and_then(|text| match pattern_budget::compile(&text) {
         Ok(regex) => Some(LinePattern(regex)),
         Err(error) => {
             section.report("pattern", error.to_string());

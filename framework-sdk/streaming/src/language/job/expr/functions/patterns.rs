@@ -8,13 +8,13 @@ use super::Implementation::{Resolved, Strict, Syntax};
 use super::documents::build_text_array;
 use super::text::split_at;
 use super::{Arguments, Call, Function, Outcome, Prepared, boolean, check_length, int, invalid, text};
-use crate::language::job::Rules;
 use crate::language::job::expr::EvalError;
 use crate::language::job::expr::datum::Datum;
 use crate::language::job::expr::parser::ParseError;
 use crate::language::job::expr::scalar_functions::{ScalarFunction, TextPattern, count_chars};
 use crate::language::job::expr::term::Term;
 use crate::language::job::expr::typed::TypedTerm;
+use crate::language::job::{Rules, pattern_budget};
 use crate::language::value::{Type, Value};
 
 /// Bound on a compiled regular expression. One that comes from a column is compiled for each record.
@@ -150,7 +150,7 @@ pub(super) fn compile(pattern: &str, flags: &str) -> Result<Regex, ParseError> {
 
     let translated = if flags.contains('q') { regex::escape(pattern) } else { translate(pattern) };
     let mut builder = RegexBuilder::new(&translated);
-    builder.size_limit(MAX_REGEX_BYTES).dot_matches_new_line(true);
+    builder.dot_matches_new_line(true);
     for flag in flags.chars() {
         match flag {
             'i' | 'c' => builder.case_insensitive(flag == 'i'),
@@ -162,7 +162,8 @@ pub(super) fn compile(pattern: &str, flags: &str) -> Result<Regex, ParseError> {
             _ => return Err(ParseError(format!("unknown flag `{flag}`, expected some of `icnmpwsxtqg`"))),
         };
     }
-    builder.build().map_err(|error| ParseError(format!("invalid pattern: {error}")))
+    pattern_budget::build(&mut builder, &translated, flags, MAX_REGEX_BYTES)
+        .map_err(|error| ParseError(format!("invalid pattern: {error}")))
 }
 
 fn translate(pattern: &str) -> String {
