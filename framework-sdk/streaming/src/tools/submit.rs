@@ -2,6 +2,7 @@
 //! the pre-submit checks.
 
 mod change;
+mod conflict;
 mod defaults;
 mod files;
 mod storage;
@@ -14,11 +15,12 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
 
 pub use self::change::{ensure_resumable, prepare_change};
+pub use self::conflict::SubmitConflict;
 pub use self::defaults::{SubmitterDefaults, apply_defaults, find_defaults};
-pub use self::files::attach_files;
+pub use self::files::{attach_files, attach_uploads};
 pub(crate) use self::files::{find_previous, upload_program};
 pub use self::storage::{attach_savepoint, check_savepoint, check_storage, list_sharing_warnings};
-use crate::language::job::{Job, JobError};
+use crate::language::job::{Job, JobError, Problem};
 use crate::runtime::driver::{EXIT_DATA, memory, scalars};
 use crate::runtime::environment;
 use crate::runtime::program::attach_program;
@@ -43,11 +45,8 @@ const MAX_RESTARTS: u32 = 100;
 /// # Errors
 /// If a path is relative (see [`Job::with_base`]), or the job calls functions that this program lacks.
 pub fn driver_spec(job: &Job) -> Result<DriverSpec, JobError> {
-    if let Some((key, path)) = job.relative_path() {
-        let path = path.display();
-        let message =
-            format!("must be absolute, because the driver and executors run on other hosts ({path})");
-        return Err(JobError::single(key, message));
+    if let Some(problem) = list_relative_paths(job).into_iter().next() {
+        return Err(JobError { problems: vec![problem] });
     }
     job.validate_functions()?;
 
@@ -69,6 +68,17 @@ pub fn driver_spec(job: &Job) -> Result<DriverSpec, JobError> {
         labels: vec![final_exit::label(&[EXIT_DATA])],
         ..DriverSpec::default()
     })
+}
+
+/// Returns a problem for each relative path of `job`.
+pub fn list_relative_paths(job: &Job) -> Vec<Problem> {
+    let reject = |(key, path): (String, &Path)| {
+        let path = path.display();
+        let message =
+            format!("must be absolute, because the driver and executors run on other hosts ({path})");
+        Problem { key, message }
+    };
+    job.paths().filter(|(_, path)| path.is_relative()).map(reject).collect()
 }
 
 fn default_mem_mib(job: &Job) -> u64 {
@@ -198,6 +208,11 @@ pub fn scale(spec: &mut DriverSpec, executors: u32) -> anyhow::Result<u32> {
     );
     environment::set(command, environment::JOB, environment::encode(&job.with_executor_count(executors)?));
     Ok(job.executors.count)
+}
+
+/// Returns whether a driver runs a streaming job, without parsing that.
+pub fn is_stream(spec: &DriverSpec) -> bool {
+    spec.command.as_ref().is_some_and(|command| environment::get(command, environment::JOB).is_some())
 }
 
 /// Returns the job that a driver runs, or `None` if it is not a streaming driver.

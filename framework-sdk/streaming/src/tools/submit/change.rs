@@ -3,8 +3,8 @@
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::DriverSpec;
 
-use super::job_of;
 use super::storage::OLD_AGENT_VERSION;
+use super::{SubmitConflict, job_of};
 use crate::language::job::Signature;
 use crate::runtime::environment;
 use crate::tools::change::{
@@ -63,12 +63,11 @@ fn attach_signature(spec: &mut DriverSpec, signature: &Signature) -> anyhow::Res
 }
 
 fn ensure_accepted(name: &str, plan: &ChangePlan) -> anyhow::Result<()> {
-    anyhow::ensure!(
-        plan.accepted,
-        "{name} was not changed: the job file differs in {}",
-        plan.describe_refusal()
-    );
-    Ok(())
+    let Some(first) = plan.conflicts.first() else { return Ok(()) };
+    let message = format!("{name} was not changed: the job file differs in {}", plan.describe_refusal());
+    // A remark may follow the key.
+    let key = first.key.split(' ').next().unwrap_or_default();
+    Err(SubmitConflict::new(key, message).into())
 }
 
 /// The driver of a release would stop at any change. A user who may not list the agents is not held up.
@@ -79,8 +78,9 @@ async fn ensure_new_agents(client: &Client, name: &str) -> anyhow::Result<()> {
     };
 
     let host = old.agent_info.as_ref().map_or("", |info| info.hostname());
-    anyhow::bail!(
+    let message = format!(
         "{name} was not changed: the agent on {host} is older than 0.3.0, and could not continue a changed job; \
          upgrade all agents first"
-    )
+    );
+    Err(SubmitConflict { key: None, message }.into())
 }

@@ -9,10 +9,18 @@ use tepui_sdk::tepui::operator::DriverSpec;
 use toml::Value;
 
 use super::job_of;
-use crate::language::job::{Job, JobArtifact, edit};
+use crate::language::job::{Job, JobArtifact, JobError, edit};
 use crate::runtime::environment;
 use crate::runtime::executor::GENERATION_FILE;
 use crate::runtime::program::{PROGRAM_FILE, attach_program};
+
+/// Whose host this process runs on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Host {
+    Submitter,
+    /// The paths in a job mean nothing here, and must not be opened or resolved.
+    Server,
+}
 
 /// Uploads `files` for the driver and executors of the job in `spec`. A setting that names one of them, such as a
 /// lookup table or a CA file, then reads the uploaded copy. With `inherit`, the job also keeps those files of its
@@ -26,8 +34,31 @@ pub async fn attach_files(
     files: &[LocalFile],
     inherit: bool,
 ) -> anyhow::Result<Vec<String>> {
+    attach(client, spec, files, inherit, Host::Submitter).await
+}
+
+/// Like [`attach_files`], for a server that submits another host's job: all files must be on the masters already, and
+/// this host's file system is not consulted. The job keeps the `artifacts` that it lists, whatever `inherit` is.
+///
+/// # Errors
+/// A [`JobError`] if the masters lack a file, or a name does not fit.
+pub async fn attach_uploads(
+    client: &Client,
+    spec: &mut DriverSpec,
+    inherit: bool,
+) -> anyhow::Result<Vec<String>> {
+    attach(client, spec, &[], inherit, Host::Server).await
+}
+
+async fn attach(
+    client: &Client,
+    spec: &mut DriverSpec,
+    files: &[LocalFile],
+    inherit: bool,
+    host: Host,
+) -> anyhow::Result<Vec<String>> {
     let job = job_of(spec)?.context("the driver does not run a streaming job")?;
-    let mut kept = if !inherit {
+    let mut kept = if !inherit && (host == Host::Submitter || job.artifacts.is_empty()) {
         Vec::new()
     } else if job.artifacts.is_empty() {
         find_previous(client, &job.name).await?.map(|job| job.artifacts).unwrap_or_default()
@@ -37,7 +68,12 @@ pub async fn attach_files(
     kept.retain(|old| !files.iter().any(|file| file.name == old.name || is_same_file(old, &file.path)));
 
     let names = kept.iter().map(|old| old.name.as_str()).chain(files.iter().map(|file| file.name.as_str()));
-    artifacts::check_names([PROGRAM_FILE, GENERATION_FILE].into_iter().chain(names))?;
+    match artifacts::check_names([PROGRAM_FILE, GENERATION_FILE].into_iter().chain(names)) {
+        Err(error) if host == Host::Server => {
+            return Err(JobError::single("artifacts", error.to_string()).into());
+        }
+        checked => checked?,
+    }
 
     let mut all = Vec::new();
     let mut messages = Vec::new();
@@ -47,14 +83,17 @@ pub async fn attach_files(
         all.push(JobArtifact { id, name: file.name.clone(), executable: file.executable, paths });
     }
     for artifact in kept {
-        messages.push(keep(client, &artifact).await?);
+        match host {
+            Host::Submitter => messages.push(keep(client, &artifact).await?),
+            Host::Server => messages.extend(renew(client, &job, &artifact).await?),
+        }
         all.push(artifact);
     }
     all.sort_by(|left, right| left.name.cmp(&right.name));
 
     for artifact in &mut all {
         // A user's program may open any file in its sandbox.
-        if !bind(&job, artifact)? && job.binary.is_none() {
+        if !bind(&job, artifact, host)? && job.binary.is_none() {
             messages.push(format!("warning: no path in the job names the uploaded file {}", artifact.name));
         }
     }
@@ -113,17 +152,38 @@ async fn keep(client: &Client, artifact: &JobArtifact) -> anyhow::Result<String>
     }
 }
 
+/// Makes sure that the masters have a file. Returns a message if the job inherits it.
+async fn renew(client: &Client, job: &Job, artifact: &JobArtifact) -> anyhow::Result<Option<String>> {
+    let index = job.artifacts.iter().position(|listed| listed == artifact);
+    let uris = [artifact.to_uri()];
+    match artifacts::renew(client, &uris).await {
+        Ok(()) => Ok(index.is_none().then(|| format!("keeping the uploaded file {}", artifact.name))),
+        Err(ArtifactError::Missing(name)) => {
+            let key = index.map_or("artifacts".to_owned(), |index| format!("artifacts[{index}].sha256"));
+            let remedy =
+                if index.is_some() { "upload it" } else { "upload it again, or set `clear_files=true`" };
+            Err(JobError::single(key, format!("the masters do not have {name}; {remedy}")).into())
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// Records how the job's settings spell the path of `artifact`, and returns whether any of them names it.
-fn bind(job: &Job, artifact: &mut JobArtifact) -> anyhow::Result<bool> {
-    let settings: Vec<_> = job.paths().filter(|(_, path)| is_same_file(artifact, path)).collect();
+fn bind(job: &Job, artifact: &mut JobArtifact, host: Host) -> anyhow::Result<bool> {
+    let is_named = |path: &Path| match host {
+        Host::Submitter => is_same_file(artifact, path),
+        Host::Server => artifact.has_path(path),
+    };
+    let settings: Vec<_> = job.paths().filter(|(_, path)| is_named(path)).collect();
     for (key, path) in &settings {
         let file_name = path.file_name().unwrap_or_default().to_string_lossy();
         let extensions = file_name.find('.').map_or("", |start| &file_name[start..]);
-        anyhow::ensure!(
-            !key.starts_with("tables.") || artifact.name.ends_with(extensions),
-            "{key}: the name {:?} must end with {extensions}, which selects the table's format",
-            artifact.name
-        );
+        if key.starts_with("tables.") && !artifact.name.ends_with(extensions) {
+            let name = &artifact.name;
+            let message =
+                format!("the name {name:?} must end with {extensions}, which selects the table's format");
+            return Err(JobError::single(key.clone(), message).into());
+        }
 
         if !artifact.has_path(path) {
             artifact.paths.push(path.to_path_buf());
@@ -172,7 +232,12 @@ mod tests {
             assert_ne!(job.work_hash(), plain.work_hash(), "new files need new executors");
             assert_eq!(spec.command.unwrap().uris, all.map(|artifact| artifact.to_uri()));
             let mut renamed = JobArtifact { name: "t.jsonl".to_owned(), ..artifact("t.csv") };
-            assert!(bind(&plain, &mut renamed).unwrap_err().to_string().contains("must end with .csv"));
+            assert!(
+                bind(&plain, &mut renamed, Host::Submitter)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("must end with .csv")
+            );
         }
     }
 }

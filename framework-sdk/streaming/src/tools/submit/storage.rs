@@ -9,7 +9,7 @@ use tepui_sdk::checkpoints::{CheckpointClient, CheckpointError};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::DriverSpec;
 
-use super::{ensure_not_started, job_of};
+use super::{SubmitConflict, ensure_not_started, job_of};
 use crate::language::job::{CLUSTER_SCHEME, Job};
 use crate::runtime::environment;
 use crate::runtime::savepoint::Savepoint;
@@ -19,6 +19,7 @@ use crate::tools::checkpoint::is_purged;
 
 /// The version that agents of releases 0.1.0 and 0.2.0 report. Their executable requires `checkpoint.path`.
 pub(super) const OLD_AGENT_VERSION: &str = "0.1.0";
+const CHECKPOINT_KEY: &str = "checkpoint.path";
 
 /// Configures `spec`, the driver of `job`, to start from the savepoint in `dir`, and uploads that. The job must be new,
 /// or be moving its checkpoint with a savepoint of its last commit. Returns a warning for the user.
@@ -81,6 +82,7 @@ pub fn check_savepoint(job: &Job, dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Returns a warning for each path of `job` that all agents must share. `files` are about to be uploaded.
+/// Without any, this host's file system is not consulted.
 pub fn list_sharing_warnings(job: &Job, files: &[LocalFile]) -> Vec<String> {
     let mut warnings = Vec::new();
     for dir in shared_dirs::list_shared(job) {
@@ -90,7 +92,7 @@ pub fn list_sharing_warnings(job: &Job, files: &[LocalFile]) -> Vec<String> {
     let uploads: Vec<_> = files.iter().filter_map(|file| file.path.canonicalize().ok()).collect();
     for (key, path) in job.paths().filter(|(key, _)| key.starts_with("tables.")) {
         let is_uploaded = job.artifacts.iter().any(|artifact| artifact.has_path(path))
-            || path.canonicalize().is_ok_and(|path| uploads.contains(&path));
+            || !uploads.is_empty() && path.canonicalize().is_ok_and(|path| uploads.contains(&path));
         if !is_uploaded {
             let path = path.display();
             warnings
@@ -118,18 +120,21 @@ pub async fn check_storage(client: &Client, spec: &DriverSpec) -> anyhow::Result
         && let Err(error @ CheckpointError::Unsupported(_)) =
             Box::pin(CheckpointClient::check_support(client)).await
     {
-        anyhow::bail!(
+        let message = format!(
             "{} has no `checkpoint.path`, but the cluster cannot keep its checkpoint: {error}",
             job.name
         );
+        return Err(SubmitConflict::new(CHECKPOINT_KEY, message).into());
     }
 
     // If the store is unavailable, the driver finds out later.
-    anyhow::ensure!(
-        !job.checkpoint.is_in_cluster() || !Box::pin(is_purged(client, &job.name)).await.unwrap_or(false),
-        "the checkpoint of {} was purged; give the job another `name`, to start from scratch or with `--from`",
-        job.name
-    );
+    if job.checkpoint.is_in_cluster() && Box::pin(is_purged(client, &job.name)).await.unwrap_or(false) {
+        let message = format!(
+            "the checkpoint of {} was purged; give the job another `name`, to start from scratch or with `--from`",
+            job.name
+        );
+        return Err(SubmitConflict::new("name", message).into());
+    }
 
     // A user who may not list the agents gets every warning.
     let agents = client.get_agents().await.unwrap_or_default().agents;
@@ -137,12 +142,14 @@ pub async fn check_storage(client: &Client, spec: &DriverSpec) -> anyhow::Result
     for agent in agents.iter().filter(|agent| agent.active()) {
         let host = agent.agent_info.as_ref().map_or("", |info| info.hostname());
         let is_old = agent.version() == OLD_AGENT_VERSION;
-        anyhow::ensure!(
-            !job.checkpoint.is_in_cluster() || job.binary.is_some() || !is_old,
-            "{} has no `checkpoint.path`, but the agent on {host} is older than 0.3.0 and needs one; \
-             upgrade all agents, or set the path",
-            job.name
-        );
+        if is_old && job.checkpoint.is_in_cluster() && job.binary.is_none() {
+            let message = format!(
+                "{} has no `checkpoint.path`, but the agent on {host} is older than 0.3.0 and needs one; \
+                 upgrade all agents, or set the path",
+                job.name
+            );
+            return Err(SubmitConflict::new(CHECKPOINT_KEY, message).into());
+        }
         hosts.insert(host);
     }
     Ok(if hosts.len() == 1 { Vec::new() } else { list_sharing_warnings(&job, &[]) })
@@ -159,12 +166,15 @@ fn ensure_same_storage(job: &Job, register: &RegisterSummary) -> anyhow::Result<
         None => false,
     };
 
+    if was_in_cluster == job.checkpoint.is_in_cluster() {
+        return Ok(());
+    }
+
     let name = &job.name;
     let place = if was_in_cluster { "the cluster" } else { "its previous `checkpoint.path`" };
-    anyhow::ensure!(
-        was_in_cluster == job.checkpoint.is_in_cluster(),
+    let message = format!(
         "{name} was not changed: its checkpoint is in {place}; to move it, run \
          `tepui stream stop {name} --savepoint DIR` and submit the job with `--from DIR`"
     );
-    Ok(())
+    Err(SubmitConflict::new(CHECKPOINT_KEY, message).into())
 }
