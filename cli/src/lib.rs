@@ -9,6 +9,7 @@
 //! cluster/, live   local clusters of child processes; a live view of a cluster
 //! demo/            the end-to-end demo
 //! jvm/             building the plugins of Spark and Flink, and submitting their drivers
+//! schema/          the JSON Schemas of job files
 //! resolve, fit     names and ID prefixes; checks of resource requests
 //! the others       helpers of the commands: container and sandbox access, exit codes, logging, signals, terminals
 //! ```
@@ -30,6 +31,7 @@ pub mod logging;
 pub mod output;
 mod resolve;
 mod sandbox;
+mod schema;
 mod settings;
 pub(crate) mod signals;
 mod terminal;

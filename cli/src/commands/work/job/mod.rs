@@ -39,7 +39,7 @@ pub struct JobArgs {
 enum JobCommand {
     /// Create or update a job or a stream. A finished batch job runs again, and a stopped stream resumes.
     Run {
-        /// Job file or stream file (TOML).
+        /// Job file or stream file (TOML or JSON).
         file: PathBuf,
         #[command(flatten)]
         uploads: UploadFlags,
@@ -48,7 +48,7 @@ enum JobCommand {
     },
     /// Show what `run` would change.
     Plan {
-        /// Job file (TOML).
+        /// Job file (TOML or JSON).
         file: PathBuf,
         #[command(flatten)]
         uploads: UploadFlags,
@@ -57,7 +57,7 @@ enum JobCommand {
     },
     /// Check a job file, and list the next times of its schedule. Contacts no cluster.
     Validate {
-        /// Job file (TOML).
+        /// Job file (TOML or JSON).
         file: PathBuf,
         #[command(flatten)]
         uploads: UploadFlags,
@@ -65,6 +65,8 @@ enum JobCommand {
         #[arg(long, short, value_enum, default_value_t = Format::Table)]
         output: Format,
     },
+    /// Print the JSON Schema of a job file, for editors.
+    Schema,
     /// List jobs and streams, or show one in detail.
     #[command(visible_alias = "list")]
     Status(status::JobStatusArgs),
@@ -154,6 +156,7 @@ pub async fn run(args: JobArgs) -> anyhow::Result<ExitCode> {
         JobCommand::Run { file, uploads, args } => Box::pin(args.run_file(&file, &uploads)).await,
         JobCommand::Plan { file, uploads, args } => file::plan(&file, &uploads, &args).await,
         JobCommand::Validate { file, uploads, output } => file::validate(&file, &uploads, output),
+        JobCommand::Schema => crate::output::print_text(crate::schema::JOB),
         JobCommand::Import { file, output } => file::import(&file, output),
         JobCommand::Status(args) => Box::pin(status::run(&args)).await,
         JobCommand::Endpoints { name, port, args } => {

@@ -46,6 +46,8 @@ enum StreamCommand {
     DeadLetters(dead_letters::DeadLettersArgs),
     /// Delete the checkpoint that the masters keep for a stopped stream.
     Purge(purge::PurgeArgs),
+    /// Print the JSON Schema of a stream file, for editors.
+    Schema,
 }
 
 /// Runs a subcommand.
@@ -64,5 +66,6 @@ pub async fn run(args: StreamArgs) -> anyhow::Result<ExitCode> {
         StreamCommand::Stop(args) => stop::run(args).await,
         StreamCommand::DeadLetters(args) => Box::pin(dead_letters::run(args)).await,
         StreamCommand::Purge(args) => Box::pin(purge::run(args)).await,
+        StreamCommand::Schema => crate::output::print_text(crate::schema::STREAM).map(|()| ExitCode::SUCCESS),
     }
 }
