@@ -1,1 +1,67 @@
-"""Client, scheduler API and stream sender for Tepui clusters."""
+"""Client, scheduler API and stream sender for Tepui clusters.
+
+job = tepui.Client().run({"name": "hello", "kind": "batch", "command": "echo hello"})
+print(job.wait().exit_code, job.logs())
+"""
+
+from .client import Client
+from .driver import Driver
+from .errors import (
+    ApiError,
+    ConfigError,
+    Conflict,
+    Fenced,
+    Forbidden,
+    Invalid,
+    NotFound,
+    OutcomeUnknown,
+    SubscriptionError,
+    TepuiError,
+    Unauthorized,
+    Unavailable,
+    WaitTimeout,
+)
+from .events import Disconnected, Event, Offer, OtherEvent, Rescind, Subscribed, Task, Tick, Update
+from .jobs import Job, JobStatus
+from .registers import Register, Registers
+from .scheduler import Scheduler
+from .sender import Sender
+from .streams import Stream, StreamStatus
+from .supervision import DriverStatus, SupervisedDriver
+
+__all__ = [
+    "ApiError",
+    "Client",
+    "ConfigError",
+    "Conflict",
+    "Disconnected",
+    "Driver",
+    "DriverStatus",
+    "Event",
+    "Fenced",
+    "Forbidden",
+    "Invalid",
+    "Job",
+    "JobStatus",
+    "NotFound",
+    "Offer",
+    "OtherEvent",
+    "OutcomeUnknown",
+    "Register",
+    "Registers",
+    "Rescind",
+    "Scheduler",
+    "Sender",
+    "Stream",
+    "StreamStatus",
+    "Subscribed",
+    "SubscriptionError",
+    "SupervisedDriver",
+    "Task",
+    "TepuiError",
+    "Tick",
+    "Unauthorized",
+    "Unavailable",
+    "Update",
+    "WaitTimeout",
+]

@@ -1,0 +1,194 @@
+"""Job files and stream files as request bodies, with the parts that only the submitter's host can resolve.
+
+A file that needs no change is sent as it is, so that the masters' messages have its line numbers.
+"""
+
+import datetime
+import json
+import os
+import tomllib
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from ._artifacts import parse_files, upload_file
+from ._config import MAX_FILE_BYTES, StrPath
+from ._transport import Transport
+from .errors import Invalid
+
+Spec = Mapping[str, Any] | StrPath
+
+# The ends of the names that an agent unpacks.
+ARCHIVES = (".tar", ".tgz", ".tbz2", ".txz", ".gz", ".tar.bz2", ".tar.xz", ".tar.zst", ".tzst", ".zip")
+
+
+class JobFile:
+    """The content of a job file or stream file, and the directory at which its relative paths start."""
+
+    def __init__(self, spec: Spec) -> None:
+        if isinstance(spec, Mapping):
+            self._directory = Path()
+            self._set(spec)
+            return
+
+        if isinstance(spec, str) and "\n" in spec:
+            raise _invalid("expected a mapping or the path of a file, not the file's text")
+        path = Path(spec)
+        try:
+            with path.open("rb") as file:
+                self.body = file.read(MAX_FILE_BYTES + 1)
+        except OSError as error:
+            raise _invalid(f"cannot read {path}: {error.strerror}") from None
+        if len(self.body) > MAX_FILE_BYTES:
+            raise _invalid(f"{path} is larger than 1 MiB")
+
+        self._directory = path.parent
+        is_json = self.body.removeprefix(b"\xef\xbb\xbf").lstrip().startswith((b"{", b"[{"))
+        self.media_type = "application/json" if is_json or path.suffix == ".json" else "application/toml"
+
+    def upload_for_job(self, transport: Transport, files: Iterable[StrPath]) -> None:
+        """Uploads `files` and the local files that the job names, and refers to them by their URIs."""
+        extra = parse_files(files)
+        table = self._parse(is_required=bool(extra))
+        is_changed = bool(extra)
+
+        for index, entry in _items(table.get("fetch")):
+            entry = {"uri": entry} if isinstance(entry, str) else entry
+            match entry:
+                case {"uri": str(uri)} if uri.startswith(("./", "../")):
+                    table["fetch"][index] = self._upload_fetch(transport, entry, f"fetch[{index}].uri")
+                    is_changed = True
+
+        for index, entry in _items(table.get("files")):
+            match entry:
+                case {"source": str(source)} if not source.startswith("tepui://"):
+                    path = self._directory / source
+                    entry["source"] = upload_file(transport, path, "source", f"files[{index}].source").uri
+                    is_changed = True
+
+        for path, name in extra:
+            artifact = upload_file(transport, path, name, "files")
+            _append(table, "fetch", {"uri": artifact.uri, **artifact.to_fetch()})
+
+        if is_changed:
+            self._set(table)
+
+    def resolve_paths(self, keys: Iterable[str | None]) -> bool:
+        """Makes the paths at these keys absolute, and returns whether there were any."""
+        table = self._parse(is_required=False)
+        wanted = set(keys)
+        is_changed = False
+        for key, holder, name in _strings(table):
+            if key in wanted and not os.path.isabs(holder[name]):
+                holder[name] = str((self._directory / holder[name]).absolute())
+                is_changed = True
+
+        if is_changed:
+            self._set(table)
+        return is_changed
+
+    def upload_for_stream(self, transport: Transport, files: Iterable[StrPath]) -> None:
+        """Uploads `files`. Each stands for the paths in the stream that name it."""
+        extra = parse_files(files)
+        if not extra:
+            return
+
+        table = self._parse(is_required=True)
+        named = {str((self._directory / holder[name]).absolute()) for _, holder, name in _strings(table)}
+        for path, name in extra:
+            artifact = upload_file(transport, path, name, "files")
+            paths = dict.fromkeys([str(path.absolute()), *sorted(text for text in named if _is_same(text, path))])
+            entry = {"name": name, "sha256": artifact.sha256, "executable": artifact.executable, "paths": list(paths)}
+            _append(table, "artifacts", entry)
+        self._set(table)
+
+    def _upload_fetch(self, transport: Transport, entry: dict[str, Any], key: str) -> dict[str, Any]:
+        path = self._directory / entry["uri"]
+        artifact = upload_file(transport, path, str(entry.get("output_file", path.name)), key)
+
+        # An agent unpacks no executable file, and some file systems call every file executable.
+        wants_extraction = entry.get("extract", True) is True and entry.get("executable") is not True
+        extract = wants_extraction and artifact.name.endswith(ARCHIVES)
+        artifact = replace(artifact, executable=(artifact.executable or entry.get("executable") is True) and not extract)
+        resolved = {**artifact.to_fetch(), "extract": extract, "uri": artifact.uri}
+
+        # A setting of the wrong type stays, for the masters to report.
+        kept = {name: value for name, value in entry.items() if type(value) is not type(resolved.get(name))}
+        return {**resolved, **kept}
+
+    def _parse(self, is_required: bool) -> dict[str, Any]:
+        """Returns the keys. Unless they are required, a malformed file has none, and the masters report it."""
+        try:
+            text = self.body.decode("utf-8-sig")
+            if self.media_type == "application/toml":
+                return tomllib.loads(text)
+            table = json.loads(text, object_pairs_hook=_without_duplicates)
+            if not isinstance(table, dict):
+                raise ValueError("expected an object")
+            return table
+        except (ValueError, RecursionError) as error:
+            if not is_required:
+                return {}
+            reason = "it is not UTF-8; save it as UTF-8" if isinstance(error, UnicodeError) else error
+            raise _invalid(f"cannot parse the file: {reason}") from None
+
+    def _set(self, table: Mapping[str, Any]) -> None:
+        try:
+            self.body = json.dumps(table, default=_to_json, allow_nan=False).encode()
+        except (TypeError, ValueError, RecursionError) as error:
+            raise _invalid(f"the job cannot be written as JSON: {error}") from None
+        self.media_type = "application/json"
+
+
+def _invalid(message: str, key: str | None = None) -> Invalid:
+    return Invalid(message, 422, "invalid_job", key)
+
+
+def _to_json(value: object) -> object:
+    match value:
+        case os.PathLike():
+            return os.fspath(value)
+        case Mapping():
+            return dict(value)
+        case datetime.timedelta():
+            return f"{value // datetime.timedelta(milliseconds=1)}ms"
+        case datetime.date() | datetime.time():
+            return value.isoformat()
+    raise TypeError(f"it has a value of type {type(value).__name__}")
+
+
+def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    table = {}
+    for key, value in pairs:
+        if key in table:
+            raise ValueError(f"duplicate key {key!r}")
+        table[key] = value
+    return table
+
+
+def _items(value: object) -> list[tuple[int, Any]]:
+    return list(enumerate(value)) if isinstance(value, list) else []
+
+
+def _append(table: dict[str, Any], key: str, entry: dict[str, Any]) -> None:
+    if not isinstance(table.setdefault(key, []), list):
+        raise _invalid(f"{key}: must be a list", key)
+    table[key].append(entry)
+
+
+def _strings(holder: Any, prefix: str = "") -> Iterator[tuple[str, Any, Any]]:
+    """Yields the full key of each string, the table or list that holds it, and its name or index there."""
+    for name, value in list(holder.items()) if isinstance(holder, dict) else _items(holder):
+        key = f"{prefix}[{name}]" if isinstance(name, int) else f"{prefix}.{name}".removeprefix(".")
+        if isinstance(value, str):
+            yield key, holder, name
+        else:
+            yield from _strings(value, key)
+
+
+def _is_same(text: str, path: Path) -> bool:
+    try:
+        return os.path.samefile(text, path)
+    except (OSError, ValueError):
+        return False

@@ -1,0 +1,289 @@
+"""Requests to the masters, with failover, redirects, retries and a deadline.
+
+A request is repeated only if that is safe: it certainly had no effect, or it is idempotent. No proxy, `.netrc` or CA
+is taken from the environment, and a redirect is followed only to a master.
+"""
+
+import enum
+import json
+import logging
+import os
+import random
+import ssl
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import httpx
+
+from . import _tls
+from ._config import DRIVER_TOKEN, Config, is_address
+from .errors import ConfigError, OutcomeUnknown, TepuiError, Unavailable, error_of
+
+log = logging.getLogger("tepui")
+
+CONNECT_TIMEOUT = 2.0
+# A host that has lost power sends no reset, so a repeatable request moves on after this time, which then doubles.
+FIRST_ATTEMPT_TIMEOUT = 10.0
+MIN_ATTEMPT_TIMEOUT = 0.05
+MAX_RETRY_AFTER = 30.0
+MAX_LEARNED_MASTERS = 64
+MAX_RECORD_BYTES = 64 << 20
+NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
+
+
+class Effect(enum.Enum):
+    """What repeating a request does."""
+
+    READ = enum.auto()
+    IDEMPOTENT = enum.auto()
+    ONCE = enum.auto()
+
+
+@dataclass(frozen=True)
+class Request:
+    """A request that can be sent to any master. A callable body is called again for each attempt."""
+
+    method: str
+    path: str
+    effect: Effect
+    params: Mapping[str, Any] = field(default_factory=dict)
+    headers: Mapping[str, str] = field(default_factory=dict, repr=False)
+    body: bytes | Callable[[], Iterator[bytes]] | None = field(default=None, repr=False)
+    attempt_timeout: float = FIRST_ATTEMPT_TIMEOUT
+    # The body of a 200 is left unread, and the caller closes the response.
+    is_stream: bool = False
+
+
+def post_json(path: str, message: object, effect: Effect, headers: Mapping[str, str], **options: Any) -> Request:
+    """Returns a POST of a JSON message."""
+    headers = {"Content-Type": "application/json", **headers}
+    return Request("POST", path, effect, headers=headers, body=json.dumps(message).encode(), **options)
+
+
+class Backoff:
+    """Exponential delays with jitter, from 20 ms to a second."""
+
+    def __init__(self) -> None:
+        self._delay = 0.02
+
+    def next(self, response: httpx.Response | None = None) -> float:
+        """Returns the next delay, which is at least the response's `Retry-After`."""
+        delay = self._delay * random.uniform(0.5, 1)
+        self._delay = min(self._delay * 2, 1.0)
+        asked = "" if response is None else response.headers.get("Retry-After", "")
+        if not (asked.isascii() and asked.isdigit()):
+            return delay
+        return max(delay, min(float(asked), MAX_RETRY_AFTER) * random.uniform(1, 1.25))
+
+
+def new_http_client(context: ssl.SSLContext) -> httpx.Client:
+    """Returns a client that ignores the environment and follows no redirect."""
+    limits = httpx.Limits(max_connections=None, max_keepalive_connections=64)
+    return httpx.Client(verify=context, trust_env=False, follow_redirects=False, limits=limits)
+
+
+def read_records(chunks: Iterable[bytes]) -> Iterator[Any]:
+    """Decodes a RecordIO stream of JSON messages. Raises `ValueError` if it is malformed."""
+    buffer = bytearray()
+    for chunk in chunks:
+        buffer += chunk
+        while (newline := buffer.find(b"\n", 0, 21)) >= 0:
+            length = int(buffer[:newline])
+            if not 0 <= length <= MAX_RECORD_BYTES:
+                raise ValueError(f"a record of {length} bytes")
+
+            end = newline + 1 + length
+            if len(buffer) < end:
+                break
+            yield json.loads(buffer[newline + 1 : end])
+            del buffer[:end]
+
+        if newline < 0 and len(buffer) > 20:
+            raise ValueError("a record without a length")
+
+
+class Transport:
+    """Connections to the masters of one cluster. Thread-safe."""
+
+    def __init__(self, config: Config, timeout: float) -> None:
+        if not timeout > 0:
+            raise ConfigError("timeout must be a positive number of seconds")
+
+        self.config = config
+        self.timeout = timeout
+        self._lock = threading.Lock()
+        self._http: httpx.Client | None = None
+        self._pid = os.getpid()
+        self._learned: tuple[str, ...] = ()
+        self._current = config.masters[0]
+        self._has_connected = False
+        self._context: ssl.SSLContext | None = None
+        if config.ca_cert is not None:
+            self._context = _tls.trusting(config.ca_cert, config.origin or "")
+        elif config.token is None:
+            self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
+    def close(self) -> None:
+        """Closes the connections. A later request opens new ones."""
+        with self._lock:
+            http = self._http
+            self._http = None
+        if http is not None and self._pid == os.getpid():
+            http.close()
+
+    def masters(self) -> list[str]:
+        """Returns the configured masters, followed by those that they have named."""
+        return list(dict.fromkeys((*self.config.masters, *self._learned)))
+
+    def call(self, request: Request, timeout: float | None = None) -> httpx.Response:
+        """Sends a request until a master accepts or refuses it, or the time is up."""
+        deadline = time.monotonic() + (self.timeout if timeout is None else timeout)
+        attempt_timeout = float("inf") if request.effect is Effect.ONCE else request.attempt_timeout
+        backoff = Backoff()
+        untrusted = set()
+        is_uncertain = False
+
+        while True:
+            address = self._current
+            response = None
+            remaining = max(deadline - time.monotonic(), MIN_ATTEMPT_TIMEOUT)
+            try:
+                response = self.send(address, request, min(attempt_timeout, remaining))
+            except httpx.RequestError as error:
+                mismatch = _tls.describe_mismatch(error)
+                reason = f"{address}: {mismatch or str(error) or type(error).__name__}"
+                is_uncertain |= not isinstance(error, NOT_SENT)
+                if isinstance(error, httpx.ReadTimeout):
+                    attempt_timeout *= 2
+
+                # A client that has reached a master before is configured correctly, and keeps trying.
+                if mismatch and not self._has_connected:
+                    untrusted.add(address)
+                    if untrusted.issuperset(self.config.masters):
+                        raise ConfigError(f"no trusted master (using {self.config.origin}): {reason}") from None
+                self.avoid(address)
+            else:
+                status = response.status_code
+                # The lost attempt of a DELETE may be what has removed the object.
+                if response.is_success or (status == 404 and request.method == "DELETE" and is_uncertain):
+                    return response
+
+                if status == 307:
+                    reason = self._follow(address, response)
+                elif status in (408, 429, 502, 503, 504):
+                    reason = f"{address} responded with {status}: {error_of(response)}"
+                    is_uncertain |= status >= 500 and response.headers.get("Tepui-Error-Class") != "NOT_SENT"
+                    if status != 429:
+                        self.avoid(address)
+                else:
+                    raise error_of(response)
+
+            delay = backoff.next(response)
+            if (is_uncertain and request.effect is Effect.ONCE) or time.monotonic() + delay >= deadline:
+                raise _give_up(request, is_uncertain, reason)
+            log.debug("retrying %s %s: %s", request.method, request.path, reason)
+            time.sleep(delay)
+
+    def send(self, address: str, request: Request, timeout: float) -> httpx.Response:
+        """Makes one attempt at one master."""
+        http = self._connect(address, min(timeout, CONNECT_TIMEOUT))
+        url = httpx.URL(f"{'https' if self.config.is_tls else 'http'}://{address}{request.path}")
+        params = {name: value for name, value in request.params.items() if value is not None}
+        prepared = http.build_request(
+            request.method,
+            url.copy_merge_params(params) if params else url,
+            headers={"Accept": "application/json", **self._credentials(request), **request.headers},
+            content=request.body() if callable(request.body) else request.body,
+            timeout=httpx.Timeout(timeout, connect=min(timeout, CONNECT_TIMEOUT)),
+            extensions={"sni_hostname": _tls.MASTER_NAME},
+        )
+
+        response = http.send(prepared, auth=self.config.basic, stream=request.is_stream)
+        if request.is_stream and response.status_code != 200:
+            response.read()
+
+        if warning := response.headers.get("Tepui-Warning"):
+            log.warning("%s ignored part of a call: %s", address, warning)
+        self._learn(response.headers.get("Tepui-Masters", "").split(","))
+
+        is_first = not self._has_connected
+        self._has_connected = True
+        # A client file often lists only the first master, which must not be the only way to the others.
+        if is_first and not self._learned and len(self.config.masters) < 3:
+            self._learn(self.ask_for_leader(address).get("masters", ()))
+        return response
+
+    def ask_for_leader(self, address: str) -> Mapping[str, Any]:
+        """Returns what a master knows of the leader and the other masters, or nothing if it does not respond."""
+        request = Request("GET", "/tepui/v1/masters", Effect.READ, is_stream=True)
+        try:
+            response = self.send(address, request, CONNECT_TIMEOUT)
+            try:
+                report = next(read_records(response.iter_bytes()), None) if response.status_code == 200 else None
+            finally:
+                response.close()
+        except (httpx.RequestError, ValueError):
+            return {}
+        return report if isinstance(report, dict) else {}
+
+    def avoid(self, address: str) -> None:
+        """Moves on to the next master, unless another thread already has."""
+        with self._lock:
+            masters = self.masters()
+            if self._current == address:
+                position = masters.index(address) + 1 if address in masters else 0
+                self._current = masters[position % len(masters)]
+
+    def _follow(self, address: str, response: httpx.Response) -> str:
+        """Moves on to the target of a redirect if it is a master, and returns what happened."""
+        target = response.headers.get("Location", "").partition("//")[2].partition("/")[0]
+        if target not in self.masters():
+            self._learn(self.ask_for_leader(address).get("masters", ()))
+
+        if target == address or target not in self.masters():
+            self.avoid(address)
+            return f"{address} redirects to {target!r}, which is not one of the other masters"
+        self._current = target
+        return f"{address} redirects to {target}"
+
+    def _learn(self, masters: Iterable[str]) -> None:
+        addresses = tuple(address for address in map(str.strip, masters) if is_address(address))
+        if addresses:
+            self._learned = addresses[:MAX_LEARNED_MASTERS]
+
+    def _credentials(self, request: Request) -> dict[str, str]:
+        if self.config.token is not None:
+            return {"Authorization": f"Bearer {self.config.token}"}
+
+        # In a scheduler call, a driver's token also claims its framework, so only the caller may add it.
+        is_up_to_caller = DRIVER_TOKEN in request.headers or request.path.endswith("/scheduler")
+        if self.config.workload_token is None or self.config.basic or is_up_to_caller:
+            return {}
+        return dict([self.config.workload_token])
+
+    def _connect(self, address: str, timeout: float) -> httpx.Client:
+        if self._context is None:
+            try:
+                self._context = _tls.pinned(address, self.config.token or "", timeout)
+            except OSError as error:
+                raise httpx.ConnectError(str(error)) from error
+
+        with self._lock:
+            # A forked child must not share its parent's connections.
+            if self._http is None or self._pid != os.getpid():
+                self._http = new_http_client(self._context)
+                self._pid = os.getpid()
+            return self._http
+
+
+def _give_up(request: Request, is_uncertain: bool, reason: str) -> TepuiError:
+    what = f"{request.method} {request.path}"
+    if not is_uncertain or request.effect is Effect.READ:
+        return Unavailable(f"no master served {what} in time: {reason}")
+
+    error = OutcomeUnknown(f"{what} may or may not have taken effect: {reason}")
+    error.idempotency_key = request.headers.get("Idempotency-Key")
+    return error

@@ -1,0 +1,28 @@
+"""The cluster that all tests share."""
+
+import os
+import tempfile
+
+import pytest
+from cluster import Cluster
+
+import tepui
+
+
+@pytest.fixture(scope="session")
+def cluster():
+    with tempfile.TemporaryDirectory(prefix="tepui-python-") as directory, pytest.MonkeyPatch.context() as patch:
+        # Tasks of other users need to reach their sandboxes.
+        os.chmod(directory, 0o755)
+        with Cluster(directory) as cluster:
+            for name in ("TEPUI_TOKEN", "TEPUI_CA_CERT", "TEPUI_CONTEXT"):
+                patch.delenv(name, raising=False)
+            for name, value in cluster.env.items():
+                patch.setenv(name, value)
+            yield cluster
+
+
+@pytest.fixture
+def client(cluster):
+    with tepui.Client() as client:
+        yield client
