@@ -67,7 +67,7 @@ pub(super) fn resolve(spec: &mut JobSpec, dir: &Path, problems: &mut Vec<Problem
     let mut uploads = Vec::new();
 
     for (index, entry) in spec.task.fetch.iter_mut().enumerate() {
-        if !entry.uri.starts_with("./") && !entry.uri.starts_with("../") {
+        if !is_local(&entry.uri) {
             continue;
         }
         match resolve_fetch(entry, dir) {
@@ -97,6 +97,11 @@ pub(super) fn resolve(spec: &mut JobSpec, dir: &Path, problems: &mut Vec<Problem
         spec.task.files[index].source = Some(uri);
     }
     uploads
+}
+
+/// Returns whether a `fetch` entry names a file beside the job file.
+pub(super) fn is_local(uri: &str) -> bool {
+    uri.starts_with("./") || uri.starts_with("../")
 }
 
 fn resolve_fetch(entry: &mut FetchUri, dir: &Path) -> Result<Upload, ArtifactError> {

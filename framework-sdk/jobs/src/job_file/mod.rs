@@ -6,6 +6,7 @@ mod keys;
 mod lines;
 mod local_files;
 mod names;
+mod remote;
 mod spark;
 #[cfg(test)]
 mod tests;
@@ -19,6 +20,7 @@ use tepui_jobs_core::spec::JobSpec;
 use self::collisions::Collision;
 use self::lines::{KeyLines, locate_syntax_error};
 pub use self::local_files::Upload;
+pub use self::remote::ReadError;
 pub use self::spark::SparkApplication;
 
 const MAX_REPORTED_PROBLEMS: usize = 20;
@@ -51,26 +53,42 @@ impl JobFile {
 
     /// Parses and validates the text of a job file, and reads the files that it names relative to `dir`.
     pub fn parse_in(text: &str, dir: &Path) -> Result<Self, JobFileError> {
+        Self::read(text, Some(dir)).map_err(|(ReadError::Invalid(error) | ReadError::NeedsHost(error))| error)
+    }
+
+    /// Without `dir`, nothing on this host is read.
+    fn read(text: &str, dir: Option<&Path>) -> Result<Self, ReadError> {
         // A shell would take the CR in a multi-line command for part of a word.
         let text = &text.replace("\r\n", "\n");
         let table = parse_toml(text)?;
+        if dir.is_none() && table.contains_key("spark") {
+            return Err(remote::refuse_spark(KeyLines::new(text).find("spark")));
+        }
 
         let mut problems = Vec::new();
         let mut root = Section::root(table, &mut problems).with_unknown_key_hint(UNKNOWN_KEY_HINT);
         let resources = spark::inspect_job_keys(&mut root);
         let mut spec = keys::read_job(&mut root);
         let name_prefix = names::read(&mut root, &mut spec);
-        let spark = spark::read(&mut root, &mut spec, dir, resources);
+        let spark = dir.and_then(|dir| spark::read(&mut root, &mut spec, dir, resources));
         let role = root.optional_text("role");
         if let Some(Err(error)) = role.as_deref().map(tepui_proto::role::validate) {
             root.report("role", error.to_string());
         }
         root.finish();
 
+        let mut needs_host = false;
+        if problems.is_empty() && dir.is_none() {
+            problems = remote::find_local_files(&spec);
+            needs_host = !problems.is_empty();
+        }
+
         // A value that could not be read has its default, which would break further rules.
         let mut uploads = Vec::new();
         if problems.is_empty() {
-            uploads = local_files::resolve(&mut spec, dir, &mut problems);
+            if let Some(dir) = dir {
+                uploads = local_files::resolve(&mut spec, dir, &mut problems);
+            }
             problems
                 .extend(spec.find_errors().into_iter().map(|error| Problem::new(error.key, &error.message)));
         }
@@ -91,7 +109,8 @@ impl JobFile {
             problems.into_iter().map(|problem| (lines.find(&problem.key), problem)).collect();
         located.sort_by_key(|(line, _)| line.unwrap_or(usize::MAX));
         located.truncate(MAX_REPORTED_PROBLEMS);
-        Err(JobFileError(located))
+        let error = JobFileError(located);
+        Err(if needs_host { ReadError::NeedsHost(error) } else { ReadError::Invalid(error) })
     }
 
     /// Replaces a generated name, which is random at first, with the one that every submission with this idempotency

@@ -20,8 +20,16 @@ pub fn read_job_text(path: &Path) -> io::Result<String> {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "it is too large for a job file"));
     }
 
+    decode_job_text(&bytes)
+}
+
+/// Returns the text of a job file that has been read.
+///
+/// # Errors
+/// If it is in another encoding, or has typographic characters in place of TOML syntax.
+pub fn decode_job_text(bytes: &[u8]) -> io::Result<String> {
     // TOML starts with an ASCII character, and has no NUL.
-    let (encoding, mark_bytes) = Encoding::for_bom(&bytes).unwrap_or(match bytes[..] {
+    let (encoding, mark_bytes) = Encoding::for_bom(bytes).unwrap_or(match bytes[..] {
         [0, _, ..] => (UTF_16BE, 0),
         [_, 0, ..] => (UTF_16LE, 0),
         _ => (UTF_8, 0),
@@ -42,6 +50,10 @@ pub fn read_job_text(path: &Path) -> io::Result<String> {
 
 /// Explains a syntax error in a line that looks correct, as text pasted from a web page or word processor does.
 fn describe_typography(text: &str) -> Option<String> {
+    if tepui_job_file::json::is_json(text) {
+        return None;
+    }
+
     let error = toml::from_str::<toml::Table>(text).err()?;
     let index = text.get(..error.span()?.start)?.matches('\n').count();
     let (found, replacement) = text.lines().nth(index)?.chars().find_map(|character| match character {

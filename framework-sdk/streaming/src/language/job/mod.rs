@@ -51,7 +51,7 @@ pub use explain::Step;
 pub use expr::Expr;
 pub use expr::cast::CastSize;
 pub use expr::term::{Term, Uncomputable};
-pub use file::read_job_text;
+pub use file::{decode_job_text, read_job_text};
 pub use parse::edit::edit;
 pub use parse::inputs::Inputs;
 pub(crate) use parse::validate::{MAX_BATCH_RECORDS, MAX_COLUMNS};
