@@ -3,6 +3,7 @@
 mod ended;
 mod offline;
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -15,16 +16,19 @@ use tepui_proto::registers::MAX_SCOPE_REGISTERS;
 use tepui_proto::{job_driver, role};
 use tepui_sdk::leader_call::{CallError, Repeat};
 use tepui_sdk::operator::{Client, OperatorError};
-use tepui_sdk::tepui::operator::{Driver, DriverSpec, Supervise, call, supervise};
+use tepui_sdk::tepui::operator::{Driver, DriverSpec, DriverState, Supervise, call, supervise};
 use tepui_sdk::transport::Request;
 use tepui_sdk::v1;
+use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
 
-use self::offline::Offline;
+use self::offline::{Offline, has_queue};
 use super::CommandRequest;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// For this long after a driver was seen running, a command does not first read its record, which lists all registers.
+const ASSUME_RUNNING_FOR: Duration = Duration::from_secs(2);
 const DRIVER_RESOURCES: [(&str, f64); 2] = [("cpus", 0.1), ("mem", 256.0)];
 const DRIVER_LEASE_MS: u64 = 10_000;
 
@@ -80,6 +84,10 @@ pub struct JobClient {
     role: String,
     name: String,
     reporter: fn(&str),
+    /// Absent if the driver had none when it was selected.
+    framework_id: Option<String>,
+    /// When the driver was last seen running. Clones share it.
+    running_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl JobClient {
@@ -97,10 +105,9 @@ impl JobClient {
         for name in names {
             let driver = Box::pin(this.client.get_drivers(Some(&name))).await?.pop();
             this.name = name;
-            match driver.and_then(|driver| driver.spec) {
-                Some(spec) if this.owner.is_none() || spec.principal == this.owner => return Ok(this),
-                Some(_) => {}
-                None => break,
+            let Some(driver) = driver else { break };
+            if this.is_owner_of(&driver) {
+                return Ok(this.select(&driver));
             }
         }
 
@@ -115,11 +122,27 @@ impl JobClient {
     /// Returns a client for each existing driver of `owner` that the user may view.
     pub async fn connect_all(client: Client, owner: Option<&str>) -> Result<Vec<Self>, JobClientError> {
         let this = Self::identify(client, None, owner).await?;
-        let specs = this.client.get_drivers(None).await?.into_iter().filter_map(|driver| driver.spec);
-        let own = specs.filter(|spec| spec.principal == this.owner && job_driver::is_reserved(spec.name()));
-        Ok(own
-            .map(|spec| Self { role: spec.role().to_owned(), name: spec.name().to_owned(), ..this.clone() })
-            .collect())
+        let mut drivers = this.client.get_drivers(None).await?;
+        drivers.retain(|driver| {
+            let spec = driver.spec.as_ref();
+            spec.is_some_and(|spec| spec.principal == this.owner && job_driver::is_reserved(spec.name()))
+        });
+
+        let select = |driver: &Driver| {
+            let role = driver.spec.as_ref().map_or("", DriverSpec::role).to_owned();
+            Self { role, ..this.select(driver) }
+        };
+        Ok(drivers.iter().map(select).collect())
+    }
+
+    fn select(&self, driver: &Driver) -> Self {
+        let is_running = driver.state() == DriverState::DriverRunning && !has_queue(driver);
+        Self {
+            name: driver.spec.as_ref().map_or("", DriverSpec::name).to_owned(),
+            framework_id: driver.framework_id.clone().and_then(|id| id.value),
+            running_at: Arc::new(Mutex::new(is_running.then(Instant::now))),
+            ..self.clone()
+        }
     }
 
     /// Sends messages for the user, such as why a command waits, to `reporter` instead of the log.
@@ -147,6 +170,9 @@ impl JobClient {
 
     /// Returns the ID of the framework that runs the jobs' tasks.
     pub async fn framework_id(&self) -> Result<Option<String>, JobClientError> {
+        if self.framework_id.is_some() {
+            return Ok(self.framework_id.clone());
+        }
         Ok(self.find_driver(&self.name).await?.and_then(|driver| driver.framework_id?.value))
     }
 
@@ -165,12 +191,18 @@ impl JobClient {
     ///
     /// While the driver waits for resources, a change is stored for it, and the response comes from its registers.
     pub async fn send(&self, command: &Command) -> Result<Option<Response>, JobClientError> {
+        self.send_once(&uuid::Uuid::new_v4().simple().to_string(), command).await
+    }
+
+    /// Like [`Self::send`], with the caller's idempotency key. A change that the driver has applied under this key gets
+    /// the first response again.
+    pub async fn send_once(&self, key: &str, command: &Command) -> Result<Option<Response>, JobClientError> {
         let job = match command {
             Command::Run { spec } | Command::Plan { spec } => Some(&**spec),
             _ => None,
         };
         // Every retry carries the same key, by which the driver recognizes a command that it has applied.
-        let body = CommandRequest::new(uuid::Uuid::new_v4().simple().to_string(), command.clone());
+        let body = CommandRequest::new(key.to_owned(), command.clone());
         let request = call::SendRequest {
             name: Some(self.name.clone()),
             body: Some(serde_json::to_vec(&body).map_err(to_malformed)?.into()),
@@ -183,8 +215,9 @@ impl JobClient {
         let mut last_reason = String::new();
         let mut may_queue = true;
         let mut had_queue = false;
+        let mut is_running = lock(&self.running_at).is_some_and(|at| at.elapsed() < ASSUME_RUNNING_FOR);
         while Instant::now() < deadline {
-            if may_queue {
+            if !std::mem::take(&mut is_running) && may_queue {
                 match Box::pin(self.serve_offline(&body, &request)).await? {
                     Offline::Served(response) => return Ok(Some(response)),
                     Offline::NotWaiting => {}
@@ -195,6 +228,7 @@ impl JobClient {
 
             let reason = match Box::pin(self.client.send_request(request.clone())).await {
                 Ok(Some(body)) => {
+                    *lock(&self.running_at) = Some(Instant::now());
                     if had_queue {
                         Box::pin(self.warn_if_queue_ignored()).await;
                     }
@@ -252,15 +286,27 @@ impl JobClient {
         let owner =
             owner.or(identity.principal.as_deref()).filter(|owner| !owner.is_empty()).map(str::to_owned);
         let name = job_driver::derive_name(owner.as_deref(), &role);
-        Ok(Self { client, identity, owner, role, name, reporter: log_warning })
+        let running_at = Arc::default();
+        Ok(Self {
+            client,
+            identity,
+            owner,
+            role,
+            name,
+            reporter: log_warning,
+            framework_id: None,
+            running_at,
+        })
     }
 
     /// Returns the named driver if it belongs to the owner.
     async fn find_driver(&self, name: &str) -> Result<Option<Driver>, OperatorError> {
         let driver = Box::pin(self.client.get_drivers(Some(name))).await?.pop();
-        Ok(driver.filter(|driver| {
-            self.owner.is_none() || driver.spec.as_ref().is_some_and(|spec| spec.principal == self.owner)
-        }))
+        Ok(driver.filter(|driver| self.is_owner_of(driver)))
+    }
+
+    fn is_owner_of(&self, driver: &Driver) -> bool {
+        self.owner.is_none() || driver.spec.as_ref().is_some_and(|spec| spec.principal == self.owner)
     }
 
     async fn describe_driver(&self) -> String {

@@ -120,6 +120,6 @@ fn is_waiting(driver: &Driver) -> bool {
         && !driver.launch_denied()
 }
 
-fn has_queue(driver: &Driver) -> bool {
+pub(super) fn has_queue(driver: &Driver) -> bool {
     driver.registers.iter().any(|register| register.key().starts_with(QUEUED_REQUEST_PREFIX))
 }
