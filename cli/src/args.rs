@@ -181,11 +181,30 @@ pub struct ClientArgs {
     /// The value of `masters` and what it resolved to, so that `tepui context use` cannot redirect a running command.
     #[arg(skip)]
     resolved: OnceLock<Box<(Option<String>, ClientConfig)>>,
+    /// The client of a resource route, which replaces the flags, the environment and the client file.
+    #[arg(skip)]
+    bound: Option<Box<Client>>,
 }
 
 impl ClientArgs {
+    /// Returns flags that stand for `client`.
+    pub(crate) fn bind(client: Client) -> Self {
+        Self {
+            masters: None,
+            context: None,
+            client_file: None,
+            timeout: client.deadline() - tokio::time::Instant::now(),
+            output: Format::Json,
+            resolved: OnceLock::new(),
+            bound: Some(Box::new(client)),
+        }
+    }
+
     /// Resolves the flags, the environment and the client file.
     pub(crate) fn config(&self) -> anyhow::Result<ClientConfig> {
+        if let Some(client) = &self.bound {
+            return Ok(client.caller().transport().config().clone());
+        }
         if let Some(resolved) = self.resolved.get().filter(|resolved| resolved.0 == self.masters) {
             return Ok(resolved.1.clone());
         }
@@ -206,11 +225,18 @@ impl ClientArgs {
 
     /// Returns the masters as a list. It is empty if [`Self::client`] fails.
     pub(crate) fn masters(&self) -> Vec<String> {
+        if let Some(client) = &self.bound {
+            return client.caller().detector().masters();
+        }
         self.config().map(|config| config.masters()).unwrap_or_default()
     }
 
     /// Creates a client that retries for up to `--timeout` to find a leader.
     pub(crate) fn client(&self) -> anyhow::Result<Client> {
+        if let Some(client) = &self.bound {
+            return Ok(Client::clone(client));
+        }
+
         let config = self.config()?;
         Ok(Client::with_config(config.masters(), &config)?.retry_timeout(self.timeout))
     }

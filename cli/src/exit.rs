@@ -56,7 +56,7 @@ pub(crate) fn report(error: &anyhow::Error) {
 }
 
 /// Formats an error and its causes without repeating any: many errors already include their cause in their message.
-fn format_error(error: &anyhow::Error) -> String {
+pub(crate) fn join_causes(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string) {
         if text.is_empty() {
@@ -66,7 +66,12 @@ fn format_error(error: &anyhow::Error) -> String {
             text.push_str(&cause);
         }
     }
+    text
+}
 
+/// Adds the remedy for a missing leader or credentials.
+fn format_error(error: &anyhow::Error) -> String {
+    let mut text = join_causes(error);
     if is_unauthenticated(error) {
         text = format!(
             "{} (select a valid token with --context or TEPUI_CLIENT_FILE, or set TEPUI_PRINCIPAL and TEPUI_SECRET)",

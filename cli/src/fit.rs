@@ -12,7 +12,7 @@ use tepui_sdk::v1;
 use crate::output::print_status;
 use crate::output::resources::format_resources;
 
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Parses resources, and rejects a standard resource whose value has a type that agents do not offer.
 pub(crate) fn parse_request(text: &str) -> anyhow::Result<Resources> {
@@ -40,12 +40,23 @@ pub(crate) fn warn_if_unplaceable<'a>(
     constraints: &'a [Constraint],
 ) -> BoxFuture<'a, ()> {
     Box::pin(async move {
-        if let Ok(Ok(agents)) = tokio::time::timeout(LOOKUP_TIMEOUT, client.get_agents()).await
-            && let Some(obstacle) = find_obstacle(&agents, wanted, role, constraints)
-        {
-            print_status(&format!("warning: {obstacle}; {subject} waits until an agent fits"));
+        if let Ok(Ok(agents)) = tokio::time::timeout(LOOKUP_TIMEOUT, client.get_agents()).await {
+            warn_if_none_fits(&agents, subject, wanted, role, constraints);
         }
     })
+}
+
+/// Like [`warn_if_unplaceable`], for agents that have been listed.
+pub(crate) fn warn_if_none_fits(
+    agents: &v1::master::response::GetAgents,
+    subject: &str,
+    wanted: &Resources,
+    role: &str,
+    constraints: &[Constraint],
+) {
+    if let Some(obstacle) = find_obstacle(agents, wanted, role, constraints) {
+        print_status(&format!("warning: {obstacle}; {subject} waits until an agent fits"));
+    }
 }
 
 fn find_obstacle(

@@ -10,6 +10,7 @@
 //! demo/            the end-to-end demo
 //! jvm/             building the plugins of Spark and Flink, and submitting their drivers
 //! schema/          the JSON Schemas of job files
+//! rest/            the resource routes of jobs and streams, which a master serves with the commands' functions
 //! resolve, fit     names and ID prefixes; checks of resource requests
 //! the others       helpers of the commands: container and sandbox access, exit codes, logging, signals, terminals
 //! ```
@@ -29,7 +30,9 @@ mod jvm;
 pub mod live;
 pub mod logging;
 pub mod output;
+mod refusal;
 mod resolve;
+mod rest;
 mod sandbox;
 mod schema;
 mod settings;

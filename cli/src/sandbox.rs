@@ -39,6 +39,14 @@ pub(crate) struct SandboxId {
     pub(crate) executor_id: String,
 }
 
+/// A part of a file.
+pub(crate) struct FileRange {
+    pub(crate) offset: u64,
+    /// The size of the whole file.
+    pub(crate) size: u64,
+    pub(crate) data: Bytes,
+}
+
 impl SandboxId {
     pub(crate) fn of(task: &v1::Task) -> Self {
         Self {
@@ -106,6 +114,25 @@ impl SandboxFile {
             self.offset = offset + data.len() as u64;
         }
         Ok(data)
+    }
+
+    /// Returns up to `length` bytes from `offset` or, with `tail`, from that many bytes before the end. Returns `None`
+    /// if the file does not exist.
+    pub(crate) async fn read_range(
+        &mut self,
+        offset: u64,
+        tail: Option<u64>,
+        length: u64,
+    ) -> anyhow::Result<Option<FileRange>> {
+        self.offset = offset;
+        if let Some(bytes) = tail {
+            self.skip_to_last(bytes).await?;
+        }
+        let Some(response) = self.fetch(self.offset, length).await? else { return Ok(None) };
+
+        let offset = numeric_header(&response, "tepui-file-offset").unwrap_or(self.offset);
+        let size = numeric_header(&response, "tepui-file-size").unwrap_or_default();
+        Ok(Some(FileRange { offset, size, data: response.bytes().await.context("read the sandbox")? }))
     }
 
     /// Skips all but the last `bytes` of the file.

@@ -23,7 +23,7 @@ const NETWORK_SETUP: &str = "
 
 const MASTER_PLAIN: &str = "/health /version /tepui/v1/security/policy";
 const MASTER_TLS: &str = "/help /redirect /tepui/v1/masters / /tepui/assets/app.css /tepui/assets/app.js \
-    /tepui/assets/modules /tepui/v1/auth/session /tepui/v1/openapi.json";
+    /tepui/assets/modules /tepui/v1/auth/session /tepui/v1/openapi.json /tepui/v1/schemas";
 const AGENT: &str = "/health /version /help";
 /// Routes whose credentials are in the request's body. They can reject a method or a body first.
 const ENROLLMENT: [&str; 3] =

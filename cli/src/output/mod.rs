@@ -1,5 +1,6 @@
 //! Command output: table or JSON rendering, status messages, and formatting of sizes and durations.
 
+pub(crate) mod capture;
 mod json;
 pub(crate) mod resources;
 pub(crate) mod sanitize;
@@ -73,8 +74,10 @@ pub fn print_text(text: &str) -> anyhow::Result<()> {
 /// Prints a status message to standard error, without control characters and URL passwords.
 pub(crate) fn print_status(text: &str) {
     let text = sanitize::escape_lines(&sanitize::redact_urls(text));
-    // A failure to write to standard error cannot be reported.
-    let _ = writeln!(io::stderr(), "{text}");
+    if capture::CAPTURE.try_with(|capture| capture.add(&text)).is_err() {
+        // A failure to write to standard error cannot be reported.
+        let _ = writeln!(io::stderr(), "{text}");
+    }
 }
 
 /// Returns whether `NO_COLOR` is set (no-color.org).

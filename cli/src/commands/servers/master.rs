@@ -224,6 +224,7 @@ async fn serve(args: &MasterArgs, verbosity: SetVerbosity) -> anyhow::Result<Exi
     let mut config = build_config(args)?;
     let secret = read_secret(args.secret_file.as_deref())?;
     config.log = LogConfig { file: args.log.log_file.clone(), set_verbosity: Some(verbosity) };
+    config.gateway = Some(std::sync::Arc::new(crate::rest::RestGateway::start()?));
 
     let admin_file = (config.bootstrap && config.security.secure).then(|| config.admin_file());
     let server = Server::start(config).await.context("start the master")?;

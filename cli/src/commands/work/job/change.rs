@@ -4,21 +4,19 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{anyhow, bail};
 use serde_json::json;
-use tepui_jobs_core::spec::{JobKind, JobSpec, MAX_BATCH_COUNT};
-use tepui_jobs_core::{Applied, Command, Response};
+use tepui_jobs_core::spec::{JobKind, MAX_BATCH_COUNT};
+use tepui_jobs_core::{Applied, Command};
 
-use super::target::{DriverArgs, JobHandle, UNEXPECTED_RESPONSE, describe_missing};
-use super::uploads::{self, UploadFlags};
+use super::submission::{self, IfExists, Submitted};
+use super::target::{DriverArgs, JobHandle};
+use super::uploads::UploadFlags;
 use super::wait::{self, WaitGoal};
-use super::{file, secrets, stream, support};
+use super::{file, secrets, stream};
 use crate::args::parse_duration;
 use crate::commands::work::workload_file::WorkloadFile;
 use crate::output::{self, print_status};
-
-/// How long `run` waits for the status from which it reports on the accepted version.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ChangeArgs {
@@ -34,20 +32,22 @@ pub(crate) struct ChangeArgs {
 }
 
 impl ChangeArgs {
-    pub(super) async fn run_file(&self, path: &Path, flags: &UploadFlags) -> anyhow::Result<()> {
+    pub(super) async fn run_file(
+        &self,
+        path: &Path,
+        if_exists: IfExists,
+        flags: &UploadFlags,
+    ) -> anyhow::Result<()> {
         let file = WorkloadFile::read(path)?;
         if file.is_stream() {
+            anyhow::ensure!(if_exists == IfExists::Update, "--if-exists attach does not apply to a stream");
             return Box::pin(stream::change::run(&file.parse_stream()?, flags, self)).await;
         }
 
         let mut file = file::parse(&file, flags)?;
-        let job = self.driver.select_for_file(&mut file).await?;
-        secrets::check(&self.driver.client, &job, &file).await?;
-        Box::pin(support::check(&self.driver.client.client()?, &job, &file.spec)).await?;
-        uploads::store(&self.driver.client.client()?, &file).await?;
-
-        let applied = self.apply(&job, &Command::Run { spec: Box::new(file.spec.clone()) }).await;
-        applied.map_err(|error| file::locate_rejection(&file, error))
+        let Submitted { job, applied, attached } =
+            Box::pin(submission::submit(&self.driver, &mut file, if_exists, &generate_key())).await?;
+        self.report(&job, &Command::Run { spec: Box::new(file.spec) }, applied, attached).await
     }
 
     pub(super) async fn stop(&self, name: &str, only_streams: bool, purge: bool) -> anyhow::Result<()> {
@@ -74,20 +74,28 @@ impl ChangeArgs {
     }
 
     async fn apply(&self, job: &JobHandle, command: &Command) -> anyhow::Result<()> {
+        let applied = submission::apply(job, command, &generate_key()).await?;
+        self.report(job, command, applied, false).await
+    }
+
+    /// Prints a committed change, and waits for its result if the flags say so.
+    async fn report(
+        &self,
+        job: &JobHandle,
+        command: &Command,
+        applied: Applied,
+        attached: bool,
+    ) -> anyhow::Result<()> {
         let name = &job.name;
         let format = self.driver.client.output;
-        let Response::Applied(applied) = job.send(command).await?.with_context(|| describe_missing(name))?
-        else {
-            bail!(UNEXPECTED_RESPONSE)
+        let text = match attached {
+            true => format!("job {name}: exists as version {}, and was left as it is", applied.version),
+            false => format!("job {name}: {}", describe_change(command, applied)),
         };
-
-        if let Command::Run { spec } = command {
-            Box::pin(report_accepted(job, spec, applied.version)).await;
-        }
-
-        let text = format!("job {name}: {}", describe_change(command, applied));
-        let mut result =
-            json!({"name": name, "version": applied.version, "run": applied.run, "changed": applied.changed});
+        let mut result = json!({
+            "name": name, "role": job.driver.role(), "version": applied.version, "run": applied.run,
+            "changed": applied.changed, "attached": attached,
+        });
         let is_scheduled = matches!(command, Command::Run { spec } if spec.schedule.is_some());
         if !self.wait || is_scheduled {
             if self.wait {
@@ -96,7 +104,7 @@ impl ChangeArgs {
             output::print(format, &result, || text)?;
 
             let is_rollout = match command {
-                Command::Run { spec } => spec.kind == JobKind::Service && applied.version > 1,
+                Command::Run { spec } => spec.kind == JobKind::Service && applied.version > 1 && !attached,
                 _ => matches!(command, Command::Rollback { .. } | Command::Restart { .. }),
             };
             if is_rollout {
@@ -119,6 +127,7 @@ impl ChangeArgs {
         })??;
 
         result["succeeded"] = outcome.succeeded.into();
+        result["exit_code"] = outcome.status.as_ref().and_then(|status| goal.find_exit_code(status)).into();
         result["status"] = json!(outcome.status);
         let text = format!("job {name}: {}", outcome.message);
         let printed =
@@ -129,19 +138,8 @@ impl ChangeArgs {
     }
 }
 
-/// Says what a job file does not show about its version. The change is committed, so a failure here is no error.
-async fn report_accepted(job: &JobHandle, spec: &JobSpec, version: u64) {
-    let Ok(Ok(Some(status))) = tokio::time::timeout(REPORT_TIMEOUT, job.find_status(Some(0))).await else {
-        return;
-    };
-    if status.summary.version != version {
-        return;
-    }
-
-    if let Some(kept) = uploads::describe_kept(&status.uploads, spec) {
-        print_status(&format!("job {}: {kept}", job.name));
-    }
-    support::warn_if_driver_is_older(job, spec, &status);
+fn generate_key() -> String {
+    uuid::Uuid::new_v4().simple().to_string()
 }
 
 fn describe_change(command: &Command, Applied { version, run, changed }: Applied) -> String {

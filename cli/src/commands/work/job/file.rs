@@ -13,12 +13,13 @@ use tepui_jobs_core::{Command, Rejection, Response};
 use tepui_std_ext::clock::unix_time_ms;
 use tepui_streaming::job::read_job_text;
 
+use super::submission;
 use super::target::{DriverArgs, UNEXPECTED_RESPONSE};
 use super::uploads::{UploadFlags, describe_kept};
-use super::{secrets, support};
 use crate::api;
 use crate::commands::work::workload_file::WorkloadFile;
 use crate::output::{self, Format, print_status};
+use crate::refusal::Refusal;
 
 const LISTED_RUNS: usize = 3;
 
@@ -34,15 +35,26 @@ pub(super) fn locate_rejection(file: &JobFile, error: anyhow::Error) -> anyhow::
     if api::rejection_status(&error) == Some(403)
         && let Some(advice) = file.explain_denial()
     {
-        return anyhow!("{error:#}\n{advice}");
+        return Refusal::forbidden(format!("{error:#}\n{advice}")).into();
     }
 
-    let located = match error.downcast_ref() {
-        Some(JobClientError::Rejected(Rejection::Invalid(text))) => Rejection::Invalid(file.add_line(text)),
-        Some(JobClientError::Rejected(Rejection::Conflict(text))) => Rejection::Conflict(file.add_line(text)),
+    let (refusal, text) = match error.downcast_ref() {
+        Some(JobClientError::Rejected(Rejection::Invalid(text))) => {
+            (Refusal::invalid(file.add_line(text)), text)
+        }
+        Some(JobClientError::Rejected(Rejection::Conflict(text))) => {
+            (Refusal::conflict(file.add_line(text)), text)
+        }
         _ => return error,
     };
-    JobClientError::Rejected(located).into()
+
+    // A driver writes `[CONTEXT: ]KEY: TEXT`.
+    let is_key =
+        |part: &&str| part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.[]".contains(&byte));
+    match text.split(": ").take(2).find(is_key) {
+        Some(key) => refusal.with_key(key).into(),
+        None => refusal.into(),
+    }
 }
 
 pub(super) fn validate(path: &Path, uploads: &UploadFlags, format: Format) -> anyhow::Result<()> {
@@ -53,9 +65,8 @@ pub(super) fn validate(path: &Path, uploads: &UploadFlags, format: Format) -> an
 
 pub(super) async fn plan(path: &Path, uploads: &UploadFlags, args: &DriverArgs) -> anyhow::Result<()> {
     let mut file = parse(&WorkloadFile::read(path)?, uploads)?;
-    let job = args.select_for_file(&mut file).await?;
-    secrets::check(&args.client, &job, &file).await?;
-    Box::pin(support::check(&args.client.client()?, &job, &file.spec)).await?;
+    let job = args.select_for_file(&file).await?;
+    Box::pin(submission::check(args, &job, &mut file)).await?;
 
     let schedule = describe_schedule(&file.spec);
     let response = job.send(&Command::Plan { spec: Box::new(file.spec.clone()) }).await;
@@ -110,7 +121,7 @@ pub(super) fn describe_schedule(spec: &JobSpec) -> String {
     format!("next runs: {}\n{note}", runs.join(", "))
 }
 
-fn list_next_runs(spec: &JobSpec) -> Vec<String> {
+pub(crate) fn list_next_runs(spec: &JobSpec) -> Vec<String> {
     let Some(schedule) = &spec.schedule else { return Vec::new() };
     let now_ms = unix_time_ms();
     let times = std::iter::successors(schedule.next_after(now_ms), |time| schedule.next_after(*time));

@@ -25,9 +25,9 @@ pub(super) struct LogFileFlags {
     tail: Option<u64>,
 }
 
-pub(super) struct ListedTask {
-    pub(super) sandbox: SandboxId,
-    pub(super) is_active: bool,
+pub(crate) struct ListedTask {
+    pub(crate) sandbox: SandboxId,
+    pub(crate) is_active: bool,
 }
 
 /// The open files of tasks, which are identified and ordered by `K`.

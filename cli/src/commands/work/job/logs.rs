@@ -2,16 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::Context;
-use tepui_jobs_core::{JobState, JobStatus, WaitingCause};
-use tepui_sdk::operator::Client;
+use tepui_jobs_core::JobStatus;
 
 use super::log_merger::{ListedTask, LogFileFlags, LogMerger, POLL_INTERVAL};
 use super::status::report_ended_driver;
 use super::stream;
 use super::target::DriverArgs;
+use super::tasks::{TaskKey, TaskSelector, has_ended};
 use crate::output::{Format, print_status};
-use crate::sandbox::SandboxId;
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct JobLogsArgs {
@@ -35,14 +33,6 @@ pub(crate) struct JobLogsArgs {
     driver: DriverArgs,
 }
 
-/// The parts of a task ID, `NAME.RUN.INDEX.LAUNCH`. A service has its version in place of the run.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct TaskKey {
-    index: u32,
-    launch: u64,
-    run: u64,
-}
-
 pub(super) async fn run(args: &JobLogsArgs) -> anyhow::Result<()> {
     anyhow::ensure!(args.driver.client.output == Format::Table, "logs are plain text; remove --output");
     let client = args.driver.client.client()?;
@@ -55,7 +45,8 @@ pub(super) async fn run(args: &JobLogsArgs) -> anyhow::Result<()> {
     let status = job.get_status(args.index).await?;
     report_ended_driver(&status);
     let framework_id = job.driver.framework_id().await?.unwrap_or_default();
-    let mut tasks = args.list_tasks(&client, &framework_id, Some(&status)).await?;
+    let selector = TaskSelector { name: &args.name, framework_id: &framework_id, index: args.index };
+    let mut tasks = selector.list_all(&client, Some(&status)).await?;
     let skipped = if args.all { BTreeSet::new() } else { find_superseded(&tasks, &status) };
     let indexes: BTreeSet<u32> =
         tasks.keys().filter(|key| !skipped.contains(*key)).map(|key| key.index).collect();
@@ -71,54 +62,12 @@ pub(super) async fn run(args: &JobLogsArgs) -> anyhow::Result<()> {
 
         tokio::time::sleep(POLL_INTERVAL).await;
         let status = job.find_status(args.index).await?;
-        tasks = args.list_tasks(&client, &framework_id, status.as_deref()).await?;
+        tasks = selector.list_all(&client, status.as_deref()).await?;
         is_last = status.as_deref().is_none_or(has_ended);
     }
 }
 
-fn has_ended(status: &JobStatus) -> bool {
-    let job = &status.summary;
-    let is_final = matches!(job.state, JobState::Succeeded | JobState::Failed | JobState::Stopped);
-    (is_final && job.counts.active == 0) || job.waiting_cause == Some(WaitingCause::DriverEnded)
-}
-
 impl JobLogsArgs {
-    /// The masters remember many terminated tasks of all jobs together, and the driver a few of each job.
-    async fn list_tasks(
-        &self,
-        client: &Client,
-        framework_id: &str,
-        status: Option<&JobStatus>,
-    ) -> anyhow::Result<BTreeMap<TaskKey, ListedTask>> {
-        let from_driver = status.iter().flat_map(|status| &status.tasks).map(|task| ListedTask {
-            sandbox: SandboxId {
-                agent_id: task.agent_id.clone(),
-                framework_id: framework_id.to_owned(),
-                task_id: task.task_id.clone(),
-                executor_id: String::new(),
-            },
-            is_active: !matches!(task.state.as_str(), "succeeded" | "failed" | "lost" | "stopped"),
-        });
-
-        let all = Box::pin(client.get_tasks()).await.context("get the tasks")?;
-        let from_masters = all.completed_tasks.iter().chain(&all.tasks);
-        let from_masters = from_masters
-            .map(|task| ListedTask { sandbox: SandboxId::of(task), is_active: !task.state().is_terminal() });
-
-        let tasks = from_masters.chain(from_driver).filter(|task| task.sandbox.framework_id == framework_id);
-        Ok(tasks.filter_map(|task| Some((self.select(&task.sandbox.task_id)?, task))).collect())
-    }
-
-    fn select(&self, task_id: &str) -> Option<TaskKey> {
-        let mut parts = task_id.strip_prefix(&self.name)?.strip_prefix('.')?.split('.');
-        let key = TaskKey {
-            run: parts.next()?.parse().ok()?,
-            index: parts.next()?.parse().ok()?,
-            launch: parts.next()?.parse().ok()?,
-        };
-        self.index.is_none_or(|index| index == key.index).then_some(key)
-    }
-
     fn report_missing(&self, listed: usize, status: &JobStatus) {
         let finished = status.summary.counts.succeeded + status.summary.counts.failed;
         if listed == 0 {

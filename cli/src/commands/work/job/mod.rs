@@ -2,16 +2,19 @@
 //! handle streams, in `stream/`.
 
 mod change;
-mod file;
+mod directory;
+pub(crate) mod file;
 mod log_merger;
 mod logs;
 mod secrets;
 mod status;
 mod stream;
+pub(crate) mod submission;
 mod support;
-mod target;
+pub(crate) mod target;
+pub(crate) mod tasks;
 mod uploads;
-mod wait;
+pub(crate) mod wait;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -19,6 +22,9 @@ use std::process::ExitCode;
 use tepui_jobs_core::Command;
 
 use self::change::ChangeArgs;
+pub(crate) use self::directory::JobDirectory;
+pub(crate) use self::log_merger::ListedTask;
+use self::submission::IfExists;
 use self::target::DriverArgs;
 use self::uploads::UploadFlags;
 use crate::output::Format;
@@ -41,6 +47,9 @@ enum JobCommand {
     Run {
         /// Job file or stream file (TOML or JSON).
         file: PathBuf,
+        /// What to do if a job has this name. With `attach`, a script that is repeated submits its job once.
+        #[arg(long, value_enum, default_value_t, value_name = "ACTION")]
+        if_exists: IfExists,
         #[command(flatten)]
         uploads: UploadFlags,
         #[command(flatten)]
@@ -153,7 +162,9 @@ enum JobCommand {
 /// Returns the subcommand's error, which with `--wait` includes the failure of the job.
 pub async fn run(args: JobArgs) -> anyhow::Result<ExitCode> {
     match args.command {
-        JobCommand::Run { file, uploads, args } => Box::pin(args.run_file(&file, &uploads)).await,
+        JobCommand::Run { file, if_exists, uploads, args } => {
+            Box::pin(args.run_file(&file, if_exists, &uploads)).await
+        }
         JobCommand::Plan { file, uploads, args } => file::plan(&file, &uploads, &args).await,
         JobCommand::Validate { file, uploads, output } => file::validate(&file, &uploads, output),
         JobCommand::Schema => crate::output::print_text(crate::schema::JOB),

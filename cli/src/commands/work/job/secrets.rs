@@ -1,7 +1,7 @@
 //! The check of a job's secrets before its submission, restart or rollback. Otherwise only an agent would find a
 //! missing one, after an instance has been stopped.
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use serde_json::{Value, json};
 use tepui_http::auth::CAN_I_PATH;
 use tepui_http::secrets::{SECRETS_PATH, SecretInfo};
@@ -13,6 +13,7 @@ use super::target::JobHandle;
 use crate::api;
 use crate::args::ClientArgs;
 use crate::output::print_status;
+use crate::refusal::Refusal;
 
 /// Refuses the update of a service with a secret that does not exist. A new job only gets a warning, because its
 /// secrets may be set afterwards.
@@ -34,7 +35,9 @@ pub(super) async fn check(args: &ClientArgs, job: &JobHandle, file: &JobFile) ->
         ));
 
         let is_certain = is_complete && file.spec.kind == JobKind::Service;
-        ensure!(!is_certain || job.find_status(None).await?.is_none(), message);
+        if is_certain && job.find_status(None).await?.is_some() {
+            bail!(Refusal::invalid(message).with_key(key.to_string()));
+        }
         print_status(&format!("warning: {message}"));
     }
     Ok(())

@@ -7,11 +7,11 @@ use anyhow::bail;
 use serde_json::{Value, json};
 use tepui_jobs::driver::JobClient;
 use tepui_jobs_core::schedule::format_utc;
-use tepui_jobs_core::{Command, JobState, JobStatus, JobSummary, Response, WaitingCause};
+use tepui_jobs_core::{JobState, JobStatus, JobSummary, WaitingCause};
 use tepui_proto::stream_status::{StallNote, WAITING_KEY};
 use tepui_std_ext::duration::format_duration_ms;
 
-use super::target::{DriverArgs, JobHandle, UNEXPECTED_RESPONSE, describe_missing, ensure_one_role};
+use super::target::{DriverArgs, JobHandle, describe_missing, ensure_one_role, list_page};
 use super::{stream, uploads};
 use crate::api::{self, items, to_text};
 use crate::commands::inspect::status::describe_problems;
@@ -86,8 +86,8 @@ async fn list(args: &DriverArgs) -> anyhow::Result<String> {
     for driver in drivers {
         let mut reasons = fetch_waiting_reasons(args, &driver).await?;
         let mut after = None;
-        while let Some(response) = Box::pin(driver.send(&Command::List { after: after.take() })).await? {
-            let Response::Jobs(page) = response else { bail!(UNEXPECTED_RESPONSE) };
+        loop {
+            let page = list_page(&driver, after.take()).await?;
             let Some(last) = page.last() else { break };
             after = Some(last.name.clone());
 
@@ -100,7 +100,9 @@ async fn list(args: &DriverArgs) -> anyhow::Result<String> {
                 let details = job
                     .waiting_reason
                     .map(|own| reasons.remove(&job.name).unwrap_or(own))
-                    .or(job.next_run_at_ms.map(|ms| format!("next run {}", format_utc(ms))));
+                    .or(job.next_run_at_ms.map(|ms| format!("next run {}", format_utc(ms))))
+                    .or(job.signal.map(|signal| format!("signal {signal}")))
+                    .or(job.exit_code.filter(|code| *code != 0).map(|code| format!("exit code {code}")));
                 table.row([
                     job.name,
                     driver.role().to_owned(),
@@ -273,6 +275,7 @@ fn format_status(status: &JobStatus, role: &str) -> String {
             .is_some_and(|waiting| waiting.to_lowercase().contains(&reason.to_lowercase()))
     };
     let blocked = job.blocked.iter().find(|blocked| !is_shown(&blocked.reason));
+    let after_end = |ms| format!("{} after its end", format_duration_ms(ms));
     let fields = [
         ("job", Some(format!("{} ({}, version {}, role {role})", job.name, job.kind, job.version))),
         ("state", Some(format_state(job.state))),
@@ -285,11 +288,14 @@ fn format_status(status: &JobStatus, role: &str) -> String {
                 job.counts.waiting
             )),
         ),
+        ("exit code", job.exit_code.map(|code| code.to_string())),
+        ("signal", job.signal.map(|signal| signal.to_string())),
         ("waiting", job.waiting_reason.clone()),
         ("blocked", blocked.map(|blocked| blocked.reason.clone())),
         ("failed", status.failed_version.map(|version| format!("version {version}"))),
         ("uploads", uploads::format_list(status.uploads.iter())),
         ("next run", job.next_run_at_ms.map(format_utc)),
+        ("expires", job.expires_at_ms.map(format_utc).or(job.expire_after_ms.map(after_end))),
     ];
 
     let mut runs = Table::new(["RUN", "STATE", "STARTED", "DURATION", "SUCCEEDED", "FAILED INDEXES"], "");

@@ -17,9 +17,11 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::v1::master::response::GetAgents;
 use tokio::time::timeout;
 
-use super::target::JobHandle;
+use super::directory::JobDirectory;
+use super::target::{DriverArgs, JobHandle};
 use crate::api;
 use crate::output::print_status;
+use crate::refusal::Refusal;
 
 const SUPPORT_PATH: &str = "/tepui/v1/view/support";
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,14 +43,17 @@ enum Finding {
 }
 
 /// Warns of each finding, or refuses the job.
-pub(super) async fn check(client: &Client, job: &JobHandle, spec: &JobSpec) -> anyhow::Result<()> {
+pub(super) async fn check(args: &DriverArgs, job: &JobHandle, spec: &JobSpec) -> anyhow::Result<()> {
     let needs = spec.find_needs();
     if needs.is_empty() && spec.kind != JobKind::Service {
         return Ok(());
     }
 
     // The submission reports masters that do not respond.
-    let lookup = timeout(LOOKUP_TIMEOUT, Box::pin(list_findings(client, job, spec, &needs))).await;
+    let client = args.client.client()?;
+    let directory = args.directory();
+    let lookup =
+        timeout(LOOKUP_TIMEOUT, Box::pin(list_findings(&client, &directory, job, spec, &needs))).await;
     let findings = lookup.unwrap_or_else(|_| {
         warn(
             &job.name,
@@ -66,7 +71,7 @@ pub(super) async fn check(client: &Client, job: &JobHandle, spec: &JobSpec) -> a
 
     for finding in findings {
         if finding.is_refusal(&needs, &current) {
-            bail!("job {} is refused: {}", job.name, finding.describe());
+            bail!(Refusal::conflict(format!("job {} is refused: {}", job.name, finding.describe())));
         }
         warn(&job.name, &finding.describe());
     }
@@ -89,7 +94,13 @@ fn warn(job: &str, text: &str) {
     print_status(&format!("warning: job {job}: {text}"));
 }
 
-async fn list_findings(client: &Client, job: &JobHandle, spec: &JobSpec, needs: &JobNeeds) -> Vec<Finding> {
+async fn list_findings(
+    client: &Client,
+    directory: &JobDirectory,
+    job: &JobHandle,
+    spec: &JobSpec,
+    needs: &JobNeeds,
+) -> Vec<Finding> {
     let role = job.driver.role();
     let service = if spec.kind == JobKind::Service { spec.name.as_str() } else { "" };
     let path = api::with_query(
@@ -114,7 +125,7 @@ async fn list_findings(client: &Client, job: &JobHandle, spec: &JobSpec, needs: 
         return findings;
     }
 
-    match client.get_agents().await {
+    match directory.list_agents(client).await {
         Ok(agents) => {
             let limited = list_limited(&agents, &support);
             findings.extend(needs.check_releases(&limited).map(Finding::Outdated));

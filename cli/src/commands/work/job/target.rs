@@ -2,20 +2,23 @@
 //! were handed over to it.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use futures::future::LocalBoxFuture;
 use tepui_http::auth::{UserInfo, WHOAMI_PATH};
 use tepui_jobs::driver::{JobClient, JobClientError};
 use tepui_jobs::job_file::JobFile;
-use tepui_jobs_core::{Command, JobStatus, Rejection, Response};
+use tepui_jobs_core::{Command, JobStatus, JobSummary, Rejection, Response};
 use tepui_proto::job_driver;
 use tepui_proto::resources::{Millis, Resources};
 
+use super::directory::JobDirectory;
 use super::stream::select::is_stream;
 use crate::args::ClientArgs;
 use crate::commands::work::spark;
 use crate::output::print_status;
+use crate::refusal::Refusal;
 use crate::{api, fit};
 
 pub(super) const UNEXPECTED_RESPONSE: &str = "the job driver sent an unexpected response";
@@ -30,25 +33,49 @@ pub(crate) struct DriverArgs {
     pub(super) owner: Option<String>,
     #[command(flatten)]
     pub(super) client: ClientArgs,
+    /// Lookups that several requests share. Without it, each one is made again.
+    #[arg(skip)]
+    directory: Option<Arc<JobDirectory>>,
 }
 
 /// A job's name and its driver.
-pub(super) struct JobHandle {
-    pub(super) driver: JobClient,
-    pub(super) name: String,
+pub(crate) struct JobHandle {
+    pub(crate) driver: JobClient,
+    pub(crate) name: String,
 }
 
 impl DriverArgs {
+    /// Returns the flags of a resource route.
+    pub(crate) fn new(
+        client: ClientArgs,
+        role: Option<&str>,
+        owner: Option<&str>,
+        directory: Arc<JobDirectory>,
+    ) -> Self {
+        Self {
+            role: role.map(str::to_owned),
+            owner: owner.map(str::to_owned),
+            client,
+            directory: Some(directory),
+        }
+    }
+
+    pub(super) fn directory(&self) -> Arc<JobDirectory> {
+        self.directory.clone().unwrap_or_default()
+    }
+
     /// Returns the existing drivers that the flags select.
-    pub(super) async fn list_drivers(&self) -> anyhow::Result<Vec<JobClient>> {
-        let drivers = Box::pin(JobClient::connect_all(self.client.client()?, self.owner.as_deref())).await?;
+    pub(crate) async fn list_drivers(&self) -> anyhow::Result<Vec<JobClient>> {
+        let drivers = self.directory().list_drivers(self.client.client()?, self.owner.as_deref()).await?;
         if drivers.is_empty()
             && let Some(owner) = self.owner.as_deref()
         {
             let user: UserInfo = api::get(&self.client, WHOAMI_PATH).await?;
             if owner != user.principal.unwrap_or_default() {
                 let hint = self.describe_owners().await?;
-                bail!("{owner:?} has no jobs, or you may not view them; see `tepui auth whoami`{hint}");
+                let message =
+                    format!("{owner:?} has no jobs, or you may not view them; see `tepui auth whoami`{hint}");
+                bail!(Refusal::not_found(message).with_key("owner"));
             }
         }
 
@@ -57,7 +84,7 @@ impl DriverArgs {
 
     /// Like [`Self::list_drivers`], but accepts an owner without jobs, and masters of 0.1.0, which run none.
     pub(super) async fn list_drivers_if_any(&self) -> anyhow::Result<Vec<JobClient>> {
-        let found = Box::pin(JobClient::connect_all(self.client.client()?, self.owner.as_deref())).await;
+        let found = self.directory().list_drivers(self.client.client()?, self.owner.as_deref()).await;
         let drivers = match found.map_err(anyhow::Error::from) {
             Err(error) if api::rejection_status(&error) == Some(404) => Vec::new(),
             found => found?,
@@ -85,17 +112,21 @@ impl DriverArgs {
         Ok(if owners.is_empty() { owners } else { format!("\nvalues for --owner: {owners}") })
     }
 
-    /// Selects the driver for a job file, completes a Spark job for that driver's role, and warns if the job fits no
-    /// agent.
-    pub(super) async fn select_for_file(&self, file: &mut JobFile) -> anyhow::Result<JobHandle> {
+    /// Selects the driver for a job file.
+    pub(super) async fn select_for_file(&self, file: &JobFile) -> anyhow::Result<JobHandle> {
         let role = self.role.as_deref().or(file.role.as_deref());
-        let own = Box::pin(JobClient::connect(self.client.client()?, role, self.owner.as_deref())).await?;
+        let own =
+            self.directory().find_own_driver(self.client.client()?, role, self.owner.as_deref()).await?;
         let own = own.with_reporter(print_status);
         let driver = Box::pin(self.find_holder(&own, file)).await?.unwrap_or(own);
+        Ok(JobHandle { driver, name: file.spec.name.clone() })
+    }
 
+    /// Completes a Spark job for its driver's role, and warns if a job fits no agent.
+    pub(super) async fn prepare(&self, job: &JobHandle, file: &mut JobFile) -> anyhow::Result<()> {
+        let role = job.driver.role();
         if let Some(application) = file.spark.take() {
-            let installing =
-                spark::install_application(&mut file.spec, &application, driver.role(), &self.client);
+            let installing = spark::install_application(&mut file.spec, &application, role, &self.client);
             Box::pin(installing).await.with_context(|| file.add_line("spark: prepare the application"))?;
         }
 
@@ -103,15 +134,13 @@ impl DriverArgs {
         let amounts =
             task.resources.iter().filter_map(|(name, amount)| Some((&**name, Millis::from_f64(*amount)?)));
         let wanted = Resources::from_scalars(amounts);
-        fit::warn_if_unplaceable(
-            &self.client.client()?,
-            "the job",
-            &wanted,
-            driver.role(),
-            &task.constraints,
-        )
-        .await;
-        Ok(JobHandle { driver, name: file.spec.name.clone() })
+        let client = self.client.client()?;
+        if let Ok(Ok(agents)) =
+            tokio::time::timeout(fit::LOOKUP_TIMEOUT, self.directory().list_agents(&client)).await
+        {
+            fit::warn_if_none_fits(&agents, "the job", &wanted, role, &task.constraints);
+        }
+        Ok(())
     }
 
     /// Returns the driver that has a file's job, or else one of its dependencies, if the owner has several in the role.
@@ -152,7 +181,7 @@ impl DriverArgs {
     }
 
     /// Finds the driver of an existing job. The drivers are asked only if there are several.
-    pub(super) async fn find_job(&self, name: &str) -> anyhow::Result<JobHandle> {
+    pub(crate) async fn find_job(&self, name: &str) -> anyhow::Result<JobHandle> {
         let drivers = self.list_drivers().await?;
         let is_only = drivers.len() == 1;
         let mut found = Vec::new();
@@ -177,7 +206,7 @@ impl JobHandle {
         Box::pin(async move {
             match Box::pin(self.driver.send(command)).await {
                 Err(JobClientError::Rejected(Rejection::NotFound(_)))
-                    if matches!(command, Command::Status { .. }) =>
+                    if matches!(command, Command::Status { .. } | Command::Watch { .. }) =>
                 {
                     Ok(None)
                 }
@@ -186,8 +215,17 @@ impl JobHandle {
         })
     }
 
-    pub(super) async fn find_status(&self, index: Option<u32>) -> anyhow::Result<Option<Box<JobStatus>>> {
-        match self.send(&Command::Status { name: self.name.clone(), index }).await? {
+    pub(crate) async fn find_status(&self, index: Option<u32>) -> anyhow::Result<Option<Box<JobStatus>>> {
+        self.read_status(&Command::Status { name: self.name.clone(), index }).await
+    }
+
+    /// Returns the next status for a client that waits. The job then does not expire before that has its result.
+    pub(crate) async fn poll_again(&self, last: &JobStatus) -> anyhow::Result<Option<Box<JobStatus>>> {
+        self.read_status(&Command::poll_again(last)).await
+    }
+
+    async fn read_status(&self, command: &Command) -> anyhow::Result<Option<Box<JobStatus>>> {
+        match self.send(command).await? {
             Some(Response::Status(status)) => Ok(Some(status)),
             Some(_) => bail!(UNEXPECTED_RESPONSE),
             None => Ok(None),
@@ -199,15 +237,23 @@ impl JobHandle {
     }
 }
 
+/// Returns a page of the jobs whose names sort after `after`. An empty page ends the list.
+pub(crate) async fn list_page(driver: &JobClient, after: Option<String>) -> anyhow::Result<Vec<JobSummary>> {
+    match Box::pin(driver.send(&Command::List { after })).await? {
+        Some(Response::Jobs(page)) => Ok(page),
+        Some(_) => bail!(UNEXPECTED_RESPONSE),
+        None => Ok(Vec::new()),
+    }
+}
+
 pub(super) fn ensure_one_role(name: &str, roles: &[&str]) -> anyhow::Result<()> {
-    anyhow::ensure!(
-        roles.len() <= 1,
-        "job {name} exists in the roles {}; choose one with --role",
-        roles.join(", ")
-    );
+    if roles.len() > 1 {
+        let message = format!("job {name} exists in the roles {}; choose one with --role", roles.join(", "));
+        bail!(Refusal::conflict(message).with_key("role"));
+    }
     Ok(())
 }
 
-pub(super) fn describe_missing(name: &str) -> String {
-    format!("job '{name}' does not exist; `tepui job status` lists the jobs")
+pub(crate) fn describe_missing(name: &str) -> Refusal {
+    Refusal::not_found(format!("job '{name}' does not exist; `tepui job status` lists the jobs"))
 }

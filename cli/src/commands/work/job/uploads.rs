@@ -10,6 +10,7 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::v1::command_info::Uri;
 
 use crate::files::{self, LocalFile};
+use crate::refusal::Refusal;
 
 const SHOWN_DIGEST_DIGITS: usize = 12;
 
@@ -92,12 +93,22 @@ pub(super) async fn store(client: &Client, job: &JobFile) -> anyhow::Result<()> 
         );
     }
 
-    for (index, entry) in job.spec.task.fetch.iter().enumerate() {
-        let uri = Uri { value: Some(entry.uri.clone()), ..Uri::default() };
+    let fetched = job.spec.task.fetch.iter().enumerate();
+    let mut named: Vec<_> =
+        fetched.map(|(index, entry)| (format!("fetch[{index}].uri"), &entry.uri)).collect();
+    for (index, entry) in job.spec.task.files.iter().enumerate() {
+        named.extend(entry.source.iter().map(|uri| (format!("files[{index}].source"), uri)));
+    }
+
+    for (key, uri) in named {
+        let uri = Uri { value: Some(uri.clone()), ..Uri::default() };
         artifacts::renew(client, &[uri]).await.map_err(|error| match error {
-            ArtifactError::Missing(_) => anyhow!(job.add_line(&format!(
-                "fetch[{index}].uri: the masters do not have this file; write \"./NAME\" to upload it with the job"
-            ))),
+            ArtifactError::Missing(_) => {
+                let message = format!(
+                    "{key}: the masters do not have this file; write \"./NAME\" to upload it with the job"
+                );
+                anyhow!(Refusal::invalid(job.add_line(&message)).with_key(key))
+            }
             other => other.into(),
         })?;
     }

@@ -22,7 +22,7 @@ const BAR_COLUMNS: usize = 20;
 const CLEAR_LINE: &str = "\r\x1b[K";
 
 #[derive(Clone, Copy)]
-pub(super) enum WaitGoal {
+pub(crate) enum WaitGoal {
     /// A batch run has finished.
     Run(u64),
     /// All instances of a service are healthy in this version.
@@ -41,21 +41,38 @@ pub(super) struct WaitOutcome {
     pub(super) status: Option<Box<JobStatus>>,
 }
 
+impl WaitGoal {
+    /// Returns whether the goal was reached and a message, once that is decided. A deleted job has no status.
+    pub(crate) fn decide(self, status: Option<&JobStatus>) -> Option<(bool, String)> {
+        let Some(status) = status else {
+            return Some((matches!(self, Self::Stopped { .. }), "deleted".to_owned()));
+        };
+        find_result(status, self).or_else(|| match status.summary.waiting() {
+            Some((WaitingCause::DriverEnded, reason)) => Some((false, reason.to_owned())),
+            _ => None,
+        })
+    }
+
+    /// Returns the exit code of the run that is waited for.
+    pub(crate) fn find_exit_code(self, status: &JobStatus) -> Option<u32> {
+        let Self::Run(number) = self else { return None };
+        status.runs.iter().find(|run| run.run == number)?.exit_code
+    }
+}
+
 pub(super) async fn wait(job: &JobHandle, goal: WaitGoal) -> anyhow::Result<WaitOutcome> {
     let started = Instant::now();
     let mut progress = ProgressLine { logged: String::new(), logged_at: started };
     let mut reported = BTreeSet::new();
     let mut earlier = None;
 
+    let mut latest = job.find_status(None).await?;
     loop {
-        let Some(status) = job.find_status(None).await? else {
-            let succeeded = matches!(goal, WaitGoal::Stopped { .. });
-            return Ok(WaitOutcome { succeeded, message: "deleted".to_owned(), status: None });
+        let result = goal.decide(latest.as_deref());
+        let Some(status) = latest else {
+            let (succeeded, message) = result.unwrap_or_default();
+            return Ok(WaitOutcome { succeeded, message, status: None });
         };
-        let result = find_result(&status, goal).or_else(|| match status.summary.waiting() {
-            Some((WaitingCause::DriverEnded, reason)) => Some((false, reason.to_owned())),
-            _ => None,
-        });
 
         // Failures at the first poll may precede this command, so they are shown only if it fails.
         let earlier: &BTreeSet<String> = earlier.get_or_insert_with(|| {
@@ -85,6 +102,7 @@ pub(super) async fn wait(job: &JobHandle, goal: WaitGoal) -> anyhow::Result<Wait
         }
         progress.show(format_progress(&status, goal));
         tokio::time::sleep((started.elapsed() / 50).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
+        latest = job.poll_again(&status).await?;
     }
 }
 

@@ -1,0 +1,52 @@
+//! What a job command looks up before it sends anything. A driver's record lists all its registers, so the resource
+//! routes share these lookups among a caller's requests for a moment.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex};
+
+use tepui_jobs::driver::{JobClient, JobClientError};
+use tepui_sdk::operator::{Client, OperatorError};
+use tepui_sdk::v1::master::response::GetAgents;
+use tepui_std_ext::sync::lock;
+use tokio::sync::OnceCell;
+
+/// The lookups of one caller for one owner. Each is made once, also by concurrent requests, unless it fails.
+#[derive(Default)]
+pub(crate) struct JobDirectory {
+    drivers: OnceCell<Vec<JobClient>>,
+    /// The driver for new jobs, by the role that was asked for.
+    own_drivers: Mutex<BTreeMap<Option<String>, Arc<OnceCell<JobClient>>>>,
+    agents: OnceCell<Arc<GetAgents>>,
+}
+
+impl JobDirectory {
+    pub(super) async fn list_drivers(
+        &self,
+        client: Client,
+        owner: Option<&str>,
+    ) -> Result<Vec<JobClient>, JobClientError> {
+        self.drivers.get_or_try_init(|| Box::pin(JobClient::connect_all(client, owner))).await.cloned()
+    }
+
+    pub(super) async fn find_own_driver(
+        &self,
+        client: Client,
+        role: Option<&str>,
+        owner: Option<&str>,
+    ) -> Result<JobClient, JobClientError> {
+        let cell = lock(&self.own_drivers).entry(role.map(str::to_owned)).or_default().clone();
+        cell.get_or_try_init(|| Box::pin(JobClient::connect(client, role, owner))).await.cloned()
+    }
+
+    pub(super) async fn list_agents(&self, client: &Client) -> Result<Arc<GetAgents>, OperatorError> {
+        let fetch = || async { Box::pin(client.get_agents()).await.map(Arc::new) };
+        self.agents.get_or_try_init(fetch).await.cloned()
+    }
+}
+
+impl fmt::Debug for JobDirectory {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("JobDirectory").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,107 @@
+//! Finds the driver and the job of a request. The requests of one caller share their lookups for a second.
+//!
+//! The cache selects drivers and grants nothing: the leader authorizes each command with the request's credentials.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tepui_jobs_core::JobStatus;
+
+use super::{OWNER, ROLE};
+use crate::commands::work::job::JobDirectory;
+use crate::commands::work::job::target::{DriverArgs, JobHandle, describe_missing};
+use crate::rest::call::Call;
+use crate::rest::error::{ApiError, ErrorCode};
+
+const LIFETIME: Duration = Duration::from_secs(1);
+const MAX_ENTRIES: usize = 1024;
+
+/// A digest of the credentials, and the parameter `owner`.
+type CacheKey = ([u8; 32], Option<String>);
+
+#[derive(Default)]
+pub(in crate::rest) struct DirectoryCache(RefCell<BTreeMap<CacheKey, (Instant, Arc<JobDirectory>)>>);
+
+impl DirectoryCache {
+    fn get(&self, key: CacheKey, now: Instant) -> Arc<JobDirectory> {
+        let mut entries = self.0.borrow_mut();
+        if let Some((_, directory)) = entries.get(&key).filter(|(expires_at, _)| now < *expires_at) {
+            return directory.clone();
+        }
+
+        entries.retain(|_, (expires_at, _)| now < *expires_at);
+        let directory = Arc::<JobDirectory>::default();
+        if entries.len() < MAX_ENTRIES {
+            entries.insert(key, (now + LIFETIME, directory.clone()));
+        }
+        directory
+    }
+}
+
+fn to_key(call: &Call) -> CacheKey {
+    (call.caller_id, call.text(OWNER.name).map(str::to_owned))
+}
+
+/// Returns the flags that the request stands for.
+pub(super) fn select_drivers(call: &Call) -> Result<DriverArgs, ApiError> {
+    let role = call.text(ROLE.name);
+    if let Some(Err(error)) = role.map(tepui_proto::role::validate) {
+        return Err(ApiError::invalid(ROLE.name, &error.to_string()));
+    }
+
+    let directory = call.state.directories.get(to_key(call), Instant::now());
+    Ok(DriverArgs::new(call.args.clone(), role, call.text(OWNER.name), directory))
+}
+
+/// Makes the caller's next lookup a new one.
+pub(super) fn forget(call: &Call) {
+    call.state.directories.0.borrow_mut().remove(&to_key(call));
+}
+
+/// Returns the job of the path with its status. If it does not exist, the handle is that of the only driver.
+pub(super) async fn find(
+    call: &Call,
+    index: Option<u32>,
+) -> Result<(JobHandle, Option<Box<JobStatus>>), ApiError> {
+    match Box::pin(look_up(call, index)).await {
+        Ok((_, None)) | Err(ApiError { code: ErrorCode::NotFound, .. }) => {
+            // Its driver may be newer than the cached list.
+            forget(call);
+            Box::pin(look_up(call, index)).await
+        }
+        found => found,
+    }
+}
+
+/// Like [`find`], for a job that must exist.
+pub(super) async fn get(call: &Call, index: Option<u32>) -> Result<(JobHandle, Box<JobStatus>), ApiError> {
+    let (job, status) = find(call, index).await?;
+    Ok((job, status.ok_or_else(|| describe_missing(call.name()))?))
+}
+
+async fn look_up(call: &Call, index: Option<u32>) -> Result<(JobHandle, Option<Box<JobStatus>>), ApiError> {
+    let job = select_drivers(call)?.find_job(call.name()).await?;
+    let status = job.find_status(index).await?;
+    Ok((job, status))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lookups_are_shared_only_by_one_caller_for_one_owner_and_for_a_moment() {
+        let cache = DirectoryCache::default();
+        let now = Instant::now();
+        let first = cache.get(([1; 32], None), now);
+        let is_shared = |key, at| Arc::ptr_eq(&first, &cache.get(key, at));
+
+        assert!(is_shared(([1; 32], None), now + LIFETIME / 2));
+        assert!(!is_shared(([2; 32], None), now));
+        assert!(!is_shared(([1; 32], Some("bob".to_owned())), now));
+        assert!(!is_shared(([1; 32], None), now + LIFETIME));
+        assert_eq!(cache.0.borrow().len(), 1);
+    }
+}

@@ -1,0 +1,200 @@
+//! The job routes that read: list, status and wait.
+
+use std::time::Duration;
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use tepui_jobs_core::JobStatus;
+use tokio::time::Instant;
+
+use super::views::{Job, JobList, JobSummary, JobWait};
+use super::{CURSOR, INDEX, PAGE_LIMIT, PREFIX, RUN, STATE, UNTIL, VERSION, lookup};
+use crate::commands::work::job::target::{describe_missing, list_page};
+use crate::commands::work::job::wait::WaitGoal;
+use crate::refusal::Refusal;
+use crate::rest::call::{Call, Reply};
+use crate::rest::error::{ApiError, ErrorCode};
+
+const DEFAULT_PAGE_JOBS: u64 = 100;
+/// A long poll reads the status after an eighth of the time that it has waited, within these bounds.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The last job of a page.
+#[derive(Default)]
+struct Cursor {
+    driver: String,
+    job: String,
+}
+
+pub(super) async fn get(call: Call) -> Result<Reply, ApiError> {
+    let index = call.integer(INDEX.name).and_then(|index| u32::try_from(index).ok());
+    let (job, status) = lookup::get(&call, index).await?;
+    Ok(Reply::ok(&Job::new(*status, job.driver.role())))
+}
+
+pub(super) async fn list(call: Call) -> Result<Reply, ApiError> {
+    let limit = call.integer(PAGE_LIMIT.name).unwrap_or(DEFAULT_PAGE_JOBS) as usize;
+    let prefix = call.text(PREFIX.name).unwrap_or_default();
+    let start = call.text(CURSOR.name).map(Cursor::decode).transpose()?.unwrap_or_default();
+
+    // Another master may just have created a driver.
+    lookup::forget(&call);
+    let mut drivers = Box::pin(lookup::select_drivers(&call)?.list_drivers()).await?;
+    drivers.retain(|driver| driver.driver_name() >= start.driver.as_str());
+    drivers.sort_by(|left, right| left.driver_name().cmp(right.driver_name()));
+
+    let mut items = Vec::new();
+    let mut last = Cursor::default();
+    'drivers: for driver in drivers {
+        let resumed = if driver.driver_name() == start.driver { start.job.clone() } else { String::new() };
+        let mut after = resumed.max(find_predecessor(prefix));
+        loop {
+            let page = list_page(&driver, Some(after)).await?;
+            let Some(end) = page.last() else { continue 'drivers };
+            after = end.name.clone();
+
+            for job in page {
+                if !job.name.starts_with(prefix) {
+                    continue 'drivers;
+                }
+                if call.text(STATE.name).is_some_and(|state| serde_json::json!(job.state) != state) {
+                    continue;
+                }
+                if items.len() == limit {
+                    return Ok(Reply::ok(&JobList { items, next_cursor: Some(last.encode()) }));
+                }
+
+                last = Cursor { driver: driver.driver_name().to_owned(), job: job.name.clone() };
+                items.push(JobSummary::new(job, driver.role()));
+            }
+        }
+    }
+    Ok(Reply::ok(&JobList { items, next_cursor: None }))
+}
+
+/// Returns a text that sorts before all names with this prefix, and after all smaller names. Names are ASCII.
+fn find_predecessor(prefix: &str) -> String {
+    let mut text = prefix.to_owned();
+    if let Some(previous) = text.pop().and_then(|last| char::from_u32(u32::from(last).checked_sub(1)?)) {
+        text.extend([previous, char::MAX]);
+    }
+    text
+}
+
+impl Cursor {
+    fn encode(&self) -> String {
+        BASE64_URL_SAFE_NO_PAD.encode(format!("{}/{}", self.driver, self.job))
+    }
+
+    fn decode(text: &str) -> Result<Self, ApiError> {
+        let decoded =
+            BASE64_URL_SAFE_NO_PAD.decode(text).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+        match decoded.as_deref().and_then(|text| text.rsplit_once('/')) {
+            Some((driver, job)) => Ok(Self { driver: driver.to_owned(), job: job.to_owned() }),
+            None => Err(ApiError::invalid(CURSOR.name, "expected the `next_cursor` of the previous page")),
+        }
+    }
+}
+
+pub(super) async fn wait(call: Call) -> Result<Reply, ApiError> {
+    call.ensure_exclusive(&[RUN.name, VERSION.name, UNTIL.name])?;
+    let started = Instant::now();
+    let deadline = started + call.timeout();
+    let awaits_deletion = call.text(UNTIL.name) == Some("deleted");
+
+    let (job, first) = match lookup::find(&call, None).await {
+        Ok((job, Some(status))) => (job, status),
+        Ok((_, None)) | Err(ApiError { code: ErrorCode::NotFound, .. }) if awaits_deletion => {
+            let goal = WaitGoal::Stopped { purge: true };
+            return Ok(render_wait(goal, goal.decide(None), None, ""));
+        }
+        Ok((_, None)) => return Err(describe_missing(call.name()).into()),
+        Err(error) => return Err(error),
+    };
+
+    let goal = choose_goal(&call, &first)?;
+    let mut latest = Some(first);
+    loop {
+        let is_ahead = latest.as_deref().is_some_and(|status| is_scheduled_later(status, goal));
+        let result = if is_ahead { None } else { goal.decide(latest.as_deref()) };
+        let now = Instant::now();
+        let status = match latest {
+            Some(status) if result.is_none() && now < deadline => status,
+            latest => return Ok(render_wait(goal, result, latest, job.driver.role())),
+        };
+
+        let pause = ((now - started) / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+        tokio::time::sleep_until(deadline.min(now + pause)).await;
+        let _permit = call.state.poll_permits.acquire().await;
+        latest = job.poll_again(&status).await?;
+    }
+}
+
+fn choose_goal(call: &Call, status: &JobStatus) -> Result<WaitGoal, Refusal> {
+    let name = call.name();
+    if let Some(until) = call.text(UNTIL.name) {
+        return Ok(WaitGoal::Stopped { purge: until == "deleted" });
+    }
+
+    if status.summary.kind == "service" {
+        if call.text(RUN.name).is_some() {
+            let message = format!("job {name} is a service, which has no runs; wait for a `version`");
+            return Err(Refusal::conflict(message).with_key(RUN.name));
+        }
+        return Ok(WaitGoal::Version(call.integer(VERSION.name).unwrap_or(status.summary.version)));
+    }
+    if call.text(VERSION.name).is_some() {
+        let message = format!("job {name} is a batch job; wait for a `run`");
+        return Err(Refusal::conflict(message).with_key(VERSION.name));
+    }
+
+    let run = call.integer(RUN.name).or(status.runs.last().map(|run| run.run)).unwrap_or(1);
+    let goal = WaitGoal::Run(run);
+    if status.runs.iter().all(|known| known.run != run) && !is_scheduled_later(status, goal) {
+        let message = format!("job {name} has no run {run}, or its result is no longer stored");
+        return Err(Refusal::not_found(message).with_key(RUN.name));
+    }
+    Ok(goal)
+}
+
+/// Returns whether the goal is a run that the job's schedule has yet to start.
+fn is_scheduled_later(status: &JobStatus, goal: WaitGoal) -> bool {
+    let WaitGoal::Run(run) = goal else { return false };
+    status.summary.next_run_at_ms.is_some() && status.runs.iter().all(|known| known.run < run)
+}
+
+fn render_wait(
+    goal: WaitGoal,
+    result: Option<(bool, String)>,
+    status: Option<Box<JobStatus>>,
+    role: &str,
+) -> Reply {
+    let waiting_reason = status.as_ref().and_then(|status| status.summary.waiting_reason.clone());
+    Reply::ok(&JobWait {
+        done: result.is_some(),
+        succeeded: result.as_ref().map(|(succeeded, _)| *succeeded),
+        message: result.map(|(_, message)| message).or(waiting_reason).unwrap_or_default(),
+        exit_code: status.as_deref().and_then(|status| goal.find_exit_code(status)),
+        job: status.map(|status| Job::new(*status, role)),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_starts_at_the_first_name_with_the_prefix() {
+        let names = ["a", "a-", "az", "azz", "b", "b-1", "ba", "c"];
+        for prefix in ["", "a", "az", "b", "b-", "bb", "\0", "é"] {
+            let after = find_predecessor(prefix);
+            let listed = names.iter().filter(|name| **name > after.as_str());
+            let listed: Vec<_> = listed.take_while(|name| name.starts_with(prefix)).collect();
+            assert_eq!(
+                listed,
+                Vec::from_iter(names.iter().filter(|name| name.starts_with(prefix))),
+                "{prefix}"
+            );
+        }
+    }
+}
