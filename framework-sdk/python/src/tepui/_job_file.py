@@ -110,7 +110,9 @@ class JobFile:
         # An agent unpacks no executable file, and some file systems call every file executable.
         wants_extraction = entry.get("extract", True) is True and entry.get("executable") is not True
         extract = wants_extraction and artifact.name.endswith(ARCHIVES)
-        artifact = replace(artifact, executable=(artifact.executable or entry.get("executable") is True) and not extract)
+        artifact = replace(
+            artifact, executable=(artifact.executable or entry.get("executable") is True) and not extract
+        )
         resolved = {**artifact.to_fetch(), "extract": extract, "uri": artifact.uri}
 
         # A setting of the wrong type stays, for the masters to report.
@@ -125,9 +127,9 @@ class JobFile:
                 return tomllib.loads(text)
             table = json.loads(text, object_pairs_hook=_without_duplicates)
             if not isinstance(table, dict):
-                raise ValueError("expected an object")
+                raise TypeError("expected an object")
             return table
-        except (ValueError, RecursionError) as error:
+        except (TypeError, ValueError, RecursionError) as error:
             if not is_required:
                 return {}
             reason = "it is not UTF-8; save it as UTF-8" if isinstance(error, UnicodeError) else error

@@ -17,6 +17,7 @@ MISSED_HEARTBEATS = 3
 GREETING_TIMEOUT = 10.0
 DEFAULT_HEARTBEAT_INTERVAL = 15.0
 LEADER_CHECK_INTERVAL = 2.0
+LAST_EVENTS_TIMEOUT = 1.0
 
 
 class Subscription:
@@ -66,6 +67,10 @@ class Subscription:
             with contextlib.suppress(queue.Full):
                 self._events.put_nowait(None)
 
+    def await_end(self) -> None:
+        """Gives the last events of a stream that the master has ended time to arrive."""
+        self._ended.wait(LAST_EVENTS_TIMEOUT)
+
     def _read(self) -> None:
         reason = f"{self.address} closed the event stream"
         try:
@@ -103,7 +108,8 @@ class Subscription:
                 self.end(f"no heartbeat from {self.address} for {silence:.0f} s")
             elif others and silence > LEADER_CHECK_INTERVAL:
                 turn += 1
-                report = self._transport.ask_for_leader(others[turn % len(others)])
+                named = self._transport.locate_leader(others[turn % len(others)])
+                report = self._transport.ask_for_leader(named) if named in others else {}
                 # The epoch tells a successor from another address of the same master.
                 if report.get("serving") and report.get("epoch", 0) > (epoch or 0):
                     self._transport.avoid(self.address)

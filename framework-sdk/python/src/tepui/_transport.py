@@ -229,6 +229,13 @@ class Transport:
             return {}
         return report if isinstance(report, dict) else {}
 
+    def locate_leader(self, address: str) -> str | None:
+        """Returns the leader that a master names. Unlike `ask_for_leader`, it keeps its connection."""
+        try:
+            return _redirect_target(self.send(address, Request("GET", "/redirect", Effect.READ), CONNECT_TIMEOUT))
+        except httpx.RequestError:
+            return None
+
     def avoid(self, address: str) -> None:
         """Moves on to the next master, unless another thread already has."""
         with self._lock:
@@ -239,7 +246,7 @@ class Transport:
 
     def _follow(self, address: str, response: httpx.Response) -> str:
         """Moves on to the target of a redirect if it is a master, and returns what happened."""
-        target = response.headers.get("Location", "").partition("//")[2].partition("/")[0]
+        target = _redirect_target(response)
         if target not in self.masters():
             self._learn(self.ask_for_leader(address).get("masters", ()))
 
@@ -277,6 +284,11 @@ class Transport:
                 self._http = new_http_client(self._context)
                 self._pid = os.getpid()
             return self._http
+
+
+def _redirect_target(response: httpx.Response) -> str:
+    location: str = response.headers.get("Location", "")
+    return location.partition("//")[2].partition("/")[0]
 
 
 def _give_up(request: Request, is_uncertain: bool, reason: str) -> TepuiError:

@@ -76,8 +76,8 @@ class Client:
     ) -> Job:
         """Submits a service or batch job: a mapping with the keys of a job file, or the path of one in TOML or JSON.
 
-        `files` (`PATH` or `PATH#NAME`) are uploaded into the sandbox. With `if_exists="attach"`, an existing job of that
-        name is returned unchanged. A repeated call with the same `idempotency_key` and arguments takes effect once.
+        `files` (`PATH` or `PATH#NAME`) are uploaded into the sandbox. With `if_exists="attach"`, a job of that name is
+        returned unchanged. A repeated call with the same `idempotency_key` and arguments takes effect once.
         """
         file = JobFile(spec)
         file.upload_for_job(self._transport, files)
@@ -192,7 +192,9 @@ class Client:
         if unix_user := user or defaults["user"]:
             command["user"] = unix_user
         resources = {"cpus": cpus, "mem": mem}
-        fields = {"spec": supervision.driver_spec(name, role or defaults["role"], command, resources, lease, spec or {})}
+        fields = {
+            "spec": supervision.driver_spec(name, role or defaults["role"], command, resources, lease, spec or {})
+        }
 
         try:
             call_operator(self._transport, "SUBMIT_DRIVER", fields, Effect.IDEMPOTENT)

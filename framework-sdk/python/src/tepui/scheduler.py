@@ -117,7 +117,7 @@ class Scheduler:
         raise StopIteration
 
     def launch(self, offer: Offer, *tasks: Task, refuse_seconds: float = 0) -> None:
-        """Launches tasks on an offer, whose rest is declined. If they cannot be launched, they get a terminal update."""
+        """Launches tasks on an offer, and declines its rest. Tasks that cannot be launched get a terminal update."""
         if not offer.fits(*tasks):
             raise Invalid(f"the tasks need more than the offer's {offer.scalars}; check with Offer.fits")
         ids = [task.id for task in tasks]
@@ -228,6 +228,9 @@ class Scheduler:
         is_stale = status in (307, 401, 403) or response.headers.get("Tepui-Error-Class") == "STALE_STREAM"
         if not is_stale and status not in (500, 502, 503, 504):
             raise error_of(response)
+        if is_stale:
+            # If another scheduler has taken over, the stream says so, and this one must not subscribe again.
+            subscription.await_end()
         subscription.end(reason)
         raise (Unavailable if is_stale else OutcomeUnknown)(reason)
 
@@ -290,7 +293,10 @@ class Scheduler:
 
     def _subscribe(self) -> None:
         suppressed = self._framework.get("roles", []) if self._is_suppressed else []
-        message = {"type": "SUBSCRIBE", "subscribe": {"framework_info": self._framework, "suppressed_roles": suppressed}}
+        message = {
+            "type": "SUBSCRIBE",
+            "subscribe": {"framework_info": self._framework, "suppressed_roles": suppressed},
+        }
         if self.framework_id is not None:
             message["framework_id"] = self._framework["id"]
 

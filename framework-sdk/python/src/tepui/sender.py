@@ -87,6 +87,7 @@ class Sender:
         context = ssl.create_default_context() if ca_cert is None else _tls.trusting(read_pem(ca_cert), "ca_cert")
         self._timeout = timeout
         self._lock = threading.Lock()
+        self._pid = os.getpid()
         self._has_connected = False
         self._file = None if state is None else _StateFile(Path(state))
         self._http = new_http_client(context)
@@ -94,7 +95,7 @@ class Sender:
             self._state = (self._file.load(stream) if self._file else None) or _State(stream)
             # Whether a receiver may have stored the first pending request.
             self._is_uncertain = bool(self._state.pending)
-            self.flush()
+            self._send_pending(is_recovery=True)
         except BaseException:
             self.close()
             raise
@@ -130,8 +131,7 @@ class Sender:
             raise Invalid("records with a position must fit into 1 MiB; send fewer at a time", 413, "too_large")
 
         with self._lock:
-            if self._http.is_closed:
-                raise TepuiError("the sender is closed")
+            self._check_usable()
             if self._state.pending:
                 raise TepuiError("the records of an earlier send are pending; call flush(), and do not send them again")
 
@@ -147,14 +147,22 @@ class Sender:
     def flush(self) -> None:
         """Returns once the pending records, if there are any, are durable."""
         with self._lock:
+            self._check_usable()
             self._send_pending()
+
+    def _check_usable(self) -> None:
+        if self._http.is_closed:
+            raise TepuiError("the sender is closed")
+        # The stream would drop one of two requests with the same name and number.
+        if self._pid != os.getpid():
+            raise TepuiError("a forked process cannot use its parent's sender; create one in each process")
 
     def _save(self, state: _State) -> None:
         if self._file:
             self._file.save(state)
         self._state = state
 
-    def _send_pending(self) -> None:
+    def _send_pending(self, is_recovery: bool = False) -> None:
         stored = 0
         while self._state.pending:
             state = self._state
@@ -172,7 +180,8 @@ class Sender:
                 self._state = advanced
             else:
                 self._save(advanced)
-            self._is_uncertain = False
+            # The file does not say how many of its requests an earlier process has sent.
+            self._is_uncertain = is_recovery and bool(rest)
 
     def _on_refusal(self, error: TepuiError, stored: int) -> None:
         """Drops the pending records, unless an earlier attempt may have stored them and a later one can succeed."""
@@ -270,7 +279,7 @@ class _StateFile:
 
         self._path = path.resolve()
         try:
-            self._lock_file = open(f"{self._path}.lock", "ab")
+            self._lock_file = open(f"{self._path}.lock", "ab")  # noqa: SIM115
         except OSError as error:
             raise ConfigError(f"cannot create {path}.lock: {error.strerror}") from None
         try:

@@ -109,4 +109,6 @@ class Stream:
 
     def _read(self, task: str | None, stderr: bool, tail: int | None, follow: bool) -> Iterator[str]:
         start = {"task": task, **({"offset": 0} if tail is None else {"tail": tail})}
-        return _resource.read_logs(self._transport, self._path, {"file": "stderr" if stderr else "stdout"}, start, follow)
+        return _resource.read_logs(
+            self._transport, self._path, {"file": "stderr" if stderr else "stdout"}, start, follow
+        )

@@ -37,7 +37,7 @@ class DriverStatus:
 
 
 class SupervisedDriver:
-    """A handle of a supervised driver, from `Client.submit_driver` or `Client.driver`. Its `registers` are read-only."""
+    """A handle of a supervised driver, from `Client.submit_driver` or `Client.driver`. It can read `registers`."""
 
     def __init__(self, transport: Transport, name: str) -> None:
         self.name = name
@@ -119,7 +119,9 @@ def _package_files(directory: Traversable, prefix: str) -> Iterator[tuple[str, T
             yield f"{prefix}/{entry.name}", entry
 
 
-def python_command(python: str, artifacts: list[Artifact], args: Iterable[str], env: Mapping[str, str]) -> dict[str, Any]:
+def python_command(
+    python: str, artifacts: list[Artifact], args: Iterable[str], env: Mapping[str, str]
+) -> dict[str, Any]:
     """Returns the `CommandInfo` that runs the first artifact with the packages of `PACKAGES_FILE`."""
     search_path = f'"$MESOS_SANDBOX/{PACKAGES_FILE}${{PYTHONPATH:+:$PYTHONPATH}}"'
     program = f'"$MESOS_SANDBOX"/{shlex.quote(artifacts[0].name)}'
@@ -138,7 +140,9 @@ def driver_spec(
     return {
         "name": name,
         "role": role,
-        "resources": [{"name": kind, "type": "SCALAR", "scalar": {"value": value}} for kind, value in resources.items()],
+        "resources": [
+            {"name": kind, "type": "SCALAR", "scalar": {"value": value}} for kind, value in resources.items()
+        ],
         "lease_ms": round(lease * 1000),
         **spec,
         "command": {**command, **spec.get("command", {})},
