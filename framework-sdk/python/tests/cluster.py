@@ -127,7 +127,8 @@ class Cluster:
 
     def cli(self, *args):
         command = [executable(), *map(str, args)]
-        result = subprocess.run(command, env=clean_environment() | self.env, capture_output=True, text=True, timeout=90)
+        environment = clean_environment() | self.env
+        result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=90, check=False)
         assert result.returncode == 0, f"tepui {args}: {result.stderr}"
         return result.stdout
 
@@ -158,6 +159,17 @@ class Cluster:
         finally:
             self.nodes[address].process.send_signal(signal.SIGCONT)
             until(lambda: self._has_rejoined(address), "the resumed master")
+
+    @contextlib.contextmanager
+    def masters_frozen(self):
+        for address in self.masters:
+            self.nodes[address].process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            for address in self.masters:
+                self.nodes[address].process.send_signal(signal.SIGCONT)
+            until(lambda: all(map(self._has_rejoined, self.masters)), "the resumed masters")
 
     @contextlib.contextmanager
     def agent_killed(self, hostname):

@@ -14,7 +14,7 @@ def cluster():
     with tempfile.TemporaryDirectory(prefix="tepui-python-") as directory, pytest.MonkeyPatch.context() as patch:
         # Tasks of other users need to reach their sandboxes.
         os.chmod(directory, 0o755)
-        with Cluster(directory) as cluster:
+        with Cluster(directory, agent_flags=["--update-retry-min", "500ms"]) as cluster:
             for name in ("TEPUI_TOKEN", "TEPUI_CA_CERT", "TEPUI_CONTEXT"):
                 patch.delenv(name, raising=False)
             for name, value in cluster.env.items():
@@ -26,3 +26,12 @@ def cluster():
 def client(cluster):
     with tepui.Client() as client:
         yield client
+
+
+@pytest.fixture
+def no_settings(monkeypatch, tmp_path):
+    """Hides the variables and the default client file."""
+    for name in list(os.environ):
+        if name.startswith(("TEPUI_", "MESOS_", "XDG_")):
+            monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(tmp_path))
