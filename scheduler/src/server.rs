@@ -444,6 +444,7 @@ fn assemble(
         render_permits: Arc::new(Semaphore::new(MAX_RENDERERS)),
         backup_permits: Arc::new(Semaphore::new(http::api::backup::MAX_CONCURRENT)),
         relay: Default::default(),
+        forwarder: Default::default(),
         gateway: config.gateway.clone(),
         proxy_permits: Arc::new(Semaphore::new(http::api::sandbox::MAX_CONCURRENT)),
         stop: stop.clone(),

@@ -178,6 +178,7 @@ pub(crate) fn flags(config: &Config) -> Vec<(String, String)> {
                 .collect::<Vec<_>>()
                 .join(","),
         ),
+        ("allow_origin", config.security.allowed_origins.join(",")),
         ("max_connections", text(&config.limits.connections)),
         ("max_body_bytes", text(&config.limits.body_bytes)),
         ("max_stream_bytes", text(&config.limits.stream_bytes)),

@@ -9,6 +9,7 @@
 //! owners        the role that each upload counts against, and its bounds
 //! transfer      HTTP bodies to and from the disk, with timeouts
 //! replication   the quorum of an upload, and copying from other masters
+//! relay         serving an artifact that only other masters have
 //! retention     what the registry refers to, and what may be deleted
 //! maintenance   the loops that collect, repair and scrub
 //! sync          repair on demand, for backups and membership changes
@@ -18,6 +19,7 @@ mod disk;
 mod error;
 mod maintenance;
 mod owners;
+mod relay;
 mod replication;
 mod retention;
 mod sync;

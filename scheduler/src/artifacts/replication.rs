@@ -213,7 +213,7 @@ impl ArtifactStore {
     }
 
     /// Sends a request to another master on a new connection, and returns the response if it is a success.
-    async fn send(
+    pub(super) async fn send(
         &self,
         method: Method,
         address: &str,

@@ -12,6 +12,7 @@ use crate::config::{Authentication, Limits, ProcessInfo};
 use crate::dns::ZoneFeed;
 use crate::http::access::AuditLog;
 use crate::http::gateway::Gateway;
+use crate::http::middleware::forward::Forwarder;
 use crate::http::middleware::rate_limit::CallLimiter;
 use crate::http::response::chunked_body::ChunkedBodies;
 use crate::runtime::applied_state::AppliedState;
@@ -65,6 +66,7 @@ pub(crate) struct App {
     /// Limits concurrent requests proxied to agents.
     pub(crate) proxy_permits: Arc<Semaphore>,
     pub(crate) relay: RequestRelay,
+    pub(crate) forwarder: Forwarder,
     pub(crate) gateway: Option<Arc<dyn Gateway>>,
     pub(crate) stop: CancellationToken,
 }

@@ -12,6 +12,7 @@ pub(crate) mod legacy;
 pub(crate) mod listener;
 pub(crate) mod metrics;
 pub(crate) mod middleware;
+mod probe;
 mod proxy;
 pub(crate) mod response;
 mod route;

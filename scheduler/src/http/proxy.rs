@@ -1,8 +1,7 @@
 //! Reverse proxy: sends a client's request to an agent or to the leader, with the client's rights.
 //!
-//! There is no connection pool: each agent gets few requests, and a failure to connect proves that nothing was sent.
-//! It does not use the HTTP client factory, whose clients expect one fixed identity: here each request expects the
-//! certificate of its own agent, and connecting is a step of its own, which tells a 503 from a 504.
+//! There is no connection pool for agents, because each gets few requests. Nor do those use the HTTP client factory,
+//! whose clients expect one fixed identity: each request expects the certificate of its own agent.
 
 use std::time::Duration;
 
@@ -21,23 +20,17 @@ use tepui_proto::legacy_text;
 use tepui_proto::outcome::{ERROR_CLASS_HEADER, ErrorClass};
 use tepui_tls::{Alpn, Expect, HostKind, MaybeTls};
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::http::App;
-use crate::http::access::{Caller, SESSION_HEADER, endpoints};
-use crate::runtime::role::Role;
+use crate::http::access::{Caller, endpoints};
+use crate::http::middleware::forward::{self, CallKind, not_sent, unknown_outcome};
 
 /// Timeout of a request to an agent, which may have to wait for its disk.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
-const LEADER_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// An agent sends at most 1 MiB of a file.
 const MAX_AGENT_BODY_BYTES: usize = 2 << 20;
 const MAX_LEADER_BODY_BYTES: usize = 8 << 20;
-/// Marks a forwarded request, which is never forwarded again.
-const FORWARDED_HEADER: &str = "tepui-forwarded-by";
-/// Separate from the permits for agents, which requests to dead agents may hold.
-static LEADER_PERMITS: Semaphore = Semaphore::const_new(128);
 
 /// Sends `GET path` to an agent.
 ///
@@ -69,9 +62,7 @@ pub(crate) async fn send_to_agent(
     }
 
     let expect = ticket.host_id.map(|id| Expect::Host(HostKind::Agent, id));
-    let response = async {
-        exchange(connect(app, &address, expect).await?, request, Bytes::new(), MAX_AGENT_BODY_BYTES).await
-    };
+    let response = async { exchange(connect(app, &address, expect).await?, request).await };
     let reason = match timeout(AGENT_TIMEOUT, Box::pin(response)).await {
         Ok(Ok(response)) => return Ok(response),
         Ok(Err(error)) => error.to_string(),
@@ -81,14 +72,6 @@ pub(crate) async fn send_to_agent(
         StatusCode::BAD_GATEWAY,
         format!("agent '{id}' at {address} did not respond: {reason}"),
     ))
-}
-
-/// Returns the address of the leader if that is another master.
-pub(crate) fn find_leader(role: &Role) -> Option<&str> {
-    match role {
-        Role::Following { leader } => leader.as_deref(),
-        _ => None,
-    }
 }
 
 /// Forwards a request with its credentials to the leader, and returns the JSON response.
@@ -103,40 +86,26 @@ pub(crate) async fn send_to_leader(
     body: Bytes,
     limit: Duration,
 ) -> Result<Value, HttpError> {
-    let unavailable =
-        |reason: &str| HttpError::unavailable(format!("the leading master at {leader} {reason}"));
-    if head.headers.contains_key(FORWARDED_HEADER) {
-        return Err(unavailable("has just been elected; retry"));
-    }
-    let _permit =
-        LEADER_PERMITS.try_acquire().map_err(|_| unavailable("has too many requests; retry later"))?;
-
-    let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
-    let mut request = Request::builder().method(&head.method).uri(path);
-    request = request.header(HOST, leader).header(FORWARDED_HEADER, app.info.node_id);
-    for name in ["authorization", "content-type", SESSION_HEADER] {
-        if let Some(value) = head.headers.get(name) {
-            request = request.header(name, value);
-        }
-    }
-
-    let connecting = Box::pin(connect(app, leader, caller.is_tls().then_some(Expect::Master)));
-    let connection =
-        timeout(LEADER_CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|late| Err(late.into()));
-    let connection = connection.map_err(|error| unavailable(&format!("cannot be reached: {error}")))?;
-
+    let exchange = async {
+        let (head, body) =
+            forward::send(app, caller, leader, head, body, CallKind::Prompt).await?.into_parts();
+        let body = axum::body::to_bytes(body, MAX_LEADER_BODY_BYTES).await;
+        Ok::<_, HttpError>(body.ok().map(|body| Response::from_parts(head, body)))
+    };
     let no_response = || unknown_outcome(&format!("the leading master at {leader} did not respond"));
-    let response = timeout(limit, Box::pin(exchange(connection, request, body, MAX_LEADER_BODY_BYTES))).await;
-    let response = response.ok().and_then(Result::ok).ok_or_else(no_response)?;
-
-    match response.status() {
-        StatusCode::OK => serde_json::from_slice(response.body()).map_err(|_| no_response()),
-        StatusCode::TEMPORARY_REDIRECT => Err(unavailable("has just been replaced; retry")),
-        StatusCode::NOT_FOUND if classify_error(&response) == ErrorClass::UnknownEndpoint => {
-            Err(unavailable("runs an older release; finish the upgrade"))
-        }
-        status => Err(HttpError::new(status, String::from_utf8_lossy(response.body()).trim_end())),
+    let response = timeout(limit, Box::pin(exchange)).await.unwrap_or(Ok(None))?.ok_or_else(no_response)?;
+    if response.status() == StatusCode::OK {
+        return serde_json::from_slice(response.body()).map_err(|_| no_response());
     }
+
+    let error = HttpError::new(response.status(), String::from_utf8_lossy(response.body()).trim_end());
+    Err(match classify_error(&response) {
+        ErrorClass::UnknownEndpoint => {
+            not_sent(format!("the leading master at {leader} runs an older release; finish the upgrade"))
+        }
+        ErrorClass::Unclassified => error,
+        class => error.with_class(class),
+    })
 }
 
 fn classify_error(response: &hyper::Response<Bytes>) -> ErrorClass {
@@ -149,14 +118,6 @@ fn classify_error(response: &hyper::Response<Bytes>) -> ErrorClass {
     }
 }
 
-/// Returns the 504 for an action that may have taken effect.
-pub(crate) fn unknown_outcome(reason: &str) -> HttpError {
-    HttpError::new(
-        StatusCode::GATEWAY_TIMEOUT,
-        format!("{reason}; the outcome is unknown, so check before retrying"),
-    )
-}
-
 /// Opens a connection, with TLS if a certificate is expected.
 async fn connect(app: &App, address: &str, expect: Option<Expect>) -> std::io::Result<MaybeTls> {
     let stream = TcpStream::connect(address).await?;
@@ -167,17 +128,13 @@ async fn connect(app: &App, address: &str, expect: Option<Expect>) -> std::io::R
     }
 }
 
-async fn exchange(
-    connection: MaybeTls,
-    request: Builder,
-    body: Bytes,
-    max_body_bytes: usize,
-) -> anyhow::Result<Response<Bytes>> {
+async fn exchange(connection: MaybeTls, request: Builder) -> anyhow::Result<Response<Bytes>> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(connection)).await?;
-    let request = request.body(Body::from(body))?;
+    let request = request.body(Body::empty())?;
     let exchange = async {
         let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, max_body_bytes).collect().await.map_err(anyhow::Error::from_boxed)?;
+        let body =
+            Limited::new(body, MAX_AGENT_BODY_BYTES).collect().await.map_err(anyhow::Error::from_boxed)?;
         anyhow::Ok(Response::from_parts(head, body.to_bytes()))
     };
     // The connection must be polled to make progress, and it may complete before the response has been consumed.

@@ -9,9 +9,11 @@ use std::sync::LazyLock;
 use tepui_proto::routes::{self, Table, Tail, trimmed};
 
 use crate::http::access::endpoints::AuthEndpoint;
+use crate::http::access::guard::{self, Guard};
 use crate::http::api::discovery::DiscoveryFormat;
 use crate::http::api::maintenance::MachineEndpoint;
 use crate::http::middleware::auth::Realm;
+use crate::http::probe::Probe;
 use crate::security::api::{ENDPOINTS, Endpoint as SecurityEndpoint};
 
 /// The handler for a path.
@@ -47,6 +49,8 @@ pub(crate) enum Route {
     Gateway,
     /// Their OpenAPI description, and the schemas of job files.
     ApiDescription,
+    /// The health checks for load balancers.
+    Probe(Probe),
     Health,
     Version,
     Redirect,
@@ -89,6 +93,12 @@ impl Route {
         ABSOLUTE_PATHS.iter().find(|(_, route)| *route == self).map_or("", |(path, _)| path)
     }
 
+    /// Returns whether the route is part of Tepui's own API for clients, unlike Mesos' routes and the protocols between
+    /// servers.
+    pub(crate) fn is_for_tepui_clients(self) -> bool {
+        self.path().starts_with("/tepui/v1/") && guard::for_route(self) != Guard::Server
+    }
+
     /// Returns the route's authentication realm; `None` means always open. As in Mesos, the whole operator API is one
     /// realm, including its reads. Agents authenticate with the cluster secret instead.
     pub(crate) fn realm(self) -> Option<Realm> {
@@ -127,6 +137,7 @@ impl Route {
             | Route::ApiDescription
             | Route::Auth(AuthEndpoint::Session | AuthEndpoint::Review | AuthEndpoint::ArtifactToken)
             | Route::Masters
+            | Route::Probe(_)
             | Route::Health
             | Route::Version
             | Route::Redirect
@@ -262,6 +273,8 @@ const TABLE: &Table<Route> = &[
     ("tepui/v1/endpoints/prometheus", Tail::None, Route::Endpoints(DiscoveryFormat::Prometheus)),
     ("tepui/v1/endpoints/traefik", Tail::None, Route::Endpoints(DiscoveryFormat::Traefik)),
     ("tepui/v1/events", Tail::None, Route::Events),
+    ("tepui/v1/health/leader", Tail::None, Route::Probe(Probe::Leader)),
+    ("tepui/v1/health/ready", Tail::None, Route::Probe(Probe::Ready)),
     ("tepui/v1/jobs", Tail::Any, Route::Gateway),
     ("tepui/v1/masters", Tail::None, Route::Masters),
     ("tepui/v1/openapi.json", Tail::None, Route::ApiDescription),

@@ -1,5 +1,5 @@
-//! Request dispatcher: authenticates each request, calls its route's handler, then counts the response and compresses
-//! it if the client accepts gzip.
+//! Request dispatcher: authenticates each request, calls its route's handler or forwards it to the leader, then counts
+//! the response and compresses it if the client accepts gzip.
 
 use std::sync::Arc;
 
@@ -11,17 +11,17 @@ use hyper::{Method, StatusCode};
 use tepui_http::{HttpError, response};
 use tepui_proto::outcome::ErrorClass;
 
-use crate::http::access::{self, Caller, guard, origin};
+use crate::http::access::{self, Caller, Freshness, guard, origin};
 use crate::http::api::maintenance::MachineEndpoint;
 use crate::http::api::{
     actions, agent_link, artifacts, backup, batch_api, checkpoints, diagnostics, discovery, events, files,
     maintenance, masters, operator_api, resources, sandbox, scheduler_api, secrets, tepui_api, views,
 };
 use crate::http::legacy::{self, teardown};
-use crate::http::middleware::{gzip, redirect};
+use crate::http::middleware::{forward, gzip, redirect, unknown};
 use crate::http::response::render;
 use crate::http::route::{self, LegacyRead, Route};
-use crate::http::{App, dashboard, gateway, metrics};
+use crate::http::{App, dashboard, gateway, metrics, probe};
 use crate::security;
 
 /// Returns the whole public API as one service.
@@ -39,33 +39,75 @@ async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
         _ => None,
     };
 
+    let allowed_origin = origin::find_allowed_origin(&app, request.headers());
+
     let mut response = match route {
         // A preflight request has no credentials.
+        _ if allowed_origin.is_some() && origin::is_preflight(&request) => {
+            origin::accept_preflight(request.headers())
+        }
         _ if cors_origin.is_some() && request.method() == Method::OPTIONS => response::empty(StatusCode::OK),
-        Some(route) => match access::admit(&app, route, &request) {
-            Ok(caller) => {
-                let result = handle(&app, route, request, &caller).await;
-                access::finish(&app, route, caller, result.unwrap_or_else(IntoResponse::into_response))
-            }
-            Err(refusal) => refusal.into_response(),
-        },
+        Some(route) => serve(&app, route, request).await.into_response(),
         None => HttpError::not_found("no such endpoint; see /help")
             .with_class(ErrorClass::UnknownEndpoint)
             .into_response(),
     };
 
-    if let Some(cors_origin) = cors_origin {
-        origin::allow(&mut response, cors_origin);
-    }
     if has_login_form && response.status() == StatusCode::UNAUTHORIZED {
         // A Basic challenge would open the browser's own dialog.
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
     masters::add_header(&app, route, &mut response);
-    let response = gateway::convert_error(&app, route, response).await;
+    let mut response = gateway::convert_error(&app, route, response).await;
+    match (allowed_origin, cors_origin) {
+        (Some(page), _) => origin::allow_calls(&mut response, page),
+        (None, Some(master)) => origin::allow(&mut response, master),
+        (None, None) => origin::mark_varying(&app, &mut response),
+    }
 
     app.metrics.count_response(response.status());
     if gzip { gzip::compress_response(&app, response).await } else { response }
+}
+
+/// Admits a request and serves it.
+async fn serve(app: &Arc<App>, route: Route, request: Request) -> Result<Response, HttpError> {
+    let gets_redirects = forward::gets_redirects(route, request.headers());
+    let mut admitted = access::admit(app, route, &request, Freshness::Unconfirmed);
+    if !gets_redirects {
+        // This standby does not know the token. Once it has caught up, it can decide like the leader.
+        if admitted.as_ref().is_err_and(|refusal| refusal.status() == StatusCode::TEMPORARY_REDIRECT) {
+            let caught_up = app.read_barrier().await;
+            admitted = caught_up.and_then(|()| access::admit(app, route, &request, Freshness::CaughtUp));
+        }
+        admitted = admitted.map_err(|refusal| match refusal.status() {
+            StatusCode::SERVICE_UNAVAILABLE => refusal.with_class(ErrorClass::NotSent),
+            _ => refusal,
+        });
+    }
+
+    let caller = admitted?;
+    let response = serve_admitted(app, route, request, &caller, gets_redirects).await.into_response();
+    Ok(access::finish(app, route, caller, response))
+}
+
+async fn serve_admitted(
+    app: &Arc<App>,
+    route: Route,
+    mut request: Request,
+    caller: &Caller,
+    gets_redirects: bool,
+) -> Result<Response, HttpError> {
+    let warnings = unknown::check_request(route, &request)?;
+    let mut copy = None;
+    if !gets_redirects {
+        (request, copy) = Box::pin(forward::copy_request(app, route, request)).await?;
+    }
+
+    let mut response = handle(app, route, request, caller).await.into_response();
+    if !gets_redirects && response.status() == StatusCode::TEMPORARY_REDIRECT {
+        response = Box::pin(forward::replace_redirect(app, caller, copy, response)).await;
+    }
+    Ok(unknown::report(route, warnings, response).await)
 }
 
 async fn handle(
@@ -93,6 +135,7 @@ async fn handle(
         Route::Gateway | Route::ApiDescription => Box::pin(gateway::handle(app, request, caller)).await,
         Route::Events => events::handle(app, &request, caller),
         Route::Masters => masters::handle(app, &request),
+        Route::Probe(probe) => probe::handle(app, probe, &request),
         Route::Health => Ok(response::empty(StatusCode::OK)),
         Route::Version => Ok(legacy::handle_version(app, &request)),
         Route::Redirect => Ok(redirect::handle(&app.role.borrow(), &app.info.api_address)),

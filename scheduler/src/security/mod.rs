@@ -74,6 +74,8 @@ pub struct SecurityConfig {
     pub operator_certificate: Option<(PathBuf, PathBuf)>,
     /// Networks whose frameworks may use plain HTTP in mode `strict`.
     pub plain_clients_from: Vec<IpNet>,
+    /// Origins whose web pages may make calls, as browsers write them.
+    pub allowed_origins: Vec<String>,
     pub acls: Option<Arc<Acls>>,
     pub audit_log: Option<PathBuf>,
 }
@@ -87,6 +89,7 @@ impl Default for SecurityConfig {
             certificate_lifetime: tepui_tls::CERTIFICATE_LIFETIME,
             operator_certificate: None,
             plain_clients_from: Vec::new(),
+            allowed_origins: Vec::new(),
             acls: None,
             audit_log: None,
         }
@@ -181,6 +184,10 @@ impl Security {
 
     pub(crate) fn allows_plain_client(&self, ip: IpAddr) -> bool {
         self.config.security.plain_clients_from.iter().any(|network| network.contains(&ip.to_canonical()))
+    }
+
+    pub(crate) fn allowed_origins(&self) -> &[String] {
+        &self.config.security.allowed_origins
     }
 
     pub(crate) fn tls(&self) -> &Tls {

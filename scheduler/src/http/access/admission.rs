@@ -10,16 +10,17 @@ use futures::StreamExt;
 use hyper::header::{CACHE_CONTROL, ETAG, HeaderValue, LOCATION, VARY};
 use hyper::{HeaderMap, StatusCode, Uri};
 use tepui_http::HttpError;
+use tepui_proto::outcome::ErrorClass;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::Verdict;
 use tepui_scheduler_core::registry::SecurityMode;
 use tepui_std_ext::clock::unix_time_ms;
 use tepui_tls::ConnectionInfo;
 
-use super::caller::Caller;
+use super::caller::{Caller, FENCED_REASON};
 use super::credentials::{self, DRIVER_TOKEN_HEADER, Proof, REGISTER_TOKEN_HEADER, Verification};
 use super::guard::{self, Guard};
-use super::{origin, session};
+use super::{client_address, origin, session};
 use crate::http::App;
 use crate::http::api::{artifacts, checkpoints};
 use crate::http::middleware::auth::Realm;
@@ -28,13 +29,27 @@ use crate::http::route::Route;
 use crate::security::api::AuditDetail;
 use crate::view::viewer::Identity;
 
+/// What a standby knows about its replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Freshness {
+    Unconfirmed,
+    /// It has passed a read barrier since the request arrived, so it may reject a token like the leader.
+    CaughtUp,
+}
+
 /// Authenticates a request, and authorizes it as far as its route decides.
 ///
 /// # Errors
 /// 401 or 403; 307 or 503 for a token that only the leader can reject.
-pub(crate) fn admit(app: &App, route: Route, request: &Request) -> Result<Caller, HttpError> {
+pub(crate) fn admit(
+    app: &App,
+    route: Route,
+    request: &Request,
+    freshness: Freshness,
+) -> Result<Caller, HttpError> {
     let connection = request.extensions().get::<ConnectionInfo>();
-    let ip = connection.map(|connection| connection.peer.ip().to_canonical());
+    let peer = connection.map(|connection| connection.peer.ip().to_canonical());
+    let ip = client_address::verify(app, request.headers()).or(peer);
     let mut caller = Caller::anonymous(app, ip, connection.is_some_and(|connection| connection.tls));
     let guard = guard::for_route(route);
     if matches!(guard, Guard::Public | Guard::Server) {
@@ -62,18 +77,26 @@ pub(crate) fn admit(app: &App, route: Route, request: &Request) -> Result<Caller
     let session_key = session::get_key(route, &caller, request.headers());
     match session_key {
         Some(key) => authenticate_session(app, registry, realm, key, &mut caller)?,
-        None => authenticate(app, registry, route, realm, request, &mut caller)?,
+        None => authenticate(app, registry, route, realm, request, freshness, &mut caller)?,
     }
 
-    if origin::is_cross_origin(request) {
+    if origin::is_foreign(app, request) {
         // A browser adds cookies and cached passwords by itself, but not a session key.
         let is_safe_read =
             realm == Realm::ReadOnly && (session_key.is_some() || origin::is_navigation(request));
         if mode != SecurityMode::Off && caller.principal().is_some() && !is_safe_read {
-            return Err(caller.deny(app, path, "a page of another origin may not use these credentials"));
+            return Err(caller.deny(
+                app,
+                path,
+                "a page of another origin may not use these credentials; see --allow-origin",
+            ));
         }
         if origin::is_change(request, route, realm) {
-            return Err(caller.deny(app, path, "a page of another origin may not change the cluster"));
+            return Err(caller.deny(
+                app,
+                path,
+                "a page of another origin may not change the cluster; see --allow-origin",
+            ));
         }
     }
 
@@ -118,6 +141,7 @@ fn authenticate(
     route: Route,
     realm: Realm,
     request: &Request,
+    freshness: Freshness,
     caller: &mut Caller,
 ) -> Result<(), HttpError> {
     let headers = request.headers();
@@ -151,20 +175,24 @@ fn authenticate(
     }
 
     // A lagging master may not know a new token yet, so it must not reject one.
-    if has_unknown_token || driver_token.or(register_token).is_some() {
+    let has_workload_token = driver_token.or(register_token).is_some();
+    let is_current = freshness == Freshness::CaughtUp && app.security.is_ready(registry);
+    if (has_unknown_token || has_workload_token) && !is_current {
         ensure_authoritative(app, registry, request.uri())?;
     }
     if !caller.needs_credentials && !has_unknown_token {
         return Ok(());
     }
 
-    let reason = if has_unknown_token {
-        "the credentials are unknown, revoked or expired"
+    let refusal = if has_unknown_token {
+        realm.challenge("the credentials are unknown, revoked or expired")
+    } else if has_workload_token {
+        realm.challenge(FENCED_REASON).with_class(ErrorClass::Fenced)
     } else {
-        "authentication is required"
+        realm.challenge("authentication is required")
     };
-    caller.record(app, Verdict::Deny, request.uri().path(), reason);
-    Err(realm.challenge(reason))
+    caller.record(app, Verdict::Deny, request.uri().path(), refusal.reason());
+    Err(refusal)
 }
 
 /// Checks that this master may reject a credential that `registry` lacks. A standby may not have applied it yet.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use tepui_http::HttpError;
+use tepui_proto::outcome::ErrorClass;
 use tepui_scheduler_core::authorization::{Action, Object, Verdict};
 use tepui_scheduler_core::registry::SecurityMode;
 use tepui_scheduler_core::{OperatorCall, Registry, Reply};
@@ -18,6 +19,8 @@ use crate::http::middleware::auth::{Principal, Realm};
 use crate::http::response::respond;
 use crate::runtime::handle::EventLoopHandle;
 use crate::view::viewer::{Identity, Viewer};
+
+pub(super) const FENCED_REASON: &str = "the token is not that of a driver's current generation; a driver that has been replaced or has ended must exit";
 
 /// An admitted client.
 #[derive(Clone)]
@@ -96,7 +99,10 @@ impl Caller {
     /// Repeats the authentication after a wait.
     pub(crate) fn ensure_valid(&self, registry: &Registry) -> Result<(), HttpError> {
         match self.realm {
-            Some(realm) if !self.is_valid(registry) => Err(realm.challenge("authentication is required")),
+            Some(realm) if !self.is_valid(registry) => Err(match self.viewer.driver() {
+                Some(_) => realm.challenge(FENCED_REASON).with_class(ErrorClass::Fenced),
+                None => realm.challenge("authentication is required"),
+            }),
             _ => Ok(()),
         }
     }

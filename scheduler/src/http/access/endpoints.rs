@@ -28,6 +28,7 @@ use crate::http::App;
 use crate::http::api::agent_link::check_secret;
 use crate::http::legacy::codec;
 use crate::http::middleware::auth::Realm;
+use crate::http::middleware::unknown;
 use crate::http::response::error;
 use crate::security::{agent_host, speaks_for};
 use crate::view::viewer::{Identity, framework_object};
@@ -71,8 +72,11 @@ pub(crate) async fn handle(
             Ok(to_response(&decide(app, caller, &query)?))
         }
         AuthEndpoint::Ticket => {
-            let TicketRequest { agent_id } = decode::json(&read_body(request, MAX_BODY_BYTES).await?).await?;
-            Ok(to_response(&issue_ticket(app, caller, &agent_id, &uri)?))
+            let body = read_body(request, MAX_BODY_BYTES).await?;
+            let TicketRequest { agent_id } = decode::json(&body).await?;
+            let mut response = to_response(&issue_ticket(app, caller, &agent_id, &uri)?);
+            response.extensions_mut().insert(unknown::check_keys(&body, &["agent_id"]));
+            Ok(response)
         }
         AuthEndpoint::Review => {
             let host = authenticate_agent(app, &request)?;

@@ -49,7 +49,9 @@ pub(crate) const VIEW: Guard = Guard::Action(Action::ViewCluster);
 
 pub(crate) fn for_route(route: Route) -> Guard {
     match route {
-        Route::Health | Route::Version | Route::Security(SecurityEndpoint::Policy) => Guard::Public,
+        Route::Health | Route::Probe(_) | Route::Version | Route::Security(SecurityEndpoint::Policy) => {
+            Guard::Public
+        }
         Route::Masters
         | Route::Redirect
         | Route::ApiDescription

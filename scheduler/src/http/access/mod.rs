@@ -9,11 +9,13 @@
 //! endpoints    whoami, can-i, tickets, reviews          session      the dashboard's login
 //! signed       tickets, cookies, artifact tokens        audit        the audit log
 //! origin       requests from pages of other origins
+//! client_address   the client behind a forwarded request
 //! ```
 
 mod admission;
 mod audit;
 mod caller;
+pub(crate) mod client_address;
 mod credentials;
 pub(crate) mod endpoints;
 pub(crate) mod guard;
@@ -21,7 +23,7 @@ pub(crate) mod origin;
 mod session;
 pub(crate) mod signed;
 
-pub(crate) use self::admission::{admit, finish};
+pub(crate) use self::admission::{Freshness, admit, finish};
 pub(crate) use self::audit::AuditLog;
 pub(crate) use self::caller::Caller;
 pub(crate) use self::credentials::DRIVER_TOKEN_HEADER;

@@ -22,7 +22,7 @@ use super::admission::get_header;
 use super::caller::Caller;
 use super::credentials::{self, Proof, Verification};
 use super::endpoints::{mode_name, to_response};
-use super::origin::is_cross_origin;
+use super::origin::is_foreign;
 use super::signed::Audience;
 use crate::http::App;
 use crate::http::middleware::auth::Realm;
@@ -38,7 +38,7 @@ const DELEGATION_LIFETIME_MS: u64 = 5 * 60_000;
 const AUDIT_OBJECT: &str = "the dashboard";
 
 pub(super) async fn handle(app: &App, request: Request, mut caller: Caller) -> Result<Response, HttpError> {
-    if request.method() != Method::GET && is_cross_origin(&request) {
+    if request.method() != Method::GET && is_foreign(app, &request) {
         return Err(caller.deny(app, AUDIT_OBJECT, "a page of another origin may not log in or out"));
     }
 

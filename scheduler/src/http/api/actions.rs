@@ -23,8 +23,9 @@ use crate::http::access::{Caller, endpoints};
 use crate::http::api::raft_calls;
 use crate::http::api::tepui_api::relay;
 use crate::http::legacy::codec;
+use crate::http::middleware::forward::{self, unknown_outcome};
 use crate::http::middleware::redirect;
-use crate::http::proxy::unknown_outcome;
+use crate::http::middleware::unknown::refuse_value;
 use crate::http::response::{error, respond};
 use crate::http::{App, proxy};
 use crate::runtime::role::Role;
@@ -75,7 +76,7 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
 
     let role = wait_for_settled_role(app).await;
     let mut detail = format!("{} {} {}", request.action, request.kind, request.id);
-    let result = if let Some(leader) = proxy::find_leader(&role) {
+    let result = if let Some(leader) = forward::find_leader(&role) {
         detail += &format!(" through the leader at {leader}");
         proxy::send_to_leader(app, caller, leader, &head, body, FORWARD_TIMEOUT).await?
     } else if let Err(not_serving) = redirect::ensure_leader(&role) {
@@ -88,6 +89,20 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     let message = result["message"].as_str().unwrap_or_default();
     response.extensions_mut().insert(AuditDetail(format!("{detail}: {message}")));
     Ok(response)
+}
+
+/// Returns the 400 for an unknown kind, or for an action that the kind does not have.
+fn refuse_action(kind: &str, action: &str) -> HttpError {
+    let actions: &[&str] = match kind {
+        "task" => &["kill"],
+        "driver" => &["kill", "restart"],
+        "stream" => &["kill", "restart", "scale", "savepoint"],
+        "job" => &["scale", "rollback", "stop"],
+        "agent" => &["drain", "reactivate"],
+        "master" => &["transfer"],
+        _ => return refuse_value("kind", kind, &["task", "driver", "stream", "job", "agent", "master"]),
+    };
+    refuse_value("action", action, actions)
 }
 
 /// Waits while this master takes over or transfers leadership, because a browser does not retry.
@@ -150,7 +165,7 @@ impl ActionExecutor<'_> {
                     self.call_driver(id, json!({"savepoint": {"path": require(path, "path")?}})).await?;
                 return Ok(message.as_str().unwrap_or_default().to_owned());
             }
-            _ => return Err(HttpError::bad_request(format!("kind {kind:?} has no action {action:?}"))),
+            _ => return Err(refuse_action(kind, action)),
         };
 
         self.submit(call).await?;

@@ -22,7 +22,9 @@ use crate::artifacts::{ArtifactError, Durability, RoleBounds, find_uploader_role
 use crate::http::App;
 use crate::http::access::Caller;
 use crate::http::access::signed::{self, Audience};
+use crate::http::middleware::forward;
 use crate::http::response::error;
+use crate::http::route::Route;
 use crate::secret::Secret;
 
 /// Handles one request.
@@ -41,9 +43,14 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
         HttpError::bad_request("expecting the path to end with a SHA-256 of 64 lowercase hexadecimal digits")
     })?;
 
+    // Tepui's own clients and servers try each master themselves.
+    let asks_any_master = !forward::gets_redirects(Route::Artifacts, &head.headers);
     let durability = match (&head.method, node) {
         (&Method::GET, _) => {
-            let (bytes, body) = store.download(id).await?;
+            let (bytes, body) = match store.download(id).await {
+                Err(ArtifactError::Missing) if asks_any_master => store.download_elsewhere(id).await?,
+                download => download?,
+            };
             let mut response = Response::new(body);
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
             response.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(bytes));
@@ -71,7 +78,10 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
         }
         (&Method::POST, None) => {
             let bytes = parse_number(query, "bytes")?;
-            let replicated = store.replicate(id).await;
+            let replicated = match store.replicate(id).await {
+                Err(ArtifactError::Missing) if asks_any_master => store.replicate_from_elsewhere(id).await,
+                replicated => replicated,
+            };
             // A client that is rejected in the middle of its upload may never see the reason.
             if let (Err(ArtifactError::Missing), Some(bytes)) = (&replicated, bytes) {
                 store.check_upload(bytes, find_role_bounds(app, caller)).await?;

@@ -20,7 +20,7 @@ use tepui_scheduler_core::Reply;
 use crate::http::App;
 use crate::http::access::Caller;
 use crate::http::api::scheduler_api::{self, launches::LaunchAdmission};
-use crate::http::middleware::{admission, redirect};
+use crate::http::middleware::{admission, redirect, unknown};
 use crate::http::response::error;
 use crate::http::response::respond;
 use crate::runtime::handle::MAX_BATCH_CALLS;
@@ -31,6 +31,7 @@ struct AdmittedCall {
     kind: Type,
     /// The principal that the call is counted for.
     counted: Option<String>,
+    warnings: Vec<String>,
 }
 
 /// Handles one batch from an authenticated principal.
@@ -46,11 +47,15 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
 
     let encoding = admitted.media;
     let principal = caller.to_principal();
-    let parse = move |record: &[u8]| scheduler_api::parse_call(encoding, record, &principal);
+    let parse = move |record: &[u8]| {
+        unknown::decode_checked::<Call, _>(encoding, record, || {
+            scheduler_api::parse_call(encoding, record, &principal)
+        })
+    };
     let mut records =
         decode::records_with::<Call, _>(encoding, split_records(&admitted.body)?, parse.clone()).await?;
 
-    let valid: Vec<&Call> = records.iter().flatten().map(|(call, _)| call).collect();
+    let valid: Vec<&Call> = records.iter().flatten().map(|((call, _), _)| call).collect();
     let mut launches = LaunchAdmission::request(app, stream_id.as_deref(), &valid, admitted.body.len()).await;
     if launches.is_delayed() {
         drop(records);
@@ -69,15 +74,16 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
         let result = match &rate_limited {
             // The client will retry the rate-limited call, so later calls must not overtake it.
             Some(error) => Err(error.clone()),
-            None => record.and_then(|(call, kind)| {
+            None => record.and_then(|((call, kind), warnings)| {
                 launches.check(&call)?;
-                admit_record(app, caller, call, kind)
+                let counted = admit_record(app, caller, &call, kind)?;
+                Ok((call, AdmittedCall { index, kind, counted, warnings }))
             }),
         };
         match result {
-            Ok((call, kind, counted)) => {
+            Ok((call, admitted_call)) => {
                 calls.push(call);
-                admitted_calls.push(AdmittedCall { index, kind, counted });
+                admitted_calls.push(admitted_call);
             }
             Err(error) => {
                 outcomes.push(rejected_outcome(index, &error));
@@ -95,9 +101,9 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
             app.stats.principals.count_processed(principal);
         }
         let replies = replies.map_err(|_| respond::unavailable())?;
-        for (AdmittedCall { index, kind, .. }, reply) in admitted_calls.into_iter().zip(replies) {
+        for (AdmittedCall { index, kind, warnings, .. }, reply) in admitted_calls.into_iter().zip(replies) {
             app.stats.count_reply(kind, &reply);
-            outcomes.extend(reply_outcome(index, reply));
+            outcomes.extend(reply_outcome(index, reply, warnings));
         }
         outcomes.sort_by_key(|outcome| outcome.index);
     }
@@ -136,20 +142,14 @@ fn split_records(body: &[u8]) -> Result<Vec<Bytes>, HttpError> {
     }
 }
 
-/// Confines and rate-limits one call.
-fn admit_record(
-    app: &App,
-    caller: &Caller,
-    call: Call,
-    kind: Type,
-) -> Result<(Call, Type, Option<String>), HttpError> {
-    scheduler_api::confine(app, caller, &call)?;
+/// Confines and rate-limits one call. Returns the principal that it is counted for.
+fn admit_record(app: &App, caller: &Caller, call: &Call, kind: Type) -> Result<Option<String>, HttpError> {
+    scheduler_api::confine(app, caller, call)?;
     if matches!(kind, Type::Subscribe | Type::UpdateFramework) {
         let kind = kind.as_str_name();
         return Err(HttpError::bad_request(format!("{kind} needs its own response and must be sent alone")));
     }
-    let counted = scheduler_api::admit_call(app, &call, kind, &caller.to_principal())?;
-    Ok((call, kind, counted))
+    scheduler_api::admit_call(app, call, kind, &caller.to_principal())
 }
 
 fn rejected_outcome(index: u32, error: &HttpError) -> Outcome {
@@ -162,13 +162,18 @@ fn rejected_outcome(index: u32, error: &HttpError) -> Outcome {
 }
 
 /// Converts the core's reply to an outcome. Returns `None` if the call was accepted without a warning.
-fn reply_outcome(index: u32, reply: Reply) -> Option<Outcome> {
+fn reply_outcome(index: u32, reply: Reply, mut warnings: Vec<String>) -> Option<Outcome> {
     match reply {
-        Reply::Accepted | Reply::Ok | Reply::Operator(_) => None,
-        Reply::AcceptedWithWarning(text) => {
-            let status = Some(StatusCode::ACCEPTED.as_u16().into());
-            Some(Outcome { index: Some(index), status, reason: Some(text), error_class: None })
+        Reply::Accepted | Reply::Ok | Reply::Operator(_) => {}
+        Reply::AcceptedWithWarning(text) => warnings.push(text),
+        Reply::Rejected { kind, reason } => {
+            return Some(rejected_outcome(index, &error::from_core(kind, reason)));
         }
-        Reply::Rejected { kind, reason } => Some(rejected_outcome(index, &error::from_core(kind, reason))),
     }
+    if warnings.is_empty() {
+        return None;
+    }
+
+    let status = Some(StatusCode::ACCEPTED.as_u16().into());
+    Some(Outcome { index: Some(index), status, reason: Some(warnings.join("; ")), error_class: None })
 }

@@ -1,14 +1,14 @@
 //! Tepui's extensions to the operator API, `POST /tepui/v1/operator`: drivers, registers and Raft administration.
 //!
 //! Any master serves GET_DRIVERS, GET_RAFT, GET_ROLE_POLICIES, RAFT_SNAPSHOT, and a local or consistent STATE_GET or
-//! STATE_LIST. All other calls are redirected to the leader.
+//! STATE_LIST. All other calls are forwarded or redirected to the leader.
 
 mod register_reads;
 pub(super) mod relay;
 mod role_policies;
 
 use axum::extract::Request;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use tepui_http::{HttpError, decode};
 use tepui_proto::MediaType;
 use tepui_proto::child_driver::ChildName;
@@ -16,7 +16,7 @@ use tepui_proto::job_driver;
 use tepui_proto::tepui::operator::call::Type;
 use tepui_proto::tepui::operator::response::{RenewLease, Type as ResponseType};
 use tepui_proto::tepui::operator::{Call, DriverSpec, Response as Message};
-use tepui_proto::wire::{self, DecodeError};
+use tepui_proto::wire;
 use tepui_scheduler_core::OperatorCall;
 use tepui_scheduler_core::master::drivers;
 
@@ -24,20 +24,47 @@ use self::register_reads::RegisterRead;
 use crate::http::App;
 use crate::http::access::{Caller, DRIVER_TOKEN_HEADER, guard};
 use crate::http::api::{operator_api, raft_calls};
-use crate::http::middleware::{admission, redirect};
+use crate::http::middleware::admission::{self, AdmittedRequest};
+use crate::http::middleware::forward::CallKind;
+use crate::http::middleware::redirect;
+use crate::http::middleware::unknown::{self, Warnings};
 use crate::http::response::read_options::ReadOptions;
 use crate::http::response::respond;
 
 /// Handles one call.
 pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Result<Response, HttpError> {
-    let uri = request.uri().clone();
     let consistent = ReadOptions::from_request(&request).consistent;
-    let local = admission::wants_local(request.headers(), request.uri().query());
     let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
     let encoding = admitted.media;
-    let call =
-        decode::message_with::<Call, _>(encoding, &admitted.body, move |body| decode_call(encoding, body))
-            .await?;
+    let decode_call = move |body: &[u8]| {
+        unknown::decode_checked::<Call, Call>(encoding, body, || Ok(wire::decode(encoding, body)?))
+    };
+    let (call, warnings) = decode::message_with::<Call, _>(encoding, &admitted.body, decode_call).await?;
+    let is_long_poll = match call.r#type() {
+        Type::StateWait => true,
+        Type::PollRequests => call.poll_requests.as_ref().is_some_and(|poll| poll.responses.is_empty()),
+        _ => false,
+    };
+
+    let mut response = Box::pin(serve(app, caller, admitted, call, consistent)).await.into_response();
+    if is_long_poll {
+        response.extensions_mut().insert(CallKind::LongPoll);
+    }
+    if !warnings.is_empty() {
+        response.extensions_mut().insert(Warnings(warnings));
+    }
+    Ok(response)
+}
+
+async fn serve(
+    app: &App,
+    caller: &Caller,
+    admitted: AdmittedRequest,
+    call: Call,
+    consistent: bool,
+) -> Result<Response, HttpError> {
+    let uri = admitted.parts.uri.clone();
+    let local = admission::wants_local(&admitted.parts.headers, uri.query());
     let media = admission::negotiate_accept(&admitted.parts.headers)?;
     let kind = call.r#type.and_then(|kind| Type::try_from(kind).ok()).unwrap_or(Type::Unknown);
 
@@ -161,14 +188,6 @@ fn check_reserved_name(app: &App, caller: &Caller, spec: &DriverSpec) -> Result<
         "SUBMIT_DRIVER",
         "this name is reserved for the job driver of another principal or role",
     ))
-}
-
-fn decode_call(media: MediaType, body: &[u8]) -> Result<Call, HttpError> {
-    wire::decode(media, body).map_err(|error| {
-        let untyped = matches!(&error, DecodeError::Missing { field, .. } if field == "type");
-        let unknown = untyped.then(|| wire::unknown_type(media, body)).flatten();
-        unknown.map_or_else(|| HttpError::from(error), HttpError::bad_request)
-    })
 }
 
 fn get_drivers(app: &App, caller: &Caller, call: &Call, media: MediaType) -> Response {

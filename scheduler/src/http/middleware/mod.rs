@@ -2,6 +2,8 @@
 
 pub(crate) mod admission;
 pub(crate) mod auth;
+pub(crate) mod forward;
 pub(crate) mod gzip;
 pub(crate) mod rate_limit;
 pub(crate) mod redirect;
+pub(crate) mod unknown;

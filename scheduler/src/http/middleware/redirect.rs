@@ -41,6 +41,9 @@ impl NotServing {
                 let path = uri.path_and_query().map_or("", |path| path.as_str());
                 to_leader(&leader, path)
             }
+            NotServing::Unavailable(reason) if uri.path().contains("/tepui/") => {
+                super::forward::not_sent(reason).into_response()
+            }
             NotServing::Unavailable(reason) => HttpError::unavailable(reason).into_response(),
         }
     }

@@ -1,8 +1,8 @@
 //! Builders for successful HTTP responses: their encoding, and the headers that report how fresh the data is.
 
 use axum::response::Response;
-use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use hyper::{HeaderMap, StatusCode};
 use tepui_http::HttpError;
 use tepui_http::response::{body, empty};
 use tepui_proto::MediaType;
@@ -14,6 +14,8 @@ use crate::http::response::record_body::RecordBody;
 use crate::runtime::handle::Unavailable;
 use crate::runtime::read_view::ReadView;
 use crate::runtime::streams::StreamReceiver;
+
+pub(crate) const WARNING_HEADER: &str = "tepui-warning";
 
 /// Returns 200 with an encoded message.
 pub(crate) fn message<T: WireMessage>(media: MediaType, message: &T) -> Response {
@@ -46,12 +48,17 @@ pub(crate) fn from_reply(media: MediaType, reply: Result<Reply, Unavailable>) ->
 /// Returns 202 with a `Tepui-Warning` header: the call was accepted, but part of it has no effect.
 fn accepted_with_warning(text: &str) -> Response {
     let mut response = empty(StatusCode::ACCEPTED);
+    add_warning(response.headers_mut(), text);
+    response
+}
+
+/// Adds a `Tepui-Warning` header.
+pub(crate) fn add_warning(headers: &mut HeaderMap, text: &str) {
     let visible: String =
         text.chars().map(|ch| if ch.is_ascii_graphic() || ch == ' ' { ch } else { '?' }).collect();
     if let Ok(value) = HeaderValue::from_str(&visible) {
-        response.headers_mut().insert(HeaderName::from_static("tepui-warning"), value);
+        headers.append(WARNING_HEADER, value);
     }
-    response
 }
 
 /// Returns the 503 for a request that was in flight when this master lost leadership.

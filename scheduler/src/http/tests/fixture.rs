@@ -229,6 +229,7 @@ impl Fixture {
             limits: Limits { body_bytes: BODY_LIMIT, ..Limits::default() },
             backup_permits: backup_permits.clone(),
             relay: Default::default(),
+            forwarder: Default::default(),
             gateway: None,
             proxy_permits: Arc::new(Semaphore::new(1)),
             chunked_bodies: ChunkedBodies::new(1, 2, stop.clone()),

@@ -39,6 +39,9 @@ pub(super) struct SecurityArgs {
     /// Networks whose frameworks may use the scheduler API of a secure cluster without TLS.
     #[arg(long, value_name = "CIDR,…", value_delimiter = ',', value_parser = parse_network)]
     plain_clients_from: Vec<IpNet>,
+    /// Origins whose web pages may make calls from a browser, such as `https://tools.example.com`.
+    #[arg(long, value_name = "ORIGIN,…", value_delimiter = ',', value_parser = parse_origin)]
+    allow_origin: Vec<String>,
     /// Authorization rules: Mesos' ACLs as JSON, or a file that contains them.
     #[arg(long, value_name = "JSON|FILE")]
     acls: Option<String>,
@@ -71,6 +74,7 @@ impl SecurityArgs {
             certificate_lifetime,
             operator_certificate: self.tls_cert.clone().zip(self.tls_key.clone()),
             plain_clients_from: self.plain_clients_from.clone(),
+            allowed_origins: self.allow_origin.clone(),
             acls: self.acls.as_deref().map(load_acls).transpose()?.map(Arc::new),
             audit_log: self.audit_log.clone(),
         };
@@ -87,6 +91,21 @@ fn parse_network(text: &str) -> anyhow::Result<IpNet> {
     let network = text.trim().parse::<IpNet>().ok();
     let network = network.or_else(|| text.trim().parse::<IpAddr>().ok().map(IpNet::from));
     network.context("expected an IP address, or a network such as 10.1.0.0/16")
+}
+
+/// Returns an origin as browsers write it: in lowercase ASCII, and without a default port.
+fn parse_origin(text: &str) -> anyhow::Result<String> {
+    ensure!(!text.contains('*'), "wildcards are not supported; name each origin");
+    let url = reqwest::Url::parse(text.trim()).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+    let url =
+        url.context("expected a scheme, a host and optionally a port, such as https://tools.example.com")?;
+
+    let origin = url.origin().ascii_serialization();
+    ensure!(
+        url.as_str().strip_suffix('/') == Some(&origin),
+        "an origin has no path, query or user, and covers all pages of its host; use {origin}"
+    );
+    Ok(origin)
 }
 
 fn load_acls(value: &str) -> anyhow::Result<Acls> {
@@ -114,4 +133,34 @@ To add a master:
 Keep a copy of security/sealing.key from the work directory: restoring a backup needs it.",
         admin_file.display()
     ));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn origins_are_written_as_browsers_send_them() {
+        for (text, origin) in [
+            ("https://Tools.Example.com:443/", "https://tools.example.com"),
+            (" http://localhost:3000", "http://localhost:3000"),
+            ("http://[::1]:80", "http://[::1]"),
+            ("https://bücher.example", "https://xn--bcher-kva.example"),
+        ] {
+            assert_eq!(parse_origin(text).unwrap(), origin);
+        }
+        for text in [
+            "*",
+            "https://*.a",
+            "null",
+            "",
+            "a:3000",
+            "file:///a",
+            "https://a/b",
+            "https://u@a",
+            "http://a?b",
+        ] {
+            assert!(parse_origin(text).is_err(), "{text}");
+        }
+    }
 }

@@ -6,6 +6,7 @@ use axum::response::Response;
 use hyper::{StatusCode, Uri};
 use tepui_http::{HttpError, budget};
 use tepui_proto::MediaType;
+use tepui_proto::outcome::ErrorClass;
 use tepui_proto::tepui::operator::call::{self, SendRequest, Type};
 use tepui_proto::tepui::operator::{Call, RelayedMessage, Response as Message};
 use tepui_scheduler_core::authorization::{
@@ -147,7 +148,10 @@ async fn poll(app: &App, caller: &Caller, call: Call, token: &str) -> Result<Vec
         let driver =
             registry.driver(poll.name()).filter(|driver| driver.has_token(token) && !driver.has_ended());
         let reason = "this call needs the token of the driver's current generation";
-        driver.map(|driver| to_recipient(driver)).ok_or_else(|| caller.deny(app, "POLL_REQUESTS", reason))
+        driver.map(|driver| to_recipient(driver)).ok_or_else(|| {
+            let denial = caller.deny(app, "POLL_REQUESTS", reason);
+            if token.is_empty() { denial } else { denial.with_class(ErrorClass::Fenced) }
+        })
     };
     let mut mailbox = app.relay.open(authenticate()?);
 

@@ -41,6 +41,7 @@ use tokio::time::timeout;
 use self::query::Query;
 use self::scope::Scope;
 use crate::http::access::{Caller, endpoints, origin};
+use crate::http::middleware::forward;
 use crate::http::response::{error, respond};
 use crate::http::{App, proxy};
 use crate::monitor::{EventQuery, ObjectFilter};
@@ -96,7 +97,7 @@ pub(crate) async fn handle(app: &Arc<App>, request: Request, caller: &Caller) ->
         return Err(error::method_not_allowed("GET", request.method()));
     }
 
-    let is_cross_origin = origin::is_cross_origin(&request);
+    let is_foreign = origin::is_foreign(app, &request);
     let (head, _) = request.into_parts();
     let requested = head.uri.path().split_once("/view/").map(|(_, name)| name.trim_end_matches('/'));
     let Some((name, prefers_leader, parameters)) = VIEWS.into_iter().find(|view| Some(view.0) == requested)
@@ -105,6 +106,7 @@ pub(crate) async fn handle(app: &Arc<App>, request: Request, caller: &Caller) ->
         return Err(HttpError::not_found(format!("no such view; expecting one of {names}")));
     };
     let request = ViewRequest { app, caller, query: Query::parse(head.uri.query(), parameters)?, head };
+    request.query.check_filters(name)?;
 
     let forwarded = if prefers_leader { request.forward().await } else { None };
     let from_leader = forwarded.is_some() || app.applied_state.local().is_some();
@@ -113,7 +115,7 @@ pub(crate) async fn handle(app: &Arc<App>, request: Request, caller: &Caller) ->
         None => request.render(name).await?,
     };
 
-    if is_cross_origin && let Some(actions) = view.get_mut("actions") {
+    if is_foreign && let Some(actions) = view.get_mut("actions") {
         *actions = json!([]);
     }
     if view.get("leader").is_none() {
@@ -127,11 +129,11 @@ impl ViewRequest<'_> {
     /// Returns the leader's response, or `None` if this master must serve its own copy.
     async fn forward(&self) -> Option<ViewResult> {
         let mut role = self.app.role.clone();
-        let leader = proxy::find_leader(&role.borrow())?.to_owned();
+        let leader = forward::find_leader(&role.borrow())?.to_owned();
         let exchange =
             proxy::send_to_leader(self.app, self.caller, &leader, &self.head, Bytes::new(), FORWARD_TIMEOUT);
         let leader_change =
-            async { role.wait_for(|role| proxy::find_leader(role) != Some(&leader)).await.is_ok() };
+            async { role.wait_for(|role| forward::find_leader(role) != Some(&leader)).await.is_ok() };
 
         let result = tokio::select! { result = exchange => result, _ = leader_change => return None };
         match result {

@@ -8,10 +8,22 @@ use tepui_http::HttpError;
 use tepui_proto::plain;
 
 use super::ViewResult;
+use crate::http::middleware::unknown::refuse_value;
 
 const DEFAULT_LIMIT: usize = 50;
 const MAX_LIMIT: usize = 1000;
 const MAX_SEARCH_WORDS: usize = 16;
+
+/// Each view's filters that take one of a few values. The tasks, the queue and the events check their own.
+const FILTERS: [(&str, &str, &str); 7] = [
+    ("agents", "state", "active disk_fault draining drained deactivated disconnected unreachable"),
+    ("frameworks", "state", "connected disconnected inactive completed built_in"),
+    ("drivers", "state", "queued staging running backoff unreachable finished failed killed"),
+    ("streams", "state", "queued staging running stalled backoff unreachable finished failed killed"),
+    ("jobs", "state", "pending running updating scheduled succeeded failed stopping stopped"),
+    ("jobs", "kind", "service batch"),
+    ("cluster", "kind", "cluster master agent framework role job driver stream task"),
+];
 
 #[derive(Clone)]
 pub(super) struct Query {
@@ -63,6 +75,22 @@ impl Query {
             return Err(HttpError::bad_request(format!("'q' may have at most {MAX_SEARCH_WORDS} words")));
         }
         Ok(Query { parameters, words, offset, limit })
+    }
+
+    /// Refuses a filter that no row of `view` could ever match.
+    pub(super) fn check_filters(&self, view: &str) -> Result<(), HttpError> {
+        for (_, name, valid) in FILTERS.into_iter().filter(|filter| filter.0 == view) {
+            let Some(text) = self.get(name) else { continue };
+            let matches = |value: &str| match (view, name) {
+                ("drivers", _) => names_state(text, &format!("DRIVER_{value}")),
+                (_, "state") => names_state(text, value),
+                _ => text == value,
+            };
+            if !valid.split(' ').any(matches) {
+                return Err(refuse_value(name, text, &Vec::from_iter(valid.split(' '))));
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&str> {

@@ -278,11 +278,13 @@ async fn invalid_operator_calls_are_rejected_naming_the_field() {
 #[tokio::test]
 async fn the_error_for_an_unknown_type_names_it() {
     let leader = Fixture::leader();
-    for path in ["/api/v1", "/api/v1/scheduler", "/tepui/v1/operator"] {
+    let mesos = "\"FOO\" is not known";
+    let tepui = "unknown value 'FOO'; expecting one of SUBMIT_DRIVER";
+    for (path, words) in [("/api/v1", mesos), ("/api/v1/scheduler", mesos), ("/tepui/v1/operator", tepui)] {
         let response = leader.post_json(path, r#"{"type":"FOO"}"#).await;
         assert_eq!(response.status().as_u16(), 400, "{path}");
         let reason = text(response).await;
-        assert!(reason.contains("'type'") && reason.contains("\"FOO\" is not known"), "{path}: {reason}");
+        assert!(reason.contains("'type'") && reason.contains(words), "{path}: {reason}");
     }
 }
 

@@ -1,0 +1,51 @@
+//! The address of a forwarded request's client. The standby signs it, so that no client can choose what the leader's
+//! audit log and `--plain-clients-from` see.
+//!
+//! The key is the sealing key. In mode `off` it is what admits a master: the cluster's secret and ID.
+
+use std::net::IpAddr;
+
+use hyper::HeaderMap;
+use hyper::header::HeaderValue;
+use tepui_std_ext::clock::unix_time_ms;
+use tepui_tls::{constant_time_eq, digest};
+
+use super::admission::get_header;
+use super::caller::Caller;
+use crate::http::App;
+use crate::secret::Secret;
+
+/// Has the address, the expiry and the MAC, separated by spaces.
+pub(crate) const HEADER: &str = "tepui-forwarded-for";
+/// Allows for the difference between the masters' clocks.
+const LIFETIME_MS: u64 = 5 * 60_000;
+
+/// Returns the header that vouches for the caller's address.
+pub(crate) fn sign(app: &App, caller: &Caller) -> Option<HeaderValue> {
+    let claim = format!("{} {}", caller.ip?, unix_time_ms() + LIFETIME_MS);
+    HeaderValue::try_from(format!("{claim} {}", compute_mac(app, &claim)?)).ok()
+}
+
+/// Returns the address that another master vouches for, if any.
+pub(super) fn verify(app: &App, headers: &HeaderMap) -> Option<IpAddr> {
+    let (claim, mac) = get_header(headers, HEADER)?.rsplit_once(' ')?;
+    if !constant_time_eq(mac.as_bytes(), compute_mac(app, claim)?.as_bytes()) {
+        return None;
+    }
+
+    let (ip, expires_ms) = claim.split_once(' ')?;
+    if expires_ms.parse::<u64>().ok()? < unix_time_ms() {
+        return None;
+    }
+    ip.parse().ok()
+}
+
+fn compute_mac(app: &App, claim: &str) -> Option<String> {
+    if let Some(key) = app.security.sealing_key() {
+        return Some(hex::encode(key.mac(HEADER, claim.as_bytes())));
+    }
+
+    let secret = app.secret.as_ref().map_or("", Secret::expose);
+    let keyed = format!("{HEADER}\n{claim}\n{}\n{secret}", app.replica.cluster_id()?);
+    Some(hex::encode(digest(keyed.as_bytes())))
+}
