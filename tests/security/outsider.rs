@@ -21,7 +21,8 @@ const NETWORK_SETUP: &str = "
     ip -n servers addr add 192.0.2.1/24 dev inside; ip -n servers link set inside up; ip -n servers link set lo up
     exec \"$@\"";
 
-const MASTER_PLAIN: &str = "/health /version /tepui/v1/security/policy";
+const MASTER_PLAIN: &str =
+    "/health /version /tepui/v1/security/policy /tepui/v1/health/leader /tepui/v1/health/ready";
 const MASTER_TLS: &str = "/help /redirect /tepui/v1/masters / /tepui/assets/app.css /tepui/assets/app.js \
     /tepui/assets/modules /tepui/v1/auth/session /tepui/v1/openapi.json /tepui/v1/schemas";
 const AGENT: &str = "/health /version /help";
