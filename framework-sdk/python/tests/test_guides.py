@@ -52,7 +52,7 @@ def commit_to_git(directory):
     shutil.copy(ROOT / ".gitignore", directory)
     for command in ("init", "add .", "-c user.name=a -c user.email=a@example.com commit -m package"):
         run("git", *command.split(), cwd=directory)
-    return f"tepui @ git+{directory.as_uri()}#subdirectory=framework-sdk/python"
+    return f"git+{directory.as_uri()}#subdirectory=framework-sdk/python"
 
 
 def test_the_guide_shows_the_example_as_it_is():

@@ -71,6 +71,14 @@ def test_a_key_returns_the_same_run_and_a_handle_keeps_its_run(client):
     assert raised.value.code == "not_found"
 
 
+def test_a_scheduled_job_waits_for_its_run(client):
+    job = client.run(batch("yearly", "true", schedule="0 0 29 2 *"))
+    assert (job.run, job.status().state) == (None, "scheduled")
+    with pytest.raises(tepui.WaitTimeout):
+        job.wait(0)
+    job.stop(purge=True)
+
+
 def test_long_output_is_read_whole_and_a_wait_can_time_out(client):
     job = client.run(batch("long", "yes é€ | head -n 100000; echo end; exec sleep 600"))
     until(lambda: job.logs(tail=4) == "end\n", "the output")
@@ -114,7 +122,9 @@ def test_mistakes_come_with_their_keys_and_lines(client, tmp_path):
         client.run(path)
     assert (raised.value.key, raised.value.problems[0]["line"]) == ("retrys", 4)
 
-    path.write_text(path.read_text(), "utf-16")
+    path.write_text('name = "a"\nkind = "batch"\nargs = ["é"]\nfetch = ["./job.toml"]', "utf-16")
+    assert client.validate(path) == []
+    path.write_text(path.read_text("utf-16"), "latin-1")
     with pytest.raises(tepui.Invalid, match="UTF-8"):
         client.run(path)
     with pytest.raises(tepui.Invalid) as raised:

@@ -3,6 +3,7 @@
 A file that needs no change is sent as it is, so that the masters' messages have its line numbers.
 """
 
+import codecs
 import datetime
 import json
 import os
@@ -21,6 +22,7 @@ Spec = Mapping[str, Any] | StrPath
 
 # The ends of the names that an agent unpacks.
 ARCHIVES = (".tar", ".tgz", ".tbz2", ".txz", ".gz", ".tar.bz2", ".tar.xz", ".tar.zst", ".tzst", ".zip")
+PATH_KEYS = (".path", ".wal", "_file")
 
 
 class JobFile:
@@ -44,7 +46,7 @@ class JobFile:
             raise _invalid(f"{path} is larger than 1 MiB")
 
         self._directory = path.parent
-        is_json = self.body.removeprefix(b"\xef\xbb\xbf").lstrip().startswith((b"{", b"[{"))
+        is_json = self._decode("replace").lstrip().startswith("{")
         self.media_type = "application/json" if is_json or path.suffix == ".json" else "application/toml"
 
     def upload_for_job(self, transport: Transport, files: Iterable[StrPath]) -> None:
@@ -77,7 +79,8 @@ class JobFile:
     def resolve_paths(self, keys: Iterable[str | None]) -> bool:
         """Makes the paths at these keys absolute, and returns whether there were any."""
         table = self._parse(is_required=False)
-        wanted = set(keys)
+        # Other keys that need the submitter's host, such as the call of a function, hold no path.
+        wanted = {key for key in keys if key and key.endswith(PATH_KEYS)}
         is_changed = False
         for key, holder, name in _strings(table):
             if key in wanted and not os.path.isabs(holder[name]):
@@ -119,10 +122,14 @@ class JobFile:
         kept = {name: value for name, value in entry.items() if type(value) is not type(resolved.get(name))}
         return {**resolved, **kept}
 
+    def _decode(self, errors: str) -> str:
+        is_utf16 = self.body.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        return self.body.decode("utf-16" if is_utf16 else "utf-8-sig", errors)
+
     def _parse(self, is_required: bool) -> dict[str, Any]:
         """Returns the keys. Unless they are required, a malformed file has none, and the masters report it."""
         try:
-            text = self.body.decode("utf-8-sig")
+            text = self._decode("strict")
             if self.media_type == "application/toml":
                 return tomllib.loads(text)
             table = json.loads(text, object_pairs_hook=_without_duplicates)

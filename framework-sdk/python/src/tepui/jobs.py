@@ -7,6 +7,7 @@ from typing import Any, Literal
 
 from . import _resource
 from ._transport import Transport
+from .errors import Conflict
 
 JOBS = "/tepui/v1/jobs"
 
@@ -81,7 +82,13 @@ class Job:
         """
         goal: dict[str, Any] = {"version": self.version} if self.run is None else {"run": self.run}
         params = {"role": self.role, **({"until": until} if until else goal)}
-        result = _resource.wait(self._transport, self._path, params, timeout)
+        try:
+            result = _resource.wait(self._transport, self._path, params, timeout)
+        except Conflict as error:
+            if error.key != "version":
+                raise
+            # A batch job with a schedule also has no run when it is submitted.
+            result = _resource.wait(self._transport, self._path, {"role": self.role}, timeout)
 
         last = status_of(result["job"], self.run) if result["job"] else None
         return JobStatus(
