@@ -197,6 +197,25 @@ fn job_files_are_read_as_editors_save_them() {
 }
 
 #[test]
+fn both_kinds_of_file_may_be_json() {
+    let dir = JobDir::new(JOB, "é,n\nx,1\n");
+    let mut stream = serde_json::to_value(JOB.parse::<toml::Table>().unwrap()).unwrap();
+    stream["source"]["null_values"] = json!(["“none”"]);
+    dir.write("job.json", format!("\u{feff}{stream}"));
+    dir.run("submit --check job.json", 0, "sampled 1 of 1");
+
+    for (text, code, message) in [
+        (r#"{"name": "a", "kind": "batch", "command": "true"}"#, 0, ""),
+        (r#"{"name": "a", "kind": "batch", "comand": "true"}"#, 1, "job.json:\ncomand: unknown key"),
+        (r#"{"name": "a", "kind": "batch", "name": "b"}"#, 1, "name: duplicate key"),
+        (r#"{"id": "/web", "cmd": "true", "user": null}"#, 1, "`tepui job import`"),
+    ] {
+        dir.write("job.json", text);
+        dir.run("job validate job.json", code, message);
+    }
+}
+
+#[test]
 fn a_file_of_the_other_kind_gets_one_sentence() {
     let service = "name = 'web'\nkind = 'service'\ncommand = 'true'\n";
     let mixed = format!("command = 'true'\n{JOB}");

@@ -32,7 +32,7 @@ const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
   tepui submit --supervise -- /opt/bin/driver.sh --level 3    supervise a program installed on the agents
   tepui submit --name nightly --max-restarts 3 --final-exit 2 -- /opt/bin/driver.sh --level 3")]
 pub struct SubmitArgs {
-    /// Stream file (TOML). Relative paths in it are resolved against the file's directory.
+    /// Stream file (TOML or JSON). Relative paths in it are resolved against the file's directory.
     #[arg(required_unless_present = "command", conflicts_with_all = ["command", "name"])]
     job: Option<PathBuf>,
     #[command(flatten)]
@@ -68,7 +68,7 @@ pub(crate) struct SubmitFlags {
     pub(super) check: bool,
     /// If a driver with this name is active, restart it with the new file or command.
     #[arg(long)]
-    pub(super) replace: bool,
+    pub(crate) replace: bool,
     /// Take a savepoint of the existing stream in this directory before replacing it. Requires --replace.
     #[arg(long, requires = "replace", value_name = "DIR")]
     pub(super) savepoint: Option<PathBuf>,
@@ -92,7 +92,7 @@ pub(crate) struct SubmitFlags {
     pub(super) file: Vec<String>,
     /// Drop the files that earlier submissions of the stream uploaded.
     #[arg(long)]
-    pub(super) clear_files: bool,
+    pub(crate) clear_files: bool,
     /// Restart the driver when it fails. The same as --policy on-failure, which is the default.
     #[arg(long, conflicts_with = "policy")]
     supervise: bool,

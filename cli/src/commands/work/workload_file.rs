@@ -3,10 +3,12 @@
 use std::path::Path;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use tepui_jobs::job_file::JobFile;
+use tepui_job_file::json;
+use tepui_jobs::job_file::{JobFile, JobFileError};
 use tepui_streaming::Job;
 use tepui_streaming::job::read_job_text;
 
+use super::stream::submit::warn_of_likely_mistakes;
 use crate::output::print_status;
 
 /// Top-level keys that only a stream file has.
@@ -25,7 +27,9 @@ enum FileKind {
 /// The text of a job file or a stream file. It is read only once, because the path may be a pipe.
 pub(super) struct WorkloadFile<'a> {
     path: &'a Path,
+    /// In TOML, whatever the file is written in.
     text: String,
+    is_json: bool,
     kind: FileKind,
 }
 
@@ -33,6 +37,14 @@ impl<'a> WorkloadFile<'a> {
     pub(super) fn read(path: &'a Path) -> anyhow::Result<Self> {
         let file_name = path.display();
         let text = read_job_text(path).with_context(|| format!("read {file_name}"))?;
+
+        let is_json = json::is_json(&text);
+        ensure!(
+            !is_json || !is_marathon_app(&text),
+            "{file_name} has `id` and no `kind`; convert a Marathon app with `tepui job import`"
+        );
+        let text = if is_json { json::to_toml(&text) } else { Ok(text) };
+        let text = text.map_err(|problem| anyhow!("invalid job file {file_name}:\n{problem}"))?;
 
         let table = text.parse::<toml::Table>().unwrap_or_default();
         let stream_key = STREAM_KEYS.into_iter().find(|key| table.contains_key(*key));
@@ -44,7 +56,7 @@ impl<'a> WorkloadFile<'a> {
                 "{file_name} has both a job's `{job_key}` and a stream's `{stream_key}`; keep the keys of one kind"
             ),
         };
-        Ok(Self { path, text, kind })
+        Ok(Self { path, text, is_json, kind })
     }
 
     pub(super) fn is_stream(&self) -> bool {
@@ -63,8 +75,12 @@ impl<'a> WorkloadFile<'a> {
         let dir = self.path.parent().filter(|dir| {
             *dir != Path::new("/dev") && !dir.starts_with("/dev/fd") && !dir.starts_with("/proc")
         });
-        let file = JobFile::parse_in(&self.text, dir.unwrap_or(Path::new("")))
-            .map_err(|error| anyhow!("invalid job file {file_name}:\n{error}"))?;
+        let mut parsed = JobFile::parse_in(&self.text, dir.unwrap_or(Path::new("")));
+        if self.is_json {
+            parsed = parsed.map(JobFile::without_lines).map_err(JobFileError::without_lines);
+        }
+
+        let file = parsed.map_err(|error| anyhow!("invalid job file {file_name}:\n{error}"))?;
         for warning in file.find_warnings() {
             print_status(&format!("warning: {file_name}: {warning}"));
         }
@@ -81,15 +97,18 @@ impl<'a> WorkloadFile<'a> {
         );
 
         let job = Job::from_toml_str(&self.text).with_context(|| format!("invalid job file {file_name}"))?;
-        for warning in job.expression_warnings().into_iter().chain(job.sink.warnings()) {
-            print_status(&format!("warning: {warning}"));
-        }
+        warn_of_likely_mistakes(&job);
 
         let path = std::path::absolute(self.path)
             .with_context(|| format!("resolve the directory of {file_name}"))?;
         let dir = path.parent().unwrap_or(&path);
         job.with_base(dir).with_context(|| format!("invalid job file {file_name}"))
     }
+}
+
+fn is_marathon_app(text: &str) -> bool {
+    let app: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
+    app.get("id").is_some() && ["kind", "source"].iter().all(|key| app.get(key).is_none())
 }
 
 fn find_job_key(table: &toml::Table) -> Option<&'static str> {

@@ -1,6 +1,7 @@
 //! `tepui stream`: subcommands that create, run, inspect and manage streaming jobs. `process.rs` has the entry points
 //! of a job's driver and executors.
 
+pub(crate) mod control;
 mod dead_letters;
 mod init;
 mod plan;
@@ -10,10 +11,11 @@ mod run;
 mod run_view;
 pub(crate) mod savepoint;
 mod scale;
-pub(super) mod status;
-pub(super) mod stop;
-pub(super) mod submit;
+pub(crate) mod status;
+pub(crate) mod stop;
+pub(crate) mod submit;
 mod summary;
+pub(crate) mod tasks;
 
 use std::process::ExitCode;
 

@@ -11,6 +11,7 @@ use tepui_sdk::tepui::operator::Driver;
 use tepui_streaming::Job;
 use tepui_streaming::{savepoint, submit};
 
+use super::control;
 use crate::args::ClientArgs;
 use crate::commands::work::drivers;
 use crate::output;
@@ -62,8 +63,7 @@ pub(crate) async fn take(client: &Client, name: &str, dir: &Path) -> anyhow::Res
 
 /// Returns the driver of a streaming job, and the job as last submitted.
 pub(crate) async fn find_job(client: &Client, name: &str) -> anyhow::Result<(Driver, Job)> {
-    let found = client.get_drivers(Some(name)).await.context("look up the driver")?;
-    let driver = found.into_iter().next().with_context(|| format!("driver {name:?} not found"))?;
+    let driver = control::find_driver(client, name).await?;
     let spec = driver.spec.clone().unwrap_or_default();
     let job = submit::job_of(&spec).with_context(|| format!("read the job of driver {name}"))?;
     let job = job.with_context(|| format!("driver {name} is not a streaming job"))?;

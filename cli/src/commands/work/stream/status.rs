@@ -15,7 +15,7 @@ use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::duration::format_duration_ms;
 use tepui_streaming::infer::escape_controls;
 use tepui_streaming::receiver::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
-use tepui_streaming::submit::is_publish_only;
+use tepui_streaming::submit::{is_publish_only, is_stream};
 
 use super::summary::{Backlog, StreamSummary};
 use crate::args::ClientArgs;
@@ -47,7 +47,7 @@ pub(super) struct StatusArgs {
 }
 
 #[derive(Serialize)]
-struct JobReport {
+pub(crate) struct JobReport {
     name: String,
     state: &'static str,
     #[serde(skip)]
@@ -58,12 +58,12 @@ struct JobReport {
     restarts_by_cause: BTreeMap<String, u64>,
     /// What the stream is currently stalled on, and why.
     #[serde(skip_serializing_if = "Option::is_none")]
-    waits_for: Option<String>,
+    pub(crate) waits_for: Option<String>,
     /// Where senders reach the live receivers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    receivers: Vec<ReceiverAddress>,
+    pub(crate) receivers: Vec<ReceiverAddress>,
     #[serde(flatten)]
-    summary: StreamSummary,
+    pub(crate) summary: StreamSummary,
 }
 
 pub(super) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
@@ -77,7 +77,10 @@ async fn render(args: &StatusArgs, client: &Client) -> anyhow::Result<String> {
     }
 
     let mut drivers = client.get_drivers(None).await.context("get the drivers")?;
-    drivers.retain(|driver| driver.registers.iter().any(|register| register.key() == REGISTER_KEY));
+    drivers.retain(|driver| {
+        driver.spec.as_ref().is_some_and(is_stream)
+            || driver.registers.iter().any(|register| register.key() == REGISTER_KEY)
+    });
     render_list(client, &drivers, args.client.output).await
 }
 
@@ -103,15 +106,23 @@ pub(crate) async fn render_one(
     let drivers = client.get_drivers(Some(name)).await.context("get the drivers")?;
     let driver = drivers.first().with_context(|| format!("driver {name:?} not found"))?;
 
+    let streams = [fetch_with_batches(client, driver, batches).await?];
+    output::render(format, &streams, || render_overview(&streams) + &render_batches(&streams[0], batches))
+}
+
+/// Returns the report of a stream with at least this many recent batches, if it has them.
+pub(crate) async fn fetch_with_batches(
+    client: &Client,
+    driver: &Driver,
+    batches: usize,
+) -> anyhow::Result<JobReport> {
     let mut stream = fetch_stream(client, driver).await?;
     if batches > stream.summary.batches.len() {
         // Jobs run by other builds, and newly started jobs, have no history.
         let history = read_register(client, &stream.name, HISTORY_KEY).await?;
         stream.summary.add_history(&history, &read_register(client, &stream.name, LAGS_KEY).await?);
     }
-
-    let streams = [stream];
-    output::render(format, &streams, || render_overview(&streams) + &render_batches(&streams[0], batches))
+    Ok(stream)
 }
 
 /// Reads a register. One that is missing or has another form reads as the default.
@@ -141,7 +152,7 @@ fn is_stopped(driver: &Driver) -> bool {
     driver.state() == DriverState::DriverFinished && driver.spec.as_ref().is_some_and(is_publish_only)
 }
 
-async fn fetch_stream(client: &Client, driver: &Driver) -> anyhow::Result<JobReport> {
+pub(crate) async fn fetch_stream(client: &Client, driver: &Driver) -> anyhow::Result<JobReport> {
     let name = driver.spec.as_ref().map(|spec| spec.name().to_owned()).unwrap_or_default();
     let status = read_register(client, &name, REGISTER_KEY).await?;
     let stall: StallNote = read_register(client, &name, WAITING_KEY).await?;

@@ -8,12 +8,11 @@ use anyhow::Context;
 use tepui_sdk::artifacts;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{Driver, DriverState};
-use tepui_streaming::Job;
-use tepui_streaming::job::Input;
+use tepui_streaming::receiver::RECEIVERS_KEY;
 use tepui_streaming::submit::publish_only;
 use tokio::time::{Instant, sleep};
 
-use super::savepoint;
+use super::{control, savepoint};
 use crate::args::ClientArgs;
 use crate::commands::work::drivers;
 use crate::output;
@@ -54,7 +53,7 @@ pub(super) async fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
     begin(&client, &driver).await?;
     wait_until_published(&client, name, savepoint::PUBLISH_TIMEOUT).await?;
     output::print_status(&format!("{name} has stopped; all committed output is published"));
-    warn_of_received_records(&job);
+    warn_of_received_records(&driver);
 
     if let Some(dir) = &args.savepoint {
         savepoint::take(&client, name, dir).await?;
@@ -87,7 +86,7 @@ pub(crate) async fn wait_until_published(
 ) -> anyhow::Result<()> {
     let started = Instant::now();
     loop {
-        let (driver, _) = savepoint::find_job(client, name).await?;
+        let driver = control::find_driver(client, name).await?;
         if driver.state() == DriverState::DriverFinished {
             return Ok(());
         }
@@ -106,8 +105,8 @@ pub(crate) async fn wait_until_published(
     }
 }
 
-pub(crate) fn warn_of_received_records(job: &Job) {
-    if matches!(job.source.input, Input::Received(_)) {
+pub(crate) fn warn_of_received_records(driver: &Driver) {
+    if driver.registers.iter().any(|register| register.key() == RECEIVERS_KEY) {
         output::print_status(
             "warning: records that were acknowledged but not yet committed stay in the WALs on the agents until the \
              job resumes; a savepoint does not contain them",

@@ -13,8 +13,9 @@ use tepui_streaming::infer::{check_input, escape_controls};
 use tepui_streaming::job::Input;
 use tepui_streaming::local::ensure_no_local_run;
 use tepui_streaming::submit::{
-    apply_defaults, attach_files, attach_savepoint, check_savepoint, check_storage, driver_spec,
-    inherit_default_resources, inherit_memory, inherit_savepoint, list_sharing_warnings, prepare_change,
+    apply_defaults, attach_files, attach_savepoint, attach_uploads, check_savepoint, check_storage,
+    driver_spec, inherit_default_resources, inherit_memory, inherit_savepoint, list_sharing_warnings,
+    prepare_change,
 };
 
 use super::savepoint;
@@ -35,7 +36,7 @@ use crate::output::print_status;
   tepui stream submit copy.toml --from old                start a new stream from a savepoint
   tepui stream submit job.toml --file shops.csv           upload a lookup table that the agents lack")]
 pub(super) struct StreamSubmitArgs {
-    /// Stream file (TOML). Relative paths in it are resolved against the file's directory.
+    /// Stream file (TOML or JSON). Relative paths in it are resolved against the file's directory.
     job: PathBuf,
     #[command(flatten)]
     flags: SubmitFlags,
@@ -108,38 +109,65 @@ pub(crate) async fn prepare(
     {
         print_status(&format!("warning: {warning}"));
     }
-    if let Input::Received(receiver) = &job.source.input
-        && let Some(warning) = receiver.access_warning()
-        && cluster.config()?.is_tls()
-    {
-        print_status(&format!("warning: {warning}"));
-    }
+    warn_of_open_receiver(&job, cluster.config()?.is_tls());
 
-    flags.apply(&mut spec)?;
-    apply_defaults(&client, &mut spec).await?;
-    for note in Box::pin(prepare_change(&client, &mut spec)).await? {
+    Box::pin(complete(&client, &mut spec, flags, Some(local_files))).await?;
+    Ok(spec)
+}
+
+/// The part of a submission that concerns the cluster. `local_files` is `None` on a master, which acts for another
+/// host and must not open or resolve a path.
+pub(crate) async fn complete(
+    client: &Client,
+    spec: &mut DriverSpec,
+    flags: &SubmitFlags,
+    local_files: Option<&[LocalFile]>,
+) -> anyhow::Result<()> {
+    flags.apply(spec)?;
+    apply_defaults(client, spec).await?;
+    for note in Box::pin(prepare_change(client, spec)).await? {
         print_status(&format!("note: {}", escape_controls(&note)));
     }
 
-    for message in Box::pin(attach_files(&client, &mut spec, local_files, !flags.clear_files)).await? {
+    let messages = match local_files {
+        Some(files) => Box::pin(attach_files(client, spec, files, !flags.clear_files)).await?,
+        None => Box::pin(attach_uploads(client, spec, !flags.clear_files)).await?,
+    };
+    for message in messages {
         print_status(&message);
     }
-    if flags.resources.is_none() {
-        inherit_default_resources(&client, &mut spec).await?;
-    }
-    inherit_memory(&client, &mut spec).await?;
 
-    for warning in Box::pin(check_storage(&client, &spec)).await? {
+    if flags.resources.is_none() {
+        inherit_default_resources(client, spec).await?;
+    }
+    inherit_memory(client, spec).await?;
+
+    for warning in Box::pin(check_storage(client, spec)).await? {
         print_status(&format!("warning: {warning}"));
     }
-    warn_if_finished(&client, &job.name).await?;
+    warn_if_finished(client, spec.name()).await?;
 
     if flags.from.is_none()
-        && let Some(dir) = inherit_savepoint(&client, &mut spec).await?
+        && let Some(dir) = inherit_savepoint(client, spec).await?
     {
-        print_status(&format!("{} has no position yet and still starts from savepoint {dir}", job.name));
+        print_status(&format!("{} has no position yet and still starts from savepoint {dir}", spec.name()));
     }
-    Ok(spec)
+    Ok(())
+}
+
+pub(crate) fn warn_of_likely_mistakes(job: &Job) {
+    for warning in job.expression_warnings().into_iter().chain(job.sink.warnings()) {
+        print_status(&format!("warning: {warning}"));
+    }
+}
+
+pub(crate) fn warn_of_open_receiver(job: &Job, is_cluster_secure: bool) {
+    if let Input::Received(receiver) = &job.source.input
+        && let Some(warning) = receiver.access_warning()
+        && is_cluster_secure
+    {
+        print_status(&format!("warning: {warning}"));
+    }
 }
 
 async fn warn_if_finished(client: &Client, name: &str) -> anyhow::Result<()> {

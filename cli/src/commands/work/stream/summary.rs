@@ -10,67 +10,67 @@ use tepui_proto::stream_status::{BatchStatus, StreamStatus};
 
 /// Statistics of one stream. Times are in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub(super) struct StreamSummary {
-    pub(super) batch: u64,
-    pub(super) records: u64,
-    pub(super) output_rows: u64,
-    pub(super) late: u64,
-    pub(super) bad: u64,
-    pub(super) finished: bool,
+pub(crate) struct StreamSummary {
+    pub(crate) batch: u64,
+    pub(crate) records: u64,
+    pub(crate) output_rows: u64,
+    pub(crate) late: u64,
+    pub(crate) bad: u64,
+    pub(crate) finished: bool,
     /// Description of the delivery guarantee, with the reason if it is not exactly-once.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) guarantee: Option<String>,
+    pub(crate) guarantee: Option<String>,
     /// Size of the keyed state files.
-    pub(super) state_bytes: Option<u64>,
+    pub(crate) state_bytes: Option<u64>,
     /// Why the last driver stopped, if the error needs an operator's attention.
     #[serde(flatten, serialize_with = "serialize_last_error")]
-    pub(super) last_error: Option<String>,
+    pub(crate) last_error: Option<String>,
     /// A problem that needs attention although the stream is still running.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) warning: Option<String>,
+    pub(crate) warning: Option<String>,
     /// Facts that an operator should know, such as files that are not read.
-    pub(super) notes: Vec<String>,
+    pub(crate) notes: Vec<String>,
     /// Number of entries in the source directory that are not read.
-    pub(super) skipped_files: Option<u64>,
+    pub(crate) skipped_files: Option<u64>,
     /// Throughput over the batches in the register; 0 once the next batch is long overdue.
-    pub(super) records_per_second: Option<f64>,
-    pub(super) processing_ms: Option<u64>,
-    pub(super) commit_ms: Option<u64>,
+    pub(crate) records_per_second: Option<f64>,
+    pub(crate) processing_ms: Option<u64>,
+    pub(crate) commit_ms: Option<u64>,
     /// Time since the last commit.
-    pub(super) idle_ms: Option<u64>,
+    pub(crate) idle_ms: Option<u64>,
     #[serde(flatten)]
-    pub(super) backlog: Backlog,
+    pub(crate) backlog: Backlog,
     /// How far the watermark lags behind the wall clock.
-    pub(super) watermark_lag_ms: Option<u64>,
-    pub(super) batches: Vec<BatchSummary>,
+    pub(crate) watermark_lag_ms: Option<u64>,
+    pub(crate) batches: Vec<BatchSummary>,
 }
 
 /// Statistics of one batch. Lists of batches are ordered oldest first.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub(super) struct BatchSummary {
-    pub(super) batch: u64,
-    pub(super) records: u64,
-    pub(super) ms: u64,
+pub(crate) struct BatchSummary {
+    pub(crate) batch: u64,
+    pub(crate) records: u64,
+    pub(crate) ms: u64,
     /// How long after its scheduled time the batch started.
-    pub(super) delay_ms: u64,
-    pub(super) commit_ms: u64,
+    pub(crate) delay_ms: u64,
+    pub(crate) commit_ms: u64,
     /// Time of the commit, in milliseconds since the Unix epoch.
-    pub(super) at: u64,
-    pub(super) generation: u64,
+    pub(crate) at: u64,
+    pub(crate) generation: u64,
     /// This field and the next two are as in [`StreamSummary`], measured after this batch.
-    pub(super) watermark_lag_ms: Option<u64>,
+    pub(crate) watermark_lag_ms: Option<u64>,
     #[serde(flatten)]
-    pub(super) backlog: Backlog,
-    pub(super) state_bytes: Option<u64>,
+    pub(crate) backlog: Backlog,
+    pub(crate) state_bytes: Option<u64>,
 }
 
 /// Unread input.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Backlog {
+pub(crate) struct Backlog {
     /// Of a Kafka source.
-    pub(super) records: Option<u64>,
+    pub(crate) records: Option<u64>,
     /// Of files or received records.
-    pub(super) bytes: Option<u64>,
+    pub(crate) bytes: Option<u64>,
 }
 
 impl Serialize for Backlog {

@@ -5,33 +5,23 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use serde_json::json;
 use tepui_proto::resources::Resources;
-use tepui_proto::stream_status::{REGISTER_KEY, StreamStatus};
-use tepui_sdk::leader_call::CallError;
-use tepui_sdk::operator::{Client, OperatorError};
+use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{Driver, DriverSpec, DriverState};
 use tepui_streaming::Job;
 
 use super::select::{find_owner, is_stream};
-use crate::commands::work::drivers;
 use crate::commands::work::job::change::ChangeArgs;
 use crate::commands::work::job::uploads::UploadFlags;
-use crate::commands::work::stream::savepoint::find_job;
-use crate::commands::work::stream::status::read_register;
+use crate::commands::work::stream::control::{
+    Goal, StreamChange, find_driver, request_stop, submit_or_update,
+};
+use crate::commands::work::stream::status::fetch_stream;
 use crate::commands::work::stream::{stop, submit};
 use crate::commands::work::submit::SubmitFlags;
 use crate::fit;
 use crate::output::{self, print_status};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum StreamChange {
-    Submitted,
-    Updated,
-    Unchanged,
-    Stopping,
-    AlreadyStopped,
-}
 
 /// Creates, updates or resumes a stream.
 pub(crate) async fn run(job: &Job, uploads: &UploadFlags, args: &ChangeArgs) -> anyhow::Result<()> {
@@ -73,16 +63,11 @@ pub(crate) async fn run(job: &Job, uploads: &UploadFlags, args: &ChangeArgs) -> 
 /// Stops a stream as `tepui stream stop` does, but waits only with `--wait`.
 pub(crate) async fn stop(name: &str, args: &ChangeArgs) -> anyhow::Result<()> {
     let client = args.driver.client.client()?;
-    let (driver, job) = find_job(&client, name).await?;
-
-    // A driver that failed or was killed may have left committed output unpublished.
-    let change = if driver.state() == DriverState::DriverFinished {
-        StreamChange::AlreadyStopped
-    } else {
-        stop::begin(&client, &driver).await?;
-        stop::warn_of_received_records(&job);
-        StreamChange::Stopping
-    };
+    let driver = find_driver(&client, name).await?;
+    let change = request_stop(&client, &driver).await?;
+    if change != StreamChange::AlreadyStopped {
+        stop::warn_of_received_records(&driver);
+    }
 
     let stopped = async {
         stop::wait_until_published(&client, name, Duration::MAX).await?;
@@ -142,56 +127,21 @@ fn list_identity(spec: &DriverSpec) -> Vec<String> {
     items
 }
 
-/// Leaves the comparison with the active driver to the masters, because clients see it with its passwords redacted.
-async fn submit_or_update(client: &Client, spec: &DriverSpec) -> anyhow::Result<StreamChange> {
-    match client.submit_driver(spec.clone()).await {
-        Ok(response) if response.created() => return Ok(StreamChange::Submitted),
-        Ok(_) => return Ok(StreamChange::Unchanged),
-        Err(error) if is_conflict(&error) => {}
-        Err(error) => return Err(error).context("submit the driver"),
-    }
-
-    match client.update_driver(spec.clone(), None).await {
-        Ok(()) => Ok(StreamChange::Updated),
-        // The driver has ended between the two calls, as it does shortly after `job stop`.
-        Err(error) if is_conflict(&error) => {
-            client.submit_driver(spec.clone()).await.context("submit the driver")?;
-            Ok(StreamChange::Submitted)
-        }
-        Err(error) => Err(error).context("update the driver"),
-    }
-}
-
-fn is_conflict(error: &OperatorError) -> bool {
-    matches!(error, OperatorError::Call(CallError::Refused { status: 409, .. }))
-}
-
 /// Waits for the end of a finite stream, or for any other to commit a batch after `replaced_generation`.
 async fn wait_for_result(client: &Client, job: &Job, replaced_generation: u64) -> anyhow::Result<String> {
     let name = &job.name;
-    let goal = if job.source.finite { "the end of its input" } else { "a commit, which needs input" };
-    print_status(&format!("waiting for {goal}"));
+    let goal = if job.source.finite { Goal::Finished } else { Goal::Committed };
+    let awaited = if job.source.finite { "the end of its input" } else { "a commit, which needs input" };
+    print_status(&format!("waiting for {awaited}"));
 
     loop {
-        // The driver is read first, so that the status of one that has ended is final.
-        let (driver, _) = find_job(client, name).await?;
-        let status: StreamStatus = read_register(client, name, REGISTER_KEY).await?;
-        let has_committed = status.batches.last().is_some_and(|batch| batch.generation > replaced_generation);
-
-        match driver.state() {
-            DriverState::DriverRunning if has_committed && !job.source.finite => {
-                return Ok(format!("running, batch {} is committed", status.committed.batch));
-            }
-            DriverState::DriverFinished if status.finished => {
-                return Ok(format!("finished after {} records", status.totals.records));
-            }
-            DriverState::DriverFinished => bail!("another command stopped it"),
-            DriverState::DriverFailed | DriverState::DriverKilled => bail!(
-                "its driver is {}: {}\nsee `tepui job logs {name} --stream`",
-                drivers::state_name(&driver),
-                status.last_error.as_deref().unwrap_or(driver.message())
-            ),
-            _ => tokio::time::sleep(POLL_INTERVAL).await,
+        let driver = find_driver(client, name).await?;
+        let report = fetch_stream(client, &driver).await?;
+        match goal.judge(&driver, &report, replaced_generation + 1) {
+            Some(Ok(message)) => return Ok(message),
+            Some(Err(message)) if driver.state() == DriverState::DriverFinished => bail!(message),
+            Some(Err(message)) => bail!("{message}\nsee `tepui job logs {name} --stream`"),
+            None => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
@@ -208,12 +158,11 @@ async fn report(
         StreamChange::Submitted => "submitted",
         StreamChange::Updated => "restarting with the new file",
         StreamChange::Unchanged => "unchanged",
-        StreamChange::Stopping => "stopping",
+        StreamChange::Stopping | StreamChange::AlreadyStopping => "stopping",
         StreamChange::AlreadyStopped => "already stopped",
     };
     let text = format!("stream {name}: {description}");
-    let changed = !matches!(change, StreamChange::Unchanged | StreamChange::AlreadyStopped);
-    let mut result = json!({"name": name, "kind": "stream", "changed": changed});
+    let mut result = json!({"name": name, "kind": "stream", "changed": change.has_effect()});
     if !args.wait {
         return output::print(format, &result, || text);
     }

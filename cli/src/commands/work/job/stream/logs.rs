@@ -9,11 +9,8 @@ use tepui_sdk::tepui::operator::Driver;
 use crate::commands::work::drivers;
 use crate::commands::work::job::log_merger::{ListedTask, LogMerger, POLL_INTERVAL};
 use crate::commands::work::job::logs::JobLogsArgs;
+use crate::commands::work::stream::tasks::list_all;
 use crate::output::print_status;
-use crate::sandbox::SandboxId;
-
-/// The masters' own framework, whose tasks are the drivers.
-const DRIVERS_FRAMEWORK: &str = "tepui-drivers";
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum StreamTask {
@@ -53,27 +50,12 @@ async fn fetch_driver(client: &Client, name: &str) -> anyhow::Result<Driver> {
 
 async fn list_tasks(client: &Client, driver: &Driver) -> anyhow::Result<StreamTasks> {
     let mut tasks = StreamTasks::new();
-    for attempt in &driver.attempts {
-        let Some((task_id, agent_id)) = attempt.task_id.as_ref().zip(attempt.agent_id.as_ref()) else {
-            continue;
+    for task in list_all(client, driver).await? {
+        let key = match task.generation {
+            Some(generation) => StreamTask::Driver { generation },
+            None => StreamTask::Executor { task_id: task.sandbox.task_id.clone() },
         };
-        let sandbox = SandboxId {
-            agent_id: agent_id.value().to_owned(),
-            framework_id: DRIVERS_FRAMEWORK.to_owned(),
-            task_id: task_id.value().to_owned(),
-            executor_id: String::new(),
-        };
-        let key = StreamTask::Driver { generation: attempt.generation() };
-        tasks.insert(key, ListedTask { sandbox, is_active: attempt.state.is_none() });
-    }
-
-    let all = Box::pin(client.get_tasks()).await.context("get the tasks")?;
-    for task in all.completed_tasks.iter().chain(&all.tasks) {
-        let sandbox = SandboxId::of(task);
-        if sandbox.framework_id == drivers::framework_id(driver) {
-            let key = StreamTask::Executor { task_id: sandbox.task_id.clone() };
-            tasks.insert(key, ListedTask { sandbox, is_active: !task.state().is_terminal() });
-        }
+        tasks.insert(key, ListedTask { sandbox: task.sandbox, is_active: task.is_active });
     }
     Ok(tasks)
 }

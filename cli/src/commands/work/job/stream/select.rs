@@ -5,16 +5,11 @@
 use anyhow::{Context, ensure};
 use tepui_http::auth::{UserInfo, WHOAMI_PATH};
 use tepui_sdk::tepui::operator::{Driver, DriverSpec};
-use tepui_streaming::submit::job_of;
+pub(crate) use tepui_streaming::submit::is_stream;
 
 use crate::api;
 use crate::commands::work::job::target::{DriverArgs, JobHandle};
 use crate::output::print_status;
-
-/// Returns whether a driver runs a stream, even one that this version cannot parse.
-pub(crate) fn is_stream(spec: &DriverSpec) -> bool {
-    !matches!(job_of(spec), Ok(None))
-}
 
 /// Returns the drivers of the streams that the flags select.
 pub(crate) async fn list(args: &DriverArgs) -> anyhow::Result<Vec<Driver>> {
