@@ -18,6 +18,7 @@ mod limits;
 mod logs;
 mod openapi;
 mod route;
+mod streams;
 #[cfg(test)]
 mod tests;
 
@@ -25,4 +26,4 @@ pub(crate) use self::gateway::RestGateway;
 use self::route::Route;
 
 /// The routes that need credentials. Of two that match a request, the earlier one serves it.
-const RESOURCE_ROUTES: &[&[Route]] = &[jobs::ROUTES];
+const RESOURCE_ROUTES: &[&[Route]] = &[jobs::ROUTES, streams::ROUTES];

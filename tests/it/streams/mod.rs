@@ -4,5 +4,6 @@ mod cluster_checkpoints;
 mod driver_memory;
 pub(super) mod fixture;
 mod programs;
+mod routes;
 mod s3_files;
 mod savepoints;
