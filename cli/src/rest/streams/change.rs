@@ -12,7 +12,9 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{Driver, DriverSpec};
 use tepui_streaming::Job;
 use tepui_streaming::job::JobError;
-use tepui_streaming::submit::{SubmitConflict, driver_spec, is_stream, list_relative_paths};
+use tepui_streaming::submit::{
+    SubmitConflict, driver_spec, fetch_defaults, is_stream, list_relative_paths, set_defaults,
+};
 
 use super::{PATH, worker};
 use crate::commands::work::stream::control::{self, StreamChange};
@@ -143,6 +145,7 @@ async fn submit_file(client: Client, document: Document, flags: SubmitFlags) -> 
     }
 
     steps::warn_of_open_receiver(&job, client.caller().transport().config().is_tls());
+    set_defaults(&mut spec, fetch_defaults(&client).await?).map_err(convert)?;
     Box::pin(steps::complete(&client, &mut spec, &flags, None)).await.map_err(convert)?;
     worker::ensure_within_budget(None)?;
 

@@ -16,7 +16,7 @@ use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
 
 pub use self::change::{ensure_resumable, prepare_change};
 pub use self::conflict::SubmitConflict;
-pub use self::defaults::{SubmitterDefaults, apply_defaults, find_defaults};
+pub use self::defaults::{SubmitterDefaults, apply_defaults, fetch_defaults, find_defaults, set_defaults};
 pub use self::files::{attach_files, attach_uploads};
 pub(crate) use self::files::{find_previous, upload_program};
 pub use self::storage::{attach_savepoint, check_savepoint, check_storage, list_sharing_warnings};

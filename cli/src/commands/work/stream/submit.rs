@@ -111,6 +111,8 @@ pub(crate) async fn prepare(
     }
     warn_of_open_receiver(&job, cluster.config()?.is_tls());
 
+    flags.apply(&mut spec)?;
+    apply_defaults(&client, &mut spec).await?;
     Box::pin(complete(&client, &mut spec, flags, Some(local_files))).await?;
     Ok(spec)
 }
@@ -123,8 +125,6 @@ pub(crate) async fn complete(
     flags: &SubmitFlags,
     local_files: Option<&[LocalFile]>,
 ) -> anyhow::Result<()> {
-    flags.apply(spec)?;
-    apply_defaults(client, spec).await?;
     for note in Box::pin(prepare_change(client, spec)).await? {
         print_status(&format!("note: {}", escape_controls(&note)));
     }

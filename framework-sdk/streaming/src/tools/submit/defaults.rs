@@ -26,7 +26,14 @@ pub async fn find_defaults(client: &Client) -> anyhow::Result<SubmitterDefaults>
     if client.caller().transport().config().token().is_none() {
         return Ok(SubmitterDefaults::default());
     }
+    fetch_defaults(client).await
+}
 
+/// Like [`find_defaults`], for a client that passes on another's credentials and so has no token of its own.
+///
+/// # Errors
+/// If no master responds.
+pub async fn fetch_defaults(client: &Client) -> anyhow::Result<SubmitterDefaults> {
     let request = Request::get("/tepui/v1/auth/whoami");
     let deadline = client.deadline();
     let identity: Value = match Box::pin(client.caller().call(&request, Repeat::Idempotent, deadline)).await {
@@ -52,7 +59,15 @@ pub async fn find_defaults(client: &Client) -> anyhow::Result<SubmitterDefaults>
 /// # Errors
 /// If no master responds.
 pub async fn apply_defaults(client: &Client, spec: &mut DriverSpec) -> anyhow::Result<()> {
-    let SubmitterDefaults { role, user } = find_defaults(client).await?;
+    set_defaults(spec, find_defaults(client).await?)
+}
+
+/// Like [`apply_defaults`], with defaults that are known.
+///
+/// # Errors
+/// If the job is not valid with them.
+pub fn set_defaults(spec: &mut DriverSpec, defaults: SubmitterDefaults) -> anyhow::Result<()> {
+    let SubmitterDefaults { role, user } = defaults;
 
     if let Some(job) = job_of(spec)? {
         let keys: toml::Table = toml::from_str(job.as_toml()).unwrap_or_default();
