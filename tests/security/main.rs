@@ -6,6 +6,7 @@ mod any_master;
 mod authorization;
 mod clients;
 mod harness;
+mod job_routes;
 mod lifecycle;
 mod limits;
 mod master_access;

@@ -31,6 +31,8 @@ use crate::output::capture::{CAPTURE, StatusCapture};
 
 const MAX_QUEUED_REQUESTS: usize = 1024;
 const MAX_COMPUTATIONS: usize = 2;
+/// Each holds a configuration file in memory.
+const MAX_DOWNLOADS: usize = 4;
 /// Long polls together send at most this many reads at once, so that the drivers still get to changes.
 const MAX_CONCURRENT_POLLS: usize = 32;
 /// How long a handler may take, beyond the time for which a long poll waits.
@@ -51,6 +53,7 @@ pub(crate) struct RestGateway {
 /// What all requests share.
 pub(super) struct GatewayState {
     pub(super) compute_permits: Arc<Semaphore>,
+    pub(super) download_permits: Semaphore,
     /// A long poll holds one for each of its reads.
     pub(super) poll_permits: Semaphore,
     pub(super) directories: DirectoryCache,
@@ -130,6 +133,7 @@ impl GatewayState {
 async fn serve(mut queue: mpsc::Receiver<QueuedRequest>) {
     let state = Rc::new(GatewayState {
         compute_permits: Arc::new(Semaphore::new(MAX_COMPUTATIONS)),
+        download_permits: Semaphore::new(MAX_DOWNLOADS),
         poll_permits: Semaphore::new(MAX_CONCURRENT_POLLS),
         directories: DirectoryCache::default(),
         requests: RequestLimit::default(),

@@ -110,6 +110,7 @@ async fn read_file(call: &Call) -> Result<JobFile, ApiError> {
             continue;
         };
         let key = format!("files[{index}].source");
+        let _permit = call.state.download_permits.acquire().await;
         let Some(content) = Box::pin(download_source(call, id, &key)).await? else { continue };
 
         let check = move || match file.check_source(index, &content) {
