@@ -17,6 +17,9 @@ use crate::schema;
 /// What no table or type of this crate says: the title, the credentials and the master's own health routes.
 const BASE: &str = include_str!("openapi_base.json");
 const SCHEMAS_PATH: &str = "/components/schemas";
+const JOB_EXAMPLE: &str = r#"{"name": "hello", "kind": "batch", "command": "echo hello"}"#;
+const STREAM_EXAMPLE: &str = r#"{"name": "events", "source": {"kind": "http", "columns": [{"name": "user"}]},
+    "sink": {"kind": "stdout"}}"#;
 
 static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| generate().to_string().into());
 
@@ -87,8 +90,8 @@ fn describe(route: &Route, generator: &mut SchemaGenerator) -> Value {
 
     let content = match route.body {
         BodyKind::None => None,
-        BodyKind::JobFile => Some(describe_file("JobFile")),
-        BodyKind::StreamFile => Some(describe_file("StreamFile")),
+        BodyKind::JobFile => Some(describe_file("JobFile", JOB_EXAMPLE)),
+        BodyKind::StreamFile => Some(describe_file("StreamFile", STREAM_EXAMPLE)),
         BodyKind::Json(schema) => Some(to_content(schema(generator).to_value())),
     };
     if let Some(content) = content {
@@ -182,8 +185,10 @@ fn list_errors(route: &Route, is_open: bool) -> BTreeMap<u16, String> {
     errors
 }
 
-fn describe_file(schema: &str) -> Value {
+fn describe_file(schema: &str, example: &str) -> Value {
     let mut content = to_content(json!({"$ref": format!("#{SCHEMAS_PATH}/{schema}")}));
+    content[JSON]["example"] = serde_json::from_str(example).unwrap_or_default();
+    content[TOML]["example"] = tepui_job_file::json::to_toml(example).unwrap_or_default().into();
     content[TOML]["schema"] = json!({"type": "string", "description": "The same keys in TOML."});
     content
 }

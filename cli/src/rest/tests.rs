@@ -155,6 +155,19 @@ async fn the_description_has_every_route_and_no_dangling_reference() {
     assert!(document["components"]["schemas"]["JobFile"]["properties"]["command"].is_object());
 }
 
+#[tokio::test]
+async fn the_examples_of_the_description_are_valid() {
+    let document = openapi::generate();
+    for path in ["/tepui/v1/jobs/validate", "/tepui/v1/streams/validate"] {
+        let content = &document["paths"][path]["post"]["requestBody"]["content"];
+        let toml = content["application/toml"]["example"].as_str().unwrap().to_owned();
+        for (header, body) in [(JSON, content["application/json"]["example"].to_string()), (TOML, toml)] {
+            let (status, _, response) = send(&format!("POST {path}"), &[header], body.as_bytes()).await;
+            assert_eq!(status, 200, "{response}");
+        }
+    }
+}
+
 #[test]
 fn the_manual_lists_every_job_route_and_parameter() {
     let manual = include_str!("../../../docs/reference/rest-api.md");

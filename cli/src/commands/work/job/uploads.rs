@@ -105,7 +105,8 @@ pub(super) async fn store(client: &Client, job: &JobFile) -> anyhow::Result<()> 
         artifacts::renew(client, &[uri]).await.map_err(|error| match error {
             ArtifactError::Missing(_) => {
                 let message = format!(
-                    "{key}: the masters do not have this file; write \"./NAME\" to upload it with the job"
+                    "{key}: the masters do not have this file; write \"./NAME\" to upload it with the job, or \
+                     PUT it to /tepui/v1/artifacts/SHA256"
                 );
                 anyhow!(Refusal::invalid(job.add_line(&message)).with_key(key))
             }
