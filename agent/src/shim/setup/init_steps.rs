@@ -80,7 +80,8 @@ impl InitRunner {
             return Ok(None);
         }
 
-        let steps = setup.init.iter().map(|step| StringArray::new([SHELL.to_bytes(), b"-c", step.as_bytes()]));
+        let steps =
+            setup.init.iter().map(|step| StringArray::new([SHELL.to_bytes(), b"-c", step.as_bytes()]));
         let argv = [spec.name.as_ref().unwrap_or(&spec.program)].into_iter().chain(&spec.arguments);
         Ok(Some(Self {
             working_dir: setup.working_dir.as_deref().map(CString::new).transpose()?,

@@ -1,5 +1,6 @@
 //! Tests of RECONCILE: known tasks, unknown tasks, and when the response is withheld.
 
+use tepui_proto::outcome::{Cause, TaskOutcome};
 use tepui_proto::v1::framework_info::{Capability, capability};
 use tepui_proto::v1::task_status::{Reason, Source};
 use tepui_proto::v1::{self, TaskState};
@@ -52,6 +53,7 @@ fn the_response_for_a_terminated_task_says_why_it_ended() {
         task_id: Some(v1::TaskId { value: Some("t".to_owned()) }),
         state: Some(TaskState::TaskFailed as i32),
         message: Some("the host was restarted".to_owned()),
+        tepui_outcome: Some(Box::new(TaskOutcome::from_wait_status(Cause::CommandExited, 9))),
         uuid: Some(uuid(2)),
         ..Default::default()
     };
@@ -61,6 +63,7 @@ fn the_response_for_a_terminated_task_says_why_it_ended() {
     harness.reconcile(&peer, &[("t", None)]);
     let response = harness.update(&peer);
     assert_eq!((response.reason(), response.message()), (Reason::Reconciliation, "the host was restarted"));
+    assert_eq!(TaskOutcome::of_status(&response), TaskOutcome::from_wait_status(Cause::LatestState, 9));
 }
 
 #[test]
