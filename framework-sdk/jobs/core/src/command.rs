@@ -18,7 +18,8 @@ pub enum Command {
     /// Describes a job, with the tasks of one index if that is given.
     Status { name: String, index: Option<u32> },
     /// Describes a job for a client that waits for its end, and keeps it from expiring before that client has the
-    /// result. Earlier releases refuse it, so use [`Self::poll_again`].
+    /// result. The response may wait half a second for that end. Earlier releases refuse it, so use
+    /// [`Self::poll_again`].
     Watch { name: String },
     /// Sets the count of a service.
     Scale { name: String, count: u32 },

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeSet;
 
+use crate::command::Command;
 use crate::context::JobName;
+use crate::io::Effect;
 use crate::job::Job;
 use crate::scheduler::JobScheduler;
 
@@ -15,6 +17,10 @@ const WAITER_TIMEOUT_MS: u64 = 30_000;
 const OTHER_WAITERS_MS: u64 = 2_000;
 /// Time for clients to return after a restart of the driver or a change of the leader.
 const RECONNECT_MS: u64 = 10_000;
+/// How long the response to such a client waits for the job's end, which saves it most of its requests.
+const WATCH_MS: u64 = 500;
+/// Half of the requests that the leader relays to a driver at a time.
+const MAX_WATCHES: usize = 128;
 /// Keeps a backlog of expired jobs from delaying commands.
 const MAX_JOBS_PER_COMMIT: usize = 200;
 
@@ -33,6 +39,13 @@ pub(crate) struct JobExpiry {
     pub(crate) due_at_ms: Option<u64>,
     needs: BTreeSet<JobName>,
     held_until_ms: u64,
+}
+
+/// A [`Command::Watch`] whose response waits.
+pub(crate) struct PendingWatch {
+    id: u64,
+    name: String,
+    pub(crate) until_ms: u64,
 }
 
 impl Expiries {
@@ -83,6 +96,39 @@ impl Job {
 }
 
 impl JobScheduler {
+    /// Takes a command whose response is to wait for the end of its job. Returns whether it did.
+    pub(crate) fn defer_watch(&mut self, id: u64, command: &Command) -> bool {
+        let Command::Watch { name } = command else { return false };
+        let is_deferred = self.watches.len() < MAX_WATCHES && self.may_end(name);
+        if is_deferred {
+            self.watches.push(PendingWatch {
+                id,
+                name: name.clone(),
+                until_ms: self.context.now_ms + WATCH_MS,
+            });
+        }
+        is_deferred
+    }
+
+    /// Responds to the watches whose job has ended, or that have waited long enough.
+    pub(crate) fn finish_watches(&mut self) {
+        for watch in std::mem::take(&mut self.watches) {
+            // The upper bound matters if the wall clock was set back.
+            let now_ms = self.context.now_ms;
+            if (now_ms + 1..=now_ms + WATCH_MS).contains(&watch.until_ms) && self.may_end(&watch.name) {
+                self.watches.push(watch);
+            } else {
+                let result = self.on_command("", Command::Watch { name: watch.name });
+                self.context.outbox.effects.push(Effect::Respond { id: watch.id, result });
+            }
+        }
+    }
+
+    fn may_end(&self, name: &str) -> bool {
+        self.context.subscribed_at_ms.is_some()
+            && self.jobs.get(name).is_some_and(|job| job.active_runs().next().is_some())
+    }
+
     /// Brings a job's expiry up to date, and has that of its dependencies checked if its need for them has changed.
     pub(crate) fn update_expiry(&mut self, name: &JobName) {
         let Some(job) = self.jobs.get_mut(name) else { return };

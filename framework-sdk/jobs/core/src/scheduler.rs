@@ -13,7 +13,7 @@ use crate::calls;
 use crate::context::{Context, DrainNotice, JobName, Outbox};
 use crate::demands::StatedDemands;
 use crate::directed::DirectedOffers;
-use crate::expiry::Expiries;
+use crate::expiry::{Expiries, PendingWatch};
 use crate::io::{Config, Effect, Input};
 use crate::job::{Job, WaitingReason};
 use crate::offers::{OfferPool, is_imminent};
@@ -47,6 +47,8 @@ pub struct JobScheduler {
     /// Jobs that wait for the key's job.
     pub(crate) dependents: BTreeMap<JobName, BTreeSet<JobName>>,
     pub(crate) expiries: Expiries,
+    /// Oldest first.
+    pub(crate) watches: Vec<PendingWatch>,
     pub(crate) pool: OfferPool,
     pub(crate) directed: DirectedOffers,
     pub(crate) stated: StatedDemands,
@@ -138,8 +140,10 @@ impl JobScheduler {
             Input::Written => self.continue_commit(),
             Input::Command { id, key, command } => {
                 self.advance_jobs();
-                let result = self.on_command(&key, *command);
-                self.context.outbox.effects.push(Effect::Respond { id, result });
+                if !self.defer_watch(id, &command) {
+                    let result = self.on_command(&key, *command);
+                    self.context.outbox.effects.push(Effect::Respond { id, result });
+                }
             }
         }
     }
@@ -154,6 +158,7 @@ impl JobScheduler {
                 self.place_jobs();
                 self.reconcile();
             }
+            self.finish_watches();
             self.start_commit();
         }
         std::mem::take(&mut self.ready)
@@ -177,6 +182,7 @@ impl JobScheduler {
             self.directed.deadline_ms(),
             self.stated.deadline_ms,
             self.context.abandoned.deadline_ms(),
+            self.watches.first().map(|watch| watch.until_ms),
             self.expiries.deadline_ms(),
             self.context.expired_keys.deadline_ms(),
         ];

@@ -42,3 +42,42 @@ pub(super) fn generate(prefix: &str, key: &str) -> String {
         (0..SUFFIX_LENGTH).map(|position| char::from(ALPHABET[(bits >> (5 * position)) as usize % 32]));
     prefix.chars().chain(suffix).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::job_file::JobFile;
+
+    fn parse(lines: &str) -> Result<JobFile, String> {
+        JobFile::parse(&format!("command = 'true'\n{lines}")).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_generated_name_is_new_unless_the_key_is_the_same() {
+        let [mut first, second] =
+            [(); 2].map(|()| parse("kind = 'batch'\ngenerate_name = 'train-'").unwrap());
+        assert_ne!(first.spec.name, second.spec.name);
+        first.name_after_key("key");
+        assert_eq!(first.spec.name, "train-33hb9tjk4spb");
+
+        let mut named = parse("kind = 'batch'\nname = 'a'").unwrap();
+        named.name_after_key("key");
+        assert_eq!(named.spec.name, "a");
+    }
+
+    #[test]
+    fn a_mistake_is_reported_under_the_key_that_was_written() {
+        let with_length = |length| format!("kind = 'batch'\ngenerate_name = '{}'", "a".repeat(length));
+        assert_eq!(parse(&with_length(51)).unwrap().spec.name.len(), 63);
+
+        for (lines, expected) in [
+            (with_length(52).as_str(), "a prefix has 1 to 51"),
+            ("kind = 'batch'\ngenerate_name = ''", "a prefix has"),
+            ("kind = 'batch'\ngenerate_name = 'A.'", "a prefix has"),
+            ("kind = 'batch'\ngenerate_name = 'a'\nname = 'b'", "the job has a `name`"),
+            ("kind = 'service'\ngenerate_name = 'a'", "needs kind"),
+        ] {
+            let error = parse(lines).unwrap_err();
+            assert!(error.starts_with(&format!("line 3: generate_name: {expected}")), "{error}");
+        }
+    }
+}

@@ -28,6 +28,16 @@ persistent_volumes = [{ path = "data", size = 10, mount = "/var/db" }]
 fn a_mistake_is_reported_with_key_line_and_suggestion() {
     for (lines, expected) in [
         ("cuont = 2", "line 4: cuont: unknown key; did you mean `count`?"),
+        ("cwd = '/a'", "line 4: cwd: unknown key; did you mean `working_dir`?"),
+        (
+            "working_dir = '~/a'",
+            "line 4: working_dir: `~` and variables are not expanded; write an absolute path, or one relative to the sandbox",
+        ),
+        ("expire_after = '0s'", "line 4: expire_after: must be between 1000ms and 366d"),
+        (
+            "expire_after = '1m'\nschedule = '@daily'",
+            "line 4: expire_after: a job with a `schedule` never ends; remove one of the two",
+        ),
         ("replicas = 2", "line 4: replicas: unknown key; did you mean `count`?"),
         ("[resources]\n\nmemory = 2", "line 6: resources.memory: unknown key; did you mean `mem`?"),
         ("timeout = 30", "line 4: timeout: a duration needs a unit; did you mean \"30s\"?"),
@@ -69,6 +79,19 @@ fn retries_make_a_job_preemptible_unless_the_key_says_otherwise() {
     ] {
         let file = JobFile::parse(&format!("name = 'a'\nkind = 'batch'\ncommand = 'true'\n{lines}")).unwrap();
         assert_eq!(file.spec.is_preemptible(), expected, "{lines}");
+    }
+}
+
+#[test]
+fn a_relative_working_directory_is_in_the_sandbox_and_no_older_release_ignores_it() {
+    for (image, expected) in [("", "src"), ("image = 'app'", "/mnt/mesos/sandbox/src")] {
+        let text = format!("name = 'a'\nkind = 'batch'\nargs = ['make']\nworking_dir = 'src'\n{image}");
+        let spec = JobFile::parse(&text).unwrap().spec;
+        assert_eq!(spec.find_needs().new_keys, ["`working_dir`"]);
+
+        let task = task_info::build(&spec, TaskLaunch::default());
+        assert_eq!(TaskSetup::of_task(&task).unwrap().working_dir.unwrap(), expected);
+        assert_eq!(task.command.unwrap().uris[0].value(), task_setup::GUARD_URI);
     }
 }
 
@@ -178,6 +201,7 @@ fn a_job_without_the_newer_keys_is_stored_and_launched_without_them() {
     for key in ["max_unavailable", "fixed_ports", "readiness", "uploads", "files", "init", "shm_size"] {
         assert!(!spec.encode().contains(key), "{key}");
     }
+    assert!(!spec.encode().contains("working_dir") && !spec.encode().contains("expire_after"));
     assert!(spec.find_needs().is_empty());
     let task = json!(task_info::build(&spec, TaskLaunch::default())).to_string();
     assert!(!task.contains(task_setup::VARIABLE) && !task.contains(task_setup::GUARD_URI));

@@ -4,6 +4,8 @@ mod availability;
 mod batch;
 mod definitions;
 mod dns;
+mod exits;
+mod expiry;
 mod fixed_ports;
 mod masters;
 mod rollouts;
@@ -18,6 +20,7 @@ mod volumes;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use tepui_proto::outcome::{Cause, TaskOutcome};
 use tepui_proto::placement::PROBE_PREFIX;
 use tepui_proto::registers::MAX_BATCH_WRITES;
 use tepui_proto::resources::{Resources, parse_attributes};
@@ -190,6 +193,18 @@ impl TestCluster {
     }
 
     fn report(&mut self, id: &str, state: TaskState, message: &str) {
+        self.report_outcome(id, state, message, None);
+    }
+
+    /// Ends a task as its agent does when the command has terminated with this raw wait status.
+    fn exit(&mut self, prefix: &str, state: TaskState, wait_status: i32) {
+        let id = self.tasks.keys().find(|id| id.starts_with(prefix)).unwrap().clone();
+        let outcome = TaskOutcome::from_wait_status(Cause::CommandExited, wait_status);
+        self.report_outcome(&id, state, "command exited with status 99", Some(outcome));
+        self.advance(500);
+    }
+
+    fn report_outcome(&mut self, id: &str, state: TaskState, message: &str, outcome: Option<TaskOutcome>) {
         if state.is_terminal()
             && let Some(task) = self.tasks.remove(id)
         {
@@ -200,6 +215,7 @@ impl TestCluster {
             task_id: Some(v1::TaskId { value: Some(id.to_owned()) }),
             state: Some(state as i32),
             message: Some(message.to_owned()),
+            tepui_outcome: outcome.map(Box::new),
             uuid: Some(Bytes::new()),
             ..Default::default()
         })));
