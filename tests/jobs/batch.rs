@@ -61,3 +61,31 @@ async fn an_array_and_a_dependent_gang_run_once_across_a_driver_kill() -> Result
     assert_eq!(cluster.read_sorted_lines("ranks"), ["10", "10"]);
     Ok(())
 }
+
+#[tokio::test]
+async fn generated_jobs_run_in_their_directory_report_their_exit_and_expire() -> Result<()> {
+    let cluster = JobCluster::start().await?;
+    let write =
+        |keys: &str| cluster.write("job", &format!("generate_name = 'step-'\nkind = 'batch'\n{keys}"));
+
+    write("working_dir = '$DIR/missing'\ncommand = 'true'\nexpire_after = '1s'")?;
+    cluster.expect_failure("run job --wait", "failed to enter the working directory").await?;
+    cluster.wait_for_output("status", "no jobs").await?;
+
+    write(
+        "working_dir = '$DIR'\ncommand = 'echo $$ | tee pid; until [ -e go ]; do sleep 0.05; done; exit 42'",
+    )?;
+    let submitted = cluster.json("run job").await?;
+    let name = submitted["name"].as_str().unwrap_or_default();
+    assert!(name.starts_with("step-"), "{submitted}");
+    cluster.wait_for_lines("pid", 1).await?;
+
+    // The task ends while there is no driver.
+    cluster.kill_driver().await?;
+    cluster.write("go", "")?;
+    cluster.wait_for_output(&format!("status {name}"), "exited with status 42").await?;
+    let status = cluster.json(&format!("status {name}")).await?;
+    assert_eq!([&status["summary"]["exit_code"], &status["tasks"][0]["exit_code"]], [42, 42], "{status}");
+    assert!(cluster.run(&format!("logs {name}")).await?.contains(&cluster.read_sorted_lines("pid")[0]));
+    Ok(())
+}

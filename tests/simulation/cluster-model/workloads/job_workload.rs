@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tepui_agent_core as agent_core;
 use tepui_jobs_core::schedule::{MissedPolicy, OverlapPolicy, Schedule};
 use tepui_jobs_core::spec::{JobKind, JobSpec};
-use tepui_jobs_core::{BlockedAction, Command, Effect, Input, JobState, JobStatus, Rejection, Response};
+use tepui_jobs_core::{
+    BlockedAction, Command, Effect, Input, JobState, JobStatus, Rejection, Response, TaskSummary,
+};
 use tepui_proto::task_setup::is_check_passing;
 use tepui_proto::{discovery, v1};
 
@@ -35,6 +37,7 @@ enum ScriptStep {
     /// Waits for the only run to finish, and compares its result with the processes.
     AwaitResult,
     AwaitFaultsEnd,
+    /// Waits until a purge or the job's expiry has deleted it.
     AwaitPurge,
 }
 
@@ -45,6 +48,8 @@ struct JobUser {
     request: u64,
     completed_steps: usize,
     status: Option<Box<JobStatus>>,
+    /// The driver has told this user, as a waiter, that the job goes on. It must also tell it of the end.
+    is_owed_result: bool,
 }
 
 #[derive(Default)]
@@ -67,6 +72,10 @@ fn split_task_id(id: Option<&v1::TaskId>) -> (IndexId, u64) {
 
 fn batch(name: &str, count: u32, retries: u32, command: &str) -> JobSpec {
     JobSpec { count, retries, ..JobSpec::new(name, JobKind::Batch, command) }
+}
+
+fn expiring(spec: JobSpec) -> JobSpec {
+    JobSpec { expire_after_ms: Some(1_000), ..spec }
 }
 
 fn gang(name: &str) -> JobSpec {
@@ -171,8 +180,14 @@ impl JobWorkload {
                 JobSpec { max_parallel: Some(3), ..batch("array", 15, 3, "run 4000 0") },
                 vec![AwaitResult, AwaitFaultsEnd],
             ),
+            // Only its dependent keeps the first, and only its waiter the second.
+            (expiring(batch("input", 1, 3, "run 100 0")), Vec::new()),
+            (expiring(batch("brief", 1, 0, "run 3000 3")), vec![AwaitResult]),
             (
-                JobSpec { after: vec!["array".to_owned()], ..batch("report", 1, 1, "run 100 0") },
+                JobSpec {
+                    after: vec!["array".to_owned(), "input".to_owned()],
+                    ..batch("report", 1, 1, "run 100 0")
+                },
                 vec![AwaitResult],
             ),
             (batch("broken", 2, 2, "run 2000 1"), vec![AwaitResult]),
@@ -182,8 +197,10 @@ impl JobWorkload {
         ];
         let users = scripts.map(|(spec, steps)| {
             let purge = Send(Command::Stop { name: spec.name.clone(), purge: true });
-            let script = [run(spec.clone())].into_iter().chain(steps).chain([purge, AwaitPurge]).collect();
-            JobUser { spec, script, request: 0, completed_steps: 0, status: None }
+            let purge = spec.expire_after_ms.is_none().then_some(purge);
+            let script =
+                [run(spec.clone())].into_iter().chain(steps).chain(purge).chain([AwaitPurge]).collect();
+            JobUser { spec, script, request: 0, completed_steps: 0, status: None, is_owed_result: false }
         });
         Self { scenario, users: users.into(), ..Self::default() }
     }
@@ -212,6 +229,22 @@ impl JobWorkload {
         })
     }
 
+    /// Notes what a waiter is owed, and checks that no dependent fails because its dependency has expired.
+    fn check_expiry(&mut self, status: &JobStatus) -> Result<(), String> {
+        let name = &status.summary.name;
+        if let Some(user) = self.users.iter_mut().find(|user| user.spec.name == *name) {
+            user.is_owed_result = status.runs.iter().any(|run| run.finished_at_ms.is_none());
+        }
+
+        let has_succeeded = self.recorded.keys().any(|id| id.starts_with("input"));
+        if has_succeeded
+            && status.events.iter().any(|event| event.message.contains("'input' did not succeed"))
+        {
+            return Err(format!("job {name} has lost the result of a dependency that has expired"));
+        }
+        Ok(())
+    }
+
     fn spec(&self, name: &str) -> Option<&JobSpec> {
         self.users.iter().map(|user| &user.spec).find(|spec| spec.name == name)
     }
@@ -228,6 +261,9 @@ impl World {
             let command = match user.script.front() {
                 None => continue,
                 Some(ScriptStep::Send(command)) => command.clone(),
+                Some(ScriptStep::AwaitResult) if user.spec.expire_after_ms.is_some() => {
+                    Command::Watch { name: user.spec.name.clone() }
+                }
                 Some(_) => Command::Status { name: user.spec.name.clone(), index: None },
             };
             self.last_call_number += 1;
@@ -243,17 +279,27 @@ impl World {
         id: u64,
         result: Result<Response, Rejection>,
     ) -> Result<(), String> {
+        if let Ok(Response::Status(status)) = &result {
+            self.check_exits(status)?;
+            self.workload.check_expiry(status)?;
+        }
+
         let is_lost = self.faulty && self.rng.percent(20);
         let Some(index) = self.workload.users.iter().position(|user| user.request == id && !is_lost) else {
             return Ok(());
         };
-        let JobUser { spec, script, .. } = &self.workload.users[index];
+        let JobUser { spec, script, is_owed_result, .. } = &self.workload.users[index];
         let is_complete = match (script.front(), &result) {
             (Some(ScriptStep::Send(_)), Ok(_)) => true,
             // A successor rejects it until it has probed the agent.
             (Some(ScriptStep::Send(Command::AbandonVolumes { .. })), _) => true,
             (Some(ScriptStep::AwaitPurge), Err(Rejection::NotFound(_))) => {
                 self.job_processes(&spec.name).is_empty()
+            }
+            (Some(ScriptStep::AwaitResult), Err(Rejection::NotFound(_)))
+                if spec.expire_after_ms.is_some() && !is_owed_result =>
+            {
+                true
             }
             (_, Err(rejection)) => {
                 return Err(format!("a command for job {} failed: {rejection}", spec.name));
@@ -388,6 +434,21 @@ impl World {
     fn count_successes(&self, job: &str) -> u32 {
         let exits = self.ledger.exits.iter().filter(|((_, id), status)| **status == 0 && id.starts_with(job));
         exits.filter_map(|((_, id), _)| Some(id.rsplit_once('.')?.0)).collect::<BTreeSet<_>>().len() as u32
+    }
+
+    /// Checks that each attempt that failed by its own exit has that exit's code, however the driver learned of it.
+    fn check_exits(&mut self, status: &JobStatus) -> Result<(), String> {
+        let has_exited =
+            |task: &&TaskSummary| task.state == "failed" && task.message.starts_with("command exited");
+        for task in status.tasks.iter().filter(has_exited) {
+            let exit = self.ledger.exits.iter().find(|((_, id), _)| *id == task.task_id);
+            let code = exit.map(|(_, status)| status.cast_unsigned() >> 8);
+            if task.exit_code != code {
+                return Err(format!("a process exited with {code:?}, but its job reports {task:?}"));
+            }
+            self.report.count("exit code checked");
+        }
+        Ok(())
     }
 
     fn check_result(&self, spec: &JobSpec, status: &JobStatus) -> Result<bool, String> {
