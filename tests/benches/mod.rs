@@ -82,7 +82,7 @@ impl Figure {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 40] = [
+pub const BENCHMARKS: [(&str, &str); 41] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -113,6 +113,7 @@ pub const BENCHMARKS: [(&str, &str); 40] = [
     ("busy-streams", "busy-streams"),
     ("jobs", "jobs"),
     ("job-memory", "job-memory"),
+    ("python-jobs", "python-jobs"),
     ("kafka", "kafka"),
     ("nexmark", "nexmark"),
     ("receivers", "receivers"),
@@ -172,6 +173,7 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "busy-streams" => streaming::hosts::run(settings, streaming::hosts::busy_streams).await?,
         "jobs" => Box::pin(scheduling::jobs::compare(settings)).await?,
         "job-memory" => Box::pin(scheduling::jobs::memory(settings)).await?,
+        "python-jobs" => Box::pin(scheduling::jobs::python::measure(settings)).await?,
         "kafka" => streaming::inputs::kafka(settings).await?,
         "receivers" => streaming::inputs::receivers(settings).await?,
         "nexmark" => streaming::nexmark::queries(settings).await?,

@@ -22,7 +22,7 @@ mod wait;
 
 pub use cpu_weight::balance_cpu_weight;
 pub use kafka::KafkaServer;
-pub use memory::{peak_rss, pss};
+pub use memory::{peak_rss, pss, rss};
 pub use ports::reserve_port;
 pub use prerequisites::{Prerequisite, require, require_found};
 pub use process::{BackgroundProcess, CommandOutput, finish_command, run_command};

@@ -18,8 +18,21 @@ pub fn pss(pid: i32) -> anyhow::Result<f64> {
 /// # Errors
 /// When the process has exited.
 pub fn peak_rss(pid: i32) -> anyhow::Result<f64> {
+    read_status_size(pid, "VmHWM:")
+}
+
+/// Returns the resident set size of a process in MiB.
+///
+/// # Errors
+/// When the process has exited.
+pub fn rss(pid: i32) -> anyhow::Result<f64> {
+    read_status_size(pid, "VmRSS:")
+}
+
+fn read_status_size(pid: i32, label: &str) -> anyhow::Result<f64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).context("read the process status")?;
-    let line = text.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("find the VmHWM line")?;
+    let line =
+        text.lines().find_map(|line| line.strip_prefix(label)).with_context(|| format!("find {label}"))?;
     let kib: f64 = line.trim().trim_end_matches("kB").trim().parse()?;
     Ok(kib / 1024.0)
 }

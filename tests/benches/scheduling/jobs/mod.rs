@@ -1,6 +1,7 @@
 //! Benchmarks of `tepui job`: batch throughput and service start-up beside Nomad, and the memory of the job driver.
 
 mod nomad;
+pub(crate) mod python;
 
 use std::fs;
 use std::process::Stdio;
@@ -120,9 +121,13 @@ async fn run_service(cluster: &LocalCluster, name: &str) -> Result<f64> {
 }
 
 fn driver_peak_rss(cluster: &LocalCluster) -> Result<f64> {
+    peak_rss(find_driver(cluster)?)
+}
+
+fn find_driver(cluster: &LocalCluster) -> Result<i32> {
     let is_driver = |pid: &i32| {
         fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.ends_with(b"\0job-driver\0"))
     };
     let processes = find_processes(&[(CLUSTER_VARIABLE, cluster.dir())]);
-    peak_rss(processes.into_iter().find(is_driver).context("the job driver is not running")?)
+    processes.into_iter().find(is_driver).context("the job driver is not running")
 }
