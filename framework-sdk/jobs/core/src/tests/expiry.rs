@@ -47,8 +47,8 @@ fn a_job_expires_after_its_latest_end_whatever_that_was() {
     cluster.apply(Command::Rerun { name: "a".to_owned(), indexes: Vec::new() });
     assert_eq!(cluster.status("a").summary.expires_at_ms, None);
 
-    let due_ms = cluster.now_ms + 20_000;
     cluster.exit("a", TaskFailed, 1 << 8);
+    let due_ms = cluster.status("a").runs[0].finished_at_ms.unwrap() + 20_000;
     cluster.restart();
     assert_eq!(cluster.status("a").summary.expires_at_ms, Some(due_ms));
     cluster.advance(due_ms - cluster.now_ms - 50);
