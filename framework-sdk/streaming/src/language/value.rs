@@ -81,6 +81,11 @@ impl Type {
         matches!(self, Self::Int | Self::Decimal | Self::Float)
     }
 
+    /// Returns whether equal values can be written differently, as `1 day` and `24:00:00` are.
+    pub(crate) fn has_spellings(self) -> bool {
+        matches!(self, Self::Interval | Self::Json)
+    }
+
     /// Returns whether this is `time` or `time_us`.
     pub(crate) fn is_time(self) -> bool {
         matches!(self, Self::Time | Self::TimeMicros)
@@ -237,15 +242,6 @@ impl Value {
         match self {
             Self::Interval(interval) => out.push_str(&interval.to_portable_text()),
             _ => self.write_text(out),
-        }
-    }
-
-    /// Returns a stand-in for a key that is matched but never written. Intervals of one length have the same.
-    #[inline]
-    pub(crate) fn to_match_key(&self) -> Cow<'_, Self> {
-        match self {
-            Self::Interval(interval) => Cow::Owned(Self::Decimal(interval.span_micros())),
-            _ => Cow::Borrowed(self),
         }
     }
 

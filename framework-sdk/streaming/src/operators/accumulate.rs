@@ -5,6 +5,7 @@ mod histogram;
 mod interval_sum;
 mod moments;
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
@@ -148,9 +149,11 @@ impl Accumulator {
     }
 
     /// Adds a value that is not null, for a function that orders its records by a column, which has the value `by`.
+    /// `First` then goes by input order alone.
     pub(super) fn add_ordered(&mut self, value: &Value, by: &Value) {
         let (best, wanted) = match self {
             Self::List(list) => return list.push((by.clone(), value.clone())),
+            Self::First(first @ None) => return assign_timed(first, 0, value),
             Self::MinBy(best) if !by.is_null() => (best, std::cmp::Ordering::Less),
             Self::MaxBy(best) if !by.is_null() => (best, std::cmp::Ordering::Greater),
             _ => return,
@@ -247,9 +250,7 @@ impl Accumulator {
                 AggregateFunction::StringAggDistinct => join(values.iter().collect(), spec, scale),
                 _ => return Self::sum_of(values, spec)?.result(spec, scale, Rules::V3),
             },
-            Self::First(timed) | Self::Last(timed) => {
-                timed.as_ref().map_or(Value::Null, |timed| timed.1.clone())
-            }
+            Self::First(_) | Self::Last(_) => self.to_timed_value(),
             Self::Moments(moments) => moments.result(spec.function, scale)?,
             Self::Histogram(histogram) if histogram.is_empty() => Value::Null,
             Self::Histogram(histogram) => {
@@ -263,6 +264,14 @@ impl Accumulator {
         };
 
         Ok(round_to_column(value, scale))
+    }
+
+    /// Returns the value of `First` or `Last`.
+    pub(super) fn to_timed_value(&self) -> Value {
+        match self {
+            Self::First(Some(timed)) | Self::Last(Some(timed)) => timed.1.clone(),
+            _ => Value::Null,
+        }
     }
 
     /// Returns a decimal result before it is rounded, as a dividend and a divisor. Returns `None` if it is null.
@@ -298,7 +307,7 @@ pub(super) fn is_average(spec: &AggregateValue) -> bool {
 
 /// Rounds a decimal in units of `1 / scale` to millionths.
 #[inline]
-fn round_to_column(value: Value, scale: i128) -> Value {
+pub(super) fn round_to_column(value: Value, scale: i128) -> Value {
     match value {
         Value::Decimal(units) if scale == PRECISE_SCALE => {
             value::divide_rounded(units, scale / value::scale_of(Type::Decimal))
@@ -351,13 +360,20 @@ fn join(mut values: Vec<&Value>, spec: &AggregateValue, scale: i128) -> Value {
 }
 
 fn count_distinct(values: &BTreeSet<Value>) -> usize {
-    if matches!(values.first(), Some(Value::Interval(_))) { skip_equal(values).count() } else { values.len() }
+    if matches!(values.first(), Some(Value::Interval(_) | Value::Json(_))) {
+        skip_equal(values).count()
+    } else {
+        values.len()
+    }
 }
 
-/// Returns the first of each run of equal values. A set keeps both `1 day` and `24:00:00`, next to each other.
+/// Returns the first of equal values. A set keeps both `1 day` and `24:00:00`.
 fn skip_equal(values: &BTreeSet<Value>) -> impl Iterator<Item = &Value> {
-    let mut previous: Option<&Value> = None;
-    values.iter().filter(move |&value| previous.replace(value).is_none_or(|last| last.compare(value).is_ne()))
+    let mut seen = BTreeSet::new();
+    values.iter().filter(move |value| match value.to_match_key() {
+        Cow::Owned(key) => seen.insert(key),
+        Cow::Borrowed(_) => true,
+    })
 }
 
 fn insert_distinct(values: &mut BTreeSet<Value>, value: &Value) {

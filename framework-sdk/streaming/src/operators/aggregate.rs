@@ -7,16 +7,19 @@
 //! A running aggregate is a single window without an end. With expiry it is stored as sessions, of which a key's latest
 //! is its current value. A record behind the watermark is then not late, but keeps its key alive from the watermark on.
 //!
+//! A key is stored so that equal values, and only they, are identical: a computed decimal with 18 places, and an
+//! interval or JSON as its match key. One more accumulator keeps the first spelling of the latter, for the output.
+//!
 //! A job that sorts without aggregating keeps its rows in the one group of a running aggregate without keys.
 
 use std::iter;
 
-use super::accumulate::{Accumulator, Overflow, PRECISE_SCALE, is_average};
+use super::accumulate::{Accumulator, Overflow, PRECISE_SCALE, is_average, round_to_column};
 use super::calendar_windows::{CALENDAR_RANGE_MS, CalendarWindows};
 use super::fixed_windows::FixedWindows;
 use super::groups::{Group, GroupLayout, GroupTable, InputColumns};
 use super::output::OutputOperators;
-use super::pipeline::index_of;
+use super::pipeline::locate_precisely;
 use super::sort::Sorter;
 use crate::language::job::{
     Aggregate, AggregateFunction, AggregateValue, Job, Rules, Selection, TimeFormat, Window,
@@ -68,6 +71,11 @@ pub(crate) struct Aggregator {
     spec: Aggregate,
     windows: Windows,
     keys: Vec<usize>,
+    /// The positions of the keys that are stored with 18 places.
+    precise_keys: Vec<usize>,
+    /// The positions of the keys that are stored as match keys.
+    spelled_keys: Vec<usize>,
+    /// One for each value, and then one for each of `spelled_keys`.
     inputs: Vec<InputColumns>,
     /// The units per one in which each value accumulates exact numbers.
     scales: Vec<i128>,
@@ -120,10 +128,7 @@ impl Aggregator {
             None => (plan_sole_group(), Some(Sorter::new(job.order.as_ref()?, &columns, &precise_inputs))),
         };
 
-        let locate = |column: &Column| match precise_inputs.iter().position(|name| *name == column.name) {
-            Some(index) => columns.len() + index,
-            None => index_of(&columns, &column.name),
-        };
+        let locate = |column: &Column| locate_precisely(&columns, &precise_inputs, &column.name);
         let is_precise = |index: Option<usize>| index.is_some_and(|index| index >= columns.len());
 
         let mut inputs = Vec::new();
@@ -141,6 +146,18 @@ impl Aggregator {
             }
         }
 
+        let mut keys: Vec<usize> =
+            spec.keys.iter().map(|key| locate_precisely(&columns, &precise_inputs, key)).collect();
+        let precise_keys: Vec<usize> = (0..keys.len()).filter(|key| is_precise(Some(keys[*key]))).collect();
+
+        let spelled_names = job.list_spelled_keys();
+        let spelled_keys: Vec<usize> =
+            (0..keys.len()).filter(|key| spelled_names.contains(&spec.keys[*key])).collect();
+        for (key, match_key) in spelled_keys.iter().zip(columns.len() + precise_inputs.len()..) {
+            let spelling = Some(std::mem::replace(&mut keys[*key], match_key));
+            inputs.push(InputColumns { value: spelling, by: spelling });
+        }
+
         let is_rounded = |position: &usize| {
             let value = &spec.values[*position];
             value.output == Type::Decimal && (is_average(value) || scales[*position] == PRECISE_SCALE)
@@ -148,11 +165,15 @@ impl Aggregator {
         let only_writes_values = spec.selection.expressions.is_empty() && job.order.is_none();
         let candidates = if only_writes_values { 0 } else { spec.values.len() };
         let unrounded: Vec<usize> = (0..candidates).filter(is_rounded).collect();
-        let output = job.aggregate.as_ref().map(|spec| OutputOperators::new(job, spec, &unrounded));
+        let ratios: Vec<usize> =
+            precise_keys.iter().copied().chain(unrounded.iter().map(|value| keys.len() + value)).collect();
+        let output = job.aggregate.as_ref().map(|spec| OutputOperators::new(job, spec, &ratios));
 
         Some(Self {
             windows: Windows::new(&spec),
-            keys: spec.keys.iter().map(|key| index_of(&columns, key)).collect(),
+            keys,
+            precise_keys,
+            spelled_keys,
             inputs,
             scales,
             precise_values,
@@ -225,10 +246,12 @@ impl Aggregator {
     }
 
     pub(crate) fn new_table(&self) -> GroupTable {
-        let accumulators = match &self.sorter {
+        let mut accumulators = match &self.sorter {
             Some(sorter) => vec![Accumulator::Rows(Box::new(sorter.new_buffer()))],
             None => self.spec.values.iter().map(|value| Accumulator::empty(value, self.rules)).collect(),
         };
+        accumulators.extend(self.spelled_keys.iter().map(|_| Accumulator::First(None)));
+
         let mut layout = GroupLayout::new(self.keys.len(), accumulators, self.has_sessions());
         layout.precise_values = self.precise_values;
         for (position, value) in self.spec.values.iter().enumerate() {
@@ -320,7 +343,7 @@ impl Aggregator {
     }
 
     /// Overwrites `row`, which is empty or an earlier row, with the columns of a group and then the dividend and the
-    /// divisor of each unrounded value.
+    /// divisor of each unrounded key and value.
     pub(crate) fn fill_row(
         &self,
         layout: &GroupLayout,
@@ -328,7 +351,9 @@ impl Aggregator {
         row: &mut Vec<Value>,
     ) -> Result<(), Overflow> {
         let bounds = if self.is_running() { 0 } else { 2 };
-        row.resize(bounds + self.keys.len() + self.inputs.len() + 2 * self.unrounded.len(), Value::Null);
+        let value_count = self.spec.values.len();
+        let ratio_count = self.precise_keys.len() + self.unrounded.len();
+        row.resize(bounds + self.keys.len() + value_count + 2 * ratio_count, Value::Null);
 
         // The end of a calendar window is costly, so it is computed once per window.
         if bounds > 0 && (self.has_sessions() || row[0] != Value::Time(group.start_ms)) {
@@ -338,7 +363,18 @@ impl Aggregator {
 
         let (keys, values) = row[bounds..].split_at_mut(self.keys.len());
         group.unpack_key(keys);
-        let (values, ratios) = values.split_at_mut(self.inputs.len());
+        for (key, position) in self.spelled_keys.iter().zip(value_count..) {
+            keys[*key] = layout.with_accumulator(group, position, Accumulator::to_timed_value);
+        }
+
+        let (values, ratios) = values.split_at_mut(value_count);
+        let (key_ratios, ratios) = ratios.split_at_mut(2 * self.precise_keys.len());
+        for (key, ratio) in self.precise_keys.iter().zip(key_ratios.chunks_exact_mut(2)) {
+            ratio[0] = keys[*key].clone();
+            ratio[1] = Value::Decimal(PRECISE_SCALE);
+            keys[*key] = round_to_column(ratio[0].clone(), PRECISE_SCALE);
+        }
+
         for (position, (value, spec)) in values.iter_mut().zip(&self.spec.values).enumerate() {
             let scale = self.scales[position];
             *value = layout

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::pipeline::index_of;
+use super::pipeline::locate_precisely;
 use crate::language::job::Job;
 use crate::language::value::Value;
 
@@ -19,6 +19,8 @@ pub(crate) type SeenKeys = BTreeSet<SeenKey>;
 #[derive(Clone)]
 pub(crate) struct Deduplicator {
     keys: Vec<usize>,
+    /// The number of columns in a row, without those that the pipeline appends.
+    pub(super) width: usize,
     within_ms: Option<i64>,
     has_event_time: bool,
 }
@@ -28,8 +30,14 @@ impl Deduplicator {
     pub(super) fn new(job: &Job) -> Option<Self> {
         let spec = job.deduplicate.as_ref()?;
         let columns = job.pipeline_columns();
-        let keys = spec.keys.iter().map(|key| index_of(&columns, key)).collect();
-        Some(Self { keys, within_ms: spec.within_ms, has_event_time: job.source.event_time.is_some() })
+        let precise_inputs = job.list_precise_inputs();
+        let keys = spec.keys.iter().map(|key| locate_precisely(&columns, &precise_inputs, key)).collect();
+        Some(Self {
+            keys,
+            width: columns.len(),
+            within_ms: spec.within_ms,
+            has_event_time: job.source.event_time.is_some(),
+        })
     }
 
     pub(crate) fn key_of(&self, row: &[Value], time_ms: i64) -> SeenKey {

@@ -1,6 +1,6 @@
 //! The operators that follow an aggregation in the driver: `having`, `top`, `filter`, `select` and `[order]`.
 //!
-//! Their expressions see an average, and any aggregate of a computed decimal, before it is rounded: such a value
+//! Their expressions see an average, and a computed decimal as a key or aggregated, before it is rounded: such a value
 //! stands for the quotient of two extra columns of the group's row.
 
 use std::fmt::Write as _;
@@ -51,6 +51,8 @@ pub(crate) struct OutputOperators {
     having: Option<Expr>,
     /// The number of groups per window, and what ranks them.
     top: Option<(usize, Term)>,
+    /// The rank before it is rounded, if it is a decimal that has more digits.
+    precise_rank: Option<Term>,
     filter: Option<Expr>,
     select: Vec<(String, Term)>,
     sorter: Option<Sorter>,
@@ -59,10 +61,11 @@ pub(crate) struct OutputOperators {
 }
 
 impl OutputOperators {
-    /// `unrounded` lists the values, by position, whose dividend and divisor follow the columns of a group.
+    /// `unrounded` lists the columns, counted from the first key, whose dividend and divisor follow those of a group.
     pub(super) fn new(job: &Job, aggregate: &Aggregate, unrounded: &[usize]) -> Self {
         let columns = aggregate.group_columns(job.pipeline_columns());
-        let scope = Scope::new(&columns, columns.len() - aggregate.values.len(), unrounded);
+        let first_key = columns.len() - aggregate.values.len() - aggregate.keys.len();
+        let scope = Scope::new(&columns, first_key, unrounded);
         let selection = &aggregate.selection;
         let texts = &selection.expressions;
 
@@ -77,6 +80,10 @@ impl OutputOperators {
             Some(text) if top.by == columns.len() => (top.groups, scope.parse_term(text)),
             _ => (top.groups, Term::Column(top.by)),
         });
+        let precise_rank = match &texts.rank {
+            Some(text) if job.rules >= Rules::V3 => scope.parse_unrounded(text),
+            _ => None,
+        };
         let filter = texts.filter.as_ref().map(|text| scope.parse_predicate(text));
         let select = texts.select.iter().map(|(column, text)| (column.name.clone(), scope.parse_term(text)));
         let select = select.collect();
@@ -95,7 +102,7 @@ impl OutputOperators {
             outputs.iter().filter(is_decimal_key).filter_map(parse_rounded).unzip();
 
         let sorter = job.order.as_ref().map(|order| Sorter::new(order, &outputs, &precise_names));
-        Self { columns, having, top, filter, select, sorter, precise_keys }
+        Self { columns, having, top, precise_rank, filter, select, sorter, precise_keys }
     }
 
     /// Returns a selector for the groups of the batch that was planned at `batch_time_ms`.
@@ -110,7 +117,8 @@ impl OutputOperators {
         }
         let selected = operators.select.iter_mut().map(|(_, term)| term);
         let rank = operators.top.iter_mut().map(|(_, term)| term);
-        for term in selected.chain(rank).chain(&mut operators.precise_keys) {
+        for term in selected.chain(rank).chain(&mut operators.precise_rank).chain(&mut operators.precise_keys)
+        {
             term.set_batch_time(batch_time_ms);
         }
 
@@ -152,11 +160,11 @@ struct Scope<'a> {
 }
 
 impl<'a> Scope<'a> {
-    fn new(visible: &'a [Column], first_value: usize, unrounded: &[usize]) -> Self {
+    fn new(visible: &'a [Column], first_key: usize, unrounded: &[usize]) -> Self {
         let mut all = visible.to_vec();
         let mut ratios = Vec::new();
         for position in unrounded {
-            ratios.push((first_value + position, all.len(), all.len() + 1));
+            ratios.push((first_key + position, all.len(), all.len() + 1));
             // No expression can name these.
             all.resize(all.len() + 2, Column { name: String::new(), kind: Type::Decimal });
         }
@@ -177,10 +185,10 @@ impl<'a> Scope<'a> {
         parser::parse_term_with_ratios(text, &self.all, &self.ratios).map_or(plain, |(term, _)| term)
     }
 
-    /// Returns `None` for a column that has all its digits.
+    /// Returns `None` for a column that has all its digits, and for anything but a decimal.
     fn parse_unrounded(&self, text: &str) -> Option<Term> {
-        let term = parser::parse_term_with_ratios(text, &self.all, &self.ratios).ok()?.0;
-        (!matches!(term, Term::Column(_))).then_some(term)
+        let (term, kind) = parser::parse_term_with_ratios(text, &self.all, &self.ratios).ok()?;
+        (kind == Type::Decimal && !matches!(term, Term::Column(_))).then_some(term)
     }
 }
 
@@ -188,8 +196,8 @@ impl<'a> Scope<'a> {
 pub(crate) struct GroupSelector<'a, O> {
     operators: OutputOperators,
     output: &'a mut O,
-    /// The current window's candidates for `top`, each after its rank.
-    best: Vec<(Value, Vec<Value>)>,
+    /// The current window's candidates for `top`, each after its rank, rounded and with more places.
+    best: Vec<([Value; 2], Vec<Value>)>,
     /// The last row of `select`, kept for its allocation.
     selected: Vec<Value>,
     sorted: Option<SortBuffer>,
@@ -212,6 +220,9 @@ impl<O: GroupOutput> GroupSelector<'_, O> {
             Ok(rank) => rank.into_owned(),
             Err(error) => return self.output.reject(operators.describe("top", &error, group)),
         };
+        // A number that is too large for more places is ranked by those that it has.
+        let precise = operators.precise_rank.as_ref().and_then(|term| term.evaluate_precisely(group).ok());
+        let rank = [rank, precise.unwrap_or(Value::Null)];
 
         // The first column is the window start.
         if self.best.first().is_some_and(|(_, best)| best.first() != group.first()) {
@@ -241,7 +252,8 @@ impl<O: GroupOutput> GroupSelector<'_, O> {
 
     fn rank(&mut self) {
         // The sort is stable, so ties stay in key order.
-        self.best.sort_by(|left, right| right.0.compare(&left.0));
+        self.best
+            .sort_by(|(left, _), (right, _)| right[0].compare(&left[0]).then_with(|| right[1].cmp(&left[1])));
         self.best.truncate(self.operators.top.as_ref().map_or(0, |(count, _)| *count));
     }
 

@@ -74,8 +74,10 @@ enum Form {
     Stored,
     /// With all its digits, for later expressions.
     Carried,
-    /// In units of 10^-18, for the aggregation.
+    /// In units of 10^-18, for the stateful operators.
     Precise,
+    /// What equal values are grouped by.
+    MatchKey,
 }
 
 enum Projected {
@@ -163,6 +165,7 @@ fn run_steps(
                     Form::Stored => term.evaluate(row).map(Cow::into_owned),
                     Form::Carried => term.carry(row),
                     Form::Precise => term.evaluate_precisely(row),
+                    Form::MatchKey => term.evaluate(row).map(|value| value.to_match_key().into_owned()),
                 };
                 set(row, *to, value.map_err(|error| OperatorError::Map { column: name.clone(), error })?);
             }
@@ -270,6 +273,14 @@ fn set(row: &mut Vec<Value>, index: usize, value: Value) {
 
 pub(super) fn index_of(columns: &[Column], name: &str) -> usize {
     columns.iter().position(|column| column.name == name).expect("validated with the job")
+}
+
+/// Returns the index of a column in the pipeline's rows, or of its copy with more places if it is in `precise_inputs`.
+pub(super) fn locate_precisely(columns: &[Column], precise_inputs: &[String], name: &str) -> usize {
+    match precise_inputs.iter().position(|input| input == name) {
+        Some(position) => columns.len() + position,
+        None => index_of(columns, name),
+    }
 }
 
 /// Returns a lower bound on the memory that a value occupies, in bytes.

@@ -52,19 +52,20 @@ fn find(columns: &[Column], name: &str) -> Option<usize> {
 }
 
 impl Job {
-    /// Returns the computed `decimal` columns that are aggregated or sorted by, and would lose digits. For each of
-    /// them, the pipeline appends the value in units of 10^-18 to its rows.
+    /// Returns the computed `decimal` columns that are keys, aggregated or sorted by, and would lose digits. For each
+    /// of them, the pipeline appends the value in units of 10^-18 to its rows.
     pub(crate) fn list_precise_inputs(&self) -> Vec<String> {
-        let names: Vec<&String> = match (&self.aggregate, &self.order) {
+        let mut names: Vec<&String> = match (&self.aggregate, &self.order) {
             _ if self.rules == Rules::V2 => return Vec::new(),
             (Some(aggregate), _) => {
                 let values = aggregate.values.iter();
                 let columns = values.flat_map(|value| value.column.iter().chain(value.order_column()));
-                columns.map(|column| &column.name).collect()
+                columns.map(|column| &column.name).chain(&aggregate.keys).collect()
             }
             (None, Some(order)) => order.by.iter().map(|key| &key.column).collect(),
-            (None, None) => return Vec::new(),
+            (None, None) => Vec::new(),
         };
+        names.extend(self.deduplicate.iter().flat_map(|deduplicate| &deduplicate.keys));
 
         let long = self.list_long_columns();
         let mut inputs = Vec::new();
@@ -74,6 +75,16 @@ impl Job {
             }
         }
         inputs
+    }
+
+    /// Returns the keys of the aggregation whose types have several spellings. For each of them, the pipeline appends
+    /// the match key to its rows, after the precise inputs.
+    pub(crate) fn list_spelled_keys(&self) -> Vec<String> {
+        let columns = self.pipeline_columns();
+        let has_spellings = |name: &&String| {
+            columns.iter().any(|column| column.name == **name && column.kind.has_spellings())
+        };
+        self.aggregate.iter().flat_map(|aggregate| &aggregate.keys).filter(has_spellings).cloned().collect()
     }
 
     /// Returns the `decimal` columns after the operators whose exact values may have more than six places.

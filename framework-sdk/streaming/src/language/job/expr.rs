@@ -16,6 +16,7 @@
 //! calendar.rs           units and fields of times
 //! template.rs           the templates of `to_char` and `to_date`
 //! json.rs               the parts of JSON values
+//! match_key.rs          what equal values are grouped and looked up by
 //! ```
 
 mod calendar;
@@ -27,6 +28,7 @@ mod json;
 #[cfg(test)]
 mod language_tests;
 mod lexer;
+mod match_key;
 pub(crate) mod parser;
 mod scalar_functions;
 mod template;

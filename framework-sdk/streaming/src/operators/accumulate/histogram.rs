@@ -44,6 +44,9 @@ impl Histogram {
         scale: i128,
     ) -> Option<Value> {
         let mut entries: Vec<(&Value, u64)> = self.0.iter().map(|(value, count)| (value, *count)).collect();
+        if function == AggregateFunction::Mode {
+            join_equal(&mut entries);
+        }
         if parameters.descending {
             entries.reverse();
         }
@@ -65,6 +68,20 @@ impl Histogram {
             _ => entries.iter().rev().max_by_key(|(_, count)| *count).map(|(value, _)| (*value).clone()),
         }
     }
+}
+
+/// Counts the spellings of one value, such as `1 day` and `24:00:00`, under the first of them.
+fn join_equal(entries: &mut Vec<(&Value, u64)>) {
+    if !matches!(entries.first(), Some((Value::Interval(_) | Value::Json(_), _))) {
+        return;
+    }
+
+    let mut joined = BTreeMap::new();
+    for (value, count) in entries.drain(..) {
+        let entry = joined.entry(value.to_match_key()).or_insert((value, 0_u64));
+        entry.1 = entry.1.saturating_add(count);
+    }
+    entries.extend(joined.into_values());
 }
 
 /// Returns the value at `index`, counted from 0 and with repetitions.

@@ -1,7 +1,7 @@
 //! Compilation of a job's operators into the steps of a pipeline.
 //!
 //! A computed `decimal` is stored at once unless a later expression reads it. Then it is carried in a form that only
-//! expressions understand, and a further step stores it before a join, a function or the end of the pipeline sees it.
+//! expressions understand, and a further step stores it before a function or the end of the pipeline sees it.
 
 use std::collections::BTreeSet;
 
@@ -63,7 +63,8 @@ impl<T> Compiler<'_, T> {
             Operator::Project(projections) => self.compile_project(projections),
             Operator::Join(join) => {
                 let on = index_of(&self.columns, &join.on.name);
-                self.store(on);
+                // A number with more digits than a column holds is carried as text, and so matches no key.
+                self.carried.extend(self.origins[on]);
                 Step::Join {
                     lookup: create_table(join),
                     on,
@@ -146,7 +147,9 @@ impl<T> Compiler<'_, T> {
     }
 
     fn finish(mut self) -> Vec<Step<T>> {
-        for (name, appended) in self.job.list_precise_inputs().into_iter().zip(self.columns.len()..) {
+        let precise_inputs = self.job.list_precise_inputs();
+        let first_match_key = self.columns.len() + precise_inputs.len();
+        for (name, appended) in precise_inputs.into_iter().zip(self.columns.len()..) {
             let index = index_of(&self.columns, &name);
             let term = self.link_all(Term::Column(index));
             self.steps.push(Step::Map { term, index: appended, name: name.clone(), form: Form::Precise });
@@ -161,6 +164,11 @@ impl<T> Compiler<'_, T> {
                     form: Form::Stored,
                 });
             }
+        }
+
+        for (name, index) in self.job.list_spelled_keys().into_iter().zip(first_match_key..) {
+            let term = Term::Column(index_of(&self.columns, &name));
+            self.steps.push(Step::Map { term, index, name, form: Form::MatchKey });
         }
 
         for index in 0..self.columns.len() {

@@ -33,11 +33,11 @@ pub(crate) struct PendingDelta {
 }
 
 /// What deduplication did with a row.
-pub(crate) enum RowOutcome {
+pub(crate) enum RowOutcome<'a> {
     Duplicate,
     Aggregated,
-    /// The row is new and the job does not aggregate, so the caller emits it.
-    Output,
+    /// The row is new and the job does not aggregate, so the caller emits these values.
+    Output(&'a [Value]),
 }
 
 /// The keyed state of a job. After an error it is invalid.
@@ -129,12 +129,12 @@ impl KeyedState {
     /// Records a row in `delta`, unless the state or `delta` already has its key. `time` is as for
     /// [`Aggregator::observe`].
     #[inline]
-    pub(crate) fn deduplicate(
+    pub(crate) fn deduplicate<'a>(
         &self,
-        row: &[Value],
+        row: &'a [Value],
         time: i64,
         delta: &mut PendingDelta,
-    ) -> Result<RowOutcome, Overflow> {
+    ) -> Result<RowOutcome<'a>, Overflow> {
         let deduplicator =
             self.operators.deduplicator.as_ref().expect("only deduplicating jobs have row files");
         let time_ms =
@@ -146,7 +146,9 @@ impl KeyedState {
         }
         delta.seen.insert(key);
 
-        let Some(aggregator) = &self.operators.aggregator else { return Ok(RowOutcome::Output) };
+        let Some(aggregator) = &self.operators.aggregator else {
+            return Ok(RowOutcome::Output(&row[..deduplicator.width]));
+        };
         let groups = delta.groups.get_or_insert_with(|| aggregator.new_table());
         // The slot has already removed the late rows.
         aggregator.observe(groups, row, time, self.watermark_ms)?;

@@ -79,7 +79,7 @@ impl ShardedState {
             match self.memory.deduplicate(row, time, delta)? {
                 RowOutcome::Duplicate => duplicates += 1,
                 RowOutcome::Aggregated => {}
-                RowOutcome::Output => emit(row),
+                RowOutcome::Output(values) => emit(values),
             }
             Ok(())
         })?;

@@ -158,7 +158,11 @@ pub(super) struct Comparer {
 
 impl Comparer {
     pub(super) fn new() -> Self {
-        Self { bytes_left: MAX_COMPARED_BYTES }
+        Self::with_limit(MAX_COMPARED_BYTES)
+    }
+
+    pub(super) fn with_limit(bytes: usize) -> Self {
+        Self { bytes_left: bytes }
     }
 
     fn charge(&mut self, json: &str, depth: usize) -> Result<(), EvalError> {
@@ -172,6 +176,7 @@ impl Comparer {
     }
 
     /// Returns a text that is the same for equal values: keys are sorted, and strings and numbers have one spelling.
+    /// State holds it as a match key, so it is a stored format.
     pub(super) fn normalize(&mut self, json: &str, depth: usize) -> Result<String, EvalError> {
         self.charge(json, depth)?;
         let mut parts = Vec::new();

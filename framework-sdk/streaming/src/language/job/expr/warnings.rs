@@ -65,6 +65,7 @@ impl Job {
             self.check_expressions(find_warnings),
             self.check_projections(),
             self.check_order_of_elements(),
+            self.group_warnings(),
             self.change_stream_warnings(),
         ]
         .concat()

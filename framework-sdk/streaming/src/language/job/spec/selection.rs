@@ -3,6 +3,7 @@
 //! State holds all groups regardless of the selection, so these keys may change while a job runs.
 
 pub(in crate::language::job) mod order;
+mod warnings;
 
 use std::collections::BTreeSet;
 

@@ -188,6 +188,36 @@ async fn decimals_are_ordered_before_they_are_rounded() {
 }
 
 #[tokio::test]
+async fn decimals_are_keys_before_they_are_rounded() {
+    let small = "(SELECT shop, abs(n) / 1000000000.0 AS x FROM source WHERE n <> 1)";
+    assert_results(&[
+        (&format!("SELECT x, count(*) FROM {small} GROUP BY x"), "x,count | 0,2 | 0,1 | 0,1"),
+        (
+            &format!("SELECT x * 1000000000 AS n FROM {small} GROUP BY x HAVING x > 0 ORDER BY x DESC"),
+            "n | 5 | 4 | 2",
+        ),
+        (&format!("SELECT DISTINCT x, shop FROM {small}"), "x,shop | 0,south | 0,north | 0,north"),
+        (&format!("SELECT count(*) FROM (SELECT DISTINCT x FROM {small})"), "count | 3"),
+        (
+            "SELECT n / 3.0 AS x, count(*) FROM source WHERE shop <> 'north' GROUP BY 1",
+            "x,count | ,1 | -0.666667,1 | 0.666667,1",
+        ),
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn groups_are_ranked_before_they_are_rounded() {
+    for rank in ["avg(-n / 1000000000.0)", "sum(-n) / 1000000000.0", "avg(1 - n / 1000000000.0)"] {
+        let sql = format!(
+            "SELECT shop FROM (SELECT shop FROM source GROUP BY shop, date_bin(INTERVAL '1 year', t) \
+             QUALIFY row_number() OVER (PARTITION BY window_start ORDER BY {rank} DESC) <= 1)"
+        );
+        assert_results(&[(&sql, "shop | south")]).await;
+    }
+}
+
+#[tokio::test]
 async fn a_table_gets_final_rows_under_their_default_names() {
     let Some(server) = Postgres::start().await else { return };
     let sink = format!("kind = 'postgres'\nurl = '{}'\ntable = 'totals'\ncreate = true", server.url());

@@ -132,6 +132,46 @@ async fn intervals_of_one_length_match_as_distinct_values_duplicates_and_lookup_
 }
 
 #[tokio::test]
+async fn equal_values_are_one_key_in_its_first_spelling() {
+    let intervals = "\"24:00:00\" \"1y\" \"1d\" null \"360d\" \"1d\" \"1y\" \"24h\" \"1y\"";
+    let documents = r#"{"b":1,"a":"x"} [1] {"a":"\u0078","b":1.0} [1] {"a":"x","b":1}"#;
+    for (kind, values, groups, summary) in [
+        ("interval", intervals, ",1\n24:00:00,4\n1 year,4\n", "2,24:00:00\n"),
+        ("json", documents, "[1],2\n\"{\"\"b\"\":1,\"\"a\"\":\"\"x\"\"}\",3\n", "2,\"{"),
+    ] {
+        let input: String = values.split(' ').map(|value| format!("{{\"k\":{value}}}\n")).collect();
+        let run_rows = async |rest: &str| {
+            let job = format!(
+                "columns = [{{ name = 'k', type = '{kind}' }}]\n[batch]\ninterval_ms = 10\nmax_records = 2\n{rest}"
+            );
+            let output = run(&job, "a.jsonl", &input).await.unwrap().0;
+            output.split_inclusive('\n').filter(|line| !line.starts_with('k')).collect::<String>()
+        };
+
+        let count = "values = [{ function = 'count', as = 'n' }]";
+        assert_eq!(run_rows(&format!("[aggregate]\nkeys = ['k']\n{count}")).await, groups);
+        assert_eq!(run_rows("[deduplicate]").await.lines().count(), groups.lines().count());
+
+        let values = "[aggregate]\nvalues = [{ function = 'count_distinct', column = 'k', as = 'k' }, \
+                      { function = 'mode', column = 'k', as = 'm' }]";
+        let found = run_rows(values).await;
+        assert!(found.starts_with(summary), "{found}");
+    }
+}
+
+#[tokio::test]
+async fn a_computed_decimal_is_looked_up_before_it_is_rounded() {
+    let dir = create_input("a.csv", "n\n10000000\n10000001\n");
+    fs::write(dir.path().join("rates.csv"), "k,rate\n1,one\n").unwrap();
+    let join = "columns = [{ name = 'n', type = 'int' }]\n\
+                [[operators]]\nmap = 'n / 10000000.0'\nas = 'k'\n[[operators]]\njoin = 'rates'\n\
+                [tables.rates]\npath = 'rates.csv'\nkey = 'k'\ncolumns = [{ name = 'rate' }]";
+    let job = create_job(dir.path(), "in", "out", "csv", join);
+    run_job(&job).await.unwrap();
+    assert_eq!(read_output(&job), "n,k,rate\n10000000,1,one\n10000001,1,\n");
+}
+
+#[tokio::test]
 async fn a_lookup_table_has_dates_as_keys_and_reports_cut_digits() {
     let dir = create_input("a.csv", "day\n2024-03-01\n2024-03-02\n");
     fs::write(dir.path().join("days.csv"), "day,at\n1 Mar 2024,2024-03-01T00:00:00.0001Z\n").unwrap();
