@@ -10,10 +10,15 @@ use super::error::{MessageError, PayloadError, ReadError};
 use super::framing::{MessagePart, find_schema_id, read_frame};
 use super::json::{self, ConnectReader};
 use super::render::{Rendered, read_ticks, render, render_as};
-use crate::connectors::source::decode::{FieldParser, Row};
+use crate::connectors::source::decode::{DecodeError, FieldParser, Row};
 use crate::connectors::source::kafka::Message;
-use crate::language::job::{BytesEncoding, KafkaTopic, MessageFormat, SemanticType, Source, Taken};
+use crate::language::job::{
+    BytesEncoding, KafkaTopic, MessageFormat, SemanticType, Source, Taken, UNCHANGED_VALUE,
+};
 use crate::language::value::{Type, Value};
+
+/// PostgreSQL stores no value outside its row that is smaller than the pointer to it.
+const MIN_UNLOGGED_BYTES: usize = 24;
 
 /// A decoded key or value.
 struct Tree<'a> {
@@ -32,6 +37,8 @@ pub(crate) struct TreeDecoder<'a> {
     /// For keys and for values.
     connect: [ConnectReader; 2],
     placeholder: Option<Placeholder>,
+    /// The columns whose placeholders the sink can resolve.
+    keepable_columns: Vec<usize>,
     /// For each column, whether a message had its field. `None` until a message has had the chance.
     seen: Option<Vec<bool>>,
 }
@@ -51,7 +58,21 @@ impl<'a> TreeDecoder<'a> {
         let placeholder =
             topic.decoding.debezium.as_ref().map(|debezium| debezium.unavailable_value.as_str());
         let placeholder = placeholder.filter(|text| !text.is_empty()).map(Placeholder::new);
-        Some(Self { source, topic, schemas, parser, connect: Default::default(), placeholder, seen: None })
+        Some(Self {
+            source,
+            topic,
+            schemas,
+            parser,
+            connect: Default::default(),
+            placeholder,
+            keepable_columns: Vec::new(),
+            seen: None,
+        })
+    }
+
+    /// Lets updates leave these columns, by index, as they are in the sink.
+    pub(crate) fn with_keepable_columns(self, keepable_columns: Vec<usize>) -> Self {
+        Self { keepable_columns, ..self }
     }
 
     /// Narrows `absent` to the columns that no decoded message had, and that have no default.
@@ -110,7 +131,10 @@ impl<'a> TreeDecoder<'a> {
                     Ok(field) => self.convert(index, field, key)?,
                     Err(_) => Value::Null,
                 },
-                (Taken::Value, _, None) => self.read_column(index, row, &value, message)?,
+                (Taken::Value, _, None) => match self.read_column(index, row, &value, message) {
+                    Err(error) => self.replace_placeholder(index, &value, error)?,
+                    Ok(field) => field,
+                },
                 (Taken::Envelope, ..) => self.read_column(index, &value.root, &value, message)?,
                 (Taken::Key, Some(key), _) => self.read_column(index, &key.root, key, message)?,
                 (Taken::Key, None, _) => match message.find_framing_error(MessagePart::Key) {
@@ -123,6 +147,40 @@ impl<'a> TreeDecoder<'a> {
             });
         }
         Ok(Some(self.parser.build_row(values)?))
+    }
+
+    /// Returns the value for column `index` of an update, if `error` is about its placeholder and there is one.
+    #[cold]
+    fn replace_placeholder(
+        &self,
+        index: usize,
+        change: &Tree<'_>,
+        error: ReadError,
+    ) -> Result<Value, ReadError> {
+        let is_placeholder = matches!(&error, ReadError::Bad(cause) if matches!(**cause, DecodeError::Message(MessageError::Unavailable(_))));
+        if !is_placeholder
+            || !matches!(change.root.get("op"), Some(Datum::Text(operation)) if operation == "u")
+        {
+            return Err(error);
+        }
+
+        // Without `REPLICA IDENTITY FULL`, `before` may hold empty values and defaults beside the key.
+        if let Some(Ok(field)) = change.root.get("before").map(|before| self.find(index, before))
+            && let Ok(old) = self.convert(index, field, change)
+            && old.heap_bytes() >= MIN_UNLOGGED_BYTES
+        {
+            return Ok(old);
+        }
+
+        if !self.keepable_columns.contains(&index) {
+            return Err(error);
+        }
+        let is_json = self.source.columns[index].kind == Type::Json;
+        Ok(if is_json {
+            Value::Json(UNCHANGED_VALUE.to_owned())
+        } else {
+            Value::Text(UNCHANGED_VALUE.to_owned())
+        })
     }
 
     /// Returns the first of `columns` whose field the message's key lacks, and which a deletion would leave null.

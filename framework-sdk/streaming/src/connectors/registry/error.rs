@@ -56,7 +56,8 @@ pub(crate) enum MessageError {
     NotChange(&'static str),
     #[error(
         "column `{0}` has Debezium's placeholder for a large value that the database did not log; run `ALTER TABLE … \
-         REPLICA IDENTITY FULL` in the source database for future changes, or remove the column from the job"
+         REPLICA IDENTITY FULL` in the source database, set `source.on_bad_record = \"dead_letter\"` to pass the \
+         changes made before that, and have Debezium snapshot their rows again; or remove the column from the job"
     )]
     Unavailable(String),
 }

@@ -78,7 +78,9 @@ pub use spec::kafka::{
 };
 pub use spec::receiver::{Protocol, Receiver, TlsFiles};
 pub use spec::registry::{AvroOutput, MessageDecoding};
-pub(crate) use spec::registry::{BytesEncoding, RegistryLogin, SchemaRegistry, SemanticType};
+pub(crate) use spec::registry::{
+    BytesEncoding, RegistryLogin, SchemaRegistry, SemanticType, UNCHANGED_VALUE,
+};
 pub use spec::restart::{OnExhausted, RestartPolicy, Strategy};
 pub(crate) use spec::secrets::{load_password, sink_password_key};
 pub(crate) use spec::selection::order::{Order, SortKey};

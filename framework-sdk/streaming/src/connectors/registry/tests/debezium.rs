@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{assert_has, create_reader, read};
+use super::{assert_has, create_reader, parse_job, read};
 use crate::testing::registry::frame;
 
 fn read_change(keys: &str, columns: &str, key: Option<Value>, value: Option<Value>) -> String {
@@ -107,6 +107,39 @@ fn the_placeholder_is_never_a_value() {
 
     let value = Some(json!({ "op": "u", "after": { "a": text } }));
     assert_eq!(read_change("unavailable_value = ''", "a", None, value), format!("{text}|false"));
+}
+
+#[test]
+fn a_full_old_row_has_the_value_of_a_placeholder() {
+    let update = |old: Value| {
+        let change =
+            json!({ "op": "u", "before": { "a": old }, "after": { "a": "__debezium_unavailable_value" } });
+        read_change("", "a", None, Some(change))
+    };
+    let long = "x".repeat(3000);
+    assert_eq!(update(json!(long)), format!("{long}|false"));
+    for stand_in in [json!(null), json!(""), json!("{}"), json!("__debezium_unavailable_value")] {
+        assert_has(&update(stand_in), "REPLICA IDENTITY FULL");
+    }
+}
+
+#[test]
+fn a_mirror_can_keep_only_the_columns_that_it_copies() {
+    let source = "envelope = 'debezium'\ncolumns = [{ name = 'id' }, { name = 'a' }, { name = 'b', type = 'json' }, \
+                  { name = 'n', type = 'int' }, { name = 'gone', from = 'deleted' }, { name = 'op', from = 'envelope' }]";
+    let mirror = "delete_when = 'gone'";
+    for (deletion, operators, expected) in [
+        (mirror, "", &[1, 2][..]),
+        (mirror, "[[operators]]\nfilter = \"id != 'x'\"", &[1, 2]),
+        (mirror, "[[operators]]\nmap = 'length(a)'\nas = 'size'", &[2]),
+        (mirror, "[[operators]]\nfilter = \"op != 'r'\"", &[]),
+        (mirror, "[deduplicate]\nwithin = '1h'", &[]),
+        ("", "", &[]),
+    ] {
+        let sink = "[sink]\nkind = 'postgres'\nurl = 'postgres://u@h/d'\ntable = 't'\nkey = ['id']";
+        let job = parse_job(source, &format!("{sink}\n{deletion}\n{operators}")).unwrap();
+        assert_eq!(job.list_keepable_columns(), expected, "{deletion} {operators}");
+    }
 }
 
 #[test]

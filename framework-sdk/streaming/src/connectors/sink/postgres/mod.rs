@@ -18,6 +18,7 @@
 //! session.rs    connection setup and timeouts; tls.rs: its TLS configuration
 //! sql.rs        the SQL statements of a job
 //! rejections.rs applies a batch without the rows that the server rejects, and records those
+//! unchanged.rs  the values that a mirror keeps, because a change lacks them
 //! copy_text.rs  reads staged rows back
 //! error.rs      server errors → transient, a row's fault, or the job file key at fault
 //! ```
@@ -30,6 +31,7 @@ mod rejections;
 mod session;
 mod sql;
 mod tls;
+mod unchanged;
 
 pub(crate) use copy_text::render_as_json;
 pub(crate) use publisher::{PostgresPublisher, find_key_inputs};

@@ -1,5 +1,6 @@
 //! Publisher of the PostgreSQL sink: writes a job's committed batches to its table. Any driver may retry any step.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use super::error::BatchError;
 use super::rejections::{self, Rejection};
 use super::session::{RESPONSE_TIMEOUT, Session, await_response};
 use super::sql::{self, Statements};
+use super::unchanged::UnchangedFinder;
 use crate::connectors::sink::PublishError;
 use crate::connectors::sink::staged::StagedReader;
 use crate::language::job::{Job, OnBadRecord, PostgresTable, SinkTarget};
@@ -29,6 +31,8 @@ pub(crate) struct PostgresPublisher {
     staging: StorageLocation,
     statements: Statements,
     dates: DateCheck,
+    /// The columns, by position, in which the loaded batch has unchanged values. `None` unless the job is a mirror.
+    unchanged: Option<BTreeSet<usize>>,
     /// A session outside a transaction. One that has failed is never put back: closing it rolls back.
     session: Option<Session>,
     /// Time to apply a batch, beyond a millisecond per row. It doubles whenever it expires, because a slow server looks
@@ -74,6 +78,7 @@ impl PostgresPublisher {
             staging,
             statements,
             dates: DateCheck::new(job),
+            unchanged: job.is_mirror().then(BTreeSet::new),
             session: None,
             marked_batch: 0,
             apply_timeout: RESPONSE_TIMEOUT,
@@ -199,7 +204,7 @@ impl PostgresPublisher {
     }
 
     async fn copy_rows(
-        &self,
+        &mut self,
         session: &Session,
         register: &Register,
         method: Method,
@@ -217,15 +222,20 @@ impl PostgresPublisher {
         let statement = await_response(RESPONSE_TIMEOUT, client.prepare(&copy)).await??;
         let mut copy = pin!(await_response(RESPONSE_TIMEOUT, client.copy_in::<_, Bytes>(&statement)).await??);
         let mut converter = LineConverter::default();
+        let mut finder = self.unchanged.is_some().then(UnchangedFinder::default);
         for file in &register.committed.outputs {
             let mut staged = StagedReader::open(&self.staging, file).await?;
             while let Some(mut chunk) = staged.next().await? {
+                if let Some(finder) = &mut finder {
+                    finder.scan(&chunk);
+                }
                 if method == Method::InRanges {
                     chunk = converter.convert(&chunk).into();
                 }
                 await_response(RESPONSE_TIMEOUT, copy.send(chunk)).await??;
             }
         }
+        self.unchanged = finder.map(|finder| finder.columns);
 
         let copied = await_response(RESPONSE_TIMEOUT, copy.finish()).await??;
         let expected = count_rows(register);
@@ -248,9 +258,10 @@ impl PostgresPublisher {
         method: Method,
     ) -> Result<(), BatchError> {
         let rows = count_rows(register);
+        let unchanged = self.unchanged.clone().unwrap_or_default();
         let commit = match method {
-            Method::Whole => self.statements.commit_batch(register, rows),
-            Method::InRanges => rejections::commit_batch(&self.statements, register, rows),
+            Method::Whole => self.statements.commit_batch(register, rows, &unchanged),
+            Method::InRanges => rejections::commit_batch(&self.statements, register, rows, &unchanged),
         };
 
         let limit = self.apply_timeout + Duration::from_millis(rows);

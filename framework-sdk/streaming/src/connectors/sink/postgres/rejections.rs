@@ -8,6 +8,8 @@
 //! success and shrinks to a quarter after a failure; a single row that fails is rejected. The script is one message
 //! that also commits, like that of a whole batch.
 
+use std::collections::BTreeSet;
+
 use tokio_postgres::SimpleQueryRow;
 
 use super::error::NOT_ROW_FAULTS;
@@ -81,9 +83,14 @@ pub(super) fn copy() -> String {
 }
 
 /// Advances the marker if all `rows` are loaded, applies those that the server accepts, lists the others, and commits.
-pub(super) fn commit_batch(statements: &Statements, register: &Register, rows: u64) -> String {
+pub(super) fn commit_batch(
+    statements: &Statements,
+    register: &Register,
+    rows: u64,
+    unchanged: &BTreeSet<usize>,
+) -> String {
     let advance = advance_marker(register);
-    let apply_range = apply_range(statements);
+    let apply_range = apply_range(statements, unchanged);
     let is_table_fault = is_table_fault(statements);
     let select_retries = select_retries(statements);
     let job = literal(&register.job);
@@ -148,14 +155,14 @@ pub(super) fn commit_batch(statements: &Statements, register: &Register, rows: u
 }
 
 /// Returns the statements that apply the rows from `first_place` to `last_place`.
-fn apply_range(statements: &Statements) -> String {
+fn apply_range(statements: &Statements, unchanged: &BTreeSet<usize>) -> String {
     // `OFFSET 0` keeps the server from parsing a line once for each of its columns.
     let source = format!(
         "(SELECT number AS tepui_row, (fields).* FROM (SELECT number, {LINE_TEXT}::pg_temp.{TEMP_TABLE} AS fields \
          FROM pg_temp.{LINES_TABLE} WHERE pass = this_pass AND place BETWEEN first_place AND last_place \
          ORDER BY place OFFSET 0) AS parsed) AS source"
     );
-    let apply = statements.apply_rows(Vec::new(), &source);
+    let apply = statements.apply_rows(Vec::new(), &source, unchanged);
     if statements.key.is_empty() {
         return format!("{apply};");
     }

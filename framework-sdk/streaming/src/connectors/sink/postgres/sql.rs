@@ -1,5 +1,8 @@
 //! SQL statements of the PostgreSQL sink. Identifiers are always quoted, so they match the job file exactly.
 
+use std::collections::BTreeSet;
+
+use super::unchanged::UnchangedColumn;
 use crate::language::job::PostgresTable;
 use crate::language::value::{Column, Type};
 use crate::storage::register::Register;
@@ -38,6 +41,8 @@ pub(super) struct Statements {
     pub(super) copy: String,
     /// The names of the columns that are written to the target.
     pub(super) written: Vec<String>,
+    /// The names of the columns of a staged row.
+    staged: Vec<String>,
     pub(super) key: Vec<String>,
     /// The quoted name of the column of `sink.delete_when`.
     deletion: Option<String>,
@@ -81,6 +86,7 @@ impl Statements {
             ),
             copy: format!("COPY pg_temp.{TEMP_TABLE} ({staged_names}) FROM STDIN"),
             written: written.into_iter().map(|column| column.name).collect(),
+            staged: columns.iter().map(|column| column.name.clone()).collect(),
             key: target.key.clone(),
             deletion: target.delete_when.as_deref().map(quoted),
             temp_columns: columns.iter().map(temp_column).collect::<Vec<_>>().join(", "),
@@ -115,7 +121,7 @@ impl Statements {
 
     /// Advances the marker and applies the rows if all `rows` of them are loaded, and commits. A batch without output
     /// needs no [`Self::begin_batch`].
-    pub(super) fn commit_batch(&self, register: &Register, rows: u64) -> String {
+    pub(super) fn commit_batch(&self, register: &Register, rows: u64, unchanged: &BTreeSet<usize>) -> String {
         let advance = advance_marker(register);
         if register.committed.outputs.is_empty() {
             return wrap_in_transaction(&advance);
@@ -124,12 +130,19 @@ impl Statements {
         let is_complete = format!("(SELECT count(*) FROM pg_temp.{TEMP_TABLE}) = {rows}");
         let marker = format!("marker AS ({advance} AND {is_complete} RETURNING batch)");
         let condition = if self.uses_marker { " WHERE EXISTS (SELECT FROM marker)" } else { "" };
-        format!("{}; COMMIT", self.apply_rows(vec![marker], &format!("pg_temp.{TEMP_TABLE}{condition}")))
+        let source = format!("pg_temp.{TEMP_TABLE}{condition}");
+        format!("{}; COMMIT", self.apply_rows(vec![marker], &source, unchanged))
     }
 
     /// Returns one statement that applies the rows of `source`, the text after `FROM`. They have the job's columns and,
-    /// with a key, their order in `tepui_row`. `queries` go into the statement's `WITH` clause.
-    pub(super) fn apply_rows(&self, mut queries: Vec<String>, source: &str) -> String {
+    /// with a key, their order in `tepui_row`. `queries` go into the statement's `WITH` clause. `unchanged` has the
+    /// positions of the columns in which a mirror's rows have unchanged values.
+    pub(super) fn apply_rows(
+        &self,
+        mut queries: Vec<String>,
+        source: &str,
+        unchanged: &BTreeSet<usize>,
+    ) -> String {
         let table = &self.table;
         let names = quoted_list(self.written.iter().map(String::as_str));
         let key = quoted_list(self.key.iter().map(String::as_str));
@@ -144,14 +157,29 @@ impl Statements {
             Some(deletion) => {
                 let matches = |name: &String| format!(" AND target.{0} = latest.{0}", quoted(name));
                 let same_key: String = self.key.iter().map(matches).collect();
-                queries.push(format!("latest AS ({})", select_latest(&format!("{names}, {deletion}"))));
+                let stored_row = format!("FROM {table} AS target WHERE true{same_key}");
+                let select = |name: &String| match unchanged
+                    .iter()
+                    .find(|position| self.staged[**position] == *name)
+                {
+                    Some(&position) => {
+                        let column = UnchangedColumn { name, position };
+                        (column.select_last_value(&key, deletion), column.resolve(&stored_row, &key))
+                    }
+                    None => (quoted(name), quoted(name)),
+                };
+                let (latest, values): (Vec<String>, Vec<String>) = self.written.iter().map(select).unzip();
+
+                let latest = select_latest(&format!("{}, {deletion}", latest.join(", ")));
+                queries.push(format!("latest AS ({latest})"));
                 queries.push(format!(
                     "deleted AS (DELETE FROM {table} AS target USING latest WHERE latest.{deletion}{same_key} \
                      RETURNING 1)"
                 ));
                 // Counting the deletions runs them first, so a new row may take a unique value of a deleted one.
                 format!(
-                    "SELECT {names} FROM latest WHERE {deletion} IS NOT TRUE AND (SELECT count(*) FROM deleted) >= 0"
+                    "SELECT {} FROM latest WHERE {deletion} IS NOT TRUE AND (SELECT count(*) FROM deleted) >= 0",
+                    values.join(", ")
                 )
             }
         };
@@ -268,7 +296,7 @@ mod tests {
             plain.create_table.as_deref(),
             Some("CREATE TABLE IF NOT EXISTS \"a b\".\"t\"\"x\" (\"k\" text, \"n\" bigint)")
         );
-        let insert = |statements: &Statements| statements.apply_rows(Vec::new(), "source");
+        let insert = |statements: &Statements| statements.apply_rows(Vec::new(), "source", &BTreeSet::new());
         assert!(insert(&plain).ends_with("SELECT \"k\", \"n\" FROM source"), "{}", insert(&plain));
         let keyed = Statements::new(&target(&["k"]), &columns, true);
         assert!(

@@ -450,3 +450,62 @@ async fn changes_are_mirrored_in_the_order_of_each_key() {
         [["1", "1970-01-02"], ["2", "1970-01-03"]]
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mirror_keeps_the_values_that_an_update_leaves_unchanged() {
+    const SAME: &str = "__debezium_unavailable_value";
+    let Some(server) = Postgres::start().await else { return };
+    let url = server.url();
+    let changes = [
+        ("c", 1, "a", "[1]"),
+        ("c", 2, "b", "[2]"),
+        ("u", 1, SAME, "[3]"),
+        ("u", 2, "c", SAME),
+        ("u", 1, SAME, SAME),
+        ("u", 2, SAME, SAME),
+        // No table has the values of these two.
+        ("c", 3, "d", "[4]"),
+        ("d", 3, "", "0"),
+        ("u", 3, SAME, "[5]"),
+        ("u", 4, "e", SAME),
+    ];
+
+    for (table, batch, count, text_type) in [
+        ("whole", 99, 6, "text"),
+        ("pairs", 2, 6, "bytea"),
+        ("ranges", 99, 10, "text"),
+        ("ones", 1, 10, "text"),
+    ] {
+        let fixture = Fixture::start().await;
+        let records = changes[..count].iter().zip(0..).map(|((operation, id, body, doc), version)| {
+            let row = json!({ "id": id, "body": body, "doc": doc, "version": version });
+            Record::new("in", json!({ "op": operation, "after": row }).to_string())
+                .key(json!({ "id": id }).to_string())
+        });
+        fixture.produce(records).await;
+
+        let columns = format!("id int PRIMARY KEY, note {text_type} NOT NULL, doc jsonb, version int");
+        Postgres::query(
+            &url,
+            &format!("DROP TABLE IF EXISTS tepui_stream_commit; CREATE TABLE {table} ({columns})"),
+        )
+        .await;
+        let settings = format!(
+            "sql = 'SELECT id, body AS note, doc, version, gone FROM source'\nbatch.max_records = {batch}\n\
+             source.envelope = 'debezium'\nsource.on_bad_record = 'skip'\n\
+             source.columns = [{{ name = 'id', type = 'int' }}, {{ name = 'body' }}, {{ name = 'doc', type = 'json' }}, \
+             {{ name = 'version', type = 'int' }}, {{ name = 'gone', from = 'deleted' }}]\n\
+             sink.kind = 'postgres'\nsink.url = '{url}'\nsink.table = '{table}'\nsink.key = ['id']\nsink.delete_when = 'gone'"
+        );
+        let totals = fixture.run(&settings).await.unwrap();
+
+        let query =
+            format!("SELECT id, encode(note::bytea, 'escape'), doc, version FROM {table} ORDER BY id");
+        assert_eq!(
+            Postgres::query(&url, &query).await,
+            [["1", "a", "[3]", "4"], ["2", "c", "[2]", "5"]],
+            "{table}"
+        );
+        assert_eq!(totals.bad_records, if count == changes.len() { 2 } else { 0 }, "{table}");
+    }
+}

@@ -2,8 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::language::job::dataflow::ProjectedValue;
 use crate::language::job::parse::section::Section;
 use crate::language::job::{Input, Job, JobError, MessageFormat, Missing, Operator, SinkTarget, Taken, Term};
+use crate::language::value::Type;
+
+/// Stands for a value that an update has left unchanged, on its way to a mirror in PostgreSQL. It is valid as text and
+/// as JSON. Staged output holds it, so it is a stored format.
+pub(crate) const UNCHANGED_VALUE: &str = r#""tepui_unchanged_value""#;
 
 /// Settings of a source whose messages are Debezium's change events.
 #[derive(Clone, Debug)]
@@ -38,6 +44,8 @@ struct Lineage {
     key: BTreeSet<usize>,
     /// Each operator that can drop a change, with those on which that depends.
     drops: Vec<(&'static str, BTreeSet<usize>)>,
+    /// Those that a `map`, a cast or a join computes with.
+    computed: BTreeSet<usize>,
 }
 
 impl Job {
@@ -71,6 +79,35 @@ impl Job {
         key.into_iter().filter(|index| topic.taken[*index] == Taken::Value).collect()
     }
 
+    /// Returns whether the job applies change events to a table in PostgreSQL, deletions included.
+    pub(crate) fn is_mirror(&self) -> bool {
+        matches!(&self.source.input, Input::Kafka(topic) if topic.decoding.debezium.is_some())
+            && matches!(&self.sink.target, SinkTarget::Postgres(table) if table.delete_when.is_some())
+    }
+
+    /// Returns the source's columns, by index, that may be [`UNCHANGED_VALUE`]: the job only copies them, and the
+    /// mirror gets every change of a row.
+    pub(crate) fn list_keepable_columns(&self) -> Vec<usize> {
+        let Input::Kafka(topic) = &self.source.input else { return Vec::new() };
+        if !self.is_mirror() || self.has_keyed_state() || self.operators.iter().any(Operator::fans_out) {
+            return Vec::new();
+        }
+
+        let Some(lineage) = self.trace_changes() else { return Vec::new() };
+        let is_key = |index: &usize| lineage.key.contains(index) || topic.taken[*index] == Taken::Key;
+        if !lineage.drops.iter().flat_map(|(_, inputs)| inputs).all(is_key) {
+            return Vec::new();
+        }
+
+        let is_keepable = |index: &usize| {
+            matches!(self.source.columns[*index].kind, Type::Text | Type::Json)
+                && topic.taken[*index] == Taken::Value
+                && !is_key(index)
+                && !lineage.computed.contains(index)
+        };
+        (0..topic.taken.len()).filter(is_keepable).collect()
+    }
+
     /// Follows the columns of the source through the operators. Returns `None` if a function hides their way.
     fn trace_changes(&self) -> Option<Lineage> {
         let mut columns = self.source.columns.clone();
@@ -94,11 +131,23 @@ impl Job {
                     lineage.drops.push(("filter", trace_term(&Term::Predicate(Box::new(expr.clone())))));
                     Vec::new()
                 }
-                Operator::Map(output, term) => vec![(output.name.clone(), trace_term(term))],
+                Operator::Map(output, term) => {
+                    if !matches!(term, Term::Column(_)) {
+                        lineage.computed.extend(trace_term(term));
+                    }
+                    vec![(output.name.clone(), trace_term(term))]
+                }
                 Operator::Project(projections) => {
+                    for own in projections {
+                        let input = columns.iter().find(|column| column.name == own.input)?;
+                        if !matches!(own.classify(input.kind, self.rules), ProjectedValue::Copy) {
+                            lineage.computed.extend(trace(&own.input));
+                        }
+                    }
                     projections.iter().map(|own| (own.output.name.clone(), trace(&own.input))).collect()
                 }
                 Operator::Join(join) => {
+                    lineage.computed.extend(trace(&join.on.name));
                     if join.missing == Missing::Drop {
                         lineage.drops.push(("inner join", trace(&join.on.name)));
                     }
