@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::cache::{CachedSchema, SchemaCache};
 use super::datum::{Absence, Datum};
 use super::debezium::{Change, Placeholder, infer_meaning};
+use super::drift::FieldDrift;
 use super::error::{MessageError, PayloadError, ReadError};
 use super::framing::{MessagePart, find_schema_id, read_frame};
 use super::json::{self, ConnectReader};
@@ -16,6 +17,7 @@ use crate::language::job::{
     BytesEncoding, KafkaTopic, MessageFormat, SemanticType, Source, Taken, UNCHANGED_VALUE,
 };
 use crate::language::value::{Type, Value};
+use crate::storage::register::DriftFinding;
 
 /// PostgreSQL stores no value outside its row that is smaller than the pointer to it.
 const MIN_UNLOGGED_BYTES: usize = 24;
@@ -39,6 +41,7 @@ pub(crate) struct TreeDecoder<'a> {
     placeholder: Option<Placeholder>,
     /// The columns whose placeholders the sink can resolve.
     keepable_columns: Vec<usize>,
+    drift: Option<FieldDrift<'a>>,
     /// For each column, whether a message had its field. `None` until a message has had the chance.
     seen: Option<Vec<bool>>,
 }
@@ -66,6 +69,7 @@ impl<'a> TreeDecoder<'a> {
             connect: Default::default(),
             placeholder,
             keepable_columns: Vec::new(),
+            drift: FieldDrift::new(source, topic),
             seen: None,
         })
     }
@@ -82,6 +86,13 @@ impl<'a> TreeDecoder<'a> {
             self.source.columns.iter().zip(seen).filter(|(_, seen)| !**seen).map(|(column, _)| &column.name);
         let common = unseen.filter(|name| absent.as_ref().is_none_or(|before| before.contains(*name)));
         *absent = Some(common.cloned().collect());
+    }
+
+    /// Adds the fields that no column has read to `all`, unless they are there.
+    pub(crate) fn finish(self, partition: &str, all: &mut Vec<DriftFinding>) {
+        if let Some(drift) = self.drift {
+            drift.finish(partition, all);
+        }
     }
 
     /// Returns the row of a message, or `None` if the job filters it out.
@@ -108,6 +119,12 @@ impl<'a> TreeDecoder<'a> {
                 ));
             }
         };
+
+        if let Some(drift) = &mut self.drift
+            && !is_deleted
+        {
+            drift.check(row, "", message.offset);
+        }
 
         let mut key_schema = None;
         let key = match topic.decoding.key_format {

@@ -12,6 +12,7 @@
 //! json.rs         JSON → tree, with the types of Kafka Connect's wrapper
 //! debezium.rs     change events
 //! decoder.rs      a message → a row
+//! drift.rs        the fields that no column reads
 //! fields.rs       the columns that suit a topic, for `stream init`; field_types.rs: the fields of each kind of schema
 //! avro_output.rs  staged rows → Avro
 //! error.rs        errors, by their effect on the job
@@ -25,6 +26,7 @@ mod client;
 mod datum;
 mod debezium;
 mod decoder;
+mod drift;
 mod error;
 mod field_types;
 mod fields;

@@ -110,8 +110,9 @@ impl SlotRunner {
         }
         decoder.merge_cut(&mut progress.cut_columns);
         decoder.merge_absent(&mut progress.absent_columns);
-        if let Some(trees) = &trees {
+        if let Some(trees) = trees {
             trees.merge_absent(&mut progress.absent_columns);
+            trees.finish(&range.file, &mut progress.drift);
         }
         if let Some(newest_ms) = newest_ms {
             let latest_ms = progress.newest_ms.entry(range.file.clone()).or_insert(newest_ms);

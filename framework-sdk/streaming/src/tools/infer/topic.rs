@@ -191,8 +191,6 @@ fn parse_connection(lines: &str, has_registry: bool) -> Result<KafkaTopic, Sampl
 struct Draft {
     format: &'static str,
     uses_registry: bool,
-    /// The types come from the sample alone.
-    detects_drift: bool,
     /// Has the columns of the value.
     schema: InferredSchema,
     /// The entries of `columns`.
@@ -253,7 +251,6 @@ impl Draft {
                 .push(format!("{{ name = {}, from = \"key\" }}", quote(&draft.choose_unused("key"))));
         }
 
-        draft.detects_drift = !is_framed(&values) && !values.is_debezium;
         if !values.is_debezium && messages.iter().any(Message::is_tombstone) {
             draft
                 .schema
@@ -402,11 +399,7 @@ impl Draft {
     fn render(&self, name: &str, connection: &str, messages: usize) -> String {
         let format = self.format;
         let keys: String = self.schema.keys.iter().flat_map(|line| [line, "\n"]).collect();
-        let drift = if self.detects_drift {
-            render_drift_keys(&BTreeSet::new(), &self.schema)
-        } else {
-            String::new()
-        };
+        let drift = render_drift_keys(&BTreeSet::new(), &self.schema);
         let warnings = self.schema.warnings.iter().take(MAX_COMMENTED_WARNINGS);
         let warnings: String =
             warnings.map(|text| format!("# Check: {:.300}\n", escape_controls(text))).collect();

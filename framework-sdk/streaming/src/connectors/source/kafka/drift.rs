@@ -17,9 +17,12 @@ pub(crate) struct MessageDrift<'a> {
 }
 
 impl<'a> MessageDrift<'a> {
-    /// Returns `None` if the job does not look for drift.
+    /// Returns `None` if the job does not look for drift, or its messages have a schema or an envelope.
     pub(crate) fn new(source: &'a Source, partition: &'a str) -> Option<Self> {
         let Input::Kafka(topic) = &source.input else { return None };
+        if !topic.has_plain_values() {
+            return None;
+        }
         let detector = DriftDetector::new(source, partition)?;
 
         let columns: Vec<usize> =

@@ -40,11 +40,19 @@ fn is_resolved(source: &Source, finding: &DriftFinding) -> bool {
     let kind = source.columns.iter().find(|column| column.name == finding.column).map(|column| column.kind);
     match finding.kind {
         DriftKind::UndeclaredColumn => {
-            // A struct is reported by its fields, and may be declared as a whole.
-            let is_parquet = matches!(&source.input, Input::Files(dir) if dir.format_of(&finding.file) == FileFormat::Parquet);
+            // A struct or an object is reported by its fields, and may be declared as a whole.
+            let format = match &source.input {
+                Input::Files(dir) => dir.format_of(&finding.file),
+                _ => FileFormat::JsonLines,
+            };
+            let covers = |name: &str| match (format, finding.column.strip_prefix(name)) {
+                (_, Some("")) => true,
+                (FileFormat::JsonLines, Some(rest)) => rest.starts_with('.'),
+                (FileFormat::Parquet, _) => is_within(&finding.column, name),
+                _ => false,
+            };
             let ignored = drift.ignored_columns.iter().map(String::as_str);
-            let mut names = source.list_field_names().into_iter().chain(ignored);
-            names.any(|name| name == finding.column || (is_parquet && is_within(&finding.column, name)))
+            source.list_field_names().into_iter().chain(ignored).any(covers)
         }
         DriftKind::OtherJsonType => kind.is_none_or(|kind| kind == Type::Json),
         DriftKind::Respelled => kind.is_none_or(|kind| kind == Type::Text),
@@ -106,6 +114,7 @@ mod tests {
         };
 
         assert!(resolves("user.id", "a.parquet") && resolves("user", "a.csv"));
+        assert!(resolves("user.id", "a.jsonl") && !resolves("User.id", "a.jsonl"));
         assert!(!resolves("user_id", "a.parquet") && !resolves("user.1", "a.csv"));
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use super::{Input, Source};
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::MAX_COLUMNS;
-use crate::language::job::{MessageFormat, Taken};
+use crate::language::job::{KafkaTopic, MessageFormat, Taken};
 
 /// The settings of `detect_drift = true`.
 #[derive(Clone, Debug, Default)]
@@ -19,14 +19,24 @@ pub struct DriftCheck {
     pub(crate) watch_zeros: BTreeSet<String>,
 }
 
+impl KafkaTopic {
+    /// Returns whether the values are JSON or CSV without a schema and without an envelope.
+    pub(crate) fn has_plain_values(&self) -> bool {
+        matches!(self.format, MessageFormat::Json | MessageFormat::Csv) && self.decoding.debezium.is_none()
+    }
+}
+
 impl Source {
     /// Returns the names by which columns read the fields of a record. For a message, that is its value.
     pub(crate) fn list_field_names(&self) -> Vec<&str> {
         let names = self.columns.iter().map(|column| column.name.as_str());
         let Input::Kafka(topic) = &self.input else { return names.collect() };
 
+        // The row of a change repeats the fields of its key.
+        let is_in_row =
+            |part: Taken| part == Taken::Value || (part == Taken::Key && topic.decoding.debezium.is_some());
         let mut read = Vec::new();
-        for (index, name) in names.enumerate().filter(|(index, _)| topic.taken[*index] == Taken::Value) {
+        for (index, name) in names.enumerate().filter(|(index, _)| is_in_row(topic.taken[*index])) {
             let aliases = topic.decoding.fields.get(index).into_iter().flat_map(|field| &field.aliases);
             read.push(name);
             read.extend(aliases.map(String::as_str));
@@ -37,20 +47,9 @@ impl Source {
 
 impl DriftCheck {
     pub(super) fn read(section: &mut Section<'_>, input: &Input) -> Option<Self> {
-        let is_supported = match input {
-            Input::Files(_) => true,
-            Input::Kafka(topic) => {
-                matches!(topic.format, MessageFormat::Json | MessageFormat::Csv)
-                    && topic.decoding.debezium.is_none()
-            }
-            Input::Generator(_) | Input::Received(_) => false,
-        };
-        if !is_supported {
+        if !matches!(input, Input::Files(_) | Input::Kafka(_)) {
             if section.has("detect_drift") {
-                section.reject(
-                    "detect_drift",
-                    "applies only to files, and to Kafka messages in plain JSON or CSV",
-                );
+                section.reject("detect_drift", "applies only to files and Kafka");
             }
             return None;
         }

@@ -33,6 +33,16 @@ impl Fixture {
         infer(&self.broker.servers(), "in", Some(&self.registry.url()), self.dir.path(), flatten)
     }
 
+    /// Runs an inferred job, and returns its notes or its error.
+    async fn run_for_notes(&self, text: &str) -> String {
+        let job = Job::from_toml_str(text).unwrap().with_base(self.dir.path()).unwrap();
+        let run = LocalRun::open(&job, 0).unwrap();
+        match Box::pin(run.run_until(std::future::pending())).await {
+            Ok(_) => run.progress().status.notes.join("\n"),
+            Err(error) => error.to_string(),
+        }
+    }
+
     /// Returns the inferred columns as `name:type`, and the job's rows.
     async fn infer_and_run(&self, flatten: bool) -> (String, Vec<Value>) {
         let inferred = self.infer(flatten).unwrap();
@@ -122,14 +132,61 @@ async fn a_job_reports_what_the_sample_of_a_plain_topic_missed() {
         let text = fixture.infer(false).unwrap().text;
         fixture.produce([Record::tombstone("in", "k"), Record::new("in", later)]).await;
 
-        let job = Job::from_toml_str(&text).unwrap().with_base(fixture.dir.path()).unwrap();
-        let run = LocalRun::open(&job, 0).unwrap();
-        let report = match Box::pin(run.run_until(std::future::pending())).await {
-            Ok(_) => run.progress().status.notes.join("\n"),
-            Err(error) => error.to_string(),
-        };
+        let report = fixture.run_for_notes(&text).await;
         assert!(report.contains(expected) && report.is_empty() == expected.is_empty(), "{later}: {report}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_reports_the_fields_that_a_later_schema_adds() {
+    let record = |fields: Value| json!({ "type": "record", "name": "R", "fields": fields }).to_string();
+    let n = json!({ "name": "n", "type": "long" });
+    let added = record(json!([n, { "name": "m", "type": "long" }]));
+    let renamed = record(json!([{ "name": "m", "aliases": ["n"], "type": "long" }]));
+    let protobuf = |more: &str| {
+        format!("syntax = \"proto3\"; message R {{ I i = 1; }} message I {{ int64 n = 1; {more} }}")
+    };
+
+    for (format, schemas, payloads, expected) in [
+        ("AVRO", [NUMBER.to_owned(), added], [&b"\x02"[..], b"\x02\x04"], "`m` (offset 1 of in-0)"),
+        ("AVRO", [NUMBER.to_owned(), renamed], [b"\x02", b"\x02"], ""),
+        (
+            "PROTOBUF",
+            [protobuf(""), protobuf("int64 m = 2;")],
+            [b"\0\x0a\x02\x08\x01", b"\0\x0a\x02\x10\x01"],
+            "`i.m` (offset 1 of in-0)",
+        ),
+    ] {
+        let fixture = Fixture::start().await;
+        let create = |version: usize| {
+            Record::new(
+                "in",
+                frame(fixture.registry.add("in-value", format, &schemas[version]), payloads[version]),
+            )
+        };
+        fixture.produce([create(0)]).await;
+        let text = fixture.infer(true).unwrap().text;
+        fixture.produce([create(1)]).await;
+
+        let notes = fixture.run_for_notes(&text).await;
+        assert!(
+            notes.contains(expected) && notes.is_empty() == expected.is_empty(),
+            "{}: {notes}",
+            schemas[1]
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_reports_the_columns_that_a_captured_table_gains() {
+    let fixture = Fixture::start().await;
+    let insert = |row: Value| Record::new("in", json!({ "op": "c", "source": {}, "after": row }).to_string());
+    fixture.produce([insert(json!({ "id": 1 }))]).await;
+    let text = fixture.infer(false).unwrap().text;
+    fixture.produce([insert(json!({ "id": 2, "fax": null })), insert(json!({ "id": 3, "vip": true }))]).await;
+
+    let notes = fixture.run_for_notes(&text).await;
+    assert!(notes.ends_with("`source.ignored_columns`: `vip` (offset 2 of in-0)"), "{notes}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
