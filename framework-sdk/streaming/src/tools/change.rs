@@ -18,6 +18,9 @@ use crate::runtime::environment;
 use crate::runtime::savepoint::Savepoint;
 use crate::storage::register::{REGISTER_KEY, Resumption, StoredJob};
 
+/// Number of columns that one note names.
+const MAX_NAMED_COLUMNS: usize = 4;
+
 /// What a job file would keep of a stored position.
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
@@ -102,8 +105,17 @@ impl ChangePlan {
             changes.push("output columns");
         }
 
+        let reread = match old {
+            Some(old) if !stored.finished => old.list_notation_changes(&signature),
+            _ => Vec::new(),
+        };
+        if !reread.is_empty() {
+            changes.push("notation");
+        }
+
         let mut notes = Vec::new();
         if conflicts.is_empty() {
+            notes.extend(describe_notation_change(&reread, signature.is_stateful));
             notes.extend(old.and_then(|old| describe_output_change(&job, &old.output, &signature.output)));
             if signature.is_stateful && changes.contains(&OPERATORS) {
                 let note = "the state keeps the records that the old operators let pass, so open windows and \
@@ -173,6 +185,18 @@ pub(crate) async fn find_previous_spec(client: &Client, name: &str) -> anyhow::R
 
 pub(crate) fn read_attached_signature(spec: &DriverSpec) -> Option<Signature> {
     serde_json::from_str(environment::get(spec.command.as_ref()?, environment::PREVIOUS_SIGNATURE)?).ok()
+}
+
+fn describe_notation_change(columns: &[String], is_stateful: bool) -> Option<String> {
+    let mut named = columns.iter().take(MAX_NAMED_COLUMNS).cloned().reduce(|all, one| all + ", " + &one)?;
+    if columns.len() > MAX_NAMED_COLUMNS {
+        named += &format!(" and {} more", columns.len() - MAX_NAMED_COLUMNS);
+    }
+
+    let holder = if is_stateful { "state" } else { "output" };
+    Some(format!(
+        "later records are read differently, and the {holder} keeps the earlier ones as they were read: {named}"
+    ))
 }
 
 fn describe_output_change(job: &Job, old: &[Column], new: &[Column]) -> Option<String> {

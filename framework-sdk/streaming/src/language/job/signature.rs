@@ -6,6 +6,7 @@
 
 mod conflict;
 mod lineage;
+mod notation;
 #[cfg(test)]
 mod tests;
 
@@ -66,6 +67,9 @@ pub(crate) struct Signature {
     pub(crate) is_stateful: bool,
     /// By job file key. A setting that is not set has no entry.
     settings: BTreeMap<String, Vec<Fact>>,
+    /// By the source's column. A difference here is worth a note, and is never a conflict.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    notation: BTreeMap<String, Fact>,
     pub(crate) output: Vec<Column>,
     /// The output columns by which the sink identifies a row.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -110,6 +114,7 @@ impl Signature {
             hash: job.topology_hash(),
             is_stateful: job.has_keyed_state(),
             settings: BTreeMap::new(),
+            notation: notation::describe_notation(&job.source),
             output: job.output_columns(),
             sink_key: match &job.sink.target {
                 SinkTarget::Postgres(table) => table.key.clone(),

@@ -248,7 +248,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
         // Restored rows may have been published before the first batch, by a stop.
         let has_restored_rows = self.extension.waiting_output.is_some();
-        if self.register.committed.batch == 0 && self.register.plan.is_none() && !has_restored_rows {
+        // A change may have dropped the first plan, and has then left a revision.
+        let has_planned = self.register.plan.is_some() || !self.extension.revisions.is_empty();
+        if self.register.committed.batch == 0 && !has_planned && !has_restored_rows {
             // No slot of this job has run, so any batch files belong to another job, possibly a namesake on another
             // cluster.
             let job = self.setup.job.clone();

@@ -29,7 +29,7 @@ pub(crate) struct StoredJob {
     run: Option<String>,
     source_kind: Option<String>,
     from: Option<PathBuf>,
-    finished: bool,
+    pub(crate) finished: bool,
     #[serde(default)]
     published: bool,
     plan: Option<IgnoredAny>,

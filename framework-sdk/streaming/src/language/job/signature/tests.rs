@@ -172,7 +172,12 @@ fn the_decoding_of_a_field_is_part_of_its_lineage() {
     }
 
     let base = format!("{avro}\n{}", columns("", ""));
-    assert_eq!(find_conflicts(&base, &columns(", aliases = ['store'], default = 'none'", "")), []);
+    let renamed = columns(", aliases = ['store'], default = 'none'", ", { name = 'new', default = 'x' }");
+    assert_eq!(find_conflicts(&base, &renamed), []);
+    assert_eq!(
+        sign(&base).list_notation_changes(&sign(&format!("{base}\n{renamed}"))),
+        ["`shop` (was the defaults; now aliases store, default `none`)"]
+    );
 }
 
 #[test]

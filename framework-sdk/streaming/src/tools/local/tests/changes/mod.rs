@@ -16,7 +16,7 @@ use crate::runtime::environment::DriverOptions;
 use crate::runtime::savepoint::take;
 use crate::storage::Disk;
 use crate::storage::register::{Register, RegisterStore, StoreError, StoredJob};
-use crate::tools::change::ChangePlan;
+use crate::tools::change::{ChangePlan, PositionHolder};
 use crate::tools::local::{LocalRun, LocalRunError, MemoryRegister, published_files, run_with_options};
 
 /// Reads the numbers 0 to 29, ten in each batch.
@@ -264,6 +264,54 @@ async fn a_local_run_continues_with_a_changed_job_until_it_has_finished() {
     assert!(matches!(run(&[WITH_SHOP]).await, Err(LocalRunError::JobChanged)));
     let plan = ChangePlan::against_local_run(&fixture.job(&[WITH_SHOP])).unwrap().unwrap();
     assert!(plan.describe_refusal().contains("has read all its input"), "{plan:?}");
+}
+
+#[tokio::test]
+async fn a_plan_names_the_columns_that_would_be_read_differently() {
+    let fixture = Fixture::new();
+    let columns = |keys: &str| {
+        format!(
+            "source.columns = [{{ name = 'n', type = 'int' }}, {{ name = 'at', type = 'time', optional = true{keys} }}]"
+        )
+    };
+    let count = "aggregate = { keys = ['at'], values = [{ function = 'count', as = 'n' }] }";
+    let old = columns(", zone = 'UTC'");
+    fixture.run_until(&[&old, count], Point::Published, 1).await;
+
+    let stored = StoredJob::parse(&fixture.read_register().await.unwrap()).unwrap();
+    let plan = |change: &str| {
+        ChangePlan::new(PositionHolder::Cluster, &stored, &fixture.job(&[&old, count, change]))
+    };
+    assert!(plan("").changes.is_empty() && plan("").notes.is_empty());
+    for (change, expected) in [
+        (
+            columns(", zone = 'Asia/Tokyo'"),
+            "`at` (was format rfc3339, zone UTC; now format rfc3339, zone Asia/Tokyo)",
+        ),
+        (columns(", zone = 'UTC', format = '%d/%m/%Y'"), "now format %d/%m/%Y, zone UTC)"),
+        (
+            "source.thousands_separator = ','".to_owned(),
+            "`n` (was the defaults; now thousands_separator `,`)",
+        ),
+    ] {
+        let plan = plan(&change);
+        assert!(plan.accepted && plan.changes == ["notation"], "{plan:?}");
+        assert!(plan.notes[0].contains(expected) && plan.notes[0].contains("the state keeps"), "{plan:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_driver_knows_its_directories_after_a_change_has_dropped_its_first_plan() {
+    let mut fixture = Fixture::new();
+    let writer = "name = 'writer'\nsink.format = 'parquet'\nsink.path = 'lake'\ncheckpoint.path = 'writer'";
+    fixture.finish(&[WITH_SHOP, writer]).await.unwrap();
+    fixture.register = MemoryRegister::default();
+
+    let lake = "source.path = 'lake'\noperators = [{ filter = 'n % 10 = 0' }]";
+    fixture.run_until(&[lake], Point::BeforeCommit, 1).await;
+    fixture.run_until(&[lake, WITH_SHOP], Point::Recovered, 0).await;
+    fixture.finish(&[lake, WITH_SHOP]).await.unwrap();
+    assert_eq!(fixture.output("out"), "shop,n s0,0 shop,n s10,10 shop,n s20,20");
 }
 
 #[tokio::test]
