@@ -46,6 +46,7 @@ use std::fmt::Display;
 
 use toml::{Table, Value};
 
+use self::statement::JsonCast;
 use crate::language::job::{Inputs, Job, JobError, Problem};
 
 /// Job keys that are generated from the statement, and so must not appear next to `sql`.
@@ -70,7 +71,22 @@ pub fn job(text: &str) -> Result<Job, JobError> {
         return Err(JobError::single(key, "cannot be combined with `sql`, from which it is generated"));
     }
 
-    description.extend(statement::translate(&sql, &Inputs::from_toml_str(text)?)?);
+    let inputs = Inputs::from_toml_str(text)?;
+    build_job(description.clone(), &sql, &inputs, JsonCast::Json).or_else(|error| {
+        // The releases accepted `max(CAST(s AS JSON))`, because that cast gave text. They could not sort.
+        let released = build_job(description, &sql, &inputs, JsonCast::Text);
+        released.ok().filter(|job| job.order.is_none()).ok_or(error)
+    })
+}
+
+/// Builds the job of `sql` and the other keys of its file, which are in `description`.
+fn build_job(
+    mut description: Table,
+    sql: &str,
+    inputs: &Inputs,
+    json_cast: JsonCast,
+) -> Result<Job, JobError> {
+    description.extend(statement::translate(sql, inputs, json_cast)?);
 
     // TOML allows no other control character in a comment.
     let to_comment =

@@ -40,14 +40,22 @@ const MAX_BACKTRACKING_DEPTH: usize = 10;
 /// The parser is compiled without optimization, and has large stack frames. Only the part in use occupies memory.
 const STACK_BYTES: usize = 256 << 20;
 
+/// What a cast to `JSON` gives.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum JsonCast {
+    Json,
+    /// As in the releases.
+    Text,
+}
+
 /// Returns the job keys that `sql` stands for.
-pub(super) fn translate(sql: &str, inputs: &Inputs) -> Result<Table, JobError> {
+pub(super) fn translate(sql: &str, inputs: &Inputs, json_cast: JsonCast) -> Result<Table, JobError> {
     let budget = PatternBudget::current();
     let plan = || {
         if let Some(budget) = &budget {
             budget.install();
         }
-        match parse(sql)?.as_slice() {
+        match parse(sql, json_cast)?.as_slice() {
             [Statement::Query(query)] => Planner::new(inputs)?.plan_statement(query),
             _ => Err(invalid("expected one SELECT")),
         }
@@ -62,13 +70,13 @@ pub(super) fn translate(sql: &str, inputs: &Inputs) -> Result<Table, JobError> {
     })
 }
 
-fn parse(sql: &str) -> Result<Vec<Statement>, JobError> {
+fn parse(sql: &str, json_cast: JsonCast) -> Result<Vec<Statement>, JobError> {
     if sql.trim().len() > MAX_STATEMENT_BYTES {
         return Err(invalid(format!("the statement is longer than {MAX_STATEMENT_BYTES} bytes")));
     }
 
     let dialect = PostgreSqlDialect {};
-    let tokens = Tokenizer::new(&dialect, sql)
+    let mut tokens = Tokenizer::new(&dialect, sql)
         .tokenize_with_location()
         .map_err(|error| invalid(ParserError::from(error)))?;
     if tokens.iter().filter(|token| is_operator(&token.token)).count() > MAX_OPERATOR_TOKENS {
@@ -77,6 +85,9 @@ fn parse(sql: &str) -> Result<Vec<Statement>, JobError> {
         )));
     }
     check_backtracking_depth(&tokens)?;
+    if json_cast == JsonCast::Text {
+        replace_json_casts(&mut tokens);
+    }
 
     let mut parser =
         Parser::new(&dialect).with_recursion_limit(MAX_NESTING).with_tokens_with_locations(tokens);
@@ -86,6 +97,30 @@ fn parse(sql: &str) -> Result<Vec<Statement>, JobError> {
         }
         other => invalid(other),
     })
+}
+
+/// Makes `CAST(x AS JSON)` and `x::JSON` casts to `TEXT`.
+fn replace_json_casts(tokens: &mut [TokenWithSpan]) {
+    // For each open parenthesis, whether it is that of a cast.
+    let mut casts = Vec::new();
+    let mut previous = Keyword::NoKeyword;
+    let mut expects_type = false;
+    for TokenWithSpan { token, .. } in tokens {
+        let keyword = if let Token::Word(word) = token { word.keyword } else { Keyword::NoKeyword };
+        match token {
+            Token::Whitespace(_) => continue,
+            Token::LParen => {
+                casts.push(matches!(previous, Keyword::CAST | Keyword::TRY_CAST | Keyword::SAFE_CAST))
+            }
+            Token::RParen => _ = casts.pop(),
+            _ if expects_type && keyword == Keyword::JSON => *token = Token::make_keyword("TEXT"),
+            _ => {}
+        }
+
+        expects_type =
+            matches!(token, Token::DoubleColon) || (keyword == Keyword::AS && casts.last() == Some(&true));
+        previous = keyword;
+    }
 }
 
 fn check_backtracking_depth(tokens: &[TokenWithSpan]) -> Result<(), JobError> {

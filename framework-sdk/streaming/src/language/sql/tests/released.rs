@@ -29,6 +29,20 @@ fn conditions_keep_their_form() {
 }
 
 #[test]
+fn a_cast_to_json_that_is_ordered_still_gives_text() {
+    for sql in [
+        "SELECT max(CAST(carrier AS {type})) AS json FROM source",
+        "SELECT min(j) AS m FROM (SELECT upper(carrier)::{type} AS j, fare AS json FROM source) t",
+        "SELECT CAST(carrier AS {type}) AS j, count(*) AS n FROM source GROUP BY 1, date_bin(INTERVAL '1 day', time_hour) \
+         QUALIFY row_number() OVER (PARTITION BY window_start ORDER BY j DESC) <= 1",
+    ] {
+        let plan = |name: &str| plan(&sql.replace("{type}", name));
+        assert_eq!(plan("JSON").unwrap(), plan("TEXT").unwrap(), "{sql}");
+        assert!(plan("JSONB").is_err(), "{sql}");
+    }
+}
+
+#[test]
 fn intervals_keep_their_length() {
     for (sql, expected) in [
         ("'1' WEEK", "7d"),
