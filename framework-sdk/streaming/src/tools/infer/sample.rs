@@ -46,6 +46,10 @@ pub(super) struct InputSample {
     tables: usize,
     /// Decided by the first file.
     lacks_header: Option<bool>,
+    /// The first file that has columns.
+    first_file: Option<String>,
+    /// The file with which the files ceased to have a column in common.
+    odd_file: Option<String>,
 }
 
 pub(super) struct SampledColumn {
@@ -139,7 +143,7 @@ pub(super) fn read_sample(
     let limits = SniffOptions { flatten: options.flatten, ..SniffOptions::new(max_records as u64) };
     for name in &chosen {
         let columns = sample.read_file(&mut dir, name, limits)?;
-        sample.merge(columns, format);
+        sample.merge_file(name, columns, format);
     }
 
     let limits = SniffOptions { max_records: SKIMMED_RECORDS, max_bytes: SKIMMED_BYTES, ..limits };
@@ -159,10 +163,12 @@ pub(super) fn read_sample(
     }
     sample.mark_optional(format);
     if format != FileFormat::JsonLines
-        && sample.tables > 1
-        && sample.columns.iter().all(|column| column.is_optional)
+        && let Some((first, odd)) = sample.first_file.as_ref().zip(sample.odd_file.as_ref())
     {
-        let detail = "its files have no column in common; name one of the files instead";
+        let detail = format!(
+            "{odd} has no column in common with the files before it, such as {first}; if it lacks its header, add \
+             that; otherwise move it away, or name one of the files instead"
+        );
         return Err(SourceError::invalid(&input.display().to_string(), detail).into());
     }
 
@@ -255,11 +261,14 @@ impl InputSample {
             && scratch.records > 0
         {
             if own.dialect.encoding != dir.dialect.encoding {
-                self.warn("some files are not UTF-8; convert them, or set `encoding`".to_owned());
+                self.warn_of_first(
+                    name,
+                    "is not UTF-8, unlike the sampled files; convert it, or set `encoding`",
+                );
             }
 
             self.records += scratch.records;
-            self.merge(columns, dir.format.unwrap_or(FileFormat::Csv));
+            self.merge_file(name, columns, dir.format.unwrap_or(FileFormat::Csv));
         }
     }
 
@@ -282,6 +291,13 @@ impl InputSample {
     fn warn(&mut self, text: String) {
         if !self.warnings.contains(&text) {
             self.warnings.push(text);
+        }
+    }
+
+    /// Says `text` of the file `name`, unless it has been said of another one.
+    fn warn_of_first(&mut self, name: &str, text: &str) {
+        if !self.warnings.iter().any(|warning| warning.ends_with(text)) {
+            self.warnings.push(format!("{name} {text}"));
         }
     }
 
@@ -334,13 +350,13 @@ impl InputSample {
             }
         }
         if format.is_delimited() {
-            self.name_by_position(&mut columns[..=last_field]);
+            self.name_by_position(name, &mut columns[..=last_field]);
         }
         Ok(columns)
     }
 
     /// Turns the supposed header of a file that has none back into a record.
-    fn name_by_position(&mut self, columns: &mut [SampledColumn]) {
+    fn name_by_position(&mut self, name: &str, columns: &mut [SampledColumn]) {
         let is_first_file = self.lacks_header.is_none();
         if !*self.lacks_header.get_or_insert_with(|| are_names_data(columns)) {
             return;
@@ -352,6 +368,10 @@ impl InputSample {
                 "the first line is read as a record; if it names the columns, add `skip_lines = 1`"
                     .to_owned(),
             );
+        } else if columns.iter().any(|column| !column.values.is_empty()) && !are_names_data(columns) {
+            let text = "seems to have a header, unlike the first file, and it would be read as a record; give \
+                        every file a header";
+            self.warn_of_first(name, text);
         }
 
         self.records += 1;
@@ -413,6 +433,15 @@ impl InputSample {
             }
         }
         Ok(columns)
+    }
+
+    fn merge_file(&mut self, name: &str, columns: Vec<SampledColumn>, format: FileFormat) {
+        self.merge(columns, format);
+        if self.tables == 1 {
+            self.first_file.get_or_insert_with(|| name.to_owned());
+        } else if self.tables > 1 && self.columns.iter().all(|column| column.files < self.tables) {
+            self.odd_file.get_or_insert_with(|| name.to_owned());
+        }
     }
 
     /// Adds the columns of one file.

@@ -338,3 +338,29 @@ fn a_lookup_table_may_lack_an_optional_column() {
         assert!(error.contains("`optional = true`"), "{error}");
     }
 }
+
+#[test]
+fn a_file_that_differs_from_many_others_is_named() {
+    let describe = |number: usize, content: &[u8]| {
+        let dir = create_files(&[]);
+        for own in 0..30 {
+            let content = if own == number { content } else { b"id,name\n1,a\n2,b\n" };
+            add_files(dir.path(), &[(&format!("in/{own:02}.csv"), content)]);
+        }
+        let inferred = infer_job(&dir.path().join("in"), &dir.path().join("job.toml"));
+        inferred.map_or_else(|error| error.to_string(), |inferred| inferred.warnings.join("\n"))
+    };
+
+    // The first file is among those that are sampled in full, and the second is not.
+    for (number, content, expected) in [
+        (4, &b"3,c\n4,d\n"[..], "04.csv has no column in common with the files before it, such as 00.csv"),
+        (1, b"3,c\n4,d\n", "01.csv has no column in common"),
+        (0, b"3,c\n4,d\n", "04.csv seems to have a header, unlike the first file"),
+        (4, b"id,name\n1,caf\xe9\n", "04.csv is not UTF-8, so windows-1252 is assumed"),
+        (1, b"id,name\n1,caf\xe9\n", "01.csv is not UTF-8, unlike the sampled files"),
+    ] {
+        let report = describe(number, content);
+        assert!(report.contains(expected), "{expected}: {report}");
+    }
+    assert_eq!(describe(1, "id,name\n1,café\n".as_bytes()), "");
+}
