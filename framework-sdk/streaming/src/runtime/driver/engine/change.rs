@@ -41,11 +41,15 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             stored.complete(stored.recognize(&job).map(|signature| signature.with_released_output(&job)));
         }
 
-        let resumption = stored.resume(&self.setup.job);
+        let mut resumption = stored.resume(&self.setup.job);
         if !resumption.conflicts.is_empty() {
             return Err(refuse(&resumption.conflicts));
         }
 
+        // A job creates its table before it has a position, so that table needs the new columns too.
+        resumption.is_changed |= register.run.is_some()
+            && matches!(&resumption.job.sink.target, SinkTarget::Postgres(table) if table.create)
+            && stored.signature.as_ref().is_some_and(|old| old.output != resumption.signature.output);
         if resumption.is_changed {
             extension.signature = stored.signature;
             return Ok(resumption);

@@ -1,6 +1,7 @@
 //! Tests of deletions, and of rows that the server rejects.
 
 use super::*;
+use crate::tools::local::tests::engine::FnProbe;
 
 const CHANGES_JOB: &str = "name = '{table}'\nslots = 2\nbatch.interval_ms = 10\ncheckpoint.path = 'state'\n\
     sink = { kind = 'postgres', url = '{url}', table = '{table}' }\n\
@@ -233,4 +234,20 @@ async fn a_fault_of_the_table_rejects_no_row() {
         assert!(error.is_final() && error.to_string().contains(expected), "{error}");
         assert_eq!((read_table(&url, table).await, job.read_dead_letters()), (String::new(), Vec::new()));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_table_that_was_created_before_the_first_batch_gets_new_columns() {
+    let Some(server) = Server::start().await else { return };
+    let url = server.url();
+    let job = TableJob::new(&url, "early", "1,a");
+    let create = ("sink.create", Value::from(true));
+
+    let first = [create.clone(), ("sql", text("SELECT id FROM source"))];
+    let probe = FnProbe::new(|point, _| point == Point::Recovered);
+    assert!(matches!(job.run_with(&first, probe).await, Err(EngineError::Stopped(_))));
+    assert!(Server::query(&url, "SELECT id FROM early").await.is_empty());
+
+    job.run(&[create]).await.unwrap();
+    assert_eq!(read_table(&url, "early").await, "1,a");
 }
