@@ -12,6 +12,7 @@
 //! has an allocation limit; for a message, it is the estimate that a server charges to its memory budget.
 
 mod allocation;
+mod arrow;
 mod corpus;
 mod encoders;
 mod kafka;
@@ -74,6 +75,7 @@ pub fn targets() -> Vec<Box<dyn FuzzTarget>> {
     all.extend(security::targets());
     all.extend(statements::targets());
     all.extend(kafka::targets());
+    all.push(Box::new(arrow::ArrowSchemaTarget));
     all.push(Box::new(master::MasterTarget::new(Arc::clone(&schema))));
     all.sort_by(|left, right| left.name().cmp(right.name()));
     all

@@ -20,8 +20,8 @@ const DURATION_TAG: u8 = 18;
 const UNITS: [&str; 4] = ["seconds", "milliseconds", "microseconds", "nanoseconds"];
 const DEFAULT_UNIT: usize = 1;
 
-/// Returns the name and unit of each top-level duration.
-pub(super) fn list_durations(encoded: &str) -> Option<Vec<(String, &'static str)>> {
+/// Returns the name and unit of each top-level duration. Public for the fuzzer; not a stable API.
+pub fn list_durations(encoded: &str) -> Option<Vec<(String, &'static str)>> {
     let bytes = STANDARD.decode(encoded).ok()?;
     // The length precedes the message, and in all but old files a marker precedes that.
     let buffer = FlatBuffer(bytes.strip_prefix(&[0xff; 4]).unwrap_or(&bytes).get(4..)?);

@@ -14,7 +14,7 @@
 //!
 //! Only the column-level API of the `parquet` crate is used. Its Arrow and record APIs are slow to compile.
 
-mod arrow;
+pub(super) mod arrow;
 mod cursor;
 mod fields;
 mod levels;

@@ -37,3 +37,5 @@ pub(crate) use scan::{Chunk, Scan, ScanLimits};
 
 #[doc(hidden)]
 pub use super::kafka::{read_record_batches, read_token_response};
+#[doc(hidden)]
+pub use super::parquet::arrow::list_durations;
