@@ -251,8 +251,10 @@ impl TimeTemplate {
             text = match piece {
                 _ if text.trim().is_empty() => break,
                 // Writers omit a fraction of zero, with its point.
-                Piece::Character('.') if is_signed && is_offset(self.0.get(index + 2)) => text,
-                Piece::Pattern(Pattern { field: Field::Fraction, .. }) if is_signed && is_offset(next) => {
+                Piece::Character('.') | Piece::Pattern(Pattern { field: Field::Fraction, .. })
+                    if is_signed
+                        && is_offset(self.0[index..].iter().find(|piece| !may_be_omitted(piece))) =>
+                {
                     text
                 }
                 Piece::Character(character) if character.is_alphanumeric() => {
@@ -269,6 +271,10 @@ impl TimeTemplate {
         }
         reading.finish()
     }
+}
+
+fn may_be_omitted(piece: &Piece) -> bool {
+    matches!(piece, Piece::Character('.' | ' ') | Piece::Pattern(Pattern { field: Field::Fraction, .. }))
 }
 
 fn is_offset(piece: Option<&Piece>) -> bool {
@@ -374,7 +380,7 @@ impl Reading {
         if pattern.name == "OF"
             && let Some(after) = rest.strip_prefix(':')
         {
-            let minutes = after.get(..2)?.parse::<u8>().ok()?;
+            let minutes = after.get(..2).filter(|digits| !digits.starts_with('+'))?.parse::<u8>().ok()?;
             self.set(Field::OffsetMinutes, minutes.into(), 2)?;
             return after.get(2..);
         }
@@ -522,12 +528,15 @@ mod tests {
     #[test]
     fn an_offset_keeps_its_minutes_and_is_no_fraction() {
         let template = TimeTemplate::parse("YYYY-MM-DD HH24:MI:SS.USOF").unwrap();
+        let spaced = TimeTemplate::parse("YYYY-MM-DD HH24:MI:SS.US OF").unwrap();
+        assert_eq!(template.read("2024-01-05 00:00:00+05:+3"), None);
         let midnight = template.read("2024-01-05").unwrap().0;
         for (time, micros, minutes) in
             [("00:00:00.5+05:30", 500_000, 330), ("00:00:00+05", 0, 300), ("00:00:00-03:30", 0, -210)]
         {
             let expected = (midnight + micros, Some(minutes * MINUTE_US));
             assert_eq!(template.read(&format!("2024-01-05 {time}")), Some(expected), "{time}");
+            assert_eq!(spaced.read(&format!("2024-01-05 {time}")), Some(expected), "{time}");
         }
     }
 }
