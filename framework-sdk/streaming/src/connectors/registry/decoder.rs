@@ -174,7 +174,10 @@ impl<'a> TreeDecoder<'a> {
         change: &Tree<'_>,
         error: ReadError,
     ) -> Result<Value, ReadError> {
-        let is_placeholder = matches!(&error, ReadError::Bad(cause) if matches!(**cause, DecodeError::Message(MessageError::Unavailable(_))));
+        let is_placeholder = match &error {
+            ReadError::Bad(cause) => matches!(**cause, DecodeError::Message(MessageError::Unavailable(_))),
+            _ => false,
+        };
         if !is_placeholder
             || !matches!(change.root.get("op"), Some(Datum::Text(operation)) if operation == "u")
         {

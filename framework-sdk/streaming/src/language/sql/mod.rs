@@ -48,6 +48,7 @@ use toml::{Table, Value};
 
 use self::statement::JsonCast;
 use crate::language::job::{Inputs, Job, JobError, Problem};
+use crate::language::value::Type;
 
 /// Job keys that are generated from the statement, and so must not appear next to `sql`.
 const GENERATED_KEYS: [&str; 5] = ["operators", "deduplicate", "window", "aggregate", "order"];
@@ -73,9 +74,11 @@ pub fn job(text: &str) -> Result<Job, JobError> {
 
     let inputs = Inputs::from_toml_str(text)?;
     build_job(description.clone(), &sql, &inputs, JsonCast::Json).or_else(|error| {
-        // The releases accepted `max(CAST(s AS JSON))`, because that cast gave text. They could not sort.
+        // The releases accepted `max(CAST(s AS JSON))`, because that cast gave text. They had neither sorts nor
+        // `json` columns.
         let released = build_job(description, &sql, &inputs, JsonCast::Text);
-        released.ok().filter(|job| job.order.is_none()).ok_or(error)
+        let has_json = inputs.source.columns.iter().any(|column| column.kind == Type::Json);
+        released.ok().filter(|job| job.order.is_none() && !has_json).ok_or(error)
     })
 }
 

@@ -126,7 +126,8 @@ fn a_full_old_row_has_the_value_of_a_placeholder() {
 #[test]
 fn a_mirror_can_keep_only_the_columns_that_it_copies() {
     let source = "envelope = 'debezium'\ncolumns = [{ name = 'id' }, { name = 'a' }, { name = 'b', type = 'json' }, \
-                  { name = 'n', type = 'int' }, { name = 'gone', from = 'deleted' }, { name = 'op', from = 'envelope' }]";
+                  { name = 'n', type = 'int' }, { name = 'gone', from = 'deleted' }, \
+                  { name = 'op', from = 'envelope' }]";
     let mirror = "delete_when = 'gone'";
     for (deletion, operators, expected) in [
         (mirror, "", &[1, 2][..]),

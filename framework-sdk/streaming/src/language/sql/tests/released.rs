@@ -33,7 +33,8 @@ fn a_cast_to_json_that_is_ordered_still_gives_text() {
     for sql in [
         "SELECT max(CAST(carrier AS {type})) AS json FROM source",
         "SELECT min(j) AS m FROM (SELECT upper(carrier)::{type} AS j, fare AS json FROM source) t",
-        "SELECT CAST(carrier AS {type}) AS j, count(*) AS n FROM source GROUP BY 1, date_bin(INTERVAL '1 day', time_hour) \
+        "SELECT CAST(carrier AS {type}) AS j, count(*) AS n FROM source \
+         GROUP BY 1, date_bin(INTERVAL '1 day', time_hour) \
          QUALIFY row_number() OVER (PARTITION BY window_start ORDER BY j DESC) <= 1",
     ] {
         let plan = |name: &str| plan(&sql.replace("{type}", name));

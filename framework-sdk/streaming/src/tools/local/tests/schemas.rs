@@ -493,9 +493,11 @@ async fn a_mirror_keeps_the_values_that_an_update_leaves_unchanged() {
         let settings = format!(
             "sql = 'SELECT id, body AS note, doc, version, gone FROM source'\nbatch.max_records = {batch}\n\
              source.envelope = 'debezium'\nsource.on_bad_record = 'skip'\n\
-             source.columns = [{{ name = 'id', type = 'int' }}, {{ name = 'body' }}, {{ name = 'doc', type = 'json' }}, \
-             {{ name = 'version', type = 'int' }}, {{ name = 'gone', from = 'deleted' }}]\n\
-             sink.kind = 'postgres'\nsink.url = '{url}'\nsink.table = '{table}'\nsink.key = ['id']\nsink.delete_when = 'gone'"
+             source.columns = [{{ name = 'id', type = 'int' }}, {{ name = 'body' }}, \
+             {{ name = 'doc', type = 'json' }}, {{ name = 'version', type = 'int' }}, \
+             {{ name = 'gone', from = 'deleted' }}]\n\
+             sink.kind = 'postgres'\nsink.url = '{url}'\nsink.table = '{table}'\n\
+             sink.key = ['id']\nsink.delete_when = 'gone'"
         );
         let totals = fixture.run(&settings).await.unwrap();
 

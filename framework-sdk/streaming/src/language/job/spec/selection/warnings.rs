@@ -92,7 +92,8 @@ mod tests {
 
     fn warn(sink_key: &str, sql: &str) -> String {
         let job = Job::from_toml_str(&format!(
-            "name = 'a'\nsql = \"{sql}\"\nsink = {{ kind = 'postgres', url = 'postgres://u@h/d', table = 't'{sink_key} }}\n\
+            "name = 'a'\nsql = \"{sql}\"\n\
+             sink = {{ kind = 'postgres', url = 'postgres://u@h/d', table = 't'{sink_key} }}\n\
              [source]\nkind = 'generator'"
         ));
         job.unwrap().expression_warnings().concat()
