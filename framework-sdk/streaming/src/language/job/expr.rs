@@ -10,6 +10,7 @@
 //! typed.rs              types, and implicit conversions
 //! term.rs, walk.rs      value expressions: their evaluation, and changes to a tree
 //! datum.rs, exact.rs    results within an expression, and numbers that keep their digits
+//! fraction.rs           the fast path of their arithmetic
 //! functions/            the table of functions and operators
 //! scalar_functions.rs   the calls whose serialized form is released
 //! cast.rs               type names and conversions
@@ -23,6 +24,7 @@ mod calendar;
 pub(crate) mod cast;
 mod datum;
 mod exact;
+mod fraction;
 mod functions;
 mod json;
 #[cfg(test)]

@@ -63,7 +63,7 @@ impl<T> Compiler<'_, T> {
             Operator::Project(projections) => self.compile_project(projections),
             Operator::Join(join) => {
                 let on = index_of(&self.columns, &join.on.name);
-                // A number with more digits than a column holds is carried as text, and so matches no key.
+                // A number that a column cannot hold is carried in a form that matches no key.
                 self.carried.extend(self.origins[on]);
                 Step::Join {
                     lookup: create_table(join),
@@ -138,9 +138,9 @@ impl<T> Compiler<'_, T> {
         term
     }
 
-    /// Adds the step that stores a column, if it can have been carried.
+    /// Adds the step that stores a column, if it is carried.
     fn store(&mut self, index: usize) {
-        if self.origins[index].take().is_some() {
+        if self.origins[index].take().is_some_and(|origin| self.carried.contains(&origin)) {
             let name = self.columns[index].name.clone();
             self.steps.push(Step::Map { term: Term::Carried(index), index, name, form: Form::Stored });
         }
@@ -171,11 +171,7 @@ impl<T> Compiler<'_, T> {
             self.steps.push(Step::Map { term, index, name, form: Form::MatchKey });
         }
 
-        for index in 0..self.columns.len() {
-            if self.origins[index].is_some_and(|origin| self.carried.contains(&origin)) {
-                self.store(index);
-            }
-        }
+        (0..self.columns.len()).for_each(|column| self.store(column));
         for origin in self.carried {
             if let Step::Map { form, .. } = &mut self.steps[origin] {
                 *form = Form::Carried;

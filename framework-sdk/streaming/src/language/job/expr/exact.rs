@@ -116,6 +116,11 @@ impl Exact {
         Self::Ratio(Ratio { numerator, denominator: MILLION })
     }
 
+    /// `denominator` must be positive.
+    pub(super) const fn from_ratio(numerator: i128, denominator: i128) -> Self {
+        Self::Ratio(Ratio { numerator, denominator })
+    }
+
     /// Converts a number. Returns `None` for any other value.
     #[inline]
     pub(super) fn from_value(value: &Value) -> Option<Self> {

@@ -14,13 +14,14 @@ use serde::Serialize;
 use super::cast::Conversion;
 use super::datum::Datum;
 use super::exact::{Exact, Rounding};
+use super::fraction::Fraction;
 use super::scalar_functions::ScalarFunction;
 use super::{EvalError, Expr, OUT_OF_RANGE, Operator, json};
 use crate::language::value::{self, DECIMAL_LIMIT, Type, Value};
 
 /// Exclusive bound on the magnitude of a decimal over aggregates, in millionths.
 const TOTAL_LIMIT: i128 = 10_i128.pow(38);
-const PRECISE_DIGITS: i64 = 18;
+const PRECISE_DIGITS: u32 = 18;
 
 /// A type-checked value expression over the columns it was parsed for.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -94,6 +95,19 @@ impl Term {
     /// Returns the value for `row`, as a column holds it.
     #[inline]
     pub(crate) fn evaluate<'a>(&'a self, row: &'a [Value]) -> Result<Cow<'a, Value>, EvalError> {
+        let fast = match self {
+            Self::Literal(value) if value.is_null() => return Ok(Cow::Borrowed(value)),
+            Self::Exact { kind, .. } => self.compute_fraction(row).and_then(|number| number.store(*kind)),
+            _ => None,
+        };
+        match fast {
+            Some(value) => Ok(Cow::Owned(value)),
+            None => self.evaluate_generally(row),
+        }
+    }
+
+    #[inline(never)]
+    fn evaluate_generally<'a>(&'a self, row: &'a [Value]) -> Result<Cow<'a, Value>, EvalError> {
         self.compute(row)?.store(DECIMAL_LIMIT)
     }
 
@@ -104,15 +118,29 @@ impl Term {
 
     /// Returns a `decimal` in units of 10^-18.
     pub(crate) fn evaluate_precisely(&self, row: &[Value]) -> Result<Value, EvalError> {
+        if let Some(number) = self.compute_fraction(row) {
+            return Ok(Value::Decimal(number.to_units(10_u64.pow(PRECISE_DIGITS))));
+        }
+
         let Some(number) = self.compute(row)?.to_exact() else { return Ok(Value::Null) };
-        number.to_units(PRECISE_DIGITS).map(Value::Decimal).ok_or(OUT_OF_RANGE)
+        number.to_units(PRECISE_DIGITS.into()).map(Value::Decimal).ok_or(OUT_OF_RANGE)
     }
 
     /// Like [`Self::evaluate`] for a `decimal` that later expressions read as [`Self::Carried`]. One that a column
-    /// cannot hold is encoded as text, and must pass through such an expression before it leaves the pipeline.
+    /// cannot hold is packed or encoded as text, and must pass through such an expression before it leaves the pipeline.
     pub(crate) fn carry(&self, row: &[Value]) -> Result<Value, EvalError> {
+        if let Some(number) = self.compute_fraction(row) {
+            return Ok(number.carry());
+        }
+
         Ok(match self.compute(row)? {
-            Datum::Value(value) => value.into_owned(),
+            Datum::Value(value) => match *value {
+                // It would pass for a packed fraction.
+                Value::Decimal(millionths) if millionths > u64::MAX.into() => {
+                    Value::Text(Exact::from_millionths(millionths).encode())
+                }
+                _ => value.into_owned(),
+            },
             Datum::Exact(number, _) => match number.to_whole_millionths() {
                 Some(millionths) if (1 - DECIMAL_LIMIT..DECIMAL_LIMIT).contains(&millionths) => {
                     Value::Decimal(millionths)
@@ -144,9 +172,10 @@ impl Term {
                 let right = right.evaluate(row)?;
                 Ok(function.apply(&left, &right)?.into())
             }
-            Self::Exact { function, left, right, kind } => {
-                function.apply_exactly(&left.compute(row)?, &right.compute(row)?, *kind)
-            }
+            Self::Exact { function, left, right, kind } => match self.compute_fraction(row) {
+                Some(number) => Ok(number.to_datum(*kind)),
+                None => function.apply_exactly(&left.compute(row)?, &right.compute(row)?, *kind),
+            },
             Self::Predicate(expr) => Ok(expr.evaluate(row)?.map_or(Value::Null, Value::Bool).into()),
             Self::Call { function, arguments } => function.evaluate(arguments, row),
             Self::Case { operand, branches, otherwise } => {
@@ -163,7 +192,10 @@ impl Term {
                 Value::Text(text) => {
                     Ok(Datum::Exact(Exact::decode(text).ok_or(OUT_OF_RANGE)?, Type::Decimal))
                 }
-                value => Ok(Datum::Value(Cow::Borrowed(value))),
+                value => Ok(match Fraction::unpack(value) {
+                    Some(number) => number.to_datum(Type::Decimal),
+                    None => Datum::Value(Cow::Borrowed(value)),
+                }),
             },
             Self::BatchTime(Some(ms)) => Ok(Value::Time(*ms).into()),
             Self::BatchTime(None) => Err(EvalError::Invalid("`now()` is not available here")),
@@ -257,7 +289,8 @@ impl Arithmetic {
         Value::float(result).ok_or(Uncomputable::OutOfRange)
     }
 
-    fn apply_int(self, left: i64, right: i64) -> Result<i64, Uncomputable> {
+    #[inline]
+    pub(super) fn apply_int(self, left: i64, right: i64) -> Result<i64, Uncomputable> {
         let result = match self {
             Self::Add => left.checked_add(right),
             Self::Subtract => left.checked_sub(right),
