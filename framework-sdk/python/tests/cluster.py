@@ -195,6 +195,8 @@ class Cluster:
             first_port = 21000 + 200 * number
             resources = f"cpus:4;mem:4096;disk:1024;ports:[{first_port}-{first_port + 199}]"
             flags = ["--masters", ",".join(self.masters), "--token-file", token]
+            # On a disk that is 90% full, an agent would delete the output of every finished task within a minute.
+            flags += ["--gc-disk-headroom", "0"]
             if "--resources" not in self.agent_flags:
                 flags += ["--resources", resources]
             self.nodes[hostname] = Node(self.directory / hostname, "agent", hostname, *flags, *self.agent_flags)

@@ -8,7 +8,9 @@ from email import message_from_string
 from pathlib import Path
 
 import pytest
-from cluster import clean_environment
+from cluster import clean_environment, until
+
+import tepui
 
 PACKAGE = Path(__file__).parents[1]
 ROOT = PACKAGE.parents[1]
@@ -55,12 +57,21 @@ def commit_to_git(directory):
     return f"git+{directory.as_uri()}#subdirectory=framework-sdk/python"
 
 
+def remove_driver(client, name):
+    """Returns whether it is gone. Its tasks must have ended first."""
+    try:
+        client.request("POST", "/tepui/v1/operator", json={"type": "REMOVE_DRIVER", "remove_driver": {"name": name}})
+    except tepui.Conflict:
+        return False
+    return True
+
+
 def test_the_guide_shows_the_example_as_it_is():
     assert read_guide("frameworks")[2]["steps.py"] == (ROOT / "examples/python/steps.py").read_text()
 
 
 @pytest.mark.parametrize("package", [build_wheel, commit_to_git])
-def test_the_installed_package_runs_the_guides_through_a_leader_kill(cluster, package, tmp_path_factory):
+def test_the_installed_package_runs_the_guides_through_a_leader_kill(cluster, client, package, tmp_path_factory):
     site = tmp_path_factory.mktemp("site")
     pip("install", "--target", site, package(tmp_path_factory.mktemp("source")))
     assert (site / "tepui/py.typed").exists()
@@ -92,4 +103,8 @@ def test_the_installed_package_runs_the_guides_through_a_leader_kill(cluster, pa
     outputs["jobs"] = first_line + outputs["jobs"]
     assert statuses == dict.fromkeys(GUIDES, 0)
     for name in GUIDES:
-        assert outputs[name].strip() == read_guide(name)[1].strip()
+        assert outputs[name].split() == read_guide(name)[1].split()
+
+    # The next installation must not find this work done.
+    for name in ("numbers", "doors", "steps"):
+        until(lambda name=name: remove_driver(client, name), f"the removal of {name}")

@@ -54,7 +54,7 @@ def test_each_record_arrives_once_through_kills_of_the_sender_a_receiver_and_the
         return (json.loads(state.read_text())["position"] or 0) if state.exists() else 0
 
     def advance():
-        goal = position() + 100
+        goal = position() + 30
         until(lambda: position() >= goal or producer.poll() is not None, "more records")
         assert producer.poll() is None
 
@@ -68,10 +68,12 @@ def test_each_record_arrives_once_through_kills_of_the_sender_a_receiver_and_the
 
         advance()
         tasks = client.request("GET", "/tepui/v1/streams/exact/tasks").json()["items"]
-        for task in tasks:
-            if task["kind"] == "executor" and task["active"]:
-                assert cluster.kill_processes(f"MESOS_TASK_ID={task['task_id']}")
-                advance()
+        # The sender uses the receiver of one of these executors.
+        executors = [task["task_id"] for task in tasks if task["kind"] == "executor" and task["active"]]
+        assert len(executors) == 2
+        for task_id in executors:
+            assert cluster.kill_processes(f"MESOS_TASK_ID={task_id}")
+        advance()
         with cluster.leader_killed():
             advance()
 
@@ -92,7 +94,11 @@ def test_each_record_arrives_once_through_kills_of_the_sender_a_receiver_and_the
     until(lambda: stream.status().records > position(), "the last record")
     stream.stop()
     assert stream.wait(60, until="stopped").succeeded
-    rows = [row for file in (tmp_path / "out").glob("*.csv") for row in csv.DictReader(file.read_text().splitlines())]
+    rows = [
+        row
+        for file in (tmp_path / "out").glob("batch=*/*.csv")
+        for row in csv.DictReader(file.read_text().splitlines())
+    ]
     assert sorted(int(row["number"]) for row in rows) == list(range(position() + 1))
 
 

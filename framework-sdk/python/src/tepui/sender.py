@@ -73,6 +73,11 @@ class Sender:
         timeout: float = DEFAULT_TIMEOUT,
     ) -> None:
         self._requires_tls = ca_cert is not None
+        # Loading the host's CAs is slow, so it waits for the first URL that needs them.
+        self._has_cas = ca_cert is not None
+        self._context = (
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) if ca_cert is None else _tls.trusting(read_pem(ca_cert), "ca_cert")
+        )
         self._discover = receivers if callable(receivers) else None
         self._urls = [] if callable(receivers) else self._check_urls(receivers)
         if not self._urls and self._discover is None:
@@ -84,13 +89,12 @@ class Sender:
         if not all(value.isascii() and value.isprintable() for value in self._headers.values()):
             raise ConfigError("the stream's name and token must be one line of ASCII")
 
-        context = ssl.create_default_context() if ca_cert is None else _tls.trusting(read_pem(ca_cert), "ca_cert")
         self._timeout = timeout
         self._lock = threading.Lock()
         self._pid = os.getpid()
         self._has_connected = False
         self._file = None if state is None else _StateFile(Path(state))
-        self._http = new_http_client(context)
+        self._http = new_http_client(self._context)
         try:
             self._state = (self._file.load(stream) if self._file else None) or _State(stream)
             # Whether a receiver may have stored the first pending request.
@@ -266,6 +270,9 @@ class Sender:
                 raise ConfigError("a receiver's URL has the form http://HOST:PORT or https://HOST:PORT")
             if scheme == "http" and self._requires_tls:
                 raise ConfigError(f"ca_cert is set, but the receiver {url} does not use TLS")
+            if scheme == "https" and not self._has_cas:
+                self._context.load_default_certs()
+                self._has_cas = True
             checked.append(f"{scheme}://{address}/records")
         return checked
 
