@@ -127,7 +127,7 @@ impl Term {
     }
 
     /// Like [`Self::evaluate`] for a `decimal` that later expressions read as [`Self::Carried`]. One that a column
-    /// cannot hold is packed or encoded as text, and must pass through such an expression before it leaves the pipeline.
+    /// cannot hold is packed or encoded as text, and must pass through such an expression within the pipeline.
     pub(crate) fn carry(&self, row: &[Value]) -> Result<Value, EvalError> {
         if let Some(number) = self.compute_fraction(row) {
             return Ok(number.carry());

@@ -38,12 +38,16 @@ fn list_settings(source: &Source, index: usize) -> Option<Vec<String>> {
 
     if kind.is_number() {
         let separators = source.notation.separators;
-        settings.extend(separators.decimal_comma.then(|| "decimal_comma".to_owned()));
+        if separators.decimal_comma {
+            settings.push("decimal_comma".to_owned());
+        }
         settings.extend(separators.thousands.map(|mark| format!("thousands_separator `{mark}`")));
     }
 
     if let Some(field) = field {
-        settings.extend((!field.aliases.is_empty()).then(|| format!("aliases {}", field.aliases.join(" "))));
+        if !field.aliases.is_empty() {
+            settings.push(format!("aliases {}", field.aliases.join(" ")));
+        }
         settings.extend(field.default.as_ref().map(|value| format!("default `{}`", value.to_text())));
     }
     Some(settings)
