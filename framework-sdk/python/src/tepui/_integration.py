@@ -116,8 +116,4 @@ def validate(client: Client, spec: dict[str, Any]) -> str:
     """Raises `Invalid` for a mistake in the job, logs its warnings, and returns the role in which it would run."""
     for warning in client.validate(spec):
         log.warning("%s", warning)
-    if "role" in spec:
-        return str(spec["role"])
-
-    probe = {"name": "probe", "kind": "batch", "command": "true"}
-    return str(client.request("POST", "/tepui/v1/jobs/validate", json=probe, idempotent=True).json()["role"])
+    return str(spec.get("role") or client._submitter_defaults()["role"])

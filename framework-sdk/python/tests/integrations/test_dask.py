@@ -37,6 +37,7 @@ def test_workers_use_tls_keep_their_results_and_are_replaced(cluster, client):
 
         key_line = workers.security.tls_worker_key.splitlines()[5].encode()
         assert len(temporary_secrets(cluster)) == 1
+        assert {job.raw["role"] for job in client.jobs(prefix="keep-")} == {"*"}
         assert key_line not in visible_text(cluster)
         assert not any(key_line in Path(f"/proc/{pid}/environ").read_bytes() for pid in worker_pids(dask).values())
 
@@ -92,12 +93,12 @@ def test_a_killed_client_leaves_no_worker_and_its_secret_is_collected(cluster, c
 
 def test_a_program_that_forgets_to_close_cleans_up_at_exit(cluster, client):
     program = """if True:
+        from cluster import until
         from tepui.dask import TepuiCluster
         cluster = TepuiCluster(1, name="forgotten", job={"constraints": ["hostname == nowhere"]})
-        while not cluster.workers or not cluster.workers[0].job:
-            pass
+        until(lambda: cluster.workers and cluster.workers[0].job)
     """
-    result = capture([sys.executable, "-c", program])
+    result = capture([sys.executable, "-c", program], cwd=Path(__file__).parents[1])
 
     assert result.returncode == 0 and "Traceback" not in result.stderr, result.stderr
     until(lambda: not client.jobs(prefix="forgotten-"), "the deletion of the job")
