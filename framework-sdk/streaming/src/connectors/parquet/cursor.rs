@@ -20,6 +20,7 @@ use super::corrupt;
 use super::levels::LevelDecoder;
 use super::reader::convert_error;
 use super::render::PhysicalValue;
+use super::scalar::{Scalar, ToScalar};
 use super::schema::Annotation;
 
 /// Number of entries of a column that are decoded at a time.
@@ -27,6 +28,9 @@ const DECODE_ENTRIES: usize = 256;
 
 /// The repetition levels of the pages that the library has read, and that are not used up.
 type PendingLevels = Arc<Mutex<VecDeque<LevelDecoder>>>;
+
+/// Takes a value and its number, from 0, and returns whether it has accepted it.
+pub(super) type ScalarSink<'a> = &'a mut dyn FnMut(usize, Scalar<'_>) -> bool;
 
 /// Where an entry of a column belongs in its row.
 #[derive(Clone, Copy)]
@@ -44,6 +48,18 @@ pub(super) trait ColumnCursor: Send {
 
     /// Renders the next entry, which is `null` if it has no value, and moves on.
     fn render_next(&mut self, annotation: Annotation, out: &mut Vec<u8>) -> io::Result<()>;
+
+    /// Passes the next `count` entries to `accept`, and the rendering of each that it refuses in typed form. Returns
+    /// whether it has accepted all in some form.
+    fn read_scalars(
+        &mut self,
+        count: usize,
+        annotation: Annotation,
+        accept: ScalarSink<'_>,
+    ) -> io::Result<bool>;
+
+    /// Moves past `count` rows of a column that is in no list. Pages that they fill are not read.
+    fn skip_rows(&mut self, count: usize) -> io::Result<()>;
 }
 
 pub(super) fn open_cursor(column: &ColumnDescriptor, pages: Box<dyn PageReader>) -> Box<dyn ColumnCursor> {
@@ -71,7 +87,7 @@ pub(super) fn open_cursor(column: &ColumnDescriptor, pages: Box<dyn PageReader>)
     }
 }
 
-/// The vectors hold what is decoded and not yet rendered, the next entry last.
+/// The vectors hold the entries that were decoded last.
 struct TypedCursor<T: DataType> {
     reader: ColumnReaderImpl<T>,
     /// The definition level of a value that is not null.
@@ -82,6 +98,8 @@ struct TypedCursor<T: DataType> {
     repetitions: Vec<i16>,
     /// Only for the entries that are not null.
     values: Vec<T::T>,
+    next_entry: usize,
+    next_value: usize,
 }
 
 impl<T: DataType> TypedCursor<T> {
@@ -93,21 +111,48 @@ impl<T: DataType> TypedCursor<T> {
             definitions: Vec::new(),
             repetitions: Vec::new(),
             values: Vec::new(),
+            next_entry: 0,
+            next_value: 0,
         }
     }
 
+    #[inline(never)]
     fn decode_more(&mut self) -> io::Result<()> {
+        self.definitions.clear();
+        self.repetitions.clear();
+        self.values.clear();
+        self.next_entry = 0;
+        self.next_value = 0;
+
         let decoded =
             self.reader.read_records(DECODE_ENTRIES, Some(&mut self.definitions), None, &mut self.values);
         let count = decoded.map_err(convert_error)?.0;
         // A required column stores no levels.
         self.definitions.resize(count, 0);
-        self.definitions.reverse();
-        self.values.reverse();
 
         match &self.pending {
             Some(pending) => decode_repetitions(pending, count, &mut self.repetitions),
             None => Ok(()),
+        }
+    }
+
+    /// Returns the value of the next entry, or `None` if it has none, and moves on.
+    #[inline(always)]
+    fn take_next(&mut self) -> io::Result<Option<&T::T>> {
+        if self.next_entry == self.definitions.len() {
+            self.decode_more()?;
+        }
+
+        let level = *self.definitions.get(self.next_entry).ok_or_else(too_few_values)?;
+        self.next_entry += 1;
+        if level < self.max_level {
+            return Ok(None);
+        }
+
+        self.next_value += 1;
+        match self.values.get(self.next_value - 1) {
+            Some(value) if level == self.max_level => Ok(Some(value)),
+            _ => Err(too_few_values()),
         }
     }
 }
@@ -121,32 +166,62 @@ fn decode_repetitions(pending: &PendingLevels, count: usize, levels: &mut Vec<i1
             None => drop(pages.pop_front()),
         }
     }
-    levels.reverse();
     Ok(())
 }
 
-impl<T: DataType<T: PhysicalValue>> ColumnCursor for TypedCursor<T> {
+impl<T: DataType<T: PhysicalValue + ToScalar>> ColumnCursor for TypedCursor<T> {
     fn peek(&mut self) -> io::Result<Option<Levels>> {
-        if self.definitions.is_empty() {
+        if self.next_entry == self.definitions.len() {
             self.decode_more()?;
         }
-        let repetition = self.repetitions.last().copied().unwrap_or(0);
-        Ok(self.definitions.last().map(|&definition| Levels { definition, repetition }))
+        let repetition = self.repetitions.get(self.next_entry).copied().unwrap_or(0);
+        Ok(self.definitions.get(self.next_entry).map(|&definition| Levels { definition, repetition }))
     }
 
     fn render_next(&mut self, annotation: Annotation, out: &mut Vec<u8>) -> io::Result<()> {
-        if self.definitions.is_empty() {
-            self.decode_more()?;
+        match self.take_next()? {
+            Some(value) => value.render(annotation, out),
+            None => io::Write::write_all(out, b"null"),
         }
-
-        self.repetitions.pop();
-        let value = match self.definitions.pop() {
-            Some(level) if level < self.max_level => return io::Write::write_all(out, b"null"),
-            Some(level) if level == self.max_level => self.values.pop(),
-            _ => None,
-        };
-        value.ok_or_else(|| corrupt("a column has fewer values than rows"))?.render(annotation, out)
     }
+
+    fn read_scalars(
+        &mut self,
+        count: usize,
+        annotation: Annotation,
+        accept: ScalarSink<'_>,
+    ) -> io::Result<bool> {
+        let mut rendered = Vec::new();
+        let mut has_accepted_all = true;
+        for number in 0..count {
+            let Some(value) = self.take_next()? else {
+                has_accepted_all &= accept(number, Scalar::Null);
+                continue;
+            };
+
+            if !value.to_scalar(annotation).is_some_and(|scalar| accept(number, scalar)) {
+                rendered.clear();
+                value.render(annotation, &mut rendered)?;
+                has_accepted_all &= accept(number, Scalar::Rendered(&rendered));
+            }
+        }
+        Ok(has_accepted_all)
+    }
+
+    fn skip_rows(&mut self, count: usize) -> io::Result<()> {
+        let decoded = count.min(self.definitions.len() - self.next_entry);
+        let levels = &self.definitions[self.next_entry..][..decoded];
+        self.next_value += levels.iter().filter(|level| **level == self.max_level).count();
+        self.next_entry += decoded;
+
+        let skipped = self.reader.skip_records(count - decoded).map_err(convert_error)?;
+        if decoded + skipped == count { Ok(()) } else { Err(too_few_values()) }
+    }
+}
+
+#[cold]
+fn too_few_values() -> io::Error {
+    corrupt("a column has fewer values than rows")
 }
 
 /// Removes the repetition levels from pages, and checks dictionaries before the library uses them: it allocates as
@@ -186,7 +261,8 @@ impl PageReader for CheckedPages {
     }
 
     fn peek_next_page(&mut self) -> Result<Option<PageMetadata>, ParquetError> {
-        self.pages.peek_next_page()
+        // Skipping must count entries, as reading does, whatever number of rows a page states.
+        Ok(self.pages.peek_next_page()?.map(|page| PageMetadata { num_rows: None, ..page }))
     }
 
     fn skip_next_page(&mut self) -> Result<(), ParquetError> {

@@ -4,11 +4,12 @@
 //! fields.rs  the fields of a file, and the leaf columns that each consists of
 //! arrow.rs   the durations in the Arrow schema of a footer
 //! schema.rs  how the values of a leaf column are to be interpreted
-//! reader.rs  a file → JSON lines, which the file source reads like decompressed text
+//! reader.rs  a file → JSON lines, which offsets and fingerprints count; or → columns, from any row on
 //! pages.rs   the pages of a column, from a file or an object
 //! cursor.rs  pages → the entries of a column; levels.rs decodes their repetition levels
 //! nested.rs  entries → lists, maps and structs; a stored format
 //! render.rs  one value → JSON; a stored format
+//! scalar.rs  one value → its typed form, for slots
 //! writer.rs  rows → a file
 //! ```
 //!
@@ -24,6 +25,7 @@ mod nested_tests;
 mod pages;
 mod reader;
 mod render;
+mod scalar;
 mod schema;
 #[cfg(test)]
 mod tests;
@@ -31,8 +33,9 @@ mod writer;
 
 use std::io;
 
-pub(crate) use reader::{open_rows, open_rows_under, read_durations, read_schema};
+pub(crate) use reader::{RowReader, open_rows, open_rows_under, read_durations, read_schema};
 pub(crate) use render::HYBRID_CALENDAR_MARK;
+pub(crate) use scalar::{OrdinaryTime, Scalar};
 pub(crate) use writer::{ColumnBuffers, ParquetWriter, write_file};
 
 fn invalid_data(message: String) -> io::Error {

@@ -1,5 +1,5 @@
-//! Parquet reader: streams the declared columns of a file as JSON lines. It holds about one page and one dictionary of
-//! each column in memory.
+//! Parquet reader: streams the declared columns of a file, as JSON lines or column by column. It holds about one page
+//! and one dictionary of each column in memory.
 
 use std::io::{self, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -9,7 +9,7 @@ use parquet::errors::ParquetError;
 use parquet::file::metadata::{ColumnChunkMetaData, ParquetMetaData, ParquetMetaDataReader};
 
 use super::arrow::list_durations;
-use super::cursor::{ColumnCursor, open_cursor};
+use super::cursor::{ColumnCursor, ScalarSink, open_cursor};
 use super::fields::{Fields, member_prefix};
 use super::nested::Node;
 use super::pages::PageSource;
@@ -28,7 +28,7 @@ const RENDER_BYTES: usize = 32 * 1024;
 ///
 /// # Errors
 /// `UnexpectedEof` if the file is incomplete. `InvalidData` if it is corrupt or lacks a column.
-pub(crate) fn open_rows(file: InputFile, columns: &[Column]) -> io::Result<impl Read + Send + use<>> {
+pub(crate) fn open_rows(file: InputFile, columns: &[Column]) -> io::Result<RowReader> {
     open_rows_under(file, columns, Rules::default())
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn open_rows_under(
     mut file: InputFile,
     columns: &[Column],
     rules: Rules,
-) -> io::Result<impl Read + Send + use<>> {
+) -> io::Result<RowReader> {
     let metadata = read_footer(&mut file)?;
     let fields = Fields::new(metadata.file_metadata(), rules);
 
@@ -45,7 +45,11 @@ pub(crate) fn open_rows_under(
     let mut members = Vec::new();
     for column in columns {
         let prefix = member_prefix(&column.name, members.is_empty());
-        members.push(Member { prefix, node: fields.find(&column.name, &mut leaves)? });
+        members.push(Member {
+            name: column.name.clone(),
+            prefix,
+            node: fields.find(&column.name, &mut leaves)?,
+        });
     }
 
     Ok(RowReader {
@@ -54,6 +58,7 @@ pub(crate) fn open_rows_under(
         members,
         leaves,
         next_group: 0,
+        next_row: 0,
         rows_left: 0,
         cursors: Vec::new(),
         rendered: Vec::new(),
@@ -142,19 +147,38 @@ pub(super) fn convert_error(error: ParquetError) -> io::Error {
 
 /// A declared column.
 struct Member {
+    name: String,
     /// The JSON text that precedes the value.
     prefix: Vec<u8>,
     node: Node,
 }
 
-struct RowReader {
+/// The values of one declared column in consecutive rows.
+pub(crate) struct ColumnValues<'a> {
+    node: &'a Node,
+    cursors: &'a mut [Box<dyn ColumnCursor>],
+    count: usize,
+}
+
+impl ColumnValues<'_> {
+    /// Passes each value to `accept`, with the number of its row from 0. A value that it refuses in typed form is
+    /// passed again as its rendering. Returns whether it has accepted all in some form.
+    pub(crate) fn read(self, accept: ScalarSink<'_>) -> io::Result<bool> {
+        self.node.read_rows(self.count, self.cursors, accept)
+    }
+}
+
+/// The rows of a file. [`Read`] renders ahead, so it must not be mixed with the other ways to read.
+pub(crate) struct RowReader {
     file: PageSource,
     metadata: ParquetMetaData,
     members: Vec<Member>,
     /// The leaf columns of all members.
     leaves: Vec<usize>,
     next_group: usize,
-    /// Rows of the current row group that have not been rendered.
+    /// The number of rows of the file that precede the cursors.
+    next_row: u64,
+    /// Rows of the current row group that follow the cursors.
     rows_left: usize,
     /// One for each of `leaves`, in the current row group.
     cursors: Vec<Box<dyn ColumnCursor>>,
@@ -165,6 +189,100 @@ struct RowReader {
 }
 
 impl RowReader {
+    pub(crate) fn list_columns(&self) -> impl Iterator<Item = &str> {
+        self.members.iter().map(|member| member.name.as_str())
+    }
+
+    pub(crate) fn is_at_end(&self) -> bool {
+        self.rows_left == 0 && self.next_group == self.metadata.num_row_groups()
+    }
+
+    /// Moves to a row, counted from 0. It reads nothing of earlier row groups, and no earlier pages of flat columns.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or has no such row. After any error, the reader must be dropped.
+    pub(crate) fn seek(&mut self, row: u64) -> io::Result<()> {
+        if row < self.next_row {
+            self.next_group = 0;
+            self.next_row = 0;
+            self.rows_left = 0;
+        }
+
+        catch_panic(|| {
+            self.require_group(row)?;
+            let count = (row - self.next_row) as usize;
+            for member in &self.members {
+                member.node.skip_rows(count, &mut self.cursors)?;
+            }
+            self.advance(count);
+            Ok(())
+        })
+    }
+
+    /// Passes the next rows to `read`, column by column, and returns their number: at least one, and at most `limit`.
+    /// `read` also gets the column's position in [`Self::list_columns`], and must read the values.
+    ///
+    /// # Errors
+    /// As for [`Self::seek`].
+    pub(crate) fn read_columns(
+        &mut self,
+        limit: usize,
+        read: &mut dyn FnMut(usize, ColumnValues<'_>) -> io::Result<()>,
+    ) -> io::Result<usize> {
+        catch_panic(|| {
+            self.require_group(self.next_row)?;
+            let count = limit.min(self.rows_left);
+            for (position, member) in self.members.iter().enumerate() {
+                read(position, ColumnValues { node: &member.node, cursors: &mut self.cursors, count })?;
+            }
+            self.advance(count);
+            Ok(count)
+        })
+    }
+
+    /// Returns the rendering of the next `count` rows. It ends early if it exceeds `max_bytes`.
+    ///
+    /// # Errors
+    /// As for [`Self::seek`].
+    pub(crate) fn render_next(&mut self, count: u64, max_bytes: usize) -> io::Result<Vec<u8>> {
+        let end = self.next_row.saturating_add(count);
+        let mut lines = Vec::with_capacity(max_bytes);
+        catch_panic(|| {
+            while self.next_row < end && lines.len() <= max_bytes {
+                self.require_group(self.next_row)?;
+                self.render_rows(end)?;
+                lines.append(&mut self.rendered);
+            }
+            Ok(())
+        })?;
+        Ok(lines)
+    }
+
+    fn advance(&mut self, count: usize) {
+        self.next_row += count as u64;
+        self.rows_left -= count;
+    }
+
+    fn require_group(&mut self, row: u64) -> io::Result<()> {
+        if self.enter_group(row)? { Ok(()) } else { Err(invalid_data(format!("it has no row {}", row + 1))) }
+    }
+
+    /// Moves to the start of the later row group that has `row`, unless the current one has it. Returns whether one does.
+    fn enter_group(&mut self, row: u64) -> io::Result<bool> {
+        if row - self.next_row < self.rows_left as u64 {
+            return Ok(true);
+        }
+
+        self.cursors.clear();
+        while row - self.next_row >= self.rows_left as u64 {
+            self.advance(self.rows_left);
+            let Some(group) = self.metadata.row_groups().get(self.next_group) else { return Ok(false) };
+            self.next_group += 1;
+            self.rows_left = usize::try_from(group.num_rows()).map_err(corrupt)?;
+        }
+        self.open_cursors(self.next_group - 1).map(|()| true)
+    }
+
     fn open_cursors(&mut self, group: usize) -> io::Result<()> {
         let group = self.metadata.row_group(group);
         let chunks = self.leaves.iter().map(|leaf| prepare_chunk(group.column(*leaf)));
@@ -175,20 +293,14 @@ impl RowReader {
         Ok(())
     }
 
-    fn render_rows(&mut self) -> io::Result<()> {
-        while self.rendered.len() < RENDER_BYTES {
-            if self.rows_left == 0 {
-                let Some(group) = self.metadata.row_groups().get(self.next_group) else { break };
-                self.next_group += 1;
-                self.rows_left = usize::try_from(group.num_rows()).map_err(corrupt)?;
-                self.cursors.clear();
-                if self.rows_left > 0 {
-                    self.open_cursors(self.next_group - 1)?;
-                }
-                continue;
+    /// Renders some of the rows before row `end`.
+    fn render_rows(&mut self, end: u64) -> io::Result<()> {
+        while self.rendered.len() < RENDER_BYTES && self.next_row < end {
+            if self.rows_left == 0 && !self.enter_group(self.next_row)? {
+                break;
             }
 
-            self.rows_left -= 1;
+            self.advance(1);
             self.rendered.push(b'{');
             for member in &self.members {
                 self.rendered.extend_from_slice(&member.prefix);
@@ -209,7 +321,7 @@ impl Read for RowReader {
         if self.consumed == self.rendered.len() {
             self.rendered.clear();
             self.consumed = 0;
-            catch_panic(|| self.render_rows())
+            catch_panic(|| self.render_rows(u64::MAX))
                 .map_err(|error| self.file.failure().unwrap_or(error))
                 .inspect_err(|error| self.failure = Some((error.kind(), error.to_string())))?;
         }

@@ -7,6 +7,7 @@ use std::io::{self, Write};
 
 use parquet::data_type::{ByteArray, FixedLenByteArray, Int96};
 
+use super::scalar::{ORDINARY_DAYS, OrdinaryTime};
 use super::schema::{Annotation, Calendar};
 use super::{corrupt, invalid_data};
 use crate::language::time::{civil_of_days, days_of_civil};
@@ -16,7 +17,7 @@ const JULIAN_DAY_OF_EPOCH: i128 = 2_440_588;
 /// 1582-10-15, the first day of the Gregorian calendar, in days since 1970.
 const FIRST_GREGORIAN_DAY: i64 = -141_427;
 /// 1900-01-01, from which Spark's calendars agree in every zone.
-const FIRST_AGREED_DAY: i64 = -25_567;
+const FIRST_AGREED_DAY: i64 = ORDINARY_DAYS.start;
 /// Follows a time whose meaning is unknown, so that it is no valid time.
 pub(crate) const HYBRID_CALENDAR_MARK: &str = " in Spark's legacy calendar";
 
@@ -27,7 +28,7 @@ pub(super) trait PhysicalValue {
 
 impl PhysicalValue for bool {
     fn render(&self, _: Annotation, out: &mut Vec<u8>) -> io::Result<()> {
-        write!(out, "{self}")
+        out.write_all(if *self { b"true" } else { b"false" })
     }
 }
 
@@ -67,13 +68,17 @@ impl PhysicalValue for i64 {
     }
 }
 
-/// The timestamp of Spark, Hive and Impala: nanoseconds of the day, then the Julian day.
+/// Reads the timestamp of Spark, Hive and Impala: nanoseconds of the day, then the Julian day.
+pub(super) fn count_int96_nanos(time: &Int96) -> i128 {
+    let words = time.data();
+    let nanos = i128::from(words[1].cast_signed()) << 32 | i128::from(words[0]);
+    let days = i128::from(words[2].cast_signed()) - JULIAN_DAY_OF_EPOCH;
+    days * DAY_SECONDS * 1_000_000_000 + nanos
+}
+
 impl PhysicalValue for Int96 {
     fn render(&self, annotation: Annotation, out: &mut Vec<u8>) -> io::Result<()> {
-        let words = self.data();
-        let nanos = i128::from(words[1].cast_signed()) << 32 | i128::from(words[0]);
-        let days = i128::from(words[2].cast_signed()) - JULIAN_DAY_OF_EPOCH;
-        let nanos = days * DAY_SECONDS * 1_000_000_000 + nanos;
+        let nanos = count_int96_nanos(self);
         let Annotation::SparkTimestamp { calendar, .. } = annotation else {
             return write_timestamp(nanos, 9, true, out);
         };
@@ -117,14 +122,20 @@ impl PhysicalValue for FixedLenByteArray {
 /// Writes a JSON string. Invalid UTF-8 is passed on, which makes its row a bad record.
 pub(super) fn write_string(bytes: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
     out.push(b'"');
-    for &byte in bytes {
-        match byte {
-            b'"' | b'\\' => out.extend([b'\\', byte]),
-            ..b' ' => write!(out, "\\u{byte:04x}")?,
-            _ => out.push(byte),
+    // Without an early exit, the compiler vectorizes the loop.
+    if bytes.iter().fold(false, |found, byte| found | matches!(byte, b'"' | b'\\' | ..b' ')) {
+        for &byte in bytes {
+            match byte {
+                b'"' | b'\\' => out.extend([b'\\', byte]),
+                ..b' ' => write!(out, "\\u{byte:04x}")?,
+                _ => out.push(byte),
+            }
         }
+    } else {
+        out.extend_from_slice(bytes);
     }
-    out.write_all(b"\"")
+    out.push(b'"');
+    Ok(())
 }
 
 /// Writes the shortest digits that identify the value at its own width.
@@ -166,7 +177,7 @@ fn write_interval(bytes: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
 }
 
 /// Reads an integer in two's complement.
-fn read_big_endian(bytes: &[u8]) -> io::Result<i128> {
+pub(super) fn read_big_endian(bytes: &[u8]) -> io::Result<i128> {
     let (first, rest) = bytes.split_first().ok_or_else(|| corrupt("a decimal is empty"))?;
     let append = |value: i128, byte: &u8| Some(value.checked_mul(256)? | i128::from(*byte));
     rest.iter().try_fold(i128::from(first.cast_signed()), append).ok_or_else(|| {
@@ -175,8 +186,14 @@ fn read_big_endian(bytes: &[u8]) -> io::Result<i128> {
 }
 
 fn write_decimal(unscaled: i128, scale: usize, out: &mut Vec<u8>) -> io::Result<()> {
-    let sign = if unscaled < 0 { "-" } else { "" };
-    write!(out, "{sign}{:0width$}", unscaled.unsigned_abs(), width = scale + 1)?;
+    if unscaled < 0 {
+        out.push(b'-');
+    }
+
+    let mut buffer = itoa::Buffer::new();
+    let digits = buffer.format(unscaled.unsigned_abs());
+    out.resize(out.len() + (scale + 1).saturating_sub(digits.len()), b'0');
+    out.write_all(digits.as_bytes())?;
     if scale > 0 {
         out.insert(out.len() - scale, b'.');
     }
@@ -184,6 +201,10 @@ fn write_decimal(unscaled: i128, scale: usize, out: &mut Vec<u8>) -> io::Result<
 }
 
 fn write_spark_timestamp(ticks: i128, digits: u32, calendar: Calendar, out: &mut Vec<u8>) -> io::Result<()> {
+    if OrdinaryTime::new(ticks, digits, true).is_some() {
+        return write_timestamp(ticks, digits, true, out);
+    }
+
     let day_ticks = DAY_SECONDS * 10_i128.pow(digits);
     let day = i64::try_from(ticks.div_euclid(day_ticks)).map_err(corrupt)?;
     if calendar == Calendar::Gregorian || day >= FIRST_AGREED_DAY {
@@ -215,7 +236,63 @@ fn rebase_day(day: i64) -> i64 {
     march_first + day_of_year
 }
 
+#[inline]
 fn write_timestamp(ticks: i128, digits: u32, is_utc: bool, out: &mut Vec<u8>) -> io::Result<()> {
+    let Some(time) = OrdinaryTime::new(ticks, digits, is_utc) else {
+        return write_any_timestamp(ticks, digits, is_utc, out);
+    };
+
+    let mut text = *b"\"0000-00-00T00:00:00.000000000";
+    let second = time.seconds.rem_euclid(86_400) as u32;
+    text[1..11].copy_from_slice(&spell_ordinary_date(time.seconds.div_euclid(86_400)));
+    text[12..14].copy_from_slice(&spell_pair(second / 3600));
+    text[15..17].copy_from_slice(&spell_pair(second / 60 % 60));
+    text[18..20].copy_from_slice(&spell_pair(second % 60));
+    text[21..23].copy_from_slice(&spell_pair(time.nanos / 10_000_000));
+    text[23..25].copy_from_slice(&spell_pair(time.nanos / 100_000 % 100));
+    text[25..27].copy_from_slice(&spell_pair(time.nanos / 1000 % 100));
+    if digits > 6 {
+        text[27..29].copy_from_slice(&spell_pair(time.nanos / 10 % 100));
+        text[29] = b'0' + (time.nanos % 10) as u8;
+    }
+
+    // A copy of a fixed length needs no call.
+    let end = out.len() + if time.nanos == 0 { 20 } else { 21 + digits as usize };
+    out.extend_from_slice(&text);
+    out.truncate(end);
+    if is_utc {
+        out.push(b'Z');
+    }
+    out.push(b'"');
+    Ok(())
+}
+
+/// Returns the two digits of a number below 100.
+#[inline(always)]
+fn spell_pair(number: u32) -> [u8; 2] {
+    [b'0' + (number / 10) as u8, b'0' + (number % 10) as u8]
+}
+
+/// Spells one of [`ORDINARY_DAYS`]. The driver does so for every row, and `civil_of_days` takes several times as long.
+#[inline(always)]
+fn spell_ordinary_date(days: i64) -> [u8; 10] {
+    // Years are counted from March 1 of the year 0, so that a leap day ends each cycle of 4 and of 400 years.
+    let quarter_days = 4 * (days + 719_468) as u32 + 3;
+    let in_century = (quarter_days % 146_097) | 3;
+    let day_of_year = in_century % 1461 / 4;
+    let from_march = (5 * day_of_year + 2) / 153;
+
+    let year = quarter_days / 146_097 * 100 + in_century / 1461 + u32::from(from_march >= 10);
+    let mut text = *b"0000-00-00";
+    text[..2].copy_from_slice(&spell_pair(year / 100));
+    text[2..4].copy_from_slice(&spell_pair(year % 100));
+    text[5..7].copy_from_slice(&spell_pair(if from_march < 10 { from_march + 3 } else { from_march - 9 }));
+    text[8..].copy_from_slice(&spell_pair(day_of_year - (153 * from_march + 2) / 5 + 1));
+    text
+}
+
+#[cold]
+fn write_any_timestamp(ticks: i128, digits: u32, is_utc: bool, out: &mut Vec<u8>) -> io::Result<()> {
     let day_ticks = DAY_SECONDS * 10_i128.pow(digits);
     out.push(b'"');
     write_date(i64::try_from(ticks.div_euclid(day_ticks)).map_err(corrupt)?, out)?;
@@ -225,6 +302,10 @@ fn write_timestamp(ticks: i128, digits: u32, is_utc: bool, out: &mut Vec<u8>) ->
 }
 
 fn write_date(days: i64, out: &mut Vec<u8>) -> io::Result<()> {
+    if ORDINARY_DAYS.contains(&days) {
+        return out.write_all(&spell_ordinary_date(days));
+    }
+
     let (year, month, day) = civil_of_days(days);
     write!(out, "{year:04}-{month:02}-{day:02}")
 }
@@ -240,4 +321,39 @@ fn write_time_of_day(ticks: i128, digits: u32, out: &mut Vec<u8>) -> io::Result<
         write!(out, ".{fraction:0width$}", width = digits as usize)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::SmallRng;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    #[test]
+    fn ordinary_dates_are_spelled_like_all_others() {
+        // The calendar repeats after 400 years.
+        let first_cycle = ORDINARY_DAYS.take(147_000);
+        for days in first_cycle.chain(ORDINARY_DAYS.rev().step_by(997)) {
+            let (year, month, day) = civil_of_days(days);
+            assert_eq!(spell_ordinary_date(days), format!("{year:04}-{month:02}-{day:02}").as_bytes());
+        }
+    }
+
+    #[test]
+    fn ordinary_timestamps_are_spelled_like_all_others() {
+        let mut rng = SmallRng::seed_from_u64(1);
+        for _ in 0..20_000 {
+            let digits = 3 * rng.random_range(1..=3);
+            let ticks = i128::from(rng.random::<i64>() >> rng.random_range(0..40));
+            let ticks = ticks - ticks % 10_i128.pow(rng.random_range(0..10));
+            let is_utc = rng.random();
+
+            let mut fast = Vec::new();
+            let mut general = Vec::new();
+            write_timestamp(ticks, digits, is_utc, &mut fast).unwrap();
+            write_any_timestamp(ticks, digits, is_utc, &mut general).unwrap();
+            assert_eq!(String::from_utf8(fast), String::from_utf8(general));
+        }
+    }
 }

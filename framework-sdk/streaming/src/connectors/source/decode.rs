@@ -1,6 +1,7 @@
 //! Field decoding: parses text fields into typed values according to the job's columns, and extracts the event time.
 
 mod hint;
+mod scalars;
 #[cfg(test)]
 mod tests;
 mod times;
@@ -231,9 +232,13 @@ impl<'a> FieldParser<'a> {
     /// Builds a row from `values` and extracts its event time.
     #[inline]
     pub(crate) fn build_row(&self, values: Vec<Value>) -> Result<Row, Box<DecodeError>> {
-        let event_ms =
-            self.event_time.map(|index| self.read_event_time(index, &values[index])).transpose()?;
+        let event_ms = self.find_event_time(&values)?;
         Ok(Row { values, event_ms })
+    }
+
+    #[inline]
+    pub(crate) fn find_event_time(&self, values: &[Value]) -> Result<Option<i64>, Box<DecodeError>> {
+        self.event_time.map(|index| self.read_event_time(index, &values[index])).transpose()
     }
 }
 

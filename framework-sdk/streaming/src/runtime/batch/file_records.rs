@@ -67,17 +67,26 @@ impl SlotRunner {
         }
 
         decoder.merge_cut(&mut progress.cut_columns);
+        self.record_newest_time(range, earlier_max_ms, progress);
+        decoder.finish_drift(&mut progress.drift).map_err(source_failure)?;
+        decoder.merge_absent(&mut progress.absent_columns);
+        Ok(found - ignored)
+    }
+
+    /// Notes the latest time of a range for its file, and then adds that of the earlier ranges again.
+    pub(super) fn record_newest_time(
+        &self,
+        range: &Range,
+        earlier_max_ms: Option<i64>,
+        progress: &mut SlotProgress,
+    ) {
         if let Some(newest_ms) = progress.max_event_ms
-            && matches!(source.input, Input::Files(_))
+            && matches!(self.job.source.input, Input::Files(_))
             && aligns_splits(&self.job)
         {
             let latest_ms = progress.newest_ms.entry(range.file.clone()).or_insert(newest_ms);
             *latest_ms = newest_ms.max(*latest_ms);
         }
         progress.max_event_ms = progress.max_event_ms.max(earlier_max_ms);
-
-        decoder.finish_drift(&mut progress.drift).map_err(source_failure)?;
-        decoder.merge_absent(&mut progress.absent_columns);
-        Ok(found - ignored)
     }
 }

@@ -5,6 +5,7 @@
 //! task.rs          slot tasks and their results
 //! slot.rs          runs a slot: read, compute, stage (file I/O only)
 //! file_records.rs  decodes the records of a file range for a slot
+//! parquet_rows.rs  passes the typed rows of a Parquet range to a slot
 //! messages.rs      decodes the messages of a topic or receiver for a slot
 //! schemas.rs       a slot's schemas, and its stall while the registry is unavailable
 //! screen.rs        finds staged rows that the sink cannot take
@@ -26,6 +27,7 @@ mod dead_letters;
 mod file_records;
 pub(crate) mod messages;
 pub(crate) mod pacing;
+mod parquet_rows;
 mod plan;
 mod rejected_rows;
 mod rolled_files;

@@ -9,6 +9,7 @@ use tepui_proto::stream_status::RecordSample;
 
 use super::bad_record::{FatalRecordError, RecordError};
 use super::dead_letters::{DeadLetters, OriginalRecord};
+use super::parquet_rows::ParquetReaders;
 use super::samples::{sample_bad, sample_late};
 use super::schemas::SlotSchemas;
 use super::task::{SlotFailure, SlotResult, SlotTask};
@@ -33,7 +34,8 @@ pub(crate) struct SlotRunner {
     /// Whether one record can become several.
     pub(super) fans_out: bool,
     stateful: Option<StatefulOperators>,
-    reader: RangeReader,
+    pub(super) reader: RangeReader,
+    pub(super) parquet: ParquetReaders,
     pub(super) schemas: SlotSchemas,
     sink: FileSink,
     /// Pipeline columns that become the sink's key, and must not be null.
@@ -81,6 +83,7 @@ impl SlotRunner {
             fans_out: job.operators.iter().any(Operator::fans_out),
             stateful: StatefulOperators::new(job),
             reader: RangeReader::new(job),
+            parquet: ParquetReaders::default(),
             schemas: SlotSchemas::new(job),
             sink: FileSink::new(job, disk),
             sink_key: find_key_inputs(job),
@@ -112,6 +115,12 @@ impl SlotRunner {
         for (index, range) in task.ranges.iter().enumerate() {
             let head = task.heads.get(index).copied().flatten();
             let range = &*task.locate(range);
+            if let Some(location) = task.rows.get(index).copied().flatten() {
+                self.process_parquet(range, head, location, task, &mut progress)?;
+                progress.records += range.records;
+                continue;
+            }
+
             let mut at = range.start;
             let mut records = 0;
             while at < range.end {
@@ -395,7 +404,7 @@ pub(super) fn source_failure(error: SourceError) -> SlotFailure {
 }
 
 /// The driver has seen every planned file, so one that is missing here may be on the driver's host only.
-fn read_failure(job: &Job, error: SourceError) -> SlotFailure {
+pub(super) fn read_failure(job: &Job, error: SourceError) -> SlotFailure {
     let is_missing = matches!(&error, SourceError::Io { source, .. } if source.kind() == ErrorKind::NotFound);
     let mut failure = source_failure(error);
     if is_missing && shared_dirs::list_shared(job).contains(&SharedDir::Source) {

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use tepui_proto::stream_status::RecordSample;
 
+use crate::connectors::source::files::RowLocation;
 use crate::language::job::{Revisions, Rules};
 use crate::language::value::CutColumns;
 use crate::storage::FileRef;
@@ -42,6 +43,9 @@ pub(crate) struct SlotTask {
     /// For each range of a file, the fingerprint of the file's header and first record.
     #[serde(default)]
     pub(crate) heads: Vec<Option<Fingerprint>>,
+    /// For each range of a Parquet file, a faster way to the same records.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) rows: Vec<Option<RowLocation>>,
 }
 
 fn is_from_released_driver() -> bool {

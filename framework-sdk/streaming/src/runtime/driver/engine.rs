@@ -483,6 +483,11 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             revisions: self.extension.revisions.select(plan.batch),
             moved: BTreeMap::new(),
             heads: ranges.iter().map(|range| self.enumerator.files()?.head(&range.file)).collect(),
+            rows: self
+                .enumerator
+                .files()
+                .map(|files| files.locate_rows(&plan.slots, slot))
+                .unwrap_or_default(),
         };
         BatchWork {
             batch: plan.batch,

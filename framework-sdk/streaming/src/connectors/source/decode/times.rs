@@ -14,6 +14,12 @@ impl FieldParser<'_> {
         text: &str,
     ) -> Result<Option<Value>, Box<DecodeError>> {
         self.check_epoch_unit(index, time.ms, || truncate(text))?;
+        Ok(self.cut_time(index, time))
+    }
+
+    /// Drops the digits that column `index` cannot hold. Returns `None` if the time is out of its range.
+    #[inline]
+    pub(super) fn cut_time(&self, index: usize, time: PreciseTime) -> Option<Value> {
         let (value, cut_nanos) = match self.columns()[index].kind {
             Type::Time => (Some(Value::Time(time.ms)), time.nanos),
             _ => (time.micros().map(Value::TimeMicros), time.nanos % 1000),
@@ -21,7 +27,7 @@ impl FieldParser<'_> {
         if cut_nanos != 0 {
             self.has_cut_digits[index].set(true);
         }
-        Ok(value)
+        value
     }
 
     /// Adds the columns of which this parser has cut digits.

@@ -21,16 +21,17 @@ use super::lake;
 use super::listing::{self, Listing, SkippedFiles};
 use super::objects::RenameDetector;
 use super::open_file::{OpenFile, is_sealed};
+use super::parquet_ranges::RowLocation;
 use super::reader::MAX_OPEN_FILES;
 use super::reconcile::{ContentVerifier, PAUSE_FACTOR, RENAME_HINT, Reconciler, SETTLE_TIME, tolerate};
 use crate::connectors::source::alignment::aligns_splits;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::scan::{Block, Chunk, Scan, ScanLimits};
-use crate::language::job::{Directory, Job, Source};
+use crate::language::job::{Directory, FileFormat, Job, Source};
 use crate::storage::file_index::{
     FileSelection, FileStamp, Fingerprint, IndexSnapshot, ReadContent, TrackedFile,
 };
-use crate::storage::position::Position;
+use crate::storage::position::{Position, Range};
 use crate::storage::{Disk, FileFault, StorageLocation};
 
 /// Maximum number of files per batch.
@@ -143,6 +144,26 @@ impl FileEnumerator {
     /// Returns the fingerprint of a file up to the end of its first record, as of the last scan.
     pub(crate) fn head(&self, name: &str) -> Option<Fingerprint> {
         Some(self.index.get(name)?.content?.head)
+    }
+
+    /// Returns the locations of the ranges of Parquet files in slot `slot`. The `slots` must be those of the last scan.
+    pub(crate) fn locate_rows(&self, slots: &[Vec<Range>], slot: usize) -> Vec<Option<RowLocation>> {
+        let is_parquet = |range: &Range| self.dir.format_of(&range.file) == FileFormat::Parquet;
+        let locate = |range: &Range| {
+            // The ranges of a file are adjacent, and the last of them ends where its entry does.
+            let mut end = self.index.get(&range.file)?;
+            let later = slots[slot + 1..].iter().flatten().take_while(|later| later.file == range.file);
+            for later in later.collect::<Vec<_>>().into_iter().rev() {
+                RowLocation::find_before(&mut end, later)?;
+            }
+            RowLocation::find_before(&mut end, range)
+        };
+
+        if slots[slot].iter().any(is_parquet) {
+            slots[slot].iter().map(|range| if is_parquet(range) { locate(range) } else { None }).collect()
+        } else {
+            Vec::new()
+        }
     }
 
     /// Returns the number of files and subdirectories that the last listing skipped.

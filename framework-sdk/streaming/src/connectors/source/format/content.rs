@@ -11,6 +11,7 @@ use tepui_std_ext::sync::get_unshared;
 use super::drift::is_within;
 use super::error::FormatError;
 use super::name::partition_values;
+use crate::connectors::parquet::{RowReader, open_rows_under, read_schema};
 use crate::connectors::source::SourceError;
 use crate::language::job::{Compression, Directory, FileFormat, Input, Source};
 use crate::language::value::Column;
@@ -57,7 +58,7 @@ impl ContentReader {
     ) -> io::Result<Self> {
         let compression = dir.compression.resolve(name);
         if dir.format_of(name) == FileFormat::Parquet {
-            return open_parquet(file, source, name);
+            return Ok(Self::from_stream(Box::new(open_parquet(file, source, name)?)));
         }
 
         let mut content = match compression {
@@ -108,7 +109,12 @@ impl ContentReader {
     }
 }
 
-fn open_parquet(mut file: InputFile, source: Option<&Source>, name: &str) -> io::Result<ContentReader> {
+/// Opens a Parquet file for the declared columns, except those that it lacks and may lack.
+pub(crate) fn open_parquet(
+    mut file: InputFile,
+    source: Option<&Source>,
+    name: &str,
+) -> io::Result<RowReader> {
     let mut columns = source.map(|source| source.columns.clone()).unwrap_or_default();
     let partitions = partition_values(name);
     let may_be_absent = |column: &Column| {
@@ -116,16 +122,14 @@ fn open_parquet(mut file: InputFile, source: Option<&Source>, name: &str) -> io:
             || partitions.iter().any(|(key, _)| key.eq_ignore_ascii_case(&column.name))
     };
     if columns.iter().any(may_be_absent) {
-        let stored = crate::connectors::parquet::read_schema(&mut file)?;
+        let stored = read_schema(&mut file)?;
         columns.retain(|column| {
             !may_be_absent(column) || stored.iter().any(|(name, _)| is_within(name, &column.name))
         });
     }
 
     let rules = source.map(|source| source.notation.rules).unwrap_or_default();
-    Ok(ContentReader::from_stream(Box::new(crate::connectors::parquet::open_rows_under(
-        file, &columns, rules,
-    )?)))
+    open_rows_under(file, &columns, rules)
 }
 
 /// Transcodes UTF-16 to UTF-8, including the byte order mark.

@@ -12,6 +12,7 @@
 //! json.rs       JSON objects, also of Kafka and receivers
 //! non_finite.rs the bare NaN and Infinity in JSON
 //! decoder.rs    records → rows
+//! typed.rs      the columns of a Parquet file → rows
 //! drift.rs      input that the declared columns do not cover
 //! totals.rs     the total row of a spreadsheet
 //! sample.rs     reading a file outside a batch
@@ -32,6 +33,7 @@ mod sample;
 pub(crate) mod tests;
 mod tokenizer;
 mod totals;
+mod typed;
 
 pub(crate) use content::find_line;
 pub(crate) use decoder::{Decoded, RangeData, RecordDecoder};
@@ -44,3 +46,4 @@ pub(crate) use non_finite::{mask_non_finite, may_have_non_finite, replace_non_fi
 pub use sample::read_file_in_batches;
 pub(crate) use sample::{JsonTypes, RawSample, SniffOptions, decode_sample, sniff};
 pub(crate) use tokenizer::csv_message_fields;
+pub(crate) use typed::TypedDecoder;

@@ -1,0 +1,108 @@
+//! Typed decoder: turns the columns of a Parquet file into rows without rendering them, a few hundred at a time.
+//!
+//! It gives the rows, cut digits and absent columns that [`RecordDecoder`](super::RecordDecoder) gives for their
+//! rendering. It explains no bad record: it gives up at the step that has one, and leaves that step to the other.
+
+use std::collections::BTreeSet;
+
+use super::layout::{ColumnOrigin, Layout};
+use crate::connectors::parquet::RowReader;
+use crate::connectors::source::decode::{FieldParser, Row};
+use crate::language::job::Source;
+use crate::language::value::{CutColumns, Value};
+
+/// Maximum number of rows that are decoded at a time.
+const STEP_ROWS: u64 = 256;
+
+/// Decodes the rows of one range.
+pub(crate) struct TypedDecoder<'a> {
+    layout: &'a Layout,
+    parser: FieldParser<'a>,
+    /// The indexes of the declared columns that the file has, and of the others.
+    stored: Vec<usize>,
+    missing: Vec<usize>,
+    /// Those of the last step. The next one reuses their allocations.
+    rows: Vec<Row>,
+}
+
+impl<'a> TypedDecoder<'a> {
+    /// Returns `None` if a column that `reader` lacks may be a key in one of its maps or lists.
+    pub(crate) fn new(
+        source: &'a Source,
+        layout: &'a Layout,
+        reader: &RowReader,
+        legacy: bool,
+    ) -> Option<Self> {
+        let names: BTreeSet<&str> = reader.list_columns().collect();
+        let name_of = |index: &usize| source.columns[*index].name.as_str();
+        let (stored, missing): (Vec<_>, Vec<_>) =
+            (0..source.columns.len()).partition(|index| names.contains(name_of(index)));
+
+        let is_nested = |name: &str| name.match_indices('.').any(|(end, _)| names.contains(&name[..end]));
+        if missing.iter().map(name_of).any(is_nested) {
+            return None;
+        }
+
+        let parser = FieldParser::new(source).with_legacy(legacy);
+        Some(Self { layout, parser, stored, missing, rows: Vec::new() })
+    }
+
+    /// Decodes at least one and at most `limit` rows. The caller may take or change their values. Returns `None` if one
+    /// of them is a bad record, after which the decoder is of no further use.
+    ///
+    /// # Errors
+    /// If the file cannot be read.
+    pub(crate) fn decode(
+        &mut self,
+        reader: &mut RowReader,
+        limit: u64,
+    ) -> std::io::Result<Option<&mut [Row]>> {
+        let Self { layout, parser, stored, missing, rows } = self;
+        let limit = limit.min(STEP_ROWS) as usize;
+        rows.resize_with(limit, || Row { values: Vec::new(), event_ms: None });
+        for row in rows.iter_mut() {
+            row.values.resize(layout.origins.len(), Value::Null);
+        }
+
+        let mut is_valid = true;
+        let count = reader.read_columns(limit, &mut |position, column| {
+            let index = stored[position];
+            let ignores_spelling = parser.ignores_spelling(index);
+            is_valid &= column.read(&mut |row, scalar| {
+                parser.convert_into(index, scalar, ignores_spelling, &mut rows[row].values[index])
+            })?;
+            Ok(())
+        })?;
+        let rows = &mut rows[..count];
+
+        for &index in missing.iter() {
+            let value = match &layout.origins[index] {
+                ColumnOrigin::Partition(Some(text)) => parser.parse_plain(index, text),
+                _ => Ok(Value::Null),
+            };
+            let Ok(value) = value else { return Ok(None) };
+            for row in rows.iter_mut() {
+                row.values[index].assign(&value);
+            }
+        }
+
+        for row in rows.iter_mut() {
+            let Ok(event_ms) = parser.find_event_time(&row.values) else { return Ok(None) };
+            row.event_ms = event_ms;
+        }
+        Ok(is_valid.then_some(rows))
+    }
+
+    /// See [`FieldParser::merge_cut`]. It includes a step that was given up, so it must be called before the next one.
+    pub(crate) fn merge_cut(&self, cut: &mut CutColumns) {
+        self.parser.merge_cut(cut);
+    }
+
+    /// Intersects `absent` with the columns that neither the file nor its path has.
+    pub(crate) fn merge_absent(&self, absent: &mut Option<BTreeSet<String>>) {
+        let is_absent = |index: &&usize| !matches!(self.layout.origins[**index], ColumnOrigin::Partition(_));
+        let names = self.missing.iter().filter(is_absent).map(|index| &self.parser.columns()[*index].name);
+        let common = names.filter(|name| absent.as_ref().is_none_or(|before| before.contains(*name)));
+        *absent = Some(common.cloned().collect());
+    }
+}
