@@ -119,7 +119,7 @@ impl<'a> RecordDecoder<'a> {
         if is_checked { self } else { Self { total_offset: OnceCell::from(None), ..self } }
     }
 
-    /// Takes back the values of a row, in any state, so that the next CSV record needs no allocation.
+    /// Takes back the values of a row, in any state, so that the next CSV or JSON record needs no allocation.
     #[inline]
     pub(crate) fn recycle(&mut self, values: Vec<Value>) {
         self.spare = values;
@@ -188,7 +188,10 @@ impl<'a> RecordDecoder<'a> {
             None if strip_bom(record).trim_ascii_start().is_empty() => return Decoded::Ignored,
             None => match (utf8.or_else(|| str::from_utf8(record).ok()), &self.json) {
                 (None, _) => Err(self.explain_encoding(record)),
-                (Some(_), Some(json)) => self.read_members(json, strip_bom(record)),
+                (Some(object), Some(json)) => {
+                    let values = std::mem::take(&mut self.spare);
+                    self.read_members(json, object.strip_prefix('\u{feff}').unwrap_or(object), values)
+                }
                 (Some(line), None) => {
                     self.read_groups(line.trim_start_matches('\u{feff}').trim_end_matches('\r'))
                 }
@@ -353,34 +356,44 @@ impl<'a> RecordDecoder<'a> {
         }
     }
 
-    fn read_members(&self, json: &JsonDecoder, record: &[u8]) -> Result<Vec<Value>, Box<DecodeError>> {
-        let members = json.members(record).map_err(|error| FormatError::from_json(&error, record))?;
+    /// Decodes a JSON object. It overwrites `values`, and reuses their allocations.
+    fn read_members(
+        &self,
+        json: &JsonDecoder,
+        object: &str,
+        mut values: Vec<Value>,
+    ) -> Result<Vec<Value>, Box<DecodeError>> {
+        let record = object.as_bytes();
+        let members = json.members_of_str(object).map_err(|error| FormatError::from_json(&error, record))?;
         let is_parquet = self.layout.format == FileFormat::Parquet;
-        let mut values = Vec::with_capacity(members.len());
-        for (index, member) in members.iter().copied().enumerate() {
+        if values.len() != members.len() {
+            values.resize(members.len(), Value::Null);
+        }
+
+        for (index, (member, value)) in members.iter().copied().zip(&mut values).enumerate() {
             let Some(member) = member else {
                 if matches!(self.layout.origins[index], ColumnOrigin::Partition(_)) {
                     json.mark_present(index);
                 }
-                values.push(self.read_partition(index)?);
+                *value = self.read_partition(index)?;
                 continue;
             };
             // Parquet has JSON text in strings.
-            if self.source.columns[index].kind == Type::Json && !is_parquet {
-                values.push(self.parser.parse_member(index, member)?);
+            let kind = self.source.columns[index].kind;
+            if kind == Type::Json && !is_parquet {
+                *value = self.parser.parse_member(index, member)?;
                 continue;
             }
-            values.push(match JsonDecoder::unquote(member)? {
-                None => Value::Null,
+
+            match JsonDecoder::unquote(member)? {
+                None => *value = Value::Null,
                 // Unlike CSV, these formats distinguish an empty string from null.
-                Some(text) if text.is_empty() && self.source.columns[index].kind == Type::Text => {
-                    Value::Text(String::new())
+                Some(text) if text.is_empty() && kind == Type::Text => *value = Value::Text(String::new()),
+                Some(text) if kind == Type::Text || (member.starts_with('"') && !is_parquet) => {
+                    self.parser.parse_into(index, &text, value)?;
                 }
-                Some(text) if member.starts_with('"') && !is_parquet => {
-                    self.parser.parse_value(index, &text)?
-                }
-                Some(text) => self.parser.parse_plain(index, &text)?,
-            });
+                Some(text) => *value = self.parser.parse_plain(index, &text)?,
+            }
         }
 
         if let Some(drift) = &self.drift

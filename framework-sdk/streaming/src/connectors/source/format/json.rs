@@ -1,6 +1,8 @@
 //! JSON record decoder: extracts the declared members of an object and skips the rest.
 //!
 //! The column `a.b` is the member `a.b` or, if there is none, the member `b` of the object `a`.
+//!
+//! A scanner reads ordinary objects in one pass. `serde_json` reads all others, and explains what is invalid.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -11,6 +13,7 @@ use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Vis
 use serde_json::value::RawValue;
 use smallvec::SmallVec;
 
+use super::json_syntax::{skip_plain_string, skip_space, skip_token, skip_value};
 use super::non_finite::{mask_non_finite, unmask};
 use crate::connectors::source::decode::DecodeError;
 
@@ -51,6 +54,90 @@ impl JsonDecoder {
     /// Returns the JSON text of each column, or `None` if the object lacks it. The text may have a bare `NaN` or
     /// `Infinity`.
     pub(crate) fn members<'m>(&self, text: &'m [u8]) -> Result<Members<'m>, serde_json::Error> {
+        match str::from_utf8(text) {
+            Ok(text) => self.members_of_str(text),
+            Err(_) => self.parse(text),
+        }
+    }
+
+    /// Like [`Self::members`], for text that is known to be UTF-8.
+    #[inline]
+    pub(super) fn members_of_str<'m>(&self, text: &'m str) -> Result<Members<'m>, serde_json::Error> {
+        let mut found = Members::from_elem(None, self.names.len());
+        let bytes = text.as_bytes();
+        match self.scan_object(text, skip_space(bytes, 0), "", 0, &mut found) {
+            Some(end) if skip_space(bytes, end) == bytes.len() => {
+                self.complete(&mut found);
+                Ok(found)
+            }
+            _ => self.parse(bytes),
+        }
+    }
+
+    /// Finds the columns in the object at `start`, whose path is `prefix`, and returns its end. Returns `None` if it is
+    /// invalid or unusual.
+    fn scan_object<'m>(
+        &self,
+        text: &'m str,
+        start: usize,
+        prefix: &str,
+        depth: usize,
+        found: &mut [Option<&'m str>],
+    ) -> Option<usize> {
+        let bytes = text.as_bytes();
+        let mut at = skip_token(bytes, start, b'{')?;
+        if *bytes.get(at)? == b'}' {
+            return Some(at + 1);
+        }
+
+        loop {
+            let name_end = skip_plain_string(bytes, at)?;
+            let (column, nested) = self.resolve(prefix, &bytes[at + 1..name_end - 1]);
+            at = skip_token(bytes, name_end, b':')?;
+
+            let end = match nested {
+                Some(nested) if *bytes.get(at)? == b'{' && depth < MAX_DEPTH => {
+                    self.scan_object(text, at, nested, depth + 1, found)?
+                }
+                _ => skip_value(bytes, at)?,
+            };
+            match column {
+                Some(index) if depth == 0 || found[index].is_none() => {
+                    found[index] = Some(text.get(at..end)?)
+                }
+                None if nested.is_none() => self.has_skipped.set(true),
+                _ => {}
+            }
+
+            at = skip_space(bytes, end);
+            match bytes.get(at)? {
+                b',' => at = skip_space(bytes, at + 1),
+                b'}' => return Some(at + 1),
+                _ => return None,
+            }
+        }
+    }
+
+    /// Resolves the name of a member of the object `prefix`, a path with a trailing dot, to the column that it is and to
+    /// the prefix of the columns that it contains.
+    #[inline]
+    fn resolve(&self, prefix: &str, member: &[u8]) -> (Option<usize>, Option<&str>) {
+        let len = prefix.len() + member.len();
+        // Most members are told from a column by their length or their last byte.
+        let is_path = |path: &[u8]| {
+            (member.is_empty() || path.last() == member.last())
+                && path.ends_with(member)
+                && (prefix.is_empty() || path.starts_with(prefix.as_bytes()))
+        };
+        let column = self.names.iter().position(|name| name.len() == len && is_path(name.as_bytes()));
+        let mut paths = self.paths.iter();
+        let nested =
+            paths.find(|path| path.as_bytes().get(len) == Some(&b'.') && is_path(&path.as_bytes()[..len]));
+        (column, nested.map(|path| &path[..=len]))
+    }
+
+    #[inline(never)]
+    fn parse<'m>(&self, text: &'m [u8]) -> Result<Members<'m>, serde_json::Error> {
         self.read_valid(text).or_else(|error| self.read_non_finite(text, error))
     }
 
@@ -65,7 +152,6 @@ impl JsonDecoder {
         Ok(members.iter().map(|member| unmask((*member)?, &masked, text)).collect())
     }
 
-    #[inline]
     fn read_valid<'m>(&self, text: &'m [u8]) -> Result<Members<'m>, serde_json::Error> {
         // One UTF-8 check is faster than one per string. Invalid bytes are tolerated in members that are not read.
         match str::from_utf8(text) {
@@ -82,13 +168,18 @@ impl JsonDecoder {
         let key = MemberLookup { decoder: self, prefix: "" };
         (&mut json).deserialize_map(MembersVisitor { key, depth: 0, found: &mut found })?;
         json.end()?;
+        self.complete(&mut found);
+        Ok(found)
+    }
 
+    /// Gives the repeated names their members, and notes the columns that a valid object has.
+    #[inline]
+    fn complete(&self, found: &mut [Option<&str>]) {
         self.has_decoded.set(true);
         for (index, (first, seen)) in self.first_indices.iter().zip(&self.seen).enumerate() {
             found[index] = found[*first];
             seen.set(seen.get() || found[index].is_some());
         }
-        Ok(found)
     }
 
     /// Returns the text of a member, or `None` for `null`. Anything but a string stays JSON, so that numbers are not
@@ -163,7 +254,7 @@ impl<'de> Visitor<'de> for MembersVisitor<'_, 'de> {
     }
 }
 
-/// Resolves a member name to the column that it is, and to the prefix of the columns that it contains.
+/// Serde visitor for the name of a member. See [`JsonDecoder::resolve`].
 #[derive(Clone, Copy)]
 struct MemberLookup<'a> {
     decoder: &'a JsonDecoder,
@@ -187,12 +278,87 @@ impl<'a> Visitor<'_> for MemberLookup<'a> {
     }
 
     fn visit_str<E: Error>(self, member: &str) -> Result<Self::Value, E> {
-        let len = self.prefix.len() + member.len();
-        let is_path =
-            |path: &str| path.ends_with(member) && (self.prefix.is_empty() || path.starts_with(self.prefix));
-        let column = self.decoder.names.iter().position(|name| name.len() == len && is_path(name));
-        let mut paths = self.decoder.paths.iter();
-        let nested = paths.find(|path| path.as_bytes().get(len) == Some(&b'.') && is_path(&path[..len]));
-        Ok((column, nested.map(|path| &path[..=len])))
+        Ok(self.decoder.resolve(self.prefix, member.as_bytes()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::SmallRng;
+    use rand::seq::IndexedRandom;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    const COLUMNS: [&str; 8] = ["a", "b", "a.b", "a.b.é", "b.a", "a.", "", "a"];
+    const SCALARS: &str = r#"0 -0 12 -1.50 1e9 2.5E-3 true false null "" "é" "\"\\\/\b\f\n\r\t" "\u00e9\ud800"
+        "more_than_eight_bytes_\"_and_more" [] {}"#;
+
+    fn write_value(rng: &mut SmallRng, depth: usize, text: &mut String) {
+        let space = *["", "", "", " ", "\t\r\n"].choose(rng).unwrap();
+        let brackets = match rng.random_range(0..5) {
+            _ if depth == 0 => ["{", "}"],
+            0 | 1 if depth < 4 => ["{", "}"],
+            2 if depth < 4 => ["[", "]"],
+            _ => return text.push_str(SCALARS.split_whitespace().nth(rng.random_range(0..16)).unwrap()),
+        };
+
+        *text += brackets[0];
+        for index in 0..rng.random_range(0..4) {
+            *text += &format!("{space}{}{space}", if index > 0 { "," } else { "" });
+            if brackets[0] == "{" {
+                let name = ["a", "a", "b", "é", "a.b", "", "other"].choose(rng).unwrap();
+                *text += &format!("\"{name}\"{space}:{space}");
+            }
+            write_value(rng, depth + 1, text);
+        }
+        *text += &format!("{space}{}", brackets[1]);
+    }
+
+    fn assert_agreement(columns: &[&str], text: &str) {
+        let [scanner, parser] = [(); 2].map(|()| JsonDecoder::new(columns.iter().copied()));
+        let describe = |decoder: &JsonDecoder, members: Result<Members<'_>, serde_json::Error>| {
+            let mut absent = None;
+            decoder.merge_absent(&mut absent);
+            let has_skipped = members.is_ok() && decoder.take_skipped();
+            format!("{members:?} {absent:?} {has_skipped}")
+        };
+        let scanned = describe(&scanner, scanner.members_of_str(text));
+        assert_eq!(scanned, describe(&parser, parser.parse(text.as_bytes())), "{text}");
+    }
+
+    #[test]
+    fn the_scanner_agrees_with_the_parser_on_valid_and_mutated_objects() {
+        let mut rng = SmallRng::seed_from_u64(1);
+        let replacements: Vec<char> = "{}[]\",:\\/ \u{1}\u{1f}\u{7f}0-+.eEuN".chars().collect();
+        for _ in 0..2000 {
+            let mut text = String::new();
+            write_value(&mut rng, 0, &mut text);
+            let columns = &COLUMNS[..rng.random_range(1..=COLUMNS.len())];
+            let end = JsonDecoder::new(COLUMNS).scan_object(&text, 0, "", 0, &mut [None; COLUMNS.len()]);
+            assert_eq!(end, Some(text.len()), "{text}");
+            assert_agreement(columns, &text);
+
+            for _ in 0..8 {
+                let mut characters: Vec<char> = text.chars().collect();
+                let start = rng.random_range(0..characters.len());
+                let inserted =
+                    replacements.choose(&mut rng).copied().into_iter().take(rng.random_range(0..2));
+                characters.splice(start..start + rng.random_range(0..2), inserted);
+                assert_agreement(columns, &String::from_iter(characters));
+            }
+        }
+    }
+
+    #[test]
+    fn deep_values_and_escaped_names_are_left_to_the_parser() {
+        for depth in [62, 63, 64, 65, 200] {
+            assert_agreement(
+                &COLUMNS,
+                &format!("{{\"c\":{}1{},\"a\":2}}", "[".repeat(depth), "]".repeat(depth)),
+            );
+            assert_agreement(&COLUMNS, &format!("{}1{}", "{\"a\":".repeat(depth), "}".repeat(depth)));
+        }
+        assert_eq!(JsonDecoder::new(["a"]).members(br#"{"\u0061":1}"#).unwrap()[0], Some("1"));
     }
 }

@@ -10,6 +10,7 @@
 //! header.rs     detection of delimiter and header
 //! tokenizer.rs  CSV syntax
 //! json.rs       JSON objects, also of Kafka and receivers
+//! json_syntax.rs skips JSON values
 //! non_finite.rs the bare NaN and Infinity in JSON
 //! decoder.rs    records → rows
 //! typed.rs      the columns of a Parquet file → rows
@@ -25,6 +26,7 @@ pub(crate) mod drift;
 mod error;
 mod header;
 mod json;
+mod json_syntax;
 pub(super) mod layout;
 mod name;
 mod non_finite;

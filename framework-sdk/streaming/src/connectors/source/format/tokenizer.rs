@@ -164,7 +164,7 @@ impl CsvSyntax {
 
 /// Sets the high bit of the lowest byte of `word` that equals `byte`. Higher bytes may be marked wrongly.
 #[inline(always)]
-fn mark_byte(word: u64, byte: u8) -> u64 {
+pub(super) fn mark_byte(word: u64, byte: u8) -> u64 {
     const ONES: u64 = u64::from_le_bytes([1; 8]);
     let difference = word ^ (ONES * u64::from(byte));
     difference.wrapping_sub(ONES) & !difference & (ONES << 7)

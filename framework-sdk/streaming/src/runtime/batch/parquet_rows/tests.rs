@@ -281,8 +281,7 @@ fn choose_columns(rng: &mut SmallRng, first_field: usize) -> (String, String) {
 
         let other = *crate::language::value::Type::ALL_NAMES.choose(rng).unwrap();
         let kind = if rng.random_bool(0.85) { natural } else { other };
-        let formats =
-            [", format = 'unix_ms'", ", format = '%Y-%d-%m %H:%M'", ", zone = 'Europe/Zurich'"];
+        let formats = [", format = 'unix_ms'", ", format = '%Y-%d-%m %H:%M'", ", zone = 'Europe/Zurich'"];
         let format =
             if kind.starts_with("time") { formats.get(rng.random_range(0..5)).copied() } else { None };
         columns.push(format!("{{ name = 'c{index}', type = '{kind}'{} }}", format.unwrap_or_default()));
