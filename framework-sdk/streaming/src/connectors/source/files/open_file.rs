@@ -1,7 +1,6 @@
 //! Reader for one input file: detects its layout, and yields whole records from a known offset of its content.
 
 use std::fs::Metadata;
-use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,6 +22,8 @@ use crate::storage::file_index::{FileStamp, Fingerprint};
 pub(crate) const MAX_RECORD_BYTES: u64 = 1 << 20;
 /// Maximum size of a header and everything above it.
 const MAX_HEAD_BYTES: usize = 2 << 20;
+/// Maximum size that is reserved for a range before it has been read.
+const MAX_RESERVED_BYTES: usize = 64 << 20;
 /// Size of the first read, which usually contains the header.
 const FIRST_READ_BYTES: usize = 4 << 10;
 
@@ -265,6 +266,10 @@ impl OpenFile {
     pub(super) fn read_range(&mut self, start: u64, end: u64) -> Result<Option<RangeData>, SourceError> {
         self.seek_to(start)?;
         let len = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
+        // The size of a compressed file says nothing about its content, and growing the buffer would copy it.
+        if matches!(self.content, ContentReader::Stream(_)) {
+            self.buffer.reserve(len.min(MAX_RESERVED_BYTES).saturating_sub(self.buffer.len()));
+        }
         self.peek(len)?;
         if self.buffer.len() < len {
             return Ok(None);
@@ -283,10 +288,7 @@ impl OpenFile {
     /// Reads `count` more bytes, or up to the end.
     fn fill(&mut self, count: usize) -> Result<(), SourceError> {
         self.reserve(count);
-        let read = match &mut self.content {
-            ContentReader::Plain(file) => file.append_to(&mut self.buffer, count),
-            stream => stream.take(count as u64).read_to_end(&mut self.buffer),
-        };
+        let read = self.content.append_to(&mut self.buffer, count);
         self.is_exhausted = read.map_err(SourceError::io(&self.name))? < count;
         Ok(())
     }

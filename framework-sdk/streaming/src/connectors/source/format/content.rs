@@ -18,6 +18,8 @@ use crate::language::value::Column;
 use crate::storage::InputFile;
 
 pub(crate) const READ_BYTES: usize = 64 << 10;
+/// Maximum size of a read from a decompressor. Each call copies its window of 32 KiB, so small ones are slow.
+const DECODE_BYTES: usize = 256 << 10;
 /// Stands for malformed UTF-16. It is invalid in UTF-8, so its record is reported instead of being altered.
 const INVALID_BYTE: u8 = 0xff;
 
@@ -33,7 +35,12 @@ impl Read for ContentReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Plain(file) => file.read(buffer),
-            Self::Stream(stream) => get_unshared(stream).read(buffer).map_err(classify_error),
+            Self::Stream(stream) => loop {
+                match get_unshared(stream).read(buffer) {
+                    Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                    read => return read.map_err(classify_error),
+                }
+            },
         }
     }
 }
@@ -105,7 +112,39 @@ impl ContentReader {
         let backwards =
             || io::Error::new(io::ErrorKind::InvalidInput, "a compressed file cannot be read backwards");
         let distance = to.checked_sub(from).ok_or_else(backwards)?;
-        Ok(from + io::copy(&mut self.by_ref().take(distance), &mut io::sink())?)
+        let step_bytes = distance.min(DECODE_BYTES as u64) as usize;
+        let mut skipped = BufReader::with_capacity(step_bytes, self.by_ref().take(distance));
+        let mut reached = from;
+        while let count @ 1.. = skipped.fill_buf()?.len() {
+            skipped.consume(count);
+            reached += count as u64;
+        }
+        Ok(reached)
+    }
+
+    /// Appends `count` bytes to `buffer`, or all that remain, and returns their number.
+    pub(crate) fn append_to(&mut self, buffer: &mut Vec<u8>, count: usize) -> io::Result<usize> {
+        if let Self::Plain(file) = self {
+            return file.append_to(buffer, count);
+        }
+
+        let start = buffer.len();
+        let mut end = start;
+        let appended = loop {
+            if end == buffer.len() {
+                buffer.resize(end + (count - (end - start)).min(DECODE_BYTES), 0);
+            }
+            if end == buffer.len() {
+                break Ok(count);
+            }
+            match self.read(&mut buffer[end..]) {
+                Ok(0) => break Ok(end - start),
+                Ok(read) => end += read,
+                Err(error) => break Err(error),
+            }
+        };
+        buffer.truncate(end);
+        appended
     }
 }
 
