@@ -9,6 +9,7 @@ mod times;
 use std::borrow::Cow;
 use std::cell::Cell;
 
+use self::times::KnownDate;
 use super::format::{FormatError, JsonDecoder, may_have_non_finite, replace_non_finite};
 use crate::connectors::registry::MessageError;
 use crate::language::job::Source;
@@ -73,6 +74,8 @@ pub(crate) struct FieldParser<'a> {
     checks_epoch_unit: bool,
     /// For each column, whether a time in it had more digits than are kept.
     has_cut_digits: Vec<Cell<bool>>,
+    /// For each column, the last date of a time in the usual spelling.
+    last_dates: Vec<Cell<KnownDate>>,
 }
 
 impl<'a> FieldParser<'a> {
@@ -86,6 +89,7 @@ impl<'a> FieldParser<'a> {
             time_parsers: columns.iter().map(|column| notation.time_parser(&column.name)).collect(),
             checks_epoch_unit: !notation.trusts_epoch_unit,
             has_cut_digits: vec![Cell::new(false); columns.len()],
+            last_dates: vec![Cell::new(KnownDate::EPOCH); columns.len()],
         }
     }
 
@@ -135,6 +139,12 @@ impl<'a> FieldParser<'a> {
                 (Type::Int, Value::Int(old)) => {
                     if let Some(number) = parse_plain_digits(text) {
                         *old = number;
+                        return Ok(());
+                    }
+                }
+                (Type::Time, Value::Time(old)) => {
+                    if let Some(ms) = self.parse_usual_time(index, text) {
+                        *old = ms;
                         return Ok(());
                     }
                 }

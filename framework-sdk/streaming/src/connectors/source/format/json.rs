@@ -184,9 +184,13 @@ impl JsonDecoder {
 
     /// Returns the text of a member, or `None` for `null`. Anything but a string stays JSON, so that numbers are not
     /// rounded and text columns can hold objects and arrays.
+    #[inline]
     pub(crate) fn unquote(member: &str) -> Result<Option<Cow<'_, str>>, Box<DecodeError>> {
         Ok(match member.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
-            Some(text) if !text.contains('\\') => Some(Cow::Borrowed(text)),
+            // Most strings are too short for a call of `memchr` to pay off.
+            Some(text) if !text.bytes().fold(false, |found, byte| found | (byte == b'\\')) => {
+                Some(Cow::Borrowed(text))
+            }
             Some(_) => Some(Cow::Owned(serde_json::from_str(member).map_err(DecodeError::JsonString)?)),
             None => (member != "null").then_some(Cow::Borrowed(member)),
         })
