@@ -1,17 +1,21 @@
 //! Parquet writer: row groups of optional, typed columns. The same rows always give the same bytes.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parquet::basic::{Compression, LogicalType, Repetition, TimeUnit, Type as PhysicalType};
 use parquet::data_type::{
-    BoolType, ByteArrayType, DataType, DoubleType, FixedLenByteArrayType, Int32Type, Int64Type,
+    BoolType, ByteArray, ByteArrayType, DataType, DoubleType, FixedLenByteArrayType, Int32Type, Int64Type,
 };
 use parquet::errors::ParquetError;
 use parquet::file::metadata::KeyValue;
-use parquet::file::properties::WriterProperties;
+use parquet::file::properties::{
+    DEFAULT_DICTIONARY_PAGE_SIZE_LIMIT, WriterProperties, WriterPropertiesBuilder,
+};
 use parquet::file::writer::{SerializedColumnWriter, SerializedFileWriter};
-use parquet::schema::types::Type as SchemaNode;
+use parquet::schema::types::{ColumnPath, Type as SchemaNode};
 
 use crate::language::job::SinkCompression;
 use crate::language::value::{Column, DECIMAL_DIGITS, Type, Value};
@@ -20,6 +24,13 @@ use crate::language::value::{Column, DECIMAL_DIGITS, Type, Value};
 const DECIMAL_PRECISION: i32 = 38;
 /// Number of values of a column that are encoded at a time.
 const ENCODE_ROWS: usize = 1024;
+/// A dictionary may always grow to this size.
+const MIN_DICTIONARY_BYTES: usize = 64 << 10;
+
+/// Begins a buffered text. Its length in four bytes and its bytes follow, which the encoder can use in place.
+const TEXT_TAG: u8 = 0;
+/// Begins any other buffered value, which follows in postcard.
+const VALUE_TAG: u8 = 1;
 
 /// The rows of one file, by column. They are serialized, which takes a fraction of the memory of [`Value`]s.
 #[derive(Debug, Default)]
@@ -29,7 +40,16 @@ impl ColumnBuffers {
     pub(crate) fn push(&mut self, row: &[Value]) {
         self.0.resize_with(row.len(), Vec::new);
         for (value, buffer) in row.iter().zip(&mut self.0) {
-            postcard::to_io(value, buffer).expect("a value always serializes into memory");
+            if let Value::Text(text) | Value::Json(text) = value
+                && let Ok(length) = u32::try_from(text.len())
+            {
+                buffer.push(TEXT_TAG);
+                buffer.extend_from_slice(&length.to_le_bytes());
+                buffer.extend_from_slice(text.as_bytes());
+            } else {
+                buffer.push(VALUE_TAG);
+                postcard::to_io(value, buffer).expect("a value always serializes into memory");
+            }
         }
     }
 
@@ -47,9 +67,17 @@ pub(crate) fn write_file(
     rows: &ColumnBuffers,
     compression: SinkCompression,
 ) -> io::Result<Vec<u8>> {
-    let mut writer = ParquetWriter::new(columns, compression)?;
-    writer.add_row_group(rows)?;
-    writer.finish()
+    // A dictionary of mostly distinct values saves no space, and takes longer than all the rest of the encoding.
+    let mut properties = WriterProperties::builder();
+    for (column, buffer) in columns.iter().zip(&rows.0) {
+        let limit = (buffer.len() / 8).clamp(MIN_DICTIONARY_BYTES, DEFAULT_DICTIONARY_PAGE_SIZE_LIMIT);
+        properties = properties
+            .set_column_dictionary_page_size_limit(ColumnPath::new(vec![column.name.clone()]), limit);
+    }
+
+    let mut file = begin_file(columns, compression, properties)?;
+    write_row_group(&mut file, columns, rows)?;
+    Ok(file.into_inner()?)
 }
 
 /// A file that is being written, in memory.
@@ -60,7 +88,10 @@ pub(crate) struct ParquetWriter {
 
 impl ParquetWriter {
     pub(crate) fn new(columns: &[Column], compression: SinkCompression) -> io::Result<Self> {
-        Ok(Self { file: begin_file(columns, compression)?, columns: columns.to_vec() })
+        Ok(Self {
+            file: begin_file(columns, compression, WriterProperties::builder())?,
+            columns: columns.to_vec(),
+        })
     }
 
     /// Adds at least one row. Fails like [`write_file`].
@@ -78,12 +109,15 @@ impl ParquetWriter {
     }
 }
 
-fn begin_file(columns: &[Column], compression: SinkCompression) -> io::Result<SerializedFileWriter<Vec<u8>>> {
+fn begin_file(
+    columns: &[Column],
+    compression: SinkCompression,
+    properties: WriterPropertiesBuilder,
+) -> io::Result<SerializedFileWriter<Vec<u8>>> {
     let fields = columns.iter().map(|column| describe_column(column).map(Arc::new));
     let schema = SchemaNode::group_type_builder("schema").with_fields(fields.collect::<Result<_, _>>()?);
-    let properties = WriterProperties::builder()
-        .set_key_value_metadata(declare_calendar(columns))
-        .set_compression(match compression {
+    let properties =
+        properties.set_key_value_metadata(declare_calendar(columns)).set_compression(match compression {
             SinkCompression::None => Compression::UNCOMPRESSED,
             SinkCompression::Gzip => Compression::GZIP(Default::default()),
             SinkCompression::Zstd => Compression::ZSTD(Default::default()),
@@ -100,13 +134,11 @@ fn write_row_group(
     for (column, buffer) in columns.iter().zip(&rows.0) {
         let Some(writer) = group.next_column()? else { break };
         match column.kind {
-            Type::Text | Type::Json | Type::Interval => {
-                write_column::<ByteArrayType>(writer, column, buffer, |value| match value {
-                    Value::Text(text) | Value::Json(text) => Some(text.into_bytes().into()),
-                    Value::Interval(interval) => Some(interval.to_portable_text().into_bytes().into()),
-                    _ => None,
-                })
-            }
+            Type::Text | Type::Json => write_texts(writer, column, buffer),
+            Type::Interval => write_column::<ByteArrayType>(writer, column, buffer, |value| match value {
+                Value::Interval(interval) => Some(interval.to_portable_text().into_bytes().into()),
+                _ => None,
+            }),
             Type::Date => write_column::<Int32Type>(writer, column, buffer, |value| match value {
                 Value::Date(days) => Some(days),
                 _ => None,
@@ -175,8 +207,7 @@ fn write_column<T: DataType>(
     let mut levels = Vec::new();
     let mut values = Vec::new();
     while !buffer.is_empty() {
-        let (value, rest) = postcard::take_from_bytes::<Value>(buffer).map_err(io::Error::other)?;
-        buffer = rest;
+        let value = take_value(&mut buffer).ok_or_else(|| out_of_range(column))?;
         if value.is_null() {
             levels.push(0);
         } else {
@@ -191,6 +222,41 @@ fn write_column<T: DataType>(
         }
     }
     Ok(writer.close()?)
+}
+
+/// Like [`write_column`], but with one allocation for many texts.
+fn write_texts(mut writer: SerializedColumnWriter<'_>, column: &Column, mut buffer: &[u8]) -> io::Result<()> {
+    let mut levels = Vec::new();
+    let mut spans: Vec<Range<usize>> = Vec::new();
+    while !buffer.is_empty() {
+        let step = buffer;
+        while levels.len() < ENCODE_ROWS && !buffer.is_empty() {
+            if let [TEXT_TAG, a, b, c, d, ref rest @ ..] = *buffer {
+                let start = step.len() - rest.len();
+                let length = u32::from_le_bytes([a, b, c, d]) as usize;
+                spans.push(start..start + length);
+                levels.push(1);
+                buffer = &rest[length..];
+            } else {
+                take_value(&mut buffer).filter(Value::is_null).ok_or_else(|| out_of_range(column))?;
+                levels.push(0);
+            }
+        }
+
+        let bytes = Bytes::copy_from_slice(&step[..step.len() - buffer.len()]);
+        let values: Vec<ByteArray> = spans.drain(..).map(|span| bytes.slice(span).into()).collect();
+        writer.typed::<ByteArrayType>().write_batch(&values, Some(&levels), None)?;
+        levels.clear();
+    }
+    Ok(writer.close()?)
+}
+
+/// Takes the first value of a buffer, unless it is a text.
+#[inline]
+fn take_value(buffer: &mut &[u8]) -> Option<Value> {
+    let (value, rest) = postcard::take_from_bytes(buffer.strip_prefix(&[VALUE_TAG])?).ok()?;
+    *buffer = rest;
+    Some(value)
 }
 
 fn out_of_range(Column { name, kind }: &Column) -> io::Error {
