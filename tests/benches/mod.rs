@@ -24,8 +24,8 @@ pub struct Settings {
     pub profile: Option<String>,
     /// The `tepui` executable that is measured.
     pub executable: std::path::PathBuf,
-    /// Rounds of `stream-peers`, `stream-state`, `small-files`, `checkpoints`, `power-cuts` and `engine-cuts`; three by
-    /// default.
+    /// Rounds of `stream-peers`, `workloads`, `stream-state`, `small-files`, `checkpoints`, `power-cuts` and
+    /// `engine-cuts`; three by default.
     pub rounds: Option<std::num::NonZeroUsize>,
     /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.
     /// Those of `engine-cuts` are dstreams, structured and flink.
@@ -103,6 +103,7 @@ pub const BENCHMARKS: [(&str, &str); 41] = [
     ("streams", "P14"),
     ("stream-recovery", "P15"),
     ("stream-peers", "stream-peers"),
+    ("workloads", "workloads"),
     ("stream-state", "stream-state"),
     ("small-files", "small-files"),
     ("checkpoints", "checkpoints"),
@@ -161,6 +162,7 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "P14" => streaming::streams::throughput(settings).await?,
         "P15" => streaming::recovery::pauses(settings).await?,
         "stream-peers" => Box::pin(streaming::stream_scale::compare(settings)).await?,
+        "workloads" => Box::pin(streaming::stream_scale::compare_workloads(settings)).await?,
         "stream-state" => Box::pin(streaming::stream_scale::state(settings)).await?,
         "small-files" => Box::pin(streaming::stream_scale::small_files(settings)).await?,
         "checkpoints" => Box::pin(streaming::stream_scale::checkpoints(settings)).await?,

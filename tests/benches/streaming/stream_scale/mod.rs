@@ -3,6 +3,7 @@
 //! Every run has a new cluster or JVM, and its output is verified row by row. The watermark stays a day behind, because
 //! Flink reads files in no particular order, so all groups are open until the input ends.
 
+mod everyday;
 mod peers;
 mod usage;
 mod workload;
@@ -14,12 +15,14 @@ use anyhow::Context;
 use serde_json::Value;
 use tepui::cluster::LocalCluster;
 use tepui_proto::resources::Resources;
+use tepui_sdk::tepui::operator::DriverSpec;
 use tepui_streaming::Job;
 use tepui_streaming::register::REGISTER_KEY;
 
 use super::streams;
 use crate::benches::{Figure, Settings};
 use crate::harness::{MachineLock, Watchdog};
+pub(crate) use everyday::compare_workloads;
 use usage::Usage;
 use workload::Workload;
 
@@ -216,6 +219,11 @@ async fn run_job(cluster: &LocalCluster, engine: &str, input: &Path, dir: &Path)
     if [TUNED, LARGE_DRIVER].contains(&engine) {
         spec.resources = Resources::parse("cpus:1;mem:4096")?.to_proto();
     }
+    submit_and_wait(cluster, spec, dir).await
+}
+
+/// Runs the driver of a job named `job` that writes to `dir/out`. Returns the seconds that [`run_job`] describes.
+async fn submit_and_wait(cluster: &LocalCluster, spec: DriverSpec, dir: &Path) -> anyhow::Result<f64> {
     let client = tepui_sdk::operator::Client::new(cluster.masters())?;
     client.submit_driver(spec).await?;
     let mut started_ms = None;

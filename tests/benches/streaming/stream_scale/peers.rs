@@ -44,8 +44,7 @@ pub(super) async fn prepare(name: &str, input: &Path, dir: &Path) -> anyhow::Res
                  TO 'out' (FORMAT csv)",
                 input.display()
             );
-            let settings = "SET threads = 2; SET autoinstall_known_extensions = false";
-            command(&home, &["-c", settings, "-c", ".timer on", "-c", &query])
+            prepare_duckdb(dir, &[".timer on", &query])?
         }
         "flink" => {
             fs::write(dir.join("FlinkWindows.java"), include_str!("FlinkWindows.java"))?;
@@ -73,6 +72,15 @@ pub(super) async fn prepare(name: &str, input: &Path, dir: &Path) -> anyhow::Res
     })
 }
 
+/// Returns the command with which DuckDB runs `statements` in `dir`, and prints their results as CSV.
+pub(super) fn prepare_duckdb(dir: &Path, statements: &[&str]) -> anyhow::Result<Command> {
+    let mut command = Command::new(locate("duckdb")?);
+    command.current_dir(dir).kill_on_drop(true).env_clear().env("HOME", dir).env("TZ", "UTC");
+    command.args(["-csv", "-c", "SET threads = 2; SET autoinstall_known_extensions = false"]);
+    command.args(statements.iter().flat_map(|statement| ["-c", *statement]));
+    Ok(command)
+}
+
 /// Runs a prepared command, and returns the seconds that it prints after `real`.
 pub(super) async fn run(command: Command) -> anyhow::Result<f64> {
     let text = read_output(command).await?;
@@ -80,7 +88,7 @@ pub(super) async fn run(command: Command) -> anyhow::Result<f64> {
     Ok(seconds.with_context(|| format!("no time in the output: {text}"))?.parse()?)
 }
 
-async fn read_output(mut command: Command) -> anyhow::Result<String> {
+pub(super) async fn read_output(mut command: Command) -> anyhow::Result<String> {
     let output = tokio::time::timeout(JOB_TIMEOUT, command.output()).await?;
     let output = output.with_context(|| format!("run {}", command.as_std().get_program().display()))?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
