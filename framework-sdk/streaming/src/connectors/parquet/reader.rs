@@ -267,7 +267,7 @@ impl RowReader {
         if self.enter_group(row)? { Ok(()) } else { Err(invalid_data(format!("it has no row {}", row + 1))) }
     }
 
-    /// Moves to the start of the later row group that has `row`, unless the current one has it. Returns whether one does.
+    /// Moves to the start of the row group that has `row`, unless it is the current one. Returns whether there is one.
     fn enter_group(&mut self, row: u64) -> io::Result<bool> {
         if row - self.next_row < self.rows_left as u64 {
             return Ok(true);

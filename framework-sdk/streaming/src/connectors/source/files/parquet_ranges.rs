@@ -3,10 +3,11 @@
 //! Nothing here decides an error. Whatever cannot be read or verified this way is left to the reader of byte ranges.
 
 use std::fs::File;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
+use tepui_std_ext::sync::get_unshared;
 
 use super::objects::object_id;
 use super::reader::MAX_OPEN_FILES;
@@ -86,14 +87,16 @@ impl ParquetFile {
     }
 }
 
-/// The files that are partly read. A later range continues within their current pages.
+/// The files that are partly read. A later range continues within their current pages. The mutex is never
+/// locked; it makes them `Sync`, as the engine must be.
 #[derive(Default)]
-pub(crate) struct ParquetFiles(Vec<ParquetFile>);
+pub(crate) struct ParquetFiles(Mutex<Vec<ParquetFile>>);
 
 impl ParquetFiles {
     /// Returns the file `name`, positioned at `location`.
     pub(crate) fn take(&mut self, source: &Source, name: &str, location: RowLocation) -> Option<ParquetFile> {
-        let kept = self.0.iter().position(|file| file.name == name).map(|index| self.0.remove(index));
+        let files = get_unshared(&mut self.0);
+        let kept = files.iter().position(|file| file.name == name).map(|index| files.remove(index));
         let mut file = match kept {
             Some(file) if file.planned == location.stamp => file,
             _ => ParquetFile::open(source, name, location.stamp)?,
@@ -105,8 +108,9 @@ impl ParquetFiles {
     /// Takes back a file that was read without an error.
     pub(crate) fn put_back(&mut self, file: ParquetFile) {
         if !file.rows.is_at_end() {
-            self.0.push(file);
-            self.0.drain(..self.0.len().saturating_sub(MAX_OPEN_FILES));
+            let files = get_unshared(&mut self.0);
+            files.push(file);
+            files.drain(..files.len().saturating_sub(MAX_OPEN_FILES));
         }
     }
 

@@ -118,8 +118,8 @@ impl JsonDecoder {
         }
     }
 
-    /// Resolves the name of a member of the object `prefix`, a path with a trailing dot, to the column that it is and to
-    /// the prefix of the columns that it contains.
+    /// Resolves the name of a member of the object `prefix`, a path with a trailing dot, to the column that it is and
+    /// to the prefix of the columns that it contains.
     #[inline]
     fn resolve(&self, prefix: &str, member: &[u8]) -> (Option<usize>, Option<&str>) {
         let len = prefix.len() + member.len();

@@ -1,7 +1,7 @@
 //! JSON syntax: finds where a value ends, and checks it on the way, without decoding anything.
 //!
 //! Each function takes the offset of a token's first byte, and returns the offset after its last. `None` means that the
-//! text is invalid or too deeply nested, and is left to `serde_json`, which takes several times as long to skip a value.
+//! text is invalid or too deeply nested, and is left to `serde_json`, which is slower to skip a value.
 
 use super::tokenizer::mark_byte;
 

@@ -341,7 +341,7 @@ fn typed_rows_give_the_results_errors_and_dead_letters_of_their_rendering() {
         let mut tasks = plan_tasks(&job, rng.random_range(200..800), rng.random_range(1..4));
         assert_eq!(
             tasks.iter().map(|task| task.ranges[0].records as usize).sum::<usize>(),
-            groups.iter().sum()
+            groups.iter().sum::<usize>()
         );
         // Executors skip the slots of others, and go back for a retry.
         let retried = rng.random_range(0..tasks.len());
