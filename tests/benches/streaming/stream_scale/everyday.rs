@@ -30,7 +30,8 @@ const LOG_PATTERN: &str =
     r#"^\S+ \S+ .+? \[(?P<time>[^\]]+)\] "\S+ (?P<page>\S+) [^"]*" \d{3} (?P<amount>\d+) .*"#;
 
 const HOURLY: &str = "source.event_time.column = 'time'\nwindow.size = '1h'\naggregate.keys = ['page']";
-const SUMS: &str = "aggregate.values = [{ function = 'count', as = 'n' }, { function = 'sum', column = 'amount', as = 'total' }]";
+const SUMS: &str = "aggregate.values = [{ function = 'count', as = 'n' },
+    { function = 'sum', column = 'amount', as = 'total' }]";
 
 /// A form in which the events are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
