@@ -3,12 +3,13 @@
 //!
 //! There may be a million such files, so of those that wait only the earliest enters the position. A file's first time
 //! is looked up only if a scan leaves the file unread, so a job that keeps up with its input opens no file twice.
+//! That lookup reads all of a small file, which is then kept for its scan.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind;
 
 use super::index::FileIndex;
-use super::open_file::{OpenFile, is_sealed};
+use super::open_file::{LoadedFile, OpenFile, is_sealed};
 use super::reader::MAX_OPEN_FILES;
 use crate::connectors::source::alignment::{MAX_PEEKED_RECORDS, PEEKED_RECORDS, is_plausible};
 use crate::connectors::source::error::SourceError;
@@ -20,6 +21,8 @@ use crate::storage::position::{FilePosition, Position};
 
 /// Maximum number of files whose first time is looked up in one scan. It exceeds the number that a scan reads.
 const MAX_PEEKS_PER_SCAN: usize = 4096;
+/// Maximum memory of the small files that are kept after that lookup.
+const MAX_LOADED_BYTES: usize = 16 << 20;
 const PEEK_LIMITS: ScanLimits = ScanLimits { records: PEEKED_RECORDS, bytes: 16 << 10 };
 
 /// How the backlog relates to the watermark.
@@ -60,6 +63,8 @@ pub(super) struct UnreadFile {
     /// The file is started and cannot seek, so to open it again means to decode all that was read.
     needs_open_reader: bool,
     reached: Reached,
+    /// What the lookup of its first time has read, if that is all of it.
+    pub(super) loaded: Option<Box<LoadedFile>>,
 }
 
 impl UnreadFile {
@@ -73,6 +78,7 @@ impl UnreadFile {
             is_started,
             needs_open_reader: is_started && is_sealed,
             reached: if is_started { Reached::Unknown } else { Reached::NotPeeked },
+            loaded: None,
         }
     }
 }
@@ -114,13 +120,17 @@ impl Backlog {
     /// Replaces the files by those of a new listing, in the order of their paths. First times stay known.
     pub(super) fn replace(&mut self, mut files: VecDeque<UnreadFile>) {
         let old = self.queue.drain(..).chain(self.deferred.drain(..));
-        let peeked: BTreeMap<_, _> = old
+        let mut peeked: BTreeMap<_, _> = old
             .filter(|file| !file.is_started && file.reached != Reached::NotPeeked)
-            .map(|file| (file.name, (file.stamp, file.reached)))
+            .map(|file| (file.name, (file.stamp, file.reached, file.loaded)))
             .collect();
 
         for file in files.iter_mut().filter(|file| !file.is_started) {
-            let Some((stamp, reached)) = peeked.get(&file.name) else { continue };
+            let Some((stamp, reached, loaded)) = peeked.get_mut(&file.name) else { continue };
+            if *stamp == file.stamp {
+                file.loaded = loaded.take();
+            }
+
             let has_grown = stamp.id == file.stamp.id && stamp.size < file.stamp.size;
             if stamp.is_like(file.stamp) || (has_grown && reached.event_ms().is_some()) {
                 file.reached = *reached;
@@ -157,6 +167,8 @@ impl Backlog {
             return;
         }
 
+        let loaded = self.deferred.iter().chain(&self.queue).filter_map(|file| file.loaded.as_deref());
+        let mut loaded_bytes: usize = loaded.map(LoadedFile::memory_bytes).sum();
         let files = self.deferred.iter_mut().chain(&mut self.queue);
         for file in files.filter(|file| file.reached == Reached::NotPeeked).take(MAX_PEEKS_PER_SCAN) {
             file.reached = match find_first_time(source, file, now_ms) {
@@ -168,6 +180,11 @@ impl Backlog {
                 // Reading the file reports the error.
                 Err(_) => Reached::Unknown,
             };
+
+            loaded_bytes += file.loaded.as_deref().map_or(0, LoadedFile::memory_bytes);
+            if loaded_bytes > MAX_LOADED_BYTES {
+                file.loaded = None;
+            }
         }
     }
 
@@ -219,10 +236,13 @@ fn list_holding(position: &Position) -> BTreeMap<&str, Option<i64>> {
     position.iter().filter(|(_, at)| !at.done).map(|(name, at)| (name.as_str(), at.event_ms)).collect()
 }
 
-fn find_first_time(source: &Source, file: &UnreadFile, now_ms: i64) -> Result<Reached, SourceError> {
+fn find_first_time(source: &Source, file: &mut UnreadFile, now_ms: i64) -> Result<Reached, SourceError> {
     let mut open = OpenFile::open(source, &file.name, source.finite)?;
     if open.id() != file.stamp.id {
         return Ok(Reached::Unknown);
+    }
+    if !file.stamp.provisional {
+        file.loaded = open.to_loaded().map(Box::new);
     }
 
     for _ in 0..MAX_PEEKED_RECORDS / PEEKED_RECORDS {

@@ -20,7 +20,7 @@ use super::index::FileIndex;
 use super::lake;
 use super::listing::{self, Listing, SkippedFiles};
 use super::objects::RenameDetector;
-use super::open_file::{OpenFile, is_sealed};
+use super::open_file::{LoadedFile, OpenFile, is_sealed};
 use super::parquet_ranges::RowLocation;
 use super::reader::MAX_OPEN_FILES;
 use super::reconcile::{ContentVerifier, PAUSE_FACTOR, RENAME_HINT, Reconciler, SETTLE_TIME, tolerate};
@@ -226,10 +226,12 @@ impl FileEnumerator {
             && left.bytes > 0
             && scan.chunks.len() < MAX_FILES_PER_SCAN
             && name_bytes < MAX_NAME_BYTES_PER_SCAN
-            && let Some(file) = self.backlog.pop()
+            && let Some(mut file) = self.backlog.pop()
         {
             let retained_bytes = RETAINED_BYTES.saturating_sub(limits.bytes - left.bytes);
-            let Some((chunk, entry)) = self.try_read(&file.name, left, retained_bytes, now)? else {
+            let Some((chunk, entry)) =
+                self.try_read(&file.name, file.loaded.take(), left, retained_bytes, now)?
+            else {
                 is_complete = false;
                 self.backlog.defer(file);
                 continue;
@@ -349,21 +351,30 @@ impl FileEnumerator {
     fn try_read(
         &mut self,
         name: &str,
+        loaded: Option<Box<LoadedFile>>,
         limits: ScanLimits,
         retained_bytes: u64,
         now: SystemTime,
     ) -> Result<Option<(Chunk, TrackedFile)>, SourceError> {
         let Some(entry) = self.index.get(name) else { return Ok(None) };
-        let read = self.read(name, entry, limits, retained_bytes);
+        let path = self.dir.path.join(name);
+        let read_stamp = || std::fs::metadata(&path).map(|metadata| FileStamp::new(&metadata, now));
+        if let Some(loaded) = loaded
+            && read_stamp().is_ok_and(|stamp| loaded.is_current(entry.stamp, stamp))
+        {
+            let file = loaded.reopen(&self.source, &self.dir, name);
+            return self.read(file, name, entry, limits, retained_bytes).map(Some);
+        }
+
+        let read =
+            self.open(name, entry).and_then(|file| self.read(file, name, entry, limits, retained_bytes));
         if self.dir.bucket.is_some() {
             // Only the listed version of an object is read, and that is complete.
             return read.map(Some).or_else(|error| tolerate(error, false).map(|()| None));
         }
 
         // Verify after reading, so that a rewrite at any earlier moment is noticed. It also explains a failed read.
-        let stamp =
-            std::fs::metadata(self.dir.path.join(name)).map(|metadata| FileStamp::new(&metadata, now));
-        let stamp = match stamp.map_err(SourceError::io(name)) {
+        let stamp = match read_stamp().map_err(SourceError::io(name)) {
             Ok(stamp) if stamp.id == entry.stamp.id => stamp,
             Ok(_) => return Ok(None),
             Err(error) => return tolerate(error, false).map(|()| None),
@@ -410,12 +421,12 @@ impl FileEnumerator {
     // The chunk may be empty, because the end of a file must be recorded too.
     fn read(
         &mut self,
+        mut file: OpenFile,
         name: &str,
         mut entry: TrackedFile,
         limits: ScanLimits,
         retained_bytes: u64,
     ) -> Result<(Chunk, TrackedFile), SourceError> {
-        let mut file = self.open(name, entry)?;
         let mut data = Vec::new();
         let mut blocks = Vec::new();
         let mut ends = Vec::new();

@@ -45,6 +45,43 @@ enum OpenedVersion {
     Object(ObjectReader),
 }
 
+/// A small local file that has been read in full, and closed.
+pub(super) struct LoadedFile {
+    metadata: Metadata,
+    header: Fingerprint,
+    is_final: bool,
+    layout: Arc<Layout>,
+    content: Vec<u8>,
+}
+
+impl LoadedFile {
+    /// Returns whether the file has the stamp `now`, and has had it since it was `listed` before the reading.
+    pub(super) fn is_current(&self, listed: FileStamp, now: FileStamp) -> bool {
+        listed.is_current(now) && listed.is_like(FileStamp::new(&self.metadata, UNIX_EPOCH))
+    }
+
+    /// Returns an estimate of its memory.
+    pub(super) fn memory_bytes(&self) -> usize {
+        1024 + self.content.len() + self.layout.count_columns() * 64
+    }
+
+    /// Returns the file `name` as if it had just been opened.
+    pub(super) fn reopen(self, source: &Source, dir: &Directory, name: &str) -> OpenFile {
+        OpenFile {
+            name: name.to_owned(),
+            source: source.clone(),
+            opened: OpenedVersion::Local(dir.path.join(name), self.metadata),
+            header: self.header,
+            is_final: self.is_final,
+            layout: Some(self.layout),
+            content: ContentReader::from_stream(Box::new(std::io::empty())),
+            buffer: self.content,
+            offset: 0,
+            is_exhausted: true,
+        }
+    }
+}
+
 /// An open input file.
 pub(crate) struct OpenFile {
     pub(crate) name: String,
@@ -73,7 +110,7 @@ impl OpenFile {
     /// line without a newline is complete. An object never grows.
     pub(crate) fn open(source: &Source, name: &str, is_final: bool) -> Result<Self, SourceError> {
         let dir = directory_of(source, name)?;
-        let file = dir.location().open_input(name).map_err(SourceError::io(name))?;
+        let mut file = dir.location().open_input(name).map_err(SourceError::io(name))?;
         let opened = match &file {
             InputFile::Local(file) => {
                 OpenedVersion::Local(dir.path.join(name), file.metadata().map_err(SourceError::io(name))?)
@@ -81,7 +118,24 @@ impl OpenFile {
             InputFile::Object(object) => OpenedVersion::Object(object.clone()),
         };
 
-        let content = ContentReader::new(file, dir, Some(source), name);
+        // Most files are plain text, and one read then serves to detect both the encoding and the layout.
+        let mut buffer = Vec::new();
+        if let OpenedVersion::Local(_, metadata) = &opened
+            && !is_sealed(dir, name)
+        {
+            buffer.reserve(metadata.len().min(FIRST_READ_BYTES as u64) as usize);
+            file.append_to(&mut buffer, FIRST_READ_BYTES).map_err(SourceError::io(name))?;
+            if !ContentReader::is_plain(dir, &buffer) {
+                buffer.clear();
+                file.seek_to(0).map_err(SourceError::io(name))?;
+            }
+        }
+
+        let content = if buffer.is_empty() {
+            ContentReader::new(file, dir, Some(source), name)
+        } else {
+            Ok(ContentReader::Plain(file))
+        };
         let mut file = Self {
             name: name.to_owned(),
             source: source.clone(),
@@ -90,16 +144,15 @@ impl OpenFile {
             is_final: is_final || is_sealed(dir, name) || dir.bucket.is_some(),
             layout: None,
             content: content.map_err(SourceError::io(name))?,
-            buffer: Vec::new(),
+            is_exhausted: (1..FIRST_READ_BYTES).contains(&buffer.len()),
+            buffer,
             offset: 0,
-            is_exhausted: false,
         };
+        if file.buffer.is_empty() {
+            file.fill(FIRST_READ_BYTES)?;
+        }
 
-        while file.layout.is_none() && !file.is_exhausted {
-            if file.buffer.len() >= MAX_HEAD_BYTES {
-                return Err(SourceError::invalid(name, FormatError::HeadTooLong(MAX_HEAD_BYTES)));
-            }
-            file.fill(file.buffer.len().max(FIRST_READ_BYTES))?;
+        loop {
             let layout = Layout::detect(
                 dir,
                 &source.columns,
@@ -109,10 +162,34 @@ impl OpenFile {
                 file.remainder(),
             );
             file.layout = layout.map_err(|error| SourceError::invalid(name, error))?.map(Arc::new);
+            if file.layout.is_some() || file.is_exhausted {
+                break;
+            }
+
+            if file.buffer.len() >= MAX_HEAD_BYTES {
+                return Err(SourceError::invalid(name, FormatError::HeadTooLong(MAX_HEAD_BYTES)));
+            }
+            file.fill(file.buffer.len())?;
         }
 
         file.header = file.fingerprint(file.layout.as_ref().map_or(0, |layout| layout.start))?;
         Ok(file)
+    }
+
+    /// Returns a copy of a local file that has just been opened, if that has read all of it.
+    pub(super) fn to_loaded(&self) -> Option<LoadedFile> {
+        let OpenedVersion::Local(_, metadata) = &self.opened else { return None };
+        if !self.is_exhausted || self.offset > 0 {
+            return None;
+        }
+
+        Some(LoadedFile {
+            metadata: metadata.clone(),
+            header: self.header,
+            is_final: self.is_final,
+            layout: self.layout.clone()?,
+            content: self.buffer.clone(),
+        })
     }
 
     /// Returns the [`FileStamp::id`] of the file.

@@ -100,7 +100,13 @@ impl ContentReader {
         })
     }
 
-    fn from_stream(stream: Box<dyn Read + Send>) -> Self {
+    /// Returns whether an uncompressed text file that begins with `head` is evidently its own content.
+    pub(crate) fn is_plain(dir: &Directory, head: &[u8]) -> bool {
+        let is_utf16 = dir.dialect.encoding.is_some_and(|encoding| [UTF_16LE, UTF_16BE].contains(&encoding));
+        !is_utf16 && matches!(head, [1..=0xfd, _, ..])
+    }
+
+    pub(crate) fn from_stream(stream: Box<dyn Read + Send>) -> Self {
         Self::Stream(Mutex::new(stream))
     }
 

@@ -155,6 +155,11 @@ impl Layout {
         Ok(())
     }
 
+    /// Returns the number of declared columns and of names in the header.
+    pub(crate) fn count_columns(&self) -> usize {
+        self.origins.len() + self.header.len()
+    }
+
     /// Finds the end of the record at the start of `data`. It fills `fields` only if the record contains a quote.
     pub(crate) fn frame(&self, data: &[u8], fields: &mut Vec<FieldSpan>) -> RecordFrame {
         fields.clear();

@@ -143,3 +143,26 @@ fn the_index_is_restored_from_a_few_segments() {
         index = restored;
     }
 }
+
+#[test]
+fn a_small_file_that_waits_is_read_as_it_is_at_its_turn() {
+    let mut watched = Watched::new(
+        "event_time = { column = 'x', format = 'unix_ms', watermark_delay = '1s' }\n\
+         [window]\nsize = '1h'\n[aggregate]\nvalues = [{ function = 'count', as = 'n' }]",
+    );
+    watched.elapsed = Duration::from_secs(3600);
+    for (name, text) in
+        [("a.csv", "x\n1\n"), ("b.csv", "x\n2\n"), ("c.csv", "x\n4\n5\n6"), ("d.csv", "x\n7\n")]
+    {
+        watched.write(name, text);
+    }
+    assert_eq!(texts(&watched.scan(1).unwrap()), ["1"]);
+
+    watched.append("b.csv", b"3\n");
+    watched.write("d.csv", "x\n88\n");
+    let mut seen = watched.drain(1);
+    watched.append("c.csv", b"0\n");
+    seen.extend(watched.drain(1));
+    seen.sort();
+    assert_eq!(seen, ["2", "3", "4", "5", "60", "88"]);
+}
