@@ -136,8 +136,7 @@ class Cluster:
         return json.loads(self.cli(*args, "-o", "json"))
 
     def leader(self):
-        status = self.json("raft", "status")
-        return next(master["address"] for master in status["masters"] if master["node_id"] == status["leader"])
+        return until(self._find_leader, "a leader")
 
     @contextlib.contextmanager
     def leader_killed(self):
@@ -214,10 +213,21 @@ class Cluster:
         path.write_text(self.cli("token", "create", f"--{kind}"))
         return path
 
+    def _raft_status(self):
+        """The command fails without a majority, but still prints the status."""
+        command = [executable(), "raft", "status", "-o", "json"]
+        result = subprocess.run(command, env=clean_environment() | self.env, capture_output=True, check=False)
+        return {"leader": None, "masters": [], **json.loads(result.stdout or "{}")}
+
+    def _find_leader(self):
+        status = self._raft_status()
+        leaders = (master for master in status["masters"] if master.get("node_id", 0) == status["leader"])
+        return next(leaders, {}).get("address")
+
     def _voters(self):
-        return sum(master.get("vote") == "voter" for master in self.json("raft", "status")["masters"])
+        return sum(master.get("vote") == "voter" for master in self._raft_status()["masters"])
 
     def _has_rejoined(self, address):
-        status = self.json("raft", "status")
-        master = next(master for master in status["masters"] if master["address"] == address)
-        return not master["silent"] and master.get("status", {}).get("leader") == status["leader"]
+        status = self._raft_status()
+        master = next((master for master in status["masters"] if master["address"] == address), {"silent": True})
+        return not master["silent"] and master.get("status", {}).get("leader", 0) == status["leader"]
