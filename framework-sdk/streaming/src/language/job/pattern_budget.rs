@@ -18,8 +18,9 @@ const SIZE_CLASSES: [usize; 3] = [128 << 10, 1 << 20, MAX_REGEX_BYTES];
 const BUDGET_BYTES: usize = 32 << 20;
 /// Case folding takes time without taking space.
 const BUDGET_TIME: Duration = Duration::from_secs(5);
-/// Bounds the time by which the last pattern can exceed the budget.
+/// These two bound the time by which the last pattern can exceed the budget. Folding one class may visit all Unicode.
 const MAX_PATTERN_BYTES: usize = 8192;
+const MAX_FOLDED_CLASSES: usize = 64;
 
 thread_local! {
     static BUDGET: RefCell<Option<PatternBudget>> = const { RefCell::new(None) };
@@ -94,10 +95,21 @@ pub(crate) fn build(
         return Ok(regex.clone());
     }
 
-    account.is_exhausted |= pattern.len() > MAX_PATTERN_BYTES;
+    account.is_exhausted |=
+        pattern.len() > MAX_PATTERN_BYTES || count_folded_classes(pattern, flags) > MAX_FOLDED_CLASSES;
     let regex = account.compile(builder, max_bytes)?;
     account.compiled.insert(key, regex.clone());
     Ok(regex)
+}
+
+/// Returns an upper bound on the character classes of a pattern that ignores case anywhere, and otherwise 0.
+fn count_folded_classes(pattern: &str, flags: &str) -> usize {
+    let sets_flag =
+        |group: &str| group.chars().take_while(|c| !matches!(c, ':' | ')' | '<')).any(|c| c == 'i');
+    // With the flag `x`, white space and comments may stand between the parenthesis and the question mark.
+    let may_fold = flags.contains('i') || pattern.split('?').skip(1).any(sets_flag);
+    let starts = ["[", "\\p", "\\P", "&&", "--", "~~"];
+    if may_fold { starts.iter().map(|start| pattern.matches(start).count()).sum() } else { 0 }
 }
 
 #[cfg(test)]
@@ -118,6 +130,15 @@ mod tests {
                 .collect::<Vec<_>>()
                 .join(", ")
         )
+    }
+
+    #[test]
+    fn only_classes_that_may_be_folded_are_counted() {
+        for (pattern, flags, classes) in
+            [(r"(?si)[\s\S]\pL", "", 2), ("[a][b]", "gi", 2), ("(?P<id>[0-9]+) (?s:[a])", "", 0)]
+        {
+            assert_eq!(count_folded_classes(pattern, flags), classes, "{pattern}");
+        }
     }
 
     #[test]
