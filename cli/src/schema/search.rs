@@ -9,7 +9,8 @@ use toml::{Table, Value};
 /// Stands for any name of the user's, in paths and keys.
 pub(super) const ANY_NAME: &str = "*";
 /// Between them, these suit every table whose names the user chooses.
-const SAMPLE_NAMES: [&str; 2] = ["0", "spark.0"];
+const SAMPLE_NAMES: [&str; 2] = ["0", DOTTED_NAME];
+const DOTTED_NAME: &str = "spark.0";
 /// One value of each form that a reader tells apart.
 const SAMPLE_FORMS: &str = "forms = ['x', '1MiB', 1, 1.5, true, ['x'], [{}], {}]";
 
@@ -62,6 +63,11 @@ impl Search<'_> {
     fn vary(&mut self, document: &Table, accesses: &[Access]) -> Vec<Table> {
         let mut documents = Vec::new();
         for Access { table, key, request } in accesses {
+            // A path cannot tell a name with a dot from two names.
+            if table.contains(DOTTED_NAME) {
+                continue;
+            }
+
             let path = self.generalize(document, table);
             if !self.answered.insert((path.clone(), key.clone(), format!("{request:?}"))) {
                 continue;
@@ -75,9 +81,7 @@ impl Search<'_> {
 
             let is_present = find_table(document, table).is_some_and(|table| table.contains_key(key));
             if *request != Request::Keys {
-                // A path cannot tell a name with a dot from two names.
                 let samples = list_samples(request, is_present).into_iter();
-                let samples = samples.filter(|sample| !sample.is_table() || !key.contains('.'));
                 documents.extend(samples.map(|sample| set_value(document, table, key, sample)));
             } else if !is_endless {
                 documents.extend(SAMPLE_NAMES.map(|name| set_value(document, table, name, "x".into())));
