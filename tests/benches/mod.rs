@@ -82,7 +82,7 @@ impl Figure {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 41] = [
+pub const BENCHMARKS: [(&str, &str); 42] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
