@@ -113,6 +113,8 @@ pub(super) async fn wait(call: Call) -> Result<Reply, ApiError> {
     };
 
     let goal = choose_goal(&call, &first)?;
+    // The driver keeps a job that expires only for a waiter that it knows of, so that poll must not queue.
+    let mut must_announce = first.summary.expire_after_ms.is_some();
     let mut latest = Some(first);
     loop {
         let is_ahead = latest.as_deref().is_some_and(|status| is_scheduled_later(status, goal));
@@ -122,6 +124,11 @@ pub(super) async fn wait(call: Call) -> Result<Reply, ApiError> {
             Some(status) if result.is_none() && now < deadline => status,
             latest => return Ok(render_wait(goal, result, latest, job.driver.role())),
         };
+
+        if std::mem::take(&mut must_announce) {
+            latest = job.poll_again(&status).await?;
+            continue;
+        }
 
         let pause = ((now - started) / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         tokio::time::sleep_until(deadline.min(now + pause)).await;

@@ -19,6 +19,8 @@ const OTHER_WAITERS_MS: u64 = 2_000;
 const RECONNECT_MS: u64 = 10_000;
 /// How long the response to such a client waits for the job's end, which saves it most of its requests.
 const WATCH_MS: u64 = 500;
+/// The waiters of a longer run poll slowly, and would only hold up the requests of others.
+const SHORT_RUN_MS: u64 = 3_000;
 /// Half of the requests that the leader relays to a driver at a time.
 const MAX_WATCHES: usize = 128;
 /// Keeps a backlog of expired jobs from delaying commands.
@@ -99,7 +101,7 @@ impl JobScheduler {
     /// Takes a command whose response is to wait for the end of its job. Returns whether it did.
     pub(crate) fn defer_watch(&mut self, id: u64, command: &Command) -> bool {
         let Command::Watch { name } = command else { return false };
-        let is_deferred = self.watches.len() < MAX_WATCHES && self.may_end(name);
+        let is_deferred = self.watches.len() < MAX_WATCHES && self.may_end_soon(name);
         if is_deferred {
             self.watches.push(PendingWatch {
                 id,
@@ -115,7 +117,7 @@ impl JobScheduler {
         for watch in std::mem::take(&mut self.watches) {
             // The upper bound matters if the wall clock was set back.
             let now_ms = self.context.now_ms;
-            if (now_ms + 1..=now_ms + WATCH_MS).contains(&watch.until_ms) && self.may_end(&watch.name) {
+            if (now_ms + 1..=now_ms + WATCH_MS).contains(&watch.until_ms) && self.may_end_soon(&watch.name) {
                 self.watches.push(watch);
             } else {
                 let result = self.on_command("", Command::Watch { name: watch.name });
@@ -124,9 +126,10 @@ impl JobScheduler {
         }
     }
 
-    fn may_end(&self, name: &str) -> bool {
+    fn may_end_soon(&self, name: &str) -> bool {
+        let run = self.jobs.get(name).and_then(|job| job.active_runs().next());
         self.context.subscribed_at_ms.is_some()
-            && self.jobs.get(name).is_some_and(|job| job.active_runs().next().is_some())
+            && run.is_some_and(|run| self.context.now_ms < run.status.started_at_ms + SHORT_RUN_MS)
     }
 
     /// Brings a job's expiry up to date, and has that of its dependencies checked if its need for them has changed.

@@ -91,7 +91,7 @@ fn a_job_is_kept_while_another_has_yet_to_read_its_result() {
 #[test]
 fn a_waiter_gets_the_result_at_once_or_when_it_returns() {
     let mut cluster = TestCluster::new(1, 8);
-    for name in ["prompt", "late", "abandoned"] {
+    for name in ["late", "abandoned", "prompt"] {
         cluster.run(&expiring(name, 1_000));
         cluster.begin_watch(name);
         assert_eq!(cluster.take_watched_state(), None);
@@ -99,8 +99,11 @@ fn a_waiter_gets_the_result_at_once_or_when_it_returns() {
         assert_eq!(cluster.take_watched_state(), Some(JobState::Running));
     }
 
+    cluster.begin_watch("late");
+    assert_eq!(cluster.take_watched_state(), Some(JobState::Running), "only a short run is waited for");
+
     cluster.begin_watch("prompt");
-    cluster.report("prompt.1.0.1", TaskFinished, "");
+    cluster.report("prompt.1.0.3", TaskFinished, "");
     cluster.settle();
     assert_eq!(cluster.take_watched_state(), Some(JobState::Succeeded));
 
