@@ -4,10 +4,11 @@ use anyhow::{Context, Result, ensure};
 use futures::future::try_join_all;
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
+use tepui::cluster::Options;
 use tepui_proto::artifact::ArtifactId;
 use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT, eventually};
 
-use crate::harness::{User, https, start_secure, task_user};
+use crate::harness::{TEPUI, User, https, task_user};
 
 /// One user's requests to one master.
 #[derive(Clone)]
@@ -88,7 +89,10 @@ fn batch(name: &str, command: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn jobs_are_managed_over_http_on_any_master_with_the_callers_rights() -> Result<()> {
-    let mut test = start_secure(3, 1).await?;
+    // On a disk that is nearly full, the agent would otherwise remove the sandboxes of ended tasks at once.
+    let agent_args = vec!["--gc-disk-headroom=0".to_owned()];
+    let mut test =
+        harness::start(Options { secure: true, agent_args, ..harness::options(TEPUI, 3, 1) }).await?;
     let unix_user = task_user();
     let flags = |roles| ["--preset", "submitter", "--role", roles, "--run-as", &unix_user];
     let ana = User::create(&test, "ana", &flags("etl,web")).await?;

@@ -24,7 +24,7 @@ use tokio::task::{JoinSet, LocalSet};
 
 use super::call::{Call, JSON, Reply};
 use super::error::{ApiError, ErrorCode};
-use super::jobs::DirectoryCache;
+use super::jobs::{DirectoryCache, DriverPolls};
 use super::limits::RequestLimit;
 use super::route::{self, Effect, Lookup, Route};
 use crate::output::capture::{CAPTURE, StatusCapture};
@@ -33,7 +33,7 @@ const MAX_QUEUED_REQUESTS: usize = 1024;
 const MAX_COMPUTATIONS: usize = 2;
 /// Each holds a configuration file in memory.
 const MAX_DOWNLOADS: usize = 4;
-/// Long polls together send at most this many reads at once, so that the drivers still get to changes.
+/// The long polls of streams together send at most this many reads to the leader at once.
 const MAX_CONCURRENT_POLLS: usize = 32;
 /// How long a handler may take, beyond the time for which a long poll waits.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -54,9 +54,10 @@ pub(crate) struct RestGateway {
 pub(super) struct GatewayState {
     pub(super) compute_permits: Arc<Semaphore>,
     pub(super) download_permits: Semaphore,
-    /// A long poll holds one for each of its reads.
+    /// A long poll of a stream holds one for each of its reads.
     pub(super) poll_permits: Semaphore,
     pub(super) directories: DirectoryCache,
+    pub(super) driver_polls: DriverPolls,
     requests: RequestLimit,
     long_polls: RequestLimit,
     /// The connections to the masters without and with TLS, each with the CAs that they trust.
@@ -136,6 +137,7 @@ async fn serve(mut queue: mpsc::Receiver<QueuedRequest>) {
         download_permits: Semaphore::new(MAX_DOWNLOADS),
         poll_permits: Semaphore::new(MAX_CONCURRENT_POLLS),
         directories: DirectoryCache::default(),
+        driver_polls: DriverPolls::default(),
         requests: RequestLimit::default(),
         long_polls: RequestLimit::default(),
         connections: RefCell::default(),

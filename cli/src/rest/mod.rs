@@ -5,9 +5,9 @@
 //! address that a request names.
 //!
 //! ```text
-//! master: authenticate, read the body ──▶ gateway ──▶ route ──▶ call ──▶ jobs, streams ──▶ the leader
-//!                                         thread,     table     checked  handlers
-//!                                         limits                request
+//! master ──────▶ gateway ──▶ route ──▶ call ──▶ jobs, streams ──▶ the leader
+//! credentials,   thread,     table     checked  handlers
+//! body, audit    limits                request
 //! ```
 
 mod call;

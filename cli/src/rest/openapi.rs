@@ -117,7 +117,10 @@ fn describe(route: &Route, generator: &mut SchemaGenerator) -> Value {
 }
 
 fn list_parameters(route: &Route) -> Vec<Value> {
-    let describe = |place: &str, name: &str, description: &str, schema: Value| json!({"in": place, "name": name, "required": place == "path", "description": description, "schema": schema});
+    let describe = |place: &str, name: &str, description: &str, schema: Value| {
+        let is_required = place == "path";
+        json!({"in": place, "name": name, "required": is_required, "description": description, "schema": schema})
+    };
 
     let mut parameters = Vec::new();
     if route.path.contains(NAME_SEGMENT) {

@@ -4,10 +4,12 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tepui_jobs_core::JobStatus;
+use tokio::sync::Semaphore;
 
 use super::{OWNER, ROLE};
 use crate::commands::work::job::JobDirectory;
@@ -17,12 +19,30 @@ use crate::rest::error::{ApiError, ErrorCode};
 
 const LIFETIME: Duration = Duration::from_secs(1);
 const MAX_ENTRIES: usize = 1024;
+/// The long polls of one master leave most of a driver's mailbox to other requests.
+const MAX_DRIVER_POLLS: usize = 32;
 
 /// A digest of the credentials, and the parameter `owner`.
 type CacheKey = ([u8; 32], Option<String>);
 
 #[derive(Default)]
 pub(in crate::rest) struct DirectoryCache(RefCell<BTreeMap<CacheKey, (Instant, Arc<JobDirectory>)>>);
+
+/// Limits the concurrent reads of long polls for each driver, so that one that does not respond holds up no other.
+#[derive(Default)]
+pub(in crate::rest) struct DriverPolls(RefCell<BTreeMap<String, Weak<Semaphore>>>);
+
+impl DriverPolls {
+    pub(super) fn get(&self, driver: &str) -> Rc<Semaphore> {
+        let mut drivers = self.0.borrow_mut();
+        drivers.get(driver).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let permits = Rc::new(Semaphore::new(MAX_DRIVER_POLLS));
+            drivers.retain(|_, permits| permits.strong_count() > 0);
+            drivers.insert(driver.to_owned(), Rc::downgrade(&permits));
+            permits
+        })
+    }
+}
 
 impl DirectoryCache {
     fn get(&self, key: CacheKey, now: Instant) -> Arc<JobDirectory> {

@@ -8,7 +8,7 @@ mod views;
 
 use tepui_jobs_core::spec::MAX_BATCH_COUNT;
 
-pub(super) use self::lookup::DirectoryCache;
+pub(super) use self::lookup::{DirectoryCache, DriverPolls};
 use self::views::{Job, JobChange, JobList, JobValidation, JobWait, STATES};
 use super::error::ErrorCode;
 use super::logs::{ENCODING, FILE, LIMIT, Logs, OFFSET, TAIL, TASK};

@@ -18,6 +18,8 @@ const DEFAULT_PAGE_JOBS: u64 = 100;
 /// A long poll reads the status after an eighth of the time that it has waited, within these bounds.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(25);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// If the driver is away for this long after the timeout, a long poll ends with the status that it has.
+const LAST_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The last job of a page.
 #[derive(Default)]
@@ -115,6 +117,7 @@ pub(super) async fn wait(call: Call) -> Result<Reply, ApiError> {
     let goal = choose_goal(&call, &first)?;
     // The driver keeps a job that expires only for a waiter that it knows of, so that poll must not queue.
     let mut must_announce = first.summary.expire_after_ms.is_some();
+    let permits = call.state.driver_polls.get(job.driver.driver_name());
     let mut latest = Some(first);
     loop {
         let is_ahead = latest.as_deref().is_some_and(|status| is_scheduled_later(status, goal));
@@ -132,8 +135,12 @@ pub(super) async fn wait(call: Call) -> Result<Reply, ApiError> {
 
         let pause = ((now - started) / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         tokio::time::sleep_until(deadline.min(now + pause)).await;
-        let _permit = call.state.poll_permits.acquire().await;
-        latest = job.poll_again(&status).await?;
+        let poll = async {
+            let _permit = permits.acquire().await;
+            job.poll_again(&status).await
+        };
+        let polled = tokio::time::timeout_at(deadline + LAST_POLL_TIMEOUT, Box::pin(poll)).await;
+        latest = polled.unwrap_or(Ok(Some(status)))?;
     }
 }
 
