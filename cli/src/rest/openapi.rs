@@ -18,8 +18,8 @@ use crate::schema;
 const BASE: &str = include_str!("openapi_base.json");
 const SCHEMAS_PATH: &str = "/components/schemas";
 const JOB_EXAMPLE: &str = r#"{"name": "hello", "kind": "batch", "command": "echo hello"}"#;
-const STREAM_EXAMPLE: &str = r#"{"name": "events", "source": {"kind": "http", "columns": [{"name": "user"}]},
-    "sink": {"kind": "stdout"}}"#;
+const STREAM_EXAMPLE: &str = r#"{"name": "events", "sink": {"kind": "stdout"},
+    "source": {"kind": "files", "path": "/data/in", "columns": [{"name": "user"}]}}"#;
 
 static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| generate().to_string().into());
 
