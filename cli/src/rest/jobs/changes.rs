@@ -153,7 +153,9 @@ fn parse(document: &Document) -> Result<JobFile, ApiError> {
 /// Returns the content of a configuration file, unless the caller may not download artifacts.
 async fn download_source(call: &Call, id: ArtifactId, key: &str) -> Result<Option<bytes::Bytes>, ApiError> {
     let client = call.args.client()?;
-    let response = match client.caller().open(&Request::get(id.to_path()), client.deadline()).await {
+    // Only a majority of the masters has a copy. With this header, a leader without one relays another's.
+    let request = Request::get(id.to_path()).header("tepui-standby", "forward");
+    let response = match client.caller().open(&request, client.deadline()).await {
         Ok(response) => response,
         Err(CallError::Refused { status: 403, .. }) => {
             print_status(&format!(
