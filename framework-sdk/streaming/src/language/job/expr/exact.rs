@@ -316,6 +316,8 @@ impl Exact {
             return Some(ratio.numerator);
         }
 
+        // A product of several decimals has large terms, whatever its value.
+        let ratio = if ratio.numerator.checked_mul(MILLION).is_some() { *ratio } else { ratio.reduce() };
         let scaled = ratio.numerator.checked_mul(MILLION)?;
         let millionths = scaled / ratio.denominator;
         (millionths * ratio.denominator == scaled).then_some(millionths)
