@@ -52,8 +52,8 @@ impl BodySink {
 
     fn chunked(chunks: ChunkSender, gzip: bool) -> BodySink {
         let output = if gzip {
-            // Each response is read only once, so favor CPU time over compression ratio.
-            ChunkOutput::Gzip(GzEncoder::new(chunks, Compression::fast()))
+            // Each response is read only once, so favor CPU time. Level 1 of zlib-rs has only fixed Huffman codes.
+            ChunkOutput::Gzip(GzEncoder::new(chunks, Compression::new(2)))
         } else {
             ChunkOutput::Plain(chunks)
         };
