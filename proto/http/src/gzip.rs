@@ -55,8 +55,8 @@ pub async fn compress(response: Response, permits: Option<&Arc<Semaphore>>) -> R
 }
 
 fn encode(bytes: &[u8]) -> Option<Vec<u8>> {
-    // Each response is read only once, so favor CPU time over compression ratio.
-    let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 4), Compression::fast());
+    // Each response is read only once, so favor CPU time. Level 1 of zlib-rs has only fixed Huffman codes.
+    let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 4), Compression::new(2));
     encoder.write_all(bytes).ok()?;
     encoder.finish().ok()
 }
