@@ -1,8 +1,10 @@
 //! Query string parsing, with accessors for required and numeric parameters. If a parameter is repeated, the first
 //! value is used.
 
+use axum::http::HeaderValue;
 use tepui_http::HttpError;
 use tepui_proto::plain;
+use tepui_proto::unknown::{MAX_WARNINGS, describe_name};
 
 pub(crate) struct Query {
     pairs: Vec<(String, String)>,
@@ -34,6 +36,18 @@ impl Query {
         text.parse()
             .map(Some)
             .map_err(|_| HttpError::bad_request(format!("'{name}' is not a number in range: {text}")))
+    }
+
+    /// Returns the value of `Tepui-Warning` for the parameters that are not `known`, if there are any.
+    pub(super) fn describe_unknown(&self, known: &[&str]) -> Option<HeaderValue> {
+        let unknown = self.pairs.iter().filter(|(name, _)| !known.contains(&name.as_str()));
+        let warnings: Vec<String> =
+            unknown.take(MAX_WARNINGS).map(|(name, _)| describe_name("parameter", "", name, known)).collect();
+        if warnings.is_empty() {
+            return None;
+        }
+
+        HeaderValue::try_from(warnings.join("; ").replace(|ch: char| !ch.is_ascii(), "?")).ok()
     }
 }
 

@@ -29,6 +29,10 @@ const FILE_SIZE_HEADER: &str = "tepui-file-size";
 /// Offset of the returned data. It can exceed the requested one if old output was trimmed.
 const FILE_OFFSET_HEADER: &str = "tepui-file-offset";
 const TASK_ENDED_HEADER: &str = "tepui-task-ended";
+const WARNING_HEADER: &str = "tepui-warning";
+/// A master passes on its own `agent_id`.
+const PARAMETERS: [&str; 7] =
+    ["agent_id", "framework_id", "task_id", "executor_id", "path", "offset", "length"];
 
 /// The agent's information about the task.
 struct TaskLocation {
@@ -87,6 +91,9 @@ pub(crate) async fn read(app: &Arc<AppState>, caller: &Caller, query: &Query) ->
     headers.insert(FILE_OFFSET_HEADER, HeaderValue::from(offset));
     headers
         .insert(TASK_ENDED_HEADER, HeaderValue::from_static(if location.ended { "true" } else { "false" }));
+    if let Some(warning) = query.describe_unknown(&PARAMETERS) {
+        headers.insert(WARNING_HEADER, warning);
+    }
     Ok(response)
 }
 

@@ -227,6 +227,20 @@ async fn a_reader_can_follow_a_task_to_its_end() {
 }
 
 #[tokio::test]
+async fn an_unknown_parameter_of_a_sandbox_read_causes_a_warning() {
+    let (_master, agent) = with_task().await;
+    let path = "/tepui/v1/sandbox?agent_id=a&framework_id=fw&task_id=t1&executor_id=&offset=0";
+    let (status, headers, _) = agent.get(path).await;
+    assert_eq!((status, headers.contains_key("tepui-warning")), (200, false));
+
+    let (status, headers, _) = agent.get(&format!("{path}&lenght=3&%C3%A9=1")).await;
+    let expected = "the unknown parameter 'lenght' is ignored; did you mean 'length'?; \
+                    the unknown parameter '?' is ignored";
+    assert_eq!(status, 200);
+    assert_eq!(headers["tepui-warning"], expected);
+}
+
+#[tokio::test]
 async fn operator_calls_follow_the_rules_of_the_protocol() {
     let (_master, agent) = with_task().await;
     let url = format!("http://{}/api/v1", agent.address);

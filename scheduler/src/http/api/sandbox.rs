@@ -17,6 +17,7 @@ use tepui_scheduler_core::ids::TaskKey;
 
 use crate::http::access::{Caller, guard};
 use crate::http::response::error;
+use crate::http::response::respond::WARNING_HEADER;
 use crate::http::{App, proxy};
 use crate::view::tasks;
 use crate::view::viewer::task_object;
@@ -55,6 +56,8 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = head.status;
     *response.headers_mut() = forwarded_headers(&head.headers);
+    // This master warns of unknown parameters itself, because an agent of an older release does not.
+    response.headers_mut().remove(WARNING_HEADER);
     // Content from an agent must not run with the dashboard's origin.
     response
         .headers_mut()
