@@ -36,8 +36,13 @@ STOP_TIMEOUT_S = 30
 ENVIRONMENT_FILE = "snakemake-environment.sh"
 
 
-def _flag(description: str, **metadata: str) -> dict[str, object]:
-    return {"help": description, "type": str, **metadata}
+def _flag(description: str) -> dict[str, object]:
+    return {"help": description, "type": str}
+
+
+def _list_flag(description: str) -> dict[str, object]:
+    # Without a parser, some versions of Snakemake convert the whole list to one string.
+    return {**_flag(description), "nargs": "+", "parse_func": list, "unparse_func": list}
 
 
 @dataclass
@@ -47,10 +52,10 @@ class ExecutorSettings(ExecutorSettingsBase):
     role: str | None = field(default=None, metadata=_flag("Role of the jobs. By default your first."))
     user: str | None = field(default=None, metadata=_flag("Unix user of the jobs. By default yours."))
     constraints: list[str] | None = field(
-        default=None, metadata=_flag("Constraints on the agents, such as 'rack == r1'.", nargs="+")
+        default=None, metadata=_list_flag("Constraints on the agents, such as 'rack == r1'.")
     )
     secrets: list[str] | None = field(
-        default=None, metadata=_flag("Secrets of the role, each as NAME or NAME,env=VARIABLE.", nargs="+")
+        default=None, metadata=_list_flag("Secrets of the role, each as NAME or NAME,env=VARIABLE.")
     )
     expire_after: str = field(default="24h", metadata=_flag("How long Tepui keeps a failed or canceled job."))
 
@@ -194,7 +199,7 @@ class Executor(RemoteExecutor):
             else:
                 if not status.done or status.succeeded:
                     return False
-                message = f"The Tepui job {job.name} ended: {describe_end(job)}. "
+                message = f"The Tepui job {job.name} did not succeed: {describe_end(status)}. "
                 self.report_job_error(info, msg=message, aux_logs=[self._save_logs(job)])
 
         self._unfinished.pop(job.name, None)
@@ -255,6 +260,9 @@ def _translate_resources(job: JobExecutorInterface) -> dict[str, Any]:
 
     def read(name: str) -> float | None:
         value = job.resources.get(name)
+        # Snakemake's placeholder for a value that depends on files which do not exist yet, as within a group.
+        if str(value) == "<TBD>":
+            return None
         if value is not None and not isinstance(value, int | float):
             raise WorkflowError(f"the resource {name} of {job.name} is {value!r}, and must be a number")
         return value

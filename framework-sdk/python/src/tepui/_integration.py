@@ -7,7 +7,7 @@ import threading
 import uuid
 from typing import Any
 
-from . import Client, Job
+from . import Client, Job, JobStatus
 from .errors import NotFound, OutcomeUnknown, TepuiError, Unavailable, WaitTimeout
 
 log = logging.getLogger("tepui")
@@ -15,7 +15,7 @@ log = logging.getLogger("tepui")
 # The errors of a cluster without a leader or a job driver, which pass by themselves.
 OUTAGE = (Unavailable, OutcomeUnknown)
 
-DESCRIPTION_TIMEOUT_S = 30
+MAX_DESCRIBED_TASKS = 3
 SECRETS_PATH = "/tepui/v1/secrets"
 SECRET_PREFIX = "tepui-temporary-"
 SECRET_RENEWAL_INTERVAL_S = 3600
@@ -38,12 +38,11 @@ def wait_until_stopped(job: Job, timeout_s: float) -> bool:
     return True
 
 
-def describe_end(job: Job) -> str:
-    """Returns how a job that is done has ended, which its status does not say."""
-    try:
-        return job.wait(DESCRIPTION_TIMEOUT_S).message
-    except TepuiError as error:
-        return f"it has not succeeded, and the cause cannot be read: {error}"
+def describe_end(status: JobStatus) -> str:
+    """Returns the state of a job that has not succeeded, and how its last unsuccessful tasks ended."""
+    tasks = [task for task in status.raw["tasks"] if task["exit_code"] != 0 and task["message"]]
+    causes = [f"index {task['index']}: {task['message']}" for task in tasks[-MAX_DESCRIBED_TASKS:]]
+    return "; ".join([status.state, *causes])
 
 
 def read_tail(job: Job, size: int, *, stderr: bool) -> str:

@@ -74,7 +74,7 @@ def main():
     shell("ip link set lo up; ip link add switch up address 02:00:00:00:00:64 type bridge")
     shell(f"ip address add {MASTER_IP}/24 dev switch")
     master = [executable(), "master", "--ip", MASTER_IP, "--hostname", MASTER_IP, "--work-dir", directory / "master"]
-    start("master", [*master, "--bootstrap", "--agent-ping-timeout", "2s"])
+    start("master", [*master, "--node-id", "1", "--bootstrap", "--agent-ping-timeout", "2s"])
     hosts = {host.ip: host for host in map(Host, (1, 2, 3))}
     client = tepui.Client(f"{MASTER_IP}:5050", context="none")
 

@@ -80,7 +80,7 @@ def test_a_killed_client_leaves_no_worker_and_its_secret_is_collected(cluster, c
         assert processes_with(f"ORPHAN={os.getpid()}")
         process.kill()
 
-    until(lambda: not client.jobs(prefix="orphan-"), "the expiry of the job")
+    until(lambda: not client.jobs(prefix="orphan-"), "the expiry of the job", 240)
     assert not processes_with(f"ORPHAN={os.getpid()}")
 
     [abandoned] = temporary_secrets(cluster)

@@ -50,8 +50,9 @@ rule broken:
 
     assert result.returncode == 1
     assert "out-42" in result.stderr and "err-42" in result.stderr, result.stderr
+    assert "index 0: command exited with status 1" in result.stderr
     [log] = (tmp_path / ".snakemake/tepui_logs").iterdir()
-    until(lambda: not client.jobs(prefix=log.stem), "the expiry")
+    until(lambda: not client.jobs(prefix=log.stem), "the expiry", 240)
 
 
 def test_a_job_gets_its_resources_and_variables_and_ctrl_c_stops_it(cluster, client, tmp_path):

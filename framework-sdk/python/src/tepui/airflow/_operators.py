@@ -104,7 +104,7 @@ class TepuiJobOperator(BaseOperator):
                 raise
 
             if not status.succeeded:
-                raise AirflowException(f"job {job.name} did not succeed: {describe_end(job)}")
+                raise AirflowException(f"job {job.name} did not succeed: {describe_end(status)}")
 
             # The record comes first, or a try after the deletion would run the job again.
             store.set(STATE_KEY, {**record, "succeeded": True})

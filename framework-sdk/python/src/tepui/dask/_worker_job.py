@@ -148,7 +148,7 @@ class WorkerJob(ProcessInterface):
                 continue
 
             if status.done:
-                cause = await call_in_thread(lambda: describe_end(job))
+                cause = describe_end(status)
                 output = await call_in_thread(lambda: read_tail(job, LOG_TAIL_BYTES, stderr=True))
                 log.warning("job %s ended before its worker connected: %s\n%s", job.name, cause, output)
                 # The job stays until it expires, so that its logs can be read.
