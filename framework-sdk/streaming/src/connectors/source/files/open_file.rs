@@ -50,7 +50,8 @@ pub(super) struct LoadedFile {
     metadata: Metadata,
     header: Fingerprint,
     is_final: bool,
-    layout: Arc<Layout>,
+    /// An unused copy. A pattern that has matched a line keeps caches many times as large as the file.
+    layout: Layout,
     content: Vec<u8>,
 }
 
@@ -62,7 +63,7 @@ impl LoadedFile {
 
     /// Returns an estimate of its memory.
     pub(super) fn memory_bytes(&self) -> usize {
-        1024 + self.content.len() + self.layout.count_columns() * 64
+        1024 + self.content.len() + self.layout.memory_bytes()
     }
 
     /// Returns the file `name` as if it had just been opened.
@@ -73,7 +74,7 @@ impl LoadedFile {
             opened: OpenedVersion::Local(dir.path.join(name), self.metadata),
             header: self.header,
             is_final: self.is_final,
-            layout: Some(self.layout),
+            layout: Some(Arc::new(self.layout)),
             content: ContentReader::from_stream(Box::new(std::io::empty())),
             buffer: self.content,
             offset: 0,
@@ -187,7 +188,7 @@ impl OpenFile {
             metadata: metadata.clone(),
             header: self.header,
             is_final: self.is_final,
-            layout: self.layout.clone()?,
+            layout: Layout::clone(self.layout.as_deref()?),
             content: self.buffer.clone(),
         })
     }
@@ -405,5 +406,26 @@ impl OpenFile {
             return Err(SourceError::Changed { file: self.name.clone(), detail });
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::language::job::Job;
+
+    #[test]
+    fn a_loaded_file_does_not_keep_the_pattern_that_has_read_it() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("in")).unwrap();
+        std::fs::write(dir.path().join("in/a.log"), "1 2\n").unwrap();
+        let text = "name = 'a'\ncheckpoint.path = 'state'\nsink = { kind = 'files', path = 'out' }\n\
+                    source = { kind = 'files', path = 'in', pattern = '(?P<x>.+) .*', columns = [{ name = 'x' }] }";
+        let job = Job::from_toml_str(text).unwrap().with_base(dir.path()).unwrap();
+
+        let file = OpenFile::open(&job.source, "a.log", true).unwrap();
+        let loaded = file.to_loaded().unwrap();
+        assert_eq!(loaded.content, b"1 2\n");
+        assert_eq!(file.layout.as_ref().map(Arc::strong_count), Some(1));
     }
 }

@@ -155,9 +155,9 @@ impl Layout {
         Ok(())
     }
 
-    /// Returns the number of declared columns and of names in the header.
-    pub(crate) fn count_columns(&self) -> usize {
-        self.origins.len() + self.header.len()
+    /// Returns an estimate of the memory that it allocates, as long as its pattern has not been used.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        (self.origins.len() + self.header.len()) * 64 + if self.pattern.is_some() { 2048 } else { 0 }
     }
 
     /// Finds the end of the record at the start of `data`. It fills `fields` only if the record contains a quote.
