@@ -77,6 +77,8 @@ fn stays_true(having: &Expr, aggregate: &Aggregate) -> bool {
     match having {
         Expr::And(parts) | Expr::Or(parts) => parts.iter().all(|part| stays_true(part, aggregate)),
         Expr::Compare { column, .. } | Expr::IsNull { column, .. } if *column < aggregate.keys.len() => true,
+        // An expired key starts again from zero.
+        _ if matches!(aggregate.window, Window::Running { expire_after_ms: Some(_) }) => false,
         Expr::Compare { column, operator, .. } => matches!(
             (aggregate.values[column - aggregate.keys.len()].function, operator),
             (Count | CountDistinct | Max, Operator::Greater | Operator::GreaterOrEqual)
@@ -111,6 +113,10 @@ mod tests {
             ("SELECT seq AS k FROM source GROUP BY 1 HAVING count(*) < 5", "stops matching"),
             ("SELECT seq AS k FROM source GROUP BY 1 HAVING avg(amount) > 5", "stops matching"),
             ("SELECT seq AS k FROM source GROUP BY 1 HAVING count(*) > 5 AND k < 9", ""),
+            (
+                "SELECT seq AS k FROM source GROUP BY 1, expire_after(INTERVAL '1 hour') HAVING count(*) > 5",
+                "stops matching",
+            ),
         ] {
             let warnings = warn(", key = ['k']", sql);
             assert!(
