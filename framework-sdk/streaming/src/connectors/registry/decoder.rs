@@ -14,7 +14,8 @@ use super::render::{Rendered, read_ticks, render, render_as};
 use crate::connectors::source::decode::{DecodeError, FieldParser, Row};
 use crate::connectors::source::kafka::Message;
 use crate::language::job::{
-    BytesEncoding, KafkaTopic, MessageFormat, SemanticType, Source, Taken, UNCHANGED_VALUE,
+    BytesEncoding, Job, KafkaTopic, MessageFormat, SemanticType, Source, Taken, UNCHANGED_VALUE,
+    list_unchanged_forms,
 };
 use crate::language::value::{Type, Value};
 use crate::storage::register::DriftFinding;
@@ -41,6 +42,8 @@ pub(crate) struct TreeDecoder<'a> {
     placeholder: Option<Placeholder>,
     /// The columns whose placeholders the sink can resolve.
     keepable_columns: Vec<usize>,
+    /// The texts that the sink would take for an unchanged value.
+    reserved_texts: Vec<String>,
     drift: Option<FieldDrift<'a>>,
     /// For each column, whether a message had its field. `None` until a message has had the chance.
     seen: Option<Vec<bool>>,
@@ -69,14 +72,16 @@ impl<'a> TreeDecoder<'a> {
             connect: Default::default(),
             placeholder,
             keepable_columns: Vec::new(),
+            reserved_texts: Vec::new(),
             drift: FieldDrift::new(source, topic),
             seen: None,
         })
     }
 
-    /// Lets updates leave these columns, by index, as they are in the sink.
-    pub(crate) fn with_keepable_columns(self, keepable_columns: Vec<usize>) -> Self {
-        Self { keepable_columns, ..self }
+    /// If `job` is a mirror, lets updates leave columns as they are in its table.
+    pub(crate) fn with_sink_of(self, job: &Job) -> Self {
+        let reserved_texts = if job.is_mirror() { Vec::from(list_unchanged_forms()) } else { Vec::new() };
+        Self { keepable_columns: job.list_keepable_columns(), reserved_texts, ..self }
     }
 
     /// Narrows `absent` to the columns that no decoded message had, and that have no default.
@@ -320,8 +325,22 @@ impl<'a> TreeDecoder<'a> {
         }
     }
 
-    /// Converts a field of `tree` to the type of column `index`.
+    /// Converts a field of `tree` to the type of column `index`, unless the sink would misread the result.
     fn convert(&self, index: usize, field: &Datum<'_>, tree: &Tree<'_>) -> Result<Value, ReadError> {
+        match self.convert_unchecked(index, field, tree)? {
+            Value::Text(text) | Value::Json(text) if self.reserved_texts.contains(&text) => {
+                Err(MessageError::Reserved(self.source.columns[index].name.clone()).into())
+            }
+            value => Ok(value),
+        }
+    }
+
+    fn convert_unchecked(
+        &self,
+        index: usize,
+        field: &Datum<'_>,
+        tree: &Tree<'_>,
+    ) -> Result<Value, ReadError> {
         let column = &self.source.columns[index];
         let options = &self.topic.decoding.fields[index];
         let is_change = self.topic.decoding.debezium.is_some();

@@ -60,6 +60,11 @@ pub(crate) enum MessageError {
          changes made before that, and have Debezium snapshot their rows again; or remove the column from the job"
     )]
     Unavailable(String),
+    #[error(
+        "column `{0}` has the text that a mirror reserves for unchanged values, `tepui_unchanged_value` in double \
+         quotes; change it in the source table, and set `source.on_bad_record = \"dead_letter\"` to pass this change"
+    )]
+    Reserved(String),
 }
 
 /// Why a message gives no row.

@@ -48,7 +48,7 @@ impl SlotRunner {
         let mut trees = match (&self.job.source.input, &self.schemas.cache) {
             (Input::Kafka(topic), Some(cache)) => {
                 TreeDecoder::new(&self.job.source, topic, cache, decoder.parser())
-                    .map(|trees| trees.with_keepable_columns(self.job.list_keepable_columns()))
+                    .map(|trees| trees.with_sink_of(&self.job))
             }
             _ => None,
         };

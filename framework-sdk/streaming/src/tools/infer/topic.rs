@@ -92,8 +92,8 @@ fn check_messages(job: &Job, messages: &[Message], report: &mut InputReport) -> 
     let Input::Kafka(topic) = &source.input else { return Ok(()) };
     let schemas = SchemaCache::new(&topic.decoding);
     let plain = MessageDecoder::new(source, topic.format, &topic.taken);
-    let mut trees = TreeDecoder::new(source, topic, &schemas, plain.parser())
-        .map(|trees| trees.with_keepable_columns(job.list_keepable_columns()));
+    let mut trees =
+        TreeDecoder::new(source, topic, &schemas, plain.parser()).map(|trees| trees.with_sink_of(job));
 
     let mut bad = Vec::new();
     for message in messages.iter().filter(|message| !(topic.skip_tombstones && message.is_tombstone())) {

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::sql::{literal, quoted};
-use crate::language::job::UNCHANGED_VALUE;
+use crate::language::job::{UNCHANGED_VALUE, list_unchanged_forms};
 
 /// Finds the columns in which staged rows have an unchanged value.
 #[derive(Default)]
@@ -73,14 +73,9 @@ impl UnchangedColumn<'_> {
     }
 }
 
-/// Returns the test for an unchanged value. `bytea` and `tsvector` write it in their own ways.
+/// Returns the test for an unchanged value.
 fn is_unchanged(column: &str) -> String {
-    let forms = [
-        UNCHANGED_VALUE.to_owned(),
-        format!("\\x{}", hex::encode(UNCHANGED_VALUE)),
-        format!("'{UNCHANGED_VALUE}'"),
-    ];
-    format!("({column}::text IN ({})) IS TRUE", forms.map(|form| literal(&form)).join(", "))
+    format!("({column}::text IN ({})) IS TRUE", list_unchanged_forms().map(|form| literal(&form)).join(", "))
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use reqwest::Url;
 
-pub(crate) use self::changes::{Debezium, UNCHANGED_VALUE};
+pub(crate) use self::changes::{Debezium, UNCHANGED_VALUE, list_unchanged_forms};
 pub use self::output::AvroOutput;
 pub(crate) use self::semantic_type::SemanticType;
 use super::kafka::{MessageFormat, Taken};

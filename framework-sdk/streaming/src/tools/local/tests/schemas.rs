@@ -468,13 +468,16 @@ async fn a_mirror_keeps_the_values_that_an_update_leaves_unchanged() {
         ("d", 3, "", "0"),
         ("u", 3, SAME, "[5]"),
         ("u", 4, "e", SAME),
+        // Real values that equal the marker are bad records.
+        ("u", 1, r#""tepui_unchanged_value""#, "[6]"),
+        ("u", 2, "f", r#""tepui_unchanged_value""#),
     ];
 
     for (table, batch, count, text_type) in [
         ("whole", 99, 6, "text"),
         ("pairs", 2, 6, "bytea"),
-        ("ranges", 99, 10, "text"),
-        ("ones", 1, 10, "text"),
+        ("ranges", 99, 12, "text"),
+        ("ones", 1, 12, "text"),
     ] {
         let fixture = Fixture::start().await;
         let records = changes[..count].iter().zip(0..).map(|((operation, id, body, doc), version)| {
@@ -508,6 +511,6 @@ async fn a_mirror_keeps_the_values_that_an_update_leaves_unchanged() {
             [["1", "a", "[3]", "4"], ["2", "c", "[2]", "5"]],
             "{table}"
         );
-        assert_eq!(totals.bad_records, if count == changes.len() { 2 } else { 0 }, "{table}");
+        assert_eq!(totals.bad_records, if count == changes.len() { 4 } else { 0 }, "{table}");
     }
 }

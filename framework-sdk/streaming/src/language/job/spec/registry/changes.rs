@@ -11,6 +11,15 @@ use crate::language::value::Type;
 /// as JSON. Staged output holds it, so it is a stored format.
 pub(crate) const UNCHANGED_VALUE: &str = r#""tepui_unchanged_value""#;
 
+/// Returns [`UNCHANGED_VALUE`] as PostgreSQL writes it. `bytea` and `tsvector` have their own ways.
+pub(crate) fn list_unchanged_forms() -> [String; 3] {
+    [
+        UNCHANGED_VALUE.to_owned(),
+        format!("\\x{}", hex::encode(UNCHANGED_VALUE)),
+        format!("'{UNCHANGED_VALUE}'"),
+    ]
+}
+
 /// Settings of a source whose messages are Debezium's change events.
 #[derive(Clone, Debug)]
 pub(crate) struct Debezium {
