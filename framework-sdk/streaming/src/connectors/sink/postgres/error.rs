@@ -8,6 +8,7 @@ use tokio_postgres::Error;
 use tokio_postgres::error::DbError;
 
 use super::sql;
+use super::unchanged::unquote_no_value;
 use crate::connectors::sink::{PublishError, Refused};
 use crate::storage::FileFault;
 
@@ -99,6 +100,10 @@ fn classify_db_error(db_error: &DbError) -> PublishError {
 }
 
 fn explain(db_error: &DbError, key: &'static str) -> Refused {
+    if let Some(message) = unquote_no_value(db_error.message()) {
+        return Refused { key, message: message.to_owned() };
+    }
+
     Refused {
         key,
         message: format!("{}; {}", describe(db_error), suggest_remedy(key, db_error.code().code())),

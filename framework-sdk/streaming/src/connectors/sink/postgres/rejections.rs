@@ -14,6 +14,7 @@ use tokio_postgres::SimpleQueryRow;
 
 use super::error::NOT_ROW_FAULTS;
 use super::sql::{REJECTION_TABLE, Statements, TEMP_TABLE, advance_marker, literal, quoted, quoted_list};
+use super::unchanged::unquote_no_value;
 use crate::storage::register::Register;
 
 /// The temporary table of the rows, which are not parsed yet. The other one only lends its row type.
@@ -39,11 +40,11 @@ impl Rejection {
     /// Parses a row of [`select_page`].
     pub(super) fn parse(row: &SimpleQueryRow) -> Option<Self> {
         let message = hex::decode(row.get(2)?).ok()?;
-        let reason = format!(
-            "PostgreSQL rejected the row (SQLSTATE {}): {}",
-            row.get(1)?,
-            String::from_utf8_lossy(&message)
-        );
+        let message = String::from_utf8_lossy(&message);
+        let reason = match unquote_no_value(&message) {
+            Some(own) => own.to_owned(),
+            None => format!("PostgreSQL rejected the row (SQLSTATE {}): {message}", row.get(1)?),
+        };
         Some(Self { row: row.get(0)?.parse().ok()?, reason })
     }
 }

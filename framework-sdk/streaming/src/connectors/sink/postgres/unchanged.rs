@@ -8,6 +8,15 @@ use std::collections::BTreeSet;
 use super::sql::{literal, quoted};
 use crate::language::job::{UNCHANGED_VALUE, list_unchanged_forms};
 
+/// The start of the message for a row whose unchanged value nobody has.
+const NO_VALUE: &str = "the change has Debezium's placeholder for";
+
+/// Returns the message of [`UnchangedColumn::resolve`], if the server's `message` about a failed cast quotes it.
+pub(super) fn unquote_no_value(message: &str) -> Option<&str> {
+    let input = message.split_once(": \"")?.1;
+    input.starts_with(NO_VALUE).then(|| input.strip_suffix('"').unwrap_or(input))
+}
+
 /// Finds the columns in which staged rows have an unchanged value.
 #[derive(Default)]
 pub(super) struct UnchangedFinder {
@@ -57,8 +66,8 @@ impl UnchangedColumn<'_> {
         let is_unchanged = is_unchanged(&column);
         let is_kept = format!("{} IS NOT TRUE", self.name_deletion());
         let message = literal(&format!(
-            "the change has Debezium's placeholder for `{}`, and the table has no earlier value; set REPLICA IDENTITY \
-             FULL on the source table, and have Debezium snapshot the row with the key ",
+            "{NO_VALUE} `{}`, and the table has no earlier value; set REPLICA IDENTITY FULL on the source table, and \
+             have Debezium snapshot the row with the key ",
             self.name
         ));
         format!(
@@ -81,6 +90,14 @@ fn is_unchanged(column: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_missing_value_is_reported_without_the_failed_cast() {
+        let cast = |input: &str| format!("invalid input syntax for type integer: \"{input}\"");
+        let message = format!("{NO_VALUE} `a`, with the key (\"b: \"\"c\")");
+        assert_eq!(unquote_no_value(&cast(&message)), Some(message.as_str()));
+        assert_eq!(unquote_no_value(&cast("x")), None);
+    }
 
     #[test]
     fn only_whole_fields_count_and_a_chunk_may_end_anywhere() {
