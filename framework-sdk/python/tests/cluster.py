@@ -214,7 +214,7 @@ class Cluster:
         return path
 
     def _raft_status(self):
-        """The command fails without a majority, but still prints the status."""
+        """Unlike `cli`, this tolerates the moments without a leader."""
         command = [executable(), "raft", "status", "-o", "json"]
         result = subprocess.run(command, env=clean_environment() | self.env, capture_output=True, check=False)
         return {"leader": None, "masters": [], **json.loads(result.stdout or "{}")}

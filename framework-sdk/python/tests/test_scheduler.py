@@ -111,7 +111,7 @@ def test_the_example_runs_each_step_once_through_a_driver_kill_and_a_leader_kill
     steps = tmp_path / "steps"
     steps.touch()
     command = f"echo $STEP >> {steps}; until [ -e {tmp_path}/$STEP ]; do sleep 0.05; done"
-    driver = client.submit_driver("killed-steps", STEPS, args=[command])
+    driver = client.submit_driver("killed-steps", STEPS, args=[command], lease=60)
 
     def finish(*numbers):
         for number in numbers:
