@@ -236,9 +236,11 @@ async fn keep_to_the_callers_rights(test: &TestCluster, api: &Api, ana: &User, b
     assert_eq!(session.get("jobs/hello/logs").await?["data"], "aé€\n");
 
     let mut job = batch("session", "true");
-    expect(201, session.with_json("POST jobs", &job)).await?;
+    for line in ["POST jobs", "POST streams", "DELETE jobs/hello"] {
+        assert_eq!(refusal(session.with_json(line, &job)).await?, "403 forbidden -", "{line}");
+    }
     job["user"] = "root".into();
-    assert_eq!(refusal(session.with_json("POST jobs", &job)).await?, "403 forbidden -");
+    assert_eq!(refusal(api.with_json("POST jobs", &job)).await?, "403 forbidden -");
     Ok(())
 }
 

@@ -80,6 +80,11 @@ pub(crate) fn admit(
         None => authenticate(app, registry, route, realm, request, freshness, &mut caller)?,
     }
 
+    // A browser stores the key, so it must not be enough to run code, which would outlast the session.
+    if session_key.is_some() && route == Route::Gateway && !request.method().is_safe() {
+        return Err(caller.deny(app, path, "a session key may only read jobs and streams; use a token"));
+    }
+
     if origin::is_foreign(app, request) {
         // A browser adds cookies and cached passwords by itself, but not a session key.
         let is_safe_read =
