@@ -111,6 +111,7 @@ async fn jobs_are_managed_over_http_on_any_master_with_the_callers_rights() -> R
     Box::pin(keep_to_the_callers_rights(&test, &api, &ana, &bob)).await.context("rights")?;
     let log = test.cluster.master_dir(standby).join("audit.log");
     harness::wait_for_text(&log, "POST /tepui/v1/jobs: job hello in role etl, version 1").await?;
+    harness::wait_for_text(&log, r#""object":"/tepui/v1/jobs/once/scale""#).await?;
 
     Box::pin(retry_through_a_failover(&mut test, &api, &other)).await.context("a failover")
 }

@@ -12,12 +12,12 @@ use hyper::StatusCode;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use tepui_http::HttpError;
+use tepui_scheduler_core::authorization::Verdict;
 
 use crate::http::App;
 use crate::http::access::{self, Caller};
 use crate::http::middleware::admission::read_body;
 use crate::http::route::Route;
-use crate::security::api::AuditDetail;
 
 const MAX_BODY_BYTES: usize = 1 << 20;
 const MAX_REASON_BYTES: usize = 32 << 10;
@@ -56,6 +56,22 @@ pub struct GatewayResponse {
     pub audit_detail: Option<String>,
 }
 
+/// The audit line of a request, which is written when this is dropped. A change continues if its client disconnects.
+struct PendingAudit<'a> {
+    app: &'a App,
+    caller: &'a Caller,
+    path: String,
+    detail: Option<String>,
+}
+
+impl Drop for PendingAudit<'_> {
+    fn drop(&mut self) {
+        if let Some(detail) = &self.detail {
+            self.caller.record(self.app, Verdict::Allow, &self.path, detail);
+        }
+    }
+}
+
 /// Handles one request.
 pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Result<Response, HttpError> {
     let gateway = app.gateway.as_ref();
@@ -67,6 +83,10 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     let members = app.replica.status().members.into_values().map(|(peer, _)| peer.api_addr);
     masters.extend(members.filter(|address| *address != app.info.api_address));
 
+    let path = head.uri.path().to_owned();
+    let detail = (!head.method.is_safe()).then(|| format!("{} {path}: the outcome is unknown", head.method));
+    let mut audit = PendingAudit { app, caller, path, detail };
+
     let request = GatewayRequest {
         principal: caller.to_principal(),
         authorization: access::find_authorization(app, caller, &head.headers),
@@ -75,14 +95,13 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
         head,
         body,
     };
-    let GatewayResponse { mut response, audit_detail } = tokio::select! {
+    let GatewayResponse { response, audit_detail } = tokio::select! {
         result = gateway.handle(request) => result,
         () = app.stop.cancelled() => return Err(HttpError::unavailable("this master is shutting down")),
     };
 
-    if let Some(detail) = audit_detail {
-        response.extensions_mut().insert(AuditDetail(detail));
-    }
+    audit.detail = audit_detail;
+    drop(audit);
     Ok(response)
 }
 

@@ -220,7 +220,7 @@ impl Caller {
         HttpError::new(StatusCode::FORBIDDEN, reason)
     }
 
-    pub(super) fn record(&self, app: &App, verdict: Verdict, object: &str, detail: &str) {
+    pub(crate) fn record(&self, app: &App, verdict: Verdict, object: &str, detail: &str) {
         let latest = app.applied_state.latest();
         let principal = self.viewer.acting_principal(&latest.registry);
         let client = &self.address();
