@@ -209,6 +209,7 @@ fn both_kinds_of_file_may_be_json() {
         (r#"{"name": "a", "kind": "batch", "comand": "true"}"#, 1, "job.json:\ncomand: unknown key"),
         (r#"{"name": "a", "kind": "batch", "name": "b"}"#, 1, "name: duplicate key"),
         (r#"{"id": "/web", "cmd": "true", "user": null}"#, 1, "`tepui job import`"),
+        ("// exported\n{}", 1, "starts with a comment"),
     ] {
         dir.write("job.json", text);
         dir.run("job validate job.json", code, message);

@@ -38,6 +38,13 @@ impl<'a> WorkloadFile<'a> {
         let file_name = path.display();
         let text = read_job_text(path).with_context(|| format!("read {file_name}"))?;
 
+        // No TOML starts like this, so its parser would only report a missing `=`.
+        let start = text.trim_start();
+        ensure!(
+            !start.starts_with("//") && !start.starts_with("/*"),
+            "{file_name} starts with a comment; JSON has none, and those of TOML start with `#`"
+        );
+
         let is_json = json::is_json(&text);
         ensure!(
             !is_json || !is_marathon_app(&text),
