@@ -13,8 +13,9 @@ use crate::scheduler::JobScheduler;
 
 /// How long a job is kept after a client that waits for it has last seen it unfinished.
 const WAITER_TIMEOUT_MS: u64 = 30_000;
-/// Once one such client has the result, any others have this long to get it.
-const OTHER_WAITERS_MS: u64 = 2_000;
+/// Once the result is sent to one such client, any others have this long to get it. So has that client if the response
+/// is lost, which the leader tells it after 5 s.
+const OTHER_WAITERS_MS: u64 = 6_000;
 /// Time for clients to return after a restart of the driver or a change of the leader.
 const RECONNECT_MS: u64 = 10_000;
 /// How long the response to such a client waits for the job's end, which saves it most of its requests.
@@ -102,7 +103,8 @@ impl JobScheduler {
     pub(crate) fn defer_watch(&mut self, id: u64, command: &Command) -> bool {
         let Command::Watch { name } = command else { return false };
         let is_deferred = self.watches.len() < MAX_WATCHES && self.may_end_soon(name);
-        if is_deferred {
+        if is_deferred && let Some(job) = self.jobs.get_mut(name.as_str()) {
+            job.note_waiter(self.context.now_ms);
             self.watches.push(PendingWatch {
                 id,
                 name: name.clone(),

@@ -109,15 +109,32 @@ fn a_waiter_gets_the_result_at_once_or_when_it_returns() {
 
     cluster.end("late", TaskFailed);
     cluster.end("abandoned", TaskFailed);
-    cluster.advance(20_000);
+    cluster.advance(16_000);
     assert!(!cluster.has_job("prompt"));
     cluster.begin_watch("late");
     assert_eq!(cluster.take_watched_state(), Some(JobState::Failed));
 
-    cluster.advance(2_000);
+    cluster.advance(6_000);
     assert!(!cluster.has_job("late") && cluster.has_job("abandoned"));
     cluster.advance(10_000);
     assert!(!cluster.has_job("abandoned"));
+}
+
+#[test]
+fn a_waiter_whose_only_response_is_lost_gets_the_result_when_it_retries() {
+    let mut cluster = TestCluster::new(1, 8);
+    cluster.run(&expiring("a", 1_000));
+    cluster.begin_watch("a");
+    assert_eq!(cluster.take_watched_state(), None);
+    cluster.report("a.1.0.1", TaskFinished, "");
+    cluster.settle();
+    assert_eq!(cluster.take_watched_state(), Some(JobState::Succeeded));
+
+    cluster.advance(5_500);
+    cluster.begin_watch("a");
+    assert_eq!(cluster.take_watched_state(), Some(JobState::Succeeded));
+    cluster.advance(1_000);
+    assert!(!cluster.has_job("a"));
 }
 
 #[test]
