@@ -99,9 +99,14 @@ async fn a_long_queue_is_filtered_sorted_and_paged() {
         assert_eq!((found, &page["total"]), (positions, &json!(total)), "{query}");
     }
 
-    for query in ["limit=1001", "sort=color", "state=stuck", "kind=task"] {
+    for query in ["limit=1001", "sort=color"] {
         let response = master.get_as(&bearer("reader"), &format!("/tepui/v1/view/queue?{query}")).await;
         assert_eq!(response.status(), 400, "{query}");
+    }
+    for view in ["queue?state=stuck", "queue?kind=task", "tasks?state=stuck"] {
+        let response = master.get_as(&bearer("reader"), &format!("/tepui/v1/view/{view}")).await;
+        assert_eq!(response.status(), 400, "{view}");
+        assert_eq!(response.headers()["tepui-error-class"], "UNKNOWN_VALUE", "{view}");
     }
 }
 

@@ -8,6 +8,7 @@ use tepui_std_ext::clock::unix_time_ms;
 use super::query::{Query, SortKey};
 use super::scope::{Amounts, Scope, to_display_text};
 use super::{ViewResult, merge};
+use crate::http::middleware::unknown::refuse_value;
 use crate::monitor::{DEMAND_STATES, QueueReport, QueuedDemand, get_state_name};
 
 const KINDS: [&str; 4] = ["job", "stream", "driver", "framework"];
@@ -41,10 +42,7 @@ pub(super) fn list(scope: &Scope) -> ViewResult {
 
 fn check_choice(query: &Query, name: &str, choices: &[&str]) -> Result<(), HttpError> {
     match query.get(name) {
-        Some(text) if !choices.contains(&text) => Err(HttpError::bad_request(format!(
-            "unknown {name} {text:?}; expecting one of {}",
-            choices.join(", ")
-        ))),
+        Some(text) if !choices.contains(&text) => Err(refuse_value(name, text, choices)),
         _ => Ok(()),
     }
 }

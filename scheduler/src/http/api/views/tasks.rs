@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use tepui_http::HttpError;
 use tepui_proto::job_driver;
+use tepui_proto::outcome::ErrorClass;
 use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{Task, TaskState, TaskStatus};
 use tepui_scheduler_core::authorization::Action;
@@ -40,7 +41,8 @@ pub(super) fn select(scope: &Scope) -> Result<Vec<(&Arc<TaskRow>, &str)>, HttpEr
     let get_hostname = scope.index_hostnames();
     if let Some(text) = state.filter(|text| !is_state_filter(text)) {
         let expected = "a task state, active, ended or unhealthy";
-        return Err(HttpError::bad_request(format!("unknown state {text:?}; expecting {expected}")));
+        let error = HttpError::bad_request(format!("unknown state {text:?}; expecting {expected}"));
+        return Err(error.with_class(ErrorClass::UnknownValue));
     }
 
     let mut selected = Vec::new();
