@@ -1,7 +1,8 @@
-//! The address of a forwarded request's client. The standby signs it, so that no client can choose what the leader's
-//! audit log and `--plain-clients-from` see.
+//! The address of a forwarded request's client. The standby signs it, and the leader's audit log and
+//! `--plain-clients-from` see it only if the signature is valid.
 //!
-//! The key is the sealing key. In mode `off` it is what admits a master: the cluster's secret and ID.
+//! The key is the sealing key. In mode `off` it is what admits a master: the cluster's secret and ID. The ID is not
+//! secret, so in a cluster with neither security nor a secret, a client can choose its address.
 
 use std::net::IpAddr;
 
