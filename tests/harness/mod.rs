@@ -103,8 +103,10 @@ pub async fn wait_for_followers(cluster: &LocalCluster) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// If the directories cannot be created or the ports cannot be reserved.
-pub fn prepare(options: Options) -> anyhow::Result<TestCluster> {
+pub fn prepare(mut options: Options) -> anyhow::Result<TestCluster> {
     let bed = TestBed::create()?;
+    // On a disk that is nearly full, agents would otherwise remove the sandboxes of ended tasks at once.
+    options.agent_args.push("--gc-disk-headroom=0".to_owned());
     let cluster = LocalCluster::prepare(Options { dir: bed.cluster_dir(), ..options })?;
     Ok(TestCluster { cluster, _bed: bed })
 }

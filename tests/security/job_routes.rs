@@ -89,10 +89,7 @@ fn batch(name: &str, command: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn jobs_are_managed_over_http_on_any_master_with_the_callers_rights() -> Result<()> {
-    // On a disk that is nearly full, the agent would otherwise remove the sandboxes of ended tasks at once.
-    let agent_args = vec!["--gc-disk-headroom=0".to_owned()];
-    let mut test =
-        harness::start(Options { secure: true, agent_args, ..harness::options(TEPUI, 3, 1) }).await?;
+    let mut test = harness::start(Options { secure: true, ..harness::options(TEPUI, 3, 1) }).await?;
     let unix_user = task_user();
     let flags = |roles| ["--preset", "submitter", "--role", roles, "--run-as", &unix_user];
     let ana = User::create(&test, "ana", &flags("etl,web")).await?;
