@@ -11,6 +11,10 @@ use crate::spec::JobSpec;
 pub enum Command {
     /// Creates or updates a job. A batch job without a schedule starts a new run unless one is in progress.
     Run { spec: Box<JobSpec> },
+    /// Acts as `Run` if no job has this name, and otherwise as `Attach`. Releases without expiry refuse both.
+    Create { spec: Box<JobSpec> },
+    /// Leaves a job as it is, but remembers the key, so that a `Create` with it has no effect after the job's expiry.
+    Attach { name: String },
     /// Describes what `Run` would do.
     Plan { spec: Box<JobSpec> },
     /// Lists a page of the jobs whose names sort after `after`. An empty page ends the list.

@@ -29,8 +29,8 @@ fn being_purged(name: &str) -> Rejection {
 }
 
 impl JobScheduler {
-    pub(crate) fn on_command(&mut self, key: &str, command: Command) -> Result<Response, Rejection> {
-        let key = (!key.is_empty()).then(|| hash(key));
+    pub(crate) fn on_command(&mut self, key_text: &str, command: Command) -> Result<Response, Rejection> {
+        let key = (!key_text.is_empty()).then(|| hash(key_text));
         match command {
             Command::List { after } => {
                 let jobs = self
@@ -69,6 +69,11 @@ impl JobScheduler {
                 }
                 self.apply(&spec.name, key, &|job, context| Ok(job.submit(context, &spec)))
             }
+            Command::Create { spec } if self.jobs.contains_key(spec.name.as_str()) => {
+                self.on_command(key_text, Command::Attach { name: spec.name })
+            }
+            Command::Create { spec } => self.on_command(key_text, Command::Run { spec }),
+            Command::Attach { name } => self.apply(&name, key, &|_, _| Ok(false)),
             Command::Stop { name, purge } => {
                 self.apply(&name, key, &|job, context| Ok(job.stop(context, purge)))
             }

@@ -198,7 +198,7 @@ impl JobClient {
     /// the first response again.
     pub async fn send_once(&self, key: &str, command: &Command) -> Result<Option<Response>, JobClientError> {
         let job = match command {
-            Command::Run { spec } | Command::Plan { spec } => Some(&**spec),
+            Command::Run { spec } | Command::Create { spec } | Command::Plan { spec } => Some(&**spec),
             _ => None,
         };
         // Every retry carries the same key, by which the driver recognizes a command that it has applied.

@@ -1,9 +1,10 @@
 //! The submission of a job file, for `tepui job run` and for its resource route.
 
 use anyhow::{Context, bail};
+use tepui_jobs::driver::JobClientError;
 use tepui_jobs::job_file::JobFile;
 use tepui_jobs_core::spec::{JobKind, JobSpec};
-use tepui_jobs_core::{Applied, Command, Response};
+use tepui_jobs_core::{Applied, Command, Rejection, Response};
 use tepui_proto::artifact::ArtifactId;
 
 use super::target::{DriverArgs, JobHandle, UNEXPECTED_RESPONSE, describe_missing};
@@ -43,6 +44,14 @@ pub(crate) async fn submit(
     if if_exists == IfExists::Attach
         && let Some(status) = job.find_status(Some(0)).await?
     {
+        if status.summary.expire_after_ms.is_some() {
+            // A retry of this request may find the job expired.
+            match Box::pin(job.driver.send_once(key, &Command::Attach { name: job.name.clone() })).await {
+                Ok(_) | Err(JobClientError::Rejected(Rejection::NotFound(_))) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+
         let run = status.runs.last().map(|run| run.run);
         let applied = Applied { version: status.summary.version, run, changed: false };
         return Ok(Submitted { job, applied, attached: true });
@@ -56,6 +65,9 @@ pub(crate) async fn submit(
         IfExists::Attach => Box::pin(create_once(&job, &file.spec, key)).await,
     };
     let applied = sent.map_err(|error| file::locate_rejection(file, error))?;
+    if if_exists == IfExists::Attach && !applied.changed {
+        return Ok(Submitted { job, applied, attached: true });
+    }
 
     // A new batch job keeps no uploads, and has no DNS names.
     if file.spec.kind == JobKind::Service || applied.version > 1 || applied.run != Some(1) {
@@ -80,16 +92,21 @@ pub(crate) async fn apply(job: &JobHandle, command: &Command, key: &str) -> anyh
     }
 }
 
-/// Creates a job that was just found missing. All clients that do so use one key, so only the first has an effect.
+/// Creates a job that was just found missing. Of all clients that do so, only the first has an effect.
 async fn create_once(job: &JobHandle, spec: &JobSpec, own_key: &str) -> anyhow::Result<Applied> {
+    if spec.expire_after_ms.is_some() {
+        return apply(job, &Command::Create { spec: Box::new(spec.clone()) }, own_key).await;
+    }
+
+    // The driver may be of a release that lacks `Create`, so all clients use one key.
     let command = Command::Run { spec: Box::new(spec.clone()) };
     let shared_key = ArtifactId::from_content(format!("create {}", job.name).as_bytes()).to_string();
     let applied = apply(job, &command, &shared_key).await?;
 
-    // The driver remembers the keys of an expired job for a while, and has then done nothing.
+    // If an update has let an earlier job of this name expire, the driver remembers that key and has done nothing.
     match job.find_status(Some(0)).await? {
         Some(_) => Ok(applied),
-        None => apply(job, &command, own_key).await,
+        None => apply(job, &Command::Create { spec: Box::new(spec.clone()) }, own_key).await,
     }
 }
 

@@ -215,3 +215,30 @@ fn print_fixture() {
     cluster.advance(1_000);
     cluster.registers.iter().for_each(|(key, value)| println!("{key} {}", hex::encode(value)));
 }
+
+#[test]
+fn a_retried_creation_has_no_effect_after_the_expiry_but_a_new_one_has() {
+    let mut cluster = TestCluster::new(1, 1);
+    let create = || Command::Create { spec: Box::new(expiring("a", 20_000)) };
+    let has_effect = |result: Result<Response, Rejection>| match result {
+        Ok(Response::Applied(applied)) => applied.changed,
+        other => panic!("{other:?}"),
+    };
+
+    assert!(has_effect(cluster.send("first", create())));
+    cluster.advance(1_000);
+    cluster.end("a", TaskFinished);
+    assert!(!has_effect(cluster.send("concurrent", create())));
+    assert!(!has_effect(cluster.send("later", Command::Attach { name: "a".to_owned() })));
+    assert_eq!(cluster.status("a").runs.len(), 1);
+
+    cluster.advance(30_000);
+    cluster.restart();
+    for key in ["first", "concurrent", "later"] {
+        assert_eq!(has_effect(cluster.send(key, create())), key == "first");
+        assert!(!cluster.has_job("a"), "{key}");
+    }
+
+    assert!(has_effect(cluster.send("new", create())));
+    assert!(cluster.has_job("a"));
+}
