@@ -136,7 +136,9 @@ async fn check_life_cycle(api: &Api, dir: &Path) -> anyhow::Result<()> {
     job["batch"]["interval_ms"] = 60.into();
     api.post("", &job, 409).await?;
     for changed in [true, false] {
-        assert_eq!(api.post("?replace=true", &job, 200).await?["changed"], changed);
+        let replaced = api.post("?replace=true", &job, 200).await?;
+        assert_eq!(replaced["changed"], changed);
+        assert!(replaced["generation"].as_u64() > stream["generation"].as_u64(), "{replaced}");
     }
 
     let mut regrouped = job.clone();

@@ -9,7 +9,7 @@ use tepui_job_file::json;
 use tepui_proto::resources::Resources;
 use tepui_sdk::artifacts::ArtifactError;
 use tepui_sdk::operator::Client;
-use tepui_sdk::tepui::operator::{Driver, DriverSpec};
+use tepui_sdk::tepui::operator::{Driver, DriverSpec, DriverState};
 use tepui_streaming::Job;
 use tepui_streaming::job::JobError;
 use tepui_streaming::submit::{
@@ -17,6 +17,7 @@ use tepui_streaming::submit::{
 };
 
 use super::{PATH, worker};
+use crate::commands::work::drivers::wait::fetch_driver;
 use crate::commands::work::stream::control::{self, StreamChange};
 use crate::commands::work::stream::stop::warn_of_received_records;
 use crate::commands::work::stream::submit as steps;
@@ -138,8 +139,7 @@ async fn submit_file(client: Client, document: Document, flags: SubmitFlags) -> 
     let name = &job.name;
     let conflict = |message: String| ApiError::new(ErrorCode::Conflict, message).with_key("name");
 
-    let previous =
-        client.get_drivers(Some(name)).await.context("look up the driver")?.pop().unwrap_or_default();
+    let previous = fetch_driver(&client, name).await.context("look up the driver")?.unwrap_or_default();
     if previous.spec.as_ref().is_some_and(|previous| !is_stream(previous)) {
         return Err(conflict(format!("driver {name} exists and is not a stream; choose another `name`")));
     }
@@ -159,10 +159,13 @@ async fn submit_file(client: Client, document: Document, flags: SubmitFlags) -> 
         })?
     };
 
+    // The first attempt of this request may have taken effect since the lookup.
+    let driver = if change.has_effect() { previous } else { control::find_driver(&client, name).await? };
+
     let resources = Resources::from_proto(&spec.resources).context("read the driver's resources")?;
     fit::warn_if_unplaceable(&client, "the driver", &resources, spec.role(), &[]).await;
     steps::warn_if_executors_do_not_fit(&client, &job, spec.role()).await;
-    Ok(report(&Driver { spec: Some(spec), ..previous }, change))
+    Ok(report(&Driver { spec: Some(spec), ..driver }, change))
 }
 
 pub(super) async fn scale(call: Call) -> Result<Reply, ApiError> {
@@ -190,14 +193,21 @@ pub(super) async fn stop(call: Call) -> Result<Reply, ApiError> {
     Ok(report(&driver, change))
 }
 
-/// `driver` has the generation from before the change.
+/// Returns a generation from which on all launches run the result. A retry can find the old one still running.
+fn find_first_generation(driver: &Driver, change: StreamChange) -> u64 {
+    let awaits_launch =
+        change.has_effect() || driver.replacing() || driver.state() == DriverState::DriverQueued;
+    driver.generation() + u64::from(awaits_launch)
+}
+
+/// `driver` was read before the change, if that had an effect.
 fn report(driver: &Driver, change: StreamChange) -> Reply {
     let spec = driver.spec.clone().unwrap_or_default();
     let result = StreamChangeResult {
         name: spec.name().to_owned(),
         role: spec.role().to_owned(),
         changed: change.has_effect(),
-        generation: if change.has_effect() { driver.generation() + 1 } else { driver.generation().max(1) },
+        generation: find_first_generation(driver, change),
         warnings: CAPTURE.get().take(),
     };
 
@@ -262,6 +272,22 @@ mod tests {
                     sink = { path = '/out', kind = 'files' }\n\
                     source = { kind = 'files', path = 'file:///in', columns = [{ name = 'n' }] }";
         assert_eq!(parse_text(toml).unwrap(), parse_text(&build_job().to_string()).unwrap());
+    }
+
+    #[test]
+    fn a_retry_never_returns_the_generation_that_is_being_replaced() {
+        for (state, replacing, change, expected) in [
+            (DriverState::DriverRunning, None, StreamChange::Updated, 4),
+            (DriverState::DriverRunning, Some(true), StreamChange::Unchanged, 4),
+            (DriverState::DriverRunning, Some(true), StreamChange::AlreadyStopping, 4),
+            (DriverState::DriverQueued, None, StreamChange::Unchanged, 4),
+            (DriverState::DriverStaging, None, StreamChange::Unchanged, 3),
+            (DriverState::DriverRunning, None, StreamChange::Unchanged, 3),
+        ] {
+            let driver =
+                Driver { state: Some(state as i32), generation: Some(3), replacing, ..Driver::default() };
+            assert_eq!(find_first_generation(&driver, change), expected, "{state:?} {replacing:?}");
+        }
     }
 
     #[test]

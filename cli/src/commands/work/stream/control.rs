@@ -44,7 +44,7 @@ impl StreamChange {
 
 /// Returns the driver of a stream, without parsing its job.
 pub(crate) async fn find_driver(client: &Client, name: &str) -> anyhow::Result<Driver> {
-    match client.get_drivers(Some(name)).await.context("look up the driver")?.pop() {
+    match drivers::wait::fetch_driver(client, name).await.context("look up the driver")? {
         Some(driver) if driver.spec.as_ref().is_some_and(is_stream) => Ok(driver),
         Some(_) => Err(Refusal::not_found(format!("driver {name} is not a streaming job")).into()),
         None => Err(Refusal::not_found(format!("driver {name:?} not found")).into()),

@@ -54,6 +54,7 @@ fn driver_view(registry: &Registry, driver: &DriverRecord) -> operator::Driver {
         next_launch_in_ms: next_launch_in_ms(registry, driver),
         message: text(&driver.message),
         launch_denied: driver.launch_denied,
+        replacing: (driver.replace.is_some() && !driver.has_ended()).then_some(true),
         submitted_at_ms: Some(driver.submitted_wall_ms),
         registers: registry
             .scope_registers(driver.name(), "")

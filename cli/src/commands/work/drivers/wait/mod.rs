@@ -103,7 +103,8 @@ pub(crate) async fn wait_for_submission(
     Box::pin(waiter.run(None, max_wait, args.output)).await
 }
 
-async fn fetch_driver(client: &Client, name: &str) -> anyhow::Result<Option<Driver>> {
+/// Returns a driver with all committed changes, whichever master responds.
+pub(crate) async fn fetch_driver(client: &Client, name: &str) -> anyhow::Result<Option<Driver>> {
     let call = Call {
         r#type: Some(call::Type::GetDrivers as i32),
         get_drivers: Some(call::GetDrivers { name: Some(name.to_owned()) }),

@@ -186,6 +186,22 @@ fn a_restart_or_update_uses_the_latest_spec_and_no_restart_budget() {
 }
 
 #[test]
+fn a_driver_is_shown_as_replacing_until_its_next_launch() {
+    let is_replacing = |fixture: &Fixture| {
+        crate::master::drivers::view::get_drivers(&fixture.harness.registry, Some("d")).drivers[0].replacing()
+    };
+    let (mut fixture, mut agent, launched) = Fixture::running(spec_with(Policy::Never));
+    assert!(!is_replacing(&fixture));
+
+    fixture.replace(None);
+    assert!(is_replacing(&fixture));
+
+    fixture.report(&mut agent, &launched, TaskState::TaskFailed);
+    fixture.take_launch(&mut agent);
+    assert!(!is_replacing(&fixture));
+}
+
+#[test]
 fn an_update_cancels_a_pending_launch_of_the_old_spec() {
     let mut fixture = Fixture::new();
     let mut agent = fixture.harness.agent("cpus:4;mem:1024");
