@@ -29,6 +29,13 @@ def client(cluster):
 
 
 @pytest.fixture
+def patient_attempts(monkeypatch):
+    """A short timeout ends the retries, but no attempt, however slow the scripted server is."""
+    for module in ("_transport", "sender"):
+        monkeypatch.setattr(f"tepui.{module}.MIN_ATTEMPT_TIMEOUT", 10.0)
+
+
+@pytest.fixture
 def no_settings(monkeypatch, tmp_path):
     """Hides the variables and the default client file."""
     for name in list(os.environ):

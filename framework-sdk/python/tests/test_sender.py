@@ -114,7 +114,7 @@ def test_a_request_is_repeated_unchanged_until_a_receiver_acknowledges_it():
         assert first.received[0].headers["Tepui-Job"] == "events"
 
 
-def test_pending_records_block_new_ones_and_outlast_the_process(tmp_path):
+def test_pending_records_block_new_ones_and_outlast_the_process(tmp_path, patient_attempts):
     state = tmp_path / "state"
     with serve(DROP) as server:
         with tepui.Sender("events", server.url, state=state, timeout=0.1) as sender:
@@ -176,6 +176,19 @@ def test_many_records_are_split_and_a_malformed_one_sends_nothing():
             sender.send([half] * 5)
         assert raised.value.stored == 2
         assert len(server.received) == 2
+
+
+def test_a_refusal_during_a_flush_counts_the_records_that_the_send_has_stored(patient_attempts):
+    with serve(STORED, DROP) as server, tepui.Sender("a", server.url, timeout=0.1) as sender:
+        with pytest.raises(tepui.OutcomeUnknown):
+            sender.send(["é" * 250_000] * 5)
+
+        server.responses = [STORED, (400, b"bad")]
+        with pytest.raises(tepui.Invalid) as flushed:
+            sender.flush()
+        with pytest.raises(tepui.Invalid) as sent:
+            sender.send("bad")
+        assert (flushed.value.stored, sent.value.stored) == (4, 0)
 
 
 def test_a_forked_process_cannot_use_its_parents_sender(monkeypatch):

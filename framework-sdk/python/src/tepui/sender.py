@@ -93,6 +93,8 @@ class Sender:
         self._lock = threading.Lock()
         self._pid = os.getpid()
         self._has_connected = False
+        # How many records of the latest `send` are durable, including those that a `flush` has delivered.
+        self._stored = 0
         self._file = None if state is None else _StateFile(Path(state))
         self._http = new_http_client(self._context)
         try:
@@ -128,7 +130,8 @@ class Sender:
         `position` is any JSON value that says where to continue in the input. It is saved atomically with the records,
         which must then fit into one request of 1 MiB.
 
-        After `OutcomeUnknown` or an interrupt, the records are pending: call `flush`, and do not send them again.
+        After `OutcomeUnknown`, the records are pending: call `flush`, and do not send them again. An interrupt may also
+        come before they are pending, so after `flush`, only `position` says whether they were stored.
         """
         bodies = _to_bodies([records] if isinstance(records, Mapping | str) else records)
         if position is not None and len(bodies) > 1:
@@ -144,6 +147,7 @@ class Sender:
             next_position = state.position if position is None else json.loads(json.dumps(position))
             if not bodies:
                 state = replace(state, position=next_position)
+            self._stored = 0
             # A crash after this write repeats the same requests.
             self._save(replace(state, pending=bodies, next_position=next_position))
             self._send_pending()
@@ -167,16 +171,14 @@ class Sender:
         self._state = state
 
     def _send_pending(self, is_recovery: bool = False) -> None:
-        stored = 0
         while self._state.pending:
             state = self._state
             try:
                 self._deliver(state.pending[0])
             except (ApiError, ConfigError) as error:
-                self._on_refusal(error, stored)
+                self._on_refusal(error)
                 raise
 
-            stored += state.pending[0].count("\n")
             rest = state.pending[1:]
             position = state.position if rest else state.next_position
             advanced = replace(state, number=state.number + 1, pending=rest, position=position, sent_at=time.time())
@@ -184,15 +186,16 @@ class Sender:
                 self._state = advanced
             else:
                 self._save(advanced)
+            self._stored += state.pending[0].count("\n")
             # The file does not say how many of its requests an earlier process has sent.
             self._is_uncertain = is_recovery and bool(rest)
 
-    def _on_refusal(self, error: TepuiError, stored: int) -> None:
+    def _on_refusal(self, error: TepuiError) -> None:
         """Drops the pending records, unless an earlier attempt may have stored them and a later one can succeed."""
-        if stored:
-            error.add_note(f"The first {stored} records were stored.")
+        if self._stored:
+            error.add_note(f"The first {self._stored} records were stored.")
         if isinstance(error, Invalid):
-            error.stored = stored
+            error.stored = self._stored
 
         if not self._is_uncertain:
             self._save(replace(self._state, pending=[]))
