@@ -24,7 +24,7 @@ def test_a_submission_keeps_its_key_and_body_through_all_retries(no_settings):
         assert first.received[-1].headers["Idempotency-Key"] != attempts[0].headers["Idempotency-Key"]
 
 
-def test_the_exception_says_whether_a_change_may_have_taken_effect(no_settings):
+def test_the_exception_says_whether_a_change_may_have_taken_effect(no_settings, patient_attempts):
     with serve(DROP) as server:
         client = tepui.Client(server.address, timeout=0.2)
         with pytest.raises(tepui.OutcomeUnknown) as raised:
@@ -37,6 +37,16 @@ def test_the_exception_says_whether_a_change_may_have_taken_effect(no_settings):
         with pytest.raises(tepui.Unavailable, match="busy"):
             tepui.Client(server.address, timeout=10).run(JOB)
         assert len(server.received) == 1
+
+
+def test_a_refusal_says_that_a_lost_attempt_may_have_taken_effect(no_settings):
+    with serve(DROP, (401, b"revoked")) as server:
+        client = tepui.Client(server.address)
+        with pytest.raises(tepui.Unauthorized, match="may have taken effect"):
+            client.run(JOB)
+        with pytest.raises(tepui.Unauthorized) as raised:
+            client.run(JOB)
+        assert not hasattr(raised.value, "__notes__")
 
 
 def test_a_call_that_is_not_idempotent_is_repeated_only_if_it_had_no_effect(no_settings):
@@ -55,7 +65,7 @@ def test_a_purge_whose_response_was_lost_succeeds(no_settings):
             job.stop(purge=True)
 
 
-def test_credentials_reach_only_masters(no_settings, monkeypatch):
+def test_credentials_reach_only_masters(no_settings, patient_attempts, monkeypatch):
     with serve((200, b"")) as other, serve((307, b"", {"Location": f"//{other.address}/state"})) as standby:
         for name in ("HTTP_PROXY", "ALL_PROXY", "http_proxy", "all_proxy"):
             monkeypatch.setenv(name, other.url)

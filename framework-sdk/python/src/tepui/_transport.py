@@ -179,7 +179,10 @@ class Transport:
                     if status != 429:
                         self.avoid(address)
                 else:
-                    raise error_of(response)
+                    refusal = error_of(response)
+                    if is_uncertain and request.effect is not Effect.READ:
+                        refusal.add_note("An earlier attempt had an unknown outcome, and may have taken effect.")
+                    raise refusal
 
             delay = backoff.next(response)
             if (is_uncertain and request.effect is Effect.ONCE) or time.monotonic() + delay >= deadline:
