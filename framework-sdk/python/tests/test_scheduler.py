@@ -176,7 +176,8 @@ def test_registers_check_versions_and_a_replaced_generation_is_fenced(become):
 
 
 def test_a_lease_ends_while_no_master_responds(cluster, become):
-    become("cut-off", lease=3)
+    # The idle program renews nothing, so this process must acquire the lease before it ends.
+    become("cut-off", lease=6)
     losses = []
     with tepui.Driver(on_lost=losses.append), cluster.masters_frozen():
         until(lambda: losses, "the loss of the lease")
