@@ -1,5 +1,7 @@
 //! Wording rules for names, comments, messages and pages: standard terms, and lines of at most 120 columns.
 
+use std::cell::RefCell;
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 use crate::files;
@@ -111,7 +113,13 @@ fn comments_messages_and_pages_use_standard_terms() {
 
 #[test]
 fn identifiers_and_file_names_use_standard_terms() {
+    // Most identifiers occur many times, and checking each occurrence takes a minute.
+    let seen = RefCell::new(HashSet::new());
     let advice = |identifier: &str| {
+        if identifier.is_empty() || !seen.borrow_mut().insert(identifier.to_owned()) {
+            return None;
+        }
+
         let (word, better) = nonstandard_word(&words_of(identifier))?;
         // As part of a name, this word means the Unix user.
         (word != "nobody").then(|| format!("{identifier}: write {better}"))
