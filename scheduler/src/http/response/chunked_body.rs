@@ -36,7 +36,7 @@ pub(crate) struct BodySink {
 
 enum ChunkOutput {
     Plain(ChunkSender),
-    Gzip(GzEncoder<ChunkSender>),
+    Gzip(Box<GzEncoder<ChunkSender>>),
 }
 
 impl BodySink {
@@ -53,7 +53,7 @@ impl BodySink {
     fn chunked(chunks: ChunkSender, gzip: bool) -> BodySink {
         let output = if gzip {
             // Each response is read only once, so favor CPU time. Level 1 of zlib-rs has only fixed Huffman codes.
-            ChunkOutput::Gzip(GzEncoder::new(chunks, Compression::new(2)))
+            ChunkOutput::Gzip(Box::new(GzEncoder::new(chunks, Compression::new(2))))
         } else {
             ChunkOutput::Plain(chunks)
         };

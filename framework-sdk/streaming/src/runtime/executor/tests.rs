@@ -135,9 +135,9 @@ impl Fixture {
             address: Some(address),
             options: DriverOptions::default(),
         });
-        engine.claim().await.unwrap();
+        Box::pin(engine.claim()).await.unwrap();
         let result = tokio::select! {
-            result = timeout(TIMEOUT, engine.run()) => result.expect("the driver is stuck"),
+            result = timeout(TIMEOUT, Box::pin(engine.run())) => result.expect("the driver is stuck"),
             () = listener.run() => unreachable!("it runs until it is dropped"),
         };
         (result, engine.register().clone())

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use super::sql::{literal, quoted};
 use crate::language::job::{UNCHANGED_VALUE, list_unchanged_forms};
 
-/// The start of the message for a row whose unchanged value nobody has.
+/// The start of the message for a row whose unchanged value is not known.
 const NO_VALUE: &str = "the change has Debezium's placeholder for";
 
 /// Returns the message of [`UnchangedColumn::resolve`], if the server's `message` about a failed cast quotes it.
