@@ -107,9 +107,13 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
 
 /// Gives the master's own errors on a resource route the same form as those of the handlers.
 pub(crate) async fn convert_error(app: &App, route: Option<Route>, response: Response) -> Response {
-    let (Some(Route::Gateway | Route::ApiDescription), Some(gateway)) = (route, &app.gateway) else {
+    if !matches!(route, Some(Route::Gateway | Route::ApiDescription)) {
+        return response;
+    }
+    let Some(gateway) = &app.gateway else {
         return response;
     };
+
     let is_json = response.headers().get(CONTENT_TYPE).is_some_and(|value| value == JSON);
     if is_json || response.status().as_u16() < 400 {
         return response;
