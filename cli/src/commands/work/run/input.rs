@@ -5,9 +5,8 @@ use std::future::pending;
 use std::time::Duration;
 
 use anyhow::Context;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use tepui_sdk::v1;
+use tokio::task::JoinSet;
 
 use crate::agent_client::AgentClient;
 use crate::container::ContainerClient;
@@ -19,7 +18,8 @@ const ERROR_REPORT_DELAY: Duration = Duration::from_secs(1);
 /// Forwards input once the task is running.
 #[derive(Default)]
 pub(super) struct InputForwarder {
-    forwarding: Option<BoxFuture<'static, anyhow::Result<()>>>,
+    /// A task of its own, so that its timeouts do not run out while the caller awaits a slow read of the output.
+    forwarding: JoinSet<anyhow::Result<()>>,
     raw: Option<RawMode>,
     started: bool,
 }
@@ -48,21 +48,20 @@ impl InputForwarder {
             }
             result
         };
-        self.forwarding = Some(forward.boxed());
+        self.forwarding.spawn(forward);
         self.started = true;
         Ok(())
     }
 
-    /// Forwards input while it is polled. Completes only if forwarding fails.
+    /// Completes only if forwarding fails.
     pub(super) async fn failed(&mut self) -> anyhow::Error {
-        if let Some(forwarding) = &mut self.forwarding {
-            let result = forwarding.await;
-            self.forwarding = None;
-            if let Err(error) = result {
-                self.raw = None;
-                return error;
-            }
-        }
-        pending().await
+        let error = match self.forwarding.join_next().await {
+            Some(Ok(Err(error))) => error,
+            Some(Err(panic)) => panic.into(),
+            Some(Ok(Ok(()))) | None => pending().await,
+        };
+
+        self.raw = None;
+        error
     }
 }
