@@ -152,9 +152,17 @@ async fn run_a_batch_job(api: &Api, other: &Api) -> Result<()> {
 
 async fn attach(api: &Api, other: &Api, ana: &User) -> Result<()> {
     let submit = |api: &Api| send(api.with_json("POST jobs?if_exists=attach", &batch("once", "true")));
-    for (status, change) in try_join_all([api, other, api, other].map(submit)).await? {
+    let race = |(api, command): (&Api, &str)| {
+        send(api.with_json("POST jobs?if_exists=attach", &batch("once", command)))
+    };
+    let rivals = [(api, "true"), (other, "true"), (api, "exit 0"), (other, "echo")];
+    let mut created = 0;
+    for (status, change) in try_join_all(rivals.map(race)).await? {
         ensure!(matches!(status, 200 | 201) && change["run"] == 1, "{status} {change}");
+        assert_eq!(json!([change["changed"], change["attached"]]), json!([status == 201, status == 200]));
+        created += u32::from(status == 201);
     }
+    assert_eq!(created, 1);
     api.wait("once", "").await?;
 
     let (status, change) = submit(other).await?;

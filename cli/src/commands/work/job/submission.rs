@@ -66,6 +66,9 @@ pub(crate) async fn submit(
     };
     let applied = sent.map_err(|error| file::locate_rejection(file, error))?;
     if if_exists == IfExists::Attach && !applied.changed {
+        // The driver names only an active run, and that of the client that came first may have ended.
+        let latest = job.find_status(Some(0)).await?.and_then(|status| status.runs.last().map(|run| run.run));
+        let applied = Applied { run: applied.run.or(latest), ..applied };
         return Ok(Submitted { job, applied, attached: true });
     }
 
@@ -94,20 +97,25 @@ pub(crate) async fn apply(job: &JobHandle, command: &Command, key: &str) -> anyh
 
 /// Creates a job that was just found missing. Of all clients that do so, only the first has an effect.
 async fn create_once(job: &JobHandle, spec: &JobSpec, own_key: &str) -> anyhow::Result<Applied> {
-    if spec.expire_after_ms.is_some() {
-        return apply(job, &Command::Create { spec: Box::new(spec.clone()) }, own_key).await;
+    let created = apply(job, &Command::Create { spec: Box::new(spec.clone()) }, own_key).await;
+    if spec.expire_after_ms.is_some() || !is_invalid(&created) {
+        return created;
     }
 
-    // The driver may be of a release that lacks `Create`, so all clients use one key.
-    let command = Command::Run { spec: Box::new(spec.clone()) };
+    // Only a driver that cannot parse `Attach` finds it invalid. Any other has refused the job itself.
+    let attached = apply(job, &Command::Attach { name: job.name.clone() }, own_key).await;
+    if !is_invalid(&attached) {
+        return attached.or(created);
+    }
+
+    // The driver is of a release that lacks `Create`, so all clients use one key.
     let shared_key = ArtifactId::from_content(format!("create {}", job.name).as_bytes()).to_string();
-    let applied = apply(job, &command, &shared_key).await?;
+    apply(job, &Command::Run { spec: Box::new(spec.clone()) }, &shared_key).await
+}
 
-    // If an update has let an earlier job of this name expire, the driver remembers that key and has done nothing.
-    match job.find_status(Some(0)).await? {
-        Some(_) => Ok(applied),
-        None => apply(job, &Command::Create { spec: Box::new(spec.clone()) }, own_key).await,
-    }
+fn is_invalid(result: &anyhow::Result<Applied>) -> bool {
+    let error = result.as_ref().err().and_then(|error| error.downcast_ref::<JobClientError>());
+    matches!(error, Some(JobClientError::Rejected(Rejection::Invalid(_))))
 }
 
 /// Says what a job file does not show about its version. The change is committed, so a failure here is no error.
