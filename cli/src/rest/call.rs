@@ -292,5 +292,10 @@ fn decode_document(body: &[u8], is_json: bool) -> Result<Document, ApiError> {
     if !is_json && tepui_job_file::json::is_json(&text) {
         return Err(reject(format!("expected TOML, found JSON; send it with `Content-Type: {JSON}`")));
     }
+    // A job has several keys, and TOML needs a line for each.
+    if !is_json && !text.contains('\n') && text.matches('=').count() > 1 {
+        let message = "the TOML has no line ends; `curl -d` removes them, so use `--data-binary @FILE`";
+        return Err(reject(message.to_owned()));
+    }
     Ok(Document { text, is_json })
 }

@@ -115,6 +115,12 @@ async fn a_job_file_is_read_as_the_commands_read_it() {
 }
 
 #[tokio::test]
+async fn toml_without_line_ends_gets_a_hint() {
+    let (_, _, body) = send(VALIDATE, &[TOML], FILE.replace('\n', "").as_bytes()).await;
+    assert!(body.to_string().contains("--data-binary"), "{body}");
+}
+
+#[tokio::test]
 async fn every_mistake_has_its_key_and_only_toml_has_lines() {
     let locate = |body: Value| -> Vec<Value> {
         let problems = body["error"]["problems"].as_array().unwrap().iter();

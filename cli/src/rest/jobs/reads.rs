@@ -184,6 +184,12 @@ fn render_wait(
     role: &str,
 ) -> Reply {
     let waiting_reason = status.as_ref().and_then(|status| status.summary.waiting_reason.clone());
+    let failed_task = status.as_deref().and_then(|status| goal.describe_failed_task(status));
+    let result = match (result, failed_task) {
+        (Some((false, message)), Some(task)) => Some((false, format!("{message}\n{task}"))),
+        (result, _) => result,
+    };
+
     Reply::ok(&JobWait {
         done: result.is_some(),
         succeeded: result.as_ref().map(|(succeeded, _)| *succeeded),

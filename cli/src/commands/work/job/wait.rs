@@ -58,6 +58,20 @@ impl WaitGoal {
         let Self::Run(number) = self else { return None };
         status.runs.iter().find(|run| run.run == number)?.exit_code
     }
+
+    /// Describes the latest failed task of the run that is waited for. A task that never started has no logs.
+    pub(crate) fn describe_failed_task(self, status: &JobStatus) -> Option<String> {
+        let Self::Run(number) = self else { return None };
+        let prefix = format!("{}.{number}.", status.summary.name);
+        let tasks: Vec<&TaskSummary> =
+            status.tasks.iter().filter(|task| task.task_id.starts_with(&prefix)).collect();
+        let is_last_attempt = |task: &TaskSummary| {
+            tasks.iter().all(|other| other.index != task.index || other.attempt <= task.attempt)
+        };
+
+        let task = tasks.iter().copied().rfind(|&task| is_failure(task) && is_last_attempt(task))?;
+        Some(format!("{} {}: {}", task.task_id, task.state, task.message))
+    }
 }
 
 pub(super) async fn wait(job: &JobHandle, goal: WaitGoal) -> anyhow::Result<WaitOutcome> {

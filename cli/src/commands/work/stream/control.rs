@@ -47,7 +47,7 @@ pub(crate) async fn find_driver(client: &Client, name: &str) -> anyhow::Result<D
     match drivers::wait::fetch_driver(client, name).await.context("look up the driver")? {
         Some(driver) if driver.spec.as_ref().is_some_and(is_stream) => Ok(driver),
         Some(_) => Err(Refusal::not_found(format!("driver {name} is not a streaming job")).into()),
-        None => Err(Refusal::not_found(format!("driver {name:?} not found")).into()),
+        None => Err(Refusal::not_found(format!("stream {name:?} not found")).into()),
     }
 }
 
