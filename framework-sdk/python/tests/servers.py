@@ -16,6 +16,7 @@ class Received:
     path: str
     headers: dict
     body: bytes
+    connection: object
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -23,7 +24,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def respond(self):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        request = Received(self.command, self.path, dict(self.headers), body)
+        request = Received(self.command, self.path, dict(self.headers), body, self.connection)
         if self.path == "/tepui/v1/masters":
             record = json.dumps({"masters": self.server.masters}).encode()
             response = (200, b"%d\n%s" % (len(record), record))

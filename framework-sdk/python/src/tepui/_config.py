@@ -85,6 +85,11 @@ def is_address(text: str) -> bool:
     return match is not None and int(match[1] or 0) < 1 << 16
 
 
+def has_port(address: str) -> bool:
+    """Returns whether an address ends with a port."""
+    return ":" in address.rpartition("]")[2]
+
+
 def parse_masters(listed: str) -> tuple[str, ...]:
     """Splits a comma-separated list of addresses, which may be URLs."""
     if "zk://" in listed.lower():

@@ -144,7 +144,9 @@ class JobFile:
 
     def _set(self, table: Mapping[str, Any]) -> None:
         try:
-            self.body = json.dumps(table, default=_to_json, allow_nan=False).encode()
+            text = json.dumps(table, default=_to_json, allow_nan=False)
+            # The masters recognize a repetition by its bytes. Keys can be sorted once they all are strings.
+            self.body = json.dumps(json.loads(text, object_pairs_hook=_without_duplicates), sort_keys=True).encode()
         except (TypeError, ValueError, RecursionError) as error:
             raise _invalid(f"the job cannot be written as JSON: {error}") from None
         self.media_type = "application/json"

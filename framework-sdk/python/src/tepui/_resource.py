@@ -4,6 +4,7 @@ import logging
 import time
 import uuid
 from collections.abc import Iterator, Mapping
+from numbers import Real
 from typing import Any
 from urllib.parse import quote
 
@@ -55,9 +56,13 @@ def change(
     params: Mapping[str, Any],
     body: bytes | None = None,
     media_type: str = "application/json",
-    key: str | None = None,
+    key: str | uuid.UUID | None = None,
 ) -> Json:
     """Makes a change once, however often it is sent, and logs its warnings."""
+    key = str(key) if isinstance(key, uuid.UUID) else key
+    if not isinstance(key, str | None):
+        reason = f"an idempotency key is a string or a UUID, not {type(key).__name__}"
+        raise Invalid(reason, code="invalid_request", key="Idempotency-Key")
     if key is not None and not (0 < len(key) < 256 and key.isascii() and key.isprintable() and key == key.strip()):
         reason = "an idempotency key has 1 to 255 printable ASCII characters, and no space at its ends"
         raise Invalid(reason, code="invalid_request", key="Idempotency-Key")
@@ -83,9 +88,19 @@ def list_all(transport: Transport, path: str, params: Mapping[str, Any]) -> Iter
             return
 
 
+def deadline_after(timeout: object) -> float:
+    """Returns when a wait ends, on the monotonic clock."""
+    if timeout is None:
+        return float("inf")
+    if not isinstance(timeout, Real):
+        reason = f"timeout must be a number of seconds, such as 30, or None, not {timeout!r}"
+        raise Invalid(reason, code="invalid_request", key="timeout")
+    return time.monotonic() + float(timeout)
+
+
 def wait(transport: Transport, path: str, params: Mapping[str, Any], timeout: float | None) -> Json:
     """Repeats a long poll until it is done."""
-    deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
+    deadline = deadline_after(timeout)
     while True:
         seconds = max(0.0, min(POLL_SECONDS, deadline - time.monotonic()))
         poll = {**params, "timeout": f"{round(seconds * 1000)}ms"}

@@ -14,18 +14,20 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from numbers import Real
 from typing import Any
 
 import httpx
 
 from . import _tls
-from ._config import DRIVER_TOKEN, Config, is_address
+from ._config import DRIVER_TOKEN, Config, has_port, is_address
+from ._connections import REPEATABLE, new_http_client
 from .errors import ConfigError, OutcomeUnknown, TepuiError, Unavailable, error_of
 
 log = logging.getLogger("tepui")
 
 CONNECT_TIMEOUT = 2.0
-# A host that has lost power sends no reset, so a repeatable request moves on after this time, which then doubles.
+# A server may hang, so a repeatable request moves on after this time, which then doubles.
 FIRST_ATTEMPT_TIMEOUT = 10.0
 MIN_ATTEMPT_TIMEOUT = 0.05
 MAX_RETRY_AFTER = 30.0
@@ -79,10 +81,30 @@ class Backoff:
         return max(delay, min(float(asked), MAX_RETRY_AFTER) * random.uniform(1, 1.25))
 
 
-def new_http_client(context: ssl.SSLContext) -> httpx.Client:
-    """Returns a client that ignores the environment and follows no redirect."""
-    limits = httpx.Limits(max_connections=None, max_keepalive_connections=64)
-    return httpx.Client(verify=context, trust_env=False, follow_redirects=False, limits=limits)
+class Failures:
+    """Why the attempts of a request have failed. A server's response says more than a later connection error."""
+
+    def __init__(self, initial: str = "") -> None:
+        self.reason = initial
+        self._response: str | None = None
+
+    def add_response(self, server: str, response: httpx.Response) -> None:
+        """Records a response that asks for a retry."""
+        self._response = f"{server} responded with {response.status_code}: {error_of(response)}"
+        self.reason = self._response
+
+    def add_error(self, reason: str, error: httpx.RequestError, is_shortened: bool) -> None:
+        """Records an attempt without a response. The timeout of one that the deadline has shortened means nothing."""
+        if self._response is None:
+            self.reason = reason
+        elif not (is_shortened and isinstance(error, httpx.TimeoutException)):
+            self.reason = f"{self._response}; later, {reason}"
+
+
+def check_timeout(timeout: object) -> None:
+    """Refuses a setting that is no positive number."""
+    if not (isinstance(timeout, Real) and float(timeout) > 0):
+        raise ConfigError(f"timeout must be a positive number of seconds, not {timeout!r}")
 
 
 def read_records(chunks: Iterable[bytes]) -> Iterator[Any]:
@@ -109,9 +131,7 @@ class Transport:
     """Connections to the masters of one cluster. Thread-safe."""
 
     def __init__(self, config: Config, timeout: float) -> None:
-        if not timeout > 0:
-            raise ConfigError("timeout must be a positive number of seconds")
-
+        check_timeout(timeout)
         self.config = config
         self.timeout = timeout
         self._lock = threading.Lock()
@@ -143,6 +163,7 @@ class Transport:
         deadline = time.monotonic() + (self.timeout if timeout is None else timeout)
         attempt_timeout = float("inf") if request.effect is Effect.ONCE else request.attempt_timeout
         backoff = Backoff()
+        failures = Failures()
         untrusted = set()
         is_uncertain = False
 
@@ -155,6 +176,10 @@ class Transport:
             except httpx.RequestError as error:
                 mismatch = _tls.describe_mismatch(error)
                 reason = f"{address}: {mismatch or str(error) or type(error).__name__}"
+                if not has_port(address):
+                    port = 443 if self.config.is_tls else 80
+                    reason += f" (an address without a port means port {port}; a master's default is {address}:5050)"
+                failures.add_error(reason, error, is_shortened=remaining < attempt_timeout)
                 is_uncertain |= not isinstance(error, NOT_SENT)
                 if isinstance(error, httpx.ReadTimeout):
                     attempt_timeout *= 2
@@ -172,9 +197,9 @@ class Transport:
                     return response
 
                 if status == 307:
-                    reason = self._follow(address, response)
+                    failures.reason = self._follow(address, response)
                 elif status in (408, 429, 502, 503, 504):
-                    reason = f"{address} responded with {status}: {error_of(response)}"
+                    failures.add_response(address, response)
                     is_uncertain |= status >= 500 and response.headers.get("Tepui-Error-Class") != "NOT_SENT"
                     if status != 429:
                         self.avoid(address)
@@ -186,8 +211,8 @@ class Transport:
 
             delay = backoff.next(response)
             if (is_uncertain and request.effect is Effect.ONCE) or time.monotonic() + delay >= deadline:
-                raise _give_up(request, is_uncertain, reason)
-            log.debug("retrying %s %s: %s", request.method, request.path, reason)
+                raise _give_up(request, is_uncertain, failures.reason)
+            log.debug("retrying %s %s: %s", request.method, request.path, failures.reason)
             time.sleep(delay)
 
     def send(self, address: str, request: Request, timeout: float) -> httpx.Response:
@@ -195,13 +220,14 @@ class Transport:
         http = self._connect(address, min(timeout, CONNECT_TIMEOUT))
         url = httpx.URL(f"{'https' if self.config.is_tls else 'http'}://{address}{request.path}")
         params = {name: value for name, value in request.params.items() if value is not None}
+        is_repeatable = request.effect is not Effect.ONCE and not request.is_stream
         prepared = http.build_request(
             request.method,
             url.copy_merge_params(params) if params else url,
             headers={"Accept": "application/json", **self._credentials(request), **request.headers},
             content=request.body() if callable(request.body) else request.body,
             timeout=httpx.Timeout(timeout, connect=min(timeout, CONNECT_TIMEOUT)),
-            extensions={"sni_hostname": _tls.MASTER_NAME},
+            extensions={"sni_hostname": _tls.MASTER_NAME, REPEATABLE: is_repeatable},
         )
 
         response = http.send(prepared, auth=self.config.basic, stream=request.is_stream)
@@ -297,7 +323,7 @@ def _redirect_target(response: httpx.Response) -> str:
 def _give_up(request: Request, is_uncertain: bool, reason: str) -> TepuiError:
     what = f"{request.method} {request.path}"
     if not is_uncertain or request.effect is Effect.READ:
-        return Unavailable(f"no master served {what} in time: {reason}")
+        return Unavailable(f"{what} did not succeed in time: {reason}")
 
     error = OutcomeUnknown(f"{what} may or may not have taken effect: {reason}")
     error.idempotency_key = request.headers.get("Idempotency-Key")

@@ -2,6 +2,7 @@
 
 import json as json_module
 import os
+import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, Self
@@ -72,7 +73,7 @@ class Client:
         role: str | None = None,
         files: Iterable[StrPath] = (),
         if_exists: Literal["update", "attach"] = "update",
-        idempotency_key: str | None = None,
+        idempotency_key: str | uuid.UUID | None = None,
     ) -> Job:
         """Submits a service or batch job: a mapping with the keys of a job file, or the path of one in TOML or JSON.
 
@@ -116,7 +117,7 @@ class Client:
             return _resource.change(self._transport, "POST", STREAMS, params, file.body, file.media_type)
 
         change = self._send_stream(spec, files, submit)
-        return Stream(self._transport, change["name"], change["generation"])
+        return Stream(self._transport, change["name"], change["generation"], change["warnings"])
 
     def validate_stream(self, spec: Spec, *, files: Iterable[StrPath] = ()) -> list[str]:
         """Checks a stream without submitting it, and returns its warnings. Raises `Invalid`. `files` are uploaded."""

@@ -21,7 +21,16 @@ import httpx
 
 from . import _tls
 from ._config import StrPath, is_address, read_pem
-from ._transport import CONNECT_TIMEOUT, FIRST_ATTEMPT_TIMEOUT, MIN_ATTEMPT_TIMEOUT, NOT_SENT, Backoff, new_http_client
+from ._connections import REPEATABLE, new_http_client
+from ._transport import (
+    CONNECT_TIMEOUT,
+    FIRST_ATTEMPT_TIMEOUT,
+    MIN_ATTEMPT_TIMEOUT,
+    NOT_SENT,
+    Backoff,
+    Failures,
+    check_timeout,
+)
 from .errors import ApiError, ConfigError, Invalid, OutcomeUnknown, TepuiError, error_of
 
 log = logging.getLogger("tepui")
@@ -72,6 +81,7 @@ class Sender:
         state: StrPath | None = None,
         timeout: float = DEFAULT_TIMEOUT,
     ) -> None:
+        check_timeout(timeout)
         self._requires_tls = ca_cert is not None
         # Loading the host's CAs is slow, so it waits for the first URL that needs them.
         self._has_cas = ca_cert is not None
@@ -212,7 +222,7 @@ class Sender:
         deadline = time.monotonic() + self._timeout
         attempt_timeout = FIRST_ATTEMPT_TIMEOUT
         backoff = Backoff()
-        reason = "the stream has no HTTP receiver"
+        failures = Failures("the stream has no HTTP receiver")
         if not self._urls:
             self._find_receivers()
 
@@ -226,12 +236,15 @@ class Sender:
                 # This is set first, because an interrupt also leaves the outcome unknown.
                 self._is_uncertain = True
                 try:
-                    response = self._http.post(url, content=body.encode(), headers=headers, timeout=timeout)
+                    response = self._http.post(
+                        url, content=body.encode(), headers=headers, timeout=timeout, extensions={REPEATABLE: True}
+                    )
                 except httpx.RequestError as error:
                     self._is_uncertain = was_uncertain or not isinstance(error, NOT_SENT)
                     mismatch = _tls.describe_mismatch(error)
                     untrusted += mismatch is not None
                     reason = f"{url}: {mismatch or str(error) or type(error).__name__}"
+                    failures.add_error(reason, error, is_shortened=seconds < attempt_timeout)
                     if isinstance(error, httpx.ReadTimeout):
                         attempt_timeout *= 2
                 else:
@@ -245,9 +258,10 @@ class Sender:
                     # A discovered URL has the right scheme, so a 403 comes from another stream that has taken the port.
                     if status in (400, 401, 413, 415) or (status == 403 and self._discover is None):
                         raise error_of(response)
-                    reason = f"{url} responded with {status}: {error_of(response)}"
+                    failures.add_response(url, response)
                 self._urls.append(self._urls.pop(0))
 
+            reason = failures.reason
             if untrusted and untrusted == len(self._urls) and not self._has_connected:
                 raise ConfigError(f"no trusted receiver; check ca_cert: {reason}")
 

@@ -1,7 +1,7 @@
 """Streaming jobs."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -43,8 +43,11 @@ def status_of(stream: dict[str, Any], result: dict[str, Any] | None = None) -> S
 class Stream:
     """A handle of a stream, from `Client.run_stream` or `Client.stream`."""
 
-    def __init__(self, transport: Transport, name: str, generation: int | None = None) -> None:
+    def __init__(
+        self, transport: Transport, name: str, generation: int | None = None, warnings: Iterable[str] = ()
+    ) -> None:
         self.name = name
+        self.warnings = list(warnings)
         self._generation = generation
         self._transport = transport
         self._path = _resource.path_of(STREAMS, name)

@@ -11,6 +11,7 @@ from importlib.resources.abc import Traversable
 from typing import Any
 
 from ._artifacts import Artifact
+from ._resource import deadline_after
 from ._transport import Effect, Request, Transport
 from .driver import LEASE_LOST_EXIT_CODE
 from .errors import NotFound, WaitTimeout
@@ -67,7 +68,7 @@ class SupervisedDriver:
 
     def wait(self, timeout: float | None = None) -> DriverStatus:
         """Waits until the driver has ended for good. Raises `WaitTimeout` after `timeout` seconds."""
-        deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
+        deadline = deadline_after(timeout)
         while not (status := self.status()).done:
             if time.monotonic() >= deadline:
                 raise WaitTimeout(f"driver {self.name!r} is still {status.state} after {timeout} s")
