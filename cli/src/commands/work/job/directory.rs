@@ -5,11 +5,14 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
+use serde_json::Value;
 use tepui_jobs::driver::{JobClient, JobClientError};
 use tepui_sdk::operator::{Client, OperatorError};
 use tepui_sdk::v1::master::response::GetAgents;
 use tepui_std_ext::sync::lock;
 use tokio::sync::OnceCell;
+
+use crate::api;
 
 /// The lookups of one caller for one owner. Each is made once, also by concurrent requests, unless it fails.
 #[derive(Default)]
@@ -18,6 +21,8 @@ pub(crate) struct JobDirectory {
     /// The driver for new jobs, by the role that was asked for.
     own_drivers: Mutex<BTreeMap<Option<String>, Arc<OnceCell<JobClient>>>>,
     agents: OnceCell<Arc<GetAgents>>,
+    /// Views of the masters, by their path and query.
+    views: Mutex<BTreeMap<String, Arc<OnceCell<Value>>>>,
 }
 
 impl JobDirectory {
@@ -42,6 +47,11 @@ impl JobDirectory {
     pub(super) async fn list_agents(&self, client: &Client) -> Result<Arc<GetAgents>, OperatorError> {
         let fetch = || async { Box::pin(client.get_agents()).await.map(Arc::new) };
         self.agents.get_or_try_init(fetch).await.cloned()
+    }
+
+    pub(super) async fn read_view(&self, client: &Client, path: &str) -> anyhow::Result<Value> {
+        let cell = lock(&self.views).entry(path.to_owned()).or_default().clone();
+        cell.get_or_try_init(|| Box::pin(api::read(client, path))).await.cloned()
     }
 }
 

@@ -107,7 +107,12 @@ async fn list_findings(
         SUPPORT_PATH,
         &[("role", role), ("id", service), ("parent", job.driver.driver_name())],
     );
-    let support = match api::read(client, &path).await {
+    // Whether a service's name is taken must be current. All batch jobs of a driver get the same response.
+    let view = match spec.kind {
+        JobKind::Service => api::read(client, &path).await,
+        _ => directory.read_view(client, &path).await,
+    };
+    let support = match view {
         Ok(view) => Support::deserialize(&view).unwrap_or_default(),
         Err(error) => {
             if needs.names.is_some() && api::rejection_status(&error) == Some(404) {
