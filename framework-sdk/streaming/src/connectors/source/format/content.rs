@@ -20,6 +20,7 @@ use crate::storage::InputFile;
 pub(crate) const READ_BYTES: usize = 64 << 10;
 /// Maximum size of a read from a decompressor. Each call copies its window of 32 KiB, so small ones are slow.
 const DECODE_BYTES: usize = 256 << 10;
+const FIRST_DECODE_BYTES: usize = 4 << 10;
 /// Stands for malformed UTF-16. It is invalid in UTF-8, so its record is reported instead of being altered.
 const INVALID_BYTE: u8 = 0xff;
 
@@ -138,7 +139,9 @@ impl ContentReader {
         let mut end = start;
         let appended = loop {
             if end == buffer.len() {
-                buffer.resize(end + (count - (end - start)).min(DECODE_BYTES), 0);
+                // The steps double, so that a small file does not pay for zeroing a large buffer.
+                let step_bytes = (end - start).clamp(FIRST_DECODE_BYTES, DECODE_BYTES);
+                buffer.resize(end + (count - (end - start)).min(step_bytes), 0);
             }
             if end == buffer.len() {
                 break Ok(count);
