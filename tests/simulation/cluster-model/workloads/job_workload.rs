@@ -48,7 +48,7 @@ struct JobUser {
     request: u64,
     completed_steps: usize,
     status: Option<Box<JobStatus>>,
-    /// The driver has told this user, as a waiter, that the job goes on. It must also tell it of the end.
+    /// The driver has told this user, as a waiter, that the job has not ended. It must also report the end.
     is_owed_result: bool,
 }
 

@@ -146,7 +146,7 @@ mod tests {
         let large = build_job(300);
         Job::from_toml_str(&large).unwrap();
 
-        // The test's own thread may go on to run other tests.
+        // The test's own thread may later run other tests.
         let check = move || {
             let budget = PatternBudget::default();
             budget.install();
