@@ -162,6 +162,10 @@ impl TryFrom<MembershipRecord> for Membership {
         if r.voters.is_empty() && r.nodes.is_empty() {
             return Ok(Membership::default());
         }
+        if r.voters.iter().any(Vec::is_empty) {
+            return Err(CodecError::Malformed("a voter set is empty".to_owned()));
+        }
+
         let nodes: std::collections::BTreeMap<NodeId, MemberRecord> = r.nodes.into_iter().collect();
         Membership::new(r.voters.into_iter().map(|v| v.into_iter().collect()).collect(), nodes)
             .map_err(|e| CodecError::Malformed(e.to_string()))
@@ -370,6 +374,13 @@ mod tests {
         let mut bytes = encode_entry(&entries()[0]);
         bytes[0] = 9;
         assert_eq!(decode_entry(10, &bytes).unwrap_err(), CodecError::Version(9));
+    }
+
+    #[test]
+    fn an_empty_voter_set_is_rejected() {
+        let record = MembershipRecord { voters: vec![Vec::new()], nodes: vec![(1, MemberRecord::default())] };
+        let error = CodecError::Malformed("a voter set is empty".to_owned());
+        assert_eq!(Membership::try_from(record).unwrap_err(), error);
     }
 
     #[test]

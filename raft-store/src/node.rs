@@ -469,7 +469,7 @@ fn raft_config(config: &Config) -> Result<openraft::Config, OpenError> {
         election_timeout_max: config.timing.election_max_ms,
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(false),
-        backoff: "20ms 40ms 80ms ...200ms".to_owned(),
+        backoff: Some("20ms 40ms 80ms ...200ms".to_owned()),
         max_payload_entries: 2048,
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: config.keep_entries,

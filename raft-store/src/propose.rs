@@ -14,7 +14,7 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, ForwardReason};
-use openraft::raft::WriteResult;
+use openraft::raft::{WriteOption, WriteResult};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 
@@ -165,7 +165,8 @@ impl Batcher {
         let count = pending.iter().take_while(fits).count();
         let commands =
             pending.iter().take(count).map(|s| Command { term: lead.term, bytes: s.command.clone() });
-        let mut outcomes = self.raft.client_write_many(commands.collect::<Vec<_>>()).await.ok()?;
+        let commands: Vec<Command> = commands.collect();
+        let mut outcomes = self.raft.client_write_many(commands, WriteOption::default()).await.ok()?;
 
         // Openraft handles messages in order, so after this call the whole batch is either appended or rejected.
         self.raft.with_raft_state(|_| ()).await.ok()?;

@@ -15,14 +15,16 @@ use bytes::Bytes;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use tepui_std_ext::sync::lock;
 
 use super::join::{self, HelloResponse};
 use super::transport::{Lane, PeerRequest, RequestBody, Transport, TransportError};
-use super::wire::{Message, SnapshotHead, SnapshotId, SnapshotProgress, SnapshotProgressRequest};
+use super::wire::{
+    AppendResponse, Message, SnapshotHead, SnapshotId, SnapshotProgress, SnapshotProgressRequest, VoteMessage,
+};
 use super::{header, path};
 use crate::config::{Config, NodeId};
 use crate::leadership::LeadershipGate;
@@ -393,7 +395,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         if self.shared.gate.is_suppressed() {
             return Err(Unreachable::from_string("not sent: no quorum responds").into());
         }
@@ -409,7 +411,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                     + transfer_time(body.len() as u64, MIN_ENTRIES_RATE)
             }
         };
-        self.call(self.lane, path::APPEND, body, timeout, RPCTypes::AppendEntries).await
+        let response: AppendResponse =
+            self.call(self.lane, path::APPEND, body, timeout, RPCTypes::AppendEntries).await?;
+        response.into_result(&rpc).map_err(|e| NetworkError::new(&e).into())
     }
 
     async fn vote(
@@ -417,7 +421,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.call(Lane::Control, path::VOTE, rpc.encode(), option.soft_ttl(), RPCTypes::Vote).await
+        let body = VoteMessage::from(rpc).encode();
+        self.call(Lane::Control, path::VOTE, body, option.soft_ttl(), RPCTypes::Vote).await
     }
 
     async fn pre_vote(
@@ -425,7 +430,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.call(Lane::Control, path::PRE_VOTE, rpc.encode(), option.soft_ttl(), RPCTypes::Vote).await
+        let body = VoteMessage::from(rpc).encode();
+        self.call(Lane::Control, path::PRE_VOTE, body, option.soft_ttl(), RPCTypes::PreVote).await
     }
 
     async fn full_snapshot(

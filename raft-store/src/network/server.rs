@@ -17,9 +17,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use futures::StreamExt;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse};
 use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
 
@@ -27,7 +25,9 @@ use super::client::MIN_ENTRIES_RATE;
 use super::join::{self, HelloResponse, JoinRequest};
 use super::query::{MAX_QUERY_BYTES, QueryHandler};
 use super::snapshot_receiver::SnapshotReceiver;
-use super::wire::{Message, RequestMessage, SnapshotProgress, SnapshotProgressRequest};
+use super::wire::{
+    AppendResponse, Message, RequestMessage, SnapshotProgress, SnapshotProgressRequest, VoteMessage,
+};
 use super::{MAX_BODY_BYTES, MAX_JOIN_BYTES, header, path};
 use crate::config::{Config, NodeId};
 use crate::disk::space::{DiskLevel, is_full};
@@ -180,6 +180,16 @@ impl PeerServer {
         }
         Ok(message)
     }
+
+    /// Authenticates and decodes a request for a vote or a pre-vote.
+    async fn receive_vote(&self, request: Request) -> Result<VoteRequest<TypeConfig>, ErrorResponse> {
+        let message: VoteMessage = self.receive(request).await?;
+
+        // The metrics show a new vote only once it is on disk.
+        let current =
+            self.shared.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(unavailable)?;
+        Ok(message.into_request(current))
+    }
 }
 
 /// Reads a body of up to `limit` bytes before its deadline.
@@ -285,8 +295,9 @@ async fn append(
     }
 
     let committed = message.leader_commit.map_or(0, |id| id.index);
-    let response = server.shared.raft.append_entries(message).await.map_err(unavailable)?;
-    if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+    let response =
+        AppendResponse::from(server.shared.raft.append_entries(message).await.map_err(unavailable)?);
+    if !matches!(response, AppendResponse::HigherVote(_)) {
         server.shared.gate.record_leader_contact();
         let applied = server.shared.raft.metrics().borrow_watched().last_applied.map_or(0, |id| id.index);
         server.shared.staleness.record_commit_index(received, committed, applied);
@@ -297,7 +308,7 @@ async fn append(
 }
 
 async fn vote(State(server): State<PeerServer>, request: Request) -> HandlerResult {
-    let message: VoteRequest<TypeConfig> = server.receive(request).await?;
+    let message = server.receive_vote(request).await?;
     let candidate_last = message.last_log_id;
     let response = server.shared.raft.vote(message).await.map_err(unavailable)?;
     server.record_denied_vote(candidate_last, &response);
@@ -305,7 +316,7 @@ async fn vote(State(server): State<PeerServer>, request: Request) -> HandlerResu
 }
 
 async fn pre_vote(State(server): State<PeerServer>, request: Request) -> HandlerResult {
-    let message: VoteRequest<TypeConfig> = server.receive(request).await?;
+    let message = server.receive_vote(request).await?;
     let candidate_last = message.last_log_id;
     let mut response = server.shared.raft.pre_vote(message).await.map_err(unavailable)?;
 

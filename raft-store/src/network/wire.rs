@@ -4,7 +4,7 @@
 //! rejects unknown versions and never panics.
 
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -37,9 +37,9 @@ impl RequestMessage for AppendEntriesRequest<TypeConfig> {
     }
 }
 
-impl RequestMessage for VoteRequest<TypeConfig> {
+impl RequestMessage for VoteMessage {
     fn sender(&self) -> NodeId {
-        self.vote.leader_id.node_id
+        self.vote.node
     }
 }
 
@@ -153,58 +153,92 @@ fn check_order(previous: Option<LogId>, entries: &[RaftEntry]) -> Result<(), Cod
     Ok(())
 }
 
-#[derive(Serialize, Deserialize)]
-enum AppendResponseRecord {
+/// Response to an append request. It omits the log IDs that the leader knows from its request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum AppendResponse {
     Success,
+    /// Part of the format, but never sent: a follower accepts all entries of a request or none.
     Partial(Option<LogIdRecord>),
     Conflict,
     HigherVote(VoteRecord),
 }
 
-impl Message for AppendEntriesResponse<TypeConfig> {
-    fn encode(&self) -> Vec<u8> {
-        encode_versioned(&match self {
-            AppendEntriesResponse::Success => AppendResponseRecord::Success,
-            AppendEntriesResponse::PartialSuccess(upto) => {
-                AppendResponseRecord::Partial(to_id_record(upto.as_ref()))
-            }
-            AppendEntriesResponse::Conflict => AppendResponseRecord::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => AppendResponseRecord::HigherVote((*vote).into()),
-        })
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        Ok(match decode_versioned(bytes)? {
-            AppendResponseRecord::Success => AppendEntriesResponse::Success,
-            AppendResponseRecord::Partial(upto) => AppendEntriesResponse::PartialSuccess(to_log_id(upto)),
-            AppendResponseRecord::Conflict => AppendEntriesResponse::Conflict,
-            AppendResponseRecord::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.into()),
-        })
+impl From<AppendResult<TypeConfig>> for AppendResponse {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(_) => AppendResponse::Success,
+            Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote.into()),
+        }
     }
 }
 
-#[derive(Serialize, Deserialize)]
-struct VoteRequestRecord {
+impl AppendResponse {
+    /// Returns the result of `request`.
+    pub(crate) fn into_result(
+        self,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendResult<TypeConfig>, CodecError> {
+        let sent = request.prev_log_id..=request.last_log_id();
+        match (self, request.prev_log_id) {
+            (AppendResponse::Success, _) => Ok(Ok(request.last_log_id())),
+            (AppendResponse::Partial(last), _) if sent.contains(&to_log_id(last)) => Ok(Ok(to_log_id(last))),
+            (AppendResponse::Conflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+            (AppendResponse::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote.into()))),
+            _ => Err(CodecError::Malformed(format!("{self:?} does not fit the request"))),
+        }
+    }
+}
+
+impl Message for AppendResponse {
+    fn encode(&self) -> Vec<u8> {
+        encode_versioned(self)
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        decode_versioned(bytes)
+    }
+}
+
+/// Request for a vote or a pre-vote.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VoteMessage {
     vote: VoteRecord,
     last: Option<LogIdRecord>,
+    /// Whether the leader of the previous term asked the candidate to take over.
     transfer: bool,
 }
 
-impl Message for VoteRequest<TypeConfig> {
+impl From<VoteRequest<TypeConfig>> for VoteMessage {
+    fn from(request: VoteRequest<TypeConfig>) -> Self {
+        VoteMessage {
+            vote: request.vote.into(),
+            last: to_id_record(request.last_log_id.as_ref()),
+            transfer: request.leadership_transfer_from.is_some(),
+        }
+    }
+}
+
+impl VoteMessage {
+    /// Returns the request for a replica whose own vote is `current`.
+    pub(crate) fn into_request(self, current: Vote) -> VoteRequest<TypeConfig> {
+        let mut request = VoteRequest::new(self.vote.into(), to_log_id(self.last));
+
+        // A transfer overrides only the lease of the leader that started it, which the message identifies by its term.
+        if self.transfer && current.leader_id.term.checked_add(1) == Some(self.vote.term) {
+            request.leadership_transfer_from = Some(current);
+        }
+        request
+    }
+}
+
+impl Message for VoteMessage {
     fn encode(&self) -> Vec<u8> {
-        let last = to_id_record(self.last_log_id.as_ref());
-        encode_versioned(&VoteRequestRecord {
-            vote: self.vote.into(),
-            last,
-            transfer: self.leadership_transfer,
-        })
+        encode_versioned(self)
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let record: VoteRequestRecord = decode_versioned(bytes)?;
-        let mut request = VoteRequest::new(record.vote.into(), to_log_id(record.last));
-        request.leadership_transfer = record.transfer;
-        Ok(request)
+        decode_versioned(bytes)
     }
 }
 
@@ -429,6 +463,14 @@ mod tests {
         }
     }
 
+    /// Returns the request of candidate 3 in the term after that of [`vote`].
+    fn campaign(transfer_from: Option<Vote>) -> VoteMessage {
+        let candidate = Vote { leader_id: LeaderId { term: 301, node_id: 3 }, committed: false };
+        let mut request = VoteRequest::<TypeConfig>::new(candidate, Some(log_id(4, 2, 9)));
+        request.leadership_transfer_from = transfer_from;
+        request.into()
+    }
+
     fn assert_round_trip<M: Message + Debug>(message: M) {
         let bytes = message.encode();
         let got = M::decode(&bytes).unwrap();
@@ -452,13 +494,11 @@ mod tests {
     #[test]
     fn messages_survive_the_round_trip() {
         assert_round_trip(append());
-        assert_round_trip(AppendEntriesResponse::<TypeConfig>::Success);
-        assert_round_trip(AppendEntriesResponse::<TypeConfig>::PartialSuccess(Some(log_id(1, 1, 500))));
-        assert_round_trip(AppendEntriesResponse::<TypeConfig>::Conflict);
-        assert_round_trip(AppendEntriesResponse::<TypeConfig>::HigherVote(vote()));
-        let mut request = VoteRequest::<TypeConfig>::new(vote(), Some(log_id(1, 2, 3)));
-        request.leadership_transfer = true;
-        assert_round_trip(request);
+        assert_round_trip(AppendResponse::Success);
+        assert_round_trip(AppendResponse::Partial(Some(log_id(1, 1, 500).into())));
+        assert_round_trip(AppendResponse::Conflict);
+        assert_round_trip(AppendResponse::HigherVote(vote().into()));
+        assert_round_trip(campaign(Some(vote())));
         assert_round_trip(VoteResponse::<TypeConfig>::new(vote(), None, true));
         assert_round_trip(TransferLeaderRequest::<TypeConfig>::new(vote(), 3, Some(log_id(9, 9, 9))));
         assert_round_trip::<TransferLeaderResponse<TypeConfig>>(Ok(()));
@@ -472,6 +512,43 @@ mod tests {
         assert_round_trip(head);
         assert_round_trip(SnapshotProgressRequest { vote: vote().into(), snapshot_id });
         assert_round_trip(SnapshotProgress(u64::MAX));
+    }
+
+    #[test]
+    fn votes_and_append_responses_have_the_released_encoding() {
+        assert_eq!(campaign(None).encode(), [1, 0xad, 2, 3, 0, 1, 4, 2, 9, 0]);
+        assert_eq!(campaign(Some(vote())).encode(), [1, 0xad, 2, 3, 0, 1, 4, 2, 9, 1]);
+        assert_eq!(AppendResponse::Success.encode(), [1, 0]);
+        assert_eq!(AppendResponse::Conflict.encode(), [1, 2]);
+        assert_eq!(AppendResponse::HigherVote(vote().into()).encode(), [1, 3, 0xac, 2, 2, 1]);
+    }
+
+    #[test]
+    fn a_transfer_overrides_only_the_lease_of_the_previous_term() {
+        let overridden = |message: VoteMessage, term| {
+            let current = Vote { leader_id: LeaderId { term, node_id: 2 }, committed: true };
+            message.into_request(current).leadership_transfer_from
+        };
+
+        assert_eq!(overridden(campaign(Some(vote())), 300), Some(vote()));
+        assert_eq!(overridden(campaign(Some(vote())), 299), None);
+        assert_eq!(overridden(campaign(Some(vote())), 301), None);
+        assert_eq!(overridden(campaign(None), 300), None);
+    }
+
+    #[test]
+    fn an_append_response_takes_its_log_ids_from_the_request() {
+        let conflict = AppendError::Conflict { log_id: log_id(3, 1, 6), hint: None };
+        for result in [Ok(Some(log_id(4, 2, 9))), Err(conflict), Err(AppendError::HigherVote(vote()))] {
+            assert_eq!(AppendResponse::from(result.clone()).into_result(&append()), Ok(result));
+        }
+
+        let heartbeat = AppendEntriesRequest { entries: Vec::new(), ..append() };
+        assert_eq!(AppendResponse::Success.into_result(&heartbeat), Ok(Ok(Some(log_id(3, 1, 6)))));
+
+        let first = AppendEntriesRequest { prev_log_id: None, ..heartbeat };
+        assert!(AppendResponse::Conflict.into_result(&first).is_err());
+        assert!(AppendResponse::Partial(Some(log_id(4, 2, 10).into())).into_result(&append()).is_err());
     }
 
     #[test]
