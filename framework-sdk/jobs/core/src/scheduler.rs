@@ -1,6 +1,7 @@
 //! The job scheduler: routes inputs to jobs, orders jobs for placement, and commits state before it releases output.
 //!
-//! Inputs that arrive during a write are committed together by the next one.
+//! Inputs that arrive during a write are committed together by the next one. The progress of batch tasks waits briefly
+//! for a write that is needed anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +27,8 @@ use crate::volumes::PROBE_LAUNCH;
 
 /// Keeps a large array from overloading the leader. A gang may exceed it.
 const MAX_UNCONFIRMED_LAUNCHES: usize = 1_000;
+/// How long the progress of batch tasks may stay uncommitted. A write of its own would hold up the next launch.
+pub(crate) const MAX_COMMIT_DELAY_MS: u64 = 200;
 const MAX_TASKS_PER_RECONCILE: usize = 500;
 const MAX_REMEMBERED_PURGES: usize = 64;
 const RECONCILE_INTERVAL_MS: u64 = 600_000;
@@ -56,6 +59,8 @@ pub struct JobScheduler {
     /// Placement is paused at [`MAX_UNCONFIRMED_LAUNCHES`].
     is_throttled: bool,
     reconcile_at_ms: u64,
+    /// Since when a commit has been put off.
+    deferred_at_ms: Option<u64>,
     /// The output of the commit in progress.
     committing: Option<Outbox>,
     ready: Vec<Effect>,
@@ -159,7 +164,9 @@ impl JobScheduler {
                 self.reconcile();
             }
             self.finish_watches();
-            self.start_commit();
+            if !self.defer_commit() {
+                self.start_commit();
+            }
         }
         std::mem::take(&mut self.ready)
     }
@@ -174,6 +181,12 @@ impl JobScheduler {
         let resume_ms =
             if self.is_throttled { self.context.unconfirmed.values().next().copied() } else { None };
         let timer_ms = self.context.timers.first().map(|(at_ms, ..)| *at_ms);
+        let expiries = [self.expiries.deadline_ms(), self.context.expired_keys.deadline_ms()];
+        // Expiry is part of a commit, so it is put off with it.
+        let commit_ms = match self.deferred_at_ms {
+            Some(at_ms) => Some(at_ms + MAX_COMMIT_DELAY_MS),
+            None => expiries.into_iter().flatten().min(),
+        };
         let deadlines = [
             has_work.then_some(self.context.now_ms),
             timer_ms,
@@ -183,8 +196,7 @@ impl JobScheduler {
             self.stated.deadline_ms,
             self.context.abandoned.deadline_ms(),
             self.watches.first().map(|watch| watch.until_ms),
-            self.expiries.deadline_ms(),
-            self.context.expired_keys.deadline_ms(),
+            commit_ms,
         ];
         deadlines.into_iter().flatten().chain([self.reconcile_at_ms]).min()
     }
@@ -478,6 +490,30 @@ impl JobScheduler {
         for tasks in std::mem::take(&mut context.to_reconcile).chunks(MAX_TASKS_PER_RECONCILE) {
             context.outbox.effects.push(calls::reconcile(tasks.to_vec()));
         }
+    }
+
+    /// Puts the commit off if only batch jobs that are still at work have changed, and nothing but acknowledgements
+    /// waits for it. Returns whether it did.
+    fn defer_commit(&mut self) -> bool {
+        let Context { now_ms, outbox, subscribed_at_ms, .. } = &self.context;
+        let is_awaited = !outbox.unlisted.is_empty()
+            || outbox.effects.iter().any(|effect| !matches!(effect, Effect::Acknowledge(_)));
+        let is_at_work = |name: &JobName| {
+            let job = self.jobs.get(name);
+            job.is_some_and(|job| !job.is_service() && (!job.tasks.is_empty() || job.demand.tasks > 0))
+        };
+
+        let since_ms = self.deferred_at_ms.unwrap_or(*now_ms);
+        // The lower bound matters if the wall clock was set back.
+        let has_time = (since_ms..since_ms + MAX_COMMIT_DELAY_MS).contains(now_ms);
+        let defers = has_time
+            && subscribed_at_ms.is_some()
+            && !is_awaited
+            && !self.unsaved.is_empty()
+            && self.unsaved.iter().all(is_at_work);
+
+        self.deferred_at_ms = defers.then_some(since_ms);
+        defers
     }
 
     fn start_commit(&mut self) {

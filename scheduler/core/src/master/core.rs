@@ -295,6 +295,7 @@ impl Master {
                 Timer::OfferExpiry(offer) => self.expire_offer(&offer),
                 Timer::Reports => self.on_reports_timer(),
                 Timer::Allocation => self.allocate(),
+                Timer::EarlyAllocation => self.allocate_early(),
                 // The end of the turn starts the allocation that the queue needs.
                 Timer::Queue => {}
                 Timer::CatchUp => self.continue_catch_up(),

@@ -29,6 +29,8 @@ pub(crate) enum Timer {
     /// Proposes the open batch of reports.
     Reports,
     Allocation,
+    /// Offers the resources of tasks that have exited, without waiting for the allocation delay.
+    EarlyAllocation,
     /// Wakes the queue of demands.
     Queue,
     /// Loads the next slice of the registry into the allocator.
@@ -58,6 +60,7 @@ impl Timer {
             || matches!(
                 self,
                 Self::OfferExpiry(_)
+                    | Self::EarlyAllocation
                     | Self::FilterExpiry
                     | Self::Retry
                     | Self::Queue
@@ -95,6 +98,11 @@ impl Timers {
             }
         }
         self.due.insert((at_ms, timer));
+    }
+
+    /// Returns whether a timer of a kind that is armed at most once is armed.
+    pub(super) fn is_armed(&self, timer: &Timer) -> bool {
+        self.unique.contains_key(timer)
     }
 
     /// Cancels a timer of a kind that is armed at most once.

@@ -2,6 +2,7 @@
 
 mod availability;
 mod batch;
+mod commits;
 mod definitions;
 mod dns;
 mod exits;
@@ -63,6 +64,9 @@ struct TestCluster {
     /// The latest `REQUEST`.
     requests: Option<Vec<v1::Request>>,
     revives: u32,
+    writes: u32,
+    /// The tasks whose terminal update was acknowledged, in that order.
+    acknowledged: Vec<String>,
     /// Of the latest `DECLINE`.
     refuse_seconds: f64,
     /// The latest response to an inverse offer.
@@ -136,9 +140,13 @@ impl TestCluster {
                     self.registers.remove(&key);
                     self.registers.extend(value.map(|value| (key, value)));
                 }
+                self.writes += 1;
                 self.input(Input::Written);
             }
             Effect::Call(call) => self.on_call(*call),
+            Effect::Acknowledge(status) if status.state().is_terminal() => {
+                self.acknowledged.push(status.task_id.unwrap().value.unwrap());
+            }
             Effect::Acknowledge(_) => {}
             Effect::Respond { result, .. } => self.response = Some(result),
         }

@@ -22,6 +22,9 @@ use crate::master::timers::Timer;
 
 /// Allocator work budget per turn, to keep turns short. One unit takes about 50 nanoseconds.
 const ALLOCATION_BUDGET: usize = 60_000;
+/// An early allocation waits one millisecond for this many agents, so that a large cluster still shares one allocation
+/// among many tasks.
+const AGENTS_PER_EARLY_DELAY_MS: u64 = 50;
 /// Maximum protobuf size of an OFFERS event. The JSON form is several times larger, and some clients reject records
 /// over 4 MiB.
 const MAX_EVENT_BYTES: usize = 512 * 1024;
@@ -182,13 +185,27 @@ impl Master {
         }
     }
 
+    /// Schedules an early allocation after a task of this framework has exited by itself. A framework that states
+    /// demands is likely to have the next task waiting, and the allocation delay can be longer than that task.
+    ///
+    /// This only changes when the allocator runs. The resources go to whichever framework is first in its order.
+    pub(crate) fn arm_early_allocation(&mut self, framework: &FrameworkId) {
+        let delay_ms = self.agents.len() as u64 / AGENTS_PER_EARLY_DELAY_MS;
+        if self.queue.is_requester(framework)
+            && delay_ms < self.config.allocation_delay_ms
+            && !self.timers.is_armed(&Timer::EarlyAllocation)
+        {
+            self.timers.arm(self.now.cluster_ms + delay_ms, Timer::EarlyAllocation);
+        }
+    }
+
     pub(crate) fn sync_driver_demands(&mut self) {
         let demands = self.supervisor.demands(&self.registry, self.now);
         self.set_driver_demands(&demands);
         self.allocator.set_demands(demands);
     }
 
-    /// Lets the queue claim resources, plans one slice of the rest, and hands out both.
+    /// Runs the scheduled allocation, one slice per turn.
     pub(crate) fn allocate(&mut self) {
         self.allocation_armed = false;
         if self.is_recovering_quota() || self.is_catching_up() {
@@ -202,6 +219,23 @@ impl Master {
             return;
         }
 
+        let has_more = self.allocate_slice();
+        if has_more {
+            // Continue immediately, but in a separate turn.
+            self.allocation_armed = true;
+            self.timers.arm(self.now.cluster_ms + 1, Timer::Allocation);
+        }
+    }
+
+    /// Runs one slice ahead of the scheduled allocation, which does whatever remains.
+    pub(crate) fn allocate_early(&mut self) {
+        if !self.is_recovering_quota() && !self.is_catching_up() && !self.agents_have_priority() {
+            self.allocate_slice();
+        }
+    }
+
+    /// Lets the queue claim resources, plans one slice of the rest, and hands out both. Returns whether agents remain.
+    fn allocate_slice(&mut self) -> bool {
         self.sync_usage();
         // A driver may have released its held resources in this turn in order to demand them.
         self.sync_driver_demands();
@@ -226,12 +260,7 @@ impl Master {
             self.send_offers(&framework, offers);
         }
         self.deliver_claims(!plan.has_more);
-
-        if plan.has_more {
-            // Continue immediately, but in a separate turn.
-            self.allocation_armed = true;
-            self.timers.arm(self.now.cluster_ms + 1, Timer::Allocation);
-        }
+        plan.has_more
     }
 
     pub(crate) fn make_offer(

@@ -29,6 +29,11 @@ pub(super) struct Statement {
 }
 
 impl Queue {
+    /// Returns whether the framework has stated a demand during its current subscription.
+    pub(in crate::master) fn is_requester(&self, framework: &FrameworkId) -> bool {
+        self.requesters.contains(framework)
+    }
+
     pub(super) fn replace_demands(
         &mut self,
         framework: &FrameworkId,

@@ -54,6 +54,11 @@ impl Master {
         let is_duplicate = uuid.is_some() && known == Some(latest) && uuid == self.last_uuid(&key);
         if !is_duplicate && (record.is_some() || self.proposals.has_task(&key)) {
             self.report_status(agent, &key, status.clone(), latest);
+
+            let has_exited = matches!(latest, TaskState::TaskFinished | TaskState::TaskFailed);
+            if has_exited && !known.is_some_and(TaskState::is_terminal) {
+                self.arm_early_allocation(framework);
+            }
         }
 
         self.send_update(framework, status, latest);

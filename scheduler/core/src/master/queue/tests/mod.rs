@@ -1,6 +1,7 @@
 //! Tests of the queue, and their fixture: a cluster whose agents obey, and whose frameworks use only directed offers.
 
 mod claims;
+mod early_allocation;
 mod preemption;
 mod quotas;
 
