@@ -193,7 +193,7 @@ impl LeadershipGate {
     }
 
     /// Steps down for the rest of `term` after a failed transfer, which leaves openraft rejecting all commands.
-    /// Heartbeats stop, so that the other replicas hold an election.
+    /// Heartbeats stop, so that there is an election, in which this replica takes part.
     pub(crate) fn step_down(&self, term: u64) {
         self.stepped_down.fetch_max(term, Ordering::AcqRel);
         self.wakeup.notify_one();
@@ -279,6 +279,7 @@ pub(crate) async fn watch_raft(
     let mut tracker = LeadershipTracker::new(node_id, gate.timeout, Instant::now());
     let mut suppression = HeartbeatSuppression::new(gate.timeout);
     let mut candidacy = CandidacyPolicy::new(Duration::from_millis(timing.election_max_ms), Instant::now());
+    let mut campaigns = true;
 
     let poll_interval = Duration::from_millis(timing.heartbeat_ms.clamp(10, 100));
     let mut ticker = tokio::time::interval(poll_interval);
@@ -315,21 +316,23 @@ pub(crate) async fn watch_raft(
 
         let leader_contact_at = gate.last_leader_contact();
         let vote_denied_at = gate.load_instant(&gate.vote_denied_ms);
-        if let Some(campaigns) = candidacy.update(
-            now,
-            gate.health.is_unfit(),
-            observation.is_raft_leader,
-            leader_contact_at,
-            vote_denied_at,
-        ) {
-            raft.runtime_config().elect(campaigns);
+        let unfit = gate.health.is_unfit();
+        let change = candidacy.update(now, unfit, observation.is_raft_leader, leader_contact_at, vote_denied_at);
+        campaigns = change.unwrap_or(campaigns);
+
+        let stepped_down = observation.ready_term.is_some_and(|term| gate.stepped_down(term));
+        let transferring = gate.transferring.load(Ordering::Acquire);
+
+        // If the successor is late, openraft makes the leader campaign along with the others. They go first.
+        let gives_way = observation.is_raft_leader && transferring && !stepped_down;
+        let elects = campaigns && !gives_way;
+        if raft.runtime_config().is_elect_enabled() != elects {
+            raft.runtime_config().elect(elects);
         }
 
         let was_leading = tracker.serial > 0 && matches!(tracker.current, Leadership::Leading(_));
         let rejected = gate.rejected.load(Ordering::Acquire) >= tracker.serial && was_leading;
-        let stepped_down = observation.ready_term.is_some_and(|term| gate.stepped_down(term));
-        let transferring = stepped_down || gate.transferring.load(Ordering::Acquire);
-        let next = tracker.update(now, observation, rejected, transferring);
+        let next = tracker.update(now, observation, rejected, transferring || stepped_down);
         gate.publish(next);
         gate.last_update_ms.store(gate.now_ms(), Ordering::Release);
     }

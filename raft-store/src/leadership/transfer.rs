@@ -62,8 +62,8 @@ pub(crate) async fn transfer_leadership(
         return result;
     }
 
-    // Openraft cannot cancel a transfer: it rejects every command in this term, while its heartbeats suppress
-    // elections. Stop the heartbeats now, however long the caller's timeout is.
+    // Openraft cannot cancel a transfer: it rejects every command in this term. Only an election ends that, so allow
+    // one now, however long the caller's timeout is.
     gate.step_down(term);
     let late =
         tokio::time::timeout(timeout.saturating_sub(takeover_timeout), await_new_leader(raft, me, term))
