@@ -17,7 +17,7 @@ use std::time::Duration;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{NodeId, Peer, Timing};
@@ -29,6 +29,10 @@ use crate::membership::view::MembershipView;
 use crate::mutants::{self, Mutant};
 use crate::status::{Lead, Leadership};
 use crate::types::{Metrics, Raft};
+
+/// Bounds of the longest time between two updates of the leadership.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(150);
 
 /// The part of openraft's metrics that leadership depends on.
 #[derive(Clone, Debug)]
@@ -124,6 +128,8 @@ pub(crate) struct LeadershipGate {
     suppressed: AtomicBool,
     health: DiskHealth,
     wakeup: Notify,
+    /// Tells the crash detector that a leader was heard from.
+    contacted: Notify,
     /// Notified whenever the reported leadership changes.
     changed: Notify,
 }
@@ -143,6 +149,7 @@ impl LeadershipGate {
             suppressed: AtomicBool::new(false),
             health: DiskHealth::default(),
             wakeup: Notify::new(),
+            contacted: Notify::new(),
             changed: Notify::new(),
         })
     }
@@ -217,7 +224,14 @@ impl LeadershipGate {
 
     /// Records that a leader's message was accepted.
     pub(crate) fn record_leader_contact(&self) {
+        let had_leader = self.last_leader_contact().is_some_and(|at| at.elapsed() < self.timeout);
         self.leader_contact_ms.store(self.now_ms().saturating_add(1), Ordering::Release);
+        self.contacted.notify_one();
+
+        // The watcher may have seen this message in the metrics already, while the leader still counted as silent.
+        if !had_leader {
+            self.wakeup.notify_one();
+        }
     }
 
     /// Returns the time since the last message from a leader, or since startup if there was none.
@@ -281,20 +295,20 @@ pub(crate) async fn watch_raft(
     let mut candidacy = CandidacyPolicy::new(Duration::from_millis(timing.election_max_ms), Instant::now());
     let mut campaigns = true;
 
-    let poll_interval = Duration::from_millis(timing.heartbeat_ms.clamp(10, 100));
-    let mut ticker = tokio::time::interval(poll_interval);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // Every heartbeat changes the metrics, so this timer fires only when one is missing.
+    let poll_interval = crash_detector::overdue_after(timing).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+    gate.wakeup.notify_one();
 
     loop {
         tokio::select! {
             biased;
             () = cancel.cancelled() => break,
-            _ = ticker.tick() => {}
             () = gate.wakeup.notified() => {}
             changed = metrics.changed() => if changed.is_err() {
                 fatal.report("Raft stopped");
                 break;
-            }
+            },
+            () = tokio::time::sleep(poll_interval) => {}
         }
 
         let now = Instant::now();
@@ -317,7 +331,8 @@ pub(crate) async fn watch_raft(
         let leader_contact_at = gate.last_leader_contact();
         let vote_denied_at = gate.load_instant(&gate.vote_denied_ms);
         let unfit = gate.health.is_unfit();
-        let change = candidacy.update(now, unfit, observation.is_raft_leader, leader_contact_at, vote_denied_at);
+        let change =
+            candidacy.update(now, unfit, observation.is_raft_leader, leader_contact_at, vote_denied_at);
         campaigns = change.unwrap_or(campaigns);
 
         let stepped_down = observation.ready_term.is_some_and(|term| gate.stepped_down(term));

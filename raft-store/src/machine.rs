@@ -23,8 +23,7 @@ pub trait StateMachine: Send + 'static {
     type Frozen: Send + Sync + 'static;
 
     /// Applies committed commands in log order and returns exactly one response for each. Called on every replica, on
-    /// the Raft runtime, so it should not block for long. After a restart, all entries after the last snapshot are
-    /// applied again.
+    /// a blocking thread of the Raft runtime. After a restart, all entries after the last snapshot are applied again.
     fn apply(&mut self, entries: Vec<Entry>) -> Vec<Bytes>;
 
     /// Returns a frozen copy of the current state. Must take constant time.

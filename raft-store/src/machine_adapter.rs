@@ -100,7 +100,7 @@ impl StateMachineAdapter {
         crate::env::blocking::run(work).await.unwrap_or_else(|e| Err(io::Error::other(e)))
     }
 
-    fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
+    async fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let mut commands = Vec::with_capacity(batch.len());
         let mut responders: Vec<(EntryOutcome, Option<ApplyResponder<TypeConfig>>)> =
             Vec::with_capacity(batch.len());
@@ -128,7 +128,7 @@ impl StateMachineAdapter {
             responders.push((outcome, responder));
         }
 
-        let responses = self.apply_commands(commands)?;
+        let responses = self.apply_commands(commands).await?;
 
         self.snapshot_trigger.record_applied(
             self.last_applied.map_or(0, |id| id.index),
@@ -150,16 +150,21 @@ impl StateMachineAdapter {
         Ok(())
     }
 
-    /// Applies commands to the state machine, and returns exactly one response for each.
-    fn apply_commands(&self, commands: Vec<Entry>) -> io::Result<Vec<Bytes>> {
+    /// Applies commands to the state machine, and returns exactly one response for each. This takes a blocking thread,
+    /// so that heartbeats and replication continue meanwhile.
+    async fn apply_commands(&self, commands: Vec<Entry>) -> io::Result<Vec<Bytes>> {
         let expected = commands.len();
         if expected == 0 {
             return Ok(Vec::new());
         }
 
-        let mut machine = lock(&self.machine);
-        let responses = catch_unwind(AssertUnwindSafe(|| machine.apply(commands)))
-            .map_err(|_| io::Error::other("the state machine panicked"))?;
+        let machine = Arc::clone(&self.machine);
+        let work = move || {
+            let mut machine = lock(&machine);
+            catch_unwind(AssertUnwindSafe(|| machine.apply(commands)))
+                .map_err(|_| io::Error::other("the state machine panicked"))
+        };
+        let responses = crate::env::blocking::run(work).await.map_err(io::Error::other)??;
 
         if responses.len() != expected {
             let text =
@@ -203,12 +208,8 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     {
         let mut batches = entries.ready_chunks(MAX_APPLY_BATCH);
         while let Some(batch) = batches.next().await {
-            // Yield, so that tasks woken on this thread by the last batch (possibly openraft's core) do not wait for
-            // this batch too.
-            tokio::task::yield_now().await;
-
             let batch = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
-            let applied = self.apply_batch(batch);
+            let applied = self.apply_batch(batch).await;
             self.report_if_error("committed entries could not be applied", applied)?;
         }
         Ok(())

@@ -44,7 +44,8 @@ use crate::snapshot::{SnapshotFile, SnapshotStore};
 use crate::status::Storage;
 use crate::types::{LogId, Raft};
 
-const WORKER_THREADS: usize = 2;
+/// A second worker would be woken for nearly every heartbeat. Long work, such as `apply`, runs on blocking threads.
+const WORKER_THREADS: usize = 1;
 /// How long shutdown waits for tasks to finish.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before retrying a snapshot that failed for lack of disk space.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::LeadershipGate;
 use crate::config::{NodeId, Timing};
@@ -53,13 +53,18 @@ impl CrashDetector {
         loop {
             let silence = self.gate.leader_contact_age();
             if silence < overdue {
-                sleep(overdue - silence).await;
+                // Each message restarts the timer, which thus never wakes the thread while the leader is healthy.
+                drop(timeout(overdue - silence, self.gate.contacted.notified()).await);
                 continue;
             }
 
-            // Once the lease has expired, the timers are about to fire anyway.
-            let leader = if silence < lease { self.followed_leader() } else { None };
-            let Some(leader) = leader else {
+            // Once the lease has expired, the timers are about to fire anyway, or this replica is the leader.
+            if silence >= lease {
+                self.gate.contacted.notified().await;
+                continue;
+            }
+
+            let Some(leader) = self.followed_leader() else {
                 sleep(overdue).await;
                 continue;
             };

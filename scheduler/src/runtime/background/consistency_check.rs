@@ -281,15 +281,20 @@ pub(crate) async fn coordinate(coordinator: CheckCoordinator, stop: Cancellation
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut index = 0;
     let mut since = Instant::now();
+    let mut role = coordinator.role.clone();
 
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-        let serving = matches!(*coordinator.role.borrow(), Role::Serving { .. });
+        let serving = async { role.wait_for(|role| matches!(role, Role::Serving { .. })).await.is_ok() };
+        if stop.run_until_cancelled(serving).await != Some(true) {
+            return;
+        }
+
         let latest = coordinator.applied_state.latest();
         // The previous check's own entry does not count as a change.
         let entries = latest.applied_index.saturating_sub(index + 1);
         let due = entries >= MAX_ENTRIES_PER_CHECK || entries > 0 && since.elapsed() >= coordinator.interval;
         let supported = latest.registry.feature_level >= CONSISTENCY_CHECK_LEVEL;
-        if !serving || !due || !supported {
+        if !due || !supported {
             continue;
         }
 

@@ -251,6 +251,11 @@ impl Fleet {
         self.desired.saturating_sub(count)
     }
 
+    /// Returns whether exactly the desired executors exist and work, so that no timeout is pending.
+    pub(super) fn is_settled(&self) -> bool {
+        self.tasks.len() == self.desired as usize && self.working().eq(self.tasks.keys())
+    }
+
     /// Returns whether fewer executors run or start than the job file asks for.
     pub(super) fn has_shortage(&self, now_ms: u64) -> bool {
         let extra = self.desired.saturating_sub(self.configured);
@@ -359,6 +364,28 @@ mod tests {
 
     fn names(targets: Vec<KillTarget>) -> Vec<String> {
         targets.into_iter().map(|(task, _)| task).collect()
+    }
+
+    #[test]
+    fn a_fleet_is_settled_only_while_all_of_its_executors_work() {
+        let mut fleet = Fleet::new("job", 1, 1);
+        assert!(!fleet.is_settled(), "missing");
+
+        let task = fleet.launch(0, Some("a1".into()));
+        assert!(!fleet.is_settled(), "starting");
+        connect(&mut fleet, 10, &[&task]);
+        assert!(fleet.is_settled());
+
+        fleet.on_silent(&BTreeSet::from([task.clone()]), Some(1_000));
+        assert!(!fleet.is_settled(), "silent");
+        fleet.on_silent(&BTreeSet::new(), Some(1_000));
+        assert!(fleet.is_settled());
+
+        connect(&mut fleet, 20, &[]);
+        assert!(!fleet.is_settled(), "disconnected");
+        connect(&mut fleet, 30, &[&task]);
+        fleet.on_status(40, "job-x0-1", Some("a2".into()), TaskRunning);
+        assert!(!fleet.is_settled(), "another task has yet to connect");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use tepui_sdk::environment::{DRIVER_NAME, DriverEnvironment, MASTERS};
 use tepui_sdk::scheduler::{DriverError, DriverGone, Event, Events, Handle, Outcome};
 use tepui_sdk::v1;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, interval};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
@@ -36,6 +36,7 @@ const SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
 const SHORTAGE_REPORT_DELAY: Duration = Duration::from_secs(5);
 const DISK_COUNT_INTERVAL: Duration = Duration::from_secs(1);
 const AGENT_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Longest time between two ticks while executors are missing, starting or suspect.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// Decline filter while no executor is missing. Offers are revived when one is needed.
 const REFUSE_SECONDS: f64 = 600.0;
@@ -170,19 +171,20 @@ impl FrameworkScheduler {
         mut events: Events,
         finished: CancellationToken,
     ) -> Result<(), FrameworkError> {
-        let mut ticks = interval(TICK_INTERVAL);
         let mut changes = self.connected.changes();
         loop {
+            self.tick().await?;
+
+            let pause = if self.fleet.is_settled() { DISK_COUNT_INTERVAL } else { TICK_INTERVAL };
             tokio::select! {
                 event = events.next() => {
                     let Some(event) = event else { return Err(FrameworkError::SubscriptionEnded) };
                     self.on_event(event).await?;
                 }
-                _ = ticks.tick() => {}
+                () = sleep(pause) => {}
                 _ = changes.changed() => {}
                 () = finished.cancelled() => break,
             }
-            self.tick().await?;
         }
 
         self.shut_down(&mut events).await;

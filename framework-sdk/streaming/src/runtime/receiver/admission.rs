@@ -18,6 +18,8 @@ use crate::storage::{Disk, FileFault};
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest time between two reads of the register.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+/// Each read of the register also triggers the announcer, so this elapses only if the reads fail.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(1_200);
 
 /// Whether a receiver may acknowledge records.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +77,7 @@ impl Announcer {
             tokio::select! {
                 Ok(()) = self.endpoint.changed() => {}
                 Ok(()) = rosters.changed() => {}
-                () = sleep(REFRESH_INTERVAL) => {}
+                () = sleep(ANNOUNCE_INTERVAL) => {}
             }
         }
     }
