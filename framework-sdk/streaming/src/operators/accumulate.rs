@@ -5,7 +5,6 @@ mod histogram;
 mod interval_sum;
 mod moments;
 
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
@@ -14,6 +13,7 @@ use self::histogram::Histogram;
 use self::interval_sum::IntervalSum;
 use self::moments::Moments;
 use super::float_sum::FloatSum;
+use super::groups::DistinctValues;
 use super::sort::SortBuffer;
 use crate::language::job::{AggregateFunction, AggregateValue, Rules};
 use crate::language::value::{self, Type, Value};
@@ -41,7 +41,7 @@ pub(crate) enum Accumulator {
     },
     /// The sum or average of floats.
     Floats(Box<FloatSum>),
-    Distinct(BTreeSet<Value>),
+    Distinct(Box<DistinctValues>),
     /// A time and a value. They are boxed so that the other variants do not grow.
     First(Option<Box<(i64, Value)>>),
     Last(Option<Box<(i64, Value)>>),
@@ -73,7 +73,7 @@ impl Accumulator {
             Function::CountDistinct
             | Function::SumDistinct
             | Function::AvgDistinct
-            | Function::StringAggDistinct => Self::Distinct(BTreeSet::new()),
+            | Function::StringAggDistinct => Self::Distinct(Box::default()),
             Function::First => Self::First(None),
             Function::Last => Self::Last(None),
             Function::StddevSamp | Function::StddevPop | Function::VarSamp | Function::VarPop => {
@@ -132,7 +132,7 @@ impl Accumulator {
             (Self::Min(min), Some(value)) => update_min(min, value),
             (Self::Max(max), Some(value)) => update_max(max, value),
             (Self::Floats(sum), Some(value)) => sum.add(value.to_f64().unwrap_or_default())?,
-            (Self::Distinct(values), Some(value)) => insert_distinct(values, value),
+            (Self::Distinct(values), Some(value)) => values.insert(value),
             (Self::First(first), Some(value)) if first.as_ref().is_none_or(|first| time < first.0) => {
                 assign_timed(first, time, value)
             }
@@ -172,31 +172,40 @@ impl Accumulator {
     /// Merges an accumulator of the same function, whose records come later in the input.
     pub(crate) fn merge(&mut self, other: Self) -> Result<(), Overflow> {
         match (self, other) {
-            (Self::Count(a), Self::Count(b)) => *a = a.checked_add(b).ok_or(Overflow)?,
-            (Self::Sum(a), Self::Sum(b)) => *a = a.checked_add(b).ok_or(Overflow)?,
+            (Self::List(a), Self::List(b)) => a.extend(b),
+            (Self::Rows(a), Self::Rows(b)) => a.merge(*b),
+            (a, b) => a.merge_copy(&b)?,
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::merge`], but leaves `other` as it is. The rows of a sort cannot be merged this way.
+    pub(super) fn merge_copy(&mut self, other: &Self) -> Result<(), Overflow> {
+        match (self, other) {
+            (Self::Count(a), Self::Count(b)) => *a = a.checked_add(*b).ok_or(Overflow)?,
+            (Self::Sum(a), Self::Sum(b)) => *a = a.checked_add(*b).ok_or(Overflow)?,
             (Self::Avg { sum, count }, Self::Avg { sum: b, count: n }) => {
-                *sum = sum.checked_add(b).ok_or(Overflow)?;
-                *count = count.checked_add(n).ok_or(Overflow)?;
+                *sum = sum.checked_add(*b).ok_or(Overflow)?;
+                *count = count.checked_add(*n).ok_or(Overflow)?;
             }
-            (Self::Min(a), Self::Min(b)) => update_min(a, &b),
-            (Self::Max(a), Self::Max(b)) => update_max(a, &b),
-            (Self::Floats(a), Self::Floats(b)) => a.merge(&b)?,
-            (Self::Distinct(a), Self::Distinct(b)) => a.extend(b),
+            (Self::Min(a), Self::Min(b)) => update_min(a, b),
+            (Self::Max(a), Self::Max(b)) => update_max(a, b),
+            (Self::Floats(a), Self::Floats(b)) => a.merge(b)?,
+            (Self::Distinct(a), Self::Distinct(b)) => a.merge(b),
             (a @ Self::First(_), Self::First(b)) | (a @ Self::Last(_), Self::Last(b)) => {
                 if let Some((time, value)) = b.as_deref() {
                     a.add(Some(value), *time)?;
                 }
             }
-            (Self::Moments(a), Self::Moments(b)) => a.merge(&b)?,
-            (Self::Histogram(a), Self::Histogram(b)) => a.merge(&b)?,
-            (Self::Intervals(a), Self::Intervals(b)) => a.merge(&b)?,
+            (Self::Moments(a), Self::Moments(b)) => a.merge(b)?,
+            (Self::Histogram(a), Self::Histogram(b)) => a.merge(b)?,
+            (Self::Intervals(a), Self::Intervals(b)) => a.merge(b)?,
             (a @ Self::MinBy(_), Self::MinBy(b)) | (a @ Self::MaxBy(_), Self::MaxBy(b)) => {
                 if let Some((by, value)) = b.as_deref() {
                     a.add_ordered(value, by);
                 }
             }
-            (Self::List(a), Self::List(b)) => a.extend(b),
-            (Self::Rows(a), Self::Rows(b)) => a.merge(*b),
+            (Self::List(a), Self::List(b)) => a.extend_from_slice(b),
             // The topology hash rules out state from a different aggregation. If some gets through, fail rather than
             // ignore it.
             _ => return Err(Overflow),
@@ -214,9 +223,7 @@ impl Accumulator {
         match self {
             Self::Min(value) | Self::Max(value) => text(value),
             Self::Floats(sum) => sum.memory_bytes(),
-            Self::Distinct(values) => {
-                tree(values.len(), size_of::<Value>()) + values.iter().map(text).sum::<usize>()
-            }
+            Self::Distinct(values) => values.memory_bytes(),
             Self::First(Some(timed)) | Self::Last(Some(timed)) => size_of_val(&**timed) + text(&timed.1),
             Self::Moments(moments) => moments.memory_bytes(),
             Self::Histogram(histogram) => {
@@ -247,7 +254,9 @@ impl Accumulator {
                 AggregateFunction::CountDistinct => {
                     Value::Int(i64::try_from(count_distinct(values)).unwrap_or(i64::MAX))
                 }
-                AggregateFunction::StringAggDistinct => join(values.iter().collect(), spec, scale),
+                AggregateFunction::StringAggDistinct => {
+                    join(sort_distinct(values).iter().collect(), spec, scale)
+                }
                 _ => return Self::sum_of(values, spec)?.result(spec, scale, Rules::V3),
             },
             Self::First(_) | Self::Last(_) => self.to_timed_value(),
@@ -294,9 +303,14 @@ impl Accumulator {
         })
     }
 
-    fn sum_of(values: &BTreeSet<Value>, spec: &AggregateValue) -> Result<Self, Overflow> {
+    fn sum_of(values: &DistinctValues, spec: &AggregateValue) -> Result<Self, Overflow> {
         let mut sum = Self::empty_sum(spec.output);
-        skip_equal(values).try_for_each(|value| sum.add(Some(value), 0))?;
+        let add = |value: Value| sum.add(Some(&value), 0);
+        if values.has_spellings() {
+            list_unequal(values).into_iter().try_for_each(add)?;
+        } else {
+            values.values().try_for_each(add)?;
+        }
         Ok(sum)
     }
 }
@@ -359,27 +373,22 @@ fn join(mut values: Vec<&Value>, spec: &AggregateValue, scale: i128) -> Value {
     Value::Text(texts.join(parameters.separator.as_str()))
 }
 
-fn count_distinct(values: &BTreeSet<Value>) -> usize {
-    if matches!(values.first(), Some(Value::Interval(_) | Value::Json(_))) {
-        skip_equal(values).count()
-    } else {
-        values.len()
-    }
+fn count_distinct(values: &DistinctValues) -> usize {
+    if values.has_spellings() { list_unequal(values).len() } else { values.len() }
 }
 
-/// Returns the first of equal values. A set keeps both `1 day` and `24:00:00`.
-fn skip_equal(values: &BTreeSet<Value>) -> impl Iterator<Item = &Value> {
+/// Returns the least of each run of equal values. A set keeps both `1 day` and `24:00:00`.
+fn list_unequal(values: &DistinctValues) -> Vec<Value> {
+    let mut sorted = sort_distinct(values);
     let mut seen = BTreeSet::new();
-    values.iter().filter(move |value| match value.to_match_key() {
-        Cow::Owned(key) => seen.insert(key),
-        Cow::Borrowed(_) => true,
-    })
+    sorted.retain(|value| seen.insert(value.to_match_key().into_owned()));
+    sorted
 }
 
-fn insert_distinct(values: &mut BTreeSet<Value>, value: &Value) {
-    if !values.contains(value) {
-        values.insert(value.clone());
-    }
+fn sort_distinct(values: &DistinctValues) -> Vec<Value> {
+    let mut sorted: Vec<Value> = values.values().collect();
+    sorted.sort_unstable();
+    sorted
 }
 
 fn assign_timed(timed: &mut Option<Box<(i64, Value)>>, time: i64, value: &Value) {

@@ -4,6 +4,8 @@
 //! windows had ended at its batch's watermark; with session windows, if it is older than the watermark. Late records
 //! are counted and not aggregated.
 //!
+//! Hopping windows that overlap much are stored as panes (`sliding_windows.rs`). A pane ends with its last window.
+//!
 //! A running aggregate is a single window without an end. With expiry it is stored as sessions, of which a key's latest
 //! is its current value. A record behind the watermark is then not late, but keeps its key alive from the watermark on.
 //!
@@ -20,6 +22,7 @@ use super::fixed_windows::FixedWindows;
 use super::groups::{Group, GroupLayout, GroupTable, InputColumns};
 use super::output::OutputOperators;
 use super::pipeline::locate_precisely;
+use super::sliding_windows::{SlidingWindows, has_panes};
 use super::sort::Sorter;
 use crate::language::job::{
     Aggregate, AggregateFunction, AggregateValue, Job, Rules, Selection, TimeFormat, Window,
@@ -41,13 +44,15 @@ enum Windows {
         gap_ms: i64,
     },
     Calendar(CalendarWindows),
+    /// Hopping windows whose groups are panes.
+    Sliding(SlidingWindows),
     /// One window that lasts until the end of the input.
     Global,
 }
 
 impl Windows {
-    fn new(spec: &Aggregate) -> Self {
-        match spec.window {
+    fn new(spec: &Aggregate, has_panes: bool) -> Self {
+        let windows = match spec.window {
             Window::Tumbling { size_ms, offset_ms } => {
                 Self::Fixed(FixedWindows { size_ms, every_ms: size_ms, offset_ms })
             }
@@ -61,6 +66,12 @@ impl Windows {
                 Self::Calendar(CalendarWindows { unit, size, every, offset_ms, zone })
             }
             Window::Running { expire_after_ms: None } => Self::Global,
+        };
+
+        match windows {
+            Self::Fixed(windows) if has_panes => Self::Sliding(SlidingWindows::Fixed(windows)),
+            Self::Calendar(windows) if has_panes => Self::Sliding(SlidingWindows::Calendar(windows)),
+            windows => windows,
         }
     }
 }
@@ -170,7 +181,7 @@ impl Aggregator {
         let output = job.aggregate.as_ref().map(|spec| OutputOperators::new(job, spec, &ratios));
 
         Some(Self {
-            windows: Windows::new(&spec),
+            windows: Windows::new(&spec, has_panes(job)),
             keys,
             precise_keys,
             spelled_keys,
@@ -215,6 +226,11 @@ impl Aggregator {
         matches!(self.windows, Windows::Sessions { .. })
     }
 
+    /// Returns the windows if the groups are their panes.
+    pub(super) fn sliding_windows(&self) -> Option<&SlidingWindows> {
+        if let Windows::Sliding(windows) = &self.windows { Some(windows) } else { None }
+    }
+
     pub(crate) fn output(&self) -> &OutputOperators {
         &self.output
     }
@@ -231,7 +247,7 @@ impl Aggregator {
 
     /// Returns whether windows are defined at `event_ms`.
     pub(crate) fn is_in_range(&self, event_ms: i64) -> bool {
-        !matches!(self.windows, Windows::Calendar(_)) || CALENDAR_RANGE_MS.contains(&event_ms)
+        !matches!(self.spec.window, Window::Calendar { .. }) || CALENDAR_RANGE_MS.contains(&event_ms)
     }
 
     /// Returns whether [`Aggregator::observe`] would find a record late.
@@ -241,6 +257,7 @@ impl Aggregator {
                 windows.covering(event_ms).all(|start| windows.end(start) <= watermark_ms)
             }
             Windows::Calendar(windows) => windows.covering(event_ms, Some(watermark_ms)).next().is_none(),
+            Windows::Sliding(windows) => windows.find_open_pane(event_ms, Some(watermark_ms)).is_none(),
             Windows::Sessions { .. } | Windows::Global => !self.is_running() && event_ms < watermark_ms,
         }
     }
@@ -254,6 +271,7 @@ impl Aggregator {
 
         let mut layout = GroupLayout::new(self.keys.len(), accumulators, self.has_sessions());
         layout.precise_values = self.precise_values;
+        layout.has_panes = self.sliding_windows().is_some();
         for (position, value) in self.spec.values.iter().enumerate() {
             if value.function == AggregateFunction::Sum {
                 layout.drop_count(position);
@@ -284,6 +302,12 @@ impl Aggregator {
         let keys = &self.keys;
         let inputs = &self.inputs;
         let is_added = match &self.windows {
+            Windows::Sliding(windows) => {
+                let Some(pane_ms) = windows.find_open_pane(event_ms, watermark_ms) else {
+                    return Ok(Observed::Late);
+                };
+                groups.add(iter::once(pane_ms), keys, inputs, row, time)?
+            }
             Windows::Fixed(windows) => {
                 let is_open = |start: &i64| watermark_ms.is_none_or(|at| windows.end(*start) > at);
                 groups.add(windows.covering(event_ms).take_while(is_open), keys, inputs, row, time)?
@@ -306,6 +330,7 @@ impl Aggregator {
         match &self.windows {
             Windows::Fixed(windows) => windows.end(last_ms),
             Windows::Calendar(windows) => windows.end(last_ms),
+            Windows::Sliding(windows) => windows.find_last_end(last_ms),
             Windows::Sessions { gap_ms } => last_ms.saturating_add(*gap_ms),
             Windows::Global => i64::MAX,
         }

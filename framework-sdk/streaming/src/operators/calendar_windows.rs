@@ -45,6 +45,22 @@ impl CalendarWindows {
         self.start_of(self.align(self.period_of(window_start)) + self.size)
     }
 
+    /// Returns the last start or end of a window up to `event_ms`.
+    pub(super) fn find_pane(&self, event_ms: i64) -> i64 {
+        let period = self.period_of(event_ms);
+        self.start_of(self.align(period).max(self.align(period - self.size) + self.size))
+    }
+
+    /// Returns the start of the first window that ends after `time_ms`.
+    pub(super) fn find_first_open(&self, time_ms: i64) -> i64 {
+        self.start_of(self.align(self.period_of(time_ms) - self.size) + self.every)
+    }
+
+    /// Returns the start of the window after the one that starts at `window_start`.
+    pub(super) fn find_next(&self, window_start: i64) -> i64 {
+        self.start_of(self.align(self.period_of(window_start)) + self.every)
+    }
+
     /// Returns the latest period up to `period` in which a window starts.
     fn align(&self, period: i64) -> i64 {
         let origin = if self.unit == CalendarUnit::Day && self.every % 7 == 0 { MONDAY } else { 0 };

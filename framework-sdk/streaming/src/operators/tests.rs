@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use self::reference::{Record, WindowSums, window_sums};
 use super::*;
-use crate::language::job::{Job, Window, edit};
+use crate::language::job::{Job, Rules, Window, edit};
 use crate::language::value::Value;
 
 const DELAY_MS: i64 = 40;
@@ -44,7 +44,8 @@ fn job(window: Window) -> Job {
     let changes: Vec<_> = keys.into_iter().map(|(key, value)| (key, ms(value))).collect();
     let job = Job::from_toml_str(&edit(JOB, &changes).unwrap()).unwrap();
     assert_eq!(job.aggregate.as_ref().unwrap().window, window);
-    job
+    // These tests close the groups of a table, which therefore must not be panes. `storage/state/` tests those.
+    if sliding_windows::has_panes(&job) { job.with_rules(Rules::V2) } else { job }
 }
 
 /// Merges `delta` through its stored form.

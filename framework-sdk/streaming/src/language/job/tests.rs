@@ -90,7 +90,7 @@ fn every_problem_names_its_key() {
         ("window.size", text("0ms"), "window.size: must be between"),
         ("window.kind", text("hopping"), "window.kind: unknown value `hopping`, expected `tumbling`"),
         ("window.every", text("2d"), "window.every: must be between"),
-        ("window.every", text("1m"), "window.every: each record would be in 1440 windows, at most 1000"),
+        ("window.every", text("5s"), "window.every: each record would be in 17280 windows, at most 10000"),
         ("window.session_gap", text("0ms"), "window.session_gap: must be between"),
         ("window.session_gap", text("5m"), "window.size: cannot be combined with `session_gap`"),
         (

@@ -14,6 +14,7 @@ use crate::operators::{Accumulator, Overflow};
 const COUNT_BYTES: usize = size_of::<u64>();
 const SUM_BYTES: usize = size_of::<i128>();
 const MAX_TAG: u8 = 3;
+const DISTINCT_TAG: u8 = 6;
 
 /// Where an accumulator is: an offset in the inline bytes, or an index in the external ones.
 #[derive(Clone, Copy)]
@@ -41,6 +42,8 @@ pub(crate) struct InputColumns {
 pub(crate) struct GroupLayout {
     pub(crate) keys: usize,
     pub(crate) has_sessions: bool,
+    /// Whether the groups are panes of hopping windows.
+    pub(crate) has_panes: bool,
     /// A bit for each accumulator whose decimals have 18 places.
     pub(crate) precise_values: u64,
     /// Each accumulator's tag in a file, and its place in memory.
@@ -100,7 +103,7 @@ impl GroupLayout {
 
     /// Returns whether release 0.2.0 would read these groups correctly.
     pub(crate) fn is_released(&self) -> bool {
-        self.precise_values == 0 && self.external.iter().all(Accumulator::is_released)
+        self.precise_values == 0 && !self.has_panes && self.external.iter().all(Accumulator::is_released)
     }
 
     /// Adds a row. `inputs` has the columns of each accumulator, and `time` is as in [`Accumulator::add`].
@@ -161,11 +164,40 @@ impl GroupLayout {
                         add_nullable_sum(inline, at, sum)?;
                     }
                 }
-                Cell::External(index) => {
-                    let (other, rest) = postcard::take_from_bytes(tagged).map_err(|_| Overflow)?;
-                    reader.0 = rest;
-                    external[index].merge(other)?;
+                Cell::External(index) => match &mut external[index] {
+                    Accumulator::Distinct(values) => values.merge_stored(&mut reader).ok_or(Overflow)?,
+                    accumulator => {
+                        let (other, rest) = postcard::take_from_bytes(tagged).map_err(|_| Overflow)?;
+                        reader.0 = rest;
+                        accumulator.merge(other)?;
+                    }
+                },
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::merge`], for accumulators in memory.
+    pub(super) fn combine(
+        &self,
+        Cells { inline, external }: Cells<'_>,
+        other_inline: &[u8],
+        other_external: &[Accumulator],
+    ) -> Result<(), Overflow> {
+        for (_, cell) in &self.cells {
+            match *cell {
+                Cell::Count(at) => add_count(inline, at, load_count(other_inline, at))?,
+                Cell::Sum(at) => add_sum(inline, at, load_sum(other_inline, at))?,
+                Cell::Avg(at) => {
+                    add_sum(inline, at, load_sum(other_inline, at))?;
+                    add_count(inline, at + SUM_BYTES, load_count(other_inline, at + SUM_BYTES))?;
                 }
+                Cell::NullableSum(at) => {
+                    if let Some(sum) = load_nullable_sum(other_inline, at) {
+                        add_nullable_sum(inline, at, sum)?;
+                    }
+                }
+                Cell::External(index) => external[index].merge_copy(&other_external[index])?,
             }
         }
         Ok(())
@@ -277,6 +309,10 @@ impl GroupLayout {
 }
 
 fn write_external(accumulator: &Accumulator, out: &mut Vec<u8>) {
+    if let Accumulator::Distinct(values) = accumulator {
+        out.push(DISTINCT_TAG);
+        return values.write(out);
+    }
     *out = postcard::to_extend(accumulator, std::mem::take(out)).expect("accumulators always serialize");
 }
 

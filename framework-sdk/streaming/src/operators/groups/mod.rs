@@ -1,27 +1,33 @@
 //! The group table: the open groups of a slot or a shard, as packed records with a hash index.
 //!
 //! ```text
-//! records.rs   the paged arena          layout.rs    accumulators, in memory and in files
-//! sessions.rs  the index of sessions    encoding.rs  packed keys
-//! order.rs     output order
+//! records.rs   the paged arena          layout.rs       accumulators, in memory and in files
+//! sessions.rs  the index of sessions    encoding.rs     packed keys
+//! order.rs     output order             pane_queues.rs  hopping windows from their panes
+//! distinct.rs  packed sets of values
 //! ```
 //!
 //! The hash has a random seed, so nothing iterates over an index: files are in insertion order, and output is sorted.
 
+mod distinct;
 mod encoding;
 mod layout;
 mod order;
+mod pane_queues;
 mod records;
 mod sessions;
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, Hasher};
+use std::ops::Range;
 
 use foldhash::quality::RandomState;
 use hashbrown::HashTable;
 
+pub(crate) use self::distinct::DistinctValues;
 pub(crate) use self::layout::{GroupLayout, InputColumns, StoredGroup};
 pub(crate) use self::order::merge_sorted;
+pub(crate) use self::pane_queues::PaneQueues;
 pub(crate) use self::records::{Group, GroupId};
 use self::records::{Records, Status};
 use self::sessions::SessionEntry;
@@ -33,7 +39,7 @@ const PREFETCH_GROUPS: usize = 32;
 /// A table is compacted once it has fewer open records than this for each removed one.
 const MIN_OPEN_PER_REMOVED: usize = 4;
 
-/// Groups and their accumulators. A group is a key and a window or session.
+/// Groups and their accumulators. A group is a key and a window, a pane or a session.
 pub(crate) struct GroupTable {
     layout: GroupLayout,
     session_gap_ms: i64,
@@ -152,6 +158,12 @@ impl GroupTable {
 
     pub(super) fn list_ids(&self) -> Vec<GroupId> {
         self.records.ids().collect()
+    }
+
+    /// Returns the groups that start in `range`, with their starts.
+    pub(super) fn list_starts(&self, range: Range<i64>) -> impl Iterator<Item = (i64, GroupId)> {
+        let starts = self.records.ids().map(|id| (self.records.identity(id).0, id));
+        starts.filter(move |(start_ms, _)| range.contains(start_ms))
     }
 
     /// Merges groups whose records come later in the input. With `tracks_updates`, call [`Self::take_updated`] before

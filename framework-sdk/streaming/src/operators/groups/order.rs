@@ -46,44 +46,51 @@ impl GroupTable {
     }
 
     fn write_normalized(&self, id: GroupId, out: &mut Vec<u8>) {
-        let normalize = |number: i64| (number ^ i64::MIN).to_be_bytes();
         let (start_ms, key) = self.records.identity(id);
         if !self.layout.has_sessions {
             out.extend(normalize(start_ms));
         }
 
-        let mut reader = Reader(key);
-        while let (Some(tag), Some(value)) = (reader.0.first(), reader.read_value()) {
-            out.push(*tag);
-            match value {
-                PackedValue::Null => {}
-                PackedValue::Bool(v) => out.push(v.into()),
-                PackedValue::Int(v) | PackedValue::Time(v) | PackedValue::TimeMicros(v) => {
-                    out.extend(normalize(v))
-                }
-                PackedValue::Date(v) => out.extend(normalize(v.into())),
-                PackedValue::Interval(v) => {
-                    out.extend((v.span_micros() ^ i128::MIN).to_be_bytes());
-                    out.extend(normalize(v.months.into()));
-                    out.extend(normalize(v.days.into()));
-                }
-                PackedValue::Decimal(v) => out.extend((v ^ i128::MIN).to_be_bytes()),
-                PackedValue::Float(v) => {
-                    let bits = v.get().to_bits().cast_signed();
-                    out.extend(normalize(if bits < 0 { bits ^ i64::MAX } else { bits }));
-                }
-                PackedValue::Text(text) | PackedValue::Json(text) => {
-                    // UTF-8 has no byte 0xff, so adding one frees 0 to be the terminator.
-                    out.extend(text.iter().map(|byte| byte + 1));
-                    out.push(0);
-                }
-            }
-        }
-
+        write_normalized_key(key, out);
         if self.layout.has_sessions {
             out.extend(normalize(start_ms));
         }
     }
+}
+
+/// Appends the normalized form of a packed key.
+pub(super) fn write_normalized_key(key: &[u8], out: &mut Vec<u8>) {
+    let mut reader = Reader(key);
+    while let (Some(tag), Some(value)) = (reader.0.first(), reader.read_value()) {
+        out.push(*tag);
+        match value {
+            PackedValue::Null => {}
+            PackedValue::Bool(v) => out.push(v.into()),
+            PackedValue::Int(v) | PackedValue::Time(v) | PackedValue::TimeMicros(v) => {
+                out.extend(normalize(v))
+            }
+            PackedValue::Date(v) => out.extend(normalize(v.into())),
+            PackedValue::Interval(v) => {
+                out.extend((v.span_micros() ^ i128::MIN).to_be_bytes());
+                out.extend(normalize(v.months.into()));
+                out.extend(normalize(v.days.into()));
+            }
+            PackedValue::Decimal(v) => out.extend((v ^ i128::MIN).to_be_bytes()),
+            PackedValue::Float(v) => {
+                let bits = v.get().to_bits().cast_signed();
+                out.extend(normalize(if bits < 0 { bits ^ i64::MAX } else { bits }));
+            }
+            PackedValue::Text(text) | PackedValue::Json(text) => {
+                // UTF-8 has no byte 0xff, so adding one frees 0 to be the terminator.
+                out.extend(text.iter().map(|byte| byte + 1));
+                out.push(0);
+            }
+        }
+    }
+}
+
+fn normalize(number: i64) -> [u8; 8] {
+    (number ^ i64::MIN).to_be_bytes()
 }
 
 /// Merges the sorted groups of several tables.

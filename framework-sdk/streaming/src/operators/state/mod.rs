@@ -6,7 +6,9 @@
 //! is then endless, which gives each key one group.
 
 pub(crate) mod parallel;
+mod sliding;
 
+use super::groups::PaneQueues;
 use super::{
     Aggregator, GroupId, GroupLayout, GroupTable, Overflow, SeenKey, SeenKeys, StatefulOperators,
     StoredGroup, merge_sorted,
@@ -44,6 +46,8 @@ pub(crate) enum RowOutcome<'a> {
 pub(crate) struct KeyedState {
     operators: StatefulOperators,
     shards: Vec<ShardContent>,
+    /// Empty in a job without panes.
+    pane_queues: PaneQueues,
     /// The watermark that the state was last advanced to.
     watermark_ms: Option<i64>,
 }
@@ -58,7 +62,7 @@ impl KeyedState {
             .map(|_| ShardContent { groups: operators.new_table(), seen: SeenKeys::new() })
             .collect();
         let withholds_rows = operators.withholds_rows;
-        let mut state = Self { operators, shards, watermark_ms };
+        let mut state = Self { operators, shards, pane_queues: PaneQueues::default(), watermark_ms };
         state.set_withholding(withholds_rows)?;
         Ok(state)
     }
@@ -115,6 +119,11 @@ impl KeyedState {
         groups: usize,
         tracks_updates: bool,
     ) -> Result<(), Overflow> {
+        let layout = self.shards[0].groups.layout();
+        if layout.has_panes {
+            parts.iter().try_for_each(|part| self.pane_queues.merge(layout, part))?;
+        }
+
         let shards = self.shards.iter_mut().zip(parts);
         let results = parallel::map(shards, groups, |(shard, part)| shard.groups.merge(part, tracks_updates));
         results.into_iter().collect()
@@ -172,6 +181,13 @@ impl KeyedState {
             return Ok(0);
         }
 
+        if self.layout().has_panes {
+            let windows = self.close_sliding_windows(watermark_ms.unwrap_or(i64::MIN), emit, to_error)?;
+            let closed = self.take_closed(watermark_ms);
+            self.remove(&closed);
+            return Ok(windows);
+        }
+
         let mut closed = self.take_closed(watermark_ms);
         let windows = self.emit_sorted(&mut closed, emit, to_error)?;
         self.remove(&closed);
@@ -180,6 +196,7 @@ impl KeyedState {
 
     /// Removes the state that has ended at the watermark, without output.
     pub(crate) fn expire(&mut self, watermark_ms: Option<i64>) {
+        self.pane_queues = PaneQueues::default();
         let closed = self.take_closed(watermark_ms);
         self.remove(&closed);
     }
@@ -192,8 +209,21 @@ impl KeyedState {
 
         let aggregator = self.operators.aggregator.as_ref()?;
         let cutoff_ms = aggregator.find_cutoff(at_most_ms)?;
-        let latest_ms = self.shards.iter().filter_map(|shard| shard.groups.find_latest(cutoff_ms)).max()?;
-        Some(aggregator.end_of(latest_ms))
+        let find_latest_end = |cutoff_ms| {
+            let latest_ms =
+                self.shards.iter().filter_map(|shard| shard.groups.find_latest(cutoff_ms)).max()?;
+            Some(aggregator.end_of(latest_ms))
+        };
+        if !self.layout().has_panes {
+            return find_latest_end(cutoff_ms);
+        }
+
+        // A pane is in windows that end before it does.
+        let limit_ms = aggregator.end_of(cutoff_ms);
+        if Some(limit_ms) <= self.watermark_ms {
+            return None;
+        }
+        Some(find_latest_end(limit_ms.saturating_sub(1))?.min(limit_ms))
     }
 
     pub(crate) fn find_cutoff(&self) -> Option<i64> {

@@ -8,8 +8,9 @@
 use std::time::Duration;
 
 use super::SlotResult;
-use crate::language::job::{AggregateFunction, AggregateValue, Job, MAX_BATCH_RECORDS, Window};
+use crate::language::job::{AggregateFunction, AggregateValue, Job, MAX_BATCH_RECORDS, Rules};
 use crate::language::value::Type;
+use crate::operators::count_groups_per_row;
 use crate::storage::register::Plan;
 
 /// Estimated memory of a group in a slot, without its text and aggregates.
@@ -89,15 +90,10 @@ fn estimate_record_bytes(job: &Job, input_bytes: u64) -> u64 {
         return 2 * (input_bytes + fields);
     };
 
-    let windows = match aggregate.window {
-        Window::Hopping { size_ms: size, every_ms: every, .. } | Window::Calendar { size, every, .. } => {
-            size.unsigned_abs().div_ceil(every.unsigned_abs())
-        }
-        Window::Tumbling { .. } | Window::Session { .. } | Window::Running { .. } => 1,
-    };
-
     let value_bytes = |value: &AggregateValue| match value.function {
-        AggregateFunction::CountDistinct => 14 * VALUE_BYTES,
+        // An executor of a release starts with the node of a B-tree.
+        AggregateFunction::CountDistinct if job.rules < Rules::V3 => 14 * VALUE_BYTES,
+        AggregateFunction::CountDistinct => 5 * VALUE_BYTES,
         AggregateFunction::Sum | AggregateFunction::Avg if value.output == Type::Float => 7 * VALUE_BYTES,
         AggregateFunction::First | AggregateFunction::Last => 3 * VALUE_BYTES,
         AggregateFunction::Count | AggregateFunction::Min | AggregateFunction::Max => VALUE_BYTES,
@@ -106,7 +102,8 @@ fn estimate_record_bytes(job: &Job, input_bytes: u64) -> u64 {
         _ => 20 * VALUE_BYTES,
     };
 
-    windows * (2 * input_bytes + GROUP_BYTES + aggregate.values.iter().map(value_bytes).sum::<u64>())
+    count_groups_per_row(job)
+        * (2 * input_bytes + GROUP_BYTES + aggregate.values.iter().map(value_bytes).sum::<u64>())
 }
 
 #[cfg(test)]
@@ -143,7 +140,7 @@ mod tests {
             ("batch.max_bytes = '8MiB'", 10, 1, 200_000),
             ("slots = 1", 10, 1, 300_000),
             ("executors.cpus = 2", 10, 1, 700_000),
-            ("window.every = '1m'", 10, 1, 100_000),
+            ("window.every = '1m'", 10, 1, 1_000_000),
             ("", 10, 100_000_000, 200_000),
             ("", 10, 409_600_000, 65_536),
             ("source.on_bad_record = 'dead_letter'", 10, 1, 100_000),
@@ -155,6 +152,15 @@ mod tests {
             assert_eq!(pacer.adjust_limit(&job, 100_000), expected, "{setting}, {ms} ms, {memory_bytes} B");
             assert_eq!(pacer.adjust_limit(&job, 5_000), 5_000, "back-pressure takes precedence");
         }
+    }
+
+    #[test]
+    fn a_job_without_panes_has_room_for_a_group_in_each_window() {
+        let job = job("window.every = '1m'").with_rules(Rules::V2);
+        let mut pacer = Pacer::default();
+        let result = SlotResult { records: 100_000, memory_bytes: 1, ..SlotResult::default() };
+        pacer.record_batch(&job, &plan(), &[result], Duration::from_millis(10));
+        assert_eq!(pacer.adjust_limit(&job, 100_000), 100_000);
     }
 
     #[tokio::test]

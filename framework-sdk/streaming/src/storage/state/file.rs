@@ -7,6 +7,8 @@
 //!
 //! Format 3 is for groups that the readers of those formats would not understand. It is like format 2, but the version
 //! is followed by the layout's `precise_values` (u64, little endian).
+//!
+//! Format 4 is like format 3, but its groups are panes of hopping windows.
 
 use crate::operators::{GroupLayout, GroupTable, Overflow, SeenKey, SeenKeys, StoredGroup};
 use crate::storage::{Disk, FileFault, FileRef, StorageLocation};
@@ -15,15 +17,14 @@ const MAGIC: &[u8; 4] = b"TPSD";
 const FORMAT: u32 = 1;
 const FORMAT_WITH_SEEN_KEYS: u32 = 2;
 const FORMAT_WITH_MORE_ACCUMULATORS: u32 = 3;
+const FORMAT_WITH_PANES: u32 = 4;
 
 /// An error reading or merging keyed state.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
     #[error(transparent)]
     File(#[from] FileFault),
-    #[error(
-        "state file {name} has unsupported format {found}, expected {FORMAT} to {FORMAT_WITH_MORE_ACCUMULATORS}"
-    )]
+    #[error("state file {name} has unsupported format {found}, expected {FORMAT} to {FORMAT_WITH_PANES}")]
     UnknownFormat { name: String, found: u32 },
     #[error("state file {name} is invalid: {detail}")]
     Unreadable { name: String, detail: String },
@@ -52,10 +53,11 @@ pub(super) fn write_with_seen(
     let format = match (groups.layout().is_released(), seen.is_empty()) {
         (true, true) => FORMAT,
         (true, false) => FORMAT_WITH_SEEN_KEYS,
+        (false, _) if groups.layout().has_panes => FORMAT_WITH_PANES,
         (false, _) => FORMAT_WITH_MORE_ACCUMULATORS,
     };
     let mut content = [*MAGIC, format.to_le_bytes()].concat();
-    if format == FORMAT_WITH_MORE_ACCUMULATORS {
+    if format >= FORMAT_WITH_MORE_ACCUMULATORS {
         content.extend(groups.layout().precise_values.to_le_bytes());
     }
 
@@ -71,6 +73,7 @@ pub(super) struct StateReader<'a> {
     name: &'a str,
     rest: &'a [u8],
     has_seen_keys: bool,
+    has_panes: bool,
     precise_values: u64,
     pub(super) groups_left: usize,
 }
@@ -82,7 +85,7 @@ impl<'a> StateReader<'a> {
         let format = u32::from_le_bytes(*format);
         let (precise_values, body) = match format {
             FORMAT | FORMAT_WITH_SEEN_KEYS => (&[0; size_of::<u64>()], body),
-            FORMAT_WITH_MORE_ACCUMULATORS => {
+            FORMAT_WITH_MORE_ACCUMULATORS | FORMAT_WITH_PANES => {
                 body.split_first_chunk().ok_or_else(|| unreadable(name, "truncated header"))?
             }
             found => return Err(StateError::UnknownFormat { name: name.to_owned(), found }),
@@ -90,11 +93,15 @@ impl<'a> StateReader<'a> {
 
         let (groups_left, rest) = postcard::take_from_bytes(body).map_err(|error| unreadable(name, error))?;
         let precise_values = u64::from_le_bytes(*precise_values);
-        Ok(Self { name, rest, has_seen_keys: format != FORMAT, precise_values, groups_left })
+        let has_panes = format == FORMAT_WITH_PANES;
+        Ok(Self { name, rest, has_seen_keys: format != FORMAT, has_panes, precise_values, groups_left })
     }
 
-    /// Checks that the decimals of the groups are in the units of `layout`.
+    /// Checks that the groups mean what those of `layout` do: panes or windows, and decimals in the same units.
     pub(super) fn check_units(&self, layout: &GroupLayout) -> Result<(), StateError> {
+        if self.groups_left > 0 && self.has_panes != layout.has_panes {
+            return Err(unreadable(self.name, "it divides hopping windows in another way than the job"));
+        }
         if self.groups_left == 0 || self.precise_values == layout.precise_values {
             return Ok(());
         }
@@ -210,13 +217,13 @@ mod tests {
         floats.add(Value::float(-1.0).as_ref(), 0).unwrap();
         let accumulators = vec![
             floats,
-            Accumulator::Distinct([Value::Int(3)].into()),
+            Accumulator::Distinct(Box::new(vec![Value::Int(3)].into())),
             Accumulator::First(Some(Box::new((5, Value::Bool(true))))),
             Accumulator::Last(None),
         ];
         let empty = vec![
             Accumulator::Floats(Box::default()),
-            Accumulator::Distinct([].into()),
+            Accumulator::Distinct(Box::default()),
             Accumulator::First(None),
             Accumulator::Last(None),
         ];
@@ -260,6 +267,29 @@ mod tests {
         precise.precise_values = 2;
         assert!(!precise.is_released());
         assert!(StateReader::new("d", &content).unwrap().check_units(&precise).is_err());
+    }
+
+    #[test]
+    fn panes_need_format_4_and_are_never_read_as_windows() {
+        let windows = GroupLayout::new(0, vec![Accumulator::Count(0)], false);
+        let mut panes = windows.clone();
+        panes.has_panes = true;
+
+        let dir = tempfile::tempdir().unwrap();
+        let store = |name: &str, layout: &GroupLayout| {
+            let groups = table(layout.clone(), [(3, Vec::new(), vec![Accumulator::Count(7)])]);
+            write(Disk::VOLATILE, &StorageLocation::local(dir.path()), name, &groups).unwrap();
+            std::fs::read(dir.path().join(name)).unwrap()
+        };
+        let files = [store("panes", &panes), store("windows", &windows)];
+        let expected: [&[u8]; 4] = [b"TPSD\x04\0\0\0", &[0; 8], &[1, 6, 0, 1, 0, 7], &[0]];
+        assert_eq!(files[0], expected.concat());
+
+        let accepted = files.map(|content| {
+            [&panes, &windows]
+                .map(|layout| StateReader::new("d", &content).unwrap().check_units(layout).is_ok())
+        });
+        assert_eq!(accepted, [[true, false], [false, true]]);
     }
 
     #[test]

@@ -12,8 +12,8 @@ use crate::language::time::Zone;
 pub(super) const MIN_WINDOW: Duration = Duration::from_millis(1);
 pub(super) const MAX_WINDOW: Duration = Duration::from_secs(3660 * 86_400);
 const MAX_WINDOW_MONTHS: u32 = 120;
-/// Maximum number of hopping windows per record. Each one is an entry in the keyed state.
-const MAX_WINDOWS_PER_RECORD: u128 = 1000;
+/// Maximum number of hopping windows per record. One record can cause an output row in each.
+const MAX_WINDOWS_PER_RECORD: u128 = 10_000;
 
 /// Event-time windows, aligned to the Unix epoch. The field names distinguish the variants in the topology hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
