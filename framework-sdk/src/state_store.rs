@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 pub use self::reader::{RegisterEntry, RegisterReader};
 use crate::environment::DriverEnvironment;
-use crate::operator::tepui_client::{new_call, state_cas};
+use crate::operator::tepui_client::{new_call, state_cas, state_get};
 use crate::operator::{Client, OperatorError};
 use crate::tepui::operator::response::state_cas::Result as CasResult;
 use crate::tepui::operator::{Call, RegisterWrite, call};
@@ -125,6 +125,13 @@ impl RegisterClient {
         timeout: Duration,
     ) -> Result<RegisterEntry, RegisterError> {
         self.reader().wait(key, known_version, timeout).await
+    }
+
+    /// Returns the index of the last entry that the leader has applied. Its growth shows how busy the masters' log is.
+    pub async fn log_index(&self) -> Result<u64, RegisterError> {
+        // Every read reports the index, and that of an absent register is small.
+        let call = state_get(&self.scope, "log-index");
+        Ok(self.client.read_applied_index(&call, &self.token, self.deadline()).await?)
     }
 
     /// Lists registers by prefix; see [`RegisterReader::list`].

@@ -14,6 +14,7 @@ use crate::tepui::operator::{Call, Driver, DriverSpec, Response, RolePolicy, Rol
 use crate::transport::{DRIVER_TOKEN, Request};
 
 pub(super) const PATH: &str = "/tepui/v1/operator";
+const APPLIED_INDEX: &str = "tepui-applied-index";
 const BACKUP_PATH: &str = "/tepui/v1/backup";
 /// Time for the master to write the backup to its disk and start sending it.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(150);
@@ -52,6 +53,22 @@ impl Client {
         }
         let response = self.caller.call(&request, Repeat::Idempotent, deadline).await?;
         Ok(self.decode(&response)?)
+    }
+
+    /// Sends a read to the leader, and returns only the log index of the state that it has read.
+    pub(crate) async fn read_applied_index(
+        &self,
+        call: &Call,
+        driver_token: &str,
+        deadline: Instant,
+    ) -> Result<u64, OperatorError> {
+        let request = self.tepui_request(call).header(DRIVER_TOKEN, driver_token);
+        let response = self.caller.open(&request, deadline).await?;
+        let index = response.headers().get(APPLIED_INDEX).and_then(|value| value.to_str().ok()?.parse().ok());
+
+        // A connection is reused only after its response has been read.
+        drop(tokio::time::timeout_at(deadline, response.bytes()).await);
+        index.ok_or(OperatorError::Incomplete(APPLIED_INDEX))
     }
 
     /// Sends a call to a specific master, without following redirects.

@@ -3,13 +3,15 @@
 
 use std::time::{Duration, SystemTime};
 
+use tokio::time::Instant;
+
 use super::error::SourceError;
 use super::files::{FileEnumerator, FileRangeReader};
 use super::format::RangeData;
 use super::generator::{self, GeneratorEnumerator};
 use super::kafka::{KafkaEnumerator, KafkaRangeReader, Message};
 use super::received::{WalEnumerator, WalRangeReader};
-use super::scan::{Scan, ScanLimits};
+use super::scan::{Scan, ScanLimits, Wakeup};
 use crate::language::job::{Generator, Input, Job};
 use crate::storage::file_index::Fingerprint;
 use crate::storage::position::{Position, Range};
@@ -60,6 +62,15 @@ impl SplitEnumerator {
 
         stalls.set(StallReason::Source, scan.stall_reason.as_deref());
         Ok(scan)
+    }
+
+    /// Waits until there is input after the last scan. A source that cannot wait returns at once, and is polled.
+    pub(crate) async fn wait_for_input(&mut self, deadline: Instant) -> Wakeup {
+        match self {
+            Self::Files(_) | Self::Generator(_) => Wakeup::MayHaveInput,
+            Self::Kafka(kafka) => Box::pin(kafka.wait_for_input(deadline)).await,
+            Self::Received(logs) => logs.wait_for_input(deadline).await,
+        }
     }
 
     /// Runs `work` on a blocking thread. Returns `None` if this is not a file source.

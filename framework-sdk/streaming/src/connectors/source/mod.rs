@@ -33,7 +33,7 @@ pub(crate) use connector::{RangeReader, RawRecords, SplitEnumerator};
 pub use error::SourceError;
 #[doc(hidden)]
 pub use format::read_file_in_batches;
-pub(crate) use scan::{Chunk, Scan, ScanLimits};
+pub(crate) use scan::{Chunk, Scan, ScanLimits, Wakeup};
 
 #[doc(hidden)]
 pub use super::kafka::{read_record_batches, read_token_response};

@@ -61,6 +61,14 @@ pub(crate) struct Scan {
     pub(crate) stall_reason: Option<String>,
 }
 
+/// Why a wait for input has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Wakeup {
+    /// There is input after the last scan, or the source cannot tell.
+    MayHaveInput,
+    TimedOut,
+}
+
 /// Limits of one scan.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ScanLimits {

@@ -82,13 +82,12 @@ impl Job {
             (false, false) => "; sooner with a backlog",
             (false, true) => "; sooner and larger with a backlog",
         };
-        add(
-            "batches",
-            format!(
-                "every {interval}, at most {} records, in {} slots{backlog}",
-                self.batch.max_records, self.slots
-            ),
-        );
+        let size = format!("at most {} records, in {} slots", self.batch.max_records, self.slots);
+        if self.starts_on_arrival() {
+            add("batches", format!("when input arrives, {size}"));
+        } else {
+            add("batches", format!("every {interval}, {size}{backlog}"));
+        }
 
         let Executors { count, cpus, mem_mib } = self.executors;
         add("executors", format!("{count}, each with {cpus} cpus and {mem_mib} MiB, in role {}", self.role));

@@ -181,6 +181,27 @@ impl Job {
         self.default_interval != Some(self.batch.interval)
     }
 
+    /// Returns whether a batch starts as soon as there is input. The default interval is then only the longest pause.
+    pub(crate) fn starts_on_arrival(&self) -> bool {
+        let is_live = match &self.source.input {
+            Input::Kafka(_) | Input::Received(_) => true,
+            // Requests to S3 cost money.
+            Input::Files(dir) => dir.bucket.is_none(),
+            Input::Generator(_) => false,
+        };
+
+        is_live
+        && !self.source.finite
+        && !self.has_batch_interval()
+        // A job of a release keeps the batches that its sink is used to.
+        && self.rules >= Rules::V3
+        // Files would be small, and a register is written to the masters' log.
+        && matches!(self.sink.target, SinkTarget::Postgres(_) | SinkTarget::Kafka(_) | SinkTarget::Webhook(_))
+        && !matches!(self.checkpoint.backend, checkpoint::CheckpointBackend::Bucket(_))
+        // The watermark advances between batches, so more of them would make more records late.
+        && !self.uses_watermark()
+    }
+
     /// Returns whether nothing but time and predictable memory limits the size of a batch.
     pub(crate) fn can_grow_batches(&self) -> bool {
         let source = &self.source;
@@ -312,6 +333,7 @@ pub struct Projection {
 #[derive(Clone, Debug)]
 pub struct Batch {
     /// Shortest time between the starts of two batches. A backlog overrides the default of this and `max_records`.
+    /// So does arriving input, if the job writes to Kafka, PostgreSQL or a webhook.
     pub interval: Duration,
     pub max_records: u64,
     /// Uncompressed bytes.

@@ -17,6 +17,7 @@
 //! commit.rs        slot results → next register (pure)
 //! backpressure.rs  back-pressure: the size limit of the next batch (pure)
 //! pacing.rs        larger batches without a pause while there is a backlog (pure)
+//! schedule.rs      when the driver next looks for input (pure)
 //! ```
 
 pub(crate) mod backpressure;
@@ -32,6 +33,7 @@ mod plan;
 mod rejected_rows;
 mod rolled_files;
 mod samples;
+pub(crate) mod schedule;
 mod schemas;
 pub(crate) mod screen;
 pub(crate) mod slot;

@@ -1,9 +1,10 @@
 //! The driver's engine: runs batches in sequence and commits each with one compare-and-set.
 //!
 //! ```text
-//! claim ─▶ recover ─▶ plan ─▶ run slots ─▶ merge, stage ─▶ commit N, plan N+1 ─▶ publish ─▶ sweep ─┐
-//!                               ▲                                                                 │
-//!                               └───────────────────────── pace ◀─────────────────────────────────┘
+//! claim ─▶ recover ─▶ plan ─▶ run slots ─▶ merge, stage ─▶ commit ─▶ publish ─▶ sweep ─┐
+//!                      ▲        ▲                                                      │
+//!                      │        └── with a backlog, the commit holds the next plan ◀───┤
+//!                      └─────────── otherwise, wait for input and the schedule ◀───────┘
 //! ```
 //!
 //! All its state is in the register or derived from it, and it never publishes output before the register commits it.
@@ -19,6 +20,7 @@ mod output;
 mod planning;
 mod storage;
 mod sweep;
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -30,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use self::early_merge::EarlyResults;
+use self::planning::ScanSummary;
 use super::details::DetailsWriter;
 use super::error::EngineError;
 use super::history::BatchHistory;
@@ -109,6 +112,8 @@ pub(crate) struct Engine<S, X, P> {
     history: BatchHistory,
     details: DetailsWriter,
     pacer: Pacer,
+    /// `None` before this driver's first scan.
+    last_scan: Option<ScanSummary>,
     stalls: StallTracker,
     /// How late the current batch started, in milliseconds.
     delay_ms: u64,
@@ -141,6 +146,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             history: BatchHistory::default(),
             details: DetailsWriter::new(job),
             pacer: Pacer::default(),
+            last_scan: None,
             stalls,
             delay_ms: 0,
             active_at: Instant::now(),
@@ -188,31 +194,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.recover().await?;
         self.setup.probe.reach(Point::Recovered, self.register.committed.batch).await?;
 
-        let mut due = Instant::now();
-        // Input has piled up during the restart, so the first new plan is already overdue.
-        let mut is_resuming = self.register.committed.batch > 0;
-        while !self.register.finished {
-            let started = Instant::now();
-            self.delay_ms = millis(started.saturating_duration_since(due));
-            match self.register.plan.clone() {
-                Some(plan) => self.run_batch(plan).await?,
-                None => self.plan_first().await?,
-            }
-            Box::pin(self.details.flush(&self.setup.store, self.register.finished)).await;
-            self.report_mirror().await?;
-
-            due = started + self.setup.job.batch.interval;
-            let runs_at_once = match &self.register.plan {
-                Some(plan) => is_resuming || self.pacer.is_due(&self.setup.job, plan),
-                None => false,
-            };
-            if runs_at_once {
-                due = due.min(Instant::now());
-            } else if !self.register.finished {
-                tokio::time::sleep_until(due).await;
-            }
-            is_resuming = false;
-        }
+        self.follow_schedule().await?;
 
         self.flush_mirror().await?;
         self.sweep().await;
@@ -311,7 +293,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let batch = plan.batch;
         self.setup.probe.reach(Point::Planned, batch).await?;
 
-        let (results, next_scan, slot_time) = self.run_slots(&plan).await?;
+        let plans_ahead = self.plans_ahead();
+        let (results, next_scan, slot_time) = self.run_slots(&plan, plans_ahead).await?;
         self.check_source(&next_scan)?;
         let mut extension = self.accept_results(&plan, &results)?;
         drift::collect(&self.setup.job.source, &results, &mut extension.drift).await?;
@@ -325,8 +308,11 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let ms = millis(slot_time + merge_started.elapsed());
         self.pacer.record_batch(&self.setup.job, &plan, &outcome.results, Duration::from_millis(ms));
 
-        let next_plan =
-            if plan.end_of_input { None } else { self.plan(batch + 1, &next_scan, &mut extension).await? };
+        let next_plan = if plans_ahead && !plan.end_of_input {
+            self.plan(batch + 1, &next_scan, &mut extension).await?
+        } else {
+            None
+        };
         let mut register = batch::next_register(&self.register, outcome, next_plan)?;
         // Rows that the sink would reject are removed now, because committed output must be published in full.
         self.publisher.screen(&self.setup.job, self.setup.disk, &mut register, &self.stalls).await?;
@@ -339,6 +325,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         // Back-pressure limits the planned number, which includes offsets without a record. The status must not.
         if let Some(stats) = register.stats.last_mut() {
             stats.records = register.totals.records - self.register.totals.records;
+        }
+        if !plans_ahead && self.setup.job.starts_on_arrival() {
+            register.merge_last_stats();
         }
 
         // The commit point: one fenced write holds the position, the state, the list of outputs and the next plan.
@@ -359,9 +348,13 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         Ok(())
     }
 
-    /// Runs the slots of `plan`. Meanwhile, it merges their deltas and scans the input of the next batch. Returns the
-    /// results, that scan, and the time that the slots took.
-    async fn run_slots(&mut self, plan: &Plan) -> Result<(Vec<SlotResult>, Scan, Duration), EngineError> {
+    /// Runs the slots of `plan`. Meanwhile, it merges their deltas and, if it `plans_ahead`, scans the input of the
+    /// next batch. Returns the results, that scan, and the time that the slots took.
+    async fn run_slots(
+        &mut self,
+        plan: &Plan,
+        plans_ahead: bool,
+    ) -> Result<(Vec<SlotResult>, Scan, Duration), EngineError> {
         let started = Instant::now();
         let next_position = self.register.planned_position();
         let mut work = self.batch_work(plan);
@@ -369,14 +362,17 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let early_results = work.early_results.subscribe(work.tasks.len());
 
         let limits = self.scan_limits();
+        let skipped_scan = self.assume_no_input();
         let enumerator = &mut self.enumerator;
         let stalls = &self.stalls;
         let slots_done = CancellationToken::new();
         let scanning = async {
             let scan = if plan.end_of_input {
                 Scan::default()
-            } else {
+            } else if plans_ahead {
                 enumerator.scan(&next_position, limits, stalls).await?
+            } else {
+                skipped_scan
             };
             slots_done.run_until_cancelled(Box::pin(enumerator.watch_availability(stalls))).await;
             stalls.set(StallReason::Source, scan.stall_reason.as_deref());

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tepui_sdk::state::{Cas, RegisterClient};
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::runtime::fail_point::FailPoint;
 use crate::storage::register::{CasOutcome, REGISTER_KEY, RegisterStore, StoreError, Versioned};
@@ -67,6 +67,11 @@ impl RegisterStore for MastersRegister {
             Cas::Ok(_) => Ok(()),
             rejected => Err(StoreError(format!("failed to write register `{key}`: {rejected:?}"))),
         }
+    }
+
+    async fn read_log_index(&self) -> Option<u64> {
+        let client = self.client.clone().retry_timeout(RETRY_INTERVAL);
+        client.log_index().await.inspect_err(|error| debug!(%error, "failed to read the log index")).ok()
     }
 }
 

@@ -1,7 +1,7 @@
 //! WAL server: the HTTP endpoint that exposes one disk's WALs to the job's other processes.
 //!
-//! The driver lists WALs, executors read them, and other receivers replicate to them. The job's token grants full
-//! access.
+//! The driver lists WALs and waits for them to grow, executors read them, and other receivers replicate to them. The
+//! job's token grants full access.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -17,10 +17,10 @@ use serde::Deserialize;
 use tepui_std_ext::sync::lock;
 use tepui_tls::ConnectionInfo;
 use tepui_tls::server::ServerLimits;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::language::digest::hex_sha256;
-use crate::storage::wal::client::{WalClient, WalInfo};
+use crate::storage::wal::client::{WalClient, WalInfo, WalProgress};
 use crate::storage::wal::store::{WalStore, WalStoreError};
 use crate::storage::wal::{MAX_APPEND_BYTES, MAX_READ_BYTES};
 
@@ -31,13 +31,21 @@ pub(super) const LIMITS: ServerLimits = ServerLimits {
     idle_timeout: Duration::from_secs(30),
 };
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a request for progress is held. Shorter than the client's timeout.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Total size of the reads that are not yet sent. Further reads wait.
 const READ_BUDGET_BYTES: usize = 32 << 20;
 /// Total size of the appends in progress. They have their own budget, so that slow readers do not delay senders.
 const APPEND_BUDGET_BYTES: usize = 16 << 20;
 
-/// Name of the WAL that this process is appending to, if any.
-pub(super) type CurrentWal = Arc<Mutex<Option<String>>>;
+/// What the writer of this process shares with its server.
+#[derive(Clone, Default)]
+pub(super) struct CurrentWal {
+    /// Name of the WAL that it is appending to, if any.
+    pub(super) name: Arc<Mutex<Option<String>>>,
+    /// Advances once a write is on all of its disks.
+    pub(super) progress: watch::Sender<WalProgress>,
+}
 
 #[derive(Clone)]
 struct WalServer {
@@ -79,7 +87,7 @@ pub(super) fn router(
 ) -> Router {
     let store = Arc::clone(store);
     let client = client.clone();
-    let current = Arc::clone(current);
+    let current = current.clone();
     let server = WalServer {
         store,
         client,
@@ -92,6 +100,7 @@ pub(super) fn router(
     };
     Router::new()
         .route("/{id}/logs", get(list))
+        .route("/{id}/progress", get(wait_for_progress))
         .route("/{id}/logs/{log}", get(read).post(append).delete(delete))
         .route("/{id}/logs/{log}/close", post(close))
         .layer(DefaultBodyLimit::max(usize::try_from(MAX_APPEND_BYTES).unwrap_or(usize::MAX)))
@@ -137,12 +146,20 @@ async fn list(State(server): State<WalServer>) -> Response {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     };
 
-    let current = lock(&server.current).clone();
+    let current = lock(&server.current.name).clone();
     let logs = logs.into_iter().map(|(name, size, closed)| {
         let writing = !closed && current.as_ref() == Some(&name);
         WalInfo { name, size, closed, writing }
     });
     json_response(&logs.collect::<Vec<_>>())
+}
+
+async fn wait_for_progress(State(server): State<WalServer>, Query(seen): Query<WalProgress>) -> Response {
+    let mut changes = server.current.progress.subscribe();
+    drop(tokio::time::timeout(PROGRESS_TIMEOUT, changes.wait_for(|progress| *progress > seen)).await);
+
+    let progress = changes.borrow().clone();
+    json_response(&progress)
 }
 
 #[derive(Deserialize)]

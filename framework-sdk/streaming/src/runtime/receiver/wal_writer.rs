@@ -20,7 +20,7 @@ use tracing::{info, warn};
 use super::admission::Admission;
 use super::wal_server::CurrentWal;
 use crate::storage::wal::MAX_REQUEST_BYTES;
-use crate::storage::wal::client::WalClient;
+use crate::storage::wal::client::{WalClient, WalProgress};
 use crate::storage::wal::endpoint::WalEndpoint;
 use crate::storage::wal::store::WalStore;
 
@@ -113,7 +113,7 @@ impl WalWriter {
         let writer = Self {
             store: Arc::clone(store),
             client: client.clone(),
-            current: Arc::clone(current),
+            current: current.clone(),
             admission,
             copies,
             max_backlog,
@@ -172,9 +172,12 @@ impl WalWriter {
             let Some(log) = &mut self.log else { continue };
 
             match append_replicated(&self.store, &self.client, log, &blocks).await {
-                Ok(()) if log.size < MAX_WAL_BYTES => return Ok(()),
                 Ok(()) => {
-                    self.end_wal();
+                    let progress = WalProgress { log: log.name.clone(), size: log.size };
+                    if log.size >= MAX_WAL_BYTES {
+                        self.end_wal();
+                    }
+                    self.current.progress.send_replace(progress);
                     return Ok(());
                 }
                 Err(error) => {
@@ -206,7 +209,7 @@ impl WalWriter {
         let name = format!("{:013}-{}-{other}", self.last_ms, self.store.id());
 
         info!(log = name, "started a new WAL");
-        *lock(&self.current) = Some(name.clone());
+        *lock(&self.current.name) = Some(name.clone());
         self.log = Some(OpenWal { name, size: 0, replica });
         Ok(())
     }
@@ -236,7 +239,7 @@ impl WalWriter {
 
     /// Ends the WAL. The driver repairs and closes its replicas.
     fn end_wal(&mut self) {
-        *lock(&self.current) = None;
+        *lock(&self.current.name) = None;
         self.log = None;
     }
 }

@@ -50,7 +50,7 @@ pub struct Register {
     /// The input has ended, every window is closed and every file is published or about to be.
     pub finished: bool,
     pub committed: Committed,
-    /// The output of the last committed batch is known to be published. Set only if no batch follows immediately, since
+    /// The output of the last committed batch is known to be published. Not set while batches are planned ahead, since
     /// the next commit implies it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub published: bool,
@@ -154,7 +154,8 @@ pub struct Totals {
     pub output_files: u64,
 }
 
-/// Statistics of one batch.
+/// Statistics of one batch. In a job that starts its batches on arrival, they cover all batches of one second: `batch`
+/// is the last, `records` the sum, and `ms` the longest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchStats {
     pub batch: u64,
@@ -257,5 +258,23 @@ impl Register {
         self.stats.push(stats);
         let excess = self.stats.len().saturating_sub(MAX_STATS);
         self.stats.drain(..excess);
+    }
+
+    /// Merges the statistics of the last batch into those of the same second, so that the register and the history
+    /// cover as much time with frequent batches as with one a second.
+    pub(crate) fn merge_last_stats(&mut self) {
+        let [.., earlier, last] = self.stats.as_mut_slice() else { return };
+        if earlier.generation != last.generation || earlier.at / 1000 != last.at / 1000 {
+            return;
+        }
+
+        *earlier = BatchStats {
+            records: earlier.records + last.records,
+            ms: earlier.ms.max(last.ms),
+            delay_ms: earlier.delay_ms.max(last.delay_ms),
+            commit_ms: earlier.commit_ms,
+            ..last.clone()
+        };
+        self.stats.pop();
     }
 }

@@ -48,4 +48,9 @@ pub trait RegisterStore: Send + Sync {
 
     /// Overwrites one of the job's auxiliary registers. Best effort: it is tried once, since nothing depends on it.
     fn note(&self, key: &str, value: Vec<u8>) -> impl Future<Output = Result<(), StoreError>> + Send;
+
+    /// Returns the number of entries in the log that this register shares with others, if it has one. Best effort.
+    fn read_log_index(&self) -> impl Future<Output = Option<u64>> + Send {
+        std::future::ready(None)
+    }
 }

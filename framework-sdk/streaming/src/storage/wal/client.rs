@@ -46,6 +46,13 @@ pub(crate) struct WalInfo {
     pub(crate) writing: bool,
 }
 
+/// The end of the last write of a receiver. The names of its WALs sort by age, so later progress is greater.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct WalProgress {
+    pub(crate) log: String,
+    pub(crate) size: u64,
+}
+
 /// A failed request to a WAL server.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WalClientError {
@@ -193,6 +200,23 @@ impl WalClient {
         serde_json::from_slice(&response).map_err(|error| unreachable_error(endpoint, &error))
     }
 
+    /// Returns a receiver's progress once it is beyond `seen`, or after some seconds. Servers of releases respond with
+    /// status 404. The failure detector does not watch this request, since it is meant to be pending.
+    pub(crate) async fn wait_for_progress(
+        &self,
+        endpoint: &WalEndpoint,
+        seen: &WalProgress,
+    ) -> Result<WalProgress, WalClientError> {
+        let token = self.token(&endpoint.id, &endpoint.address).await;
+        let token = token.map_err(|error| unreachable_error(endpoint, &error))?;
+        let url =
+            format!("{}/{}/progress?log={}&size={}", origin(endpoint), endpoint.id, seen.log, seen.size);
+
+        let response = receive(self.http.get(url).bearer_auth(token)).await;
+        let body = check_response(endpoint, response)?;
+        serde_json::from_slice(&body).map_err(|error| unreachable_error(endpoint, &error))
+    }
+
     /// Returns bytes `from` to `to` of a WAL, or fewer if this replica is shorter.
     pub(crate) async fn read(
         &self,
@@ -291,10 +315,6 @@ async fn exchange(
     request: reqwest::RequestBuilder,
 ) -> Result<Bytes, WalClientError> {
     let silent = || WalClientError::Silent { address: endpoint.address.clone() };
-    let response = async {
-        let response = request.send().await?;
-        Ok::<_, reqwest::Error>((response.status(), response.bytes().await?))
-    };
     let frozen = async {
         sleep(CHECK_INTERVAL).await;
         // Any status will do, so the servers of every release respond.
@@ -305,10 +325,22 @@ async fn exchange(
 
     let response = tokio::select! {
         biased;
-        response = response => response,
+        response = receive(request) => response,
         () = wait_for_silence(&endpoint.address) => return Err(silent()),
         () = frozen => return Err(silent()),
     };
+    check_response(endpoint, response)
+}
+
+async fn receive(request: reqwest::RequestBuilder) -> reqwest::Result<(reqwest::StatusCode, Bytes)> {
+    let response = request.send().await?;
+    Ok((response.status(), response.bytes().await?))
+}
+
+fn check_response(
+    endpoint: &WalEndpoint,
+    response: reqwest::Result<(reqwest::StatusCode, Bytes)>,
+) -> Result<Bytes, WalClientError> {
     match response {
         Ok((status, body)) if status.is_success() => Ok(body),
         Ok((status, body)) => Err(WalClientError::Rejected {
@@ -316,7 +348,7 @@ async fn exchange(
             status: status.as_u16(),
             reason: String::from_utf8_lossy(&body).chars().take(200).collect(),
         }),
-        Err(error) if error.is_timeout() => Err(silent()),
+        Err(error) if error.is_timeout() => Err(WalClientError::Silent { address: endpoint.address.clone() }),
         Err(error) => Err(unreachable_error(endpoint, &error)),
     }
 }

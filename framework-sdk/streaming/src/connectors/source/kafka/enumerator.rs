@@ -11,10 +11,11 @@ use super::mirror::GroupMirror;
 use super::offsets::{TopicOffsets, fetch_offsets};
 use super::start::{self, Offsets};
 use super::survey::survey_backlogs;
+use super::watcher::TopicWatcher;
 use crate::connectors::kafka::{Connection, KafkaFault};
 use crate::connectors::source::SourceError;
 use crate::connectors::source::alignment::{Horizon, PartitionAligner};
-use crate::connectors::source::scan::{Scan, ScanLimits};
+use crate::connectors::source::scan::{Scan, ScanLimits, Wakeup};
 use crate::language::job::{Begin, Job, KafkaTopic};
 use crate::storage::position::Position;
 
@@ -50,6 +51,7 @@ pub(crate) struct KafkaEnumerator {
     aligner: Option<PartitionAligner>,
     /// Started by the first commit, if the job has a `mirror_group`.
     mirror: Option<GroupMirror>,
+    watcher: TopicWatcher,
 }
 
 impl KafkaEnumerator {
@@ -64,6 +66,7 @@ impl KafkaEnumerator {
             end: if job.source.finite { InputEnd::Pending } else { InputEnd::Never },
             aligner: PartitionAligner::new(job),
             mirror: None,
+            watcher: TopicWatcher::default(),
         }
     }
 
@@ -109,6 +112,7 @@ impl KafkaEnumerator {
         match Box::pin(self.try_scan(position, limits)).await {
             Err(SourceError::Kafka(fault)) if fault.transient => {
                 self.connection = None;
+                self.watcher.reset();
                 if self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
                     warn!(
                         topic = self.topic.topic,
@@ -126,6 +130,10 @@ impl KafkaEnumerator {
         }
     }
 
+    pub(crate) async fn wait_for_input(&mut self, deadline: Instant) -> Wakeup {
+        self.watcher.wait(&self.job, &self.topic, deadline).await
+    }
+
     /// Returns the error if the cluster is unreachable.
     pub(crate) async fn check_availability(&mut self) -> Option<String> {
         let error = self.fetch_offsets().await.err()?;
@@ -139,6 +147,7 @@ impl KafkaEnumerator {
 
         // These follow the lookup, so that a consumer that still runs cannot have committed beyond them.
         let (source, mut offsets) = self.fetch_offsets().await?;
+        self.watcher.record_offsets(&offsets);
         let starts =
             if is_first_scan { start::choose(&self.topic, &found, &offsets)? } else { Offsets::new() };
         if self.end == InputEnd::Fixed {

@@ -11,6 +11,7 @@
 //!   start.rs     where a job without a position starts
 //!   backlog.rs   the end of a finite job, and each partition's share of a batch
 //!   survey.rs    which offsets of a sparse partition hold messages
+//!   watcher.rs   waits for messages
 //! mirror.rs      copies the committed position to a consumer group (driver)
 //! reader.rs      reads exactly one range (executors)
 //! message.rs     a message → typed values
@@ -28,6 +29,7 @@ mod reader;
 mod sample;
 mod start;
 mod survey;
+mod watcher;
 
 pub(crate) use drift::MessageDrift;
 pub(crate) use enumerator::KafkaEnumerator;

@@ -16,9 +16,10 @@ use super::discovery::{WalListing, list_wals};
 use super::grace::GraceTimers;
 use super::order;
 use super::replication::{WalReplicas, original_disks, run_concurrently};
+use super::watcher::WalWatcher;
 use super::{ENDED_PREFIX, LOST_PREFIX, is_log};
 use crate::connectors::source::SourceError;
-use crate::connectors::source::scan::{Chunk, Scan, ScanLimits};
+use crate::connectors::source::scan::{Chunk, Scan, ScanLimits, Wakeup};
 use crate::language::job::{Job, OnGap, Receiver};
 use crate::storage::position::Position;
 use crate::storage::wal::client::WalClient;
@@ -51,6 +52,7 @@ pub(crate) struct WalEnumerator {
     /// Whether the last scan found data that it could not read.
     is_stalled: bool,
     warned_at: Option<Instant>,
+    watcher: WalWatcher,
 }
 
 impl WalEnumerator {
@@ -66,6 +68,7 @@ impl WalEnumerator {
             gaps: BTreeSet::new(),
             is_stalled: false,
             warned_at: None,
+            watcher: WalWatcher::default(),
         }
     }
 
@@ -81,6 +84,7 @@ impl WalEnumerator {
         let wal_error = |error: String| SourceError::io("the receiver WALs")(std::io::Error::other(error));
         let client = self.client.clone();
         let mut listing = list_wals(&client).await.map_err(|error| wal_error(error.to_string()))?;
+        self.watcher.record_listing(&listing);
         let mut updates = expire_entries(position, &listing);
 
         let mut deletions = Vec::new();
@@ -148,6 +152,14 @@ impl WalEnumerator {
             stall_reason,
             ..Scan::default()
         })
+    }
+
+    pub(crate) async fn wait_for_input(&mut self, deadline: Instant) -> Wakeup {
+        // No receiver signals a repair, or the end of a grace period.
+        if self.is_stalled {
+            return Wakeup::MayHaveInput;
+        }
+        self.watcher.wait(&self.client, deadline).await
     }
 
     /// Handles the WALs that no server has, or whose replicas end before data that an earlier scan saw. Returns whether

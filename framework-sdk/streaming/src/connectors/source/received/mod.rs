@@ -13,6 +13,7 @@
 //! enumerator.rs   split enumerator: queries all WAL servers and reads ahead (driver)
 //! discovery.rs    which server has which WALs
 //! replication.rs  the replicas of a WAL, and re-replication
+//! watcher.rs      waits for records
 //! grace.rs        grace periods for unreachable WAL servers
 //! order.rs        which WAL is read first, and the time at which an unread one begins
 //! dedup.rs        deduplication and ordering of requests (pure)
@@ -26,6 +27,7 @@ mod grace;
 mod order;
 mod reader;
 mod replication;
+mod watcher;
 
 pub(crate) use enumerator::WalEnumerator;
 #[cfg(test)]

@@ -47,6 +47,11 @@ impl WalReplicas {
         self.holders.iter().map(|(endpoint, _)| endpoint)
     }
 
+    /// Returns the server that is appending to it.
+    pub(super) fn writer(&self) -> Option<&WalEndpoint> {
+        self.holders.iter().find(|(_, info)| info.writing).map(|(endpoint, _)| endpoint)
+    }
+
     /// Returns whether the WAL has the required number of replicas.
     pub(super) fn is_replicated(&self) -> bool {
         self.holders.len() > 1 || self.name.ends_with(UNREPLICATED_SUFFIX)

@@ -2,10 +2,11 @@
 //! that PostgreSQL has rejected.
 
 use std::path::Path;
+use std::time::Duration;
 
 use tepui_std_ext::clock::unix_time_ms;
 
-use super::{Engine, SlotExecutor, blocking};
+use super::{Engine, SlotExecutor, blocking, millis};
 use crate::connectors::sink::rolling::{has_due_files, list_rolled_files, read_closed_files};
 use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
 use crate::connectors::sink::{PublishRetry, Refused};
@@ -73,10 +74,11 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         Ok(())
     }
 
-    /// Returns whether rows have waited long enough to need a batch of their own.
-    pub(super) fn has_due_files(&self) -> bool {
+    /// Returns whether rows will have waited long enough to need a batch of their own after `ahead`.
+    pub(super) fn has_due_files(&self, ahead: Duration) -> bool {
+        let at_ms = (unix_time_ms() + millis(ahead)).cast_signed();
         let waiting = self.extension.waiting_output.as_ref();
-        waiting.is_some_and(|waiting| has_due_files(&self.setup.job, waiting, unix_time_ms().cast_signed()))
+        waiting.is_some_and(|waiting| has_due_files(&self.setup.job, waiting, at_ms))
     }
 
     /// Completes the sink's part of a batch that is about to be committed.

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::time::Duration;
 
 use tepui_std_ext::clock::unix_time_ms;
 use tokio::time::Instant;
 use tracing::info;
 
-use super::{BatchWork, Engine, SlotExecutor, blocking};
+use super::{BatchWork, Engine, SlotExecutor, blocking, millis};
 use crate::connectors::source::{Scan, ScanLimits, SourceError, files};
 use crate::language::job::Input;
 use crate::operators::watermark_ms;
@@ -20,10 +21,35 @@ use crate::storage::register::{EndOffsets, Plan, Register, RegisterExtension, Re
 
 /// Maximum number of times that one batch follows renamed files.
 const MAX_RELOCATIONS: u32 = 10;
+/// A job that starts on arrival does not divide a batch of up to this many records, while its batches are quick.
+const MAX_UNDIVIDED_RECORDS: usize = 100;
+const QUICK_BATCH_MS: u64 = 50;
+
+/// What the engine remembers of its last scan.
+pub(super) struct ScanSummary {
+    has_backlog: bool,
+    stall_reason: Option<String>,
+}
 
 impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
-    /// Plans a batch while none is running.
-    pub(super) async fn plan_first(&mut self) -> Result<(), EngineError> {
+    /// Returns whether the next batch is planned while this one runs. That saves a write, but leaves out the records
+    /// that arrive until it starts, so an endless job does it only with a backlog.
+    pub(super) fn plans_ahead(&self) -> bool {
+        self.setup.job.source.finite || self.last_scan.as_ref().is_none_or(|scan| scan.has_backlog)
+    }
+
+    /// Returns what stands for the next scan if the engine does not plan ahead.
+    pub(super) fn assume_no_input(&self) -> Scan {
+        Scan {
+            unread_bytes: self.register.unread_bytes.and(Some(0)),
+            stall_reason: self.last_scan.as_ref().and_then(|scan| scan.stall_reason.clone()),
+            ..Scan::default()
+        }
+    }
+
+    /// Plans a batch while none is running, if there is input. A job that `is_quiet` otherwise records that its last
+    /// batch is published; a busy one leaves that to its next plan.
+    pub(super) async fn plan_now(&mut self, is_quiet: bool) -> Result<(), EngineError> {
         let limits = self.scan_limits();
         let is_first_batch = self.register.committed.batch == 0;
         let mut scan =
@@ -42,21 +68,26 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         scan.must_commit |= self.idle_watermark_ms.is_some();
         // A job that is no longer finite writes the rows that it has withheld, even if no input follows.
         scan.must_commit |= self.extension.withholds_rows && !self.setup.job.writes_final_rows();
-        scan.must_commit |= self.has_due_files();
+        scan.must_commit |= self.has_due_files(Duration::ZERO);
 
         let mut extension = self.extension.clone();
         self.update_notes(&self.register, &mut extension);
-        let Some(plan) = self.plan(self.register.committed.batch + 1, &scan, &mut extension).await? else {
-            if extension != self.extension {
-                self.write_extended(self.register.clone(), extension).await?;
+        let plan = self.plan(self.register.committed.batch + 1, &scan, &mut extension).await?;
+
+        // The engine scans only after it has published its last commit.
+        let published = self.register.published || !is_first_batch;
+        let unread_bytes = scan.unread_bytes;
+        if plan.is_none() {
+            if extension != self.extension || (is_quiet && published != self.register.published) {
+                let idle = Register { published, unread_bytes, ..self.register.clone() };
+                self.write_extended(idle, extension).await?;
             }
-            return self.mark_published().await;
-        };
+            return Ok(());
+        }
 
         // The plan is stored before any slot runs, so that every attempt reads the same records.
         let source = scan.source.or_else(|| self.register.source.clone());
-        let unread_bytes = scan.unread_bytes;
-        let planned = Register { plan: Some(plan), source, unread_bytes, ..self.register.clone() };
+        let planned = Register { plan, source, published, unread_bytes, ..self.register.clone() };
         self.write_extended(planned, extension).await.map(drop)
     }
 
@@ -89,9 +120,12 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         extension: &mut RegisterExtension,
     ) -> Result<Option<Plan>, EngineError> {
         self.pacer.record_scan(scan.has_backlog);
-        let job = &self.setup.job;
-        let Some(plan) = plan_next(batch, scan, job.slots, job.source.finite, unix_time_ms().cast_signed())
-        else {
+        self.last_scan =
+            Some(ScanSummary { has_backlog: scan.has_backlog, stall_reason: scan.stall_reason.clone() });
+
+        let slots = self.count_slots(scan);
+        let finite = self.setup.job.source.finite;
+        let Some(plan) = plan_next(batch, scan, slots, finite, unix_time_ms().cast_signed()) else {
             return Ok(None);
         };
 
@@ -106,8 +140,15 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         Ok(Some(plan))
     }
 
-    /// Returns the watermark that closes the windows of an idle source, if there are any to close. They must have ended
-    /// by the wall clock, so that a pause does not make the rest of the current window late.
+    /// Each slot costs a file in the checkpoint, and a request to a webhook.
+    fn count_slots(&self, scan: &Scan) -> u32 {
+        let records: usize = scan.chunks.iter().map(|chunk| chunk.ends.len()).sum();
+        let is_quick = self.register.stats.last().is_none_or(|stats| stats.ms <= QUICK_BATCH_MS);
+        let is_small = records <= MAX_UNDIVIDED_RECORDS && !scan.has_backlog;
+        if is_small && is_quick && self.setup.job.starts_on_arrival() { 1 } else { self.setup.job.slots }
+    }
+
+    /// Returns the watermark that closes the windows of a source that `scan` has found idle.
     fn idle_watermark(&mut self, scan: &Scan) -> Option<i64> {
         let has_input = scan.has_backlog || scan.chunks.iter().any(|chunk| !chunk.ends.is_empty());
         if scan.stall_reason.is_some() || has_input {
@@ -115,18 +156,21 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             return None;
         }
 
+        let may_have_files = self.enumerator.files().is_some() && !scan.exhausted;
+        if may_have_files { None } else { self.find_idle_watermark(Duration::ZERO) }
+    }
+
+    /// Returns the watermark that closes windows if the source stays idle for `ahead`, and if there are any to close.
+    /// They must have ended by the wall clock, so that a pause does not make the rest of the current window late.
+    pub(super) fn find_idle_watermark(&self, ahead: Duration) -> Option<i64> {
         let job = &self.setup.job;
         let timeout = job.source.event_time.as_ref()?.idle_timeout?;
-        let may_have_files = self.enumerator.files().is_some() && !scan.exhausted;
-        if job.source.finite || may_have_files || self.active_at.elapsed() < timeout {
+        if job.source.finite || self.active_at.elapsed() + ahead < timeout {
             return None;
         }
 
-        let end_ms = self.shards.as_ref()?.latest_window_end(watermark_ms(
-            job,
-            Some(unix_time_ms().cast_signed()),
-            false,
-        )?);
+        let clock_ms = (unix_time_ms() + millis(ahead)).cast_signed();
+        let end_ms = self.shards.as_ref()?.latest_window_end(watermark_ms(job, Some(clock_ms), false)?);
         if end_ms > self.register.committed.watermark_ms { end_ms } else { None }
     }
 

@@ -1,0 +1,222 @@
+//! The batch schedule: when the driver next looks for input. Pure, with time passed as an argument.
+//!
+//! A batch is planned when it starts, so a record waits for at most one *gap*, the time between two starts.
+//!
+//! | Job | Gap | After an empty scan |
+//! |---|---|---|
+//! | Starts on arrival | Adaptive, from 10 ms to the default interval | Waits for input |
+//! | Interval up to 50 ms | The interval | Waits for input |
+//! | Interval below a second | The interval | Waits for input, and then for the next multiple of the interval |
+//! | Longer interval | The interval | Scans again after the interval |
+//!
+//! Nothing here is stored, and no result depends on it.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::connectors::source::Wakeup;
+
+/// The shortest gap, and the shortest time between two polls.
+const MIN_GAP: Duration = Duration::from_millis(10);
+/// A driver scans at least this often, which finds new partitions and receivers, and notices outages.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+/// Timers that are due within this time shorten the wait. It covers a wait and the interval that follows it.
+pub(crate) const TIMER_HORIZON: Duration = Duration::from_secs(2);
+/// The longest time between two polls, and between two checks of a timer that is almost due.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Polls slow down by [`MIN_GAP`] after this many have found nothing.
+const POLLS_PER_STEP: u32 = 20;
+/// Polling takes at most one part in this many of the driver's time, unless the job's interval demands more.
+const POLL_PAUSE_FACTOR: u32 = 20;
+/// A job is quiet once no batch has started for this time.
+const QUIET_TIME: Duration = Duration::from_millis(200);
+
+/// Entries per second in the masters' log, above which jobs that start on arrival add none.
+const LOG_BUDGET: f64 = 200.0;
+const LOG_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The gap is at least this many commits long. A batch has two, so a slow log is left mostly to others.
+const COMMITS_PER_GAP: u32 = 5;
+/// Bytes of keyed state per second of gap. A batch rewrites a twentieth of the state, so that is 2 MiB a second.
+const STATE_BYTES_PER_SECOND: f64 = (40 << 20) as f64;
+/// This many batches with dead letters may follow each other at once. After that, one may in each interval.
+const DEAD_LETTER_BURST: u32 = 10;
+
+/// What a batch has cost the cluster.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BatchCost {
+    pub(crate) commit_time: Duration,
+    /// Total size of the keyed state's files.
+    pub(crate) state_bytes: u64,
+    pub(crate) has_dead_letters: bool,
+}
+
+/// The length of the masters' log at some time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogSample {
+    pub(crate) at: Instant,
+    /// `None` if the masters have not reported it.
+    pub(crate) index: Option<u64>,
+    /// Number of entries that this job has added so far.
+    pub(crate) own_entries: u64,
+}
+
+/// Decides when a driver scans its source next.
+#[derive(Debug)]
+pub(crate) struct Schedule {
+    interval: Duration,
+    /// Set if the job starts its batches on arrival.
+    pace: Option<AdaptivePace>,
+    /// When the last scan or batch started.
+    started_at: Instant,
+    /// When the last batch started.
+    batch_at: Option<Instant>,
+    /// No scan starts before this time.
+    earliest: Instant,
+    /// Why the last scan was started.
+    wakeup: Wakeup,
+    /// Number of consecutive scans that the source has asked for and that found nothing.
+    empty_polls: u32,
+}
+
+impl Schedule {
+    pub(crate) fn new(interval: Duration, starts_on_arrival: bool, now: Instant) -> Self {
+        Self {
+            interval,
+            pace: starts_on_arrival.then(|| AdaptivePace::new(interval, now)),
+            started_at: now,
+            batch_at: None,
+            earliest: now,
+            wakeup: Wakeup::TimedOut,
+            empty_polls: 0,
+        }
+    }
+
+    pub(crate) fn record_batch(&mut self, started_at: Instant, cost: BatchCost) {
+        self.started_at = started_at;
+        self.batch_at = Some(started_at);
+        self.empty_polls = 0;
+        self.earliest = match &mut self.pace {
+            Some(pace) => pace.find_next_start(started_at, cost),
+            None => started_at + self.interval,
+        };
+    }
+
+    pub(crate) fn record_empty_scan(&mut self, started_at: Instant, now: Instant) {
+        self.started_at = started_at;
+        self.earliest = started_at;
+
+        // A source that cannot wait, or that wakes the driver in vain, is polled.
+        if self.wakeup == Wakeup::TimedOut {
+            self.empty_polls = 0;
+            return;
+        }
+        self.empty_polls = self.empty_polls.saturating_add(1);
+        let by_count = MIN_GAP.saturating_mul(1 + self.empty_polls / POLLS_PER_STEP).min(MAX_POLL_INTERVAL);
+        let by_cost = (now - started_at).saturating_mul(POLL_PAUSE_FACTOR).min(self.interval);
+        self.earliest += by_count.max(by_cost);
+    }
+
+    /// Returns whether [`Self::record_log`] is due.
+    pub(crate) fn needs_log_sample(&self, now: Instant) -> bool {
+        let is_due = |sample: LogSample| now >= sample.at + LOG_SAMPLE_INTERVAL;
+        self.pace.as_ref().is_some_and(|pace| pace.sample.is_none_or(is_due))
+    }
+
+    pub(crate) fn record_log(&mut self, sample: LogSample) {
+        if let Some(pace) = &mut self.pace {
+            pace.record_log(sample);
+        }
+    }
+
+    /// Returns whether no batch has started for a while, so that none is likely to follow soon.
+    pub(crate) fn is_quiet(&self, now: Instant) -> bool {
+        self.batch_at.is_none_or(|at| now >= at + QUIET_TIME)
+    }
+
+    /// Returns until when the driver waits for input, or `None` if it scans without waiting. `has_timer` says whether a
+    /// timer of the job is due within [`TIMER_HORIZON`].
+    pub(crate) fn find_wait_deadline(
+        &self,
+        now: Instant,
+        has_timer: impl FnOnce() -> bool,
+    ) -> Option<Instant> {
+        if self.has_ticks() && (self.interval >= MAX_WAIT || self.follows_batch()) {
+            return None;
+        }
+
+        let wait = if has_timer() { self.interval.min(MAX_POLL_INTERVAL) } else { MAX_WAIT };
+        let quiet_at = self.batch_at.map(|at| at + QUIET_TIME).filter(|at| *at > self.started_at);
+        Some(quiet_at.map_or(now + wait, |at| at.min(now + wait)))
+    }
+
+    /// Returns when the next scan starts, after a wait that has ended `now`. The time may have passed.
+    pub(crate) fn find_next_start(&mut self, now: Instant, wakeup: Wakeup) -> Instant {
+        self.wakeup = wakeup;
+        if !self.has_ticks() || self.follows_batch() {
+            return self.earliest;
+        }
+
+        // Starting at once would put the first record of a burst into a file of its own.
+        let ticks = (now - self.started_at).as_nanos().div_ceil(self.interval.as_nanos()).max(1);
+        self.started_at + self.interval.saturating_mul(u32::try_from(ticks).unwrap_or(u32::MAX))
+    }
+
+    fn has_ticks(&self) -> bool {
+        self.pace.is_none() && self.interval > MAX_POLL_INTERVAL
+    }
+
+    fn follows_batch(&self) -> bool {
+        self.batch_at == Some(self.started_at)
+    }
+}
+
+/// The gap of a job that starts its batches on arrival: as short as the masters' log and the checkpoint allow.
+#[derive(Debug)]
+struct AdaptivePace {
+    max_gap: Duration,
+    sample: Option<LogSample>,
+    /// The gap that keeps all such jobs together within [`LOG_BUDGET`].
+    shared_gap: Duration,
+    /// Moving average.
+    commit_time: Duration,
+    /// When the batches with dead letters so far would have ended at one in each interval.
+    letters_end_at: Instant,
+}
+
+impl AdaptivePace {
+    fn new(max_gap: Duration, now: Instant) -> Self {
+        Self { max_gap, sample: None, shared_gap: MIN_GAP, commit_time: Duration::ZERO, letters_end_at: now }
+    }
+
+    /// Each job adds the time that the budget needs for what the others write during its gap. All jobs see nearly the
+    /// same rate, so they converge on the same gap without coordination: 10 ms for each busy job.
+    fn record_log(&mut self, sample: LogSample) {
+        let Some(before) = self.sample.replace(sample) else { return };
+        let Some((index, index_before)) = sample.index.zip(before.index) else { return };
+
+        let own_entries = sample.own_entries.saturating_sub(before.own_entries);
+        let entries = index.saturating_sub(index_before).saturating_sub(own_entries);
+        let rate = entries as f64 / (sample.at - before.at).max(MIN_GAP).as_secs_f64();
+        let seconds = MIN_GAP.as_secs_f64() + self.shared_gap.as_secs_f64() * rate / LOG_BUDGET;
+        self.shared_gap = Duration::from_secs_f64(seconds.min(self.max_gap.as_secs_f64()));
+    }
+
+    fn find_next_start(&mut self, started_at: Instant, cost: BatchCost) -> Instant {
+        // An election must not slow the job down for long afterward.
+        self.commit_time = (self.commit_time * 3 + cost.commit_time.min(self.max_gap / COMMITS_PER_GAP)) / 4;
+        let by_state = Duration::from_secs_f64(cost.state_bytes as f64 / STATE_BYTES_PER_SECOND);
+
+        let mut by_letters = Duration::ZERO;
+        if cost.has_dead_letters {
+            self.letters_end_at = self.letters_end_at.max(started_at) + self.max_gap;
+            by_letters = (self.letters_end_at - started_at).saturating_sub(self.max_gap * DEAD_LETTER_BURST);
+        }
+
+        let gap = self.shared_gap.max(self.commit_time * COMMITS_PER_GAP).max(by_state).max(by_letters);
+        started_at + gap.min(self.max_gap)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,90 @@
+//! The engine's time between batches: it waits for input or a timer, and follows its [`Schedule`].
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+
+use super::{Engine, SlotExecutor, millis};
+use crate::connectors::source::Wakeup;
+use crate::language::job::OnBadRecord;
+use crate::runtime::batch::schedule::{BatchCost, LogSample, Schedule, TIMER_HORIZON};
+use crate::runtime::driver::EngineError;
+use crate::runtime::probe::Probe;
+use crate::storage::register::RegisterStore;
+
+impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
+    /// Runs batches until the input has ended.
+    pub(super) async fn follow_schedule(&mut self) -> Result<(), EngineError> {
+        let interval = self.setup.job.batch.interval;
+        let mut schedule = Schedule::new(interval, self.setup.job.starts_on_arrival(), Instant::now());
+
+        // Input has piled up during the restart, so the plan that follows the stored one is already overdue.
+        let mut is_resuming = self.register.committed.batch > 0 && self.register.plan.is_some();
+        while !self.register.finished {
+            let started = Instant::now();
+            self.take_turn(&mut schedule, started).await?;
+            Box::pin(self.details.flush(&self.setup.store, self.register.finished)).await;
+            self.report_mirror().await?;
+
+            let ended = Instant::now();
+            match &self.register.plan {
+                Some(plan) if is_resuming || self.pacer.is_due(&self.setup.job, plan) => {}
+                Some(_) => sleep_until(started + interval).await,
+                None if self.register.finished => {}
+                None => Box::pin(self.wait_for_next_scan(&mut schedule)).await,
+            }
+            is_resuming = false;
+
+            let overrun = ended.saturating_duration_since(started + interval);
+            self.delay_ms = millis(overrun.saturating_sub(ended.elapsed()));
+        }
+        Ok(())
+    }
+
+    /// Runs the stored plan, or a new one if there is input.
+    async fn take_turn(&mut self, schedule: &mut Schedule, started: Instant) -> Result<(), EngineError> {
+        if self.register.plan.is_none() {
+            Box::pin(self.plan_now(schedule.is_quiet(started))).await?;
+        }
+        let Some(plan) = self.register.plan.clone() else {
+            schedule.record_empty_scan(started, Instant::now());
+            return Ok(());
+        };
+
+        let bad_records = self.register.totals.bad_records;
+        Box::pin(self.run_batch(plan)).await?;
+
+        if schedule.needs_log_sample(Instant::now()) {
+            let index = Box::pin(self.setup.store.read_log_index()).await;
+            schedule.record_log(LogSample { at: Instant::now(), index, own_entries: self.version });
+        }
+
+        let stats = self.register.stats.last();
+        let cost = BatchCost {
+            commit_time: Duration::from_millis(stats.map_or(0, |stats| stats.commit_ms)),
+            state_bytes: stats.and_then(|stats| stats.state_bytes).unwrap_or(0),
+            has_dead_letters: self.register.totals.bad_records > bad_records
+                && self.setup.job.source.on_bad_record == OnBadRecord::DeadLetter,
+        };
+        schedule.record_batch(started, cost);
+        Ok(())
+    }
+
+    async fn wait_for_next_scan(&mut self, schedule: &mut Schedule) {
+        let has_timer =
+            || self.has_due_files(TIMER_HORIZON) || self.find_idle_watermark(TIMER_HORIZON).is_some();
+        let wakeup = match schedule.find_wait_deadline(Instant::now(), has_timer) {
+            Some(deadline) => self.enumerator.wait_for_input(deadline).await,
+            None => Wakeup::TimedOut,
+        };
+
+        // A timer takes up to a millisecond, even if its time has passed.
+        let now = Instant::now();
+        let start = schedule.find_next_start(now, wakeup);
+        if start > now {
+            sleep_until(start).await;
+        } else {
+            tokio::task::yield_now().await;
+        }
+    }
+}
