@@ -2,25 +2,28 @@
 //!
 //! A row that is `within` or more behind the watermark is late. A key is remembered until it can match only late rows,
 //! so the result for all other rows does not depend on how the input is cut into batches.
+//!
+//! ```text
+//! rows.rs   a slot's rows while they wait for the decision, and the decision
+//! seen.rs   the keys of the kept rows
+//! ```
 
-use std::collections::BTreeSet;
+mod rows;
+mod seen;
 
+pub(crate) use self::rows::{Duplicates, RowReader, pack_row};
+pub(crate) use self::seen::{NumberedKey, SeenKey, SeenKeys};
+use super::groups::encoding::{write_signed, write_unsigned, write_value};
 use super::pipeline::locate_precisely;
 use crate::language::job::Job;
 use crate::language::value::Value;
-
-/// The postcard encoding of a kept row's key values, which is smaller than the values, and the row's time.
-pub(crate) type SeenKey = (Box<[u8]>, i64);
-
-/// The state of a deduplication.
-pub(crate) type SeenKeys = BTreeSet<SeenKey>;
 
 /// The compiled deduplication of a job.
 #[derive(Clone)]
 pub(crate) struct Deduplicator {
     keys: Vec<usize>,
     /// The number of columns in a row, without those that the pipeline appends.
-    pub(super) width: usize,
+    pub(crate) width: usize,
     within_ms: Option<i64>,
     has_event_time: bool,
 }
@@ -40,40 +43,66 @@ impl Deduplicator {
         })
     }
 
-    pub(crate) fn key_of(&self, row: &[Value], time_ms: i64) -> SeenKey {
-        let values: Vec<_> = self.keys.iter().map(|index| row[*index].to_match_key()).collect();
-        let bytes = postcard::to_extend(&values, Vec::with_capacity(64)).expect("values always serialize");
-        (bytes.as_slice().into(), time_ms)
+    pub(super) fn new_table(&self) -> SeenKeys {
+        SeenKeys::new(self.within_ms)
     }
 
-    /// Returns whether the row with this key is a duplicate of one in `seen`. Only its two neighbors can qualify.
-    pub(crate) fn is_duplicate(&self, seen: &SeenKeys, key: &SeenKey) -> bool {
-        let is_match = |(values, time_ms): &SeenKey| {
-            *values == key.0
-                && self.within_ms.is_none_or(|within| time_ms.abs_diff(key.1) < within.unsigned_abs())
-        };
-        seen.range::<SeenKey, _>(key..).next().is_some_and(is_match)
-            || seen.range::<SeenKey, _>(..key).next_back().is_some_and(is_match)
+    /// Appends the [`SeenKey`] of a row.
+    #[inline]
+    pub(crate) fn write_key(&self, row: &[Value], time_ms: i64, out: &mut Vec<u8>) {
+        // The length comes first, and nearly always takes one byte.
+        let length_at = out.len();
+        out.push(0);
+
+        write_unsigned(self.keys.len() as u64, out);
+        for index in &self.keys {
+            write_value(&row[*index].to_match_key(), out);
+        }
+
+        match out.len() - length_at - 1 {
+            length @ ..0x80 => out[length_at] = length as u8,
+            length => {
+                let mut prefix = Vec::new();
+                write_unsigned(length as u64, &mut prefix);
+                out.splice(length_at..=length_at, prefix);
+            }
+        }
+        write_signed(time_ms.into(), out);
     }
 
     pub(super) fn is_late(&self, time_ms: i64, watermark_ms: i64) -> bool {
-        self.expiry_of(time_ms) <= watermark_ms
+        self.within_ms.map_or(i64::MAX, |within| time_ms.saturating_add(within)) <= watermark_ms
     }
 
-    /// Forgets the keys that no row can match after `watermark_ms`.
-    pub(crate) fn expire(&self, seen: &mut SeenKeys, watermark_ms: i64) {
-        seen.retain(|(_, time_ms)| {
-            let expiry_ms = self.expiry_of(*time_ms);
-            // Only event times can be behind the watermark.
-            if self.has_event_time {
-                !self.is_late(expiry_ms, watermark_ms)
-            } else {
-                expiry_ms > watermark_ms
-            }
-        });
-    }
+    /// Returns the latest time of a key that no row can match after `watermark_ms`, if there can be such a key.
+    pub(super) fn find_cutoff(&self, watermark_ms: i64) -> Option<i64> {
+        if watermark_ms == i64::MAX {
+            return Some(i64::MAX);
+        }
 
-    fn expiry_of(&self, time_ms: i64) -> i64 {
-        self.within_ms.map_or(i64::MAX, |within| time_ms.saturating_add(within))
+        // Only event times can be behind the watermark.
+        let lifetimes = if self.has_event_time { 2 } else { 1 };
+        watermark_ms.checked_sub(self.within_ms?.checked_mul(lifetimes)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::language::value::Interval;
+
+    #[test]
+    fn a_key_is_encoded_as_releases_stored_it() {
+        let deduplicator =
+            Deduplicator { keys: vec![2, 0], width: 3, within_ms: None, has_event_time: false };
+        let day = Value::Interval(Interval::new(0, 1, 0));
+        for length in [0, 100, 116, 117, 118, 119, 120, 20_000] {
+            let text = Value::Text("x".repeat(length));
+            let mut found = vec![9];
+            deduplicator.write_key(&[text.clone(), Value::Null, day.clone()], -7, &mut found);
+
+            let values = postcard::to_stdvec(&vec![Value::Decimal(86_400_000_000), text]).unwrap();
+            assert_eq!(found, postcard::to_extend(&(values, -7i64), vec![9]).unwrap(), "{length}");
+        }
     }
 }

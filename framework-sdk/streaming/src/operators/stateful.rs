@@ -5,6 +5,7 @@
 
 use super::{Aggregator, Deduplicator, GroupTable};
 use crate::language::job::Job;
+use crate::language::value::Value;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Clock {
@@ -68,6 +69,15 @@ impl StatefulOperators {
     /// Returns the watermark to commit with a batch, given the one that the input yields.
     pub(crate) fn watermark_after(&self, batch_time_ms: i64, watermark_ms: Option<i64>) -> Option<i64> {
         watermark_ms.max((self.clock == Clock::BatchTime).then_some(batch_time_ms))
+    }
+
+    /// Appends the key by which a row is deduplicated. `time` is as for [`Aggregator::observe`].
+    #[inline]
+    pub(crate) fn write_key(&self, row: &[Value], time: i64, out: &mut Vec<u8>) {
+        let time_ms = self.aggregator.as_ref().map_or(time, |aggregator| aggregator.to_millis(time));
+        if let Some(deduplicator) = &self.deduplicator {
+            deduplicator.write_key(row, time_ms, out);
+        }
     }
 
     /// Returns whether a record is late for either operator.

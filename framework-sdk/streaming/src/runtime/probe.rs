@@ -11,7 +11,7 @@ pub enum Point {
     Recovered,
     /// The plan of the next batch is durable in the register.
     Planned,
-    /// Some slots have returned results.
+    /// Some slots have returned results or, if the job deduplicates, their keys.
     MidSlots,
     /// Everything is staged.
     BeforeCommit,

@@ -211,8 +211,6 @@ impl Job {
         // Messages are planned without their sizes, or held in memory one by one.
         && matches!(source.input, Input::Files(_))
         && !self.operators.iter().any(is_unbounded)
-        // Its rows all pass through the driver.
-        && self.deduplicate.is_none()
         // Dead letters are limited per slot.
         && !matches!(source.on_bad_record, OnBadRecord::DeadLetter)
         && source.event_time.as_ref().is_none_or(|time| time.on_late != OnLate::DeadLetter)

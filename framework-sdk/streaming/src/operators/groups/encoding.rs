@@ -4,7 +4,7 @@ use crate::language::value::{Float, Interval, Value};
 
 /// A [`Value`] that borrows its text, which is not yet checked to be UTF-8.
 #[derive(Clone, Copy)]
-pub(super) enum PackedValue<'a> {
+pub(crate) enum PackedValue<'a> {
     Null,
     Bool(bool),
     Int(i64),
@@ -20,7 +20,7 @@ pub(super) enum PackedValue<'a> {
 
 impl PackedValue<'_> {
     /// Overwrites `value`, reusing the allocation of a text.
-    pub(super) fn assign_to(self, value: &mut Value) {
+    pub(crate) fn assign_to(self, value: &mut Value) {
         *value = match self {
             Self::Null => Value::Null,
             Self::Bool(v) => Value::Bool(v),
@@ -45,7 +45,7 @@ impl PackedValue<'_> {
 }
 
 #[inline]
-pub(super) fn write_unsigned(mut number: u64, out: &mut Vec<u8>) {
+pub(crate) fn write_unsigned(mut number: u64, out: &mut Vec<u8>) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;
@@ -55,7 +55,7 @@ pub(super) fn write_unsigned(mut number: u64, out: &mut Vec<u8>) {
 
 /// Writes a signed integer. The encoding does not depend on its width.
 #[inline]
-pub(super) fn write_signed(number: i128, out: &mut Vec<u8>) {
+pub(crate) fn write_signed(number: i128, out: &mut Vec<u8>) {
     let mut zigzag = ((number << 1) ^ (number >> 127)).cast_unsigned();
     while zigzag > u64::MAX.into() {
         out.push(zigzag as u8 | 0x80);
@@ -65,7 +65,7 @@ pub(super) fn write_signed(number: i128, out: &mut Vec<u8>) {
 }
 
 #[inline]
-pub(super) fn write_value(value: &Value, out: &mut Vec<u8>) {
+pub(crate) fn write_value(value: &Value, out: &mut Vec<u8>) {
     let (tag, number) = match value {
         Value::Null => return out.push(0),
         Value::Bool(v) => return out.extend([1, u8::from(*v)]),
@@ -102,38 +102,38 @@ pub(super) fn write_value(value: &Value, out: &mut Vec<u8>) {
 
 /// The unread bytes. Each method returns `None` if they are truncated or invalid.
 #[derive(Clone, Copy)]
-pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Reader<'a> {
     #[inline]
-    pub(super) fn read_byte(&mut self) -> Option<u8> {
+    pub(crate) fn read_byte(&mut self) -> Option<u8> {
         self.0.split_off_first().copied()
     }
 
     #[inline]
-    pub(super) fn read_unsigned(&mut self) -> Option<u64> {
+    pub(crate) fn read_unsigned(&mut self) -> Option<u64> {
         self.read_varint()?.try_into().ok()
     }
 
     #[inline]
-    pub(super) fn read_signed(&mut self) -> Option<i128> {
+    pub(crate) fn read_signed(&mut self) -> Option<i128> {
         let zigzag = self.read_varint()?;
         Some((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
     }
 
     #[inline]
-    pub(super) fn read_i64(&mut self) -> Option<i64> {
+    pub(crate) fn read_i64(&mut self) -> Option<i64> {
         self.read_signed()?.try_into().ok()
     }
 
     /// Reads a length or a tag that must be `expected`.
     #[inline]
-    pub(super) fn require(&mut self, expected: usize) -> Option<()> {
+    pub(crate) fn require(&mut self, expected: usize) -> Option<()> {
         (self.read_unsigned()? == expected as u64).then_some(())
     }
 
     #[inline]
-    pub(super) fn read_value(&mut self) -> Option<PackedValue<'a>> {
+    pub(crate) fn read_value(&mut self) -> Option<PackedValue<'a>> {
         Some(match self.read_byte()? {
             0 => PackedValue::Null,
             1 => PackedValue::Bool(self.read_bool()?),
@@ -160,17 +160,17 @@ impl<'a> Reader<'a> {
         self.read_signed()?.try_into().ok()
     }
 
-    pub(super) fn read_bool(&mut self) -> Option<bool> {
+    pub(crate) fn read_bool(&mut self) -> Option<bool> {
         self.read_byte().filter(|byte| *byte <= 1).map(|byte| byte == 1)
     }
 
-    pub(super) fn read_time(&mut self) -> Option<i64> {
+    pub(crate) fn read_time(&mut self) -> Option<i64> {
         if let PackedValue::Time(ms) = self.read_value()? { Some(ms) } else { None }
     }
 
     /// Checks and skips a value.
     #[inline]
-    pub(super) fn skip_value(&mut self) -> Option<()> {
+    pub(crate) fn skip_value(&mut self) -> Option<()> {
         match self.read_value()? {
             PackedValue::Text(text) | PackedValue::Json(text) if !text.is_ascii() => {
                 str::from_utf8(text).ok().map(drop)
@@ -181,7 +181,7 @@ impl<'a> Reader<'a> {
 
     /// Returns the bytes that were read since `earlier` was copied from this reader.
     #[inline]
-    pub(super) fn since(self, earlier: Self) -> &'a [u8] {
+    pub(crate) fn since(self, earlier: Self) -> &'a [u8] {
         &earlier.0[..earlier.0.len() - self.0.len()]
     }
 

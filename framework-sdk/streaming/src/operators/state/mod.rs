@@ -10,10 +10,13 @@ mod sliding;
 
 use super::groups::PaneQueues;
 use super::{
-    Aggregator, GroupId, GroupLayout, GroupTable, Overflow, SeenKey, SeenKeys, StatefulOperators,
-    StoredGroup, merge_sorted,
+    Aggregator, Deduplicator, Duplicates, GroupId, GroupLayout, GroupTable, NumberedKey, Overflow, SeenKey,
+    SeenKeys, StatefulOperators, StoredGroup, merge_sorted,
 };
 use crate::language::value::Value;
+
+/// Number of seen keys that are divided among the shards and added in one step.
+const STEP_KEYS: usize = if cfg!(test) { 1 << 4 } else { 1 << 15 };
 
 /// The content of a shard.
 pub(crate) struct ShardContent {
@@ -25,21 +28,6 @@ impl ShardContent {
     pub(crate) fn is_empty(&self) -> bool {
         self.groups.is_empty() && self.seen.is_empty()
     }
-}
-
-/// The delta that the driver builds while it deduplicates a batch.
-#[derive(Default)]
-pub(crate) struct PendingDelta {
-    pub(crate) groups: Option<GroupTable>,
-    pub(crate) seen: SeenKeys,
-}
-
-/// What deduplication did with a row.
-pub(crate) enum RowOutcome<'a> {
-    Duplicate,
-    Aggregated,
-    /// The row is new and the job does not aggregate, so the caller emits these values.
-    Output(&'a [Value]),
 }
 
 /// The keyed state of a job. After an error it is invalid.
@@ -58,8 +46,9 @@ impl KeyedState {
         shard_count: usize,
         watermark_ms: Option<i64>,
     ) -> Result<Self, Overflow> {
+        let new_seen = || operators.deduplicator.as_ref().map(Deduplicator::new_table).unwrap_or_default();
         let shards = (0..shard_count)
-            .map(|_| ShardContent { groups: operators.new_table(), seen: SeenKeys::new() })
+            .map(|_| ShardContent { groups: operators.new_table(), seen: new_seen() })
             .collect();
         let withholds_rows = operators.withholds_rows;
         let mut state = Self { operators, shards, pane_queues: PaneQueues::default(), watermark_ms };
@@ -129,39 +118,64 @@ impl KeyedState {
         results.into_iter().collect()
     }
 
-    /// Adds a key whose [`hash_seen_key`] is `hash`.
-    pub(crate) fn insert_seen(&mut self, hash: u32, key: SeenKey) {
-        let index = self.shard_of(hash);
-        self.shards[index].seen.insert(key);
+    /// Adds those of the stored `keys` whose shard hash is needed. Returns `None` if a key is invalid.
+    pub(crate) fn restore_seen(&mut self, mut keys: &[u8], is_needed: impl Fn(u32) -> bool) -> Option<()> {
+        let mut parts = vec![Vec::new(); self.shards.len()];
+        while !keys.is_empty() {
+            let count = self.divide_keys(&mut keys, 0, &is_needed, &mut parts)?;
+            parallel::map(self.shards.iter_mut().zip(&parts), count, |(shard, part)| {
+                shard.seen.restore(part)
+            });
+        }
+        Some(())
     }
 
-    /// Records a row in `delta`, unless the state or `delta` already has its key. `time` is as for
-    /// [`Aggregator::observe`].
-    #[inline]
-    pub(crate) fn deduplicate<'a>(
-        &self,
-        row: &'a [Value],
-        time: i64,
-        delta: &mut PendingDelta,
-    ) -> Result<RowOutcome<'a>, Overflow> {
-        let deduplicator =
-            self.operators.deduplicator.as_ref().expect("only deduplicating jobs have row files");
-        let time_ms =
-            self.operators.aggregator.as_ref().map_or(time, |aggregator| aggregator.to_millis(time));
-        let key = deduplicator.key_of(row, time_ms);
-        let shard = &self.shards[self.shard_of(hash_seen_key(&key))];
-        if deduplicator.is_duplicate(&shard.seen, &key) || deduplicator.is_duplicate(&delta.seen, &key) {
-            return Ok(RowOutcome::Duplicate);
-        }
-        delta.seen.insert(key);
+    /// Takes the keys of a slot's rows, adds the new ones, and returns the rows of the others. Returns `None` if a key
+    /// is invalid.
+    pub(crate) fn deduplicate(&mut self, mut keys: &[u8]) -> Option<Duplicates> {
+        let mut parts = vec![Vec::new(); self.shards.len()];
+        let mut duplicates = Vec::new();
+        let mut rows = 0;
+        while !keys.is_empty() {
+            let count = self.divide_keys(&mut keys, rows, |_| true, &mut parts)?;
+            rows += count;
 
-        let Some(aggregator) = &self.operators.aggregator else {
-            return Ok(RowOutcome::Output(&row[..deduplicator.width]));
-        };
-        let groups = delta.groups.get_or_insert_with(|| aggregator.new_table());
-        // The slot has already removed the late rows.
-        aggregator.observe(groups, row, time, self.watermark_ms)?;
-        Ok(RowOutcome::Aggregated)
+            // Equal keys are in one part, in input order.
+            let shards = self.shards.iter_mut().zip(&parts);
+            duplicates.extend(parallel::map(shards, count, |(shard, part)| shard.seen.deduplicate(part)));
+        }
+        Some(Duplicates::new(rows, duplicates.into_iter().flatten()))
+    }
+
+    /// Returns whether everything that was ever added is still in the state, unchanged.
+    pub(crate) fn is_append_only(&self) -> bool {
+        self.operators.aggregator.is_none() && !self.shards.iter().any(|shard| shard.seen.has_expired_any())
+    }
+
+    /// Replaces the content of `parts`, one for each shard, with a step of keys from the front of `keys`. Returns the
+    /// number of keys taken.
+    fn divide_keys<'a>(
+        &self,
+        keys: &mut &'a [u8],
+        first_position: usize,
+        is_needed: impl Fn(u32) -> bool,
+        parts: &mut [Vec<NumberedKey<'a>>],
+    ) -> Option<usize> {
+        for part in parts.iter_mut() {
+            part.clear();
+        }
+
+        let hash_key = seen_key_hasher();
+        let mut count = 0;
+        while count < STEP_KEYS && !keys.is_empty() {
+            let key = SeenKey::read(keys)?;
+            let hash = hash_key(key.values);
+            if is_needed(hash) {
+                parts[self.shard_of(hash)].push(NumberedKey { key, position: first_position + count });
+            }
+            count += 1;
+        }
+        Some(count)
     }
 
     /// Removes the state that has ended at the watermark, and returns the number of windows closed. Passes their rows
@@ -245,10 +259,10 @@ impl KeyedState {
     fn take_closed(&mut self, watermark_ms: Option<i64>) -> Vec<Vec<GroupId>> {
         self.watermark_ms = watermark_ms;
         if let Some(deduplicator) = &self.operators.deduplicator
-            && let Some(watermark_ms) = watermark_ms
+            && let Some(cutoff_ms) = watermark_ms.and_then(|at| deduplicator.find_cutoff(at))
         {
             for shard in &mut self.shards {
-                deduplicator.expire(&mut shard.seen, watermark_ms);
+                shard.seen.expire(cutoff_ms);
             }
         }
 
@@ -292,9 +306,15 @@ impl KeyedState {
     }
 }
 
-/// Returns the hash that shards a seen key. This is part of the state format.
-pub(crate) fn hash_seen_key(key: &SeenKey) -> u32 {
-    crc32fast::hash(&key.0)
+/// Returns the hash function that shards seen keys: the CRC-32 of [`SeenKey::values`]. This is part of the state format.
+fn seen_key_hasher() -> impl Fn(&[u8]) -> u32 {
+    // A new hasher would detect the CPU's features for every key.
+    let empty = crc32fast::Hasher::new();
+    move |values| {
+        let mut crc = empty.clone();
+        crc.update(values);
+        crc.finalize()
+    }
 }
 
 /// Returns the hash function that shards packed keys of `values` values: the CRC-32 of their postcard encoding as a

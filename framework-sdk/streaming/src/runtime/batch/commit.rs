@@ -170,6 +170,7 @@ mod tests {
             drift: Vec::new(),
             memory_bytes: 0,
             samples: Vec::new(),
+            is_deduplicated: false,
             delta: None,
             output: None,
         }

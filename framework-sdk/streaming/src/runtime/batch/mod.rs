@@ -4,6 +4,7 @@
 //! plan.rs          plans what the next batch reads (pure)
 //! task.rs          slot tasks and their results
 //! slot.rs          runs a slot: read, compute, stage (file I/O only)
+//! held_slot.rs     the two phases of a deduplicating slot
 //! file_records.rs  decodes the records of a file range for a slot
 //! parquet_rows.rs  passes the typed rows of a Parquet range to a slot
 //! messages.rs      decodes the messages of a topic or receiver for a slot
@@ -26,6 +27,7 @@ mod bad_record;
 mod commit;
 mod dead_letters;
 mod file_records;
+mod held_slot;
 pub(crate) mod messages;
 pub(crate) mod pacing;
 mod parquet_rows;
@@ -43,6 +45,7 @@ pub(crate) use bad_groups::BadGroups;
 pub use commit::Inconsistent;
 pub(crate) use commit::{BatchOutcome, next_register, position_after, validate_results};
 pub(crate) use dead_letters::FIRST_REJECTION_SLOT;
+pub(crate) use held_slot::{AttemptOutcome, HoldBudget, MAX_HELD_BYTES, RowFilter};
 pub(crate) use plan::plan_next;
 pub(crate) use rejected_rows::collect_rejected_rows;
 pub(crate) use rolled_files::RollRequest;

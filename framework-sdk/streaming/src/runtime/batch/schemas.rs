@@ -7,8 +7,9 @@ use std::sync::Mutex;
 
 use tepui_std_ext::sync::lock;
 
+use super::held_slot::{AttemptOutcome, HoldBudget};
 use super::slot::SlotRunner;
-use super::task::{SlotFailure, SlotResult, SlotTask};
+use super::task::{SlotFailure, SlotTask};
 use crate::connectors::registry::{MessagePart, SchemaCache, SchemaId};
 use crate::language::job::{Input, Job};
 
@@ -73,14 +74,18 @@ impl SlotSchemas {
 }
 
 impl SlotRunner {
-    /// Like [`Self::run`], but tells a stall from a failure.
-    pub(crate) fn attempt(&mut self, task: &SlotTask) -> Result<SlotResult, AttemptError> {
+    /// Like [`Self::start`], but tells a stall from a failure.
+    pub(crate) fn attempt(
+        &mut self,
+        task: &SlotTask,
+        budget: &HoldBudget,
+    ) -> Result<AttemptOutcome, AttemptError> {
         if let Some(reason) = self.schemas.find_stall(task) {
             return Err(AttemptError::Stalled(reason));
         }
 
-        let failure = match self.run(task) {
-            Ok(result) => return Ok(result),
+        let failure = match self.start(task, budget) {
+            Ok(outcome) => return Ok(outcome),
             Err(failure) => failure,
         };
         if lock(&self.schemas.missing).is_some() {

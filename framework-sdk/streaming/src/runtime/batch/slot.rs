@@ -9,6 +9,7 @@ use tepui_proto::stream_status::RecordSample;
 
 use super::bad_record::{FatalRecordError, RecordError};
 use super::dead_letters::{DeadLetters, OriginalRecord};
+use super::held_slot::HoldBudget;
 use super::parquet_rows::ParquetReaders;
 use super::samples::{sample_bad, sample_late};
 use super::schemas::SlotSchemas;
@@ -33,11 +34,11 @@ pub(crate) struct SlotRunner {
     pub(super) pipeline: Pipeline<Lookup>,
     /// Whether one record can become several.
     pub(super) fans_out: bool,
-    stateful: Option<StatefulOperators>,
+    pub(super) stateful: Option<StatefulOperators>,
     pub(super) reader: RangeReader,
     pub(super) parquet: ParquetReaders,
     pub(super) schemas: SlotSchemas,
-    sink: FileSink,
+    pub(super) sink: FileSink,
     /// Pipeline columns that become the sink's key, and must not be null.
     sink_key: Vec<usize>,
     /// Whether there are values that the sink cannot write.
@@ -63,11 +64,13 @@ pub(super) struct SlotProgress {
     pub(super) drift: Vec<DriftFinding>,
     dead_letters: DeadLetters,
     pub(super) cut_columns: CutColumns,
-    groups: Option<GroupTable>,
+    pub(super) groups: Option<GroupTable>,
     /// The event time of the current record, if the aggregation needs it finer than in milliseconds.
     precise_time: Option<i64>,
-    /// Rows for the driver to deduplicate.
-    candidates: RowBuffer,
+    /// The rows to deduplicate.
+    pub(super) candidates: RowBuffer,
+    /// Their keys. Incomplete if both together are too large to be held.
+    pub(super) keys: Vec<u8>,
     pub(super) output: EncodedRows,
     /// Whether rows are only checked, and not added to `output`.
     pub(super) discards_output: bool,
@@ -93,14 +96,25 @@ impl SlotRunner {
         }
     }
 
-    /// Runs one attempt.
-    ///
-    /// # Errors
-    /// Transient failures may be retried. Others are caused by the data or the job.
+    /// Runs an attempt in one phase.
+    #[cfg(test)]
     pub(crate) fn run(&mut self, task: &SlotTask) -> Result<SlotResult, SlotFailure> {
+        let progress = self.read(task)?;
+        self.stage(task, progress)
+    }
+
+    pub(super) fn adopt_rules(&mut self, task: &SlotTask) {
         if task.rules != self.job.rules {
             *self = Self::new(&self.job.with_rules(task.rules), self.disk);
         }
+    }
+
+    /// Processes the slot's input, and publishes its dead letters.
+    ///
+    /// # Errors
+    /// Transient failures may be retried. Others are caused by the data or the job.
+    pub(super) fn read(&mut self, task: &SlotTask) -> Result<SlotProgress, SlotFailure> {
+        self.adopt_rules(task);
         self.job.revisions.clone_from(&task.revisions);
 
         let mut progress = SlotProgress::default();
@@ -145,7 +159,11 @@ impl SlotRunner {
             .dead_letters
             .publish(&self.job, task, self.disk)
             .map_err(|error| SlotFailure::transient(error.to_string()))?;
+        Ok(progress)
+    }
 
+    /// Writes the slot's files, and returns its result.
+    pub(super) fn stage(&self, task: &SlotTask, progress: SlotProgress) -> Result<SlotResult, SlotFailure> {
         let mut delta = None;
         let groups = progress.groups.unwrap_or_default();
         if !groups.is_empty() {
@@ -184,6 +202,7 @@ impl SlotRunner {
             absent_columns: progress.absent_columns,
             drift: progress.drift,
             memory_bytes: buffered as u64 + delta.as_ref().map_or(0, |file| file.bytes),
+            is_deduplicated: false,
             delta,
             output,
         })
@@ -378,8 +397,13 @@ impl SlotRunner {
                 observed = Observed::Late
             }
             _ => {
+                let max_held_bytes = HoldBudget::total_bytes(&self.job);
                 for values in rows {
                     progress.candidates.push(time, values);
+                    if task.sends_keys && progress.candidates.bytes() + progress.keys.len() <= max_held_bytes
+                    {
+                        stateful.write_key(values, time, &mut progress.keys);
+                    }
                 }
             }
         }

@@ -46,6 +46,9 @@ pub(crate) struct SlotTask {
     /// For each range of a Parquet file, a faster way to the same records.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) rows: Vec<Option<RowLocation>>,
+    /// The slot may send its keys to be deduplicated. Otherwise, and in a release, it returns a row file.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) sends_keys: bool,
 }
 
 fn is_from_released_driver() -> bool {
@@ -102,6 +105,9 @@ pub(crate) struct SlotResult {
     /// The first few late and bad records.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) samples: Vec<RecordSample>,
+    /// The duplicates are removed. Otherwise, in a deduplicating job, `delta` is a row file.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_deduplicated: bool,
     /// The state delta (partial aggregates), if the job aggregates.
     pub(crate) delta: Option<FileRef>,
     /// Staged output, if the job does not aggregate.
@@ -124,5 +130,13 @@ impl SlotFailure {
 
     pub(crate) fn fatal(message: impl Into<String>) -> Self {
         Self { message: message.into(), transient: false }
+    }
+
+    /// The driver has deduplicated with the keys of a lost attempt, and cannot undo that. Its successor starts over.
+    pub(crate) fn other_keys(batch: u64, slot: u32) -> Self {
+        Self::transient(format!(
+            "slot {slot} of batch {batch} had other keys when run again, so the whole batch must be run again; \
+             a function is not deterministic, or the input or a lookup table has changed"
+        ))
     }
 }

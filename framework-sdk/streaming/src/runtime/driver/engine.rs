@@ -31,8 +31,10 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use self::early_merge::EarlyResults;
+use self::early_merge::EarlyMerge;
+pub(crate) use self::early_merge::EarlyResults;
 use self::planning::ScanSummary;
+use super::deduplication::Deduplication;
 use super::details::DetailsWriter;
 use super::error::EngineError;
 use super::history::BatchHistory;
@@ -359,7 +361,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let next_position = self.register.planned_position();
         let mut work = self.batch_work(plan);
         let planned_work = work.clone();
-        let early_results = work.early_results.subscribe(work.tasks.len());
+        let deduplication = Deduplication::new(&self.setup.job, &self.sink, self.setup.disk, &work.tasks);
+        let early_merge = EarlyMerge::subscribe(&mut work, self.shards.take(), deduplication);
 
         let limits = self.scan_limits();
         let skipped_scan = self.assume_no_input();
@@ -380,7 +383,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         };
 
         let slots = &mut self.setup.slots;
-        let merging = Box::pin(early_merge::merge(&mut self.shards, early_results, stalls));
+        let merging = Box::pin(early_merge.run(stalls));
         let running = async {
             let (results, merged) = tokio::join!(slots.run(work, stalls), merging);
             slots_done.cancel();
@@ -388,13 +391,17 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         };
 
         let (scan, (results, merged, slot_time)) = tokio::join!(scanning, running);
+        // If merging has failed, so have the slots that waited for it.
+        let merged = merged?;
         let mut results = match results {
             Ok(results) => results,
             Err(failure) => Box::pin(self.rerun_with_moved_files(plan, &planned_work, failure)).await?,
         };
 
         // A delta that is already in the state must not be merged again.
-        early_merge::substitute(&mut results, &merged?);
+        if let Some(merged) = merged {
+            self.shards = Some(Box::pin(merged.finish(&mut results, &self.stalls)).await?);
+        }
         Ok((results, scan?, slot_time))
     }
 
@@ -478,6 +485,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             rules: self.extension.rules,
             revisions: self.extension.revisions.select(plan.batch),
             moved: BTreeMap::new(),
+            sends_keys: false,
             heads: ranges.iter().map(|range| self.enumerator.files()?.head(&range.file)).collect(),
             rows: self
                 .enumerator

@@ -6,7 +6,6 @@ use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::{EncodedRows, rejection_reason};
 use crate::language::job::{Job, SinkFormat};
 use crate::language::value::Value;
-use crate::operators::state::PendingDelta;
 use crate::operators::{Aggregator, BadGroup, GroupOutput};
 use crate::runtime::batch::{BadGroups, BatchOutcome, SlotResult};
 use crate::storage::register::OutputFile;
@@ -37,15 +36,11 @@ impl Merger {
         shards: &mut ShardedState,
         mut results: Vec<SlotResult>,
     ) -> Result<BatchOutcome, EngineError> {
-        // Slot order is input order, on which deduplication, `first` and `last` depend.
+        // Slot order is input order, on which `first` and `last` depend.
         results.sort_by_key(|result| result.slot);
         let operators = shards.operators().clone();
-        if operators.deduplicator.is_some() {
-            self.deduplicate(shards, &mut results)?;
-        } else {
-            for delta in results.iter().filter_map(|result| result.delta.as_ref()) {
-                shards.add(delta)?;
-            }
+        for delta in results.iter().filter_map(|result| result.delta.as_ref()) {
+            shards.add(delta)?;
         }
 
         let watermark_ms = operators.watermark_after(self.batch_time_ms, self.watermark_ms);
@@ -60,19 +55,6 @@ impl Merger {
         // The state is saved last, so that new bases omit the windows that have just closed.
         let state = shards.save(self.disk, self.batch, self.generation)?;
         Ok(BatchOutcome { results, state, closed_output, windows_closed, bad_groups, watermark_ms })
-    }
-
-    /// Completes the work of each slot: drops its duplicates, and aggregates or stages its other rows.
-    fn deduplicate(&self, shards: &mut ShardedState, results: &mut [SlotResult]) -> Result<(), EngineError> {
-        let mut delta = PendingDelta::default();
-        for result in results {
-            let Some(file) = result.delta.take() else { continue };
-            let mut rows = EncodedRows::default();
-            result.filtered +=
-                shards.deduplicate(&file, &mut delta, |row| self.sink.encode(row, &mut rows))?;
-            result.output = self.sink.stage_encoded(self.batch, self.generation, result.slot, &rows)?;
-        }
-        Ok(shards.add_pending(delta, self.disk, self.batch, self.generation)?)
     }
 
     /// Advances the watermark, and stages the rows that are due.
@@ -185,6 +167,7 @@ mod tests {
     use crate::operators::StatefulOperators;
     use crate::runtime::batch::SlotTask;
     use crate::runtime::batch::slot::SlotRunner;
+    use crate::runtime::driver::deduplication::Deduplication;
     use crate::storage::position::Range;
     use crate::storage::register::Committed;
 
@@ -201,9 +184,16 @@ mod tests {
         sink.prepare().unwrap();
         disk.prepare(&job.checkpoint.state_dir()).unwrap();
         fs::create_dir(dir.path().join("in")).unwrap();
-        let merge = |committed: &Committed, batch_time_ms, results| {
+        let merge = |committed: &Committed, batch_time_ms, tasks: &[SlotTask]| {
             let operators = StatefulOperators::new(&job).unwrap();
             let mut shards = ShardedState::load(operators, &job.checkpoint, committed).unwrap();
+            let mut results: Vec<_> =
+                tasks.iter().map(|task| SlotRunner::new(&job, disk).run(task).unwrap()).collect();
+            if let Some(mut deduplication) = Deduplication::new(&job, &sink, disk, tasks) {
+                deduplication.complete(&mut shards, &mut results[0]).unwrap();
+                deduplication.store_keys(&mut shards).unwrap();
+            }
+
             let watermark_ms = committed.watermark_ms;
             let merger = Merger {
                 job: job.clone(),
@@ -233,7 +223,7 @@ mod tests {
                 watermark_ms: committed.watermark_ms,
                 ..SlotTask::default()
             };
-            let outcome = merge(&committed, *time_ms, vec![SlotRunner::new(&job, disk).run(&task).unwrap()]);
+            let outcome = merge(&committed, *time_ms, &[task]);
             let staged = outcome.closed_output.iter().chain(&outcome.results[0].output);
             let text: String = staged
                 .map(|file| fs::read_to_string(sink.staging().path.join(&file.staged)).unwrap())
@@ -241,7 +231,7 @@ mod tests {
             assert_eq!(text.lines().skip(1).collect::<String>(), *expected, "at {time_ms}");
             (committed.state, committed.watermark_ms) = (outcome.state, outcome.watermark_ms);
         }
-        let has_state = |time_ms| merge(&committed, time_ms, Vec::new()).state.files().count() > 0;
+        let has_state = |time_ms| merge(&committed, time_ms, &[]).state.files().count() > 0;
         assert!(has_state(end_ms - 1) && !has_state(end_ms));
     }
 

@@ -4,6 +4,7 @@
 //! main.rs              entry point: runs the parts below concurrently
 //! engine.rs            claim → recover → (run slots → commit → publish)*; generic over register, executors and probe
 //! merge.rs             slot results → keyed state and output files
+//! deduplication.rs     the keys of a batch's slots → their duplicates
 //! publisher.rs         committed output → the sink, with retries
 //! masters_register.rs  the register in the masters' log
 //! pool/                executor connections and slot scheduling
@@ -16,6 +17,7 @@
 //! error.rs             errors that stop the engine
 //! ```
 
+mod deduplication;
 mod demands;
 mod details;
 mod engine;
@@ -35,7 +37,7 @@ mod resources;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use engine::{BatchWork, Engine, EngineSetup, SlotExecutor};
+pub(crate) use engine::{BatchWork, EarlyResults, Engine, EngineSetup, SlotExecutor};
 pub use error::EngineError;
 pub use main::{EXIT_DATA, EXIT_FAILED, EXIT_FINISHED, EXIT_REPLACED, driver_main};
 pub(crate) use resources::scalars;

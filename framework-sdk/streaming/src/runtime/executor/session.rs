@@ -1,6 +1,7 @@
 //! An executor's session with one driver: mutual authentication, then running slots and returning results until the
 //! connection ends.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -8,19 +9,20 @@ use tepui_std_ext::sync::lock;
 use tepui_tls::{Alpn, Expect, MaybeTls, Tls};
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, info, warn};
 
 use super::{DriverLocation, DriverLocator, HighestGeneration};
 use crate::language::job::{Job, Rules};
+use crate::operators::Duplicates;
 use crate::runtime::batch::slot::SlotRunner;
-use crate::runtime::batch::{AttemptError, SlotFailure, SlotTask};
+use crate::runtime::batch::{AttemptError, AttemptOutcome, HoldBudget, SlotFailure, SlotResult, SlotTask};
 use crate::runtime::environment;
 use crate::runtime::wire::auth;
 use crate::runtime::wire::{
-    FromExecutor, HANDSHAKE_TIMEOUT, HandshakeError, IDLE_TIMEOUT, ToExecutor, read_frame,
+    FromExecutor, HANDSHAKE_TIMEOUT, HandshakeError, IDLE_TIMEOUT, Payload, ToExecutor, read_frame,
     read_handshake_frame, write_frame,
 };
 use crate::storage::Disk;
@@ -53,6 +55,7 @@ pub(super) struct Worker {
     pub(super) uses_tls: bool,
     /// Idle slot runners, kept because they hold input files open.
     idle: Arc<Mutex<Vec<SlotRunner>>>,
+    hold_budget: HoldBudget,
     /// When a driver last sent a message.
     heard_at: watch::Sender<Instant>,
 }
@@ -67,6 +70,7 @@ impl Worker {
             disk,
             uses_tls,
             idle: Arc::default(),
+            hold_budget: HoldBudget::new(job),
             heard_at: watch::Sender::new(Instant::now()),
         }
     }
@@ -183,7 +187,17 @@ impl Worker {
     ) -> SessionEnd {
         // Dropped with the session, which discards the results of slots that are still running.
         let mut slots = JoinSet::new();
+        let mut decisions: BTreeMap<String, oneshot::Sender<Duplicates>> = BTreeMap::new();
+        let runners = Arc::new(Runners {
+            job: self.job.clone(),
+            disk: self.disk,
+            idle: Arc::clone(&self.idle),
+            hold_budget: self.hold_budget.clone(),
+            capacity: Semaphore::new(self.capacity.max(1) as usize),
+        });
+
         loop {
+            decisions.retain(|_, decision| !decision.is_closed());
             while let Some(ended) = slots.try_join_next() {
                 if let Err(error) = ended {
                     warn!(%error, "slot task failed");
@@ -211,11 +225,23 @@ impl Worker {
                 }
                 ToExecutor::Run { task } if task.generation == generation => {
                     debug!(batch = task.batch, slot = task.slot, "slot started");
-                    slots.spawn(self.run_slot(task, responses.clone()));
+                    let (sender, decision) = oneshot::channel();
+                    decisions.insert(task.attempt.clone(), sender);
+                    slots.spawn(Arc::clone(&runners).run_slot(task, decision, responses.clone()));
                 }
                 ToExecutor::Run { task } => {
                     return SessionEnd::Lost(format!("received a task of generation {}", task.generation));
                 }
+                ToExecutor::Duplicates { attempt, duplicates } => {
+                    let duplicates = match duplicates.read(&mut reader, || {}).await {
+                        Ok(bits) => Duplicates(bits),
+                        Err(error) => return SessionEnd::Lost(error.to_string()),
+                    };
+                    if let Some(decision) = decisions.remove(&attempt) {
+                        let _ = decision.send(duplicates);
+                    }
+                }
+                ToExecutor::Discard { attempt } => drop(decisions.remove(&attempt)),
                 ToExecutor::Stop { reason, exit: true } => return SessionEnd::Dismissed(reason),
                 ToExecutor::Stop { reason, exit: false } => return SessionEnd::Lost(reason),
                 ToExecutor::Welcome { .. } => {
@@ -224,44 +250,88 @@ impl Worker {
             }
         }
     }
+}
 
-    fn run_slot(
-        &self,
+/// Runs the slots of one session on blocking threads.
+struct Runners {
+    job: Job,
+    disk: Disk,
+    idle: Arc<Mutex<Vec<SlotRunner>>>,
+    hold_budget: HoldBudget,
+    /// The driver starts a slot in place of one that is held, so the second phase of that one may have to wait.
+    capacity: Semaphore,
+}
+
+impl Runners {
+    async fn run_slot(
+        self: Arc<Self>,
         task: SlotTask,
+        decision: oneshot::Receiver<Duplicates>,
         responses: mpsc::Sender<FromExecutor>,
-    ) -> impl Future<Output = ()> + use<> {
-        let idle = Arc::clone(&self.idle);
-        let job = self.job.clone();
-        let disk = self.disk;
-
-        async move {
-            let attempt = task.attempt.clone();
-            let handle = tokio::task::spawn_blocking(move || {
-                let cached = lock(&idle).pop();
-                let mut runner = cached.unwrap_or_else(|| SlotRunner::new(&job, disk));
-                let result = runner.attempt(&task);
-                lock(&idle).push(runner);
-                result
-            });
-            let result = handle.await.unwrap_or_else(|error| {
-                Err(AttemptError::Failed(SlotFailure::fatal(format!("the slot panicked: {error}"))))
-            });
-
-            let response = match result {
-                Ok(done) => FromExecutor::Done { done },
-                Err(AttemptError::Failed(failure)) => FromExecutor::Failed { attempt, failure },
-                Err(AttemptError::Stalled(reason)) => FromExecutor::Stalled { attempt, reason },
-            };
-            if responses.send(response).await.is_err() {
-                debug!("the session has ended; dropping the slot result");
-            }
+    ) {
+        let attempt = task.attempt.clone();
+        let response = match self.run_phases(task, decision, &responses).await {
+            Ok(Some(done)) => FromExecutor::Done { done },
+            Ok(None) => return,
+            Err(AttemptError::Failed(failure)) => FromExecutor::Failed { attempt, failure },
+            Err(AttemptError::Stalled(reason)) => FromExecutor::Stalled { attempt, reason },
+        };
+        if responses.send(response).await.is_err() {
+            debug!("the session has ended; dropping the slot result");
         }
+    }
+
+    /// Returns `None` if the driver no longer needs the attempt.
+    async fn run_phases(
+        self: &Arc<Self>,
+        task: SlotTask,
+        decision: oneshot::Receiver<Duplicates>,
+        responses: &mpsc::Sender<FromExecutor>,
+    ) -> Result<Option<SlotResult>, AttemptError> {
+        let attempt = task.attempt.clone();
+        let budget = self.hold_budget.clone();
+        let slot = match self.run_phase(move |runner| runner.attempt(&task, &budget)).await? {
+            AttemptOutcome::Done(result) => return Ok(Some(*result)),
+            AttemptOutcome::Held { slot, keys } => {
+                // If the session has ended, so has the decision's channel.
+                let _ = responses.send(FromExecutor::Keys { attempt, keys: Payload::new(keys) }).await;
+                slot
+            }
+        };
+
+        let Ok(duplicates) = decision.await else { return Ok(None) };
+        self.run_phase(move |runner| runner.finish(*slot, &duplicates).map_err(AttemptError::Failed))
+            .await
+            .map(Some)
+    }
+
+    async fn run_phase<T: Send + 'static>(
+        self: &Arc<Self>,
+        phase: impl FnOnce(&mut SlotRunner) -> Result<T, AttemptError> + Send + 'static,
+    ) -> Result<T, AttemptError> {
+        let _permit = self.capacity.acquire().await;
+        let runners = Arc::clone(self);
+        let handle = tokio::task::spawn_blocking(move || {
+            let cached = lock(&runners.idle).pop();
+            let mut runner = cached.unwrap_or_else(|| SlotRunner::new(&runners.job, runners.disk));
+            let result = phase(&mut runner);
+            lock(&runners.idle).push(runner);
+            result
+        });
+        handle.await.unwrap_or_else(|error| {
+            Err(AttemptError::Failed(SlotFailure::fatal(format!("the slot panicked: {error}"))))
+        })
     }
 }
 
 async fn send(mut writer: WriteHalf<MaybeTls>, mut outbox: mpsc::Receiver<FromExecutor>) -> String {
     while let Some(message) = outbox.recv().await {
         if let Err(error) = write_frame(&mut writer, &message).await {
+            return error.to_string();
+        }
+        if let FromExecutor::Keys { keys, .. } = &message
+            && let Err(error) = keys.write(&mut writer).await
+        {
             return error.to_string();
         }
     }

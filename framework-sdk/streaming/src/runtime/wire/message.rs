@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Payload;
 use crate::language::job::Rules;
 use crate::runtime::batch::{SlotFailure, SlotResult, SlotTask};
 use crate::storage::backends::cluster::StoreDelay;
@@ -40,6 +41,11 @@ pub(crate) enum FromExecutor {
     Waiting {
         delay: StoreDelay,
     },
+    /// The attempt is held until `Duplicates` or `Discard`. Sent only if its task has `sends_keys`.
+    Keys {
+        attempt: String,
+        keys: Payload,
+    },
     Done {
         done: SlotResult,
     },
@@ -70,6 +76,15 @@ pub(crate) enum ToExecutor {
     Ping,
     Run {
         task: SlotTask,
+    },
+    /// Continues an attempt that has sent `Keys`.
+    Duplicates {
+        attempt: String,
+        duplicates: Payload,
+    },
+    /// Ends such an attempt, without a response.
+    Discard {
+        attempt: String,
     },
     /// Closes the connection. With `exit`, the executor is no longer needed.
     Stop {

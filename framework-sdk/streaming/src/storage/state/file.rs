@@ -10,7 +10,7 @@
 //!
 //! Format 4 is like format 3, but its groups are panes of hopping windows.
 
-use crate::operators::{GroupLayout, GroupTable, Overflow, SeenKey, SeenKeys, StoredGroup};
+use crate::operators::{GroupLayout, GroupTable, Overflow, SeenKey, StoredGroup};
 use crate::storage::{Disk, FileFault, FileRef, StorageLocation};
 
 const MAGIC: &[u8; 4] = b"TPSD";
@@ -39,18 +39,25 @@ pub(crate) fn write(
     name: &str,
     groups: &GroupTable,
 ) -> Result<FileRef, StateError> {
-    write_with_seen(disk, dir, name, groups, &SeenKeys::new())
+    write_with_seen(disk, dir, name, groups, std::iter::empty())
 }
 
 /// Writes `groups` and `seen` as a new file.
-pub(super) fn write_with_seen(
+pub(super) fn write_with_seen<'a>(
     disk: Disk,
     dir: &StorageLocation,
     name: &str,
     groups: &GroupTable,
-    seen: &SeenKeys,
+    seen: impl Iterator<Item = SeenKey<'a>> + Clone,
 ) -> Result<FileRef, StateError> {
-    let format = match (groups.layout().is_released(), seen.is_empty()) {
+    let mut seen_count = 0usize;
+    let mut seen_bytes = 0;
+    for key in seen.clone() {
+        seen_count += 1;
+        seen_bytes += key.encoded.len();
+    }
+
+    let format = match (groups.layout().is_released(), seen_count == 0) {
         (true, true) => FORMAT,
         (true, false) => FORMAT_WITH_SEEN_KEYS,
         (false, _) if groups.layout().has_panes => FORMAT_WITH_PANES,
@@ -63,7 +70,9 @@ pub(super) fn write_with_seen(
 
     groups.write(&mut content);
     if format != FORMAT {
-        content = postcard::to_extend(seen, content).map_err(|error| unreadable(name, error))?;
+        content = postcard::to_extend(&seen_count, content).map_err(|error| unreadable(name, error))?;
+        content.reserve_exact(seen_bytes);
+        seen.for_each(|key| content.extend_from_slice(key.encoded));
     }
     Ok(disk.write_new(dir, name, &content)?)
 }
@@ -117,15 +126,17 @@ impl<'a> StateReader<'a> {
         group.ok_or_else(|| unreadable(self.name, "a group does not match the job's aggregation"))
     }
 
-    pub(super) fn read_seen_keys(self) -> Result<Vec<SeenKey>, StateError> {
+    /// Returns the encoded keys, which are not yet checked.
+    pub(super) fn read_seen_keys(self) -> Result<&'a [u8], StateError> {
         if !self.has_seen_keys {
-            return Ok(Vec::new());
+            return Ok(&[]);
         }
-        postcard::from_bytes(self.rest).map_err(|error| unreadable(self.name, error))
+        let after_count = postcard::take_from_bytes::<usize>(self.rest).map(|(_, keys)| keys);
+        after_count.map_err(|error| unreadable(self.name, error))
     }
 }
 
-fn unreadable(name: &str, detail: impl ToString) -> StateError {
+pub(super) fn unreadable(name: &str, detail: impl ToString) -> StateError {
     StateError::Unreadable { name: name.to_owned(), detail: detail.to_string() }
 }
 
@@ -160,16 +171,16 @@ mod tests {
         layout: &GroupLayout,
         dir: &StorageLocation,
         reference: &FileRef,
-    ) -> Result<(Vec<u8>, SeenKeys), StateError> {
+    ) -> Result<(Vec<u8>, Vec<u8>), StateError> {
         let (content, mut groups) = (read_verified(dir, reference)?, GroupTable::new(layout.clone(), 0));
         let mut reader = StateReader::new(&reference.name, &content)?;
         while reader.groups_left > 0 {
             groups.merge(&[reader.read_group(layout)?], false)?;
         }
-        Ok((encode(&groups), reader.read_seen_keys()?.into_iter().collect()))
+        Ok((encode(&groups), reader.read_seen_keys()?.to_vec()))
     }
 
-    fn read(dir: &StorageLocation, reference: &FileRef) -> Result<(Vec<u8>, SeenKeys), StateError> {
+    fn read(dir: &StorageLocation, reference: &FileRef) -> Result<(Vec<u8>, Vec<u8>), StateError> {
         read_as(groups().layout(), dir, reference)
     }
 
@@ -228,10 +239,11 @@ mod tests {
             Accumulator::Last(None),
         ];
         let groups = table(GroupLayout::new(0, empty, false), [(0, Vec::new(), accumulators)]);
-        let seen = SeenKeys::from([([1u8, 0].into(), -2)]);
+        let seen = postcard::to_stdvec(&(vec![1u8, 0], -2i64)).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let location = StorageLocation::local(dir.path());
-        let reference = write_with_seen(Disk::VOLATILE, &location, "d", &groups, &seen).unwrap();
+        let reference =
+            write_with_seen(Disk::VOLATILE, &location, "d", &groups, SeenKey::list(&seen)).unwrap();
         let expected: [&[u8]; 7] = [
             b"TPSD\x02\0\0\0",
             &[1, 0, 0, 4],
@@ -258,10 +270,7 @@ mod tests {
         let content = std::fs::read(dir.path().join("d")).unwrap();
         let expected: [&[u8]; 5] = [b"TPSD\x03\0\0\0", &[0; 8], &[1, 0, 0, 1], &[13, 1, 2, 2, 1, 1], &[0]];
         assert_eq!(content, expected.concat());
-        assert_eq!(
-            read_as(newer.layout(), &location, &reference).unwrap(),
-            (encode(&newer), SeenKeys::new())
-        );
+        assert_eq!(read_as(newer.layout(), &location, &reference).unwrap(), (encode(&newer), Vec::new()));
 
         let mut precise = groups().layout().clone();
         precise.precise_values = 2;

@@ -8,7 +8,7 @@
 //! shard 2              ■ ─────
 //! ```
 //!
-//! In a deduplicating job, slots pass rows to the driver, which writes the deltas itself.
+//! In a deduplicating job, the driver adds one delta for each batch, with the keys that it has kept.
 //!
 //! This module never modifies or removes a file. The state consists of the files that the register references.
 

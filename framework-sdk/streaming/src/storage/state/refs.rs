@@ -57,7 +57,9 @@ impl StateRefs {
 
     /// Returns the shards to compact after `batch`. Shards take turns, oldest first, so that no batch has to write all
     /// of them: with eight shards, one is due each time the newest base gets an eighth closer to a limit.
-    pub(super) fn due_shards(&self, batch: u64) -> Vec<usize> {
+    ///
+    /// If the state `is_append_only`, compaction frees nothing, and only the number of deltas is limited.
+    pub(super) fn due_shards(&self, batch: u64, is_append_only: bool) -> Vec<usize> {
         let count = self.shards.len() as u64;
         let max_bytes = self.bases().map(|file| file.bytes).sum::<u64>().max(COMPACT_ABOVE_BYTES);
         // How far a base lags, scaled so that `count` means it has reached the nearest limit.
@@ -66,7 +68,7 @@ impl StateRefs {
             let by_number = count * uncovered.len() as u64 / MAX_DELTAS;
             let by_age = count * batch.saturating_sub(shard.batch) / MAX_BATCHES;
             let by_size = count * uncovered.iter().map(|file| file.bytes).sum::<u64>() / max_bytes;
-            by_number.max(by_age).max(by_size)
+            if is_append_only { by_number } else { by_number.max(by_age).max(by_size) }
         };
 
         let mut behind: Vec<_> =
@@ -105,7 +107,7 @@ mod tests {
     /// Commits a batch and returns the number of bases written.
     fn commit(refs: &mut StateRefs, batch: u64, deltas: usize, bytes: u64) -> usize {
         refs.deltas.extend(vec![file(bytes); deltas]);
-        let due = refs.due_shards(batch);
+        let due = refs.due_shards(batch, false);
         for index in &due {
             refs.shards[*index] = Shard { base: Some(file(1 << 20)), batch, covers: refs.deltas.len() };
         }
@@ -121,6 +123,14 @@ mod tests {
             assert!(written.iter().all(|bases| *bases <= 4), "{slots}: {written:?}");
             assert!(written.iter().sum::<usize>() <= 400, "{slots}: {written:?}");
         }
+    }
+
+    #[test]
+    fn append_only_state_is_compacted_only_to_limit_its_deltas() {
+        let refs =
+            |deltas| StateRefs { shards: vec![Shard::default(); 8], deltas: vec![file(1 << 20); deltas] };
+        assert_eq!(refs(7).due_shards(100, false).len(), 8);
+        assert_eq!([7, 8, 64].map(|deltas| refs(deltas).due_shards(100, true).len()), [0, 1, 8]);
     }
 
     #[test]

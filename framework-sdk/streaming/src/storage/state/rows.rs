@@ -1,50 +1,57 @@
-//! Row files, in which the slots of a deduplicating job pass their rows to the driver, in place of a delta.
+//! The rows of a deduplicating slot, and the row file in which a slot that cannot hold them passes them to the driver.
 //!
-//! Layout: `TPR1`, then each row's time and values, encoded with postcard. No commit references these files.
+//! Layout: `TPR1`, then the packed rows. No commit references these files, but executors and drivers of releases write
+//! and read them.
 
 use super::file::StateError;
 use crate::language::value::Value;
+use crate::operators::{RowReader, pack_row};
 use crate::storage::{Disk, FileRef, StorageLocation, read_verified};
 
 const MAGIC: &[u8; 4] = b"TPR1";
 
 /// The content of a row file.
 #[derive(Default)]
-pub(crate) struct RowBuffer(Vec<u8>);
+pub(crate) struct RowBuffer {
+    content: Vec<u8>,
+    count: usize,
+}
 
 impl RowBuffer {
+    /// Reads and verifies a row file.
+    pub(crate) fn read(dir: &StorageLocation, reference: &FileRef) -> Result<Self, StateError> {
+        let content = read_verified(dir, reference)?;
+        let unreadable =
+            |detail: &str| StateError::Unreadable { name: reference.name.clone(), detail: detail.to_owned() };
+
+        let rows = content.strip_prefix(MAGIC).ok_or_else(|| unreadable("wrong magic number"))?;
+        let count = RowReader::count_rows(rows).ok_or_else(|| unreadable("a row is invalid"))?;
+        Ok(Self { content, count })
+    }
+
+    #[inline]
     pub(crate) fn push(&mut self, time: i64, row: &[Value]) {
-        if self.0.is_empty() {
-            self.0.extend_from_slice(MAGIC);
+        if self.content.is_empty() {
+            self.content.extend_from_slice(MAGIC);
         }
-        self.0 =
-            postcard::to_extend(&(time, row), std::mem::take(&mut self.0)).expect("values always serialize");
+        pack_row(time, row, &mut self.content);
+        self.count += 1;
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.count
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.0.len()
+        self.content.len()
+    }
+
+    /// Returns a reader of the rows, in input order.
+    pub(crate) fn rows(&self) -> RowReader<'_> {
+        RowReader::new(self.content.get(MAGIC.len()..).unwrap_or_default())
     }
 
     pub(crate) fn write(&self, disk: Disk, dir: &StorageLocation, name: &str) -> Result<FileRef, StateError> {
-        Ok(disk.write_new(dir, name, &self.0)?)
+        Ok(disk.write_new(dir, name, &self.content)?)
     }
-}
-
-/// Verifies a row file and calls `visit` with each row's time and values, in input order.
-pub(super) fn read_rows(
-    dir: &StorageLocation,
-    reference: &FileRef,
-    mut visit: impl FnMut(i64, &[Value]) -> Result<(), StateError>,
-) -> Result<(), StateError> {
-    let content = read_verified(dir, reference)?;
-    let unreadable = |detail: String| StateError::Unreadable { name: reference.name.clone(), detail };
-    let mut rest = content.strip_prefix(MAGIC).ok_or_else(|| unreadable("wrong magic number".to_owned()))?;
-
-    while !rest.is_empty() {
-        let ((time, row), after) = postcard::take_from_bytes::<(i64, Vec<Value>)>(rest)
-            .map_err(|error| unreadable(error.to_string()))?;
-        visit(time, &row)?;
-        rest = after;
-    }
-    Ok(())
 }

@@ -2,13 +2,10 @@
 
 use super::file::{self, StateError, StateReader};
 use super::refs::{Shard, StateRefs};
-use super::rows::read_rows;
 use crate::language::job::Checkpoint;
 use crate::language::value::Value;
-use crate::operators::StatefulOperators;
-use crate::operators::state::{
-    KeyedState, PendingDelta, RowOutcome, ShardContent, hash_seen_key, parallel, shard_hasher,
-};
+use crate::operators::state::{KeyedState, ShardContent, parallel, shard_hasher};
+use crate::operators::{Duplicates, GroupTable, SeenKey, StatefulOperators};
 use crate::storage::register::Committed;
 use crate::storage::{Disk, FileRef, StorageLocation, names, read_each, read_verified};
 
@@ -66,44 +63,28 @@ impl ShardedState {
         self.merge_file(reference, &content, &[], tracks_updates)
     }
 
-    /// Reads the row file of a slot and returns the number of duplicates. The other rows are recorded in `delta`, and
-    /// passed to `emit` unless the job aggregates them.
-    pub(crate) fn deduplicate(
-        &self,
-        rows: &FileRef,
-        delta: &mut PendingDelta,
-        mut emit: impl FnMut(&[Value]),
-    ) -> Result<u64, StateError> {
-        let mut duplicates = 0;
-        read_rows(&self.dir, rows, |time, row| {
-            match self.memory.deduplicate(row, time, delta)? {
-                RowOutcome::Duplicate => duplicates += 1,
-                RowOutcome::Aggregated => {}
-                RowOutcome::Output(values) => emit(values),
-            }
-            Ok(())
-        })?;
-        Ok(duplicates)
+    /// See [`KeyedState::deduplicate`]. The kept keys must be passed to [`Self::store_keys`] before the state is saved.
+    pub(crate) fn deduplicate(&mut self, keys: &[u8]) -> Option<Duplicates> {
+        self.memory.deduplicate(keys)
     }
 
-    /// Writes and merges the delta of a deduplicated batch.
-    pub(crate) fn add_pending(
+    /// Writes the keys that deduplication has added as a delta.
+    pub(crate) fn store_keys<'a>(
         &mut self,
-        delta: PendingDelta,
+        keys: impl Iterator<Item = SeenKey<'a>> + Clone,
         disk: Disk,
-        batch: u64,
-        generation: u64,
+        name: &str,
     ) -> Result<(), StateError> {
-        if delta.seen.is_empty() {
-            return Ok(());
+        if keys.clone().next().is_some() {
+            self.refs.deltas.push(file::write_with_seen(
+                disk,
+                &self.dir,
+                name,
+                &GroupTable::default(),
+                keys,
+            )?);
         }
-
-        let groups = delta.groups.unwrap_or_default();
-        let name = names::unique(batch, generation, "delta");
-        let reference = file::write_with_seen(disk, &self.dir, &name, &groups, &delta.seen)?;
-
-        drop((groups, delta.seen));
-        self.add(&reference)
+        Ok(())
     }
 
     /// See [`KeyedState::advance`].
@@ -150,16 +131,18 @@ impl ShardedState {
         let is_resharded = !refs.shards.is_empty() && refs.shards.len() != shards.len();
         refs.shards.resize(shards.len(), Shard { base: None, batch: batch.saturating_sub(1), covers: 0 });
         let rewrites_all = std::mem::take(&mut self.needs_new_bases) || is_resharded;
-        let due = if rewrites_all { (0..shards.len()).collect() } else { refs.due_shards(batch) };
+        let is_append_only = self.memory.is_append_only();
+        let due =
+            if rewrites_all { (0..shards.len()).collect() } else { refs.due_shards(batch, is_append_only) };
 
-        let groups = due.iter().map(|index| shards[*index].groups.len()).sum();
+        let groups = due.iter().map(|index| shards[*index].groups.len() + shards[*index].seen.len()).sum();
         let bases = parallel::map(due.iter(), groups, |index| {
             let shard = &shards[*index];
             let name = names::unique(batch, generation, "base");
             if shard.is_empty() {
                 return Ok(None);
             }
-            file::write_with_seen(disk, &self.dir, &name, &shard.groups, &shard.seen).map(Some)
+            file::write_with_seen(disk, &self.dir, &name, &shard.groups, shard.seen.list()).map(Some)
         });
 
         for (index, base) in due.into_iter().zip(bases) {
@@ -203,13 +186,8 @@ impl ShardedState {
             self.memory.merge(&parts, groups, tracks_updates)?;
         }
 
-        for key in reader.read_seen_keys()? {
-            let hash = hash_seen_key(&key);
-            if is_needed(hash) {
-                self.memory.insert_seen(hash, key);
-            }
-        }
-        Ok(())
+        let restored = self.memory.restore_seen(reader.read_seen_keys()?, is_needed);
+        restored.ok_or_else(|| file::unreadable(&reference.name, "a key of the deduplication is invalid"))
     }
 }
 

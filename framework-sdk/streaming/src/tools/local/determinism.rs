@@ -13,6 +13,10 @@ impl<X: SlotExecutor> SlotExecutor for DeterminismCheck<X> {
         mut work: BatchWork,
         stalls: &StallTracker,
     ) -> Result<Vec<SlotResult>, SlotFailure> {
+        // Row files show any difference, even in rows that turn out to be duplicates.
+        for task in &mut work.tasks {
+            task.sends_keys = false;
+        }
         let results = self.0.run(work.clone(), stalls).await?;
 
         // Reverse the order: the result must not depend on what an executor ran before.

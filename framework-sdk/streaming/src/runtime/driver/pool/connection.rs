@@ -70,6 +70,12 @@ async fn receive(
                 connected.set_store_delay(id, Some(delay));
                 continue;
             }
+            FromExecutor::Keys { attempt, keys } => {
+                match keys.read(&mut reader, || missed_pings.store(0, Ordering::Relaxed)).await {
+                    Ok(keys) => PoolEvent::Keys { connection: id, attempt, keys },
+                    Err(error) => return error.to_string(),
+                }
+            }
             FromExecutor::Done { done } => PoolEvent::Done { connection: id, result: Box::new(done) },
             FromExecutor::Failed { attempt, failure } => {
                 PoolEvent::Failed { connection: id, attempt, failure }
@@ -113,6 +119,11 @@ async fn send(
         };
 
         if let Err(error) = write_frame(&mut writer, &frame).await {
+            return error.to_string();
+        }
+        if let ToExecutor::Duplicates { duplicates, .. } = &frame
+            && let Err(error) = duplicates.write(&mut writer).await
+        {
             return error.to_string();
         }
         if let ToExecutor::Stop { reason, .. } = frame {

@@ -4,6 +4,8 @@
 //! attempt on another executor if it exceeds the timeout, or is a straggler once all slots are placed; the first result
 //! wins. The slots of a lost executor are reassigned, but a slot whose executors are killed repeatedly is assumed to be
 //! the cause.
+//!
+//! A deduplicating attempt has two phases. Between them it waits for earlier slots, and that time does not make it slow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,6 +33,17 @@ struct Attempt {
     started_ms: u64,
     /// Its executor has stopped responding, so a result is accepted but not awaited.
     is_suspect: bool,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// The only phase of most jobs.
+    Reading,
+    /// It has sent its keys at this time.
+    Held { since_ms: u64 },
+    /// It has got its duplicates.
+    Finishing,
 }
 
 #[derive(Debug)]
@@ -94,6 +107,8 @@ pub(super) struct SlotScheduler {
     slots: Vec<Slot>,
     slot_timeout_ms: u64,
     durations_ms: Vec<u64>,
+    /// Of first phases. No deduplicating slot finishes before an earlier one has ended that phase.
+    reading_durations_ms: Vec<u64>,
 }
 
 impl SlotScheduler {
@@ -102,6 +117,7 @@ impl SlotScheduler {
             slots: tasks.into_iter().map(|task| Slot::new(task, policy)).collect(),
             slot_timeout_ms,
             durations_ms: Vec::new(),
+            reading_durations_ms: Vec::new(),
         }
     }
 
@@ -116,17 +132,23 @@ impl SlotScheduler {
         let mut starts = Vec::new();
         let all_placed = self.slots.iter().all(|slot| slot.result.is_some() || !slot.running.is_empty());
         // A straggler gets a second attempt only once every slot has a first.
-        let straggler_ms = if all_placed { self.straggler_ms() } else { None };
+        let straggler_ms = if all_placed { find_straggler_ms(&self.durations_ms) } else { None };
+        let reading_ms = if all_placed { find_straggler_ms(&self.reading_durations_ms) } else { None };
 
         for slot in self.slots.iter_mut().filter(|slot| slot.result.is_none()) {
             let awaited = slot.running.iter().filter(|attempt| !attempt.is_suspect);
-            let oldest = awaited.clone().map(|attempt| attempt.started_ms).min();
-            let needs_attempt = match oldest {
+            let needs_attempt = match awaited.clone().min_by_key(|attempt| attempt.started_ms) {
                 None => true,
-                Some(started_ms) => {
-                    let age_ms = now_ms.saturating_sub(started_ms);
-                    let is_slow =
-                        age_ms >= self.slot_timeout_ms || straggler_ms.is_some_and(|limit| age_ms >= limit);
+                Some(oldest) => {
+                    let age_ms = now_ms.saturating_sub(oldest.started_ms);
+                    let exceeds = |limit: Option<u64>| {
+                        age_ms >= self.slot_timeout_ms || limit.is_some_and(|limit| age_ms >= limit)
+                    };
+                    let is_slow = match oldest.phase {
+                        Phase::Reading => exceeds(reading_ms.or(straggler_ms)),
+                        Phase::Held { .. } => false,
+                        Phase::Finishing => exceeds(straggler_ms),
+                    };
                     is_slow && awaited.count() < MAX_CONCURRENT_ATTEMPTS
                 }
             };
@@ -145,11 +167,50 @@ impl SlotScheduler {
             if let Some(left) = capacity.get_mut(&connection) {
                 *left -= 1;
             }
-            let attempt = Attempt { id: next_id(), connection, started_ms: now_ms, is_suspect: false };
+            let attempt = Attempt {
+                id: next_id(),
+                connection,
+                started_ms: now_ms,
+                is_suspect: false,
+                phase: Phase::Reading,
+            };
             starts.push((connection, SlotTask { attempt: attempt.id.clone(), ..slot.task.clone() }));
             slot.running.push(attempt);
         }
         starts
+    }
+
+    /// Records that an attempt has sent its keys. Returns its slot, or `None` if it is no longer tracked.
+    pub(super) fn on_keys(&mut self, now_ms: u64, attempt: &str) -> Option<u32> {
+        let (slot, attempt) = find_attempt(&mut self.slots, attempt)?;
+        attempt.phase = Phase::Held { since_ms: now_ms };
+        self.reading_durations_ms.push(now_ms.saturating_sub(attempt.started_ms));
+        Some(slot)
+    }
+
+    /// Records that the duplicates of an attempt are known. Returns whether it is still needed.
+    pub(super) fn on_decided(&mut self, now_ms: u64, attempt: &str) -> bool {
+        let Some((_, attempt)) = find_attempt(&mut self.slots, attempt) else { return false };
+        if let Phase::Held { since_ms } = attempt.phase {
+            attempt.started_ms += now_ms.saturating_sub(since_ms);
+        }
+        attempt.phase = Phase::Finishing;
+        true
+    }
+
+    /// Ends an attempt whose keys are not those with which its slot was decided.
+    ///
+    /// # Errors
+    /// If no executor that responds can have the rows of the decision.
+    pub(super) fn on_other_keys(&mut self, attempt: &str) -> Result<(), SlotFailure> {
+        let found = self.slots.iter_mut().find(|slot| slot.running.iter().any(|a| a.id == attempt));
+        let Some(slot) = found else { return Ok(()) };
+
+        slot.running.retain(|a| a.id != attempt);
+        if slot.running.iter().any(|other| other.phase != Phase::Reading && !other.is_suspect) {
+            return Ok(());
+        }
+        Err(SlotFailure::other_keys(slot.task.batch, slot.task.slot))
     }
 
     /// Records a result. Results of attempts that are no longer tracked are ignored.
@@ -277,13 +338,18 @@ impl SlotScheduler {
     pub(super) fn waiting(&self) -> usize {
         self.slots.iter().filter(|slot| slot.result.is_none() && slot.running.is_empty()).count()
     }
+}
 
-    fn straggler_ms(&self) -> Option<u64> {
-        let mut durations = self.durations_ms.clone();
-        durations.sort_unstable();
-        let median = durations.get(durations.len() / 2)?;
-        Some(median.saturating_mul(STRAGGLER_FACTOR).max(STRAGGLER_MIN_MS))
-    }
+/// Returns a running attempt and the number of its slot.
+fn find_attempt<'a>(slots: &'a mut [Slot], id: &str) -> Option<(u32, &'a mut Attempt)> {
+    slots.iter_mut().find_map(|slot| Some((slot.task.slot, slot.running.iter_mut().find(|a| a.id == id)?)))
+}
+
+fn find_straggler_ms(durations_ms: &[u64]) -> Option<u64> {
+    let mut durations = durations_ms.to_vec();
+    durations.sort_unstable();
+    let median = durations.get(durations.len() / 2)?;
+    Some(median.saturating_mul(STRAGGLER_FACTOR).max(STRAGGLER_MIN_MS))
 }
 
 fn least_loaded(
@@ -330,6 +396,7 @@ mod tests {
             drift: Vec::new(),
             memory_bytes: 0,
             samples: Vec::new(),
+            is_deduplicated: false,
             delta: None,
             output: None,
         }
@@ -473,6 +540,29 @@ mod tests {
         fixture.scheduler.on_done(500, done(1, "t2"));
         assert_eq!(fixture.assign(1_999, &[(B, 1)]), []);
         assert_eq!(fixture.assign(2_000, &[(B, 1)]), starts(&[(2, 2, "t4")]));
+    }
+
+    #[test]
+    fn a_held_attempt_is_not_slow_but_the_one_that_it_waits_for_is() {
+        let mut fixture = Fixture::new(2);
+        fixture.assign(0, &[(A, 2)]);
+        assert_eq!(fixture.scheduler.on_keys(500, "t2"), Some(1));
+        assert_eq!(fixture.assign(1_999, &[(B, 2)]), []);
+        assert_eq!(fixture.assign(2_000, &[(B, 2)]), starts(&[(2, 0, "t3")]));
+        assert_eq!(fixture.assign(50_000, &[(B, 1)]), []);
+
+        assert!(fixture.scheduler.on_decided(50_000, "t2"));
+        assert_eq!(fixture.assign(59_499, &[(B, 1)]), []);
+        assert_eq!(fixture.assign(59_500, &[(B, 1)]), starts(&[(2, 1, "t4")]));
+
+        assert_eq!(fixture.scheduler.on_keys(59_600, "t4"), Some(1));
+        assert_eq!(fixture.scheduler.on_other_keys("t4"), Ok(()), "the decided attempt still runs");
+        fixture.scheduler.on_left(A, "a");
+        assert_eq!(fixture.scheduler.on_keys(59_700, "t1"), None);
+        assert!(!fixture.scheduler.on_decided(59_700, "t2"));
+
+        assert_eq!(fixture.assign(59_800, &[(B, 1)]), starts(&[(2, 1, "t5")]));
+        assert_eq!(fixture.scheduler.on_other_keys("t5"), Err(SlotFailure::other_keys(1, 1)));
     }
 
     #[test]

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tepui_std_ext::sync::lock;
 use tokio::sync::{mpsc, watch};
 
@@ -27,7 +28,7 @@ pub(crate) use listener::{Admission, Listener};
 pub(crate) use slots::PoolSlots;
 
 /// Capacity of the queue of frames to one executor.
-const OUTBOX_CAPACITY: usize = 64;
+const OUTBOX_CAPACITY: usize = 128;
 /// Capacity of the queue of events to the engine.
 const INBOX_CAPACITY: usize = 1024;
 
@@ -42,6 +43,7 @@ pub(crate) struct ConnectionId(u64);
 pub(crate) enum PoolEvent {
     Joined { connection: ConnectionId, executor: String, capacity: u32, outbox: mpsc::Sender<ToExecutor> },
     Left { connection: ConnectionId },
+    Keys { connection: ConnectionId, attempt: String, keys: Bytes },
     Done { connection: ConnectionId, result: Box<SlotResult> },
     Failed { connection: ConnectionId, attempt: String, failure: SlotFailure },
     Stalled { connection: ConnectionId, attempt: String, reason: String },

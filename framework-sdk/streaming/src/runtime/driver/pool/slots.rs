@@ -3,16 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, interval};
 use tracing::{debug, info, warn};
 
 use super::dispatch::SlotScheduler;
 use super::{ConnectedExecutors, ConnectionId, PoolEvent};
 use crate::language::job::RestartPolicy;
+use crate::operators::Duplicates;
 use crate::runtime::batch::{SlotFailure, SlotResult};
-use crate::runtime::driver::{BatchWork, Point, Probe, SlotExecutor};
-use crate::runtime::wire::ToExecutor;
+use crate::runtime::driver::{BatchWork, EarlyResults, Point, Probe, SlotExecutor};
+use crate::runtime::wire::{Payload, ToExecutor};
 use crate::storage::backends::cluster::StoreDelay;
 use crate::storage::stall::{StallReason, StallTracker};
 
@@ -29,6 +32,28 @@ struct Executor {
     outbox: mpsc::Sender<ToExecutor>,
     /// Attempts without a result yet, including those of earlier batches.
     running: BTreeSet<String>,
+    /// Attempts that wait for their duplicates. They take no capacity, or the slots that they wait for might find none.
+    held: BTreeSet<String>,
+}
+
+/// The engine's response to the keys of an attempt.
+struct Decision {
+    connection: ConnectionId,
+    attempt: String,
+    duplicates: Result<Option<Duplicates>, SlotFailure>,
+}
+
+/// The keys of a batch that are with the engine.
+struct KeyExchange<'a> {
+    engine: &'a EarlyResults,
+    pending: JoinSet<Decision>,
+}
+
+impl KeyExchange<'_> {
+    fn submit(&mut self, connection: ConnectionId, attempt: String, slot: u32, keys: Bytes) {
+        let duplicates = self.engine.find_duplicates(slot, keys);
+        self.pending.spawn(async move { Decision { connection, attempt, duplicates: duplicates.await } });
+    }
 }
 
 /// Runs slots on executors connected over TCP.
@@ -100,15 +125,74 @@ impl<P: Probe> PoolSlots<P> {
         scheduler.on_left(connection, &executor.name);
     }
 
+    /// Lets a held attempt continue with its duplicates, or ends it if there are none.
+    fn release(
+        &mut self,
+        connection: ConnectionId,
+        attempt: String,
+        duplicates: Option<Duplicates>,
+        scheduler: &mut SlotScheduler,
+    ) {
+        let Some(executor) = self.executors.get_mut(&connection) else { return };
+        executor.held.remove(&attempt);
+
+        let message = match duplicates {
+            Some(duplicates) => {
+                executor.running.insert(attempt.clone());
+                ToExecutor::Duplicates { attempt, duplicates: Payload::new(duplicates.0) }
+            }
+            None => ToExecutor::Discard { attempt },
+        };
+        if executor.outbox.try_send(message).is_err() {
+            self.remove_executor(connection, scheduler);
+        }
+    }
+
+    /// Ends the attempts that were still held when the previous batch ended.
+    fn discard_held(&mut self, scheduler: &mut SlotScheduler) {
+        let mut held = Vec::new();
+        for (connection, executor) in &self.executors {
+            held.extend(executor.held.iter().map(|attempt| (*connection, attempt.clone())));
+        }
+        for (connection, attempt) in held {
+            self.release(connection, attempt, None, scheduler);
+        }
+    }
+
+    fn on_decision(&mut self, decision: Decision, scheduler: &mut SlotScheduler) -> Result<(), SlotFailure> {
+        let Decision { connection, attempt, duplicates } = decision;
+        let duplicates = match duplicates? {
+            Some(duplicates) => scheduler.on_decided(self.now_ms(), &attempt).then_some(duplicates),
+            None => {
+                scheduler.on_other_keys(&attempt)?;
+                None
+            }
+        };
+        self.release(connection, attempt, duplicates, scheduler);
+        Ok(())
+    }
+
+    async fn reach_probe(&self, batch: u64) -> Result<(), SlotFailure> {
+        let stopped = self.probe.reach(Point::MidSlots, batch).await;
+        stopped.map_err(|stopped| SlotFailure::transient(stopped.to_string()))
+    }
+
     async fn on_event(
         &mut self,
         event: PoolEvent,
         scheduler: &mut SlotScheduler,
+        exchange: &mut KeyExchange<'_>,
         batch: u64,
     ) -> Result<(), SlotFailure> {
         match event {
             PoolEvent::Joined { connection, executor, capacity, outbox } => {
-                let joined = Executor { name: executor, capacity, outbox, running: BTreeSet::new() };
+                let joined = Executor {
+                    name: executor,
+                    capacity,
+                    outbox,
+                    running: BTreeSet::new(),
+                    held: BTreeSet::new(),
+                };
                 self.executors.insert(connection, joined);
             }
             PoolEvent::Left { connection } => self.remove_executor(connection, scheduler),
@@ -120,14 +204,23 @@ impl<P: Probe> PoolSlots<P> {
                 }
                 scheduler.on_killed(&executor, &reason)?;
             }
+            PoolEvent::Keys { connection, attempt, keys } => {
+                if let Some(executor) = self.executors.get_mut(&connection) {
+                    executor.running.remove(&attempt);
+                    executor.held.insert(attempt.clone());
+                }
+                match scheduler.on_keys(self.now_ms(), &attempt) {
+                    Some(slot) => exchange.submit(connection, attempt, slot, keys),
+                    None => self.release(connection, attempt, None, scheduler),
+                }
+                self.reach_probe(batch).await?;
+            }
             PoolEvent::Done { connection, result } => {
                 if let Some(executor) = self.executors.get_mut(&connection) {
                     executor.running.remove(&result.attempt);
                 }
                 scheduler.on_done(self.now_ms(), *result);
-
-                let stopped = self.probe.reach(Point::MidSlots, batch).await;
-                stopped.map_err(|stopped| SlotFailure::transient(stopped.to_string()))?;
+                self.reach_probe(batch).await?;
             }
             PoolEvent::Failed { connection, attempt, failure } => {
                 if let Some(executor) = self.executors.get_mut(&connection) {
@@ -154,6 +247,8 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
         let start = Instant::now();
         let mut warn_at = start + WARNING_INTERVAL;
         let mut reported = 0;
+        let mut exchange = KeyExchange { engine: &work.early_results, pending: JoinSet::new() };
+        self.discard_held(&mut scheduler);
 
         loop {
             self.connected.health()?;
@@ -200,9 +295,13 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
 
             tokio::select! {
                 event = self.events.recv() => match event {
-                    Some(event) => self.on_event(event, &mut scheduler, work.batch).await?,
+                    Some(event) => self.on_event(event, &mut scheduler, &mut exchange, work.batch).await?,
                     None => return Err(SlotFailure::transient("the executor listener has stopped")),
                 },
+                Some(decision) = exchange.pending.join_next() => {
+                    let decision = decision.map_err(|error| SlotFailure::transient(error.to_string()))?;
+                    self.on_decision(decision, &mut scheduler)?;
+                }
                 _ = ticks.tick() => {}
             }
         }

@@ -1,0 +1,173 @@
+//! The two phases of a deduplicating slot. Only the driver has all earlier keys, so a slot reads its input, sends the
+//! keys of its rows, and is *held* until the driver responds with the duplicates. It then stages the other rows.
+//!
+//! ```text
+//! read ─▶ keys ─▶ held ─▶ duplicates ─▶ output or delta
+//!   └─────────────────────────┴───────▶ row file, if memory is short: the driver completes the slot
+//! ```
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::slot::{SlotProgress, SlotRunner};
+use super::task::{SlotFailure, SlotResult, SlotTask};
+use crate::connectors::sink::EncodedRows;
+use crate::connectors::sink::files::FileSink;
+use crate::language::job::Job;
+use crate::operators::{Duplicates, GroupTable, Overflow, StatefulOperators};
+use crate::storage::state::RowBuffer;
+
+/// Maximum size of the rows and keys that an executor holds, however much memory it has.
+pub(crate) const MAX_HELD_BYTES: usize = 1 << 30;
+/// How often the second phase measures its memory. That can take a scan of all groups.
+const SIZE_CHECKS_PER_SLOT: usize = 16;
+
+/// What the first phase of an attempt has led to.
+pub(crate) enum AttemptOutcome {
+    Done(Box<SlotResult>),
+    /// The driver must get `keys`, one for each row.
+    Held {
+        slot: Box<HeldSlot>,
+        keys: Bytes,
+    },
+}
+
+/// A slot that waits for its duplicates.
+pub(crate) struct HeldSlot {
+    task: SlotTask,
+    progress: SlotProgress,
+    reservation: OwnedSemaphorePermit,
+}
+
+/// The bytes that the held slots of one executor share.
+#[derive(Clone)]
+pub(crate) struct HoldBudget(Arc<Semaphore>);
+
+impl HoldBudget {
+    pub(crate) fn new(job: &Job) -> Self {
+        Self(Arc::new(Semaphore::new(Self::total_bytes(job))))
+    }
+
+    /// A quarter of the executor's memory. Running slots take up to half.
+    #[inline]
+    pub(super) fn total_bytes(job: &Job) -> usize {
+        (job.executors.mem_mib << 18).min(MAX_HELD_BYTES as u64) as usize
+    }
+
+    fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.0).try_acquire_many_owned(bytes.try_into().ok()?).ok()
+    }
+}
+
+impl SlotRunner {
+    /// Runs an attempt to its end, or until it needs the driver's decision.
+    pub(super) fn start(
+        &mut self,
+        task: &SlotTask,
+        budget: &HoldBudget,
+    ) -> Result<AttemptOutcome, SlotFailure> {
+        let mut progress = self.read(task)?;
+        let keys = std::mem::take(&mut progress.keys);
+
+        if task.sends_keys
+            && let Some(reservation) = budget.reserve(progress.candidates.bytes() + keys.len())
+        {
+            let slot = Box::new(HeldSlot { task: task.clone(), progress, reservation });
+            return Ok(AttemptOutcome::Held { slot, keys: keys.into() });
+        }
+
+        drop(keys);
+        Ok(AttemptOutcome::Done(Box::new(self.stage(task, progress)?)))
+    }
+
+    /// Runs the second phase of an attempt, which any runner of the job may have started.
+    pub(crate) fn finish(
+        &mut self,
+        slot: HeldSlot,
+        duplicates: &Duplicates,
+    ) -> Result<SlotResult, SlotFailure> {
+        let HeldSlot { task, mut progress, reservation } = slot;
+        self.adopt_rules(&task);
+        let operators = match &self.stateful {
+            Some(operators) if duplicates.covers(progress.candidates.count()) => operators,
+            _ => return Err(SlotFailure::transient("the driver's duplicates do not match the slot's rows")),
+        };
+
+        // A third of the memory leaves room for the held slots, and for a copy while the file is written.
+        let concurrent_slots = (self.job.executors.cpus as usize).clamp(1, self.job.slots as usize);
+        let max_bytes = ((self.job.executors.mem_mib as usize) << 20) / 3 / concurrent_slots;
+
+        let filter = RowFilter { operators, sink: &self.sink, watermark_ms: task.watermark_ms, max_bytes };
+        let kept = filter.apply(&progress.candidates, duplicates);
+        let Some(kept) = kept.map_err(|overflow| SlotFailure::fatal(overflow.to_string()))? else {
+            // A plan is never split again, so an executor that ran out of memory would do so on every retry.
+            return self.stage(&task, progress);
+        };
+
+        progress.candidates = RowBuffer::default();
+        progress.groups = kept.groups;
+        progress.output = kept.output;
+        progress.filtered += duplicates.count();
+
+        let mut result = self.stage(&task, progress)?;
+        result.is_deduplicated = true;
+        result.memory_bytes += reservation.num_permits() as u64;
+        Ok(result)
+    }
+}
+
+/// The work of the second phase, on an executor or in the driver.
+pub(crate) struct RowFilter<'a> {
+    pub(crate) operators: &'a StatefulOperators,
+    pub(crate) sink: &'a FileSink,
+    pub(crate) watermark_ms: Option<i64>,
+    pub(crate) max_bytes: usize,
+}
+
+/// The rows of a slot that are not duplicates: aggregated, or else encoded for the sink.
+#[derive(Default)]
+pub(crate) struct KeptRows {
+    pub(crate) groups: Option<GroupTable>,
+    pub(crate) output: EncodedRows,
+}
+
+impl RowFilter<'_> {
+    /// Returns `None` if the kept rows take more than `max_bytes`.
+    pub(crate) fn apply(
+        &self,
+        rows: &RowBuffer,
+        duplicates: &Duplicates,
+    ) -> Result<Option<KeptRows>, Overflow> {
+        let width = self.operators.deduplicator.as_ref().map_or(0, |deduplicator| deduplicator.width);
+        let step = rows.count().div_ceil(SIZE_CHECKS_PER_SLOT).max(1);
+        let mut reader = rows.rows();
+        let mut kept = KeptRows::default();
+
+        for first in (0..rows.count()).step_by(step) {
+            for position in first..rows.count().min(first + step) {
+                if duplicates.contains(position) {
+                    reader.skip_row();
+                    continue;
+                }
+
+                let (time, row) = reader.read_row().expect("a row buffer counts its rows");
+                match &self.operators.aggregator {
+                    Some(aggregator) => {
+                        let groups = kept.groups.get_or_insert_with(|| aggregator.new_table());
+                        // The first phase has already removed the late rows.
+                        aggregator.observe(groups, row, time, self.watermark_ms)?;
+                    }
+                    None => self.sink.encode(&row[..width], &mut kept.output),
+                }
+            }
+
+            if kept.output.bytes() + kept.groups.as_ref().map_or(0, GroupTable::memory_bytes) > self.max_bytes
+            {
+                return Ok(None);
+            }
+        }
+        Ok(Some(kept))
+    }
+}
