@@ -7,6 +7,7 @@ mod gone;
 mod rejections;
 mod silence;
 mod tls;
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};

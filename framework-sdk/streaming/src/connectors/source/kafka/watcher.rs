@@ -170,3 +170,41 @@ fn build_request(name: &str, offsets: &Offsets) -> FetchRequest {
 fn has_advanced(stable: &Offsets, seen: &Offsets) -> bool {
     stable.iter().any(|(partition, offset)| seen.get(partition).is_some_and(|seen| offset > seen))
 }
+
+#[cfg(test)]
+mod tests {
+    use krafka::Record;
+
+    use super::super::backlog::tests::topic;
+    use super::super::offsets::fetch_offsets;
+    use super::*;
+    use crate::testing::Broker;
+
+    #[tokio::test]
+    async fn a_wait_ends_for_committed_messages_that_no_scan_has_seen() {
+        let broker = Broker::fake().await;
+        broker.create_topic("t", 2).await;
+        let mut topic = topic("");
+        topic.cluster.brokers = broker.servers();
+        let kafka = broker.connect().await;
+        let producer = kafka.producer().build_transactional("writer").await.unwrap();
+
+        let mut watcher = TopicWatcher::default();
+        let after = |ms| Instant::now() + Duration::from_millis(ms);
+        for partition in [1, 0] {
+            watcher.record_offsets(&fetch_offsets(&kafka, "t").await.unwrap().1);
+            producer.begin().unwrap();
+            let _ = producer.send(Record::new("t", "{}").partition(partition)).await.unwrap();
+            assert_eq!(watcher.wait("a", &topic, after(20)).await, Wakeup::TimedOut);
+
+            producer.commit().await.unwrap();
+            assert_eq!(watcher.wait("a", &topic, after(60_000)).await, Wakeup::MayHaveInput);
+            assert_eq!(watcher.retry_at, None);
+        }
+
+        // A partition that the cluster does not have makes the driver poll.
+        watcher.seen.insert(7, 0);
+        assert_eq!(watcher.wait("a", &topic, after(60_000)).await, Wakeup::MayHaveInput);
+        assert!(watcher.retry_at.is_some());
+    }
+}

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::language::job::{Job, Rules};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -221,5 +222,29 @@ proptest! {
             ticks.dedup();
             prop_assert_eq!(trace.batches, ticks);
         }
+    }
+}
+
+#[test]
+fn only_jobs_whose_results_and_bills_do_not_suffer_start_on_arrival() {
+    let text = "name = 'a'\nsink = { kind = 'webhook', url = 'http://localhost/in' }\n\
+                [source]\nkind = 'files'\npath = '/in'\ncolumns = [{ name = 't', type = 'time' }]\n";
+    let count = "[aggregate]\nvalues = [{ function = 'count', as = 'n' }]";
+    let windows = format!("event_time.column = 't'\n[window]\nsize = '1m'\n{count}");
+    for (old, new, rest, expected) in [
+        ("", "", "", true),
+        ("", "", count, true),
+        ("", "", "[checkpoint]\npath = '/state'", true),
+        ("", "", "[checkpoint]\npath = 's3://bucket/state'", false),
+        ("", "", "[batch]\ninterval_ms = 1000", false),
+        ("", "", "finite = true", false),
+        ("", "", &windows, false),
+        ("'/in'", "'s3://bucket/in'", "", false),
+        ("'webhook', url = 'http://localhost/in'", "'files', path = '/out'", "", false),
+    ] {
+        let job = Job::from_toml_str(&(text.replacen(old, new, 1) + rest)).unwrap();
+        assert_eq!(job.starts_on_arrival(), expected, "{new}{rest}");
+        assert_eq!(job.batch.interval, SECOND);
+        assert!(!job.with_rules(Rules::V2).starts_on_arrival());
     }
 }

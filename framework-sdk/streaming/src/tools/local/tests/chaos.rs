@@ -12,6 +12,7 @@ mod bounded_topic;
 mod changes;
 mod cluster;
 mod final_rows;
+mod live;
 mod objects;
 mod schemas;
 mod sinks;

@@ -1,0 +1,68 @@
+//! Tests of the driver's wait for records.
+
+use axum::Router;
+use axum::routing::get;
+use futures::FutureExt;
+use tepui_tls::{Tls, server};
+use tokio::net::TcpListener;
+use tokio::time::Instant;
+
+use super::*;
+use crate::connectors::source::{ScanLimits, SplitEnumerator, Wakeup};
+use crate::runtime::receiver::wal_server::LIMITS;
+use crate::storage::position::Position;
+use crate::storage::stall::StallTracker;
+
+/// Returns the number of records in all WALs.
+async fn scan(enumerator: &mut SplitEnumerator) -> usize {
+    let limits = ScanLimits { records: 100, bytes: 1 << 20 };
+    let scan = Box::pin(enumerator.scan(&Position::new(), limits, &StallTracker::default())).await.unwrap();
+    scan.chunks.iter().map(|chunk| chunk.ends.len()).sum()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wait_ends_for_new_records_and_for_a_dead_receiver_only() {
+    let mut fixture = Fixture::new("kind = 'http'\nnumbered = true");
+    AGENTS.into_iter().for_each(|agent| fixture.start(agent));
+    for agent in AGENTS {
+        fixture.send_record(agent, 0).await;
+    }
+
+    let mut enumerator = SplitEnumerator::new(&fixture.load_job());
+    for (count, agent) in (3..).zip(["a1", "a3", "a1"]) {
+        assert_eq!(scan(&mut enumerator).await, count);
+        let soon = Instant::now() + Duration::from_millis(20);
+        assert_eq!(enumerator.wait_for_input(soon).await, Wakeup::TimedOut);
+
+        fixture.send_record(agent, count as u64).await;
+        assert_eq!(enumerator.wait_for_input(Instant::now() + TIMEOUT).await, Wakeup::MayHaveInput);
+    }
+
+    assert_eq!(scan(&mut enumerator).await, 6);
+    fixture.kill("a2");
+    assert_eq!(enumerator.wait_for_input(Instant::now() + TIMEOUT).await, Wakeup::MayHaveInput);
+}
+
+#[tokio::test]
+async fn the_server_of_a_release_is_polled() {
+    let fixture = Fixture::new("kind = 'http'");
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let endpoint = WalEndpoint { id: "disk".to_owned(), address, ..WalEndpoint::default() };
+    EndpointFiles::of(&fixture.job).unwrap().write(&endpoint, Disk::VOLATILE).unwrap();
+
+    let polling = async {
+        let mut enumerator = SplitEnumerator::new(&fixture.job);
+        assert_eq!(scan(&mut enumerator).await, 0);
+        assert_eq!(enumerator.wait_for_input(Instant::now() + TIMEOUT).await, Wakeup::MayHaveInput);
+
+        assert_eq!(scan(&mut enumerator).await, 0);
+        let without_request = enumerator.wait_for_input(Instant::now() + TIMEOUT).now_or_never();
+        assert_eq!(without_request, Some(Wakeup::MayHaveInput));
+    };
+    let router = Router::new().route("/disk/logs", get(async || "[]"));
+    tokio::select! {
+        never = server::serve(listener, router, Tls::new(), LIMITS) => match never {},
+        () = Box::pin(polling) => {}
+    }
+}
