@@ -41,6 +41,7 @@ const COMMITS_PER_GAP: u32 = 5;
 const STATE_BYTES_PER_SECOND: f64 = (40 << 20) as f64;
 /// This many batches with dead letters may follow each other at once. After that, one may in each interval.
 const DEAD_LETTER_BURST: u32 = 10;
+const TEMPORARY_TABLE_GAP: Duration = Duration::from_millis(25);
 
 /// What a batch has cost the cluster.
 #[derive(Clone, Copy, Debug, Default)]
@@ -49,6 +50,8 @@ pub(crate) struct BatchCost {
     /// Total size of the keyed state's files.
     pub(crate) state_bytes: u64,
     pub(crate) has_dead_letters: bool,
+    /// PostgreSQL has created and dropped a table, which leaves dead rows in its catalogs.
+    pub(crate) has_temporary_table: bool,
 }
 
 /// The length of the masters' log at some time.
@@ -213,7 +216,9 @@ impl AdaptivePace {
             by_letters = (self.letters_end_at - started_at).saturating_sub(self.max_gap * DEAD_LETTER_BURST);
         }
 
-        let gap = self.shared_gap.max(self.commit_time * COMMITS_PER_GAP).max(by_state).max(by_letters);
+        let by_sink = if cost.has_temporary_table { TEMPORARY_TABLE_GAP } else { Duration::ZERO };
+        let by_log = self.shared_gap.max(self.commit_time * COMMITS_PER_GAP);
+        let gap = by_log.max(by_state).max(by_letters).max(by_sink);
         started_at + gap.min(self.max_gap)
     }
 }

@@ -291,11 +291,19 @@ mod tests {
         for (batch, at, generation, ms) in
             [(1, 1000, 1, 5), (2, 1500, 1, 9), (3, 1999, 1, 2), (4, 2000, 1, 3), (5, 2500, 2, 4)]
         {
-            register.push_stats(BatchStats { batch, records: batch, ms, at, generation, ..BatchStats::default() });
+            register.push_stats(BatchStats {
+                batch,
+                records: batch,
+                ms,
+                at,
+                generation,
+                ..BatchStats::default()
+            });
             register.merge_last_stats();
         }
 
-        let found: Vec<_> = register.stats.iter().map(|stats| (stats.batch, stats.records, stats.ms, stats.at)).collect();
+        let found: Vec<_> =
+            register.stats.iter().map(|stats| (stats.batch, stats.records, stats.ms, stats.at)).collect();
         assert_eq!(found, [(3, 6, 9, 1999), (4, 4, 3, 2000), (5, 5, 4, 2500)]);
     }
 }

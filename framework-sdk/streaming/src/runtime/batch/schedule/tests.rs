@@ -149,6 +149,9 @@ fn steady_dead_letters_make_one_file_in_each_interval_after_a_burst() {
     }
     assert_eq!((gaps[9], gaps[11], gaps.len()), (ms(10), SECOND, 70));
     assert_eq!(measure_gap(&mut schedule, now, BatchCost::default()), ms(10));
+
+    let cost = BatchCost { has_temporary_table: true, ..BatchCost::default() };
+    assert_eq!(measure_gap(&mut schedule, now + ms(10), cost), ms(25));
 }
 
 /// Runs `count` busy jobs beside `other_rate` entries a second, each with two entries per batch. Returns their gaps, and

@@ -65,7 +65,8 @@ async fn growing_files_count_once_when_drivers_are_killed_or_fenced() {
             });
 
             let error = fixture.run(&[("source.finite", false.into())], probe).await.unwrap_err();
-            let is_expected = matches!(error, EngineError::Fenced { .. }) || error.to_string().contains("stopped at");
+            let is_expected =
+                matches!(error, EngineError::Fenced { .. }) || error.to_string().contains("stopped at");
             assert!(is_expected, "seed {seed}: {error}");
 
             let (stored, _) = read(&fixture.register).await;
@@ -89,7 +90,8 @@ async fn a_record_waits_only_for_the_next_start_and_its_batch_takes_two_writes()
 
     let zero = Instant::now();
     let (commits, mut committed) = tokio::sync::mpsc::unbounded_channel();
-    let probe = FnProbe::new(move |point, _| point == Point::Published && commits.send(zero.elapsed()).is_err());
+    let probe =
+        FnProbe::new(move |point, _| point == Point::Published && commits.send(zero.elapsed()).is_err());
     let feeding = async {
         let mut seen = Vec::new();
         for (n, pause_ms) in [(1, 500), (2, 500), (3, 6500), (4, 0)] {
