@@ -98,8 +98,26 @@ impl Fingerprint {
     }
 
     pub(crate) fn extend(self, bytes: &[u8]) -> Self {
-        let mut crc = crc32fast::Hasher::new_with_initial(self.1);
-        crc.update(bytes);
+        self.extend_with_crc(bytes, crc32fast::hash(bytes))
+    }
+
+    /// Like [`Self::extend`], given the CRC-32 of `bytes`.
+    pub(crate) fn extend_with_crc(self, bytes: &[u8], bytes_crc: u32) -> Self {
+        let mut crc = crc32fast::Hasher::new_with_initial_len(self.1, self.0);
+        crc.combine(&crc32fast::Hasher::new_with_initial_len(bytes_crc, bytes.len() as u64));
         Self(self.0 + bytes.len() as u64, crc.finalize(), crc32c::crc32c_append(self.2, bytes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fingerprint_has_the_standard_checksums_however_it_is_extended() {
+        for length in 0..=9 {
+            let (first, second) = b"123456789".split_at(length);
+            assert_eq!(Fingerprint::of(first).extend(second), Fingerprint(9, 0xcbf4_3926, 0xe306_9283));
+        }
     }
 }

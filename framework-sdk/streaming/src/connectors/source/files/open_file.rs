@@ -26,6 +26,10 @@ const MAX_HEAD_BYTES: usize = 2 << 20;
 const MAX_RESERVED_BYTES: usize = 64 << 20;
 /// Size of the first read, which usually contains the header.
 const FIRST_READ_BYTES: usize = 4 << 10;
+/// Assumed size of a record, unless those that were read are larger.
+const TYPICAL_RECORD_BYTES: usize = 32;
+/// Maximum size of a read whose bytes are then processed while they are in the CPU's cache.
+const STEP_BYTES: usize = 272 << 10;
 
 /// Consecutive complete records.
 #[derive(Debug)]
@@ -230,7 +234,7 @@ impl OpenFile {
     /// Returns whether keeping the file open saves work: it cannot seek, or has downloaded ahead.
     pub(super) fn is_worth_keeping(&self) -> bool {
         let is_object = matches!(self.opened, OpenedVersion::Object(_));
-        self.has_layout() && (is_object || matches!(self.content, ContentReader::Stream(_)))
+        self.has_layout() && (is_object || !matches!(self.content, ContentReader::Plain(_)))
     }
 
     /// Returns whether to reuse this open file for `offset`. Its name must still refer to the same bytes.
@@ -265,7 +269,21 @@ impl OpenFile {
         let mut fields = Vec::new();
         let mut end = 0;
         let mut at_end = false;
-        while (ends.len() as u64) < limits.records && (end as u64) < limits.bytes {
+        let has_room =
+            |count: usize, end: usize| (count as u64) < limits.records && (end as u64) < limits.bytes;
+        loop {
+            layout.find_plain_records(&self.buffer, end, |next| {
+                let fits = has_room(ends.len(), end) && (next - end) as u64 <= MAX_RECORD_BYTES;
+                if fits {
+                    end = next;
+                    ends.push(end);
+                }
+                fits
+            });
+            if !has_room(ends.len(), end) {
+                break;
+            }
+
             let first = skip_line_breaks(&self.buffer, end);
             let rest = &self.buffer[first..];
             let frame = layout.frame(rest, &mut fields);
@@ -295,13 +313,18 @@ impl OpenFile {
                 at_end = true;
                 break;
             } else {
+                // The records so far show how much more the limits allow, and the last one may exceed them.
+                let record_bytes = (end / ends.len().max(1)).max(TYPICAL_RECORD_BYTES) as u64;
+                let expected = limits.records.saturating_mul(record_bytes * 5 / 4).min(limits.bytes) as usize;
+                let missing = expected.saturating_sub(self.buffer.len()).saturating_add(FIRST_READ_BYTES);
+
                 // Growing the buffer step by step would copy it, and hold it twice meanwhile.
                 if !is_reserved && end >= READ_BYTES {
-                    let expected = limits.records.saturating_mul((end / ends.len() + 1) as u64 * 5 / 4);
-                    self.reserve(expected.min(limits.bytes) as usize);
+                    self.reserve(missing);
                     is_reserved = true;
                 }
-                self.fill(READ_BYTES)?;
+                // A long record is searched again after each read, so these reads double.
+                self.fill(missing.max(self.buffer.len() - end).min(STEP_BYTES))?;
             }
         }
 
@@ -340,19 +363,30 @@ impl OpenFile {
         Ok(self.layout.clone().map(|layout| RangeData { layout, start, data }))
     }
 
-    /// Returns the content from `start` to `end`, or `None` if the file ends before.
-    pub(super) fn read_range(&mut self, start: u64, end: u64) -> Result<Option<RangeData>, SourceError> {
+    /// Returns the content from `start` to `end` and its CRC-32, or `None` if the file ends before.
+    pub(super) fn read_range(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Option<(RangeData, u32)>, SourceError> {
         self.seek_to(start)?;
         let len = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
-        // The size of a compressed file says nothing about its content, and growing the buffer would copy it.
-        if matches!(self.content, ContentReader::Stream(_)) {
+        // Growing the buffer would copy it, and the size of a compressed file says nothing about its content.
+        if matches!(self.content, ContentReader::Plain(_)) {
+            self.reserve(len.saturating_sub(self.buffer.len()));
+        } else {
             self.buffer.reserve(len.min(MAX_RESERVED_BYTES).saturating_sub(self.buffer.len()));
         }
-        self.peek(len)?;
-        if self.buffer.len() < len {
-            return Ok(None);
+
+        let mut crc = crc32fast::Hasher::new();
+        for step_start in (0..len).step_by(STEP_BYTES) {
+            let step_end = len.min(step_start.saturating_add(STEP_BYTES));
+            let Some(step) = self.peek(step_end)?.get(step_start..step_end) else { return Ok(None) };
+            crc.update(step);
         }
-        Ok(self.layout.clone().map(|layout| RangeData { layout, start, data: self.consume(len) }))
+
+        let Some(layout) = self.layout.clone() else { return Ok(None) };
+        Ok(Some((RangeData { layout, start, data: self.consume(len) }, crc.finalize())))
     }
 
     fn remainder(&self) -> Remainder {

@@ -45,10 +45,10 @@ impl FileRangeReader {
             _ => true,
         };
 
-        let Some(content) = file.read_range(range.start, range.end)? else {
+        let Some((content, crc)) = file.read_range(range.start, range.end)? else {
             return Err(changed(format!("it ends before byte {}, the end of the planned range", range.end)));
         };
-        if crc32fast::hash(&content.data) != range.crc {
+        if crc != range.crc {
             return Err(changed(format!(
                 "bytes {} to {} do not match the planned checksum",
                 range.start, range.end

@@ -90,7 +90,7 @@ impl<'a> RecordDecoder<'a> {
             name,
             range,
             layout,
-            utf8: str::from_utf8(&range.data).ok(),
+            utf8: simdutf8::basic::from_utf8(&range.data).ok(),
             at: 0,
             parser: FieldParser::new(source),
             trims_start: layout.syntax.is_padded,

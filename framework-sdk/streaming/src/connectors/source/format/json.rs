@@ -2,10 +2,11 @@
 //!
 //! The column `a.b` is the member `a.b` or, if there is none, the member `b` of the object `a`.
 //!
-//! A scanner reads ordinary objects in one pass. `serde_json` reads all others, and explains what is invalid.
+//! A scanner reads ordinary objects in one pass. `serde_json` reads all others, and explains what is invalid. An
+//! object with the shape of an earlier one needs neither.
 
 use std::borrow::Cow;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -13,12 +14,15 @@ use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Vis
 use serde_json::value::RawValue;
 use smallvec::SmallVec;
 
+use super::json_shape::ObjectShape;
 use super::json_syntax::{skip_plain_string, skip_space, skip_token, skip_value};
 use super::non_finite::{mask_non_finite, unmask};
 use crate::connectors::source::decode::DecodeError;
 
 /// Maximum nesting of a column, which bounds the recursion.
 pub(super) const MAX_DEPTH: usize = 32;
+/// A shape is replaced after this many consecutive objects without it.
+const MIN_MISSES: u32 = 8;
 
 /// The JSON text of each column.
 type Members<'m> = SmallVec<[Option<&'m str>; 6]>;
@@ -33,6 +37,9 @@ pub(crate) struct JsonDecoder {
     seen: Vec<Cell<bool>>,
     has_decoded: Cell<bool>,
     has_skipped: Cell<bool>,
+    shape: RefCell<Option<ObjectShape>>,
+    /// The number of consecutive objects that did not have that shape.
+    misses: Cell<u32>,
 }
 
 impl JsonDecoder {
@@ -47,6 +54,8 @@ impl JsonDecoder {
             seen: vec![Cell::new(false); names.len()],
             has_decoded: Cell::new(false),
             has_skipped: Cell::new(false),
+            shape: RefCell::default(),
+            misses: Cell::new(0),
             names,
         }
     }
@@ -64,13 +73,42 @@ impl JsonDecoder {
     #[inline]
     pub(super) fn members_of_str<'m>(&self, text: &'m str) -> Result<Members<'m>, serde_json::Error> {
         let mut found = Members::from_elem(None, self.names.len());
+        if let Some(shape) = &*self.shape.borrow()
+            && shape.find_columns(text, &mut found).is_some()
+        {
+            self.misses.set(0);
+            self.has_skipped.set(self.has_skipped.get() || shape.has_other_members);
+            self.complete(&mut found);
+            return Ok(found);
+        }
+        self.scan(text)
+    }
+
+    fn scan<'m>(&self, text: &'m str) -> Result<Members<'m>, serde_json::Error> {
+        let mut found = Members::from_elem(None, self.names.len());
         let bytes = text.as_bytes();
         match self.scan_object(text, skip_space(bytes, 0), "", 0, &mut found) {
             Some(end) if skip_space(bytes, end) == bytes.len() => {
+                self.record_miss(text, &found);
                 self.complete(&mut found);
                 Ok(found)
             }
             _ => self.parse(bytes),
+        }
+    }
+
+    /// Learns the shape of a scanned object, ever more rarely while no object has the shape of an earlier one.
+    fn record_miss(&self, text: &str, found: &[Option<&str>]) {
+        let misses = self.misses.get().wrapping_add(1);
+        self.misses.set(misses);
+        if misses < MIN_MISSES || !misses.is_power_of_two() {
+            return;
+        }
+
+        let is_within =
+            |path: &str, name: &str| path.strip_prefix(name).is_some_and(|rest| rest.starts_with('.'));
+        if !self.paths.iter().any(|path| self.names.iter().any(|name| is_within(path, name))) {
+            self.shape.replace(ObjectShape::learn(text, found));
         }
     }
 
@@ -352,6 +390,45 @@ mod tests {
                 assert_agreement(columns, &String::from_iter(characters));
             }
         }
+    }
+
+    #[test]
+    fn an_object_that_has_a_learned_shape_is_read_like_any_other() {
+        let mut rng = SmallRng::seed_from_u64(2);
+        let pieces: Vec<&str> = r#"{ } [ ] " , : \ 0 a b {"b":1} {"a":{}} [2] null"#.split(' ').collect();
+        let mut hits = 0;
+        for _ in 0..1000 {
+            let mut text = String::new();
+            write_value(&mut rng, 0, &mut text);
+            let choices: [&[&str]; 3] = [&["a", "b", "a"], &["a.b", "b.a", "é", ""], &["a", "a.b"]];
+            let columns = *choices.choose(&mut rng).unwrap();
+            let decoder = JsonDecoder::new(columns.iter().copied());
+
+            for _ in 0..12 {
+                decoder.misses.set(MIN_MISSES - 1);
+                decoder.members_of_str(&text).unwrap();
+                decoder.take_skipped();
+
+                let piece = *pieces.choose(&mut rng).unwrap();
+                let changed = if rng.random() {
+                    text.replacen(SCALARS.split_whitespace().nth(rng.random_range(0..16)).unwrap(), piece, 1)
+                } else {
+                    let mut characters: Vec<char> = text.chars().collect();
+                    let start = rng.random_range(0..characters.len());
+                    characters.splice(start..start + rng.random_range(0..2), piece.chars());
+                    String::from_iter(characters)
+                };
+
+                let parser = JsonDecoder::new(columns.iter().copied());
+                let expected = parser.parse(changed.as_bytes());
+                decoder.misses.set(1);
+                let found = decoder.members_of_str(&changed);
+                assert_eq!(format!("{found:?}"), format!("{expected:?}"), "{changed} after {text}");
+                assert!(found.is_err() || decoder.take_skipped() || !parser.take_skipped(), "{changed}");
+                hits += u32::from(changed != text && decoder.misses.get() == 0);
+            }
+        }
+        assert!(hits > 100, "{hits}");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! Each function takes the offset of a token's first byte, and returns the offset after its last. `None` means that the
 //! text is invalid or too deeply nested, and is left to `serde_json`, which is slower to skip a value.
 
-use super::tokenizer::mark_byte;
+use super::byte_mask::{LANE_BYTES, mark_json_specials};
 
 #[inline(always)]
 pub(super) fn skip_space(text: &[u8], mut at: usize) -> usize {
@@ -118,17 +118,15 @@ fn skip_string(text: &[u8], mut at: usize) -> Option<usize> {
     }
 }
 
-/// Returns the offset of the next quote, backslash or control character. It compares the eight bytes of a word at once.
+/// Returns the offset of the next quote, backslash or control character.
 #[inline(always)]
 fn find_special(text: &[u8], mut at: usize) -> Option<usize> {
-    const CONTROL_BITS: u64 = u64::from_le_bytes([0x1f; 8]);
-    while let Some(bytes) = text.get(at..at + 8).and_then(<[u8]>::first_chunk) {
-        let word = u64::from_le_bytes(*bytes);
-        let found = mark_byte(word, b'"') | mark_byte(word, b'\\') | mark_byte(word & !CONTROL_BITS, 0);
+    while let Some(lane) = text.get(at..at + LANE_BYTES).and_then(<[u8]>::first_chunk) {
+        let found = mark_json_specials(lane);
         if found != 0 {
-            return Some(at + found.trailing_zeros() as usize / 8);
+            return Some(at + found.trailing_zeros() as usize);
         }
-        at += 8;
+        at += LANE_BYTES;
     }
     Some(at + text.get(at..)?.iter().position(|byte| matches!(byte, b'"' | b'\\' | ..b' '))?)
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use encoding_rs::{Encoding, UTF_8};
 
+use super::byte_mask::{MASK_BYTES, mark_bytes};
 use super::error::FormatError;
 use super::header;
 use super::name::partition_values;
@@ -174,6 +175,38 @@ impl Layout {
             _ => memchr::memchr2(b'\n', b'\r', data),
         };
         RecordFrame { len: end.unwrap_or(data.len()), fault: None }
+    }
+
+    /// Finds consecutive records from `start` on, many at a time, and passes the offset after each to `accept` until
+    /// that returns `false`. It leaves a record with a quote, and the last few bytes, to [`Self::frame`].
+    #[inline]
+    pub(crate) fn find_plain_records(
+        &self,
+        data: &[u8],
+        start: usize,
+        mut accept: impl FnMut(usize) -> bool,
+    ) {
+        let stops = match (self.format, self.syntax.quote) {
+            (FileFormat::Csv | FileFormat::Tsv, Some(quote)) => [b'\n', b'\r', quote],
+            _ => [b'\n', b'\r', b'\r'],
+        };
+
+        let mut record_start = start;
+        for (index, block) in data[start..].as_chunks().0.iter().enumerate() {
+            let mut mask = mark_bytes(block, stops);
+            while mask != 0 {
+                let at = start + index * MASK_BYTES + mask.trailing_zeros() as usize;
+                mask &= mask - 1;
+                match data[at] {
+                    // Empty lines are not records.
+                    b'\n' | b'\r' if at == record_start => {}
+                    b'\r' if self.format == FileFormat::Lines => continue,
+                    b'\n' | b'\r' if accept(at + 1) => {}
+                    _ => return,
+                }
+                record_start = at + 1;
+            }
+        }
     }
 
     /// Returns whether `record` is malformed and spans lines that may be records of their own. To skip it as one bad

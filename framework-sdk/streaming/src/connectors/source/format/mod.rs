@@ -9,7 +9,9 @@
 //! layout.rs     what is known about one file; record boundaries
 //! header.rs     detection of delimiter and header
 //! tokenizer.rs  CSV syntax
+//! byte_mask.rs  vectorized searches
 //! json.rs       JSON objects, also of Kafka and receivers
+//! json_shape.rs reads objects that are spelled like an earlier one
 //! json_syntax.rs skips JSON values
 //! non_finite.rs the bare NaN and Infinity in JSON
 //! decoder.rs    records → rows
@@ -20,12 +22,14 @@
 //! error.rs      errors
 //! ```
 
+mod byte_mask;
 pub(super) mod content;
 mod decoder;
 pub(crate) mod drift;
 mod error;
 mod header;
 mod json;
+mod json_shape;
 mod json_syntax;
 pub(super) mod layout;
 mod name;

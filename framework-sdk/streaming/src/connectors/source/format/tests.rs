@@ -370,6 +370,30 @@ fn a_growing_file_explains_why_it_is_not_read() {
     assert_mentions(&explain("shop,sum\na,1\n").unwrap_err().to_string(), &["no column `amount`"]);
 }
 
+#[test]
+fn records_that_are_found_many_at_a_time_end_where_each_one_ends() {
+    let mut rng = SmallRng::seed_from_u64(1);
+    for format in [FileFormat::Csv, FileFormat::JsonLines, FileFormat::Lines] {
+        let layout = Layout { format, ..Layout::positional(1) };
+        for _ in 0..200 {
+            let alphabet = if rng.random() { "aaaaaaaa,\r\n\n" } else { "aaaaaaaaaaaaaaaa,,\r\n\n\"" };
+            let data: Vec<u8> =
+                (0..300).map(|_| alphabet.as_bytes()[rng.random_range(0..alphabet.len())]).collect();
+
+            let mut end = rng.random_range(0..20);
+            layout.find_plain_records(&data, end, |next| {
+                let first = skip_line_breaks(&data, end);
+                let mut fields = Vec::new();
+                let frame = layout.frame(&data[first..], &mut fields);
+                assert_eq!((next, fields.len()), (first + frame.len + 1, 0), "{data:?}");
+                end = next;
+                true
+            });
+            assert!(end > 128 || (format == FileFormat::Csv && alphabet.contains('"')), "{data:?}");
+        }
+    }
+}
+
 /// Release 0.1.0 computed its stored offsets and record counts with the `csv` crate.
 #[test]
 fn records_end_where_the_csv_crate_ends_them() {

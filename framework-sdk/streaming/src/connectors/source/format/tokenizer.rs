@@ -6,6 +6,7 @@
 
 use std::borrow::Cow;
 
+use super::byte_mask::{LANE_BYTES, MASK_BYTES, mark_bytes, mark_lane};
 use super::error::FormatError;
 use crate::connectors::source::decode::DecodeError;
 
@@ -64,11 +65,42 @@ impl CsvSyntax {
         Self { delimiter: b',', quote: Some(b'"'), escape: None, is_padded: false };
 
     /// Splits the record at the start of `data` into `fields`, of which there is at least one.
+    #[inline]
     pub(super) fn split(self, data: &[u8], fields: &mut Vec<FieldSpan>) -> RecordFrame {
         fields.clear();
-        let mut fault = None;
         // Concatenated files have a byte order mark before each header.
         let mut start = data.len() - strip_bom(data).len();
+
+        // Up to the first quote, each delimiter ends a field.
+        let stops = [b'\n', b'\r', self.quote.unwrap_or(b'\n')];
+        let mut at = start;
+        while let Some(block) = data[at..].first_chunk() {
+            let stop_mask = mark_bytes(block, stops);
+            let before_stop = stop_mask.wrapping_sub(1) & !stop_mask;
+            let mut delimiters = mark_bytes(block, [self.delimiter]) & before_stop;
+            while delimiters != 0 {
+                let end = at + delimiters.trailing_zeros() as usize;
+                fields.push(FieldSpan { start, end, quoting: Quoting::None });
+                start = end + 1;
+                delimiters &= delimiters - 1;
+            }
+
+            if stop_mask != 0 {
+                let end = at + stop_mask.trailing_zeros() as usize;
+                if !matches!(data[end], b'\n' | b'\r') {
+                    break;
+                }
+                fields.push(FieldSpan { start, end, quoting: Quoting::None });
+                return RecordFrame { len: end, fault: None };
+            }
+            at += MASK_BYTES;
+        }
+        self.split_from(data, start, fields)
+    }
+
+    /// Appends the fields from the one at `start` on, one at a time.
+    fn split_from(self, data: &[u8], mut start: usize, fields: &mut Vec<FieldSpan>) -> RecordFrame {
+        let mut fault = None;
         loop {
             let first = if self.is_padded { self.skip_spaces(data, start) } else { start };
             let end = match self.quote {
@@ -108,16 +140,14 @@ impl CsvSyntax {
         at
     }
 
-    // Most fields are too short for a call of `memchr` to pay off, so this compares the eight bytes of a word at once.
     #[inline(always)]
     fn find_field_end(self, data: &[u8], mut at: usize) -> usize {
-        while let Some(bytes) = data[at..].first_chunk() {
-            let word = u64::from_le_bytes(*bytes);
-            let found = mark_byte(word, self.delimiter) | mark_byte(word, b'\r') | mark_byte(word, b'\n');
+        while let Some(lane) = data[at..].first_chunk() {
+            let found = mark_lane(lane, [self.delimiter, b'\r', b'\n']);
             if found != 0 {
-                return at + found.trailing_zeros() as usize / 8;
+                return at + found.trailing_zeros() as usize;
             }
-            at += 8;
+            at += LANE_BYTES;
         }
 
         while at < data.len() && data[at] != self.delimiter && !matches!(data[at], b'\r' | b'\n') {
@@ -162,14 +192,6 @@ impl CsvSyntax {
     }
 }
 
-/// Sets the high bit of the lowest byte of `word` that equals `byte`. Higher bytes may be marked wrongly.
-#[inline(always)]
-pub(super) fn mark_byte(word: u64, byte: u8) -> u64 {
-    const ONES: u64 = u64::from_le_bytes([1; 8]);
-    let difference = word ^ (ONES * u64::from(byte));
-    difference.wrapping_sub(ONES) & !difference & (ONES << 7)
-}
-
 pub(super) fn strip_bom(data: &[u8]) -> &[u8] {
     data.strip_prefix(BOM).unwrap_or(data)
 }
@@ -204,4 +226,37 @@ pub(crate) fn csv_message_fields(
 
     str::from_utf8(text).map_err(|_| DecodeError::MessageNotUtf8)?;
     Ok(fields.iter().map(|field| Some(Cow::Owned(CsvSyntax::STANDARD.read_text(text, *field)))).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::SmallRng;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    #[test]
+    fn splitting_by_masks_agrees_with_splitting_field_by_field() {
+        let mut rng = SmallRng::seed_from_u64(1);
+        for _ in 0..2000 {
+            let syntax = CsvSyntax {
+                delimiter: b", \t"[rng.random_range(0..3)],
+                quote: rng.random_bool(0.8).then_some(b'"'),
+                escape: rng.random_bool(0.2).then_some(b'\\'),
+                is_padded: rng.random(),
+            };
+            let alphabet: &[u8] = b"a, \t\"\"\\\r\n";
+            let rarity = rng.random_range(1..40);
+            let mut pick = || {
+                let choices = if rng.random_ratio(1, rarity) { alphabet.len() } else { 4 };
+                alphabet[rng.random_range(0..choices)]
+            };
+            let data: Vec<u8> = (0..200).map(|_| pick()).collect();
+
+            let mut fields = Vec::new();
+            let mut expected = Vec::new();
+            let frames = [syntax.split(&data, &mut fields), syntax.split_from(&data, 0, &mut expected)];
+            assert_eq!(format!("{:?} {fields:?}", frames[0]), format!("{:?} {expected:?}", frames[1]));
+        }
+    }
 }
