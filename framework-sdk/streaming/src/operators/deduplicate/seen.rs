@@ -3,8 +3,8 @@
 //! A key can be kept many times, `within` apart, so the hash also covers the *period* of its time. That bounds the
 //! entries with one hash, and a lookup probes at most two periods.
 //!
-//! Expired keys are removed in bulk, at a constant cost per key. Until then they are not listed, and they can match only
-//! late rows, which are never looked up.
+//! Expired keys are removed in bulk, at a constant cost per key. Until then they are not listed, and they can match
+//! only late rows, which are never looked up.
 
 use std::hash::{BuildHasher, Hasher};
 
@@ -321,7 +321,8 @@ mod tests {
             let mut watermark_ms = -100;
             for (rows, advance_ms) in batches {
                 // None of them is late.
-                let keys: Vec<_> = rows.iter().map(|(key, ahead)| (vec![*key], watermark_ms - within_ms + ahead)).collect();
+                let keys: Vec<_> =
+                    rows.iter().map(|(key, ahead)| (vec![*key], watermark_ms - within_ms + ahead)).collect();
                 let mut expected = Vec::new();
                 for (position, key) in keys.iter().enumerate() {
                     if kept.iter().any(|seen| seen.0 == key.0 && (seen.1 - key.1).abs() < within_ms) {

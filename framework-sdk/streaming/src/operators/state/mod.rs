@@ -306,7 +306,8 @@ impl KeyedState {
     }
 }
 
-/// Returns the hash function that shards seen keys: the CRC-32 of [`SeenKey::values`]. This is part of the state format.
+/// Returns the hash function that shards seen keys: the CRC-32 of [`SeenKey::values`]. This is part of the state
+/// format.
 fn seen_key_hasher() -> impl Fn(&[u8]) -> u32 {
     // A new hasher would detect the CPU's features for every key.
     let empty = crc32fast::Hasher::new();

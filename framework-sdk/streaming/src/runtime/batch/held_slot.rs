@@ -171,3 +171,58 @@ impl RowFilter<'_> {
         Ok(Some(kept))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use super::*;
+    use crate::storage::Disk;
+    use crate::storage::position::Range;
+
+    const ROWS: usize = 100;
+
+    /// Returns a job whose executor has 1 MiB, and a task of 100 KB whose rows are six times as large in the output.
+    fn prepare(root: &Path) -> (Job, SlotTask) {
+        let text = "name = 't'\nsource = { kind = 'files', path = '.', finite = true, columns = [{ name = 'k' }] }\n\
+                    sink = { kind = 'files', path = 'out', format = 'jsonl' }\ncheckpoint.path = 'state'\n\
+                    deduplicate.keys = ['k']";
+        let mut job = Job::from_toml_str(text).unwrap().with_base(root).unwrap();
+        job.executors.mem_mib = 1;
+        FileSink::new(&job, Disk::VOLATILE).prepare().unwrap();
+        Disk::VOLATILE.prepare(&job.checkpoint.state_dir()).unwrap();
+
+        let lines = format!("{}\n", "\u{1}".repeat(1000)).repeat(ROWS);
+        fs::write(root.join("a.csv"), format!("k\n{lines}")).unwrap();
+        let end = 2 + lines.len() as u64;
+        let crc = crc32fast::hash(lines.as_bytes());
+        let range = Range { file: "a.csv".to_owned(), start: 2, end, records: ROWS as u64, crc };
+        (job, SlotTask { ranges: vec![range], sends_keys: true, ..SlotTask::default() })
+    }
+
+    #[test]
+    fn rows_that_do_not_fit_in_the_executor_go_to_the_driver() {
+        let dir = tempfile::tempdir().unwrap();
+        let (job, task) = prepare(dir.path());
+        let mut runner = SlotRunner::new(&job, Disk::VOLATILE);
+        let budget = HoldBudget::new(&job);
+        let count_rows = |result: &SlotResult| {
+            assert!(!result.is_deduplicated && result.output.is_none() && result.filtered == 0);
+            RowBuffer::read(&job.checkpoint.state_dir(), result.delta.as_ref().unwrap()).unwrap().count()
+        };
+
+        // The budget has room for the rows and keys of one such slot.
+        let Ok(AttemptOutcome::Held { slot, .. }) = runner.start(&task, &budget) else { panic!("not held") };
+        let Ok(AttemptOutcome::Done(second)) = runner.start(&task, &budget) else { panic!("not done") };
+        assert_eq!(count_rows(&second), ROWS);
+
+        let result = runner.finish(*slot, &Duplicates::new(ROWS, 1..ROWS)).unwrap();
+        assert!(result.is_deduplicated && result.delta.is_none());
+        assert_eq!((result.output.unwrap().rows, result.filtered), (1, ROWS as u64 - 1));
+
+        // The output of all rows is too large.
+        let Ok(AttemptOutcome::Held { slot, .. }) = runner.start(&task, &budget) else { panic!("not held") };
+        assert_eq!(count_rows(&runner.finish(*slot, &Duplicates::new(ROWS, [])).unwrap()), ROWS);
+    }
+}

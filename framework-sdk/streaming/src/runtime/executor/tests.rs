@@ -1,6 +1,8 @@
 //! In-process tests of drivers and executors over real connections: executors outlive their driver, the slots of lost
 //! executors are reassigned, and unauthenticated peers are rejected.
 
+mod deduplication;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;

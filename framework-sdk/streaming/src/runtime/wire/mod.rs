@@ -10,8 +10,8 @@
 //! ```
 //!
 //! A frame is the length of the rest (u32, big endian), the format version (u8), and JSON. Rows travel only in
-//! files, but keys and duplicates follow their frame as a payload. In a secure cluster all this is sent over mutual TLS,
-//! whose CA is derived from the key.
+//! files, but keys and duplicates follow their frame as a payload. In a secure cluster all this is sent over mutual
+//! TLS, whose CA is derived from the key.
 
 pub(crate) mod auth;
 mod frame;

@@ -5,7 +5,7 @@
 //! wins. The slots of a lost executor are reassigned, but a slot whose executors are killed repeatedly is assumed to be
 //! the cause.
 //!
-//! A deduplicating attempt has two phases. Between them it waits for earlier slots, and that time does not make it slow.
+//! A deduplicating attempt has two phases. Between them it waits for earlier slots, which does not make it slow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
