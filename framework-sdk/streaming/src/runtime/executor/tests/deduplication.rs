@@ -64,7 +64,10 @@ fn assert_deduplicated(fixture: &Fixture, register: &Register) {
         None => (0..KEPT).map(|seq| format!("{seq},{}", seq * seq % 311)).collect(),
     };
     assert_eq!(rows, expected);
-    assert_eq!((register.totals.records, register.totals.filtered), (RECORDS as u64, (RECORDS - KEPT) as u64));
+    assert_eq!(
+        (register.totals.records, register.totals.filtered),
+        (RECORDS as u64, (RECORDS - KEPT) as u64)
+    );
 }
 
 /// Serves every driver of the job, and connects again after each loss.
@@ -94,7 +97,11 @@ async fn connect(job: &Job, address: &str) -> Option<TcpStream> {
 }
 
 /// Returns when the connection is lost.
-async fn serve(job: &Job, mut stream: TcpStream, script: &mut impl FnMut(&SlotTask) -> Behavior) -> Option<()> {
+async fn serve(
+    job: &Job,
+    mut stream: TcpStream,
+    script: &mut impl FnMut(&SlotTask) -> Behavior,
+) -> Option<()> {
     let mut runner = SlotRunner::new(job, Disk::VOLATILE);
     let budget = HoldBudget::new(job);
     let mut held = BTreeMap::new();
@@ -160,7 +167,8 @@ async fn executors_drop_the_rows_that_they_held_for_a_lost_driver() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_and_released_executors_change_no_result() {
     use Behavior::{LostAfterDecision, LostAfterKeys, Normal, Released};
-    const BEHAVIORS: [Behavior; 7] = [Normal, Normal, Normal, Released, Released, LostAfterKeys, LostAfterDecision];
+    const BEHAVIORS: [Behavior; 7] =
+        [Normal, Normal, Normal, Released, Released, LostAfterKeys, LostAfterDecision];
 
     for seed in seeds(8) {
         println!("TEPUI_STREAM_SEED={seed}");
