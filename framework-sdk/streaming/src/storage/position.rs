@@ -1,7 +1,7 @@
 //! Source positions and ranges: how far each input has been consumed, and what a slot reads.
 //!
 //! For a file, an *offset* counts uncompressed bytes from the start, including the header, and is always at a record
-//! boundary. A file without an entry has not been read.
+//! boundary. In Parquet, those are the bytes of the rows' digests. A file without an entry has not been read.
 //!
 //! Kafka partitions use the same types, with Kafka's offsets and with `size` as the offset after the last message. So
 //! do receiver WALs, whose offsets are bytes.

@@ -17,6 +17,7 @@ use parquet::schema::types::ColumnDescriptor;
 use tepui_std_ext::sync::lock;
 
 use super::corrupt;
+use super::digest::RowDigests;
 use super::levels::LevelDecoder;
 use super::reader::convert_error;
 use super::render::PhysicalValue;
@@ -24,7 +25,7 @@ use super::scalar::{Scalar, ToScalar};
 use super::schema::Annotation;
 
 /// Number of entries of a column that are decoded at a time.
-const DECODE_ENTRIES: usize = 256;
+pub(super) const DECODE_ENTRIES: usize = 256;
 
 /// The repetition levels of the pages that the library has read, and that are not used up.
 type PendingLevels = Arc<Mutex<VecDeque<LevelDecoder>>>;
@@ -49,16 +50,18 @@ pub(super) trait ColumnCursor: Send {
     /// Renders the next entry, which is `null` if it has no value, and moves on.
     fn render_next(&mut self, annotation: Annotation, out: &mut Vec<u8>) -> io::Result<()>;
 
-    /// Passes the next `count` entries to `accept`, and the rendering of each that it refuses in typed form. Returns
-    /// whether it has accepted all in some form.
-    fn read_scalars(
-        &mut self,
-        count: usize,
-        annotation: Annotation,
-        accept: ScalarSink<'_>,
-    ) -> io::Result<bool>;
+    /// Loads one entry for each of `rows` from a column that is in no list, adds it to that row, and moves past them.
+    /// It must not be mixed with the methods above.
+    fn load(&mut self, annotation: Annotation, rows: &mut RowDigests) -> io::Result<()>;
 
-    /// Moves past `count` rows of a column that is in no list. Pages that they fill are not read.
+    /// Passes the loaded entries to `accept`, and the rendering of each that it refuses in typed form. Returns whether
+    /// it has accepted all in some form.
+    fn read_loaded(&self, annotation: Annotation, accept: ScalarSink<'_>) -> bool;
+
+    /// Renders one of the loaded entries.
+    fn render_loaded(&self, index: usize, annotation: Annotation, out: &mut Vec<u8>) -> io::Result<()>;
+
+    /// Moves past `count` rows of a column that is read with [`Self::load`]. Pages that they fill are not read.
     fn skip_rows(&mut self, count: usize) -> io::Result<()>;
 }
 
@@ -117,15 +120,14 @@ impl<T: DataType> TypedCursor<T> {
     }
 
     #[inline(never)]
-    fn decode_more(&mut self) -> io::Result<()> {
+    fn decode_more(&mut self, limit: usize) -> io::Result<()> {
         self.definitions.clear();
         self.repetitions.clear();
         self.values.clear();
         self.next_entry = 0;
         self.next_value = 0;
 
-        let decoded =
-            self.reader.read_records(DECODE_ENTRIES, Some(&mut self.definitions), None, &mut self.values);
+        let decoded = self.reader.read_records(limit, Some(&mut self.definitions), None, &mut self.values);
         let count = decoded.map_err(convert_error)?.0;
         // A required column stores no levels.
         self.definitions.resize(count, 0);
@@ -136,11 +138,23 @@ impl<T: DataType> TypedCursor<T> {
         }
     }
 
+    /// Returns the value of each entry that was decoded last, or `None` if it has none.
+    #[inline(always)]
+    fn list_entries(&self) -> impl Iterator<Item = Option<&T::T>> {
+        let mut values = self.values.iter();
+        self.definitions.iter().map(move |level| if *level == self.max_level { values.next() } else { None })
+    }
+
+    /// Returns how many of the first `entries` have a value.
+    fn count_values(&self, entries: usize) -> usize {
+        self.definitions[..entries].iter().filter(|level| **level == self.max_level).count()
+    }
+
     /// Returns the value of the next entry, or `None` if it has none, and moves on.
     #[inline(always)]
     fn take_next(&mut self) -> io::Result<Option<&T::T>> {
         if self.next_entry == self.definitions.len() {
-            self.decode_more()?;
+            self.decode_more(DECODE_ENTRIES)?;
         }
 
         let level = *self.definitions.get(self.next_entry).ok_or_else(too_few_values)?;
@@ -172,7 +186,7 @@ fn decode_repetitions(pending: &PendingLevels, count: usize, levels: &mut Vec<i1
 impl<T: DataType<T: PhysicalValue + ToScalar>> ColumnCursor for TypedCursor<T> {
     fn peek(&mut self) -> io::Result<Option<Levels>> {
         if self.next_entry == self.definitions.len() {
-            self.decode_more()?;
+            self.decode_more(DECODE_ENTRIES)?;
         }
         let repetition = self.repetitions.get(self.next_entry).copied().unwrap_or(0);
         Ok(self.definitions.get(self.next_entry).map(|&definition| Levels { definition, repetition }))
@@ -185,37 +199,58 @@ impl<T: DataType<T: PhysicalValue + ToScalar>> ColumnCursor for TypedCursor<T> {
         }
     }
 
-    fn read_scalars(
-        &mut self,
-        count: usize,
-        annotation: Annotation,
-        accept: ScalarSink<'_>,
-    ) -> io::Result<bool> {
+    fn load(&mut self, annotation: Annotation, rows: &mut RowDigests) -> io::Result<()> {
+        let count = rows.count();
+        self.decode_more(count)?;
+        let highest = self.definitions.iter().fold(0, |highest, level| level.cast_unsigned().max(highest));
+        if self.definitions.len() != count
+            || highest > self.max_level.cast_unsigned()
+            || self.values.len() != self.count_values(count)
+        {
+            return Err(too_few_values());
+        }
+
         let mut rendered = Vec::new();
-        let mut has_accepted_all = true;
-        for number in 0..count {
-            let Some(value) = self.take_next()? else {
-                has_accepted_all &= accept(number, Scalar::Null);
+        for (index, value) in self.list_entries().enumerate() {
+            let Some(value) = value else {
+                rows.add(index, Scalar::Null);
                 continue;
             };
 
-            if !value.to_scalar(annotation).is_some_and(|scalar| accept(number, scalar)) {
+            if let Some(scalar) = value.to_digested(annotation) {
+                rows.add(index, scalar);
+            } else {
                 rendered.clear();
                 value.render(annotation, &mut rendered)?;
-                has_accepted_all &= accept(number, Scalar::Rendered(&rendered));
+                rows.add(index, Scalar::Rendered(&rendered));
             }
         }
-        Ok(has_accepted_all)
+        Ok(())
+    }
+
+    fn read_loaded(&self, annotation: Annotation, accept: ScalarSink<'_>) -> bool {
+        let mut rendered = Vec::new();
+        self.list_entries().enumerate().all(|(index, value)| {
+            let Some(value) = value else { return accept(index, Scalar::Null) };
+            if value.to_scalar(annotation).is_some_and(|scalar| accept(index, scalar)) {
+                return true;
+            }
+
+            rendered.clear();
+            value.render(annotation, &mut rendered).is_ok() && accept(index, Scalar::Rendered(&rendered))
+        })
+    }
+
+    fn render_loaded(&self, index: usize, annotation: Annotation, out: &mut Vec<u8>) -> io::Result<()> {
+        if self.definitions[index] < self.max_level {
+            return io::Write::write_all(out, b"null");
+        }
+        self.values[self.count_values(index)].render(annotation, out)
     }
 
     fn skip_rows(&mut self, count: usize) -> io::Result<()> {
-        let decoded = count.min(self.definitions.len() - self.next_entry);
-        let levels = &self.definitions[self.next_entry..][..decoded];
-        self.next_value += levels.iter().filter(|level| **level == self.max_level).count();
-        self.next_entry += decoded;
-
-        let skipped = self.reader.skip_records(count - decoded).map_err(convert_error)?;
-        if decoded + skipped == count { Ok(()) } else { Err(too_few_values()) }
+        let skipped = self.reader.skip_records(count).map_err(convert_error)?;
+        if skipped == count { Ok(()) } else { Err(too_few_values()) }
     }
 }
 

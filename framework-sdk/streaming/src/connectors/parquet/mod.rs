@@ -4,12 +4,13 @@
 //! fields.rs  the fields of a file, and the leaf columns that each consists of
 //! arrow.rs   the durations in the Arrow schema of a footer
 //! schema.rs  how the values of a leaf column are to be interpreted
-//! reader.rs  a file → JSON lines, which offsets and fingerprints count; or → columns, from any row on
+//! reader.rs  a file → JSON lines; or → steps of rows with their digests, from any row on
 //! pages.rs   the pages of a column, from a file or an object
 //! cursor.rs  pages → the entries of a column; levels.rs decodes their repetition levels
 //! nested.rs  entries → lists, maps and structs; a stored format
 //! render.rs  one value → JSON; a stored format
 //! scalar.rs  one value → its typed form, for slots
+//! digest.rs  the values of a row → a hash, which offsets and fingerprints count; a stored format
 //! writer.rs  rows → a file
 //! ```
 //!
@@ -17,6 +18,7 @@
 
 pub(super) mod arrow;
 mod cursor;
+mod digest;
 mod fields;
 mod levels;
 mod nested;
@@ -33,7 +35,8 @@ mod writer;
 
 use std::io;
 
-pub(crate) use reader::{RowReader, open_rows, open_rows_under, read_durations, read_schema};
+pub(crate) use digest::DIGEST_BYTES;
+pub(crate) use reader::{DigestStream, RowReader, open_rows, open_rows_under, read_durations, read_schema};
 pub(crate) use render::HYBRID_CALENDAR_MARK;
 pub(crate) use scalar::{OrdinaryTime, Scalar};
 pub(crate) use writer::{ColumnBuffers, ParquetWriter, write_file};

@@ -5,9 +5,8 @@
 use std::io;
 use std::ops::Range;
 
-use super::cursor::{ColumnCursor, Levels, ScalarSink};
+use super::cursor::{ColumnCursor, Levels};
 use super::render::write_string;
-use super::scalar::Scalar;
 use super::schema::Annotation;
 use super::{corrupt, invalid_data};
 
@@ -60,32 +59,17 @@ impl Node {
         Ok(())
     }
 
-    /// Passes this column's values in the next `count` rows to `accept`. Returns whether it has accepted all.
-    pub(super) fn read_rows(
-        &self,
-        count: usize,
-        cursors: &mut [Box<dyn ColumnCursor>],
-        accept: ScalarSink<'_>,
-    ) -> io::Result<bool> {
-        if let Shape::Leaf(annotation) = self.shape {
-            return cursors[self.cursors.start].read_scalars(count, annotation, accept);
+    pub(super) fn skip_rows(&self, count: usize, cursors: &mut [Box<dyn ColumnCursor>]) -> io::Result<()> {
+        if let Shape::Leaf(_) = self.shape {
+            return cursors[self.cursors.start].skip_rows(count);
         }
 
         let mut rendered = Vec::new();
-        let mut has_accepted_all = true;
-        for number in 0..count {
+        for _ in 0..count {
             rendered.clear();
             self.render_row(cursors, &mut rendered)?;
-            has_accepted_all &= accept(number, Scalar::Rendered(&rendered));
         }
-        Ok(has_accepted_all)
-    }
-
-    pub(super) fn skip_rows(&self, count: usize, cursors: &mut [Box<dyn ColumnCursor>]) -> io::Result<()> {
-        match self.shape {
-            Shape::Leaf(_) => cursors[self.cursors.start].skip_rows(count),
-            _ => self.read_rows(count, cursors, &mut |_, _| true).map(drop),
-        }
+        Ok(())
     }
 
     fn render(&self, cursors: &mut [Box<dyn ColumnCursor>], out: &mut Vec<u8>) -> io::Result<()> {

@@ -1,7 +1,8 @@
-//! Parquet reader: streams the declared columns of a file, as JSON lines or column by column. It holds about one page
-//! and one dictionary of each column in memory.
+//! Parquet reader: streams the declared columns of a file, as JSON lines or in steps of typed rows. It holds about one
+//! page and one dictionary of each column in memory.
 
 use std::io::{self, Read};
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use parquet::basic::Compression;
@@ -9,10 +10,12 @@ use parquet::errors::ParquetError;
 use parquet::file::metadata::{ColumnChunkMetaData, ParquetMetaData, ParquetMetaDataReader};
 
 use super::arrow::list_durations;
-use super::cursor::{ColumnCursor, ScalarSink, open_cursor};
+use super::cursor::{ColumnCursor, DECODE_ENTRIES, ScalarSink, open_cursor};
+use super::digest::{DIGEST_BYTES, RowDigests};
 use super::fields::{Fields, member_prefix};
-use super::nested::Node;
+use super::nested::{Node, Shape};
 use super::pages::PageSource;
+use super::scalar::Scalar;
 use super::{corrupt, invalid_data};
 use crate::language::job::Rules;
 use crate::language::value::{Column, Type};
@@ -23,6 +26,8 @@ const ENCRYPTED_MAGIC: &[u8; 4] = b"PARE";
 const MAX_FOOTER_BYTES: u32 = 64 << 20;
 /// Rows are rendered until there are this many bytes.
 const RENDER_BYTES: usize = 32 * 1024;
+/// A step ends once its lists, maps and structs have this many bytes.
+const NESTED_STEP_BYTES: usize = 1 << 20;
 
 /// Returns the rows of a file as JSON lines: objects with one member for each of `columns`.
 ///
@@ -49,11 +54,15 @@ pub(crate) fn open_rows_under(
             name: column.name.clone(),
             prefix,
             node: fields.find(&column.name, &mut leaves)?,
+            nested: Vec::new(),
+            nested_ends: Vec::new(),
         });
     }
 
     Ok(RowReader {
         file: PageSource::new(file),
+        digests: RowDigests::new(members.iter().map(|member| member.name.as_str())),
+        step_row: 0,
         metadata,
         members,
         leaves,
@@ -151,24 +160,23 @@ struct Member {
     /// The JSON text that precedes the value.
     prefix: Vec<u8>,
     node: Node,
+    /// For a list, map or struct: the rendering of its loaded values, and the end of each.
+    nested: Vec<u8>,
+    nested_ends: Vec<usize>,
 }
 
-/// The values of one declared column in consecutive rows.
-pub(crate) struct ColumnValues<'a> {
-    node: &'a Node,
-    cursors: &'a mut [Box<dyn ColumnCursor>],
-    count: usize,
-}
+impl Member {
+    fn list_nested(&self) -> impl Iterator<Item = Scalar<'_>> {
+        (0..self.nested_ends.len()).map(|index| Scalar::Rendered(self.find_nested(index)))
+    }
 
-impl ColumnValues<'_> {
-    /// Passes each value to `accept`, with the number of its row from 0. A value that it refuses in typed form is
-    /// passed again as its rendering. Returns whether it has accepted all in some form.
-    pub(crate) fn read(self, accept: ScalarSink<'_>) -> io::Result<bool> {
-        self.node.read_rows(self.count, self.cursors, accept)
+    fn find_nested(&self, index: usize) -> &[u8] {
+        let start = index.checked_sub(1).map_or(0, |before| self.nested_ends[before]);
+        &self.nested[start..self.nested_ends[index]]
     }
 }
 
-/// The rows of a file. [`Read`] renders ahead, so it must not be mixed with the other ways to read.
+/// The rows of a file: either rendered by [`Read`], or loaded one step at a time. The two must not be mixed.
 pub(crate) struct RowReader {
     file: PageSource,
     metadata: ParquetMetaData,
@@ -182,6 +190,9 @@ pub(crate) struct RowReader {
     rows_left: usize,
     /// One for each of `leaves`, in the current row group.
     cursors: Vec<Box<dyn ColumnCursor>>,
+    /// Those of the loaded rows, and the number of the first of them.
+    digests: RowDigests,
+    step_row: u64,
     rendered: Vec<u8>,
     consumed: usize,
     /// After an error the cursors are at different rows, so every later read fails too.
@@ -193,78 +204,144 @@ impl RowReader {
         self.members.iter().map(|member| member.name.as_str())
     }
 
-    pub(crate) fn is_at_end(&self) -> bool {
-        self.rows_left == 0 && self.next_group == self.metadata.num_row_groups()
+    /// Returns the number of rows that the footer states.
+    pub(crate) fn count_rows(&self) -> u64 {
+        let groups = self.metadata.row_groups().iter();
+        groups.fold(0, |rows: u64, group| rows.saturating_add(group.num_rows().cast_unsigned()))
     }
 
-    /// Moves to a row, counted from 0. It reads nothing of earlier row groups, and no earlier pages of flat columns.
+    /// Loads at least one and at most `limit` rows, from `row` on, which counts from 0. Returns `false` if there is no
+    /// such row. It reads nothing of earlier row groups, and no earlier pages of flat columns.
     ///
     /// # Errors
-    /// If the file cannot be read, or has no such row. After any error, the reader must be dropped.
-    pub(crate) fn seek(&mut self, row: u64) -> io::Result<()> {
+    /// If the file cannot be read. After any error, the reader must be dropped.
+    pub(crate) fn load_step(&mut self, row: u64, limit: u64) -> io::Result<bool> {
+        self.digests.reset(0);
+        self.step_row = row;
+        let loaded = catch_panic(|| {
+            if !self.seek(row)? {
+                return Ok(false);
+            }
+            self.load_rows(limit.min(DECODE_ENTRIES as u64) as usize).map(|()| true)
+        });
+        loaded.map_err(|error| self.file.failure().unwrap_or(error))
+    }
+
+    /// Loads a step that has `row`, unless it is loaded. Returns its index in that step, if there is such a row.
+    ///
+    /// # Errors
+    /// As for [`Self::load_step`].
+    pub(crate) fn load_row(&mut self, row: u64) -> io::Result<Option<usize>> {
+        match row.checked_sub(self.step_row) {
+            Some(index) if index < self.digests.count() as u64 => Ok(Some(index as usize)),
+            _ => Ok(self.load_step(row, u64::MAX)?.then_some(0)),
+        }
+    }
+
+    /// Returns the digests of the loaded rows.
+    pub(crate) fn digests(&self) -> &RowDigests {
+        &self.digests
+    }
+
+    /// Passes the loaded values of the column at `position` in [`Self::list_columns`] to `accept`. A value that it
+    /// refuses in typed form is passed again as its rendering. Returns whether it has accepted all in some form.
+    pub(crate) fn read_loaded(&self, position: usize, accept: ScalarSink<'_>) -> bool {
+        let member = &self.members[position];
+        match member.node.shape {
+            Shape::Leaf(annotation) => {
+                self.cursors[member.node.cursors.start].read_loaded(annotation, accept)
+            }
+            _ => member.list_nested().enumerate().all(|(index, value)| accept(index, value)),
+        }
+    }
+
+    /// Returns some of the loaded rows as JSON lines.
+    pub(crate) fn render_loaded(&self, rows: Range<usize>) -> io::Result<Vec<u8>> {
+        let mut lines = Vec::new();
+        for index in rows {
+            lines.push(b'{');
+            for member in &self.members {
+                lines.extend_from_slice(&member.prefix);
+                match member.node.shape {
+                    Shape::Leaf(annotation) => {
+                        self.cursors[member.node.cursors.start]
+                            .render_loaded(index, annotation, &mut lines)?;
+                    }
+                    _ => lines.extend_from_slice(member.find_nested(index)),
+                }
+            }
+            lines.extend_from_slice(b"}\n");
+        }
+        Ok(lines)
+    }
+
+    /// Moves the cursors to `row`, and returns whether there is one.
+    fn seek(&mut self, row: u64) -> io::Result<bool> {
         if row < self.next_row {
             self.next_group = 0;
             self.next_row = 0;
             self.rows_left = 0;
         }
+        if !self.enter_group(row)? {
+            return Ok(false);
+        }
 
-        catch_panic(|| {
-            self.require_group(row)?;
-            let count = (row - self.next_row) as usize;
+        let count = (row - self.next_row) as usize;
+        if count > 0 {
             for member in &self.members {
                 member.node.skip_rows(count, &mut self.cursors)?;
             }
             self.advance(count);
-            Ok(())
-        })
+        }
+        Ok(true)
     }
 
-    /// Passes the next rows to `read`, column by column, and returns their number: at least one, and at most `limit`.
-    /// `read` also gets the column's position in [`Self::list_columns`], and must read the values.
-    ///
-    /// # Errors
-    /// As for [`Self::seek`].
-    pub(crate) fn read_columns(
-        &mut self,
-        limit: usize,
-        read: &mut dyn FnMut(usize, ColumnValues<'_>) -> io::Result<()>,
-    ) -> io::Result<usize> {
-        catch_panic(|| {
-            self.require_group(self.next_row)?;
-            let count = limit.min(self.rows_left);
-            for (position, member) in self.members.iter().enumerate() {
-                read(position, ColumnValues { node: &member.node, cursors: &mut self.cursors, count })?;
+    fn load_rows(&mut self, limit: usize) -> io::Result<()> {
+        let count = self.render_nested(limit.min(self.rows_left))?;
+        self.digests.reset(count);
+        for member in &self.members {
+            match member.node.shape {
+                Shape::Leaf(annotation) => {
+                    self.cursors[member.node.cursors.start].load(annotation, &mut self.digests)?;
+                }
+                _ => {
+                    member.list_nested().enumerate().for_each(|(index, value)| self.digests.add(index, value))
+                }
             }
-            self.advance(count);
-            Ok(count)
-        })
+        }
+        self.advance(count);
+        Ok(())
     }
 
-    /// Returns the rendering of the next `count` rows. It ends early if it exceeds `max_bytes`.
-    ///
-    /// # Errors
-    /// As for [`Self::seek`].
-    pub(crate) fn render_next(&mut self, count: u64, max_bytes: usize) -> io::Result<Vec<u8>> {
-        let end = self.next_row.saturating_add(count);
-        let mut lines = Vec::with_capacity(max_bytes);
-        catch_panic(|| {
-            while self.next_row < end && lines.len() <= max_bytes {
-                self.require_group(self.next_row)?;
-                self.render_rows(end)?;
-                lines.append(&mut self.rendered);
+    /// Renders the lists, maps and structs of at most `limit` rows, and returns the number of those rows.
+    fn render_nested(&mut self, limit: usize) -> io::Result<usize> {
+        let is_nested = |member: &&mut Member| !matches!(member.node.shape, Shape::Leaf(_));
+        let mut members: Vec<_> = self.members.iter_mut().filter(is_nested).collect();
+        if members.is_empty() {
+            return Ok(limit);
+        }
+        for member in &mut members {
+            member.nested.clear();
+            member.nested_ends.clear();
+        }
+
+        for count in 1..=limit {
+            let mut bytes = 0;
+            for member in &mut members {
+                member.node.render_row(&mut self.cursors, &mut member.nested)?;
+                member.nested_ends.push(member.nested.len());
+                bytes += member.nested.len();
             }
-            Ok(())
-        })?;
-        Ok(lines)
+            if bytes >= NESTED_STEP_BYTES {
+                return Ok(count);
+            }
+        }
+        Ok(limit)
     }
 
     fn advance(&mut self, count: usize) {
         self.next_row += count as u64;
         self.rows_left -= count;
-    }
-
-    fn require_group(&mut self, row: u64) -> io::Result<()> {
-        if self.enter_group(row)? { Ok(()) } else { Err(invalid_data(format!("it has no row {}", row + 1))) }
     }
 
     /// Moves to the start of the row group that has `row`, unless it is the current one. Returns whether there is one.
@@ -293,9 +370,9 @@ impl RowReader {
         Ok(())
     }
 
-    /// Renders some of the rows before row `end`.
-    fn render_rows(&mut self, end: u64) -> io::Result<()> {
-        while self.rendered.len() < RENDER_BYTES && self.next_row < end {
+    /// Renders some of the next rows.
+    fn render_rows(&mut self) -> io::Result<()> {
+        while self.rendered.len() < RENDER_BYTES {
             if self.rows_left == 0 && !self.enter_group(self.next_row)? {
                 break;
             }
@@ -321,13 +398,30 @@ impl Read for RowReader {
         if self.consumed == self.rendered.len() {
             self.rendered.clear();
             self.consumed = 0;
-            catch_panic(|| self.render_rows(u64::MAX))
+            catch_panic(|| self.render_rows())
                 .map_err(|error| self.file.failure().unwrap_or(error))
                 .inspect_err(|error| self.failure = Some((error.kind(), error.to_string())))?;
         }
 
         let count = (&self.rendered[self.consumed..]).read(buffer)?;
         self.consumed += count;
+        Ok(count)
+    }
+}
+
+/// The digests of the rows of a file, as bytes.
+pub(crate) struct DigestStream {
+    pub(crate) rows: RowReader,
+    /// That of the next byte.
+    pub(crate) offset: u64,
+}
+
+impl Read for DigestStream {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let Some(index) = self.rows.load_row(self.offset / DIGEST_BYTES)? else { return Ok(0) };
+        let start = index as u64 * DIGEST_BYTES + self.offset % DIGEST_BYTES;
+        let count = (&self.rows.digests.as_bytes()[start as usize..]).read(buffer)?;
+        self.offset += count as u64;
         Ok(count)
     }
 }

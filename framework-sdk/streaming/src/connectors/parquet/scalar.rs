@@ -62,6 +62,12 @@ impl OrdinaryTime {
 pub(super) trait ToScalar {
     /// Returns `None` if the value must be rendered.
     fn to_scalar(&self, annotation: Annotation) -> Option<Scalar<'_>>;
+
+    /// Returns the form that enters the digest of its row, or `None` if that is its rendering.
+    #[inline(always)]
+    fn to_digested(&self, annotation: Annotation) -> Option<Scalar<'_>> {
+        self.to_scalar(annotation)
+    }
 }
 
 impl ToScalar for bool {
@@ -71,6 +77,7 @@ impl ToScalar for bool {
 }
 
 impl ToScalar for i32 {
+    #[inline(always)]
     fn to_scalar(&self, annotation: Annotation) -> Option<Scalar<'_>> {
         match annotation {
             Annotation::Unsigned => Some(Scalar::Int(self.cast_unsigned().into())),
@@ -80,12 +87,13 @@ impl ToScalar for i32 {
 }
 
 impl ToScalar for i64 {
+    #[inline(always)]
     fn to_scalar(&self, annotation: Annotation) -> Option<Scalar<'_>> {
         interpret_integer(*self, annotation)
     }
 }
 
-#[inline]
+#[inline(always)]
 fn interpret_integer(value: i64, annotation: Annotation) -> Option<Scalar<'static>> {
     match annotation {
         Annotation::Plain => Some(Scalar::Int(value)),
@@ -114,6 +122,10 @@ impl ToScalar for Int96 {
 impl ToScalar for f32 {
     fn to_scalar(&self, _: Annotation) -> Option<Scalar<'_>> {
         None
+    }
+
+    fn to_digested(&self, _: Annotation) -> Option<Scalar<'_>> {
+        Some(Scalar::Float((*self).into()))
     }
 }
 

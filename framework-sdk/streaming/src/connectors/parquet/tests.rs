@@ -75,6 +75,44 @@ fn written_files_are_typed_deterministic_and_read_back_as_golden_bytes() {
 }
 
 #[test]
+fn digests_are_golden_from_any_offset() {
+    let golden =
+        [0x3cd6_1c1e_ec60_4fe1_u64, 0x88f2_c98e_23b7_5179].map(u64::to_le_bytes).concat().repeat(700);
+    let columns = NAMES.map(|name| Column { name: name.into(), kind: Type::Text });
+    let file = store(&write_all_types(700, SinkCompression::Zstd));
+    let mut stream = DigestStream { rows: open_rows(InputFile::Local(file), &columns).unwrap(), offset: 0 };
+
+    for offset in [0, 11_195, 3, 8000, 11_200, 20_000] {
+        stream.offset = offset as u64;
+        let mut digests = Vec::new();
+        io::Read::read_to_end(&mut stream, &mut digests).unwrap();
+        assert!(digests == golden.get(offset..).unwrap_or_default(), "{offset}");
+    }
+}
+
+#[test]
+fn equal_values_of_other_types_have_the_same_golden_digest() {
+    fn digest(value: impl scalar::ToScalar, annotation: Annotation) -> u64 {
+        let mut rows = digest::RowDigests::new(["c"].into_iter());
+        rows.reset(1);
+        rows.add(0, value.to_digested(annotation).unwrap());
+        u64::from_le_bytes(rows.as_bytes().try_into().unwrap())
+    }
+
+    let plain = Annotation::Plain;
+    let numbers = [digest(5_i32, plain), digest(5_i64, plain), digest(5_f32, plain), digest(5_f64, plain)];
+    assert_eq!(numbers, [0x3974_18fb_7374_ce54; 4]);
+
+    let time = |digits| Annotation::Timestamp { digits, is_utc: true };
+    let int96 = Int96::from(vec![1_500_000_000, 0, 2_440_588]);
+    let times = [digest(1500_i64, time(3)), digest(1_500_000_i64, time(6)), digest(int96, plain)];
+    assert_eq!(times, [0xddf3_b594_94cd_b070; 3]);
+
+    assert_eq!(digest(-3_i32, Annotation::Date), 0x8358_b45b_ce8c_a2e2);
+    assert_eq!(digest(ByteArray::from("more than two words"), plain), 0x0a66_d91e_6aed_c381);
+}
+
+#[test]
 fn values_are_rendered_as_golden_bytes() {
     use Annotation::*;
     let bytes = |bytes: &[u8]| ByteArray::from(bytes.to_vec());

@@ -64,7 +64,9 @@ impl Pacer {
         let mut limit = default;
         if job.can_grow_batches() && !is_released {
             let planned: u64 = plan.slots.iter().flatten().map(|range| range.end - range.start).sum();
-            let input_bytes = planned.div_ceil(plan.records).max(1);
+            // The offsets of a Parquet file do not show the size of its rows.
+            let decoded: u64 = results.iter().map(|result| result.bytes).sum();
+            let input_bytes = planned.max(decoded).div_ceil(plan.records).max(1);
             let worst_bytes = input_bytes + estimate_record_bytes(job, input_bytes).max(used_bytes);
             limit = MAX_BATCH_RECORDS.min(budget_bytes / worst_bytes).min(job.batch.max_bytes / input_bytes);
             if job.back_pressure.enabled {
@@ -152,6 +154,16 @@ mod tests {
             assert_eq!(pacer.adjust_limit(&job, 100_000), expected, "{setting}, {ms} ms, {memory_bytes} B");
             assert_eq!(pacer.adjust_limit(&job, 5_000), 5_000, "back-pressure takes precedence");
         }
+    }
+
+    #[test]
+    fn rows_count_with_their_decoded_size_if_it_exceeds_their_offsets() {
+        let job = job("");
+        let mut pacer = Pacer::default();
+        let result =
+            SlotResult { records: 100_000, memory_bytes: 1, bytes: 10_000_000, ..SlotResult::default() };
+        pacer.record_batch(&job, &plan(), &[result], Duration::from_millis(10));
+        assert_eq!(pacer.adjust_limit(&job, 100_000), 300_000);
     }
 
     #[test]

@@ -1,36 +1,39 @@
-//! Slot execution for Parquet: passes typed rows to the operators.
+//! Slot execution for Parquet: passes typed rows to the operators, and verifies their digests against the plan.
 //!
-//! A bad or late record is reported with its rendering and its offset in that rendering. So from the first such record
-//! on, a range is rendered and processed like lines. So is a range of a file that may have changed since the plan,
-//! because the plan's checksum covers the rendering.
+//! A row is rendered as JSON only to report it, or if the typed decoder gives up at its step. Under the rules of the
+//! releases, offsets count that rendering, so the whole range is rendered and processed like lines instead.
 
 #[cfg(test)]
 mod tests;
 
+use std::fmt::Display;
+
 use super::bad_record::RecordError;
-use super::slot::{SlotProgress, SlotRunner, read_failure, source_failure};
+use super::slot::{SlotProgress, SlotRunner, decode_error, read_failure, source_failure};
 use super::task::{SlotFailure, SlotTask};
-use crate::connectors::source::RawRecords;
-use crate::connectors::source::files::{ParquetFile, ParquetFiles, RowLocation};
-use crate::connectors::source::format::{RangeData, RecordDecoder, TypedDecoder, bad_record};
-use crate::storage::file_index::Fingerprint;
+use crate::connectors::parquet::DIGEST_BYTES;
+use crate::connectors::source::SourceError;
+use crate::connectors::source::files::ParquetFile;
+use crate::connectors::source::format::{Decoded, RangeData, RecordDecoder, TypedDecoder};
 use crate::storage::position::Range;
 
-/// The open files of both ways to read. Each only moves forward, which spares it the start of a row group.
-#[derive(Default)]
-pub(super) struct ParquetReaders {
-    typed: ParquetFiles,
-    rendering: ParquetFiles,
+/// The rows of a file that were decoded last.
+#[derive(Clone, Copy)]
+struct Step<'a> {
+    name: &'a str,
+    file: &'a ParquetFile,
+    /// The number of the first one in the file, from 0.
+    first_row: u64,
 }
 
-/// The rows at the start of a range that were processed in typed form.
-#[derive(Default)]
-struct TypedPrefix {
-    rows: u64,
-    /// Why the operators have rejected the last of them.
-    rejection: Option<Box<RecordError>>,
-    /// The file cannot be read further.
-    has_failed: bool,
+impl Step<'_> {
+    fn render(self, rows: std::ops::Range<usize>) -> Result<Vec<u8>, SlotFailure> {
+        self.file.rows.render_loaded(rows).map_err(|error| source_failure(SourceError::io(self.name)(error)))
+    }
+
+    fn fail_at(self, index: usize, error: &dyn Display) -> SlotFailure {
+        SlotFailure::fatal(format!("row {} of {}: {error}", self.first_row + index as u64 + 1, self.name))
+    }
 }
 
 impl SlotRunner {
@@ -38,123 +41,129 @@ impl SlotRunner {
     pub(super) fn process_parquet(
         &mut self,
         range: &Range,
-        head: Option<Fingerprint>,
-        location: RowLocation,
         task: &SlotTask,
         progress: &mut SlotProgress,
     ) -> Result<(), SlotFailure> {
-        let Some(mut file) = self.parquet.typed.take(&self.job.source, &range.file, location) else {
-            let content = self.render_range(range, head, location)?;
-            return self.process_lines(range, &content, task, progress).map(drop);
-        };
-
+        let mut file = self.parquet.take(&range.file).map_err(|error| read_failure(&self.job, error))?;
         let earlier_max_ms = progress.max_event_ms.take();
-        let prefix = self.process_typed(&mut file, range.records, task, progress)?;
+        self.process_steps(&mut file, range, task, progress)?;
         self.record_newest_time(range, earlier_max_ms, progress);
 
         let start = RangeData { layout: file.layout.clone(), start: range.start, data: Vec::new() };
-        if !prefix.has_failed {
-            self.parquet.typed.put_back(file);
-        }
-
-        let has_typed_rows = prefix.rows > 0;
-        if prefix.rows < range.records || prefix.rejection.is_some() {
-            let content = self.render_range(range, head, location)?;
-            self.process_rest(range, content, prefix, task, progress)?;
-        }
+        self.parquet.put_back(file, range.end / DIGEST_BYTES);
 
         // The only drift of a Parquet file is in its schema and its path, and is found at the start of the file.
-        if has_typed_rows {
-            let mut decoder = RecordDecoder::new(&self.job.source, &range.file, &start);
-            decoder.finish_drift(&mut progress.drift).map_err(source_failure)?;
-        }
-        Ok(())
+        let mut decoder = RecordDecoder::new(&self.job.source, &range.file, &start);
+        decoder.finish_drift(&mut progress.drift).map_err(source_failure)
     }
 
-    fn process_typed(
+    fn process_steps(
         &self,
         file: &mut ParquetFile,
-        count: u64,
-        task: &SlotTask,
-        progress: &mut SlotProgress,
-    ) -> Result<TypedPrefix, SlotFailure> {
-        let mut prefix = TypedPrefix::default();
-        let layout = file.layout.clone();
-        let Some(mut decoder) = TypedDecoder::new(&self.job.source, &layout, &file.rows, task.legacy) else {
-            return Ok(prefix);
-        };
-
-        while prefix.rows < count && prefix.rejection.is_none() {
-            let decoded = decoder.decode(&mut file.rows, count - prefix.rows);
-            // Checked after reading, so that a write at any earlier moment is noticed.
-            prefix.has_failed = decoded.is_err() || !file.is_as_planned();
-            let rows = match decoded {
-                Ok(Some(rows)) if !prefix.has_failed => rows,
-                _ => break,
-            };
-
-            for row in rows {
-                prefix.rows += 1;
-                if let Err(error) = self.process_values(&mut row.values, row.event_ms, task, progress) {
-                    prefix.rejection = Some(error);
-                    break;
-                }
-                self.check_output_size(progress)?;
-            }
-            decoder.merge_cut(&mut progress.cut_columns);
-        }
-
-        if prefix.rows > 0 {
-            decoder.merge_absent(&mut progress.absent_columns);
-        }
-        Ok(prefix)
-    }
-
-    /// Returns the verified rendering of a range.
-    fn render_range(
-        &mut self,
         range: &Range,
-        head: Option<Fingerprint>,
-        location: RowLocation,
-    ) -> Result<RangeData, SlotFailure> {
-        if let Some(content) = self.parquet.rendering.render(&self.job.source, range, location) {
-            return Ok(content);
-        }
-
-        match self.reader.read(range, head, &mut { range.start }) {
-            Ok(RawRecords::Lines(content)) => Ok(content),
-            Ok(RawRecords::Messages(_)) => {
-                Err(SlotFailure::fatal("the task has rows of a Parquet file, but the job reads no files"))
-            }
-            Err(error) => Err(read_failure(&self.job, error)),
-        }
-    }
-
-    /// Handles the rejected row of `prefix`, and processes the lines after it.
-    fn process_rest(
-        &self,
-        range: &Range,
-        mut content: RangeData,
-        prefix: TypedPrefix,
         task: &SlotTask,
         progress: &mut SlotProgress,
     ) -> Result<(), SlotFailure> {
-        let mut last = 0..0;
-        for end in memchr::memchr_iter(b'\n', &content.data).take(prefix.rows as usize) {
-            last = last.end..end + 1;
+        let name = range.file.as_str();
+        let unreadable = |error| read_failure(&self.job, SourceError::io(name)(error));
+        let changed = |detail| source_failure(SourceError::Changed { file: name.to_owned(), detail });
+        let start_row = range.start / DIGEST_BYTES;
+        let end_row = range.end / DIGEST_BYTES;
+
+        let layout = file.layout.clone();
+        let mut decoder = TypedDecoder::new(&self.job.source, &layout, &file.rows, task.legacy);
+        let mut crc = crc32fast::Hasher::new();
+        let mut processed = Ok(());
+        let mut first_row = start_row;
+        while first_row < end_row {
+            if !file.rows.load_step(first_row, end_row - first_row).map_err(unreadable)? {
+                return Err(changed(format!("it ends before row {end_row}, the end of the planned range")));
+            }
+            let digests = file.rows.digests();
+            crc.update(digests.as_bytes());
+            progress.bytes += digests.sizes().iter().sum::<usize>() as u64;
+
+            // A failure is reported only once the rows are verified, since a changed file would be its real cause.
+            if processed.is_ok() {
+                processed = self.process_step(Step { name, file, first_row }, &mut decoder, task, progress);
+            }
+            first_row += digests.count() as u64;
         }
 
-        if let Some(error) = prefix.rejection {
-            let offset = range.start + last.start as u64;
-            let line = content.data[last.clone()].trim_ascii_end();
-            self.handle_bad_record(&range.file, offset, error, line.into(), progress)
-                .map_err(|error| source_failure(bad_record(&self.job.source, &range.file, offset, error)))?;
+        if crc.finalize() != range.crc {
+            let first = start_row + 1;
+            return Err(changed(format!("rows {first} to {end_row} do not match the planned checksum")));
+        }
+        if let Some(decoder) = &decoder {
+            decoder.merge_absent(&mut progress.absent_columns);
+        }
+        processed
+    }
+
+    fn process_step(
+        &self,
+        step: Step<'_>,
+        decoder: &mut Option<TypedDecoder<'_>>,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<(), SlotFailure> {
+        let Some(decoder) = decoder else { return self.process_rendering(step, task, progress) };
+        let Some(rows) = decoder.decode(&step.file.rows) else {
+            return self.process_rendering(step, task, progress);
+        };
+
+        for (index, row) in rows.iter_mut().enumerate() {
+            if let Err(error) = self.process_values(&mut row.values, row.event_ms, task, progress) {
+                self.reject_row(step, index, error, progress)?;
+            }
+            self.check_output_size(progress)?;
+        }
+        decoder.merge_cut(&mut progress.cut_columns);
+        Ok(())
+    }
+
+    /// Processes a step as lines of JSON, whose decoder explains bad records.
+    fn process_rendering(
+        &self,
+        step: Step<'_>,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<(), SlotFailure> {
+        let data = step.render(0..step.file.rows.digests().count())?;
+        let lines = RangeData { layout: step.file.layout.clone(), start: 0, data };
+        let mut decoder = RecordDecoder::new(&self.job.source, step.name, &lines).with_legacy(task.legacy);
+
+        for (index, record) in decoder.by_ref().enumerate() {
+            let processed = match record.decoded {
+                Decoded::Row(row) => self.process_row(row, task, progress),
+                Decoded::Bad(error) => Err(decode_error(error)),
+                Decoded::Fatal(error) => return Err(step.fail_at(index, &error)),
+                Decoded::Unreadable(error) => return Err(source_failure(*error)),
+                Decoded::Ignored => return Err(step.fail_at(index, &"its rendering is empty")),
+            };
+            if let Err(error) = processed {
+                self.reject_row(step, index, error, progress)?;
+            }
             self.check_output_size(progress)?;
         }
 
-        content.data.drain(..last.end);
-        content.start += last.end as u64;
-        let rest = Range { start: content.start, records: range.records - prefix.rows, ..range.clone() };
-        self.process_lines(&rest, &content, task, progress).map(drop)
+        decoder.merge_cut(&mut progress.cut_columns);
+        decoder.merge_absent(&mut progress.absent_columns);
+        Ok(())
+    }
+
+    /// Handles a bad or late row. Its offset, as users see it, is its number in the file.
+    #[cold]
+    fn reject_row(
+        &self,
+        step: Step<'_>,
+        index: usize,
+        error: Box<RecordError>,
+        progress: &mut SlotProgress,
+    ) -> Result<(), SlotFailure> {
+        let line = step.render(index..index + 1)?;
+        let offset = step.first_row + index as u64;
+        self.handle_bad_record(step.name, offset, error, line.trim_ascii_end().into(), progress)
+            .map_err(|error| step.fail_at(index, &error))
     }
 }

@@ -10,7 +10,6 @@ use tepui_proto::stream_status::RecordSample;
 use super::bad_record::{FatalRecordError, RecordError};
 use super::dead_letters::{DeadLetters, OriginalRecord};
 use super::held_slot::HoldBudget;
-use super::parquet_rows::ParquetReaders;
 use super::samples::{sample_bad, sample_late};
 use super::schemas::SlotSchemas;
 use super::task::{SlotFailure, SlotResult, SlotTask};
@@ -19,6 +18,7 @@ use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::postgres::find_key_inputs;
 use crate::connectors::sink::{EncodedRows, rejection_reason};
 use crate::connectors::source::decode::{DecodeError, Row};
+use crate::connectors::source::files::ParquetFiles;
 use crate::connectors::source::{RangeReader, RawRecords, SourceError};
 use crate::language::job::{Input, Job, OnBadRecord, OnLate, Operator, SinkFormat};
 use crate::language::value::{CutColumns, Value};
@@ -36,7 +36,7 @@ pub(crate) struct SlotRunner {
     pub(super) fans_out: bool,
     pub(super) stateful: Option<StatefulOperators>,
     pub(super) reader: RangeReader,
-    pub(super) parquet: ParquetReaders,
+    pub(super) parquet: ParquetFiles,
     pub(super) schemas: SlotSchemas,
     pub(super) sink: FileSink,
     /// Pipeline columns that become the sink's key, and must not be null.
@@ -86,7 +86,7 @@ impl SlotRunner {
             fans_out: job.operators.iter().any(Operator::fans_out),
             stateful: StatefulOperators::new(job),
             reader: RangeReader::new(job),
-            parquet: ParquetReaders::default(),
+            parquet: ParquetFiles::new(&job.source),
             schemas: SlotSchemas::new(job),
             sink: FileSink::new(job, disk),
             sink_key: find_key_inputs(job),
@@ -129,8 +129,8 @@ impl SlotRunner {
         for (index, range) in task.ranges.iter().enumerate() {
             let head = task.heads.get(index).copied().flatten();
             let range = &*task.locate(range);
-            if let Some(location) = task.rows.get(index).copied().flatten() {
-                self.process_parquet(range, head, location, task, &mut progress)?;
+            if self.parquet.covers(&range.file) {
+                self.process_parquet(range, task, &mut progress)?;
                 progress.records += range.records;
                 continue;
             }

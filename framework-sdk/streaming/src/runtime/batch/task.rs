@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use tepui_proto::stream_status::RecordSample;
 
-use crate::connectors::source::files::RowLocation;
 use crate::language::job::{Revisions, Rules};
 use crate::language::value::CutColumns;
 use crate::storage::FileRef;
@@ -43,9 +42,6 @@ pub(crate) struct SlotTask {
     /// For each range of a file, the fingerprint of the file's header and first record.
     #[serde(default)]
     pub(crate) heads: Vec<Option<Fingerprint>>,
-    /// For each range of a Parquet file, a faster way to the same records.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) rows: Vec<Option<RowLocation>>,
     /// The slot may send its keys to be deduplicated. Otherwise, and in a release, it returns a row file.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) sends_keys: bool,
@@ -81,7 +77,7 @@ pub(crate) struct SlotResult {
     /// Kafka messages beyond the planned number, from a replica that is less compacted than the one that was surveyed.
     #[serde(default)]
     pub(crate) surplus: u64,
-    /// Total size of the messages read, which cannot be derived from their offsets.
+    /// Total size of the messages or Parquet rows read, which cannot be derived from their offsets.
     #[serde(default)]
     pub(crate) bytes: u64,
     pub(crate) filtered: u64,

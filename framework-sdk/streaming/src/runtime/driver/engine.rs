@@ -487,11 +487,6 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             moved: BTreeMap::new(),
             sends_keys: false,
             heads: ranges.iter().map(|range| self.enumerator.files()?.head(&range.file)).collect(),
-            rows: self
-                .enumerator
-                .files()
-                .map(|files| files.locate_rows(&plan.slots, slot))
-                .unwrap_or_default(),
         };
         BatchWork {
             batch: plan.batch,

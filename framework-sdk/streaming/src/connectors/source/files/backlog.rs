@@ -13,6 +13,7 @@ use super::open_file::{LoadedFile, OpenFile, is_sealed};
 use super::reader::MAX_OPEN_FILES;
 use crate::connectors::source::alignment::{MAX_PEEKED_RECORDS, PEEKED_RECORDS, is_plausible};
 use crate::connectors::source::error::SourceError;
+use crate::connectors::source::format::content::has_digests;
 use crate::connectors::source::format::{Decoded, RecordDecoder};
 use crate::connectors::source::scan::{Chunk, ScanLimits};
 use crate::language::job::{Directory, Source};
@@ -241,7 +242,7 @@ fn find_first_time(source: &Source, file: &mut UnreadFile, now_ms: i64) -> Resul
     if open.id() != file.stamp.id {
         return Ok(Reached::Unknown);
     }
-    if !file.stamp.provisional {
+    if !file.stamp.provisional && !has_digests(source, &file.name) {
         file.loaded = open.to_loaded().map(Box::new);
     }
 

@@ -1,7 +1,7 @@
-//! Converts the file index of a Parquet source whose declared columns have changed.
+//! Converts the file index of a Parquet source whose declared columns or rules have changed.
 //!
-//! Offsets and fingerprints count the rendering of the declared columns, so other columns move them. The number of
-//! records that have been read stays true, and both are computed again from it.
+//! Fingerprints cover the declared columns, as row digests or, under the rules of the releases, as JSON Lines, which
+//! offsets then count too. The number of records that have been read stays true, and both are computed again from it.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader};
@@ -10,7 +10,9 @@ use std::time::SystemTime;
 use super::index::{FileIndex, former_name};
 use super::listing;
 use super::open_file::open_content;
+use crate::connectors::parquet::DIGEST_BYTES;
 use crate::connectors::source::error::SourceError;
+use crate::connectors::source::format::content::has_digests;
 use crate::language::job::{Conflict, Directory, Input, Job, Source};
 use crate::storage::file_index::{FileSelection, Fingerprint, IndexSnapshot, ReadContent, TrackedFile};
 use crate::storage::register::StoredJob;
@@ -57,7 +59,11 @@ pub(crate) fn convert_index(
             None if entry.done => None,
             None => return Err(SourceError::Missing { file: name_of(&key).to_owned() }),
         };
-        let offset = content.map_or(entry.offset, |content| content.all.length());
+        let offset = match content {
+            Some(content) => content.all.length(),
+            None if has_digests(&job.source, name_of(&key)) => entry.records * DIGEST_BYTES,
+            None => entry.offset,
+        };
         index.set(&key, TrackedFile { offset, content, ..entry });
     }
 
@@ -70,11 +76,15 @@ fn name_of(key: &str) -> &str {
 
 /// Returns the fingerprints of the first `records` rows of a file.
 fn fingerprint_rows(source: &Source, name: &str, records: u64) -> Result<ReadContent, SourceError> {
+    let too_few =
+        || SourceError::invalid(name, format!("it has fewer than the {records} rows that were read"));
+    if has_digests(source, name) {
+        return ReadContent::compute(source, name, records * DIGEST_BYTES)?.ok_or_else(too_few);
+    }
+
     let mut rows = BufReader::new(open_content(source, name, 0)?);
     let mut read_row = |buffer: &mut Vec<u8>| match rows.read_until(b'\n', buffer) {
-        Ok(0) => {
-            Err(SourceError::invalid(name, format!("it has fewer than the {records} rows that were read")))
-        }
+        Ok(0) => Err(too_few()),
         Ok(_) => Ok(()),
         Err(error) => Err(SourceError::io(name)(error)),
     };

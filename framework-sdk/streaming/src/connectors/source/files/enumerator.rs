@@ -21,17 +21,17 @@ use super::lake;
 use super::listing::{self, Listing, SkippedFiles};
 use super::objects::RenameDetector;
 use super::open_file::{LoadedFile, OpenFile, is_sealed};
-use super::parquet_ranges::RowLocation;
+use super::parquet_ranges::ParquetFiles;
 use super::reader::MAX_OPEN_FILES;
 use super::reconcile::{ContentVerifier, PAUSE_FACTOR, RENAME_HINT, Reconciler, SETTLE_TIME, tolerate};
 use crate::connectors::source::alignment::aligns_splits;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::scan::{Block, Chunk, Scan, ScanLimits};
-use crate::language::job::{Directory, FileFormat, Job, Source};
+use crate::language::job::{Directory, Job, Source};
 use crate::storage::file_index::{
     FileSelection, FileStamp, Fingerprint, IndexSnapshot, ReadContent, TrackedFile,
 };
-use crate::storage::position::{Position, Range};
+use crate::storage::position::Position;
 use crate::storage::{Disk, FileFault, StorageLocation};
 
 /// Maximum number of files per batch.
@@ -48,6 +48,15 @@ const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const RETAINED_BYTES: u64 = 6 << 20;
 /// Of the rest it keeps one checksum for each block of about this size.
 const BLOCK_BYTES: u64 = 256 << 10;
+
+/// The next records of one file.
+struct FileScan {
+    chunk: Chunk,
+    /// The file's entry after them.
+    entry: TrackedFile,
+    /// Their size for the limits of the scan.
+    bytes: u64,
+}
 
 /// Split enumerator for one directory.
 pub(crate) struct FileEnumerator {
@@ -72,6 +81,7 @@ pub(crate) struct FileEnumerator {
     next_table_check_at: Option<SystemTime>,
     /// Partly read files, the latest one last. The mutex only makes the enumerator `Sync`, which decoders are not.
     open_files: Mutex<Vec<OpenFile>>,
+    parquet: ParquetFiles,
     /// Why lines of a growing file stay unread, by file.
     waits: BTreeMap<String, String>,
     /// Files with an unread rest, which a new driver looks at once: to read it if the job has become finite, or else to
@@ -101,6 +111,7 @@ impl FileEnumerator {
             next_listing_at: None,
             next_table_check_at: None,
             open_files: Mutex::default(),
+            parquet: ParquetFiles::new(&job.source),
             waits: BTreeMap::new(),
             unterminated: BTreeSet::new(),
         }
@@ -144,26 +155,6 @@ impl FileEnumerator {
     /// Returns the fingerprint of a file up to the end of its first record, as of the last scan.
     pub(crate) fn head(&self, name: &str) -> Option<Fingerprint> {
         Some(self.index.get(name)?.content?.head)
-    }
-
-    /// Returns the locations of the ranges of Parquet files in slot `slot`. The `slots` must be those of the last scan.
-    pub(crate) fn locate_rows(&self, slots: &[Vec<Range>], slot: usize) -> Vec<Option<RowLocation>> {
-        let is_parquet = |range: &Range| self.dir.format_of(&range.file) == FileFormat::Parquet;
-        let locate = |range: &Range| {
-            // The ranges of a file are adjacent, and the last of them ends where its entry does.
-            let mut end = self.index.get(&range.file)?;
-            let later = slots[slot + 1..].iter().flatten().take_while(|later| later.file == range.file);
-            for later in later.collect::<Vec<_>>().into_iter().rev() {
-                RowLocation::find_before(&mut end, later)?;
-            }
-            RowLocation::find_before(&mut end, range)
-        };
-
-        if slots[slot].iter().any(is_parquet) {
-            slots[slot].iter().map(|range| if is_parquet(range) { locate(range) } else { None }).collect()
-        } else {
-            Vec::new()
-        }
     }
 
     /// Returns the number of files and subdirectories that the last listing skipped.
@@ -229,7 +220,7 @@ impl FileEnumerator {
             && let Some(mut file) = self.backlog.pop()
         {
             let retained_bytes = RETAINED_BYTES.saturating_sub(limits.bytes - left.bytes);
-            let Some((chunk, entry)) =
+            let Some(FileScan { chunk, entry, bytes }) =
                 self.try_read(&file.name, file.loaded.take(), left, retained_bytes, now)?
             else {
                 is_complete = false;
@@ -241,7 +232,7 @@ impl FileEnumerator {
             self.index.set(&name, entry);
             self.unterminated.remove(&name);
             left.records -= chunk.ends.len() as u64;
-            left.bytes = left.bytes.saturating_sub(chunk.ends.last().map_or(0, |end| *end as u64));
+            left.bytes = left.bytes.saturating_sub(bytes);
             if !chunk.ends.is_empty() || position.get(&name) != Some(&chunk.after) {
                 name_bytes += name.len();
                 scan.chunks.push(chunk);
@@ -346,8 +337,8 @@ impl FileEnumerator {
         Ok(())
     }
 
-    /// Reads the next records of a file, and returns them with its new entry. Returns `None` if the file has to wait
-    /// for the next listing, because it is being written, moved or replaced.
+    /// Reads the next records of a file. Returns `None` if the file has to wait for the next listing, because it is
+    /// being written, moved or replaced.
     fn try_read(
         &mut self,
         name: &str,
@@ -355,7 +346,7 @@ impl FileEnumerator {
         limits: ScanLimits,
         retained_bytes: u64,
         now: SystemTime,
-    ) -> Result<Option<(Chunk, TrackedFile)>, SourceError> {
+    ) -> Result<Option<FileScan>, SourceError> {
         let Some(entry) = self.index.get(name) else { return Ok(None) };
         let path = self.dir.path.join(name);
         let read_stamp = || std::fs::metadata(&path).map(|metadata| FileStamp::new(&metadata, now));
@@ -366,8 +357,11 @@ impl FileEnumerator {
             return self.read(file, name, entry, limits, retained_bytes).map(Some);
         }
 
-        let read =
-            self.open(name, entry).and_then(|file| self.read(file, name, entry, limits, retained_bytes));
+        let read = if self.parquet.covers(name) {
+            self.read_parquet(name, entry, limits)
+        } else {
+            self.open(name, entry).and_then(|file| self.read(file, name, entry, limits, retained_bytes))
+        };
         if self.dir.bucket.is_some() {
             // Only the listed version of an object is read, and that is complete.
             return read.map(Some).or_else(|error| tolerate(error, false).map(|()| None));
@@ -381,7 +375,7 @@ impl FileEnumerator {
         };
 
         let is_settling = !self.source.finite && stamp.changed_within(SETTLE_TIME, now);
-        let expected = read.as_ref().map_or(entry, |(_, after)| *after);
+        let expected = read.as_ref().map_or(entry, |read| read.entry);
         match (self.verifier.verify(&self.source, name, expected, stamp), read) {
             (Ok(None), _) => Ok(None),
             // The entry keeps its older stamp, so that the next listing notices what was appended meanwhile.
@@ -406,16 +400,37 @@ impl FileEnumerator {
             return Ok(file);
         }
 
-        if file.id() != entry.stamp.id {
-            self.waits
-                .insert(name.to_owned(), format!("{name} is not read yet: its ETag is not the listed one"));
-            return Err(SourceError::io(name)(ErrorKind::NotFound.into()));
-        }
+        self.ensure_listed_object(name, file.id(), entry)?;
         if file.splits_line(entry.offset)? {
             let detail = format!("its last line was read as a record, and is longer now; {RENAME_HINT}");
             return Err(SourceError::Changed { file: name.to_owned(), detail });
         }
         Ok(file)
+    }
+
+    /// Fails with `NotFound` if an object that was opened with `id` is not the version of its entry.
+    fn ensure_listed_object(&mut self, name: &str, id: u64, entry: TrackedFile) -> Result<(), SourceError> {
+        if self.dir.bucket.is_none() || id == entry.stamp.id {
+            return Ok(());
+        }
+
+        self.waits.insert(name.to_owned(), format!("{name} is not read yet: its ETag is not the listed one"));
+        Err(SourceError::io(name)(ErrorKind::NotFound.into()))
+    }
+
+    fn read_parquet(
+        &mut self,
+        name: &str,
+        mut entry: TrackedFile,
+        limits: ScanLimits,
+    ) -> Result<FileScan, SourceError> {
+        let mut file = self.parquet.take(name)?;
+        self.ensure_listed_object(name, file.id(), entry)?;
+        self.waits.remove(name);
+
+        let (chunk, bytes) = file.scan(&mut entry, limits)?;
+        self.parquet.put_back(file, entry.records);
+        Ok(FileScan { chunk, entry, bytes })
     }
 
     // The chunk may be empty, because the end of a file must be recorded too.
@@ -426,7 +441,7 @@ impl FileEnumerator {
         mut entry: TrackedFile,
         limits: ScanLimits,
         retained_bytes: u64,
-    ) -> Result<(Chunk, TrackedFile), SourceError> {
+    ) -> Result<FileScan, SourceError> {
         let mut data = Vec::new();
         let mut blocks = Vec::new();
         let mut ends = Vec::new();
@@ -486,7 +501,7 @@ impl FileEnumerator {
 
         let chunk =
             Chunk { file: name.to_owned(), start: chunk_start, data, blocks, ends, after: entry.position() };
-        Ok((chunk, entry))
+        Ok(FileScan { chunk, entry, bytes: length as u64 })
     }
 
     /// Returns the removals from the position: the old names of unfinished files, and the first names above the limit.

@@ -4,7 +4,9 @@
 use std::io::{ErrorKind, Read};
 
 use super::open_file::{OpenFile, open_content};
+use crate::connectors::parquet::DIGEST_BYTES;
 use crate::connectors::source::error::SourceError;
+use crate::connectors::source::format::content::has_digests;
 use crate::connectors::source::scan::ScanLimits;
 use crate::language::job::Source;
 use crate::storage::file_index::{Fingerprint, ReadContent};
@@ -21,15 +23,19 @@ impl ReadContent {
         Self { head: header.extend(first_record), opening: header, all: header, tail: Fingerprint::default() }
     }
 
-    /// Computes the fingerprints of a file that has been read up to `offset`. Returns `None` if no line ends there.
+    /// Computes the fingerprints of a file that has been read up to `offset`. Returns `None` if no record ends there.
     pub(super) fn compute(source: &Source, name: &str, offset: u64) -> Result<Option<Self>, SourceError> {
         let mut boundary = Vec::new();
         let content = open_content(source, name, offset.saturating_sub(1))?;
         content.take(2).read_to_end(&mut boundary).map_err(SourceError::io(name))?;
 
         let Some(head) = read_head(source, name)? else { return Ok(None) };
-        let ends_line = matches!(boundary[..], [_] | [b'\n' | b'\r', _] | [_, b'\n' | b'\r']);
-        if !ends_line {
+        let ends_record = if has_digests(source, name) {
+            !boundary.is_empty()
+        } else {
+            matches!(boundary[..], [_] | [b'\n' | b'\r', _] | [_, b'\n' | b'\r'])
+        };
+        if !ends_record {
             return Ok(None);
         }
 
@@ -103,6 +109,11 @@ impl<'a> ContentHasher<'a> {
 
 /// Returns the fingerprint of a file up to the end of its first record, or `None` if it has no record yet.
 pub(super) fn read_head(source: &Source, name: &str) -> Result<Option<Fingerprint>, SourceError> {
+    if has_digests(source, name) {
+        let head = ContentHasher::open(source, name, 0)?.advance(DIGEST_BYTES)?;
+        return Ok((head.length() > 0).then_some(head));
+    }
+
     let mut file = OpenFile::open(source, name, source.finite)?;
     let first = file.read_records(0, ScanLimits { records: 1, bytes: 1 })?;
     Ok(first.ends.first().map(|end| file.header.extend(&first.data[..*end])))

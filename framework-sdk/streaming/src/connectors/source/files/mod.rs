@@ -14,7 +14,7 @@
 //! columns_changed.rs  converts the index of Parquet files to other columns
 //! open_file.rs    an open, decompressed input file
 //! reader.rs       reads and verifies exactly one range (executors)
-//! parquet_ranges.rs  reaches a range of a Parquet file by its first row (executors)
+//! parquet_ranges.rs  open Parquet files, and their scan by row digests
 //! ```
 
 mod backlog;
@@ -38,6 +38,6 @@ pub(crate) use columns_changed::{convert_index, find_selection_conflict};
 pub(crate) use enumerator::FileEnumerator;
 pub(crate) use lake::{find_lake_table, is_table_error};
 pub(crate) use listing::select_files;
-pub(crate) use parquet_ranges::{ParquetFile, ParquetFiles, RowLocation};
+pub(crate) use parquet_ranges::{ParquetFile, ParquetFiles};
 pub(crate) use reader::FileRangeReader;
 pub(crate) use relocate::{find_deleted, find_moved};

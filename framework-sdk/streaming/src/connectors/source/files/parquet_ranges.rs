@@ -1,51 +1,33 @@
-//! Parquet range reader: reaches a range by the number of its first row, and not by rendering all that precedes it.
+//! Parquet files whose offsets count row digests: how the driver scans them, and how they are kept open.
 //!
-//! Nothing here decides an error. Whatever cannot be read or verified this way is left to the reader of byte ranges.
+//! Every digest has the same size, so an offset names a row, and a reader reaches it past row groups and pages.
 
-use std::fs::File;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::UNIX_EPOCH;
 
-use serde::{Deserialize, Serialize};
 use tepui_std_ext::sync::get_unshared;
 
 use super::objects::object_id;
+use super::open_file::MAX_RECORD_BYTES;
 use super::reader::MAX_OPEN_FILES;
-use crate::connectors::parquet::RowReader;
-use crate::connectors::source::format::content::{directory_of, open_parquet};
+use crate::connectors::parquet::{DIGEST_BYTES, RowReader};
+use crate::connectors::source::error::SourceError;
+use crate::connectors::source::format::Layout;
+use crate::connectors::source::format::content::{directory_of, has_digests, open_parquet};
 use crate::connectors::source::format::layout::Remainder;
-use crate::connectors::source::format::{Layout, RangeData};
+use crate::connectors::source::scan::{Chunk, ScanLimits};
 use crate::language::job::Source;
 use crate::storage::InputFile;
-use crate::storage::file_index::{FileStamp, TrackedFile};
-use crate::storage::position::Range;
+use crate::storage::backends::bucket::ObjectReader;
+use crate::storage::file_index::{FileStamp, Fingerprint, ReadContent, TrackedFile};
 
-/// Where a range is in its Parquet file. The range alone says the same, so an executor may ignore this.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RowLocation {
-    pub(crate) first_row: u64,
-    /// That of the file in which the driver found the range.
-    pub(crate) stamp: FileStamp,
-}
+const STRIDE: usize = DIGEST_BYTES as usize;
 
-impl RowLocation {
-    /// Returns the location of `range`, and moves `end` to its start. `end` is the entry of the file after that range.
-    pub(super) fn find_before(end: &mut TrackedFile, range: &Range) -> Option<Self> {
-        if end.offset != range.end {
-            return None;
-        }
-
-        end.records = end.records.checked_sub(range.records)?;
-        end.offset = range.start;
-        Some(Self { first_row: end.records, stamp: end.stamp })
-    }
-}
-
-/// What shows the version of an open file.
-enum VersionSource {
-    Local(File),
-    /// The [`FileStamp::id`] of an object. All requests are conditional on its ETag.
-    Object(u64),
+/// What a file was when it was opened.
+enum OpenedVersion {
+    Local(PathBuf, FileStamp),
+    Object(ObjectReader),
 }
 
 /// An open Parquet file.
@@ -53,83 +35,138 @@ pub(crate) struct ParquetFile {
     pub(crate) rows: RowReader,
     pub(crate) layout: Arc<Layout>,
     name: String,
-    planned: FileStamp,
-    version: VersionSource,
+    opened: OpenedVersion,
 }
 
 impl ParquetFile {
-    fn open(source: &Source, name: &str, planned: FileStamp) -> Option<Self> {
+    fn open(source: &Source, name: &str) -> Result<Self, SourceError> {
         if !name.split('/').all(crate::storage::is_plain_name) {
-            return None;
+            return Err(SourceError::invalid(name, "not a path within the source directory"));
         }
 
-        let dir = directory_of(source, name).ok()?;
-        let file = dir.location().open_input(name).ok()?;
-        let version = match &file {
-            InputFile::Local(file) => VersionSource::Local(file.try_clone().ok()?),
-            InputFile::Object(object) => VersionSource::Object(object_id(name, object.etag())),
+        let dir = directory_of(source, name)?;
+        let file = dir.location().open_input(name).map_err(SourceError::io(name))?;
+        let opened = match &file {
+            InputFile::Local(file) => {
+                let metadata = file.metadata().map_err(SourceError::io(name))?;
+                OpenedVersion::Local(dir.path.join(name), FileStamp::new(&metadata, UNIX_EPOCH))
+            }
+            InputFile::Object(object) => OpenedVersion::Object(object.clone()),
         };
 
-        let rows = open_parquet(file, Some(source), name).ok()?;
+        let rows = open_parquet(file, Some(source), name).map_err(SourceError::io(name))?;
         let layout =
-            Layout::detect(dir, &source.columns, &source.optional_columns, name, &[], Remainder::Nothing);
-        Some(Self { rows, layout: Arc::new(layout.ok()??), name: name.to_owned(), planned, version })
+            Layout::detect(dir, &source.columns, &source.optional_columns, name, &[], Remainder::Nothing)
+                .map_err(|error| SourceError::invalid(name, error))?
+                .ok_or_else(|| SourceError::invalid(name, "it is not a Parquet file"))?;
+        Ok(Self { rows, layout: Arc::new(layout), name: name.to_owned(), opened })
     }
 
-    /// Returns whether this is the very file that the driver has read, and has not been written since.
-    pub(crate) fn is_as_planned(&self) -> bool {
-        match &self.version {
-            VersionSource::Local(file) => {
-                file.metadata().is_ok_and(|now| self.planned.is_current(FileStamp::new(&now, UNIX_EPOCH)))
-            }
-            VersionSource::Object(id) => self.planned.id == *id,
+    /// Returns the [`FileStamp::id`] of the file.
+    pub(super) fn id(&self) -> u64 {
+        match &self.opened {
+            OpenedVersion::Local(_, stamp) => stamp.id,
+            OpenedVersion::Object(object) => object_id(&self.name, object.etag()),
         }
+    }
+
+    /// Returns whether its name still refers to the same bytes.
+    fn is_current(&self) -> bool {
+        match &self.opened {
+            OpenedVersion::Local(path, stamp) => {
+                path.metadata().is_ok_and(|now| stamp.is_like(FileStamp::new(&now, UNIX_EPOCH)))
+            }
+            OpenedVersion::Object(object) => object.is_current(),
+        }
+    }
+
+    /// Advances `entry` past the next rows, and returns their digests and their size once they are decoded.
+    ///
+    /// # Errors
+    /// If the file cannot be decoded, or the first of the rows is too long. No plan covers such a row, so the job
+    /// resumes once the file is corrected.
+    pub(super) fn scan(
+        &mut self,
+        entry: &mut TrackedFile,
+        limits: ScanLimits,
+    ) -> Result<(Chunk, u64), SourceError> {
+        let end_row = entry.records.saturating_add(limits.records);
+        let mut data = Vec::new();
+        let mut bytes = 0;
+        while entry.records < end_row && bytes < limits.bytes {
+            let first = self.rows.load_row(entry.records).map_err(SourceError::io(&self.name))?;
+            let Some(first) = first else { break };
+
+            let step = self.rows.digests();
+            let mut count = 0;
+            for &size in step.sizes()[first..].iter().take((end_row - entry.records) as usize) {
+                if bytes >= limits.bytes || size as u64 > MAX_RECORD_BYTES {
+                    break;
+                }
+                bytes += size as u64;
+                count += 1;
+            }
+
+            if count == 0 && data.is_empty() {
+                let detail = format!("row {} is longer than {MAX_RECORD_BYTES} bytes", entry.records + 1);
+                return Err(SourceError::invalid(&self.name, detail));
+            }
+            if count == 0 {
+                break;
+            }
+            data.extend_from_slice(&step.as_bytes()[first * STRIDE..][..count * STRIDE]);
+            entry.records += count as u64;
+        }
+
+        if let Some(first) = data.get(..STRIDE) {
+            let content = entry.content.unwrap_or_else(|| ReadContent::new(Fingerprint::default(), first));
+            entry.content = Some(content.extend(&data));
+        }
+        let start = entry.offset;
+        entry.offset = entry.records * DIGEST_BYTES;
+        entry.done = entry.records >= self.rows.count_rows();
+
+        let ends = (1..=data.len() / STRIDE).map(|rows| rows * STRIDE).collect();
+        let chunk =
+            Chunk { start, data, ends, ..Chunk::without_records(self.name.clone(), entry.position()) };
+        Ok((chunk, bytes))
     }
 }
 
-/// The files that are partly read. A later range continues within their current pages. The mutex is never
-/// locked; it makes them `Sync`, as the engine must be.
-#[derive(Default)]
-pub(crate) struct ParquetFiles(Mutex<Vec<ParquetFile>>);
+/// The Parquet files of a source. A few that are partly read stay open, so that a later range continues within their
+/// current pages.
+pub(crate) struct ParquetFiles {
+    source: Box<Source>,
+    /// The mutex is never locked; it makes them `Sync`, as the engine must be.
+    open: Mutex<Vec<ParquetFile>>,
+}
 
 impl ParquetFiles {
-    /// Returns the file `name`, positioned at `location`.
-    pub(crate) fn take(&mut self, source: &Source, name: &str, location: RowLocation) -> Option<ParquetFile> {
-        let files = get_unshared(&mut self.0);
-        let kept = files.iter().position(|file| file.name == name).map(|index| files.remove(index));
-        let mut file = match kept {
-            Some(file) if file.planned == location.stamp => file,
-            _ => ParquetFile::open(source, name, location.stamp)?,
-        };
-        file.rows.seek(location.first_row).ok()?;
-        Some(file)
+    pub(crate) fn new(source: &Source) -> Self {
+        Self { source: Box::new(source.clone()), open: Mutex::default() }
     }
 
-    /// Takes back a file that was read without an error.
-    pub(crate) fn put_back(&mut self, file: ParquetFile) {
-        if !file.rows.is_at_end() {
-            let files = get_unshared(&mut self.0);
-            files.push(file);
-            files.drain(..files.len().saturating_sub(MAX_OPEN_FILES));
-        }
+    /// Returns whether `name` is a file whose offsets count row digests.
+    pub(crate) fn covers(&self, name: &str) -> bool {
+        has_digests(&self.source, name)
     }
 
-    /// Returns the rendering of a range, if that has the planned length and checksum.
-    pub(crate) fn render(
-        &mut self,
-        source: &Source,
-        range: &Range,
-        location: RowLocation,
-    ) -> Option<RangeData> {
-        let mut file = self.take(source, &range.file, location)?;
-        let length = usize::try_from(range.end.checked_sub(range.start)?).ok()?;
-        let data = file.rows.render_next(range.records, length).ok()?;
-        if data.len() != length || crc32fast::hash(&data) != range.crc {
-            return None;
-        }
+    /// Returns the file `name`, at any row.
+    ///
+    /// # Errors
+    /// If it cannot be opened, or lacks a column.
+    pub(crate) fn take(&mut self, name: &str) -> Result<ParquetFile, SourceError> {
+        let open = get_unshared(&mut self.open);
+        let kept = open.iter().position(|file| file.name == name).map(|index| open.remove(index));
+        kept.filter(ParquetFile::is_current).map_or_else(|| ParquetFile::open(&self.source, name), Ok)
+    }
 
-        let content = RangeData { layout: file.layout.clone(), start: range.start, data };
-        self.put_back(file);
-        Some(content)
+    /// Takes back a file that was read without an error, up to the row `end_row`.
+    pub(crate) fn put_back(&mut self, file: ParquetFile, end_row: u64) {
+        if end_row < file.rows.count_rows() {
+            let open = get_unshared(&mut self.open);
+            open.push(file);
+            open.drain(..open.len().saturating_sub(MAX_OPEN_FILES));
+        }
     }
 }

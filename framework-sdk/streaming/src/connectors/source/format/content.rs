@@ -1,5 +1,8 @@
-//! File content: the byte stream that offsets count. It is decompressed, UTF-16 is transcoded to UTF-8, and Parquet is
-//! rendered as JSON Lines. Text in other encodings is left as it is, and decoded record by record.
+//! File content: the byte stream that offsets count. It is decompressed, and UTF-16 is transcoded to UTF-8. Text in
+//! other encodings is left as it is, and decoded record by record.
+//!
+//! To a [`ContentReader`], a Parquet file is JSON Lines. The positions of releases count those, and later ones count
+//! the digests of its rows.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::sync::Mutex;
@@ -11,9 +14,9 @@ use tepui_std_ext::sync::get_unshared;
 use super::drift::is_within;
 use super::error::FormatError;
 use super::name::partition_values;
-use crate::connectors::parquet::{RowReader, open_rows_under, read_schema};
+use crate::connectors::parquet::{DigestStream, RowReader, open_rows_under, read_schema};
 use crate::connectors::source::SourceError;
-use crate::language::job::{Compression, Directory, FileFormat, Input, Source};
+use crate::language::job::{Compression, Directory, FileFormat, Input, Rules, Source};
 use crate::language::value::Column;
 use crate::storage::InputFile;
 
@@ -220,12 +223,28 @@ pub(crate) fn directory_of<'a>(source: &'a Source, name: &str) -> Result<&'a Dir
     }
 }
 
-/// Returns the content of a file from `offset` on. It is empty if the file ends before.
+/// Returns whether `name` is a Parquet file whose offsets count row digests.
+pub(crate) fn has_digests(source: &Source, name: &str) -> bool {
+    source.notation.rules >= Rules::V3
+        && matches!(&source.input, Input::Files(dir) if dir.format_of(name) == FileFormat::Parquet)
+}
+
+/// Returns what the job's offsets count in a file, from `offset` on. It is empty if the file ends before.
 pub(crate) fn open_content(
     source: &Source,
     name: &str,
     offset: u64,
 ) -> Result<Box<dyn Read + Send>, SourceError> {
+    if !has_digests(source, name) {
+        return open_text(source, name, offset);
+    }
+
+    let file = directory_of(source, name)?.location().open_input(name);
+    let rows = file.and_then(|file| open_parquet(file, Some(source), name)).map_err(SourceError::io(name))?;
+    Ok(Box::new(DigestStream { rows, offset }))
+}
+
+fn open_text(source: &Source, name: &str, offset: u64) -> Result<Box<dyn Read + Send>, SourceError> {
     let dir = directory_of(source, name)?;
     let file = dir.location().open_input(name).map_err(SourceError::io(name))?;
     let mut content = ContentReader::new(file, dir, Some(source), name).map_err(SourceError::io(name))?;
@@ -233,10 +252,11 @@ pub(crate) fn open_content(
     Ok(Box::new(content))
 }
 
-/// Returns where `offset` is, as `line 3` or, in Parquet, `row 3`. It reads the file up to there, so it is for errors.
+/// Returns where `offset` is in the text of a file, as `line 3` or, in Parquet, `row 3`. It reads the file up to there,
+/// so it is for errors.
 pub(crate) fn find_line(source: &Source, name: &str, offset: u64) -> Option<String> {
     let format = directory_of(source, name).ok()?.format_of(name);
-    let mut content = open_content(source, name, 0).ok()?.take(offset);
+    let mut content = open_text(source, name, 0).ok()?.take(offset);
     let mut buffer = vec![0; READ_BYTES];
     let mut line = 1_u64;
     let mut previous = 0;

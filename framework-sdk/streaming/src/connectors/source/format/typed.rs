@@ -11,11 +11,10 @@ use crate::connectors::source::decode::{FieldParser, Row};
 use crate::language::job::Source;
 use crate::language::value::{CutColumns, Value};
 
-/// Maximum number of rows that are decoded at a time.
-const STEP_ROWS: u64 = 256;
-
 /// Decodes the rows of one range.
 pub(crate) struct TypedDecoder<'a> {
+    source: &'a Source,
+    legacy: bool,
     layout: &'a Layout,
     parser: FieldParser<'a>,
     /// The indexes of the declared columns that the file has, and of the others.
@@ -44,56 +43,55 @@ impl<'a> TypedDecoder<'a> {
         }
 
         let parser = FieldParser::new(source).with_legacy(legacy);
-        Some(Self { layout, parser, stored, missing, rows: Vec::new() })
+        Some(Self { source, legacy, layout, parser, stored, missing, rows: Vec::new() })
     }
 
-    /// Decodes at least one and at most `limit` rows. The caller may take or change their values. Returns `None` if one
-    /// of them is a bad record, after which the decoder is of no further use.
-    ///
-    /// # Errors
-    /// If the file cannot be read.
-    pub(crate) fn decode(
-        &mut self,
-        reader: &mut RowReader,
-        limit: u64,
-    ) -> std::io::Result<Option<&mut [Row]>> {
-        let Self { layout, parser, stored, missing, rows } = self;
-        let limit = limit.min(STEP_ROWS) as usize;
-        rows.resize_with(limit, || Row { values: Vec::new(), event_ms: None });
+    /// Decodes the rows that `reader` has loaded. The caller may take or change their values. Returns `None` if one of
+    /// them is a bad record.
+    pub(crate) fn decode(&mut self, reader: &RowReader) -> Option<&mut [Row]> {
+        if self.convert(reader).is_none() {
+            // It may have noted cut digits in a bad record.
+            self.parser = FieldParser::new(self.source).with_legacy(self.legacy);
+            return None;
+        }
+        Some(&mut self.rows[..reader.digests().count()])
+    }
+
+    fn convert(&mut self, reader: &RowReader) -> Option<()> {
+        let Self { layout, parser, stored, missing, rows, .. } = self;
+        let count = reader.digests().count();
+        rows.resize_with(count.max(rows.len()), || Row { values: Vec::new(), event_ms: None });
+        let rows = &mut rows[..count];
         for row in rows.iter_mut() {
             row.values.resize(layout.origins.len(), Value::Null);
         }
 
-        let mut is_valid = true;
-        let count = reader.read_columns(limit, &mut |position, column| {
-            let index = stored[position];
+        for (position, &index) in stored.iter().enumerate() {
             let ignores_spelling = parser.ignores_spelling(index);
-            is_valid &= column.read(&mut |row, scalar| {
+            let is_valid = reader.read_loaded(position, &mut |row, scalar| {
                 parser.convert_into(index, scalar, ignores_spelling, &mut rows[row].values[index])
-            })?;
-            Ok(())
-        })?;
-        let rows = &mut rows[..count];
+            });
+            is_valid.then_some(())?;
+        }
 
         for &index in missing.iter() {
             let value = match &layout.origins[index] {
                 ColumnOrigin::Partition(Some(text)) => parser.parse_plain(index, text),
                 _ => Ok(Value::Null),
             };
-            let Ok(value) = value else { return Ok(None) };
+            let value = value.ok()?;
             for row in rows.iter_mut() {
                 row.values[index].assign(&value);
             }
         }
 
         for row in rows.iter_mut() {
-            let Ok(event_ms) = parser.find_event_time(&row.values) else { return Ok(None) };
-            row.event_ms = event_ms;
+            row.event_ms = parser.find_event_time(&row.values).ok()?;
         }
-        Ok(is_valid.then_some(rows))
+        Some(())
     }
 
-    /// See [`FieldParser::merge_cut`]. It includes a step that was given up, so it must be called before the next one.
+    /// See [`FieldParser::merge_cut`]. A step that is given up resets it, so it must be called after each one.
     pub(crate) fn merge_cut(&self, cut: &mut CutColumns) {
         self.parser.merge_cut(cut);
     }

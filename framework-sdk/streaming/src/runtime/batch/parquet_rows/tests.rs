@@ -2,8 +2,8 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::sync::{Arc, LazyLock};
+use std::time::SystemTime;
 
 use parquet::basic::{Encoding, Type as PhysicalType};
 use parquet::data_type::{
@@ -22,7 +22,8 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::connectors::sink::files::FileSink;
 use crate::connectors::source::ScanLimits;
-use crate::connectors::source::files::FileEnumerator;
+use crate::connectors::source::files::open_file::OpenFile;
+use crate::connectors::source::files::{FileEnumerator, ParquetFiles};
 use crate::language::job::{Input, Job, Rules};
 use crate::runtime::batch::{SlotResult, plan_next};
 use crate::storage::Disk;
@@ -76,6 +77,8 @@ const TEXTS: [&str; 12] = [
     "NaN",
     "P1D",
 ];
+static OFFSET: LazyLock<regex::Regex> =
+    LazyLock::new(|| regex::Regex::new(r#"(, record at byte |"offset":|at offset )([0-9]+)"#).unwrap());
 const FILE: &str = "in/part=7/a.parquet";
 
 /// Generates the values of one file.
@@ -237,8 +240,7 @@ fn create_job(dir: &Path, keys: &str) -> Job {
 fn plan_tasks(job: &Job, records: u64, slots: u32) -> Vec<SlotTask> {
     let Input::Files(dir) = &job.source.input else { unreachable!() };
     let mut enumerator = FileEnumerator::new(job, dir);
-    // The stamp of a file that has just been written is provisional.
-    let now = SystemTime::now() + Duration::from_secs(60);
+    let now = SystemTime::now();
 
     let mut tasks = Vec::new();
     loop {
@@ -246,21 +248,21 @@ fn plan_tasks(job: &Job, records: u64, slots: u32) -> Vec<SlotTask> {
         let Some(plan) = plan_next(1, &scan, slots, false, 0).filter(|plan| plan.records > 0) else {
             return tasks;
         };
-        tasks.extend(plan.slots.iter().enumerate().map(|(slot, ranges)| SlotTask {
+        tasks.extend(plan.slots.iter().map(|ranges| SlotTask {
             ranges: ranges.clone(),
-            rows: enumerator.locate_rows(&plan.slots, slot),
             rules: job.rules,
             ..SlotTask::default()
         }));
     }
 }
 
-/// Returns the result without the random names of its files, and the dead letters.
+/// Returns the result without the random names of its files and the size of its input, and the dead letters.
 fn run(runner: &mut SlotRunner, task: &SlotTask) -> (Result<SlotResult, SlotFailure>, String) {
     let mut result = runner.run(task);
     if let Ok(result) = &mut result {
         result.output.iter_mut().for_each(|file| file.staged.clear());
         result.delta.iter_mut().for_each(|file| file.name.clear());
+        result.bytes = 0;
     }
 
     let mut letters = String::new();
@@ -269,6 +271,34 @@ fn run(runner: &mut SlotRunner, task: &SlotTask) -> (Result<SlotResult, SlotFail
         fs::remove_file(file.path()).unwrap();
     }
     (result, letters)
+}
+
+/// Runs the rows of a task as a range of their rendering, and returns the outcome with rows in the place of bytes.
+fn run_rendered(job: &Job, task: &SlotTask) -> (Result<SlotResult, SlotFailure>, String) {
+    let rows = &task.ranges[0];
+    let mut file = OpenFile::open(&job.source, &rows.file, true).unwrap();
+    let lines = file.read_records(0, ScanLimits { records: 1 << 30, bytes: 1 << 30 }).unwrap().data;
+    let starts: Vec<_> = [0].into_iter().chain(memchr::memchr_iter(b'\n', &lines).map(|at| at + 1)).collect();
+    let [start, end] = [rows.start, rows.end].map(|offset| starts[(offset / DIGEST_BYTES) as usize]);
+    let crc = crc32fast::hash(&lines[start..end]);
+    let range = Range { start: start as u64, end: end as u64, crc, ..rows.clone() };
+
+    let mut runner = SlotRunner::new(job, Disk::VOLATILE);
+    runner.parquet = ParquetFiles::new(&job.with_rules(Rules::V2).source);
+    let (mut result, letters) = run(&mut runner, &SlotTask { ranges: vec![range], ..task.clone() });
+
+    let convert = |text: &str| {
+        let found = OFFSET.replace_all(text, |found: &regex::Captures<'_>| match &found[1] {
+            ", record at byte " => String::new(),
+            prefix => format!("{prefix}{}", starts.binary_search(&found[2].parse().unwrap()).unwrap()),
+        });
+        found.into_owned()
+    };
+    match &mut result {
+        Ok(result) => result.samples.iter_mut().for_each(|sample| sample.reason = convert(&sample.reason)),
+        Err(failure) => failure.message = convert(&failure.message),
+    }
+    (result, convert(&letters))
 }
 
 /// Returns the fields of a file, and the keys of a job that reads it.
@@ -337,7 +367,7 @@ fn typed_rows_give_the_results_errors_and_dead_letters_of_their_rendering() {
         let extremes = *[0.0, 0.004, 0.2].choose(&mut rng).unwrap();
         Generator { rng: rng.clone(), extremes }.write_file(dir.path(), &fields, &groups);
 
-        let job = create_job(dir.path(), &keys).with_rules(*[Rules::V2, Rules::V3].choose(&mut rng).unwrap());
+        let job = create_job(dir.path(), &keys);
         let mut tasks = plan_tasks(&job, rng.random_range(200..800), rng.random_range(1..4));
         assert_eq!(
             tasks.iter().map(|task| task.ranges[0].records as usize).sum::<usize>(),
@@ -347,18 +377,13 @@ fn typed_rows_give_the_results_errors_and_dead_letters_of_their_rendering() {
         let retried = rng.random_range(0..tasks.len());
         tasks.push(tasks[retried].clone());
         let mut typed = [(); 2].map(|()| SlotRunner::new(&job, Disk::VOLATILE));
-        let mut rendering = SlotRunner::new(&job, Disk::VOLATILE);
 
         for mut task in tasks {
             task.watermark_ms = rng.random_bool(0.3).then_some(3_600_000);
-            let expected = run(&mut rendering, &SlotTask { rows: Vec::new(), ..task.clone() });
+            let expected = run_rendered(&job, &task);
             let runner = &mut typed[rng.random_range(0..2)];
 
-            // Only the rendering can notice this, so it shows that the rows have stayed typed.
             let is_clean = expected.0.is_ok() && expected.1.is_empty() && !keys.contains("c0.k");
-            if is_clean {
-                task.ranges[0].crc ^= 1;
-            }
             assert_eq!(run(runner, &task), expected, "seed {seed}\n{fields}\n{keys}");
             typed_tasks += usize::from(is_clean);
             tasks_with_letters += usize::from(!expected.1.is_empty());
@@ -378,7 +403,7 @@ fn a_file_that_was_written_after_the_plan_is_verified_by_its_content() {
     write(1);
     let job = create_job(dir.path(), "source.columns = [{ name = 'n', type = 'int' }]");
     let task = plan_tasks(&job, 100, 3).pop().unwrap();
-    assert_eq!(task.rows[0].unwrap().first_row, 53);
+    assert_eq!(task.ranges[0].start, 53 * DIGEST_BYTES);
     let run_task = || run(&mut SlotRunner::new(&job, Disk::VOLATILE), &task).0;
     let expected = run_task().unwrap();
 
@@ -386,5 +411,5 @@ fn a_file_that_was_written_after_the_plan_is_verified_by_its_content() {
     assert_eq!(run_task().unwrap(), expected);
     write(2);
     let failure = run_task().unwrap_err();
-    assert!(!failure.transient && failure.message.contains("planned"), "{failure}");
+    assert!(!failure.transient && failure.message.contains("rows 54 to 80 do not match"), "{failure}");
 }

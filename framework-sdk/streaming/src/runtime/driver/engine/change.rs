@@ -139,7 +139,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         }
     }
 
-    /// Offsets in Parquet files depend on the declared columns. So the plan is dropped, and the index converted.
+    /// Parquet checksums depend on the declared columns and the rules. So the plan is dropped, and the index converted.
     async fn convert_parquet_position(
         &self,
         register: &mut Register,

@@ -2,6 +2,7 @@
 
 mod identity;
 mod lake;
+mod parquet;
 mod scanning;
 mod selection;
 

@@ -175,6 +175,34 @@ async fn a_partly_read_parquet_file_continues_with_other_columns() {
 }
 
 #[tokio::test]
+async fn a_released_position_in_parquet_files_counts_their_rendering_until_it_adopts_the_current_rules() {
+    // The rows are rendered as `{"n":15}` and a newline, and have digests of eight bytes.
+    for (rules, end_offset) in [("", 15 * 9), ("rules = 3", 15 * 8)] {
+        let mut fixture = Fixture::new();
+        let writer =
+            "name = 'writer'\nsink.format = 'parquet'\nsink.path = 'lake'\ncheckpoint.path = 'writer'";
+        fixture.finish(&[writer, "batch.max_records = 15"]).await.unwrap();
+        fixture.register = MemoryRegister::default();
+
+        let lake = "source.path = 'lake'\noperators = [{ filter = 'n % 5 = 0' }]";
+        let released = fixture.job(&[lake]).with_rules(Rules::V2);
+        let probe = FnProbe::new(|point, batch| (point, batch) == (Point::Published, 2));
+        let generation = fixture.register.next_generation();
+        let options = DriverOptions::default();
+        run_with_options(&released, &fixture.register, generation, probe, Disk::VOLATILE, options)
+            .await
+            .unwrap_err();
+        let first = &published_files(&fixture.dir.path().join("lake")).unwrap()[0];
+        fs::rename(first, first.with_file_name("renamed.parquet")).unwrap();
+
+        let register = fixture.finish(&[lake, rules]).await.unwrap();
+        assert_eq!(register.totals.records, 30);
+        assert_eq!(register.committed.position.values().last().unwrap().offset, end_offset);
+        assert_eq!(fixture.output("out"), "n 0 5 n 10 15 n 20 25");
+    }
+}
+
+#[tokio::test]
 async fn a_released_position_keeps_its_rules_until_a_job_without_state_adopts_the_current_ones() {
     let fixture = Fixture::new();
     fixture.run_as_release(&[TENS]).await;

@@ -63,7 +63,7 @@ fn build_job(root: &Path, input: &str, pipeline: &str, sink: &str, max_records: 
     Job::from_toml_str(&text).unwrap().with_base(root).unwrap()
 }
 
-/// Writes the input, and returns its directory. Offsets in Parquet depend on the columns, so some seeds use that.
+/// Writes the input, and returns its directory. Parquet fingerprints depend on the columns, so some seeds use that.
 async fn write_input(root: &Path, is_parquet: bool) -> &'static str {
     let lines: String = (0..RECORDS).map(|seq| format!("{seq},{},t{seq}\n", seq % 5)).collect();
     fs::create_dir(root.join("csv")).unwrap();

@@ -1,0 +1,103 @@
+//! Row digests: a 64-bit hash of the declared columns of each row.
+//!
+//! Under the current rules, the digests of a file are its content, which offsets count and fingerprints cover. So they
+//! are a stored format and must never change, and neither may the choice of the values that have a [`Scalar`].
+//!
+//! A digest depends on the values alone: not on codec, encoding, row groups, the width of a number or the unit of a
+//! timestamp. It detects accidents, and is no defense against a file that was made to collide.
+
+use super::scalar::Scalar;
+
+pub(crate) const DIGEST_BYTES: u64 = 8;
+/// The size that counts for a value, in addition to its text.
+const VALUE_BYTES: usize = 8;
+
+// Arbitrary constants: the fractional digits of the golden ratio and of pi.
+const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+const SEED: u64 = 0x243f_6a88_85a3_08d3;
+const NULL: u64 = 0x1319_8a2e_0370_7344;
+
+/// The digests and sizes of consecutive rows.
+pub(crate) struct RowDigests {
+    /// That of a row without values. It covers the names of the columns, since a file may lack optional ones.
+    initial: u64,
+    digests: Vec<[u8; DIGEST_BYTES as usize]>,
+    sizes: Vec<usize>,
+}
+
+impl RowDigests {
+    pub(super) fn new<'a>(columns: impl Iterator<Item = &'a str>) -> Self {
+        let initial = columns.fold(SEED, |state, name| mix(state, hash_bytes(name.as_bytes())));
+        Self { initial, digests: Vec::new(), sizes: Vec::new() }
+    }
+
+    /// Starts over with `count` rows that have no values yet.
+    pub(super) fn reset(&mut self, count: usize) {
+        self.digests.clear();
+        self.digests.resize(count, self.initial.to_le_bytes());
+        self.sizes.clear();
+        self.sizes.resize(count, 0);
+    }
+
+    /// Adds the value of the next column to a row.
+    #[inline(always)]
+    pub(super) fn add(&mut self, row: usize, value: Scalar<'_>) {
+        let digest = &mut self.digests[row];
+        *digest = mix(u64::from_le_bytes(*digest), hash_scalar(value)).to_le_bytes();
+        self.sizes[row] += match value {
+            Scalar::Text(bytes) | Scalar::Rendered(bytes) => VALUE_BYTES + bytes.len(),
+            _ => VALUE_BYTES,
+        };
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.digests.len()
+    }
+
+    pub(crate) fn as_bytes(&self) -> &[u8] {
+        self.digests.as_flattened()
+    }
+
+    /// Returns about how many bytes each row has once it is decoded.
+    pub(crate) fn sizes(&self) -> &[usize] {
+        &self.sizes
+    }
+}
+
+#[inline(always)]
+fn hash_scalar(value: Scalar<'_>) -> u64 {
+    match value {
+        Scalar::Null => NULL,
+        Scalar::Bool(flag) => flag.into(),
+        Scalar::Int(number) => number.cast_unsigned(),
+        // Writers such as pandas turn a column of integers into floats once it has a null.
+        Scalar::Float(number) if (number as i64 as f64).to_bits() == number.to_bits() => {
+            (number as i64).cast_unsigned()
+        }
+        Scalar::Float(number) => mix(SEED, number.to_bits()),
+        Scalar::Decimal { unscaled, scale } => {
+            mix(mix(mix(SEED, scale as u64), (unscaled >> 64) as u64), unscaled as u64)
+        }
+        Scalar::Date(days) => i64::from(days).cast_unsigned(),
+        Scalar::Time(time) => {
+            let fraction = u64::from(time.nanos) << 1 | u64::from(time.is_utc);
+            mix(SEED, time.seconds.cast_unsigned()) ^ fraction
+        }
+        Scalar::Text(bytes) | Scalar::Rendered(bytes) => hash_bytes(bytes),
+    }
+}
+
+#[inline]
+fn hash_bytes(bytes: &[u8]) -> u64 {
+    let (words, rest) = bytes.as_chunks();
+    let state = words.iter().fold(SEED, |state, word| mix(state, u64::from_le_bytes(*word)));
+    // The leading 1 tells zeros from nothing.
+    mix(state, rest.iter().fold(1, |word, byte| word << 8 | u64::from(*byte)))
+}
+
+/// Multiplies, and folds the upper half of the product onto the lower one.
+#[inline(always)]
+fn mix(state: u64, word: u64) -> u64 {
+    let product = u128::from(state ^ word) * u128::from(MULTIPLIER);
+    product as u64 ^ (product >> 64) as u64
+}
