@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::Context;
 
 /// Linux reports these times in hundredths of a second.
-const TICKS_PER_SECOND: f64 = 100.0;
+pub(super) const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Returns the user plus system CPU seconds of all threads of a process since it started.
 pub(super) fn seconds(pid: i32) -> anyhow::Result<f64> {

@@ -1,10 +1,12 @@
 //! Benchmark suite behind `docs/benchmarks.md`. Each figure has an ID, a target and a measurement. Results are
 //! reported, never asserted.
 
+mod cluster;
 mod cpu_time;
 mod machine;
 mod masters;
 mod memory;
+mod meter;
 mod plot;
 mod queue;
 mod scheduling;
@@ -24,14 +26,32 @@ pub struct Settings {
     pub profile: Option<String>,
     /// The `tepui` executable that is measured.
     pub executable: std::path::PathBuf,
-    /// Rounds of `stream-peers`, `workloads`, `stream-state`, `small-files`, `checkpoints`, `power-cuts` and
-    /// `engine-cuts`; three by default.
+    /// Rounds of `stream-peers`, `stream-state`, `small-files`, `checkpoints`, `power-cuts`, `engine-cuts` and
+    /// `short-tasks`, three by default; and of `workloads`, `latency`, `idle` and `many-streams`, one by default.
     pub rounds: Option<std::num::NonZeroUsize>,
     /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.
     /// Those of `engine-cuts` are dstreams, structured and flink.
     pub engines: Vec<String>,
+    /// Cases of `workloads`, `latency`, `idle` or `short-tasks`; by default all.
+    pub only: Vec<String>,
+    /// Rows of `workloads`; 4 million by default.
+    pub rows: Option<std::num::NonZeroU64>,
+    /// Run `workloads` without DuckDB, and again with ten times the rows.
+    pub growth: bool,
+    /// Where streams keep their checkpoints. By default, in a directory for `workloads`, and in the cluster for
+    /// `latency`, `idle` and `many-streams`.
+    pub checkpoint: Option<CheckpointLocation>,
     /// SVG file to which `soak` writes its plots.
     pub plot: Option<std::path::PathBuf>,
+}
+
+/// Where a stream keeps its checkpoint.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum CheckpointLocation {
+    /// On the masters, which is the default of a stream.
+    Cluster,
+    /// In a local directory.
+    Directory,
 }
 
 /// One measured figure.
@@ -79,10 +99,45 @@ impl Figure {
             machine: machine::describe(),
         }
     }
+
+    fn single(id: &'static str, what: &str, unit: &'static str, target: &'static str, value: f64) -> Self {
+        Self::of(id, what, unit, target, vec![value])
+    }
+
+    /// Returns the p50 and the p99 of latencies, each with its target.
+    fn percentiles(
+        id: &'static str,
+        what: &str,
+        targets: [&'static str; 2],
+        samples_ms: Vec<f64>,
+    ) -> [Self; 2] {
+        let p50 = Self::of(id, &format!("{what}, p50"), "ms", targets[0], samples_ms);
+        let p99 = Self { what: format!("{what}, p99"), value: p50.p99, target: targets[1], ..p50.clone() };
+        [p50, p99]
+    }
+
+    /// Merges the figures of the same name, whose values become its samples. A single round keeps its own samples.
+    fn combine_rounds(mut rounds: Vec<Vec<Self>>) -> Vec<Self> {
+        if rounds.len() <= 1 {
+            return rounds.pop().unwrap_or_default();
+        }
+
+        let combine = |first: &Self| {
+            let same = rounds.iter().flatten().filter(|figure| figure.what == first.what);
+            Self::of(
+                first.id,
+                &first.what,
+                first.unit,
+                first.target,
+                same.map(|figure| figure.value).collect(),
+            )
+        };
+        rounds[0].iter().map(combine).collect()
+    }
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 42] = [
+pub const BENCHMARKS: [(&str, &str); 46] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -112,7 +167,11 @@ pub const BENCHMARKS: [(&str, &str); 42] = [
     ("restarts", "restarts"),
     ("state-restarts", "state-restarts"),
     ("busy-streams", "busy-streams"),
+    ("latency", "latency"),
+    ("idle", "idle"),
+    ("many-streams", "many-streams"),
     ("jobs", "jobs"),
+    ("short-tasks", "short-tasks"),
     ("job-memory", "job-memory"),
     ("python-jobs", "python-jobs"),
     ("kafka", "kafka"),
@@ -173,6 +232,10 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
             streaming::hosts::run(settings, streaming::hosts::restarts_with_large_state).await?
         }
         "busy-streams" => streaming::hosts::run(settings, streaming::hosts::busy_streams).await?,
+        "latency" => Box::pin(streaming::latency::measure_latency(settings)).await?,
+        "idle" => Box::pin(streaming::latency::measure_idle(settings)).await?,
+        "many-streams" => Box::pin(streaming::latency::measure_many_streams(settings)).await?,
+        "short-tasks" => Box::pin(scheduling::short_tasks::compare(settings)).await?,
         "jobs" => Box::pin(scheduling::jobs::compare(settings)).await?,
         "job-memory" => Box::pin(scheduling::jobs::memory(settings)).await?,
         "python-jobs" => Box::pin(scheduling::jobs::python::measure(settings)).await?,
@@ -190,6 +253,23 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
 impl Settings {
     fn count_rounds(&self) -> usize {
         self.rounds.map_or(if self.short { 1 } else { 3 }, usize::from)
+    }
+
+    /// Like [`Self::count_rounds`], for a benchmark whose round takes a minute.
+    fn count_rounds_or_one(&self) -> usize {
+        self.rounds.map_or(1, usize::from)
+    }
+
+    /// Returns the cases that `--only` names, or else all of them.
+    fn select<'a, T>(&self, cases: &'a [T], name: fn(&T) -> &'static str) -> anyhow::Result<Vec<&'a T>> {
+        let names: Vec<&str> = cases.iter().map(name).collect();
+        if let Some(unknown) = self.only.iter().find(|wanted| !names.contains(&wanted.as_str())) {
+            anyhow::bail!("unknown case {unknown}; available: {}", names.join(","));
+        }
+
+        let is_selected =
+            |case: &T| self.only.is_empty() || self.only.iter().any(|wanted| wanted == name(case));
+        Ok(cases.iter().filter(|&case| is_selected(case)).collect())
     }
 
     fn phase_duration(&self) -> std::time::Duration {
@@ -229,6 +309,17 @@ mod tests {
     fn a_benchmark_is_selected_by_its_name_or_its_id() {
         assert_eq!((resolve("failover"), resolve("P4"), resolve("P16")), (Some("P4"), Some("P4"), None));
         assert!((1..=15).all(|number| resolve(&format!("P{number}")).is_some()));
+    }
+
+    #[test]
+    fn the_percentiles_of_several_rounds_are_medians() {
+        let round =
+            |samples: [f64; 3]| Vec::from(Figure::percentiles("P0", "test", ["", ""], samples.into()));
+        let combined =
+            Figure::combine_rounds([[1.0, 2.0, 9.0], [3.0, 4.0, 5.0], [6.0, 7.0, 8.0]].map(round).into());
+        let values: Vec<_> =
+            combined.iter().map(|figure| (figure.what.as_str(), figure.value, figure.n)).collect();
+        assert_eq!(values, [("test, p50", 4.0, 3), ("test, p99", 8.0, 3)]);
     }
 
     #[test]

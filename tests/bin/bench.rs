@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
 use clap::Parser;
-use tepui_tests::benches::{self, BENCHMARKS, Figure, Settings, TraceArguments};
+use tepui_tests::benches::{self, BENCHMARKS, CheckpointLocation, Figure, Settings, TraceArguments};
 
 /// With either variable set, every error captures a backtrace, which costs 15% of the simulated agents' time in P5.
 const BACKTRACE_VARIABLES: [&str; 2] = ["RUST_BACKTRACE", "RUST_LIB_BACKTRACE"];
@@ -37,14 +37,27 @@ struct Arguments {
     /// Write the plots of `soak` to this SVG file.
     #[arg(long, value_name = "FILE")]
     plot: Option<std::path::PathBuf>,
-    /// Rounds of `stream-peers`, `workloads`, `stream-state`, `small-files`, `checkpoints`, `power-cuts` and
-    /// `engine-cuts`; three by default.
+    /// Rounds of `stream-peers`, `stream-state`, `small-files`, `checkpoints`, `power-cuts`, `engine-cuts` and
+    /// `short-tasks`, three by default; and of `workloads`, `latency`, `idle` and `many-streams`, one by default.
     #[arg(long)]
     rounds: Option<std::num::NonZeroUsize>,
     /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.
     /// Those of `engine-cuts` are dstreams, structured and flink.
     #[arg(long, value_delimiter = ',')]
     engines: Vec<String>,
+    /// Cases of `workloads`, `latency`, `idle` or `short-tasks`; by default all.
+    #[arg(long, value_delimiter = ',')]
+    only: Vec<String>,
+    /// Rows of `workloads`; 4 million by default.
+    #[arg(long)]
+    rows: Option<std::num::NonZeroU64>,
+    /// Run `workloads` without DuckDB, and again with ten times the rows.
+    #[arg(long)]
+    growth: bool,
+    /// Where streams keep their checkpoints. By default, in a directory for `workloads`, and in the cluster for
+    /// `latency`, `idle` and `many-streams`.
+    #[arg(long, value_enum)]
+    checkpoint: Option<CheckpointLocation>,
     /// Print one JSON line per figure.
     #[arg(long)]
     json: bool,
@@ -137,6 +150,10 @@ async fn measure_all(arguments: &Arguments) -> ExitCode {
         plot: arguments.plot.clone(),
         rounds: arguments.rounds,
         engines: arguments.engines.clone(),
+        only: arguments.only.clone(),
+        rows: arguments.rows,
+        growth: arguments.growth,
+        checkpoint: arguments.checkpoint,
     };
     let mut success = true;
     for id in ids {

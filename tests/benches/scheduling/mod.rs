@@ -6,3 +6,4 @@ pub(super) mod fleet_launches;
 pub(super) mod images;
 pub(super) mod jobs;
 pub(super) mod launches;
+pub(super) mod short_tasks;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tepui_sdk::operator::Client;
 use tepui_testkit::hosts::Site;
 use tepui_testkit::{Prerequisite, require};
 
@@ -223,7 +224,7 @@ fn counting_job(keys: u64, pace: &str) -> String {
 }
 
 /// What stays the same in a cluster without failures.
-struct Baseline {
+pub(super) struct Baseline {
     term: u64,
     generations: u64,
     tasks: BTreeSet<String>,
@@ -231,10 +232,15 @@ struct Baseline {
 
 impl Baseline {
     async fn take(cluster: &HostCluster) -> anyhow::Result<Self> {
-        let drivers = cluster.operator.get_drivers(None).await?;
-        let tasks = cluster.operator.get_tasks().await?.tasks;
+        let term = cluster.raft_status().await?.term();
+        Self::read(&cluster.operator, term).await
+    }
+
+    pub(super) async fn read(operator: &Client, term: u64) -> anyhow::Result<Self> {
+        let drivers = operator.get_drivers(None).await?;
+        let tasks = operator.get_tasks().await?.tasks;
         Ok(Self {
-            term: cluster.raft_status().await?.term(),
+            term,
             generations: drivers.iter().map(|driver| driver.generation()).sum(),
             tasks: tasks.into_iter().filter_map(|task| task.task_id?.value).collect(),
         })
@@ -246,14 +252,15 @@ impl Baseline {
         id: &'static str,
         load: &str,
     ) -> anyhow::Result<Vec<Figure>> {
-        let now = Self::take(cluster).await?;
+        Ok(self.compare(&Self::take(cluster).await?, id, load).into())
+    }
+
+    pub(super) fn compare(&self, now: &Self, id: &'static str, load: &str) -> [Figure; 3] {
         let counts = [
             ("driver restarts", now.generations - self.generations),
             ("original drivers and executors lost", self.tasks.difference(&now.tasks).count() as u64),
             ("elections", now.term - self.term),
         ];
-        Ok(counts
-            .map(|(what, count)| Figure::of(id, &format!("{what} {load}"), "", "0", vec![count as f64]))
-            .into())
+        counts.map(|(what, count)| Figure::single(id, &format!("{what} {load}"), "", "0", count as f64))
     }
 }

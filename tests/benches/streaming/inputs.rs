@@ -20,7 +20,7 @@ use crate::benches::{Figure, Settings};
 use crate::harness::{MachineLock, WAIT_TIMEOUT, eventually, eventually_within, receiver_addresses};
 
 const TOPIC: &str = "in";
-const PARTITIONS: i32 = 4;
+pub(super) const PARTITIONS: i32 = 4;
 /// Maximum number of messages awaiting the broker's acknowledgement.
 const MAX_IN_FLIGHT: usize = 10_000;
 const SENDERS: u64 = 8;
@@ -31,7 +31,7 @@ const RECORDS_PER_REQUEST: u64 = 1_000;
 const BATCH_SETTINGS: &str = "[batch]\ninterval_ms = 10\nmax_records = 200000\n[backpressure]\nenabled = false\n\
                      [executors]\ncount = 2\ncpus = 1\n";
 
-async fn create_topic(kafka: &Kafka, name: &str) -> anyhow::Result<()> {
+pub(super) async fn create_topic(kafka: &Kafka, name: &str) -> anyhow::Result<()> {
     let topic = NewTopic::new(name, PARTITIONS, 1)?;
     let mut created = kafka.admin().create_topics([topic], CreateTopicsOptions::default()).await?;
     created.remove(name).with_context(|| format!("no response for topic {name}"))??;

@@ -3,6 +3,7 @@
 pub(super) mod engine_cuts;
 pub(super) mod hosts;
 pub(super) mod inputs;
+pub(super) mod latency;
 pub(super) mod nexmark;
 pub(super) mod recovery;
 pub(super) mod stream_scale;
