@@ -44,7 +44,7 @@ impl TestAgent {
     ) -> Self {
         // The server installs the crypto provider itself, but this client may be created first.
         let client = {
-            drop(rustls::crypto::ring::default_provider().install_default());
+            tepui_tls::install_crypto();
             reqwest::Client::builder().no_proxy().build().unwrap()
         };
         // Capture the agent's log, so that it is shown when a test fails.

@@ -23,13 +23,20 @@ use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::{Certificate, TbsCertificate};
 
+use crate::verify::PROVIDER;
 use crate::{HANDSHAKE_TIMEOUT, MaybeTls, normalize_pem};
 
 /// Installs `ring` as the crypto provider of this process, unless it has one.
 pub fn install_crypto() {
     if CryptoProvider::get_default().is_none() {
-        let _installed_meanwhile = crypto::ring::default_provider().install_default();
+        let _installed_meanwhile = CryptoProvider::clone(&PROVIDER).install_default();
     }
+}
+
+/// Returns the crypto provider of this process, after [`install_crypto`].
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    install_crypto();
+    Arc::clone(CryptoProvider::get_default().unwrap_or(&PROVIDER))
 }
 
 /// The certificates that a client trusts.
@@ -98,8 +105,9 @@ impl TrustRoots {
 
     /// Returns the configuration of a client that trusts these roots.
     pub fn into_client_config(self, verification: Verification) -> ClientConfig {
-        install_crypto();
-        let builder = ClientConfig::builder();
+        let builder = ClientConfig::builder_with_provider(crypto_provider())
+            .with_safe_default_protocol_versions()
+            .expect("the provider supports the default TLS versions");
         let algorithms = builder.crypto_provider().signature_verification_algorithms;
         let verifier = ServerVerifier { roots: self, verification, algorithms };
         builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()
@@ -263,7 +271,7 @@ mod tests {
     fn trusting(root: &rcgen::Certificate, verification: Verification) -> ServerVerifier {
         let mut roots = TrustRoots::none();
         roots.add(root.der().clone()).unwrap();
-        let algorithms = crypto::ring::default_provider().signature_verification_algorithms;
+        let algorithms = PROVIDER.signature_verification_algorithms;
         ServerVerifier { roots, verification, algorithms }
     }
 

@@ -9,6 +9,7 @@ use webpki::{EndEntityCert, KeyUsage};
 use crate::ca::MAX_CHAIN_LENGTH;
 use crate::{CertificateInfo, Digest, Identity, PublicKey, Result, TlsError, digest};
 
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds much faster than aws-lc")]
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
     LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
 

@@ -33,7 +33,12 @@ fn identity(name: &str, ip: &str) -> Vec<u8> {
 fn serve(identity: &[u8]) -> String {
     let chain = vec![CertificateDer::from_pem_slice(identity).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(identity).unwrap();
-    let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
+    let config = ServerConfig::builder_with_provider(tepui_tls::crypto_provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(chain, key)
+        .unwrap();
     let connection = ServerConnection::new(Arc::new(config)).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("https://{}/file", listener.local_addr().unwrap());

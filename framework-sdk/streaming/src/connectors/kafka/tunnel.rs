@@ -392,7 +392,10 @@ mod tests {
         roots.add(read("ca.pem")).unwrap();
         let verifier = rustls::server::WebPkiClientVerifier::builder(Arc::new(roots)).build().unwrap();
         let key = PrivateKeyDer::from_pem_file(certificate_path("server.key")).unwrap();
-        let config = rustls::ServerConfig::builder().with_client_cert_verifier(verifier);
+        let config = rustls::ServerConfig::builder_with_provider(tepui_tls::crypto_provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_client_cert_verifier(verifier);
         let config = Arc::new(config.with_single_cert(vec![read("server.pem")], key).unwrap());
 
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -245,7 +245,10 @@ async fn the_client_presents_its_certificate() {
     let client_ca = tepui_tls::Ca::generate(now, tepui_tls::CA_LIFETIME).unwrap();
     roots.add(CertificateDer::from_pem_slice(client_ca.certificate().as_bytes()).unwrap()).unwrap();
     let verifier = rustls::server::WebPkiClientVerifier::builder(Arc::new(roots)).build().unwrap();
-    let config = rustls::ServerConfig::builder().with_client_cert_verifier(verifier);
+    let config = rustls::ServerConfig::builder_with_provider(tepui_tls::crypto_provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_client_cert_verifier(verifier);
     let certificates = vec![CertificateDer::from_pem_file(&chain).unwrap()];
     let config =
         Arc::new(config.with_single_cert(certificates, PrivateKeyDer::from_pem_file(&key).unwrap()).unwrap());
