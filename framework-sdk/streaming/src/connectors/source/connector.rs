@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::error::SourceError;
 use super::files::{FileEnumerator, FileRangeReader};
-use super::format::RangeData;
+use super::format::{AccessPoint, RangeData};
 use super::generator::{self, GeneratorEnumerator};
 use super::kafka::{KafkaEnumerator, KafkaRangeReader, Message};
 use super::received::{WalEnumerator, WalRangeReader};
@@ -142,7 +142,8 @@ impl RangeReader {
     }
 
     /// Returns some or all of the records from `at` on, and advances `at` past them. `at` runs from the range's start
-    /// to its end. `head` is how a file began when the range was planned. Blocking.
+    /// to its end. `head` is how a file began when the range was planned, and `point` a faster way to the range.
+    /// Blocking.
     ///
     /// # Errors
     /// If the records cannot be read, or have changed since the range was planned.
@@ -150,10 +151,11 @@ impl RangeReader {
         &mut self,
         range: &Range,
         head: Option<Fingerprint>,
+        point: Option<&AccessPoint>,
         at: &mut u64,
     ) -> Result<RawRecords, SourceError> {
         let data = match self {
-            Self::Files(files) => files.read(range, head)?,
+            Self::Files(files) => files.read(range, head, point)?,
             Self::Generator(generator) => generator::read(*generator, range),
             Self::Kafka(kafka) => return kafka.read(range, at).map(RawRecords::Messages),
             Self::Received(logs) => {

@@ -128,6 +128,7 @@ impl SlotRunner {
 
         for (index, range) in task.ranges.iter().enumerate() {
             let head = task.heads.get(index).copied().flatten();
+            let point = task.access_points.iter().find(|(of, _)| *of == index).map(|(_, point)| point);
             let range = &*task.locate(range);
             if self.parquet.covers(&range.file) {
                 self.process_parquet(range, task, &mut progress)?;
@@ -138,8 +139,10 @@ impl SlotRunner {
             let mut at = range.start;
             let mut records = 0;
             while at < range.end {
-                let piece =
-                    self.reader.read(range, head, &mut at).map_err(|error| read_failure(&self.job, error))?;
+                let piece = self
+                    .reader
+                    .read(range, head, point, &mut at)
+                    .map_err(|error| read_failure(&self.job, error))?;
                 records += match &piece {
                     RawRecords::Lines(content) => self.process_lines(range, content, task, &mut progress)?,
                     RawRecords::Messages(messages) => {

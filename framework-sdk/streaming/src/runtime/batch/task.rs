@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use tepui_proto::stream_status::RecordSample;
 
+use crate::connectors::source::format::AccessPoint;
 use crate::language::job::{Revisions, Rules};
 use crate::language::value::CutColumns;
 use crate::storage::FileRef;
@@ -42,6 +43,9 @@ pub(crate) struct SlotTask {
     /// For each range of a file, the fingerprint of the file's header and first record.
     #[serde(default)]
     pub(crate) heads: Vec<Option<Fingerprint>>,
+    /// Where to begin to inflate a gzip file, with the index of the range. A release inflates it from its start.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) access_points: Vec<(usize, AccessPoint)>,
     /// The slot may send its keys to be deduplicated. Otherwise, and in a release, it returns a row file.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) sends_keys: bool,

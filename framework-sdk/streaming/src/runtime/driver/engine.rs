@@ -487,6 +487,11 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             moved: BTreeMap::new(),
             sends_keys: false,
             heads: ranges.iter().map(|range| self.enumerator.files()?.head(&range.file)).collect(),
+            access_points: self
+                .enumerator
+                .files()
+                .map(|files| files.access_points.select(ranges))
+                .unwrap_or_default(),
         };
         BatchWork {
             batch: plan.batch,

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tepui_std_ext::clock::since_unix_epoch;
 use tepui_std_ext::sync::get_unshared;
 
+use super::access_points::AccessPoints;
 use super::backlog::{Backlog, BacklogMode, UnreadFile};
 use super::fingerprint::ContentHasher;
 use super::index::FileIndex;
@@ -82,6 +83,8 @@ pub(crate) struct FileEnumerator {
     /// Partly read files, the latest one last. The mutex only makes the enumerator `Sync`, which decoders are not.
     open_files: Mutex<Vec<OpenFile>>,
     parquet: ParquetFiles,
+    /// Those of the last scan.
+    pub(crate) access_points: AccessPoints,
     /// Why lines of a growing file stay unread, by file.
     waits: BTreeMap<String, String>,
     /// Files with an unread rest, which a new driver looks at once: to read it if the job has become finite, or else to
@@ -112,6 +115,7 @@ impl FileEnumerator {
             next_table_check_at: None,
             open_files: Mutex::default(),
             parquet: ParquetFiles::new(&job.source),
+            access_points: AccessPoints::default(),
             waits: BTreeMap::new(),
             unterminated: BTreeSet::new(),
         }
@@ -209,6 +213,7 @@ impl FileEnumerator {
             };
         }
 
+        self.access_points = AccessPoints::default();
         self.backlog.align(position);
         let mut scan = Scan { unread_bytes: Some(self.backlog.unread_bytes()), ..Scan::default() };
         let mut left = limits;
@@ -448,6 +453,7 @@ impl FileEnumerator {
         let mut chunk_start = entry.offset;
         let mut length = 0;
 
+        file.record_access_points(entry.offset);
         entry.done = false;
         while !entry.done && (ends.len() as u64) < limits.records && (length as u64) < limits.bytes {
             let is_retained = length == 0 && retained_bytes > 0;
@@ -476,7 +482,8 @@ impl FileEnumerator {
                     ReadContent::new(header, &records.data[..*first_end])
                 }
             };
-            entry.content = Some(content.extend(&records.data));
+            let crc = crc32fast::hash(&records.data);
+            entry.content = Some(content.extend(&records.data, crc));
             entry.offset = records.start + records.data.len() as u64;
             entry.records += records.ends.len() as u64;
 
@@ -486,10 +493,11 @@ impl FileEnumerator {
             if is_retained {
                 data = records.data;
             } else {
-                blocks.push(Block { bytes, crc: crc32fast::hash(&records.data) });
+                blocks.push(Block { bytes, crc });
             }
         }
 
+        self.access_points.insert(name, file.access_points());
         self.waits.remove(name);
         if entry.done {
             self.waits.extend(file.explain_wait().map(|reason| (name.to_owned(), reason)));

@@ -54,11 +54,12 @@ impl ReadContent {
         Ok(if read_head(source, name)? == Some(head) { Self { head, ..self } } else { self })
     }
 
-    pub(super) fn extend(self, bytes: &[u8]) -> Self {
+    /// Adds `bytes`, whose CRC-32 is `crc`.
+    pub(super) fn extend(self, bytes: &[u8], crc: u32) -> Self {
         let tail = Fingerprint::default().extend(&bytes[bytes.len().saturating_sub(TAIL_BYTES)..]);
         let room = (self.head.length() + OPENING_BYTES).saturating_sub(self.all.length()) as usize;
         let opening = self.opening.extend(&bytes[..room.min(bytes.len())]);
-        Self { head: self.head, opening, all: self.all.extend(bytes), tail }
+        Self { head: self.head, opening, all: self.all.extend_with_crc(bytes, crc), tail }
     }
 
     /// Returns whether the file begins with all of this content.

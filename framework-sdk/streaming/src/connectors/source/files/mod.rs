@@ -13,10 +13,12 @@
 //! relocate.rs     finds files that were renamed after their ranges were planned
 //! columns_changed.rs  converts the index of Parquet files to other columns
 //! open_file.rs    an open, decompressed input file
+//! access_points.rs  where slots begin to inflate gzip files
 //! reader.rs       reads and verifies exactly one range (executors)
 //! parquet_ranges.rs  open Parquet files, and their scan by row digests
 //! ```
 
+mod access_points;
 mod backlog;
 mod columns_changed;
 mod enumerator;

@@ -11,7 +11,7 @@ use crate::connectors::source::error::SourceError;
 pub(crate) use crate::connectors::source::format::content::open_content;
 use crate::connectors::source::format::content::{ContentReader, READ_BYTES, directory_of};
 use crate::connectors::source::format::layout::{QuoteFault, Remainder, skip_line_breaks};
-use crate::connectors::source::format::{FormatError, Layout, RangeData, bad_record};
+use crate::connectors::source::format::{AccessPoint, FormatError, Layout, RangeData, bad_record};
 use crate::connectors::source::scan::ScanLimits;
 use crate::language::job::{Compression, Directory, FileFormat, Source};
 use crate::storage::InputFile;
@@ -235,6 +235,38 @@ impl OpenFile {
     pub(super) fn is_worth_keeping(&self) -> bool {
         let is_object = matches!(self.opened, OpenedVersion::Object(_));
         self.has_layout() && (is_object || !matches!(self.content, ContentReader::Plain(_)))
+    }
+
+    /// Returns the offset after the last record or range that was read.
+    pub(super) fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    /// Makes a gzip file collect the access points for its content from `start` on.
+    pub(super) fn record_access_points(&mut self, start: u64) {
+        if let ContentReader::Gzip(gzip) = &mut self.content {
+            gzip.record_access_points(start);
+        }
+    }
+
+    pub(super) fn access_points(&self) -> &[AccessPoint] {
+        if let ContentReader::Gzip(gzip) = &self.content { gzip.access_points() } else { &[] }
+    }
+
+    /// Moves forward to `point`, if that is in this file and saves work.
+    pub(super) fn jump(&mut self, point: &AccessPoint) -> Result<(), SourceError> {
+        let ContentReader::Gzip(gzip) = &mut self.content else { return Ok(()) };
+        let is_ahead = point.offset > self.offset + self.buffer.len() as u64;
+        if is_ahead && gzip.jump(point).map_err(SourceError::io(&self.name))? {
+            self.buffer.clear();
+            self.offset = point.offset;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the content is read from an access point, and not from the start of the file.
+    pub(super) fn has_jumped(&self) -> bool {
+        matches!(&self.content, ContentReader::Gzip(gzip) if gzip.has_jumped)
     }
 
     /// Returns whether to reuse this open file for `offset`. Its name must still refer to the same bytes.

@@ -8,11 +8,11 @@ use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::sync::Mutex;
 
 use encoding_rs::{DecoderResult, Encoding, UTF_16BE, UTF_16LE};
-use flate2::bufread::MultiGzDecoder;
 use tepui_std_ext::sync::get_unshared;
 
 use super::drift::is_within;
 use super::error::FormatError;
+use super::gzip::GzipReader;
 use super::name::partition_values;
 use crate::connectors::parquet::{DigestStream, RowReader, open_rows_under, read_schema};
 use crate::connectors::source::SourceError;
@@ -31,6 +31,7 @@ const INVALID_BYTE: u8 = 0xff;
 pub(crate) enum ContentReader {
     /// The bytes of the file itself, which allows seeking.
     Plain(InputFile),
+    Gzip(Box<GzipReader>),
     /// The mutex is never locked. It makes the reader `Sync`, as the engine must be.
     Stream(Mutex<Box<dyn Read + Send>>),
 }
@@ -39,6 +40,7 @@ impl Read for ContentReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Plain(file) => file.read(buffer),
+            Self::Gzip(gzip) => gzip.read(buffer),
             Self::Stream(stream) => loop {
                 match get_unshared(stream).read(buffer) {
                     Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -73,9 +75,7 @@ impl ContentReader {
         }
 
         let mut content = match compression {
-            Compression::Gzip => {
-                Self::from_stream(Box::new(MultiGzDecoder::new(BufReader::with_capacity(READ_BYTES, file))))
-            }
+            Compression::Gzip => Self::Gzip(Box::new(GzipReader::new(file))),
             Compression::Zstd => Self::from_stream(Box::new(zstd::Decoder::new(file)?)),
             Compression::None | Compression::Auto => Self::Plain(file),
         };
@@ -99,6 +99,10 @@ impl ContentReader {
             (None, Self::Plain(mut file)) => {
                 file.seek_to(0)?;
                 Self::Plain(file)
+            }
+            (None, Self::Gzip(mut gzip)) => {
+                gzip.unread(head);
+                Self::Gzip(gzip)
             }
             (None, stream) => Self::from_stream(Box::new(Cursor::new(head).chain(stream))),
         })
@@ -138,12 +142,13 @@ impl ContentReader {
             return file.append_to(buffer, count);
         }
 
+        let earlier_bytes = if let Self::Gzip(gzip) = self { gzip.inflated_bytes() as usize } else { 0 };
         let start = buffer.len();
         let mut end = start;
         let appended = loop {
             if end == buffer.len() {
                 // The steps double, so that a small file does not pay for zeroing a large buffer.
-                let step_bytes = (end - start).clamp(FIRST_DECODE_BYTES, DECODE_BYTES);
+                let step_bytes = (earlier_bytes + end - start).clamp(FIRST_DECODE_BYTES, DECODE_BYTES);
                 buffer.resize(end + (count - (end - start)).min(step_bytes), 0);
             }
             if end == buffer.len() {

@@ -6,6 +6,7 @@
 //! ```text
 //! name.rs       format, compression and partition values of a path
 //! content.rs    decompression and transcoding
+//! gzip.rs       gzip, and access points within it
 //! layout.rs     what is known about one file; record boundaries
 //! header.rs     detection of delimiter and header
 //! tokenizer.rs  CSV syntax
@@ -27,6 +28,7 @@ pub(super) mod content;
 mod decoder;
 pub(crate) mod drift;
 mod error;
+mod gzip;
 mod header;
 mod json;
 mod json_shape;
@@ -44,6 +46,7 @@ mod typed;
 pub(crate) use content::find_line;
 pub(crate) use decoder::{Decoded, RangeData, RecordDecoder};
 pub(crate) use error::{FormatError, bad_record};
+pub(crate) use gzip::AccessPoint;
 pub(crate) use header::fold;
 pub(crate) use json::JsonDecoder;
 pub(crate) use layout::Layout;

@@ -3,6 +3,7 @@
 mod identity;
 mod lake;
 mod parquet;
+mod ranges;
 mod scanning;
 mod selection;
 
@@ -75,15 +76,19 @@ impl Watched {
         self.enumerator = None;
     }
 
+    fn job(&self) -> Job {
+        let text = format!(
+            "name = 'a'\nsink = {{ kind = 'files', path = 'in/out' }}\ncheckpoint.path = 'checkpoint'\n\
+             [source]\nkind = 'files'\npath = 'in'\ncolumns = [{{ name = 'x' }}]\n{}",
+            self.keys
+        );
+        Job::from_toml_str(&text).unwrap().with_base(self.dir.path()).unwrap()
+    }
+
     /// Scans once, and commits the plan if there is one. An error ends the driver.
     fn scan(&mut self, records: u64) -> Result<Scan, SourceError> {
         let mut enumerator = self.enumerator.take().unwrap_or_else(|| {
-            let text = format!(
-                "name = 'a'\nsink = {{ kind = 'files', path = 'in/out' }}\ncheckpoint.path = 'checkpoint'\n\
-                 [source]\nkind = 'files'\npath = 'in'\ncolumns = [{{ name = 'x' }}]\n{}",
-                self.keys
-            );
-            let job = Job::from_toml_str(&text).unwrap().with_base(self.dir.path()).unwrap();
+            let job = self.job();
             let Input::Files(dir) = &job.source.input else { unreachable!() };
             let mut enumerator = FileEnumerator::new(&job, dir);
             enumerator.resume(self.snapshot.clone(), self.legacy).unwrap();

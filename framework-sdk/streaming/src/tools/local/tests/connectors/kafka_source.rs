@@ -306,7 +306,7 @@ fn a_read_continues_after_the_runtime_of_its_process_has_ended() {
     let ended = runtime().handle().clone();
     let _context = ended.enter();
     let mut at = 0;
-    reader.read(&range, None, &mut at).unwrap();
+    reader.read(&range, None, None, &mut at).unwrap();
     assert_eq!(at, 2);
 }
 
