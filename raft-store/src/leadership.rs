@@ -10,12 +10,14 @@ pub(crate) mod crash_detector;
 pub(crate) mod heartbeat_suppression;
 pub(crate) mod transfer;
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use tepui_std_ext::sync::lock;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -33,6 +35,8 @@ use crate::types::{Metrics, Raft};
 /// Bounds of the longest time between two updates of the leadership.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(150);
+/// Number of terms whose last contact is remembered.
+const MAX_CONTACT_TERMS: usize = 8;
 
 /// The part of openraft's metrics that leadership depends on.
 #[derive(Clone, Debug)]
@@ -121,6 +125,8 @@ pub(crate) struct LeadershipGate {
     leader_contact_ms: AtomicU64,
     /// When a vote was last denied because this replica's log is more up to date; encoded like `leader_contact_ms`.
     vote_denied_ms: AtomicU64,
+    /// For each recent term, when its leader was last heard from or, if it is this replica, last had a quorum.
+    term_contacts: Mutex<BTreeMap<u64, Instant>>,
     rejected: AtomicU64,
     transferring: AtomicBool,
     /// Latest term in which this replica stepped down.
@@ -143,6 +149,7 @@ impl LeadershipGate {
             last_update_ms: AtomicU64::new(0),
             leader_contact_ms: AtomicU64::new(0),
             vote_denied_ms: AtomicU64::new(0),
+            term_contacts: Mutex::default(),
             rejected: AtomicU64::new(0),
             transferring: AtomicBool::new(false),
             stepped_down: AtomicU64::new(0),
@@ -222,8 +229,10 @@ impl LeadershipGate {
         &self.health
     }
 
-    /// Records that a leader's message was accepted.
-    pub(crate) fn record_leader_contact(&self) {
+    /// Records that a message of the leader of `term` was accepted.
+    pub(crate) fn record_leader_contact(&self, term: u64) {
+        self.record_term_contact(term, Instant::now());
+
         let had_leader = self.last_leader_contact().is_some_and(|at| at.elapsed() < self.timeout);
         self.leader_contact_ms.store(self.now_ms().saturating_add(1), Ordering::Release);
         self.contacted.notify_one();
@@ -232,6 +241,19 @@ impl LeadershipGate {
         if !had_leader {
             self.wakeup.notify_one();
         }
+    }
+
+    fn record_term_contact(&self, term: u64, at: Instant) {
+        let mut contacts = lock(&self.term_contacts);
+        contacts.insert(term, at);
+        if contacts.len() > MAX_CONTACT_TERMS {
+            contacts.pop_first();
+        }
+    }
+
+    /// See [`RaftStore::contact_age`](crate::RaftStore::contact_age).
+    pub(crate) fn term_contact_age(&self, term: u64) -> Option<Duration> {
+        lock(&self.term_contacts).get(&term).map(Instant::elapsed)
     }
 
     /// Returns the time since the last message from a leader, or since startup if there was none.
@@ -320,6 +342,10 @@ pub(crate) async fn watch_raft(
         if let Some(error) = error {
             fatal.report(format!("Raft stopped: {error}"));
             break;
+        }
+
+        if let Some((term, at)) = observation.ready_term.zip(observation.quorum_acked_at) {
+            gate.record_term_contact(term, at);
         }
 
         let suppressed = suppression.update(now, observation.is_raft_leader, observation.quorum_acked_at);
@@ -506,5 +532,23 @@ mod tests {
         assert_eq!(fixture.update(100, Some(3), Some(90)), Some(1));
         assert_eq!(fixture.update(110, Some(4), Some(105)), Some(2));
         assert_eq!(fixture.update(120, None, None), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_last_contact_of_a_term_outlives_its_leader() {
+        let gate = LeadershipGate::new(TIMEOUT);
+        for term in [1, 1, 3] {
+            gate.record_leader_contact(term);
+            tokio::time::advance(Duration::from_millis(30)).await;
+        }
+
+        let ages = [1, 2, 3].map(|term| gate.term_contact_age(term).map(|age| age.as_millis()));
+        assert_eq!(ages, [Some(60), None, Some(30)]);
+
+        for term in 4..11 {
+            gate.record_leader_contact(term);
+        }
+        assert_eq!(gate.term_contact_age(1), None);
+        assert_eq!(gate.term_contact_age(3), Some(Duration::from_millis(30)));
     }
 }

@@ -355,6 +355,12 @@ impl RaftStore {
         self.node.staleness.age(Instant::now(), applied)
     }
 
+    /// Returns the time since this replica last heard from the leader of `term` or, if it led that term, from a quorum.
+    /// Only the latest few terms are remembered.
+    pub fn contact_age(&self, term: u64) -> Option<Duration> {
+        self.node.gate.term_contact_age(term)
+    }
+
     /// Sends an opaque query to another replica's state machine. Query and response are limited to 1 MiB each.
     ///
     /// # Errors

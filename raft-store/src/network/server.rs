@@ -294,11 +294,12 @@ async fn append(
         return Err(unavailable(format!("the disk is full: {} bytes are free", health.free_bytes())));
     }
 
+    let term = message.vote.leader_id.term;
     let committed = message.leader_commit.map_or(0, |id| id.index);
     let response =
         AppendResponse::from(server.shared.raft.append_entries(message).await.map_err(unavailable)?);
     if !matches!(response, AppendResponse::HigherVote(_)) {
-        server.shared.gate.record_leader_contact();
+        server.shared.gate.record_leader_contact(term);
         let applied = server.shared.raft.metrics().borrow_watched().last_applied.map_or(0, |id| id.index);
         server.shared.staleness.record_commit_index(received, committed, applied);
     }

@@ -21,8 +21,10 @@ pub(crate) const DISK_QUERY: &[u8] = b"disk";
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// A member lags if it lacks this many committed entries.
 const MAX_LAG_ENTRIES: u64 = 500;
-/// A failover's duration is overstated by up to this interval plus one heartbeat.
+/// Interval between samples during a failover, whose duration is overstated by up to this plus one heartbeat.
 const CONTACT_INTERVAL: Duration = Duration::from_millis(50);
+/// The same while there is a leader. A failover begins with a change of this master's role.
+const STEADY_CONTACT_INTERVAL: Duration = Duration::from_secs(1);
 /// A master that learns of an election later than this cannot tell how long the others had no leader.
 const MAX_ELECTION_AGE_MS: u64 = 5_000;
 
@@ -49,6 +51,8 @@ pub(super) struct DiskReport {
 #[derive(Default)]
 pub(super) struct LeaderContact {
     epoch: u64,
+    /// The term of the leader of `epoch`, if it still led at the last sample.
+    steady_term: Option<u64>,
     /// When the leader of `epoch` was last known to have a quorum.
     last_ms: Option<u64>,
     /// Elections that the timeline does not have yet.
@@ -235,26 +239,37 @@ fn describe_disk(node_id: u64, report: Option<DiskReport>) -> Option<Problem> {
     Some(Problem::new(kind, Subject::master(node_id), &format!("has a {state} disk"), cause))
 }
 
-/// Times elections. Raft forgets its last contact with a leader once there is another, so the contact is sampled.
+/// Times elections.
 pub(super) async fn watch_leader(app: &App) {
     let mut role = app.role.clone();
     loop {
         sample_contact(app);
-        if let Ok(Err(_)) = tokio::time::timeout(CONTACT_INTERVAL, role.changed()).await {
-            tokio::time::sleep(CONTACT_INTERVAL).await;
+
+        let is_steady = lock(&app.stats.monitor.contact).steady_term.is_some();
+        let interval = if is_steady { STEADY_CONTACT_INTERVAL } else { CONTACT_INTERVAL };
+        if let Ok(Err(_)) = tokio::time::timeout(interval, role.changed()).await {
+            tokio::time::sleep(interval).await;
+        }
+    }
+}
+
+impl LeaderContact {
+    fn refresh(&mut self, app: &App, now_ms: u64) {
+        if let Some(age) = self.steady_term.and_then(|term| app.replica.contact_age(term)) {
+            self.last_ms = Some(now_ms.saturating_sub(age.as_millis() as u64));
         }
     }
 }
 
 fn sample_contact(app: &App) {
-    // The term is read after the age, so that the age cannot belong to a later leader.
     let now_ms = unix_time_ms();
-    let age = app.replica.age();
     let term = app.replica.status().term;
     let registry = &app.applied_state.latest().registry;
     let Some(leader) = &registry.leader else { return };
 
     let mut contact = lock(&app.stats.monitor.contact);
+    contact.refresh(app, now_ms);
+
     if contact.epoch != registry.epoch {
         let epoch = registry.epoch;
         let at_ms = leader.elected_wall_ms;
@@ -268,10 +283,6 @@ fn sample_contact(app: &App) {
     }
 
     let has_leader = matches!(*app.role.borrow(), Role::Serving { .. } | Role::Following { leader: Some(_) });
-    if has_leader
-        && term == leader.term
-        && let Some(age) = age
-    {
-        contact.last_ms = Some(now_ms.saturating_sub(age.as_millis() as u64));
-    }
+    contact.steady_term = (has_leader && term == leader.term).then_some(term);
+    contact.refresh(app, now_ms);
 }

@@ -26,6 +26,9 @@ pub(crate) trait Replica: Send + Sync + 'static {
     /// See [`RaftStore::age`].
     fn age(&self) -> Option<Duration>;
 
+    /// See [`RaftStore::contact_age`].
+    fn contact_age(&self, term: u64) -> Option<Duration>;
+
     /// Returns a watch on the leadership.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
@@ -93,6 +96,10 @@ impl Replica for RaftStore {
 
     fn age(&self) -> Option<Duration> {
         RaftStore::age(self)
+    }
+
+    fn contact_age(&self, term: u64) -> Option<Duration> {
+        RaftStore::contact_age(self, term)
     }
 
     fn leadership(&self) -> watch::Receiver<Leadership> {

@@ -65,6 +65,10 @@ impl Replica for InstantLog {
         async { Ok(0) }.boxed()
     }
 
+    fn contact_age(&self, _term: u64) -> Option<Duration> {
+        None
+    }
+
     fn age(&self) -> Option<Duration> {
         None
     }

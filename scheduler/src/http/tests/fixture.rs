@@ -66,6 +66,10 @@ impl Replica for FakeReplica {
         async move { if current { Ok(9) } else { Err(ReadError::NoLeader) } }.boxed()
     }
 
+    fn contact_age(&self, _term: u64) -> Option<Duration> {
+        None
+    }
+
     fn age(&self) -> Option<Duration> {
         Some(Duration::from_millis(7))
     }
