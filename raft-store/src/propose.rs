@@ -48,7 +48,8 @@ struct Proposal {
 /// Handle for submitting commands. Clones share one queue.
 #[derive(Clone)]
 pub(crate) struct Proposer {
-    queue: mpsc::UnboundedSender<Proposal>,
+    /// Each message holds the proposals of one call, so that the batcher gets them together.
+    queue: mpsc::UnboundedSender<Vec<Proposal>>,
     gate: Arc<LeadershipGate>,
     in_flight: Arc<Semaphore>,
     max_command_bytes: usize,
@@ -76,7 +77,37 @@ impl Proposer {
         lead: &Lead,
         command: Bytes,
     ) -> impl Future<Output = Outcome> + Send + use<> {
-        let submitted = self.submit(lead.clone(), command);
+        let mut group = Vec::with_capacity(1);
+        let outcome = self.add_to_group(&mut group, lead, command);
+        self.submit(group);
+        outcome
+    }
+
+    /// Submits the commands immediately and together, and returns a future for the outcome of each.
+    pub(crate) fn propose_all(
+        &self,
+        lead: &Lead,
+        commands: Vec<Bytes>,
+    ) -> Vec<impl Future<Output = Outcome> + Send + use<>> {
+        let mut group = Vec::with_capacity(commands.len());
+        let outcomes =
+            commands.into_iter().map(|command| self.add_to_group(&mut group, lead, command)).collect();
+        self.submit(group);
+        outcomes
+    }
+
+    /// Adds a command to the group unless it is rejected, and returns a future for its outcome.
+    fn add_to_group(
+        &self,
+        group: &mut Vec<Proposal>,
+        lead: &Lead,
+        command: Bytes,
+    ) -> impl Future<Output = Outcome> + Send + use<> {
+        let submitted = self.admit(lead, &command).map(|permit| {
+            let (outcome, receiver) = oneshot::channel();
+            group.push(Proposal { lead: lead.clone(), command, outcome });
+            (receiver, permit)
+        });
         let gate = Arc::clone(&self.gate);
         let lead = lead.clone();
 
@@ -91,28 +122,30 @@ impl Proposer {
         }
     }
 
-    fn submit(
-        &self,
-        lead: Lead,
-        command: Bytes,
-    ) -> Result<(oneshot::Receiver<Outcome>, OwnedSemaphorePermit), ProposeError> {
+    fn admit(&self, lead: &Lead, command: &Bytes) -> Result<OwnedSemaphorePermit, ProposeError> {
         if command.len() > self.max_command_bytes {
             return Err(ProposeError::TooLarge { bytes: command.len(), limit: self.max_command_bytes });
         }
-        if !self.gate.is_current(&lead) {
+        if !self.gate.is_current(lead) {
             return Err(not_leading(&self.gate));
         }
         self.gate.health().admit_command(lead.serial)?;
 
         let weight = u32::try_from(command.len() + COMMAND_OVERHEAD_BYTES).unwrap_or(u32::MAX);
-        let Ok(permit) = Arc::clone(&self.in_flight).try_acquire_many_owned(weight) else {
-            return Err(ProposeError::Busy);
-        };
+        Arc::clone(&self.in_flight).try_acquire_many_owned(weight).map_err(|_| ProposeError::Busy)
+    }
 
-        let (outcome, receiver) = oneshot::channel();
-        let queued = self.queue.send(Proposal { lead, command, outcome });
-        queued.map_err(|_| ProposeError::NotLeading { leader: None })?;
-        Ok((receiver, permit))
+    fn submit(&self, group: Vec<Proposal>) {
+        if group.is_empty() {
+            return;
+        }
+
+        if let Err(unsent) = self.queue.send(group) {
+            for proposal in unsent.0 {
+                // The caller holds the receiver.
+                drop(proposal.outcome.send(Err(ProposeError::NotLeading { leader: None })));
+            }
+        }
     }
 }
 
@@ -131,11 +164,11 @@ struct Batcher {
 }
 
 impl Batcher {
-    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Proposal>) {
+    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Vec<Proposal>>) {
         let mut received = Vec::with_capacity(MAX_BATCH_COMMANDS);
         let mut pending = VecDeque::new();
         while queue.recv_many(&mut received, MAX_BATCH_COMMANDS).await > 0 {
-            pending.extend(received.drain(..));
+            pending.extend(received.drain(..).flatten());
             while !pending.is_empty() {
                 while self.forwarders.try_join_next().is_some() {}
                 if self.submit_batch(&mut pending).await.is_none() {
@@ -162,7 +195,7 @@ impl Batcher {
             bytes += s.command.len();
             has_space && s.lead == lead
         };
-        let count = pending.iter().take_while(fits).count();
+        let count = pending.iter().take(MAX_BATCH_COMMANDS).take_while(fits).count();
         let commands =
             pending.iter().take(count).map(|s| Command { term: lead.term, bytes: s.command.clone() });
         let commands: Vec<Command> = commands.collect();

@@ -166,6 +166,16 @@ impl RaftStore {
         self.node.proposer.propose(lead, command)
     }
 
+    /// Like [`Self::propose`] for each command in turn, but they share one write and one round of replication unless
+    /// they exceed a batch. They are not atomic: each has its own outcome.
+    pub fn propose_all(
+        &self,
+        lead: &Lead,
+        commands: Vec<Bytes>,
+    ) -> Vec<impl Future<Output = Result<Applied, ProposeError>> + Send + use<>> {
+        self.node.proposer.propose_all(lead, commands)
+    }
+
     /// Returns the status of this replica.
     pub fn status(&self) -> Status {
         let metrics = self.node.raft.metrics();

@@ -43,6 +43,21 @@ async fn three_replicas_elect_replicate_and_survive_the_death_of_their_leader() 
     );
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_that_are_proposed_together_keep_their_order_and_have_their_own_outcomes() {
+    let cluster = Cluster::started(1, |config| config.max_command_bytes = 1 << 10).await;
+    let (id, lead) = cluster.leader().await;
+    let expected = commands(0..3);
+    let mut group: Vec<Bytes> = expected.iter().cloned().map(Bytes::from).collect();
+    group.insert(1, Bytes::from(vec![b'x'; 2 << 10]));
+
+    let mut outcomes = futures::future::join_all(cluster.store(id).propose_all(&lead, group)).await;
+    assert!(matches!(outcomes.remove(1), Err(ProposeError::TooLarge { .. })));
+    let answers: Vec<_> = outcomes.into_iter().map(|outcome| outcome.unwrap().answer).collect();
+    assert_eq!(answers, ["1", "2", "3"]);
+    cluster.await_all_applied(&expected).await;
+}
+
 fn knows_leader(cluster: &Cluster, id: u64, leader: u64) -> bool {
     let expected = cluster.peers()[&leader].clone();
     matches!(&*cluster.store(id).leadership().borrow(),

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use crate::http::access::AuditLog;
 use crate::runtime::applied_state::AppliedState;
-use crate::runtime::replica::Replica;
+use crate::runtime::replica::{Proposed, Replica};
 use crate::runtime::streams::{ConnectionId, StreamTable};
 use crate::runtime::timers::Clock;
 use crate::stats::Stats;
@@ -80,10 +80,13 @@ impl EffectRunner {
     /// Performs the effects of one input.
     pub(crate) fn perform(&mut self, effects: &mut Vec<Effect>, lead: &Lead, clock: &mut Clock) {
         let mut touched = Vec::new();
+        let mut proposals = Vec::new();
+        let mut commands = Vec::new();
         for effect in effects.drain(..) {
             match effect {
                 Effect::Propose { proposal, envelope } => {
-                    self.propose(lead, proposal, encode_envelope(&envelope));
+                    proposals.push(proposal);
+                    commands.push(encode_envelope(&envelope));
                 }
                 Effect::ToFramework { connection, mut event } => {
                     self.send_to_framework(connection, &mut event)
@@ -103,6 +106,11 @@ impl EffectRunner {
                 }
                 Effect::Log(event) => log(&event),
             }
+        }
+
+        // Together, or a decision would wait for the separate commit of the observations that precede it.
+        for (proposal, outcome) in proposals.into_iter().zip(self.replica.propose_all(lead, commands)) {
+            self.watch_proposal(proposal, outcome);
         }
 
         while let Some(connection) = self.streams.evict_largest() {
@@ -157,8 +165,7 @@ impl EffectRunner {
         self.pending_replies.clear();
     }
 
-    fn propose(&mut self, lead: &Lead, proposal: ProposalId, command: Bytes) {
-        let outcome = self.replica.propose(lead, command);
+    fn watch_proposal(&mut self, proposal: ProposalId, outcome: Proposed) {
         let stats = self.stats.clone();
         let start = Instant::now();
         let watched = async move {

@@ -12,10 +12,18 @@ use tepui_raft_store::{
 };
 use tokio::sync::watch;
 
+/// The future outcome of a proposal.
+pub(crate) type Proposed = BoxFuture<'static, Result<Applied, ProposeError>>;
+
 /// One replica of the Raft log.
 pub(crate) trait Replica: Send + Sync + 'static {
     /// See [`RaftStore::propose`]. The entry's position in the log is fixed by the call, not by the first poll.
-    fn propose(&self, lead: &Lead, command: Bytes) -> BoxFuture<'static, Result<Applied, ProposeError>>;
+    fn propose(&self, lead: &Lead, command: Bytes) -> Proposed;
+
+    /// See [`RaftStore::propose_all`].
+    fn propose_all(&self, lead: &Lead, commands: Vec<Bytes>) -> Vec<Proposed> {
+        commands.into_iter().map(|command| self.propose(lead, command)).collect()
+    }
 
     /// See [`RaftStore::read_barrier`].
     fn read_barrier(&self, lead: &Lead) -> BoxFuture<'static, Result<u64, ProposeError>>;
@@ -79,8 +87,12 @@ impl Replica for RaftStore {
         Some(self.clone())
     }
 
-    fn propose(&self, lead: &Lead, command: Bytes) -> BoxFuture<'static, Result<Applied, ProposeError>> {
+    fn propose(&self, lead: &Lead, command: Bytes) -> Proposed {
         RaftStore::propose(self, lead, command).boxed()
+    }
+
+    fn propose_all(&self, lead: &Lead, commands: Vec<Bytes>) -> Vec<Proposed> {
+        RaftStore::propose_all(self, lead, commands).into_iter().map(FutureExt::boxed).collect()
     }
 
     fn read_barrier(&self, lead: &Lead) -> BoxFuture<'static, Result<u64, ProposeError>> {
