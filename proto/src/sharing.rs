@@ -14,6 +14,7 @@ const TIME_LIMIT_LABEL: &str = "tepui.time_limit_ms";
 const PRIORITY_LABEL: &str = "tepui.priority";
 const GANG_LABEL: &str = "tepui.gang";
 const DEMAND_LABEL: &str = "tepui.demand";
+const QUIET_START_LABEL: &str = "tepui.quiet_start";
 
 /// Whether a task ends by itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,7 +29,7 @@ pub enum Workload {
     Service,
 }
 
-/// What a task's labels tell the masters' queue.
+/// What a task's labels tell the masters' queue and its agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TaskTraits {
@@ -47,6 +48,8 @@ pub struct TaskTraits {
     pub gang: Option<String>,
     /// The name of the demand that the task's launch reduces by one.
     pub demand: Option<String>,
+    /// The agent may report the task's start a little late, and only its end if it has ended by then.
+    pub quiet_start: bool,
 }
 
 impl TaskTraits {
@@ -69,6 +72,7 @@ impl TaskTraits {
                 (PRIORITY_LABEL, value) => traits.priority = value.parse().unwrap_or(0),
                 (GANG_LABEL, value) => traits.gang = Some(value.to_owned()),
                 (DEMAND_LABEL, value) => traits.demand = Some(value.to_owned()),
+                (QUIET_START_LABEL, value) => traits.quiet_start = value == "true",
                 _ => {}
             }
         }
@@ -91,6 +95,7 @@ impl TaskTraits {
             (PRIORITY_LABEL, (self.priority > 0).then(|| self.priority.to_string())),
             (GANG_LABEL, self.gang.clone()),
             (DEMAND_LABEL, self.demand.clone()),
+            (QUIET_START_LABEL, self.quiet_start.then(|| "true".to_owned())),
         ];
 
         for (key, value) in values {
@@ -131,6 +136,7 @@ mod tests {
             priority: 7,
             gang: Some("train.1".to_owned()),
             demand: Some("train".to_owned()),
+            quiet_start: true,
         };
 
         for traits in [TaskTraits::default(), TaskTraits::new(Workload::Service), all] {

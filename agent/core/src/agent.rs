@@ -310,6 +310,7 @@ impl Agent {
                 Timer::ReconcileRetry(task) => self.resend_reconciliation(turn, &task),
                 Timer::MaxCompletion(task) => self.on_max_completion(turn, &task),
                 Timer::Start(task) => self.start_recovered_task(turn, &task),
+                Timer::QuietStart(task) => self.end_quiet_start(turn, &task),
                 Timer::Probe(kind, task) => self.on_probe_due(turn, kind, &task),
                 Timer::ExecutorRegistration(executor) => self.on_registration_timeout(turn, &executor),
                 Timer::ExecutorHeartbeat(executor) => self.on_heartbeat(turn, &executor),

@@ -17,6 +17,8 @@ pub(crate) enum Timer {
     MaxCompletion(TaskKey),
     /// Starts a task that a previous agent run accepted.
     Start(TaskKey),
+    /// Reports the progress of a task whose start was kept quiet.
+    QuietStart(TaskKey),
     /// Runs a check or health check of a command task.
     Probe(ProbeKind, TaskKey),
     /// An executor has not subscribed in time.

@@ -49,6 +49,7 @@ impl Agent {
             task.phase = Phase::Done;
             let executor = task.executor.clone();
             self.timers.cancel(&Timer::MaxCompletion(key.clone()));
+            self.timers.cancel(&Timer::QuietStart(key.clone()));
             self.stop_probes(key);
             if let Some(executor) = executor {
                 self.resize_executor(turn, &executor);

@@ -2,16 +2,20 @@
 //!
 //! Each launch sequence is accepted at most once, and its record is durable before the task starts.
 
+use tepui_proto::sharing::TaskTraits;
 use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1;
 use v1::task_status::Reason;
 
 use crate::agent::{Agent, Turn};
 use crate::executors::NewTask;
-use crate::tasks::task::Phase;
+use crate::tasks::task::{Phase, Task};
 use crate::timers::Timer;
 use crate::updates::status::StatusDetails;
 use crate::{Effect, ExecutorKey, Launch, LogEvent, TaskKey};
+
+/// How long the start of a task with a quiet start is not reported. A shorter task costs one update instead of three.
+const QUIET_START_MS: u64 = 50;
 
 impl Agent {
     pub(crate) fn on_run_task(&mut self, turn: &mut Turn<'_>, run: event::RunTask) {
@@ -76,6 +80,7 @@ impl Agent {
 
         task.phase = Phase::Launching;
         let was_starting = task.outbox.latest_state() == v1::TaskState::TaskStarting;
+        let is_quiet = is_quiet(task);
         let launch = Launch {
             task: key.clone(),
             container_id: task.container_id.clone(),
@@ -87,11 +92,27 @@ impl Agent {
             limits: task.limits,
         };
 
-        // A previous agent run that stopped during the launch may already have reported TASK_STARTING.
-        if !was_starting {
+        if is_quiet {
+            self.timers.set(Timer::QuietStart(key.clone()), turn.now.mono_ms + QUIET_START_MS);
+        } else if !was_starting {
+            // A previous agent run that stopped during the launch may already have reported it.
             self.report(turn, key, StatusDetails::executor(v1::TaskState::TaskStarting));
         }
         turn.push(Effect::Launch(Box::new(launch)));
+    }
+
+    /// Reports how far a task with a quiet start has come, unless it has been killed or has reported something since.
+    pub(crate) fn end_quiet_start(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
+        let Some(task) = self.tasks.get(key).filter(|task| is_quiet(task) && task.kill.is_none()) else {
+            return;
+        };
+
+        let state = match task.phase {
+            Phase::Launching => v1::TaskState::TaskStarting,
+            Phase::Running => v1::TaskState::TaskRunning,
+            Phase::Accepting | Phase::Queued | Phase::Recovering | Phase::Done => return,
+        };
+        self.report(turn, key, StatusDetails::executor(state));
     }
 
     /// Reports progress unless an update is unacknowledged, so that a slow framework gets no backlog.
@@ -125,7 +146,7 @@ impl Agent {
         if let Some(limit_ms) = max_completion_ms(&task.info) {
             self.timers.set(Timer::MaxCompletion(key.clone()), turn.now.mono_ms.saturating_add(limit_ms));
         }
-        if self.await_init_steps(turn, key) {
+        if is_quiet(task) || self.await_init_steps(turn, key) {
             return;
         }
 
@@ -146,6 +167,16 @@ impl Agent {
         };
         self.report(turn, key, details);
     }
+}
+
+/// Returns whether a task has asked for a quiet start and has reported nothing yet. Checks and init steps report their
+/// own progress, so they rule that out.
+fn is_quiet(task: &Task) -> bool {
+    let info = &task.info;
+    let is_probed = info.check.is_some() || info.health_check.is_some() || task.checks.init_steps > 0;
+    task.outbox.latest_state() == v1::TaskState::TaskStaging
+        && !is_probed
+        && TaskTraits::from_labels(info.labels.as_ref()).quiet_start
 }
 
 /// Returns the task's `max_completion_time` in milliseconds, if set.

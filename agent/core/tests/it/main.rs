@@ -6,6 +6,7 @@ mod checks;
 mod executors;
 mod gpus;
 mod messages;
+mod quiet_start;
 mod random;
 mod reported_status;
 mod reregistration;

@@ -32,8 +32,8 @@ pub(crate) const RESERVED_VARIABLES: [&str; 9] = [
 /// The variables that every agent sets, and that a template may use.
 const AGENT_VARIABLES: [&str; 3] = ["MESOS_SANDBOX", "MESOS_TASK_ID", "LIBPROCESS_IP"];
 
-/// The labels with which the scheduler describes a task to the masters' queue. A job's own are dropped.
-pub(crate) const RESERVED_LABELS: [&str; 7] = [
+/// The labels with which the scheduler describes a task to masters and agents. A job's own are dropped.
+pub(crate) const RESERVED_LABELS: [&str; 8] = [
     "tepui.workload",
     "tepui.preemptible",
     "tepui.movable",
@@ -41,6 +41,7 @@ pub(crate) const RESERVED_LABELS: [&str; 7] = [
     "tepui.priority",
     "tepui.gang",
     "tepui.demand",
+    "tepui.quiet_start",
 ];
 
 /// What the scheduler has decided about one task.

@@ -306,9 +306,24 @@ fn tasks_are_labelled_and_a_job_cannot_override_the_labels() {
     assert_eq!((service.workload, service.movable, service.preemptible), (Workload::Service, true, false));
 
     expected.movable = true;
+    expected.quiet_start = true;
     let mut task = v1::TaskInfo::default();
     expected.add_to(&mut task);
     assert_eq!(task.labels.unwrap().labels.iter().map(v1::Label::key).collect::<Vec<_>>(), RESERVED_LABELS);
+}
+
+#[test]
+fn only_the_tasks_of_an_array_start_quietly() {
+    for (spec, is_quiet) in [
+        (batch("a", 2, 1.0), true),
+        (batch("a", 1, 1.0), false),
+        (JobSpec { gang: true, ..batch("a", 2, 1.0) }, false),
+        (job("a", JobKind::Service, 2, 1.0), false),
+    ] {
+        let mut cluster = TestCluster::new(1, 8);
+        cluster.run(&spec);
+        assert_eq!(cluster.traits("a.1.0.1").quiet_start, is_quiet, "{spec:?}");
+    }
 }
 
 #[test]
