@@ -247,13 +247,15 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
         let start = Instant::now();
         let mut warn_at = start + WARNING_INTERVAL;
         let mut reported = 0;
+        let mut holds = self.connected.hold.subscribe();
         let mut exchange = KeyExchange { engine: &work.early_results, pending: JoinSet::new() };
         self.discard_held(&mut scheduler);
 
         loop {
             self.connected.health()?;
-            let hold = self.connected.hold.borrow().clone();
-            if hold.is_none() {
+            let hold = holds.borrow_and_update().clone();
+            let is_held = hold.is_some();
+            if !is_held {
                 self.start_attempts(&mut scheduler);
             }
 
@@ -267,7 +269,7 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
                 return Ok(results);
             }
 
-            let stall_reason = if hold.is_some() {
+            let stall_reason = if is_held {
                 hold
             } else if let Some(delay) = self.connected.store_delay() {
                 Some(delay.describe())
@@ -302,6 +304,8 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
                     let decision = decision.map_err(|error| SlotFailure::transient(error.to_string()))?;
                     self.on_decision(decision, &mut scheduler)?;
                 }
+                // The executor that ends a hold may have joined before the framework scheduler has seen it.
+                _ = holds.changed(), if is_held => {}
                 _ = ticks.tick() => {}
             }
         }
