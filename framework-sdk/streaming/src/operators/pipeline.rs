@@ -326,6 +326,21 @@ mod tests {
     }
 
     #[test]
+    fn a_projection_of_all_columns_may_rename_reorder_or_cast_them() {
+        let project = |columns: &str| apply(&format!("{{ project = [{columns}] }}"), row("07")).unwrap();
+        assert_eq!(
+            project("{ column = 'key', as = 'k' }, { column = 'n' }, { column = 'text' }"),
+            ["k|7|07|"]
+        );
+        assert_eq!(project("{ column = 'n' }, { column = 'key' }, { column = 'text' }"), ["7|k|07|"]);
+        assert_eq!(
+            project("{ column = 'key' }, { column = 'n' }, { column = 'text', cast = 'int' }"),
+            ["k|7|7|"]
+        );
+        assert_eq!(project("{ column = 'key' }, { column = 'n' }"), ["k|7|"]);
+    }
+
+    #[test]
     fn split_emits_one_record_per_part() {
         let words = "{ split = { column = 'text', into = 'word' } }";
         assert_eq!(apply(words, row(" a  b\ta ")).unwrap(), ["k|7|a|", "k|7|b|", "k|7|a|"]);

@@ -73,7 +73,19 @@ impl<T> Compiler<'_, T> {
                 }
             }
         };
-        self.steps.push(step);
+
+        if !self.only_renames(&step) {
+            self.steps.push(step);
+        }
+    }
+
+    /// Returns whether `step` is a projection that leaves each row as it is.
+    fn only_renames(&self, step: &Step<T>) -> bool {
+        let Step::Project(outputs) = step else { return false };
+        let copied = outputs
+            .iter()
+            .map(|(input, _, projected)| matches!(projected, Projected::Copy).then_some(*input));
+        copied.eq((0..self.columns.len()).map(Some))
     }
 
     fn compile_unnest(&mut self, index: usize, unnest: &Unnest) -> UnnestStep {
