@@ -94,12 +94,12 @@ fn fingerprint_rows(source: &Source, name: &str, records: u64) -> Result<ReadCon
     let mut content = ReadContent::new(Fingerprint::default(), &buffer);
     for _ in 1..records {
         if buffer.len() >= STEP_BYTES {
-            content = content.extend(&buffer);
+            content = content.extend(&buffer, crc32fast::hash(&buffer));
             buffer.clear();
         }
         read_row(&mut buffer)?;
     }
-    Ok(content.extend(&buffer))
+    Ok(content.extend(&buffer, crc32fast::hash(&buffer)))
 }
 
 /// Returns the key in which `job` selects other files than `stored` began with. The enumerator stops at such a change.

@@ -120,7 +120,7 @@ impl ParquetFile {
 
         if let Some(first) = data.get(..STRIDE) {
             let content = entry.content.unwrap_or_else(|| ReadContent::new(Fingerprint::default(), first));
-            entry.content = Some(content.extend(&data));
+            entry.content = Some(content.extend(&data, crc32fast::hash(&data)));
         }
         let start = entry.offset;
         entry.offset = entry.records * DIGEST_BYTES;
