@@ -29,8 +29,10 @@ const MIN_DICTIONARY_BYTES: usize = 64 << 10;
 
 /// Begins a buffered text. Its length in four bytes and its bytes follow, which the encoder can use in place.
 const TEXT_TAG: u8 = 0;
+/// Begins a buffered integer or time, which follows in eight bytes.
+const INTEGER_TAG: u8 = 1;
 /// Begins any other buffered value, which follows in postcard.
-const VALUE_TAG: u8 = 1;
+const VALUE_TAG: u8 = 2;
 
 /// The rows of one file, by column. They are serialized, which takes a fraction of the memory of [`Value`]s.
 #[derive(Debug, Default)]
@@ -40,15 +42,20 @@ impl ColumnBuffers {
     pub(crate) fn push(&mut self, row: &[Value]) {
         self.0.resize_with(row.len(), Vec::new);
         for (value, buffer) in row.iter().zip(&mut self.0) {
-            if let Value::Text(text) | Value::Json(text) = value
-                && let Ok(length) = u32::try_from(text.len())
-            {
-                buffer.push(TEXT_TAG);
-                buffer.extend_from_slice(&length.to_le_bytes());
-                buffer.extend_from_slice(text.as_bytes());
-            } else {
-                buffer.push(VALUE_TAG);
-                postcard::to_io(value, buffer).expect("a value always serializes into memory");
+            match value {
+                Value::Text(text) | Value::Json(text) if u32::try_from(text.len()).is_ok() => {
+                    let [a, b, c, d] = (text.len() as u32).to_le_bytes();
+                    buffer.extend_from_slice(&[TEXT_TAG, a, b, c, d]);
+                    buffer.extend_from_slice(text.as_bytes());
+                }
+                Value::Int(number) | Value::Time(number) | Value::TimeMicros(number) => {
+                    buffer.push(INTEGER_TAG);
+                    buffer.extend_from_slice(&number.to_le_bytes());
+                }
+                _ => {
+                    buffer.push(VALUE_TAG);
+                    postcard::to_io(value, buffer).expect("a value always serializes into memory");
+                }
             }
         }
     }
@@ -143,12 +150,7 @@ fn write_row_group(
                 Value::Date(days) => Some(days),
                 _ => None,
             }),
-            Type::Int | Type::Time | Type::TimeMicros => {
-                write_column::<Int64Type>(writer, column, buffer, |value| match value {
-                    Value::Int(number) | Value::Time(number) | Value::TimeMicros(number) => Some(number),
-                    _ => None,
-                })
-            }
+            Type::Int | Type::Time | Type::TimeMicros => write_integers(writer, column, buffer),
             Type::Bool => write_column::<BoolType>(writer, column, buffer, |value| match value {
                 Value::Bool(flag) => Some(flag),
                 _ => None,
@@ -224,6 +226,32 @@ fn write_column<T: DataType>(
     Ok(writer.close()?)
 }
 
+/// Like [`write_column`], but makes no [`Value`] of a number.
+fn write_integers(
+    mut writer: SerializedColumnWriter<'_>,
+    column: &Column,
+    mut buffer: &[u8],
+) -> io::Result<()> {
+    let mut levels = Vec::new();
+    let mut values = Vec::new();
+    while !buffer.is_empty() {
+        if let Some(number) = take_integer(&mut buffer) {
+            levels.push(1);
+            values.push(number);
+        } else {
+            take_value(&mut buffer).filter(Value::is_null).ok_or_else(|| out_of_range(column))?;
+            levels.push(0);
+        }
+
+        if levels.len() == ENCODE_ROWS || buffer.is_empty() {
+            writer.typed::<Int64Type>().write_batch(&values, Some(&levels), None)?;
+            levels.clear();
+            values.clear();
+        }
+    }
+    Ok(writer.close()?)
+}
+
 /// Like [`write_column`], but with one allocation for many texts.
 fn write_texts(mut writer: SerializedColumnWriter<'_>, column: &Column, mut buffer: &[u8]) -> io::Result<()> {
     let mut levels = Vec::new();
@@ -251,9 +279,20 @@ fn write_texts(mut writer: SerializedColumnWriter<'_>, column: &Column, mut buff
     Ok(writer.close()?)
 }
 
-/// Takes the first value of a buffer, unless it is a text.
+#[inline]
+fn take_integer(buffer: &mut &[u8]) -> Option<i64> {
+    let (bytes, rest) = buffer.strip_prefix(&[INTEGER_TAG])?.split_first_chunk()?;
+    *buffer = rest;
+    Some(i64::from_le_bytes(*bytes))
+}
+
+/// Takes the first value of a buffer, unless it is a text. A time becomes an integer.
 #[inline]
 fn take_value(buffer: &mut &[u8]) -> Option<Value> {
+    if let Some(number) = take_integer(buffer) {
+        return Some(Value::Int(number));
+    }
+
     let (value, rest) = postcard::take_from_bytes(buffer.strip_prefix(&[VALUE_TAG])?).ok()?;
     *buffer = rest;
     Some(value)

@@ -19,8 +19,36 @@ impl FieldParser<'_> {
 
     /// Overwrites `value` with `scalar` as the value of column `index`. Returns `false` if only its rendering can
     /// decide that value or, for a rendering, if it is invalid.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn convert_into(
+        &self,
+        index: usize,
+        scalar: Scalar<'_>,
+        ignores_spelling: bool,
+        value: &mut Value,
+    ) -> bool {
+        // The usual values are written in place, which spares dropping the old one and moving the new one.
+        match (scalar, self.columns()[index].kind, &mut *value) {
+            (Scalar::Int(number), Type::Int, Value::Int(old)) if ignores_spelling => *old = number,
+            (Scalar::Time(time), Type::Time, Value::Time(old))
+                if ignores_spelling && time.is_utc && time.nanos.is_multiple_of(1_000_000) =>
+            {
+                *old = time.seconds * 1000 + i64::from(time.nanos / 1_000_000);
+            }
+            (Scalar::Text(bytes), Type::Text, Value::Text(old)) => match str::from_utf8(bytes) {
+                Ok(text) if !self.is_null(text) => {
+                    old.clear();
+                    old.push_str(text);
+                }
+                _ => return self.replace_value(index, scalar, ignores_spelling, value),
+            },
+            _ => return self.replace_value(index, scalar, ignores_spelling, value),
+        }
+        true
+    }
+
+    #[inline(never)]
+    fn replace_value(
         &self,
         index: usize,
         scalar: Scalar<'_>,
@@ -29,15 +57,9 @@ impl FieldParser<'_> {
     ) -> bool {
         let converted = match (scalar, self.columns()[index].kind) {
             (Scalar::Null, _) => Some(Value::Null),
-            (Scalar::Text(bytes), kind) => match (str::from_utf8(bytes), &mut *value) {
-                (Ok(text), Value::Text(old)) if kind == Type::Text && !self.is_null(text) => {
-                    old.clear();
-                    old.push_str(text);
-                    return true;
-                }
-                (Ok(text), _) => self.parse_parquet_text(index, text).ok(),
-                (Err(_), _) => None,
-            },
+            (Scalar::Text(bytes), _) => {
+                str::from_utf8(bytes).ok().and_then(|text| self.parse_parquet_text(index, text).ok())
+            }
             (Scalar::Rendered(json), _) => self.parse_rendering(index, json),
             _ if !ignores_spelling => None,
             (Scalar::Bool(flag), Type::Bool) => Some(Value::Bool(flag)),
