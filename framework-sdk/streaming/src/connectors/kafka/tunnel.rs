@@ -390,7 +390,12 @@ mod tests {
         let read = |name: &str| CertificateDer::from_pem_file(certificate_path(name)).unwrap();
         let mut roots = rustls::RootCertStore::empty();
         roots.add(read("ca.pem")).unwrap();
-        let verifier = rustls::server::WebPkiClientVerifier::builder(Arc::new(roots)).build().unwrap();
+        let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(
+            Arc::new(roots),
+            tepui_tls::crypto_provider(),
+        )
+        .build()
+        .unwrap();
         let key = PrivateKeyDer::from_pem_file(certificate_path("server.key")).unwrap();
         let config = rustls::ServerConfig::builder_with_provider(tepui_tls::crypto_provider())
             .with_safe_default_protocol_versions()

@@ -244,7 +244,12 @@ async fn the_client_presents_its_certificate() {
     let now = tepui_tls::unix_now();
     let client_ca = tepui_tls::Ca::generate(now, tepui_tls::CA_LIFETIME).unwrap();
     roots.add(CertificateDer::from_pem_slice(client_ca.certificate().as_bytes()).unwrap()).unwrap();
-    let verifier = rustls::server::WebPkiClientVerifier::builder(Arc::new(roots)).build().unwrap();
+    let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(
+        Arc::new(roots),
+        tepui_tls::crypto_provider(),
+    )
+    .build()
+    .unwrap();
     let config = rustls::ServerConfig::builder_with_provider(tepui_tls::crypto_provider())
         .with_safe_default_protocol_versions()
         .unwrap()
