@@ -69,6 +69,11 @@ impl DistinctValues {
         matches!(self.values().next(), Some(Value::Interval(_) | Value::Json(_)))
     }
 
+    /// Returns the size of the values in a state file.
+    pub(super) fn stored_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
     pub(crate) fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.bytes.capacity() + self.index.allocation_size()
     }

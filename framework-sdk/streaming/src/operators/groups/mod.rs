@@ -102,6 +102,18 @@ impl GroupTable {
         bytes + self.sessions.len() * 2 * size_of::<SessionEntry>()
     }
 
+    /// Returns the size that the values of distinct aggregates have in a state file.
+    pub(crate) fn measure_distinct_values(&self) -> usize {
+        let measure = |accumulator: &Accumulator| match accumulator {
+            Accumulator::Distinct(values) => Some(values.stored_bytes()),
+            _ => None,
+        };
+        if self.layout.external.iter().find_map(measure).is_none() {
+            return 0;
+        }
+        self.groups().flat_map(|group| group.external).filter_map(measure).sum()
+    }
+
     /// Adds a row to the groups of the key in its columns `keys`: one for each of `starts`, which are the starts of
     /// windows or the row's time in a session. Returns whether there was any.
     #[inline]

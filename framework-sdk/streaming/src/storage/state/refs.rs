@@ -59,15 +59,19 @@ impl StateRefs {
     /// of them: with eight shards, one is due each time the newest base gets an eighth closer to a limit.
     ///
     /// If the state `is_append_only`, compaction frees nothing, and only the number of deltas is limited.
-    pub(super) fn due_shards(&self, batch: u64, is_append_only: bool) -> Vec<usize> {
+    /// Otherwise it frees at most the bytes beyond `min_live_bytes`, a lower bound on the size of new bases.
+    pub(super) fn due_shards(&self, batch: u64, is_append_only: bool, min_live_bytes: u64) -> Vec<usize> {
         let count = self.shards.len() as u64;
         let max_bytes = self.bases().map(|file| file.bytes).sum::<u64>().max(COMPACT_ABOVE_BYTES);
+        let max_bytes = max_bytes.max(min_live_bytes);
+        let max_freed_bytes = self.files().map(|file| file.bytes).sum::<u64>().saturating_sub(min_live_bytes);
         // How far a base lags, scaled so that `count` means it has reached the nearest limit.
         let lag = |shard: &Shard| {
             let uncovered = self.deltas.get(shard.covers..).unwrap_or_default();
             let by_number = count * uncovered.len() as u64 / MAX_DELTAS;
             let by_age = count * batch.saturating_sub(shard.batch) / MAX_BATCHES;
-            let by_size = count * uncovered.iter().map(|file| file.bytes).sum::<u64>() / max_bytes;
+            let by_size =
+                count * uncovered.iter().map(|file| file.bytes).sum::<u64>().min(max_freed_bytes) / max_bytes;
             if is_append_only { by_number } else { by_number.max(by_age).max(by_size) }
         };
 
@@ -107,7 +111,7 @@ mod tests {
     /// Commits a batch and returns the number of bases written.
     fn commit(refs: &mut StateRefs, batch: u64, deltas: usize, bytes: u64) -> usize {
         refs.deltas.extend(vec![file(bytes); deltas]);
-        let due = refs.due_shards(batch, false);
+        let due = refs.due_shards(batch, false, 0);
         for index in &due {
             refs.shards[*index] = Shard { base: Some(file(1 << 20)), batch, covers: refs.deltas.len() };
         }
@@ -129,8 +133,16 @@ mod tests {
     fn append_only_state_is_compacted_only_to_limit_its_deltas() {
         let refs =
             |deltas| StateRefs { shards: vec![Shard::default(); 8], deltas: vec![file(1 << 20); deltas] };
-        assert_eq!(refs(7).due_shards(100, false).len(), 8);
-        assert_eq!([7, 8, 64].map(|deltas| refs(deltas).due_shards(100, true).len()), [0, 1, 8]);
+        assert_eq!(refs(7).due_shards(100, false, 0).len(), 8);
+        assert_eq!([7, 8, 64].map(|deltas| refs(deltas).due_shards(100, true, 0).len()), [0, 1, 8]);
+    }
+
+    #[test]
+    fn deltas_are_not_compacted_for_their_size_while_their_content_is_live() {
+        let refs = StateRefs { shards: vec![Shard::default(); 8], deltas: vec![file(4 << 20); 2] };
+        let due = [0, 4 << 20, 6 << 20, 8 << 20].map(|live| refs.due_shards(1, false, live).len());
+        assert_eq!(due, [8, 8, 2, 0]);
+        assert_eq!(refs.due_shards(MAX_BATCHES, false, 8 << 20).len(), 8);
     }
 
     #[test]

@@ -11,6 +11,8 @@ use crate::storage::{Disk, FileRef, StorageLocation, names, read_each, read_veri
 
 /// Number of a file's groups that are divided among the shards and merged in one step.
 const MERGE_STEP_GROUPS: usize = if cfg!(test) { 1 << 12 } else { 1 << 16 };
+/// A larger group, such as one with a set of values, counts as several when work is divided among threads.
+const BYTES_PER_GROUP: usize = 64;
 
 /// The keyed state held by a driver. After an error it is invalid and must be reloaded.
 pub(crate) struct ShardedState {
@@ -132,10 +134,20 @@ impl ShardedState {
         refs.shards.resize(shards.len(), Shard { base: None, batch: batch.saturating_sub(1), covers: 0 });
         let rewrites_all = std::mem::take(&mut self.needs_new_bases) || is_resharded;
         let is_append_only = self.memory.is_append_only();
-        let due =
-            if rewrites_all { (0..shards.len()).collect() } else { refs.due_shards(batch, is_append_only) };
+        let mut due = refs.due_shards(batch, is_append_only, 0);
 
-        let groups = due.iter().map(|index| shards[*index].groups.len() + shards[*index].seen.len()).sum();
+        // Measuring takes a scan, so it is done only if it could save the writing of a base.
+        let mut live_bytes = 0;
+        if rewrites_all {
+            due = (0..shards.len()).collect();
+        } else if !due.is_empty() {
+            live_bytes = shards.iter().map(|shard| shard.groups.measure_distinct_values()).sum();
+            due = refs.due_shards(batch, is_append_only, live_bytes as u64);
+        }
+
+        let groups: usize =
+            due.iter().map(|index| shards[*index].groups.len() + shards[*index].seen.len()).sum();
+        let groups = groups.max(live_bytes / shards.len() * due.len() / BYTES_PER_GROUP);
         let bases = parallel::map(due.iter(), groups, |index| {
             let shard = &shards[*index];
             let name = names::unique(batch, generation, "base");
@@ -169,6 +181,8 @@ impl ShardedState {
         // Old files have windows that are closed by now. An ended session may be a part of one that is still open.
         let cutoff_ms = if layout.has_sessions { None } else { self.memory.find_cutoff() };
 
+        let group_weight = (content.len() / reader.groups_left.max(1) / BYTES_PER_GROUP).max(1);
+
         let mut parts = vec![Vec::new(); self.memory.shards().len()];
         while reader.groups_left > 0 {
             for part in &mut parts {
@@ -183,7 +197,7 @@ impl ShardedState {
                     parts[self.memory.shard_of(hash)].push(group);
                 }
             }
-            self.memory.merge(&parts, groups, tracks_updates)?;
+            self.memory.merge(&parts, groups * group_weight, tracks_updates)?;
         }
 
         let restored = self.memory.restore_seen(reader.read_seen_keys()?, is_needed);
