@@ -213,7 +213,7 @@ fn load_sender_tls(receiver: &Receiver) -> Result<Tls, ComponentError> {
 async fn serve_senders(context: ReceiverContext) -> ComponentError {
     let receiver = &context.receiver;
     // After a restart, the previous WAL has no writer.
-    *lock(&context.current) = None;
+    *lock(&context.current.name) = None;
 
     let token = match receiver.token_file.as_ref().map(std::fs::read_to_string).transpose() {
         Ok(token) => token.map(|token| token.trim().to_owned()),
