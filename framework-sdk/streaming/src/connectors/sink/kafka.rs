@@ -40,6 +40,8 @@ const MARKER_TOPIC_PREFIX: &str = "tepui-stream-commit-";
 /// The brokers abort the transaction of a dead driver after this time.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2 * 60);
+/// Brokers reject a transaction while they complete the one before it, which takes them a few milliseconds.
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Maximum number of messages in flight.
 const MAX_IN_FLIGHT: usize = 10_000;
 /// How many offsets at the end of the marker topic are read first, and the factor by which that range grows.
@@ -240,6 +242,9 @@ impl KafkaPublisher {
             .producer()
             .batch_size(config.to_limits(&self.target)?.batch_bytes())
             .compression(to_codec(self.target.compression))
+            // Messages that are queued while a request is in flight still share the next one.
+            .linger(Duration::ZERO)
+            .retry_backoff(FIRST_RETRY_DELAY)
             .transaction_timeout(TRANSACTION_TIMEOUT)
             .delivery_timeout(DELIVERY_TIMEOUT)
             .metrics_push(false)

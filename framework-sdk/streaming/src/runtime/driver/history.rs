@@ -53,8 +53,10 @@ impl BatchHistory {
         let excess = self.batches.len().saturating_sub(MAX_BATCHES);
         self.batches.drain(..excess);
 
-        write(store, LAGS_KEY, self.batches.iter().map(lags_of).collect()).await;
-        write(store, HISTORY_KEY, self.batches.iter().map(times_of).collect()).await;
+        // The next batch waits for this, so the two writes share their round trips.
+        let lags = write(store, LAGS_KEY, self.batches.iter().map(lags_of).collect());
+        let times = write(store, HISTORY_KEY, self.batches.iter().map(times_of).collect());
+        tokio::join!(Box::pin(lags), Box::pin(times));
     }
 }
 
