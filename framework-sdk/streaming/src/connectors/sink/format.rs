@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use crate::connectors::parquet::ColumnBuffers;
 use crate::connectors::sink::rolling::SpoolBuffer;
 use crate::language::job::{Rules, SinkFormat};
+use crate::language::time::write_rfc3339_ms;
 use crate::language::value::number::split_digits;
 use crate::language::value::{Column, Value, write_json_string};
 
@@ -18,13 +19,48 @@ pub(crate) struct EncodedRows {
     /// Used instead of both for rolled files.
     pub(crate) spool: SpoolBuffer,
     pub(crate) rows: u64,
-    /// The last time in each of the first two CSV columns, and its text. Window bounds repeat in every row.
-    last_times: [Option<(i64, String)>; 2],
+    /// One for each CSV column.
+    time_writers: Vec<TimeWriter>,
 }
 
 impl EncodedRows {
     pub(crate) fn bytes(&self) -> usize {
         self.text.len() + self.columns.bytes() + self.spool.bytes()
+    }
+}
+
+/// Formats the times of one column. Window bounds repeat in every row, and the event times of a busy stream mostly have
+/// the same second as the one before.
+#[derive(Debug, Default)]
+struct TimeWriter {
+    last_second: Option<i64>,
+    /// Its text, without a fraction and the zone.
+    prefix: String,
+}
+
+impl TimeWriter {
+    #[inline]
+    fn write(&mut self, ms: i64, text: &mut String) {
+        let second = Some(ms.div_euclid(1000));
+        let fraction = ms.rem_euclid(1000) as u16;
+        if second != self.last_second {
+            let start = text.len();
+            write_rfc3339_ms(ms, text);
+
+            let suffix = if fraction == 0 { "Z" } else { ".000Z" };
+            text[start..text.len() - suffix.len()].clone_into(&mut self.prefix);
+            self.last_second = second;
+            return;
+        }
+
+        text.push_str(&self.prefix);
+        if fraction != 0 {
+            text.push('.');
+            for place in [100, 10, 1] {
+                text.push(char::from(b'0' + (fraction / place % 10) as u8));
+            }
+        }
+        text.push('Z');
     }
 }
 
@@ -106,7 +142,11 @@ pub(crate) fn rejection_reason(format: SinkFormat, value: &Value) -> Option<&'st
 
 fn write_csv_line(row: &[Value], delimiter: u8, encoder: &RowEncoder, file: &mut EncodedRows) {
     let RowEncoder { escapes_formulas, quotes_misread_text, .. } = *encoder;
-    let EncodedRows { text, last_times, .. } = file;
+    let EncodedRows { text, time_writers, .. } = file;
+    if time_writers.len() < row.len() {
+        time_writers.resize_with(row.len(), TimeWriter::default);
+    }
+
     let start = text.len();
     for (index, value) in row.iter().enumerate() {
         if index > 0 {
@@ -125,16 +165,8 @@ fn write_csv_line(row: &[Value], delimiter: u8, encoder: &RowEncoder, file: &mut
                 text.push_str(&field.replace('"', "\"\""));
                 text.push('"');
             }
-            Value::Time(ms) if index < last_times.len() => match &mut last_times[index] {
-                Some((last_ms, formatted)) if last_ms == ms => text.push_str(formatted),
-                last => {
-                    let (last_ms, formatted) = last.get_or_insert_default();
-                    *last_ms = *ms;
-                    formatted.clear();
-                    value.write_text(formatted);
-                    text.push_str(formatted);
-                }
-            },
+            Value::Text(field) => text.push_str(field),
+            Value::Time(ms) => time_writers[index].write(*ms, text),
             _ => value.write_portable_text(text),
         }
     }
@@ -259,6 +291,31 @@ mod tests {
         let mut file = EncodedRows::default();
         rows.iter().for_each(|row| released.add(row, &mut file));
         assert_eq!(file.text, "a,b\n,\n'x',\n#1,\nit's #1,\n");
+    }
+
+    #[test]
+    fn times_in_the_same_second_are_written_like_any_other() {
+        let mut writer = TimeWriter::default();
+        for ms in [
+            0,
+            0,
+            7,
+            999,
+            1000,
+            1050,
+            1000,
+            -1,
+            -1000,
+            -993,
+            i64::MIN,
+            i64::MIN + 1,
+            i64::MAX,
+            i64::MAX - 807,
+        ] {
+            let mut text = String::from("a,");
+            writer.write(ms, &mut text);
+            assert_eq!(text, format!("a,{}", Value::Time(ms).to_text()));
+        }
     }
 
     #[test]

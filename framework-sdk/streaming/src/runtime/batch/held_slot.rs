@@ -16,6 +16,7 @@ use super::task::{SlotFailure, SlotResult, SlotTask};
 use crate::connectors::sink::EncodedRows;
 use crate::connectors::sink::files::FileSink;
 use crate::language::job::Job;
+use crate::language::value::Value;
 use crate::operators::{Duplicates, GroupTable, Overflow, StatefulOperators};
 use crate::storage::state::RowBuffer;
 
@@ -23,6 +24,8 @@ use crate::storage::state::RowBuffer;
 pub(crate) const MAX_HELD_BYTES: usize = 1 << 30;
 /// How often the second phase measures its memory. That can take a scan of all groups.
 const SIZE_CHECKS_PER_SLOT: usize = 16;
+/// Number of rows from which the size of a slot's buffers is extrapolated. Doubling would touch twice the memory.
+const SAMPLE_ROWS: usize = 1024;
 
 /// What the first phase of an attempt has led to.
 pub(crate) enum AttemptOutcome {
@@ -52,7 +55,7 @@ impl HoldBudget {
 
     /// A quarter of the executor's memory. Running slots take up to half.
     #[inline]
-    pub(super) fn total_bytes(job: &Job) -> usize {
+    fn total_bytes(job: &Job) -> usize {
         (job.executors.mem_mib << 18).min(MAX_HELD_BYTES as u64) as usize
     }
 
@@ -80,6 +83,32 @@ impl SlotRunner {
 
         drop(keys);
         Ok(AttemptOutcome::Done(Box::new(self.stage(task, progress)?)))
+    }
+
+    /// Keeps a row, and its key, until the duplicates are known.
+    #[inline]
+    pub(super) fn add_candidate(
+        &self,
+        operators: &StatefulOperators,
+        row: &[Value],
+        time: i64,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) {
+        progress.candidates.push(time, row);
+        let bytes = progress.candidates.bytes() + progress.keys.len();
+        let max_bytes = HoldBudget::total_bytes(&self.job);
+        if !task.sends_keys || bytes > max_bytes {
+            return;
+        }
+        operators.write_key(row, time, &mut progress.keys);
+
+        if progress.candidates.count() == SAMPLE_ROWS {
+            let records = task.ranges.iter().map(|range| range.records as usize).sum::<usize>();
+            let samples = ((records + records / 16) / SAMPLE_ROWS).min(max_bytes / bytes);
+            progress.candidates.reserve(progress.candidates.bytes() * samples);
+            progress.keys.reserve_exact(progress.keys.len() * samples);
+        }
     }
 
     /// Runs the second phase of an attempt, which any runner of the job may have started.
@@ -166,6 +195,10 @@ impl RowFilter<'_> {
             if kept.output.bytes() + kept.groups.as_ref().map_or(0, GroupTable::memory_bytes) > self.max_bytes
             {
                 return Ok(None);
+            }
+            if first == 0 {
+                let text = &mut kept.output.text;
+                text.reserve_exact(self.max_bytes.min(text.len() * SIZE_CHECKS_PER_SLOT));
             }
         }
         Ok(Some(kept))

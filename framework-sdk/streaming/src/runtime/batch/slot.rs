@@ -9,7 +9,6 @@ use tepui_proto::stream_status::RecordSample;
 
 use super::bad_record::{FatalRecordError, RecordError};
 use super::dead_letters::{DeadLetters, OriginalRecord};
-use super::held_slot::HoldBudget;
 use super::samples::{sample_bad, sample_late};
 use super::schemas::SlotSchemas;
 use super::task::{SlotFailure, SlotResult, SlotTask};
@@ -400,13 +399,8 @@ impl SlotRunner {
                 observed = Observed::Late
             }
             _ => {
-                let max_held_bytes = HoldBudget::total_bytes(&self.job);
                 for values in rows {
-                    progress.candidates.push(time, values);
-                    if task.sends_keys && progress.candidates.bytes() + progress.keys.len() <= max_held_bytes
-                    {
-                        stateful.write_key(values, time, &mut progress.keys);
-                    }
+                    self.add_candidate(stateful, values, time, task, progress);
                 }
             }
         }

@@ -38,6 +38,10 @@ impl RowBuffer {
         self.count += 1;
     }
 
+    pub(crate) fn reserve(&mut self, bytes: usize) {
+        self.content.reserve_exact(bytes);
+    }
+
     pub(crate) fn count(&self) -> usize {
         self.count
     }
