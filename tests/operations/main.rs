@@ -3,5 +3,6 @@
 mod api;
 mod command_line;
 mod dashboard;
+mod guides;
 mod health;
 mod second_day;

@@ -1,9 +1,11 @@
-//! Consistency of the Markdown pages with the repository: links, paths and the test command.
+//! Consistency of the Markdown pages with the repository: links, paths, the summary and the test command.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::{files, read, root};
+
+const MANUAL_DIR: &str = "docs";
 
 #[test]
 fn ci_runs_the_test_command_of_the_readme() {
@@ -23,10 +25,12 @@ fn links(page: &str) -> impl Iterator<Item = &str> {
         .filter(|target| !target.contains("://") && !target.starts_with("mailto:"))
 }
 
-/// Returns the anchors that GitHub derives from a page's headings.
+/// Returns the anchors that GitHub and mdBook derive from a page's headings. A comment in a code block is no heading.
 fn anchors(page: &str) -> BTreeSet<String> {
     let is_kept = |character: &char| character.is_alphanumeric() || " -_".contains(*character);
-    page.lines()
+    page.split("\n```")
+        .step_by(2)
+        .flat_map(str::lines)
         .filter(|line| line.starts_with('#'))
         .map(|heading| heading.trim_start_matches('#').trim().chars().filter(is_kept).collect::<String>())
         .map(|heading| heading.to_lowercase().replace(' ', "-"))
@@ -47,6 +51,44 @@ fn links_resolve() {
         dead.extend(unresolved.map(|link| format!("{}: {link}", page.display())));
     }
     assert!(dead.is_empty(), "dead links:\n{}", dead.join("\n"));
+}
+
+#[test]
+fn a_comment_in_a_code_block_is_no_anchor() {
+    let page = "# A page\n\n```toml\n# comment\n```\n\n## The `rules` key, again\n";
+    assert_eq!(Vec::from_iter(anchors(page)), ["a-page", "the-rules-key-again"]);
+}
+
+/// The website has only the files in `docs`, and no listings of directories.
+#[test]
+fn the_manual_links_only_to_its_own_files() {
+    let mut outside = Vec::new();
+    for (page, text) in files("md").into_iter().filter(|(page, _)| page.starts_with(MANUAL_DIR)) {
+        let depth = page.components().count() - 2;
+        for link in links(&text) {
+            let file = link.split_once('#').map_or(link, |(file, _)| file);
+            let is_directory = !file.is_empty() && root().join(page.with_file_name(file)).is_dir();
+            if is_directory || file.matches("../").count() > depth {
+                outside.push(format!("{}: {link}", page.display()));
+            }
+        }
+    }
+    assert!(outside.is_empty(), "write the path in backticks instead:\n{}", outside.join("\n"));
+}
+
+/// mdBook leaves out a page that is not in the summary, and the links to it are then dead.
+#[test]
+fn the_summary_lists_every_page() {
+    let summary_path = Path::new(MANUAL_DIR).join("SUMMARY.md");
+    let summary = read(&summary_path);
+    let listed: BTreeSet<PathBuf> = links(&summary).map(|link| Path::new(MANUAL_DIR).join(link)).collect();
+
+    let missing: Vec<PathBuf> = files("md")
+        .into_iter()
+        .map(|(page, _)| page)
+        .filter(|page| page.starts_with(MANUAL_DIR) && *page != summary_path && !listed.contains(page))
+        .collect();
+    assert!(missing.is_empty(), "not in docs/SUMMARY.md: {missing:?}");
 }
 
 /// Pages and comments refer to files in backticks, by their path from the root.

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind};
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use nix::sys::signal::{Signal, kill};
@@ -58,21 +58,6 @@ impl Drop for ChildGuard {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
-}
-
-#[test]
-fn the_first_job_of_the_tutorial_prints_what_the_page_shows() {
-    let page =
-        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/streaming/tutorial.md")).unwrap();
-    let section = page.split("\n## ").find(|section| section.starts_with("A first job")).unwrap();
-    let script: Vec<&str> = section.lines().filter_map(|line| line.strip_prefix("    ")).collect();
-    let dir = tempfile::tempdir().unwrap();
-    let path = format!("{}:/usr/bin:/bin", Path::new(TEPUI).parent().unwrap().display());
-    let mut shell = Command::new("/bin/sh");
-    shell.args(["-ec", &script.join("\n")]).current_dir(dir.path()).env_clear().env("PATH", path);
-    let output = shell.output().unwrap();
-    let shown = section.split("```").nth(1).unwrap().strip_prefix("text\n").unwrap();
-    assert!(output.status.success() && output.stdout.ends_with(shown.as_bytes()), "{output:?}");
 }
 
 #[test]
