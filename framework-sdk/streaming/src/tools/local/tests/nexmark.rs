@@ -62,7 +62,7 @@ async fn run_query(name: &str) -> (Vec<Event>, Vec<String>) {
     ];
     let (job, lines) = run_example(&format!("nexmark/{name}.toml"), &changes).await;
     let range = Range { file: "generator".into(), start: 0, end: EVENTS, records: EVENTS, crc: 0 };
-    let RawRecords::Lines(read) = RangeReader::new(&job).read(&range, None, &mut 0).unwrap() else {
+    let RawRecords::Lines(read) = RangeReader::new(&job).read(&range, None, None, &mut 0).unwrap() else {
         panic!("expected lines")
     };
     let events = String::from_utf8(read.data).unwrap().lines().map(parse_event).collect();
