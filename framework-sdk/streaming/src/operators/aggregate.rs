@@ -18,7 +18,7 @@ use std::iter;
 
 use super::accumulate::{Accumulator, Overflow, PRECISE_SCALE, is_average, round_to_column};
 use super::calendar_windows::{CALENDAR_RANGE_MS, CalendarWindows};
-use super::fixed_windows::FixedWindows;
+use super::fixed_windows::{FixedWindows, RecentStart};
 use super::groups::{Group, GroupLayout, GroupTable, InputColumns};
 use super::output::OutputOperators;
 use super::pipeline::locate_precisely;
@@ -54,10 +54,10 @@ impl Windows {
     fn new(spec: &Aggregate, has_panes: bool) -> Self {
         let windows = match spec.window {
             Window::Tumbling { size_ms, offset_ms } => {
-                Self::Fixed(FixedWindows { size_ms, every_ms: size_ms, offset_ms })
+                Self::Fixed(FixedWindows::new(size_ms, size_ms, offset_ms))
             }
             Window::Hopping { size_ms, every_ms, offset_ms } => {
-                Self::Fixed(FixedWindows { size_ms, every_ms, offset_ms })
+                Self::Fixed(FixedWindows::new(size_ms, every_ms, offset_ms))
             }
             Window::Session { session_gap_ms: gap_ms }
             | Window::Running { expire_after_ms: Some(gap_ms) } => Self::Sessions { gap_ms },
@@ -252,12 +252,15 @@ impl Aggregator {
 
     /// Returns whether [`Aggregator::observe`] would find a record late.
     pub(super) fn is_late(&self, event_ms: i64, watermark_ms: i64) -> bool {
+        let recent = &mut RecentStart::default();
         match &self.windows {
             Windows::Fixed(windows) => {
-                windows.covering(event_ms).all(|start| windows.end(start) <= watermark_ms)
+                windows.covering(event_ms, recent).all(|start| windows.end(start) <= watermark_ms)
             }
             Windows::Calendar(windows) => windows.covering(event_ms, Some(watermark_ms)).next().is_none(),
-            Windows::Sliding(windows) => windows.find_open_pane(event_ms, Some(watermark_ms)).is_none(),
+            Windows::Sliding(windows) => {
+                windows.find_open_pane(event_ms, Some(watermark_ms), recent).is_none()
+            }
             Windows::Sessions { .. } | Windows::Global => !self.is_running() && event_ms < watermark_ms,
         }
     }
@@ -303,14 +306,16 @@ impl Aggregator {
         let inputs = &self.inputs;
         let is_added = match &self.windows {
             Windows::Sliding(windows) => {
-                let Some(pane_ms) = windows.find_open_pane(event_ms, watermark_ms) else {
+                let Some(pane_ms) = windows.find_open_pane(event_ms, watermark_ms, &mut groups.recent_start)
+                else {
                     return Ok(Observed::Late);
                 };
                 groups.add(iter::once(pane_ms), keys, inputs, row, time)?
             }
             Windows::Fixed(windows) => {
                 let is_open = |start: &i64| watermark_ms.is_none_or(|at| windows.end(*start) > at);
-                groups.add(windows.covering(event_ms).take_while(is_open), keys, inputs, row, time)?
+                let starts = windows.covering(event_ms, &mut groups.recent_start);
+                groups.add(starts.take_while(is_open), keys, inputs, row, time)?
             }
             Windows::Calendar(windows) => {
                 groups.add(windows.covering(event_ms, watermark_ms), keys, inputs, row, time)?

@@ -4,7 +4,7 @@
 //! is combined from its panes when it closes. There is one pane per hop, or two if the size is no multiple of the hop.
 
 use super::calendar_windows::CalendarWindows;
-use super::fixed_windows::FixedWindows;
+use super::fixed_windows::{FixedWindows, RecentStart};
 use crate::language::job::{Job, Rules, Window};
 
 /// With fewer windows per record, a group for each of them costs less than the combining of panes.
@@ -48,10 +48,15 @@ pub(super) enum SlidingWindows {
 impl SlidingWindows {
     /// Returns the pane that `event_ms` falls into, unless all its windows have ended at the watermark.
     #[inline]
-    pub(super) fn find_open_pane(&self, event_ms: i64, watermark_ms: Option<i64>) -> Option<i64> {
+    pub(super) fn find_open_pane(
+        &self,
+        event_ms: i64,
+        watermark_ms: Option<i64>,
+        recent: &mut RecentStart,
+    ) -> Option<i64> {
         let event_ms = event_ms.clamp(-MAX_EVENT_MS, MAX_EVENT_MS);
         let pane_ms = match self {
-            Self::Fixed(windows) => windows.find_pane(event_ms),
+            Self::Fixed(windows) => windows.find_pane(event_ms, recent),
             Self::Calendar(windows) => windows.find_pane(event_ms),
         };
 

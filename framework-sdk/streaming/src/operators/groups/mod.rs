@@ -31,6 +31,7 @@ pub(crate) use self::pane_queues::PaneQueues;
 pub(crate) use self::records::{Group, GroupId};
 use self::records::{Records, Status};
 use self::sessions::SessionEntry;
+use super::fixed_windows::RecentStart;
 use super::{Accumulator, Overflow};
 use crate::language::value::Value;
 
@@ -55,6 +56,7 @@ pub(crate) struct GroupTable {
     earliest_ms: i64,
     /// The packed key of the row being added.
     row_key: Vec<u8>,
+    pub(super) recent_start: RecentStart,
 }
 
 impl Default for GroupTable {
@@ -76,6 +78,7 @@ impl GroupTable {
             updated: Vec::new(),
             earliest_ms: i64::MAX,
             row_key: Vec::new(),
+            recent_start: RecentStart::default(),
         }
     }
 
