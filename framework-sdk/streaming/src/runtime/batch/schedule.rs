@@ -109,7 +109,7 @@ impl Schedule {
         self.started_at = started_at;
         self.earliest = started_at;
 
-        // A source that cannot wait, or that wakes the driver in vain, is polled.
+        // A source that cannot wait, or that wakes the driver without input, is polled.
         if self.wakeup == Wakeup::TimedOut {
             self.empty_polls = 0;
             return;
