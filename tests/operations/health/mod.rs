@@ -2,6 +2,7 @@
 
 mod alerts;
 mod five_faults;
+mod grafana;
 mod recovery;
 
 use std::fs;
