@@ -20,8 +20,10 @@ use super::index::{FileIndex, former_name};
 use super::listing::Listing;
 use super::matching::{Candidate, GoneContents, VanishedUnread, continue_gone_files};
 use super::objects::RenameDetector;
+use super::open_file::is_sealed;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::format::classify;
+use crate::connectors::source::format::content::directory_of;
 use crate::language::job::{Directory, Source};
 use crate::storage::file_index::{FileStamp, ReadContent, TrackedFile};
 use crate::storage::position::Position;
@@ -78,8 +80,10 @@ impl ContentVerifier {
             self.due_at.insert(stamp.id, Instant::now() + started.elapsed() * PAUSE_FACTOR);
         }
 
-        // What follows the content may have been rewritten at the same size.
-        updated.done &= is_unchanged || entry.offset == stamp.size;
+        // What follows the content may have been rewritten at the same size. In a compressed or Parquet file, the
+        // offset equals the size only by chance.
+        let is_at_end = entry.offset == stamp.size && !is_sealed(directory_of(source, name)?, name);
+        updated.done &= is_unchanged || is_at_end;
         Ok(matches.then_some(updated))
     }
 }

@@ -7,8 +7,10 @@ use std::time::SystemTime;
 use super::Watched;
 use crate::connectors::parquet::{ColumnBuffers, ParquetWriter};
 use crate::connectors::source::ScanLimits;
+use crate::connectors::source::files::reconcile::ContentVerifier;
 use crate::language::job::SinkCompression;
 use crate::language::value::{Column, Type, Value};
+use crate::storage::file_index::FileStamp;
 
 fn encode(texts: &[String], group_rows: usize, compression: SinkCompression) -> Vec<u8> {
     let mut writer =
@@ -80,6 +82,19 @@ fn an_edited_or_shortened_file_stops_the_job() {
         let error = watched.lasting_error();
         assert!(error.starts_with("a.parquet") && error.contains(expected), "{error}");
     }
+}
+
+#[test]
+fn a_file_that_is_written_in_place_may_have_more_rows_even_if_its_size_equals_the_offset() {
+    let mut watched = Watched::new("");
+    watched.put("a.parquet", encode(&spell(0..100), 100, SinkCompression::Zstd));
+    assert_eq!(watched.scan_rows(9999), "a.parquet 0..100");
+
+    let mut entry = watched.snapshot.as_ref().unwrap().changes[0].1.unwrap();
+    entry.stamp.size = entry.offset;
+    let later = FileStamp { changed_ns: entry.stamp.changed_ns + 1, ..entry.stamp };
+    let verified = ContentVerifier::default().verify(&watched.job().source, "a.parquet", entry, later);
+    assert!(entry.done && !verified.unwrap().unwrap().done);
 }
 
 #[test]
