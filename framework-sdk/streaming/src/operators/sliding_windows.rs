@@ -5,7 +5,7 @@
 
 use super::calendar_windows::CalendarWindows;
 use super::fixed_windows::{FixedWindows, RecentStart};
-use crate::language::job::{Job, Rules, Window};
+use crate::language::job::{Job, Rules};
 
 /// With fewer windows per record, a group for each of them costs less than the combining of panes.
 const MIN_WINDOWS_PER_RECORD: u64 = 4;
@@ -30,12 +30,7 @@ pub(super) fn has_panes(job: &Job) -> bool {
 }
 
 fn count_windows_per_record(job: &Job) -> u64 {
-    match job.aggregate.as_ref().map(|aggregate| aggregate.window) {
-        Some(
-            Window::Hopping { size_ms: size, every_ms: every, .. } | Window::Calendar { size, every, .. },
-        ) => size.unsigned_abs().div_ceil(every.unsigned_abs()),
-        Some(Window::Tumbling { .. } | Window::Session { .. } | Window::Running { .. }) | None => 1,
-    }
+    job.aggregate.as_ref().map_or(1, |aggregate| aggregate.window.count_per_record())
 }
 
 /// Hopping windows that are computed from panes. Windows and panes are identified by their starts.

@@ -123,6 +123,25 @@ fn every_problem_names_its_key() {
 }
 
 #[test]
+fn a_job_that_cannot_have_panes_has_fewer_windows_per_record() {
+    let job = |key_type: &str, rest: &str| {
+        format!(
+            "name = 'a'\nwindow = {{ size = '1h', every = '1s' }}\naggregate.keys = ['k']\n{rest}\n\
+             sink = {{ kind = 'files', path = '/out' }}\ncheckpoint.path = '/state'\n\
+             [source]\nkind = 'files'\npath = '/in'\nfinite = true\nevent_time.column = 't'\n\
+             columns = [{{ name = 't', type = 'time' }}, {{ name = 'k', type = '{key_type}' }}]"
+        )
+    };
+
+    Job::from_toml_str(&job("text", "")).unwrap();
+    for text in [job("json", ""), job("text", "order.limit = 1")] {
+        let found = problems(&text);
+        let expected = "window.every: each record would be in 3600 windows, at most 1000 ";
+        assert!(found.iter().any(|problem| problem.contains(expected)), "{found:?}");
+    }
+}
+
+#[test]
 fn receivers_are_validated_and_report_their_guarantee() {
     let events = include_str!("../../../../../examples/events.toml");
     let job = Job::from_toml_str(events).unwrap();

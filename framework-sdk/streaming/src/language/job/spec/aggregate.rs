@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::output_columns;
 use super::selection::Selection;
-use super::window::{MAX_WINDOW, MIN_WINDOW, Window, millis, read_window};
+use super::window::{MAX_GROUPS_PER_RECORD, MAX_WINDOW, MIN_WINDOW, Window, millis, read_window};
 use crate::language::job::expr;
 use crate::language::job::parse::section::Section;
 use crate::language::time::Zone;
@@ -222,7 +222,7 @@ pub(crate) fn read_aggregate(
     }
 
     let window = has_window.then(|| root.section("window", read_window));
-    Some(root.section("aggregate", |s| {
+    let aggregate = root.section("aggregate", |s| {
         let expire_after_ms = s.duration("expire_after", MIN_WINDOW, MAX_WINDOW).map(millis);
         if has_window && expire_after_ms.is_some() {
             s.report(
@@ -247,7 +247,24 @@ pub(crate) fn read_aggregate(
             s.report("values", format!("output column `{name}` is defined twice"));
         }
         Aggregate { selection: Selection::read(s, &output, window), ..all }
-    }))
+    });
+
+    check_groups_per_record(root, &aggregate, columns);
+    Some(aggregate)
+}
+
+/// Limits the windows of a record in a job that has to keep a group for each of them.
+fn check_groups_per_record(root: &mut Section<'_>, aggregate: &Aggregate, columns: &[Column]) {
+    let windows = aggregate.window.count_per_record();
+    let is_spelled_key =
+        |column: &Column| column.kind.has_spellings() && aggregate.keys.contains(&column.name);
+    if windows > MAX_GROUPS_PER_RECORD && (root.has("order") || columns.iter().any(is_spelled_key)) {
+        let message = format!(
+            "each record would be in {windows} windows, at most {MAX_GROUPS_PER_RECORD} are allowed in a job that \
+             sorts or has an `interval` or `json` key; increase `every` or reduce `size`"
+        );
+        root.report("window.every", message);
+    }
 }
 
 /// Reads `keys`, a list of names from `columns`.

@@ -14,6 +14,8 @@ pub(super) const MAX_WINDOW: Duration = Duration::from_secs(3660 * 86_400);
 const MAX_WINDOW_MONTHS: u32 = 120;
 /// Maximum number of hopping windows per record. One record can cause an output row in each.
 const MAX_WINDOWS_PER_RECORD: u128 = 10_000;
+/// The same for a job that cannot have panes. Each window of a record is then an entry in the keyed state.
+pub(super) const MAX_GROUPS_PER_RECORD: u64 = 1000;
 
 /// Event-time windows, aligned to the Unix epoch. The field names distinguish the variants in the topology hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -29,6 +31,19 @@ pub enum Window {
     Calendar { unit: CalendarUnit, size: i64, every: i64, offset_ms: i64 },
     /// No window: a key's result is emitted in every batch that updates it.
     Running { expire_after_ms: Option<i64> },
+}
+
+impl Window {
+    /// Returns the greatest number of windows that a record is in.
+    pub(crate) fn count_per_record(self) -> u64 {
+        match self {
+            Self::Hopping { size_ms: size, every_ms: every, .. } | Self::Calendar { size, every, .. } => {
+                // Only a job that is being rejected has a hop of zero.
+                size.unsigned_abs().div_ceil(every.unsigned_abs().max(1))
+            }
+            Self::Tumbling { .. } | Self::Session { .. } | Self::Running { .. } => 1,
+        }
+    }
 }
 
 /// A unit of time whose length varies.

@@ -1,13 +1,16 @@
-//! The fixture of register format 4, savepoint format 4, state format 3 and the waiting rows of rolled files.
+//! The fixtures of register format 4, savepoint format 4, state formats 3 and 4, and the waiting rows of rolled files.
 //!
-//! It is a job after three of its six batches: one window is closed and waits for its file, and the next is open.
+//! One is a job after three of its six batches: one window is closed and waits for its file, and the next is open. The
+//! other has the panes of hopping windows after two of its three batches, some of whose windows have closed.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::*;
 use crate::connectors::sink::rolling::list_rolled_files;
 
-const FIXTURE: &str = "tests/fixtures/stream-register-4/rolled-windows";
+const ROLLED_WINDOWS: &str = "rolled-windows";
+const PANES: &str = "panes";
 const REGISTER_FILE: &str = "register.json";
 
 const JOB: &str = "source.event_time = { column = 'n', format = 'unix_ms', watermark_delay = '0s' }
@@ -19,10 +22,16 @@ const JOB: &str = "source.event_time = { column = 'n', format = 'unix_ms', water
 const VALUES: &str = "aggregate.values = [{ function = 'var_pop', column = 'n', as = 'var' }, \
     { function = 'median', column = 'n', as = 'median' }, { function = 'sum', column = 'quarter', as = 'sum' }]";
 
+/// Two panes for each hop.
+const HOPPING: &str = "source.event_time = { column = 'n', format = 'unix_ms', watermark_delay = '0s' }
+    window = { size = '25ms', every = '6ms' }
+    aggregate.values = [{ function = 'count_distinct', column = 'n', as = 'count' }, \
+    { function = 'sum', column = 'n', as = 'sum' }]";
+
 /// Cargo also sets the variable at run time, so an executable can use another checkout than its own.
-fn locate_fixture() -> PathBuf {
+fn locate_fixture(name: &str) -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
-    Path::new(&package).join("../..").join(FIXTURE)
+    Path::new(&package).join("../..").join("tests/fixtures/stream-register-4").join(name)
 }
 
 fn copy_tree(from: &Path, to: &Path) {
@@ -36,9 +45,9 @@ fn copy_tree(from: &Path, to: &Path) {
     }
 }
 
-fn open_fixture() -> Fixture {
+fn open_fixture(name: &str) -> Fixture {
     let fixture = Fixture::new();
-    copy_tree(&locate_fixture(), fixture.dir.path());
+    copy_tree(&locate_fixture(name), fixture.dir.path());
     fixture
 }
 
@@ -59,7 +68,7 @@ fn assert_exact_output(job: &Job) {
 
 #[tokio::test]
 async fn a_stored_register_resumes_exactly() {
-    let fixture = open_fixture();
+    let fixture = open_fixture(ROLLED_WINDOWS);
     let stored = fs::read(fixture.dir.path().join(REGISTER_FILE)).unwrap();
     fixture.register.writer(fixture.register.next_generation()).cas(0, stored).await.unwrap();
 
@@ -70,7 +79,7 @@ async fn a_stored_register_resumes_exactly() {
 /// The added column gives another topology hash, so the stored signature must still be understood.
 #[tokio::test]
 async fn a_changed_job_starts_exactly_from_a_stored_savepoint() {
-    let fixture = open_fixture();
+    let fixture = open_fixture(ROLLED_WINDOWS);
     let second = [JOB, VALUES, WITH_SHOP, "name = 'second'\nsink.path = 'out2'\ncheckpoint.path = 'state2'"];
     let options =
         DriverOptions { savepoint: Some(fixture.dir.path().join("savepoint")), ..DriverOptions::default() };
@@ -97,6 +106,59 @@ async fn record() {
     let dir = fixture.dir.path().join("savepoint");
     take(&fixture.job(&[JOB, VALUES]), &dir, Duration::ZERO, read).await.unwrap();
 
-    assert!(!locate_fixture().exists(), "a recorded fixture never changes");
-    copy_tree(fixture.dir.path(), &locate_fixture());
+    assert!(!locate_fixture(ROLLED_WINDOWS).exists(), "a recorded fixture never changes");
+    copy_tree(fixture.dir.path(), &locate_fixture(ROLLED_WINDOWS));
+}
+
+fn assert_exact_hopping_windows(fixture: &Fixture) {
+    let output = fixture.output("out");
+    // Without the headers and the windows' bounds.
+    let rows = output.split(' ').filter(|line| !line.starts_with("window_start"));
+    let rows: Vec<_> = rows.map(|line| line.splitn(3, ',').last().unwrap()).collect();
+
+    let expected = (-24_i64..30).step_by(6).map(|start| {
+        let numbers = start.max(0)..(start + 25).min(30);
+        format!("{},{}", numbers.end - numbers.start, numbers.sum::<i64>())
+    });
+    assert_eq!(rows, Vec::from_iter(expected));
+}
+
+/// Returns the format of each state file.
+fn list_state_formats(fixture: &Fixture) -> BTreeSet<u8> {
+    let entries = fs::read_dir(fixture.dir.path().join("state/state")).unwrap();
+    let contents = entries.map(|entry| fs::read(entry.unwrap().path()).unwrap());
+    contents.filter_map(|content| content.strip_prefix(b"TPSD")?.first().copied()).collect()
+}
+
+#[tokio::test]
+async fn stored_panes_resume_exactly() {
+    let fixture = open_fixture(PANES);
+    let stored = fs::read(fixture.dir.path().join(REGISTER_FILE)).unwrap();
+    fixture.register.writer(fixture.register.next_generation()).cas(0, stored).await.unwrap();
+    assert_eq!(list_state_formats(&fixture), BTreeSet::from([4]));
+
+    assert_eq!(fixture.finish(&[HOPPING]).await.unwrap().totals.records, 30);
+    assert_exact_hopping_windows(&fixture);
+}
+
+#[tokio::test]
+async fn hopping_windows_that_a_release_began_continue_in_its_format() {
+    let fixture = Fixture::new();
+    fixture.run_as_release(&[HOPPING]).await;
+    fixture.run_until(&[HOPPING], Point::Published, 2).await;
+    assert_eq!(list_state_formats(&fixture), BTreeSet::from([1]));
+
+    assert_eq!(fixture.finish(&[HOPPING]).await.unwrap().totals.records, 30);
+    assert_exact_hopping_windows(&fixture);
+}
+
+#[tokio::test]
+#[ignore = "writes a fixture into the source tree"]
+async fn record_panes() {
+    let fixture = Fixture::new();
+    fixture.run_until(&[HOPPING], Point::Published, 2).await;
+    fs::write(fixture.dir.path().join(REGISTER_FILE), fixture.read_register().await.unwrap()).unwrap();
+
+    assert!(!locate_fixture(PANES).exists(), "a recorded fixture never changes");
+    copy_tree(fixture.dir.path(), &locate_fixture(PANES));
 }
