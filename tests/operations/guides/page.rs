@@ -7,6 +7,8 @@ use anyhow::{Context, Result, bail, ensure};
 /// Stands for any text within a line or, alone on its line, for any number of lines.
 const ELLIPSIS: &str = "…";
 const PRINT_EXIT_CODE: &str = "echo $?";
+/// Starts of the lines that a job command adds if the job driver is slow to start.
+const DELAY_NOTICES: [&str; 2] = ["waiting for job driver ", "the change is stored until job driver "];
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Step {
@@ -106,7 +108,8 @@ pub(super) fn matches_output(shown: &str, actual: &str) -> bool {
 
 fn normalize(text: &str) -> Vec<String> {
     let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
-    lines.filter(|line| !line.is_empty()).collect()
+    let is_delay_notice = |line: &str| DELAY_NOTICES.iter().any(|start| line.starts_with(start));
+    lines.filter(|line| !line.is_empty() && !is_delay_notice(line)).collect()
 }
 
 fn matches_lines(shown: &[String], actual: &[String]) -> bool {
@@ -130,6 +133,7 @@ fn only_the_marked_parts_of_an_output_may_differ() {
     assert!(matches_output("ID  STATE\n…  RUNNING\n", "ID     STATE\n\nweb.é  RUNNING\n"));
     assert!(matches_output("a\n…\nd\n", "a\nb\nc\nd\n"));
     assert!(matches_output("a\n…\n", "a\n"));
+    assert!(matches_output("a\n", "waiting for job driver jobs: starting\na\n"));
 
     for actual in ["", "a 1\n", "a 1 c\n", "a 1 b\nc\n", "a\nb\n", "xa 1 b\n"] {
         assert!(!matches_output("a … b\n", actual), "{actual}");
