@@ -3,6 +3,8 @@
 //! The library reads a repeated column by whole rows, and a few bytes of a page can describe a row of billions of
 //! entries. So the repetition levels are removed from each page and decoded here, and the library sees a flat column.
 
+mod dictionary;
+
 use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -16,12 +18,13 @@ use parquet::errors::ParquetError;
 use parquet::schema::types::ColumnDescriptor;
 use tepui_std_ext::sync::lock;
 
+pub(super) use self::dictionary::{has_only_indexes, open_dictionary_cursor};
 use super::corrupt;
 use super::digest::RowDigests;
 use super::levels::LevelDecoder;
 use super::reader::convert_error;
 use super::render::PhysicalValue;
-use super::scalar::{Scalar, ToScalar};
+use super::scalar::{DenseValues, Scalar, ToScalar};
 use super::schema::Annotation;
 
 /// Number of entries of a column that are decoded at a time.
@@ -53,6 +56,9 @@ pub(super) trait ColumnCursor: Send {
     /// Loads one entry for each of `rows` from a column that is in no list, adds it to that row, and moves past them.
     /// It must not be mixed with the methods above.
     fn load(&mut self, annotation: Annotation, rows: &mut RowDigests) -> io::Result<()>;
+
+    /// Returns the loaded entries, if they are all of one common type.
+    fn view_dense(&self, annotation: Annotation) -> Option<DenseValues<'_>>;
 
     /// Passes the loaded entries to `accept`, and the rendering of each that it refuses in typed form. Returns whether
     /// it has accepted all in some form.
@@ -145,9 +151,24 @@ impl<T: DataType> TypedCursor<T> {
         self.definitions.iter().map(move |level| if *level == self.max_level { values.next() } else { None })
     }
 
-    /// Returns how many of the first `entries` have a value.
-    fn count_values(&self, entries: usize) -> usize {
-        self.definitions[..entries].iter().filter(|level| **level == self.max_level).count()
+    /// Returns the value of one of the entries that were decoded last.
+    fn find_entry(&self, index: usize) -> Option<&T::T> {
+        let earlier = self.definitions[..index].iter().filter(|level| **level == self.max_level).count();
+        if self.definitions[index] == self.max_level { self.values.get(earlier) } else { None }
+    }
+
+    /// Returns the values of the entries that were decoded last, if each has one.
+    fn list_dense(&self) -> Option<&[T::T]> {
+        (self.values.len() == self.definitions.len()).then_some(self.values.as_slice())
+    }
+
+    fn decode_exactly(&mut self, count: usize) -> io::Result<()> {
+        self.decode_more(count)?;
+        let highest = self.definitions.iter().fold(0, |highest, level| level.cast_unsigned().max(highest));
+        if self.definitions.len() != count || highest > self.max_level.cast_unsigned() {
+            return Err(too_few_values());
+        }
+        Ok(())
     }
 
     /// Returns the value of the next entry, or `None` if it has none, and moves on.
@@ -200,14 +221,10 @@ impl<T: DataType<T: PhysicalValue + ToScalar>> ColumnCursor for TypedCursor<T> {
     }
 
     fn load(&mut self, annotation: Annotation, rows: &mut RowDigests) -> io::Result<()> {
-        let count = rows.count();
-        self.decode_more(count)?;
-        let highest = self.definitions.iter().fold(0, |highest, level| level.cast_unsigned().max(highest));
-        if self.definitions.len() != count
-            || highest > self.max_level.cast_unsigned()
-            || self.values.len() != self.count_values(count)
-        {
-            return Err(too_few_values());
+        self.decode_exactly(rows.count())?;
+        if let Some(values) = self.view_dense(annotation) {
+            rows.add_dense(values);
+            return Ok(());
         }
 
         let mut rendered = Vec::new();
@@ -228,6 +245,10 @@ impl<T: DataType<T: PhysicalValue + ToScalar>> ColumnCursor for TypedCursor<T> {
         Ok(())
     }
 
+    fn view_dense(&self, annotation: Annotation) -> Option<DenseValues<'_>> {
+        ToScalar::to_dense(self.list_dense()?, annotation)
+    }
+
     fn read_loaded(&self, annotation: Annotation, accept: ScalarSink<'_>) -> bool {
         let mut rendered = Vec::new();
         self.list_entries().enumerate().all(|(index, value)| {
@@ -242,10 +263,10 @@ impl<T: DataType<T: PhysicalValue + ToScalar>> ColumnCursor for TypedCursor<T> {
     }
 
     fn render_loaded(&self, index: usize, annotation: Annotation, out: &mut Vec<u8>) -> io::Result<()> {
-        if self.definitions[index] < self.max_level {
-            return io::Write::write_all(out, b"null");
+        match self.find_entry(index) {
+            Some(value) => value.render(annotation, out),
+            None => io::Write::write_all(out, b"null"),
         }
-        self.values[self.count_values(index)].render(annotation, out)
     }
 
     fn skip_rows(&mut self, count: usize) -> io::Result<()> {

@@ -6,7 +6,7 @@
 //! A digest depends on the values alone: not on codec, encoding, row groups, the width of a number or the unit of a
 //! timestamp. It detects accidents, and is no defense against a file that was made to collide.
 
-use super::scalar::Scalar;
+use super::scalar::{DenseValues, Scalar};
 
 pub(crate) const DIGEST_BYTES: u64 = 8;
 /// The size that counts for a value, in addition to its text.
@@ -46,8 +46,20 @@ impl RowDigests {
         *digest = mix(u64::from_le_bytes(*digest), hash_scalar(value)).to_le_bytes();
         self.sizes[row] += match value {
             Scalar::Text(bytes) | Scalar::Rendered(bytes) => VALUE_BYTES + bytes.len(),
+            Scalar::Entry(entry) => VALUE_BYTES + entry.text.len(),
             _ => VALUE_BYTES,
         };
+    }
+
+    /// Adds the values of the next column to all rows.
+    pub(super) fn add_dense(&mut self, values: DenseValues<'_>) {
+        values.read(
+            #[inline(always)]
+            |row, value| {
+                self.add(row, value);
+                true
+            },
+        );
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -84,11 +96,12 @@ fn hash_scalar(value: Scalar<'_>) -> u64 {
             mix(SEED, time.seconds.cast_unsigned()) ^ fraction
         }
         Scalar::Text(bytes) | Scalar::Rendered(bytes) => hash_bytes(bytes),
+        Scalar::Entry(entry) => entry.hash,
     }
 }
 
 #[inline]
-fn hash_bytes(bytes: &[u8]) -> u64 {
+pub(super) fn hash_bytes(bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks();
     let state = words.iter().fold(SEED, |state, word| mix(state, u64::from_le_bytes(*word)));
     // The leading 1 tells zeros from nothing.

@@ -6,7 +6,7 @@
 //! schema.rs  how the values of a leaf column are to be interpreted
 //! reader.rs  a file → JSON lines; or → steps of rows with their digests, from any row on
 //! pages.rs   the pages of a column, from a file or an object
-//! cursor.rs  pages → the entries of a column; levels.rs decodes their repetition levels
+//! cursor.rs  pages → the entries of a column; levels.rs decodes their repetition levels, cursor/ dictionaries
 //! nested.rs  entries → lists, maps and structs; a stored format
 //! render.rs  one value → JSON; a stored format
 //! scalar.rs  one value → its typed form, for slots
@@ -38,7 +38,7 @@ use std::io;
 pub(crate) use digest::DIGEST_BYTES;
 pub(crate) use reader::{DigestStream, RowReader, open_rows, open_rows_under, read_durations, read_schema};
 pub(crate) use render::HYBRID_CALENDAR_MARK;
-pub(crate) use scalar::{OrdinaryTime, Scalar};
+pub(crate) use scalar::{DenseValues, OrdinaryTime, Scalar};
 pub(crate) use writer::{ColumnBuffers, ParquetWriter, write_file};
 
 fn invalid_data(message: String) -> io::Error {

@@ -10,12 +10,15 @@ use parquet::errors::ParquetError;
 use parquet::file::metadata::{ColumnChunkMetaData, ParquetMetaData, ParquetMetaDataReader};
 
 use super::arrow::list_durations;
-use super::cursor::{ColumnCursor, DECODE_ENTRIES, ScalarSink, open_cursor};
+use super::cursor::{
+    ColumnCursor, DECODE_ENTRIES, ScalarSink, has_only_indexes, open_cursor, open_dictionary_cursor,
+};
 use super::digest::{DIGEST_BYTES, RowDigests};
 use super::fields::{Fields, member_prefix};
 use super::nested::{Node, Shape};
 use super::pages::PageSource;
-use super::scalar::Scalar;
+use super::scalar::{DenseValues, Scalar};
+use super::schema::Annotation;
 use super::{corrupt, invalid_data};
 use crate::language::job::Rules;
 use crate::language::value::{Column, Type};
@@ -63,6 +66,7 @@ pub(crate) fn open_rows_under(
         file: PageSource::new(file),
         digests: RowDigests::new(members.iter().map(|member| member.name.as_str())),
         step_row: 0,
+        reads_indexes: true,
         metadata,
         members,
         leaves,
@@ -193,6 +197,8 @@ pub(crate) struct RowReader {
     /// Those of the loaded rows, and the number of the first of them.
     digests: RowDigests,
     step_row: u64,
+    /// Whether strings are read as indexes into their dictionary, where the footer allows it.
+    reads_indexes: bool,
     rendered: Vec<u8>,
     consumed: usize,
     /// After an error the cursors are at different rows, so every later read fails too.
@@ -216,14 +222,13 @@ impl RowReader {
     /// # Errors
     /// If the file cannot be read. After any error, the reader must be dropped.
     pub(crate) fn load_step(&mut self, row: u64, limit: u64) -> io::Result<bool> {
-        self.digests.reset(0);
-        self.step_row = row;
-        let loaded = catch_panic(|| {
-            if !self.seek(row)? {
-                return Ok(false);
-            }
-            self.load_rows(limit.min(DECODE_ENTRIES as u64) as usize).map(|()| true)
-        });
+        let mut loaded = self.try_load_step(row, limit);
+        // The faster way also refuses some valid files, so only the general one decides on an error.
+        if loaded.is_err() && self.reads_indexes && self.file.failure().is_none() {
+            self.reads_indexes = false;
+            self.rewind();
+            loaded = self.try_load_step(row, limit);
+        }
         loaded.map_err(|error| self.file.failure().unwrap_or(error))
     }
 
@@ -241,6 +246,13 @@ impl RowReader {
     /// Returns the digests of the loaded rows.
     pub(crate) fn digests(&self) -> &RowDigests {
         &self.digests
+    }
+
+    /// Returns the loaded values of the column at `position`, if they are all of one common type.
+    pub(crate) fn view_dense(&self, position: usize) -> Option<DenseValues<'_>> {
+        let node = &self.members[position].node;
+        let Shape::Leaf(annotation) = node.shape else { return None };
+        self.cursors[node.cursors.start].view_dense(annotation)
     }
 
     /// Passes the loaded values of the column at `position` in [`Self::list_columns`] to `accept`. A value that it
@@ -275,12 +287,27 @@ impl RowReader {
         Ok(lines)
     }
 
+    fn try_load_step(&mut self, row: u64, limit: u64) -> io::Result<bool> {
+        self.digests.reset(0);
+        self.step_row = row;
+        catch_panic(|| {
+            if !self.seek(row)? {
+                return Ok(false);
+            }
+            self.load_rows(limit.min(DECODE_ENTRIES as u64) as usize).map(|()| true)
+        })
+    }
+
+    fn rewind(&mut self) {
+        self.next_group = 0;
+        self.next_row = 0;
+        self.rows_left = 0;
+    }
+
     /// Moves the cursors to `row`, and returns whether there is one.
     fn seek(&mut self, row: u64) -> io::Result<bool> {
         if row < self.next_row {
-            self.next_group = 0;
-            self.next_row = 0;
-            self.rows_left = 0;
+            self.rewind();
         }
         if !self.enter_group(row)? {
             return Ok(false);
@@ -365,8 +392,18 @@ impl RowReader {
         let chunks = self.leaves.iter().map(|leaf| prepare_chunk(group.column(*leaf)));
         let chunks = chunks.collect::<io::Result<Vec<_>>>()?;
         let pages = self.file.open_chunks(&chunks, self.rows_left)?;
-        self.cursors
-            .extend(chunks.iter().zip(pages).map(|(chunk, pages)| open_cursor(chunk.column_descr(), pages)));
+
+        let mut is_flat = vec![false; chunks.len()];
+        for Member { node, .. } in &self.members {
+            is_flat[node.cursors.start] = matches!(node.shape, Shape::Leaf(Annotation::Plain));
+        }
+        for ((chunk, pages), is_flat) in chunks.iter().zip(pages).zip(is_flat) {
+            self.cursors.push(if self.reads_indexes && is_flat && has_only_indexes(chunk) {
+                open_dictionary_cursor(chunk.column_descr(), pages)?
+            } else {
+                open_cursor(chunk.column_descr(), pages)
+            });
+        }
         Ok(())
     }
 
@@ -396,6 +433,8 @@ impl Read for RowReader {
         }
 
         if self.consumed == self.rendered.len() {
+            // Rows that were rendered cannot be read again in the general way.
+            self.reads_indexes = false;
             self.rendered.clear();
             self.consumed = 0;
             catch_panic(|| self.render_rows())

@@ -30,8 +30,65 @@ pub(crate) enum Scalar<'a> {
     Time(OrdinaryTime),
     /// A string, which may not be UTF-8.
     Text(&'a [u8]),
+    /// A string of a dictionary.
+    Entry(&'a DictionaryEntry),
     /// The rendering of any other value, or of one that was refused in typed form.
     Rendered(&'a [u8]),
+}
+
+/// A string that is known to be UTF-8, with the hash that it adds to a digest.
+pub(crate) struct DictionaryEntry {
+    pub(crate) text: Box<str>,
+    pub(super) hash: u64,
+}
+
+/// Consecutive values of one of the most common types, none of which is null.
+#[derive(Clone, Copy)]
+pub(crate) enum DenseValues<'a> {
+    Ints(&'a [i64]),
+    /// Each of them is an [`OrdinaryTime`].
+    Times {
+        ticks: &'a [i64],
+        digits: u32,
+        is_utc: bool,
+    },
+    Entries {
+        dictionary: &'a [DictionaryEntry],
+        indexes: &'a [i32],
+    },
+}
+
+impl DenseValues<'_> {
+    /// Passes each value and its number to `accept`, until that returns `false`. Returns whether it has accepted all.
+    /// `accept` should be inlined, so that each type gets a loop that knows it.
+    #[inline(always)]
+    pub(crate) fn read(self, mut accept: impl FnMut(usize, Scalar<'_>) -> bool) -> bool {
+        match self {
+            Self::Ints(numbers) => {
+                for (row, number) in numbers.iter().enumerate() {
+                    if !accept(row, Scalar::Int(*number)) {
+                        return false;
+                    }
+                }
+            }
+            Self::Times { ticks, digits, is_utc } => {
+                for (row, ticks) in ticks.iter().enumerate() {
+                    let Some(time) = OrdinaryTime::new((*ticks).into(), digits, is_utc) else { return false };
+                    if !accept(row, Scalar::Time(time)) {
+                        return false;
+                    }
+                }
+            }
+            Self::Entries { dictionary, indexes } => {
+                for (row, index) in indexes.iter().enumerate() {
+                    if !accept(row, Scalar::Entry(&dictionary[*index as usize])) {
+                        return false;
+                    }
+                }
+            }
+        }
+        true
+    }
 }
 
 /// A timestamp in the years 1900 to 9999.
@@ -45,7 +102,7 @@ pub(crate) struct OrdinaryTime {
 
 impl OrdinaryTime {
     /// Converts the `ticks` of a second with 3, 6 or 9 `digits`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn new(ticks: i128, digits: u32, is_utc: bool) -> Option<Self> {
         let ticks = i64::try_from(ticks).ok()?;
         // Only a division by a constant is fast.
@@ -67,6 +124,14 @@ pub(super) trait ToScalar {
     #[inline(always)]
     fn to_digested(&self, annotation: Annotation) -> Option<Scalar<'_>> {
         self.to_scalar(annotation)
+    }
+
+    /// Returns values as a whole, if each has a scalar of one common type.
+    fn to_dense(_: &[Self], _: Annotation) -> Option<DenseValues<'_>>
+    where
+        Self: Sized,
+    {
+        None
     }
 }
 
@@ -90,6 +155,20 @@ impl ToScalar for i64 {
     #[inline(always)]
     fn to_scalar(&self, annotation: Annotation) -> Option<Scalar<'_>> {
         interpret_integer(*self, annotation)
+    }
+
+    fn to_dense(values: &[Self], annotation: Annotation) -> Option<DenseValues<'_>> {
+        let (digits, is_utc) = match annotation {
+            Annotation::Plain => return Some(DenseValues::Ints(values)),
+            Annotation::Timestamp { digits, is_utc } => (digits, is_utc),
+            Annotation::SparkTimestamp { digits, .. } => (digits, true),
+            _ => return None,
+        };
+
+        let extremes = [*values.iter().min()?, *values.iter().max()?];
+        let is_ordinary =
+            extremes.iter().all(|ticks| OrdinaryTime::new((*ticks).into(), digits, is_utc).is_some());
+        is_ordinary.then_some(DenseValues::Times { ticks: values, digits, is_utc })
     }
 }
 

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use parquet::data_type::{ByteArray, ByteArrayType, Int64Type, Int96};
+use parquet::file::properties::WriterProperties;
 use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::parser::parse_message_type;
 
@@ -87,6 +88,43 @@ fn digests_are_golden_from_any_offset() {
         let mut digests = Vec::new();
         io::Read::read_to_end(&mut stream, &mut digests).unwrap();
         assert!(digests == golden.get(offset..).unwrap_or_default(), "{offset}");
+    }
+}
+
+#[test]
+fn rows_have_the_same_digests_with_and_without_dictionaries_and_nulls_beside_them() {
+    // The null in the last row keeps its whole step from being read as dense values.
+    let digest = |has_dictionary: bool, rows: usize| {
+        let schema =
+            "message m { optional binary s (UTF8); optional int64 i; optional int64 t (TIMESTAMP_MICROS); }";
+        let schema = Arc::new(parse_message_type(schema).unwrap());
+        let properties = WriterProperties::builder().set_dictionary_enabled(has_dictionary).build();
+        let mut writer = SerializedFileWriter::new(Vec::new(), schema, Arc::new(properties)).unwrap();
+        let mut group = writer.next_row_group().unwrap();
+        let levels = Some(&[1_i16, 1, 1, 0][..rows]);
+
+        let mut column = group.next_column().unwrap().unwrap();
+        let texts = ["é", "", "é"].map(ByteArray::from);
+        column.typed::<ByteArrayType>().write_batch(&texts, levels, None).unwrap();
+        column.close().unwrap();
+        while let Some(mut column) = group.next_column().unwrap() {
+            column.typed::<Int64Type>().write_batch(&[-1, 0, 1 << 50], levels, None).unwrap();
+            column.close().unwrap();
+        }
+        group.close().unwrap();
+
+        let columns = ["s", "i", "t"].map(|name| Column { name: name.into(), kind: Type::Text });
+        let mut reader = open_rows(InputFile::Local(store(&writer.into_inner().unwrap())), &columns).unwrap();
+        assert!(reader.load_step(0, 9).unwrap());
+        let dense = [0, 1, 2].map(|position| reader.view_dense(position).is_some());
+        assert_eq!(dense, [has_dictionary && rows == 3, rows == 3, rows == 3]);
+        (reader.digests().as_bytes()[..24].to_vec(), reader.digests().sizes()[..3].to_vec())
+    };
+
+    let expected = digest(false, 4);
+    assert_eq!(expected.1, [26, 24, 26]);
+    for found in [digest(false, 3), digest(true, 3), digest(true, 4)] {
+        assert_eq!(found, expected);
     }
 }
 

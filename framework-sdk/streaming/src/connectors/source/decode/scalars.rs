@@ -35,6 +35,10 @@ impl FieldParser<'_> {
             {
                 *old = time.seconds * 1000 + i64::from(time.nanos / 1_000_000);
             }
+            (Scalar::Entry(entry), Type::Text, Value::Text(old)) if !self.is_null(&entry.text) => {
+                old.clear();
+                old.push_str(&entry.text);
+            }
             (Scalar::Text(bytes), Type::Text, Value::Text(old)) => match str::from_utf8(bytes) {
                 Ok(text) if !self.is_null(text) => {
                     old.clear();
@@ -60,6 +64,7 @@ impl FieldParser<'_> {
             (Scalar::Text(bytes), _) => {
                 str::from_utf8(bytes).ok().and_then(|text| self.parse_parquet_text(index, text).ok())
             }
+            (Scalar::Entry(entry), _) => self.parse_parquet_text(index, &entry.text).ok(),
             (Scalar::Rendered(json), _) => self.parse_rendering(index, json),
             _ if !ignores_spelling => None,
             (Scalar::Bool(flag), Type::Bool) => Some(Value::Bool(flag)),

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::layout::{ColumnOrigin, Layout};
-use crate::connectors::parquet::RowReader;
+use crate::connectors::parquet::{DenseValues, RowReader};
 use crate::connectors::source::decode::{FieldParser, Row};
 use crate::language::job::Source;
 use crate::language::value::{CutColumns, Value};
@@ -67,6 +67,10 @@ impl<'a> TypedDecoder<'a> {
         }
 
         for (position, &index) in stored.iter().enumerate() {
+            if reader.view_dense(position).is_some_and(|values| convert_dense(parser, index, values, rows)) {
+                continue;
+            }
+
             let ignores_spelling = parser.ignores_spelling(index);
             let is_valid = reader.read_loaded(position, &mut |row, scalar| {
                 parser.convert_into(index, scalar, ignores_spelling, &mut rows[row].values[index])
@@ -103,4 +107,13 @@ impl<'a> TypedDecoder<'a> {
         let common = names.filter(|name| absent.as_ref().is_none_or(|before| before.contains(*name)));
         *absent = Some(common.cloned().collect());
     }
+}
+
+/// Writes `values` to column `index`. Returns `false` at the first one that only its rendering can decide.
+fn convert_dense(parser: &FieldParser<'_>, index: usize, values: DenseValues<'_>, rows: &mut [Row]) -> bool {
+    let ignores_spelling = parser.ignores_spelling(index);
+    values.read(
+        #[inline(always)]
+        |row, scalar| parser.convert_into(index, scalar, ignores_spelling, &mut rows[row].values[index]),
+    )
 }
