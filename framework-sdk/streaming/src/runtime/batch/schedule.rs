@@ -60,8 +60,6 @@ pub(crate) struct LogSample {
     pub(crate) at: Instant,
     /// `None` if the masters have not reported it.
     pub(crate) index: Option<u64>,
-    /// Number of entries that this job has added so far.
-    pub(crate) own_entries: u64,
 }
 
 /// Decides when a driver scans its source next.
@@ -192,16 +190,19 @@ impl AdaptivePace {
         Self { max_gap, sample: None, shared_gap: MIN_GAP, commit_time: Duration::ZERO, letters_end_at: now }
     }
 
-    /// Each job adds the time that the budget needs for what the others write during its gap. All jobs see nearly the
-    /// same rate, so they converge on the same gap without coordination: 10 ms for each busy job.
+    /// Each job adds the time that the budget needs for what is written during its gap. All jobs see the same rate, so
+    /// they converge on the same gap without coordination: 10 ms, and 10 ms more for each busy job. If a job left out
+    /// its own entries, a fast one would see a lower rate and stay fast.
     fn record_log(&mut self, sample: LogSample) {
         let Some(before) = self.sample.replace(sample) else { return };
         let Some((index, index_before)) = sample.index.zip(before.index) else { return };
 
-        let own_entries = sample.own_entries.saturating_sub(before.own_entries);
-        let entries = index.saturating_sub(index_before).saturating_sub(own_entries);
+        let entries = index.saturating_sub(index_before);
         let rate = entries as f64 / (sample.at - before.at).max(MIN_GAP).as_secs_f64();
-        let seconds = MIN_GAP.as_secs_f64() + self.shared_gap.as_secs_f64() * rate / LOG_BUDGET;
+
+        // Slow or loaded masters have a smaller budget: on average, at most one write is in flight.
+        let entry_seconds = self.commit_time.as_secs_f64().max(1.0 / LOG_BUDGET);
+        let seconds = MIN_GAP.as_secs_f64() + self.shared_gap.as_secs_f64() * rate * entry_seconds;
         self.shared_gap = Duration::from_secs_f64(seconds.min(self.max_gap.as_secs_f64()));
     }
 

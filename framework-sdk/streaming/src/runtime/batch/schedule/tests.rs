@@ -156,12 +156,11 @@ fn steady_dead_letters_make_one_file_in_each_interval_after_a_burst() {
 
 /// Runs `count` busy jobs beside `other_rate` entries a second, each with two entries per batch. Returns their gaps, and
 /// their entries per second in the last 20 of 120 seconds.
-fn share_log(count: u32, other_rate: u64) -> (Vec<Duration>, u64) {
+fn share_log(count: u32, other_rate: u64, commit_time: Duration) -> (Vec<Duration>, u64) {
     let zero = Instant::now();
     let mut schedules: Vec<_> = (0..count).map(|_| Schedule::new(SECOND, true, zero)).collect();
     let mut starts: Vec<_> = (0..count).map(|job| zero + ms(137) * job).collect();
     let mut gaps = vec![Duration::ZERO; schedules.len()];
-    let mut own_entries = vec![0; schedules.len()];
     let mut entries = 0;
     let mut late_entries = 0;
 
@@ -173,15 +172,14 @@ fn share_log(count: u32, other_rate: u64) -> (Vec<Duration>, u64) {
         }
 
         entries += 2;
-        own_entries[job] += 2;
         if at >= zero + SECOND * 100 {
             late_entries += 2;
         }
         if schedules[job].needs_log_sample(at) {
             let index = Some(entries + (at - zero).as_millis() as u64 * other_rate / 1000);
-            schedules[job].record_log(LogSample { at, index, own_entries: own_entries[job] });
+            schedules[job].record_log(LogSample { at, index });
         }
-        gaps[job] = measure_gap(&mut schedules[job], at, BatchCost::default());
+        gaps[job] = measure_gap(&mut schedules[job], at, BatchCost { commit_time, ..BatchCost::default() });
         starts[job] = at + gaps[job];
     }
 }
@@ -189,17 +187,25 @@ fn share_log(count: u32, other_rate: u64) -> (Vec<Duration>, u64) {
 #[test]
 fn busy_jobs_share_the_budget_of_the_log_equally() {
     for (count, other_rate, gap_ms, rate) in [
-        (1, 0, 10, 200),
-        (2, 0, 20, 200),
-        (10, 0, 100, 200),
+        (1, 0, 20, 100),
+        (2, 0, 30, 133),
+        (10, 0, 110, 182),
         (200, 0, 1000, 400),
-        (1, 100, 20, 100),
+        (1, 100, 40, 50),
         (1, 900, 1000, 2),
     ] {
-        let (gaps, found_rate) = share_log(count, other_rate);
+        let (gaps, found_rate) = share_log(count, other_rate, ms(1));
         assert!(gaps.iter().all(|gap| gap.abs_diff(ms(gap_ms)) <= ms(gap_ms) / 5), "{count}: {gaps:?}");
         assert!(found_rate.abs_diff(rate) <= rate / 10, "{count} jobs write {found_rate} entries a second");
     }
+}
+
+#[test]
+fn slow_commits_shrink_the_budget_of_the_log() {
+    // Each job adds the time of two commits of ten jobs to the shortest gap.
+    let (gaps, rate) = share_log(10, 0, ms(20));
+    assert!(gaps.iter().all(|gap| gap.abs_diff(ms(410)) <= ms(82)), "{gaps:?}");
+    assert!(rate.abs_diff(48) <= 5, "{rate} entries a second");
 }
 
 proptest! {

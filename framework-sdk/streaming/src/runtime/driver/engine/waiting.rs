@@ -56,7 +56,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
         if schedule.needs_log_sample(Instant::now()) {
             let index = Box::pin(self.setup.store.read_log_index()).await;
-            schedule.record_log(LogSample { at: Instant::now(), index, own_entries: self.version });
+            schedule.record_log(LogSample { at: Instant::now(), index });
         }
 
         let stats = self.register.stats.last();
