@@ -214,7 +214,7 @@ impl GzipReader {
     /// Moves past the end of a member. Returns `false` if the file ends there.
     fn find_member(&mut self) -> io::Result<bool> {
         while let MemberState::Ended(trailer_bytes) = self.state {
-            let available = self.input.fill_buf()?.len();
+            let available = fill_input(&mut self.input)?.len();
             match (trailer_bytes, available) {
                 (0, 0) => return Ok(false),
                 (_, 0) => return Err(ErrorKind::UnexpectedEof.into()),
@@ -238,7 +238,7 @@ impl GzipReader {
         let wants_point = self.recorder.as_ref().is_some_and(|recorder| self.offset >= recorder.next_offset);
         let flush = if wants_point { InflateFlush::Block } else { InflateFlush::NoFlush };
 
-        let input = self.input.fill_buf()?;
+        let input = fill_input(&mut self.input)?;
         let available = input.len();
         let read_before = self.inflater.total_in();
         let written_before = self.inflater.total_out();
@@ -288,6 +288,16 @@ impl Read for GzipReader {
         }
         Ok(0)
     }
+}
+
+/// Like `fill_buf`, but repeats a read that a signal has interrupted, which some network file systems allow.
+fn fill_input(input: &mut BufReader<InputFile>) -> io::Result<&[u8]> {
+    while let Err(error) = input.fill_buf() {
+        if error.kind() != ErrorKind::Interrupted {
+            return Err(error);
+        }
+    }
+    Ok(input.buffer())
 }
 
 mod base64_bytes {
