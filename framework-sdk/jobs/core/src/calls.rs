@@ -59,6 +59,43 @@ pub(crate) fn accept(offer_ids: Vec<v1::OfferId>, operations: Vec<Operation>) ->
     effect(call::Type::Accept, Call { accept, ..Call::default() })
 }
 
+/// Joins each `ACCEPT` that only launches tasks to the preceding call, if that does the same on the same agent.
+pub(crate) fn merge_launches(effects: Vec<Effect>) -> Vec<Effect> {
+    let mut merged: Vec<Effect> = Vec::with_capacity(effects.len());
+    for mut effect in effects {
+        let preceding = merged.iter_mut().rfind(|other| matches!(other, Effect::Call(_)));
+        if let Some(earlier) = preceding.and_then(as_launch)
+            && let Some(later) = as_launch(&mut effect)
+            && earlier.agent() == later.agent()
+        {
+            earlier.offer_ids.append(later.offer_ids);
+            earlier.tasks.append(later.tasks);
+        } else {
+            merged.push(effect);
+        }
+    }
+    merged
+}
+
+/// The parts of an `ACCEPT` whose only operation is a launch.
+struct LaunchCall<'a> {
+    offer_ids: &'a mut Vec<v1::OfferId>,
+    tasks: &'a mut Vec<v1::TaskInfo>,
+}
+
+impl LaunchCall<'_> {
+    fn agent(&self) -> Option<&v1::AgentId> {
+        self.tasks.first()?.agent_id.as_ref()
+    }
+}
+
+fn as_launch(effect: &mut Effect) -> Option<LaunchCall<'_>> {
+    let Effect::Call(call) = effect else { return None };
+    let accept = call.accept.as_mut()?;
+    let [operation] = accept.operations.as_mut_slice() else { return None };
+    Some(LaunchCall { offer_ids: &mut accept.offer_ids, tasks: &mut operation.launch.as_mut()?.task_infos })
+}
+
 pub(crate) fn decline(offer_ids: Vec<v1::OfferId>, refuse_seconds: f64) -> Effect {
     let decline = Some(call::Decline { offer_ids, filters: filters(refuse_seconds) });
     effect(call::Type::Decline, Call { decline, ..Call::default() })

@@ -42,6 +42,8 @@ pub(crate) struct Context {
     pub(crate) to_reconcile: Vec<reconcile::Task>,
     /// Launches that no agent has confirmed, each with the time until which it holds back further ones.
     pub(crate) unconfirmed: BTreeMap<u64, u64>,
+    /// Since the last commit, a task has succeeded before its start was reported.
+    pub(crate) has_seen_short_task: bool,
     /// Deadline, job, and the launch number if the timer is a task's.
     pub(crate) timers: BTreeSet<(u64, JobName, Option<u64>)>,
     /// Agents to vacate, with the time at which the request lapses.

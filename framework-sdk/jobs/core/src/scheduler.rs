@@ -29,6 +29,8 @@ use crate::volumes::PROBE_LAUNCH;
 const MAX_UNCONFIRMED_LAUNCHES: usize = 1_000;
 /// How long the progress of batch tasks may stay uncommitted. A write of its own would hold up the next launch.
 pub(crate) const MAX_COMMIT_DELAY_MS: u64 = 200;
+/// How long the launch of a very short task's successor may wait for others to share its commit.
+pub(crate) const MAX_LAUNCH_DELAY_MS: u64 = 10;
 const MAX_TASKS_PER_RECONCILE: usize = 500;
 const MAX_REMEMBERED_PURGES: usize = 64;
 const RECONCILE_INTERVAL_MS: u64 = 600_000;
@@ -59,8 +61,8 @@ pub struct JobScheduler {
     /// Placement is paused at [`MAX_UNCONFIRMED_LAUNCHES`].
     is_throttled: bool,
     reconcile_at_ms: u64,
-    /// Since when a commit has been put off.
-    deferred_at_ms: Option<u64>,
+    /// When a commit that has been put off is due.
+    commit_at_ms: Option<u64>,
     /// The output of the commit in progress.
     committing: Option<Outbox>,
     ready: Vec<Effect>,
@@ -183,10 +185,7 @@ impl JobScheduler {
         let timer_ms = self.context.timers.first().map(|(at_ms, ..)| *at_ms);
         let expiries = [self.expiries.deadline_ms(), self.context.expired_keys.deadline_ms()];
         // Expiry is part of a commit, so it is put off with it.
-        let commit_ms = match self.deferred_at_ms {
-            Some(at_ms) => Some(at_ms + MAX_COMMIT_DELAY_MS),
-            None => expiries.into_iter().flatten().min(),
-        };
+        let commit_ms = self.commit_at_ms.or_else(|| expiries.into_iter().flatten().min());
         let deadlines = [
             has_work.then_some(self.context.now_ms),
             timer_ms,
@@ -492,32 +491,53 @@ impl JobScheduler {
         }
     }
 
-    /// Puts the commit off if only batch jobs that are still at work have changed, and nothing but acknowledgements
-    /// waits for it. Returns whether it did.
+    /// Puts the commit off if it can still wait. Returns whether it did.
     fn defer_commit(&mut self) -> bool {
-        let Context { now_ms, outbox, subscribed_at_ms, .. } = &self.context;
-        let is_awaited = !outbox.unlisted.is_empty()
-            || outbox.effects.iter().any(|effect| !matches!(effect, Effect::Acknowledge(_)));
-        let is_at_work = |name: &JobName| {
+        let now_ms = self.context.now_ms;
+        let latest_ms = now_ms + self.find_commit_delay_ms();
+        let at_ms = self.commit_at_ms.map_or(latest_ms, |at_ms| at_ms.min(latest_ms));
+
+        self.commit_at_ms = (at_ms > now_ms).then_some(at_ms);
+        self.commit_at_ms.is_some()
+    }
+
+    /// Returns how long the commit may wait. It waits only for batch jobs that have work left.
+    fn find_commit_delay_ms(&self) -> u64 {
+        let Context { outbox, subscribed_at_ms, .. } = &self.context;
+        let has_work_left = |name: &JobName| {
             let job = self.jobs.get(name);
             job.is_some_and(|job| !job.is_service() && (!job.tasks.is_empty() || job.demand.tasks > 0))
         };
+        let is_progress = !self.unsaved.is_empty() && self.unsaved.iter().all(has_work_left);
+        if !is_progress || subscribed_at_ms.is_none() || !outbox.unlisted.is_empty() {
+            return 0;
+        }
 
-        let since_ms = self.deferred_at_ms.unwrap_or(*now_ms);
-        // The lower bound matters if the wall clock was set back.
-        let has_time = (since_ms..since_ms + MAX_COMMIT_DELAY_MS).contains(now_ms);
-        let defers = has_time
-            && subscribed_at_ms.is_some()
-            && !is_awaited
-            && !self.unsaved.is_empty()
-            && self.unsaved.iter().all(is_at_work);
+        let delays = outbox.effects.iter().map(|effect| match effect {
+            Effect::Acknowledge(_) => MAX_COMMIT_DELAY_MS,
+            Effect::Call(call) if call.accept.is_some() && self.expects_more_launches() => {
+                MAX_LAUNCH_DELAY_MS
+            }
+            Effect::Call(_) | Effect::Respond { .. } | Effect::Write(_) => 0,
+        });
+        delays.min().unwrap_or(MAX_COMMIT_DELAY_MS)
+    }
 
-        self.deferred_at_ms = defers.then_some(since_ms);
-        defers
+    /// Returns whether tasks are very short, and more of them are under way than wait for the commit. Their slots are
+    /// about to be free, and two rounds of replication cost more than several such tasks.
+    fn expects_more_launches(&self) -> bool {
+        let held = self.context.record.last_launch.saturating_sub(self.saved_record.last_launch);
+        let under_way = (self.context.unconfirmed.len() as u64).saturating_sub(held);
+        self.context.has_seen_short_task && under_way > held
     }
 
     fn start_commit(&mut self) {
         let context = &mut self.context;
+        // Launches that have waited for each other also share a log entry of the masters.
+        if std::mem::take(&mut context.has_seen_short_task) {
+            context.outbox.effects = calls::merge_launches(std::mem::take(&mut context.outbox.effects));
+        }
+
         let mut changes = Vec::new();
         for name in std::mem::take(&mut self.unsaved) {
             let Some(job) = self.jobs.get_mut(&name) else { continue };

@@ -321,6 +321,7 @@ impl Job {
             if !usage.is_empty() {
                 context.batch_usage.insert(record.agent.clone(), usage);
             }
+            context.has_seen_short_task |= outcome == TaskEnd::Succeeded && !record.delivered;
             self.on_attempt_ended(context, record, outcome);
         }
 

@@ -1,7 +1,7 @@
 //! Tests of when the scheduler writes: the progress of batch tasks joins a write that is needed anyway.
 
 use super::*;
-use crate::scheduler::MAX_COMMIT_DELAY_MS;
+use crate::scheduler::{MAX_COMMIT_DELAY_MS, MAX_LAUNCH_DELAY_MS};
 use TaskState::{TaskFinished, TaskStarting};
 
 /// Returns a cluster whose two CPUs run tasks of an array, with nothing left to write.
@@ -19,6 +19,63 @@ impl TestCluster {
         self.report(id, TaskFinished, "");
         self.settle();
     }
+
+    /// Finishes a task and offers its slot, without letting time pass.
+    fn finish_and_offer(&mut self, id: &str) {
+        self.report(id, TaskFinished, "");
+        let free = std::mem::take(self.free.get_mut("h0").unwrap());
+        self.input(Input::Offers(vec![build_offer(id, "h0", &free)]));
+        self.offered.insert(id.to_owned(), ("h0".to_owned(), free));
+        self.settle();
+    }
+}
+
+/// Returns a cluster whose eight CPUs run tasks of an array, and which has just restated its demand.
+fn quiet_array() -> TestCluster {
+    let mut cluster = TestCluster { starts_quietly: true, ..TestCluster::new(1, 8) };
+    cluster.run(&job("a", JobKind::Batch, 100, 1.0));
+    cluster.advance(1_000);
+    cluster.finish_and_offer("a.1.7.8");
+    assert_eq!(cluster.tasks.len(), 8);
+    cluster.writes = 0;
+    cluster.accepts = 0;
+    cluster
+}
+
+#[test]
+fn the_successors_of_very_short_tasks_are_launched_when_half_of_the_slots_are_free() {
+    let mut cluster = quiet_array();
+    for (id, running) in [("a.1.0.1", 7), ("a.1.1.2", 6), ("a.1.2.3", 5), ("a.1.3.4", 8)] {
+        cluster.finish_and_offer(id);
+        assert_eq!(cluster.tasks.len(), running, "{id}");
+    }
+    assert_eq!((cluster.writes, cluster.accepts), (1, 1));
+}
+
+#[test]
+fn launches_on_different_agents_stay_apart() {
+    let mut cluster = TestCluster { starts_quietly: true, ..TestCluster::new(2, 1) };
+    cluster.run(&job("a", JobKind::Batch, 4, 1.0));
+    cluster.accepts = 0;
+
+    cluster.end("a", TaskFinished);
+    assert_eq!(cluster.running(), ["a.1.2", "a.1.3"]);
+    assert_eq!(cluster.accepts, 2);
+}
+
+#[test]
+fn a_launch_waits_for_others_only_briefly_and_only_after_a_very_short_task() {
+    let mut cluster = quiet_array();
+    cluster.finish_and_offer("a.1.0.1");
+    for (delay_ms, running) in [(MAX_LAUNCH_DELAY_MS - 1, 7), (1, 8)] {
+        cluster.now_ms += delay_ms;
+        cluster.settle();
+        assert_eq!(cluster.tasks.len(), running);
+    }
+
+    cluster.report("a.1.1.2", TaskState::TaskRunning, "");
+    cluster.finish_and_offer("a.1.1.2");
+    assert_eq!(cluster.tasks.len(), 8);
 }
 
 #[test]
@@ -56,13 +113,14 @@ fn progress_is_written_after_a_bounded_delay_and_acknowledged_only_then() {
 }
 
 #[test]
-fn a_response_the_end_of_a_run_and_a_step_of_the_clock_do_not_wait() {
+fn a_response_and_the_end_of_a_run_do_not_wait_and_a_step_of_the_clock_adds_no_delay() {
     let causes: [fn(&mut TestCluster); 3] = [
         |cluster| assert_eq!(cluster.status("a").summary.counts.succeeded, 1),
         |cluster| cluster.finish("a.1.1.2"),
         |cluster| {
             cluster.now_ms -= 1_000;
             cluster.settle();
+            cluster.advance(MAX_COMMIT_DELAY_MS);
         },
     ];
     for cause in causes {

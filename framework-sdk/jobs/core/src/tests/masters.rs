@@ -71,7 +71,9 @@ impl TestCluster {
         self.exchange(agent, &parse(&task.resources), &Resources::new());
         let id = task.task_id.as_ref().unwrap().value().to_owned();
         self.tasks.insert(id.clone(), task);
-        self.report(&id, TaskState::TaskRunning, "");
+        if !self.starts_quietly {
+            self.report(&id, TaskState::TaskRunning, "");
+        }
     }
 
     pub(super) fn respond_to_probe(&mut self, probe: call::reconcile::Task) {

@@ -60,11 +60,14 @@ struct TestCluster {
     suppressed: bool,
     loses_accepts: bool,
     loses_kills: bool,
+    /// Tasks do not report that they run.
+    starts_quietly: bool,
     withholds_offers: bool,
     /// The latest `REQUEST`.
     requests: Option<Vec<v1::Request>>,
     revives: u32,
     writes: u32,
+    accepts: u32,
     /// The tasks whose terminal update was acknowledged, in that order.
     acknowledged: Vec<String>,
     /// Of the latest `DECLINE`.
@@ -176,6 +179,7 @@ impl TestCluster {
         }
         let operations = if self.loses_accepts { Vec::new() } else { accept.operations };
         if let Some(agent) = accepted_agent {
+            self.accepts += 1;
             operations.into_iter().for_each(|operation| self.operate(&agent, operation));
         }
         if let Some(kill) = call.kill
