@@ -305,7 +305,7 @@ impl GroupTable {
         hasher.finish()
     }
 
-    #[inline]
+    #[inline(always)]
     fn find_or_insert(
         &mut self,
         hash: u64,
@@ -322,6 +322,7 @@ impl GroupTable {
         })
     }
 
+    #[inline(never)]
     fn insert(&mut self, hash: u64, start_ms: i64, last_ms: i64, key: &[u8]) -> GroupId {
         self.earliest_ms = self.earliest_ms.min(last_ms);
         let id = self.records.push(start_ms, last_ms, key, &self.layout.external);

@@ -118,13 +118,13 @@ impl Records {
     }
 
     /// Returns a record's start and key.
-    #[inline]
+    #[inline(always)]
     pub(super) fn identity(&self, id: GroupId) -> (i64, &[u8]) {
         let record = self.bytes_from(id);
         (i64::from_ne_bytes(load(record, START_AT)), &record[self.key_at..self.length_of(record)])
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn cells(&mut self, id: GroupId) -> Cells<'_> {
         let external = self.external_of(self.bytes_from(id));
         let page = &mut self.pages[id.page as usize];
