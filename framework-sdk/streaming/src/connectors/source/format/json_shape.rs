@@ -24,7 +24,7 @@ pub(super) struct ObjectShape {
 }
 
 impl ObjectShape {
-    /// Returns the shape of a valid object. `columns` are slices of it, and none of them may be able to contain another.
+    /// Returns the shape of a valid object. `columns` are slices of it, and no column may be a member of another.
     pub(super) fn learn(object: &str, columns: &[Option<&str>]) -> Option<Self> {
         let text = object.as_bytes();
         let mut values = Vec::new();
