@@ -16,7 +16,7 @@ use tepui_tests::hosts::{
 use crate::TEPUI;
 
 #[test]
-#[ignore = "needs idle cores for the default timers; .ci/run has a stage for it"]
+#[ignore = "needs idle cores for the default timers; see .ci/full smoke"]
 fn flights_are_counted_once_while_each_host_loses_power() -> anyhow::Result<()> {
     if !require(Prerequisite::SeparateHosts) || !require(Prerequisite::Postgres) {
         return Ok(());

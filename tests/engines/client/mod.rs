@@ -49,7 +49,7 @@ async fn wait_for(cluster: &LocalCluster, what: &str, holds: impl Fn(&Value) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Spark and Flink; .ci/run has a stage for it"]
+#[ignore = "needs Spark and Flink; see .ci/full smoke"]
 async fn a_driver_survives_a_killed_leader_a_paused_leader_and_its_own_restart() -> anyhow::Result<()> {
     if !require(Prerequisite::Engines) {
         return Ok(());

@@ -18,7 +18,7 @@ fn write(path: &Path, content: impl AsRef<[u8]>) -> std::io::Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "needs Spark and Flink; .ci/run has a stage for it"]
+#[ignore = "needs Spark and Flink; see .ci/full smoke"]
 async fn a_jar_is_reproducible_and_cached_and_failures_name_their_cause() -> anyhow::Result<()> {
     if !require(Prerequisite::Engines) {
         return Ok(());

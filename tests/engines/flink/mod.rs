@@ -25,7 +25,7 @@ async fn start_with_two_task_managers(cluster: &Cluster, flags: &[&str]) -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Spark and Flink; .ci/run has a stage for it"]
+#[ignore = "needs Spark and Flink; see .ci/full smoke"]
 async fn a_job_survives_kills_and_stops_with_a_savepoint() -> Result<()> {
     harness::run(Engine::Flink, async |cluster| {
         job::build_jar(cluster, "CountJob").await?;

@@ -49,7 +49,7 @@ use crate::harness::{self, Cluster, Engine, Task};
 const GREETING: &str = "it's \"$(text)\" \\ #1";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Spark and Flink; .ci/run has a stage for it"]
+#[ignore = "needs Spark and Flink; see .ci/full smoke"]
 async fn an_application_survives_kills_on_spark4() -> anyhow::Result<()> {
     harness::run(Engine::Spark4, survive_kills).await
 }
