@@ -25,9 +25,11 @@ const MAX_WAIT: Duration = Duration::from_secs(1);
 pub(crate) const TIMER_HORIZON: Duration = Duration::from_secs(2);
 /// The longest time between two polls, and between two checks of a timer that is almost due.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Polls slow down by [`MIN_GAP`] after this many have found nothing.
+/// The pause between polls grows by one step after this many have found nothing.
 const POLLS_PER_STEP: u32 = 20;
-/// Polling takes at most one part in this many of the driver's time, unless the job's interval demands more.
+const MAX_POLL_STEPS: u32 = 5;
+/// A step is [`MIN_GAP`], or this many scans long. So an idle driver polls for a hundredth of its time, unless the
+/// job's interval demands more.
 const POLL_PAUSE_FACTOR: u32 = 20;
 /// A job is quiet once no batch has started for this time.
 const QUIET_TIME: Duration = Duration::from_millis(200);
@@ -35,8 +37,8 @@ const QUIET_TIME: Duration = Duration::from_millis(200);
 /// Entries per second in the masters' log, above which jobs that start on arrival add none.
 const LOG_BUDGET: f64 = 200.0;
 const LOG_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// The gap is at least this many commits long. A batch has two, so a slow log is left mostly to others.
-const COMMITS_PER_GAP: u32 = 5;
+/// The gap is at least this many commits long. Unlike the budget, this reacts within a few batches.
+const COMMITS_PER_GAP: u32 = 3;
 /// Bytes of keyed state per second of gap. A batch rewrites a twentieth of the state, so that is 2 MiB a second.
 const STATE_BYTES_PER_SECOND: f64 = (40 << 20) as f64;
 /// This many batches with dead letters may follow each other at once. After that, one may in each interval.
@@ -113,9 +115,9 @@ impl Schedule {
             return;
         }
         self.empty_polls = self.empty_polls.saturating_add(1);
-        let by_count = MIN_GAP.saturating_mul(1 + self.empty_polls / POLLS_PER_STEP).min(MAX_POLL_INTERVAL);
-        let by_cost = (now - started_at).saturating_mul(POLL_PAUSE_FACTOR).min(self.interval);
-        self.earliest += by_count.max(by_cost);
+        let steps = (1 + self.empty_polls / POLLS_PER_STEP).min(MAX_POLL_STEPS);
+        let by_cost = (now - started_at).saturating_mul(POLL_PAUSE_FACTOR * steps).min(self.interval);
+        self.earliest += by_cost.max(MIN_GAP * steps);
     }
 
     /// Returns whether [`Self::record_log`] is due.

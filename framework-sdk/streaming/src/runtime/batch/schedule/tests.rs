@@ -106,6 +106,19 @@ fn a_slow_listing_is_polled_less_often_but_once_in_each_interval() {
 }
 
 #[test]
+fn an_idle_driver_polls_for_a_hundredth_of_its_time() {
+    let mut now = Instant::now();
+    let mut schedule = Schedule::new(SECOND, true, now);
+    let mut pause = Duration::ZERO;
+    for _ in 0..200 {
+        schedule.record_empty_scan(now, now + ms(2));
+        pause = schedule.find_next_start(now + ms(2), Wakeup::MayHaveInput) - now;
+        now += pause;
+    }
+    assert_eq!(pause, ms(200));
+}
+
+#[test]
 fn timers_and_the_end_of_a_burst_shorten_the_wait() {
     let zero = Instant::now();
     let mut schedule = Schedule::new(ms(10), false, zero);
@@ -123,7 +136,7 @@ fn timers_and_the_end_of_a_burst_shorten_the_wait() {
 #[test]
 fn the_gap_grows_with_the_commit_time_and_the_state_up_to_the_interval() {
     for (commit_ms, state_mib, expected_ms) in
-        [(1, 0, 10), (20, 0, 100), (5000, 0, 1000), (1, 4, 100), (1, 4000, 1000)]
+        [(1, 0, 10), (20, 0, 60), (5000, 0, 1000), (1, 4, 100), (1, 4000, 1000)]
     {
         let zero = Instant::now();
         let mut schedule = Schedule::new(SECOND, true, zero);
