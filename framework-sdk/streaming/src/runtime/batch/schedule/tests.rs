@@ -167,8 +167,8 @@ fn steady_dead_letters_make_one_file_in_each_interval_after_a_burst() {
     assert_eq!(measure_gap(&mut schedule, now + ms(10), cost), ms(25));
 }
 
-/// Runs `count` busy jobs beside `other_rate` entries a second, each with two entries per batch. Returns their gaps, and
-/// their entries per second in the last 20 of 120 seconds.
+/// Runs `count` busy jobs beside `other_rate` entries a second, each with two entries per batch. Returns their gaps,
+/// and their entries per second in the last 20 of 120 seconds.
 fn share_log(count: u32, other_rate: u64, commit_time: Duration) -> (Vec<Duration>, u64) {
     let zero = Instant::now();
     let mut schedules: Vec<_> = (0..count).map(|_| Schedule::new(SECOND, true, zero)).collect();
