@@ -2,12 +2,21 @@
 
 use super::*;
 
+/// A quarter of an agent.
+const SLOT: &str = "cpus:1;mem:1024";
+
 impl Cluster {
-    /// Returns a cluster whose only agent is full with four tasks of role `a`, which has more waiting.
+    /// Returns a cluster whose only agent is full with four tasks of role `a`, which has more waiting. That role has
+    /// declined nothing, and its demand has not stalled.
     fn full() -> Self {
         let mut cluster = Self::new(&[4]);
         cluster.submit("a", batch("array", 100, 1));
-        cluster.run(2_000);
+
+        let peer = cluster.teams["a"].peer.clone();
+        let offer = cluster.harness.offer(&peer);
+        let tasks = (0..4).map(|index| task(&format!("array.{index}"), SLOT)).collect();
+        assert_eq!(cluster.harness.accept(&peer, &[&offer], tasks), 202);
+        cluster.serve_agent(0);
         assert_eq!(cluster.running("array").len(), 4);
         cluster
     }
@@ -26,7 +35,7 @@ impl Cluster {
     /// Launches a task on the only slot that a team has been offered.
     fn use_slot(&mut self, role: &str, id: &str) {
         let [offer] = self.take_slots(role).try_into().unwrap();
-        let info = task(id, "cpus:1;mem:32");
+        let info = task(id, SLOT);
         assert_eq!(self.harness.accept(&self.teams[role].peer, &[&offer], vec![info]), 202);
         self.serve_agent(0);
     }
@@ -82,10 +91,16 @@ fn a_freed_slot_is_not_offered_beyond_a_limit_or_from_a_guarantee() {
 
 #[test]
 fn a_freed_slot_stays_with_the_claim_on_its_agent() {
-    let mut cluster = Cluster::full();
+    let mut cluster = Cluster::new(&[4]);
+    cluster.start("a", batch("array", 4, 1));
     cluster.submit("b", batch("large", 1, 4));
-    cluster.run(11_000);
+    cluster.run(1_000);
+    cluster.submit("a", batch("more", 100, 1));
+    cluster.run(10_000);
     assert!(matches!(cluster.state_of("large"), DemandState::Claiming { .. }));
+
+    // Otherwise a decline filter would keep the slots from this role.
+    assert_eq!(cluster.harness.bare_call(&cluster.teams["a"].peer, call::Type::Revive), 202);
 
     for index in 0..3 {
         cluster.finish(&format!("array.{index}"));
