@@ -94,9 +94,6 @@ impl SlotRunner {
             let first = start_row + 1;
             return Err(changed(format!("rows {first} to {end_row} do not match the planned checksum")));
         }
-        if let Some(decoder) = &decoder {
-            decoder.merge_absent(&mut progress.absent_columns);
-        }
         processed
     }
 
@@ -119,6 +116,7 @@ impl SlotRunner {
             self.check_output_size(progress)?;
         }
         decoder.merge_cut(&mut progress.cut_columns);
+        decoder.merge_absent(&mut progress.absent_columns);
         Ok(())
     }
 
