@@ -77,7 +77,7 @@ impl Request {
 
     /// Adds a header. An invalid value is skipped, and the server then reports the header as missing.
     pub fn header(mut self, name: &'static str, value: &str) -> Self {
-        if let Ok(mut value) = HeaderValue::from_str(value) {
+        if let Ok(mut value) = HeaderValue::from_bytes(value.as_bytes()) {
             value.set_sensitive(matches!(name, DRIVER_TOKEN | REGISTER_TOKEN | "authorization"));
             self.headers.insert(HeaderName::from_static(name), value);
         }
@@ -370,7 +370,7 @@ fn authorization(principal: &str, secret: &str) -> Option<HeaderValue> {
 
 /// Builds a header value that never appears in a log.
 fn to_sensitive(text: &str) -> Option<HeaderValue> {
-    let mut value = HeaderValue::from_str(text).ok()?;
+    let mut value = HeaderValue::from_bytes(text.as_bytes()).ok()?;
     value.set_sensitive(true);
     Some(value)
 }
@@ -447,4 +447,16 @@ pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
         cause = inner;
     }
     cause.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn header_values_may_have_characters_beyond_ascii() {
+        let request = Request::get("/").header("x-owner", "Zoë");
+        assert_eq!(request.headers["x-owner"].as_bytes(), "Zoë".as_bytes());
+        assert_eq!(to_sensitive("Bearer é").unwrap().as_bytes(), "Bearer é".as_bytes());
+    }
 }

@@ -186,6 +186,7 @@ async fn an_outage_within_a_response_makes_the_job_wait() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_object_is_read_whatever_its_metadata() {
     let headers = [("etag", "1"), ("content-disposition", "attachment; filename=é.csv")];
+    let headers = headers.map(|(name, value)| (name, value.as_bytes()));
     let mock = axum::Router::new().fallback(move || std::future::ready((headers, "text")));
     let (endpoint, _server) = serve(mock).await;
 
