@@ -519,9 +519,9 @@ impl World {
         process.exit = Some((now, status));
         let exit = Exit::Status { status, kill_requested: process.kill_requested };
         let key = key.clone();
-        if !process.kill_requested {
-            self.ledger.exits.insert((key.framework_id.clone(), key.task_id.clone()), status);
-        }
+        let exits =
+            if process.kill_requested { &mut self.ledger.exits_after_kill } else { &mut self.ledger.exits };
+        exits.insert((key.framework_id.clone(), key.task_id.clone()), status);
         for driver in self.drivers.iter_mut().filter(|driver| driver.process == number) {
             driver.alive = false;
         }

@@ -441,7 +441,8 @@ impl World {
         let has_exited =
             |task: &&TaskSummary| task.state == "failed" && task.message.starts_with("command exited");
         for task in status.tasks.iter().filter(has_exited) {
-            let exit = self.ledger.exits.iter().find(|((_, id), _)| *id == task.task_id);
+            let mut exits = self.ledger.exits.iter().chain(&self.ledger.exits_after_kill);
+            let exit = exits.find(|((_, id), _)| *id == task.task_id);
             let code = exit.map(|(_, status)| status.cast_unsigned() >> 8);
             if task.exit_code != code {
                 return Err(format!("a process exited with {code:?}, but its job reports {task:?}"));

@@ -79,4 +79,6 @@ pub(crate) struct TaskLedger {
     pub(crate) starts: BTreeMap<QualifiedId, u32>,
     /// Wait status of each task whose process exited on its own.
     pub(crate) exits: BTreeMap<QualifiedId, i32>,
+    /// The same for processes that were asked to stop. Such a process may still exit before the signal ends it.
+    pub(crate) exits_after_kill: BTreeMap<QualifiedId, i32>,
 }
