@@ -30,6 +30,7 @@ pub fn staged(mutant: Mutant) -> Option<Violation> {
 
 pub(super) fn scenario_for(mutant: Mutant) -> Option<Scenario> {
     match mutant {
+        Mutant::TellBeforeSync => Some(crash_all_during_syncs),
         Mutant::RefuseReplaced => Some(mute_leader),
         Mutant::ForgetPlace => Some(restart_leader),
         Mutant::IgnoreTerm => Some(submit_late_command),
@@ -59,6 +60,19 @@ fn run_for(world: &mut World, ms: u64) -> Result<(), String> {
 fn mute_leader(world: &mut World, leader: u64) -> Result<(), String> {
     world.start_fault(Fault::Mute(leader), MUTE_MS);
     run_for(world, MUTE_MS)
+}
+
+/// Crashes all replicas while their disks are slow, so that each is likely to lose a write that it has not synced.
+fn crash_all_during_syncs(world: &mut World, _leader: u64) -> Result<(), String> {
+    for id in 1..=3 {
+        world.start_fault(Fault::SlowDisk(id, 30), 200);
+    }
+    run_for(world, 150)?;
+
+    for id in 1..=3 {
+        world.crash(id, 10);
+    }
+    run_for(world, 1_500)
 }
 
 /// Makes the leader look crashed to `followers` for a while.

@@ -40,22 +40,17 @@ fn the_same_seed_produces_the_same_run() {
     }
 }
 
-/// The `mutants` command runs all mutants. The seed that last detected this one is tried first; the others are a
-/// fallback for when the code changes.
-#[test]
-fn an_injected_bug_is_detected() {
-    let settings = Settings { mutant: Some(Mutant::TellBeforeSync), ..Settings::default() };
-    let seed = (33..=33).chain(1..=60).find(|seed| run(*seed, &settings).is_err());
-    eprintln!("detected by seed {}", seed.expect("no seed detects the bug"));
-    assert!(Mutant::ALL.iter().any(|(mutant, _)| *mutant == Mutant::TellBeforeSync));
-}
-
 /// Asserts that the scenario passes without the mutant, and that with it some seed reports a violation containing
 /// `expected`.
 fn assert_detected(mutant: Mutant, expected: &str) {
     assert_eq!(scenarios::run_scenario(scenarios::scenario_for(mutant).unwrap(), 4, None), Ok(()));
     let message = staged(mutant).unwrap().what;
     assert!(message.contains(expected), "{message}");
+}
+
+#[test]
+fn an_acknowledgement_before_the_sync_is_detected() {
+    assert_detected(Mutant::TellBeforeSync, "but not entry");
 }
 
 #[test]
