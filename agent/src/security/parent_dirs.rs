@@ -252,7 +252,8 @@ mod tests {
 
             assert!(Command::new("mount").args(["-t", "tmpfs", "wal"]).arg(&wal).status().unwrap().success());
             let outcome = finish(&volume);
-            assert!(Command::new("umount").arg(&wal).status().unwrap().success());
+            // Another process of the host may still be looking at a new mount.
+            assert!(Command::new("umount").arg("--lazy").arg(&wal).status().unwrap().success());
 
             outcome.unwrap();
             assert_eq!(list(&volume), ["moved", "wal"]);
