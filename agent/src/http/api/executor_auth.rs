@@ -60,8 +60,9 @@ mod tests {
     use super::*;
 
     fn headers(values: &[&str]) -> HeaderMap {
-        let value =
-            |value: &&str| (HeaderName::from_static("authorization"), HeaderValue::from_str(value).unwrap());
+        let value = |value: &&str| {
+            (HeaderName::from_static("authorization"), HeaderValue::from_bytes(value.as_bytes()).unwrap())
+        };
         let mut headers = HeaderMap::new();
         for (name, value) in values.iter().map(value) {
             headers.append(name, value);
