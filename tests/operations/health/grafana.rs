@@ -80,7 +80,7 @@ async fn every_query_of_the_grafana_dashboard_has_a_result() -> Result<()> {
     test.run(&["submit", "clicks.toml"]).await?;
 
     let dashboard: Value = serde_json::from_str(DASHBOARD)?;
-    for panel in list(&dashboard["panels"]) {
+    for panel in list(&dashboard["panels"]).iter().filter(|panel| panel["type"] != "row") {
         // A query that adds up the masters' copies of a value would triple these.
         let expected = match panel["title"].as_str() {
             Some("Leaders") => Some(1.0),
