@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use tepui_std_ext::text::format_count;
 use futures::future::LocalBoxFuture;
 use tokio::time::Instant;
 
@@ -85,7 +86,7 @@ fn fit_to_screen(text: &str) -> String {
     for (index, line) in text.lines().enumerate() {
         used_rows += output::sanitize::visible_width(line).div_ceil(columns.into()).max(1);
         if used_rows > rows.into() {
-            return format!("{screen}({} more lines)", text.lines().count() - index);
+            return format!("{screen}({})", format_count(text.lines().count() - index, "more line"));
         }
         screen.extend([line, "\n"]);
     }

@@ -1,4 +1,5 @@
-//! Extensions of the standard library: atomic file writes, locks, the wall clock and the display of durations.
+//! Extensions of the standard library: atomic file writes, locks, the wall clock, and the display of durations and
+//! counts.
 //!
 //! The package is internal and has no dependencies. It does I/O, so the cores of the master, the agent and the job
 //! framework must not use it.
@@ -7,3 +8,4 @@ pub mod clock;
 pub mod duration;
 pub mod fs;
 pub mod sync;
+pub mod text;

@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use tepui_std_ext::text::format_count;
 use hyper::StatusCode;
 use tepui_http::HttpError;
 use tepui_proto::artifact::ArtifactId;
@@ -17,13 +18,15 @@ pub(crate) enum ArtifactError {
     #[error("the file has {bytes} bytes, and the master's --artifact-max-size is {limit}")]
     TooLarge { bytes: u64, limit: u64 },
     #[error(
-        "the artifact store is full with {count} files of {bytes} bytes in total; raise the master's {flag}, or \
-         wait until unused files expire"
+        "the artifact store is full with {} of {bytes} bytes in total; raise the master's {flag}, or \
+         wait until unused files expire",
+        format_count(.count, "file")
     )]
     Full { count: usize, bytes: u64, flag: &'static str },
     #[error(
-        "role '{role}' has uploaded {count} files, and its bound is {bound}; wait until unused files expire, or ask an \
-         administrator to run `tepui policy set {role} --artifacts COUNT`"
+        "role '{role}' has uploaded {}, and its bound is {bound}; wait until unused files expire, or ask an \
+         administrator to run `tepui policy set {role} --artifacts COUNT`",
+        format_count(.count, "file")
     )]
     RoleCount { role: String, count: u64, bound: u64 },
     #[error(

@@ -231,8 +231,3 @@ pub(super) fn quote(word: &str) -> String {
         !word.is_empty() && word.chars().all(|ch| ch.is_ascii_alphanumeric() || "-_./:@".contains(ch));
     if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
-
-/// Returns `1 task` or `2 tasks`.
-pub(super) fn count(number: usize, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
-}

@@ -4,6 +4,7 @@
 
 use std::process::ExitCode;
 
+use tepui_std_ext::text::format_count;
 use anyhow::Context;
 use serde_json::{Value, json};
 use tepui_jobs_core::schedule::format_utc;
@@ -110,7 +111,7 @@ fn format_report(report: &Value, has_warnings: bool) -> String {
         text += if has_warnings { "Drivers have warnings; see below.\n\n" } else { "No problems.\n\n" };
     }
     if let Some(omitted @ 1..) = report["problems_omitted"].as_u64() {
-        text += &format!("{omitted} more problems of these kinds are not shown.\n\n");
+        text += &format!("Not shown: {} of these kinds.\n\n", format_count(omitted, "more problem"));
     }
 
     let masters = items(&report["masters"]).iter();

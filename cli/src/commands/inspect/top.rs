@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use tepui_std_ext::text::format_count;
 use serde_json::Value;
 use tepui_sdk::operator::Client;
 
@@ -106,7 +107,8 @@ async fn render(args: &TopArgs, client: &Client, path: &str, sort: &str) -> anyh
 
     let mut notes: Vec<_> = items(&top["errors"]).iter().map(|error| ("warning:", to_text(error))).collect();
     if let Some(omitted @ 1..) = top["agents_omitted"].as_u64() {
-        notes.push(("warning:", format!("{omitted} agents were not sampled; use --agent or --framework")));
+        let agents = format_count(omitted, "agent");
+        notes.push(("warning:", format!("the sample omits {agents}; use --agent or --framework")));
     }
     if total > table.len() {
         notes.push(("note:", format!("{} of {total} are shown; see --limit", table.len())));

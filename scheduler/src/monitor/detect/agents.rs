@@ -1,12 +1,13 @@
 //! Problems of agents: lost connections, disk faults and drains that do not finish.
 
+use tepui_std_ext::text::format_count;
 use tepui_proto::drain::parse_notice_ms;
 use tepui_proto::tepui::agent_link::disk_fault;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::AgentRecord;
 
 use super::Inputs;
-use crate::monitor::object::{ObjectRef, Subject, count, quote};
+use crate::monitor::object::{ObjectRef, Subject, quote};
 use crate::monitor::problem::{self, Cause, Problem};
 
 /// More lost agents than this probably have a common cause, and make one problem.
@@ -68,7 +69,7 @@ fn describe_lost(registry: &Registry, group: &[&AgentRecord]) -> Problem {
         None => (problem::AGENT_DISCONNECTED, "disconnected", "the connection to the leader has closed"),
     };
 
-    let why = format!("{why}. This affects {}", count(tasks.sum(), "task"));
+    let why = format!("{why}. This affects {}", format_count(tasks.sum::<usize>(), "task"));
     let remedy = "Check the host, the agent's service and the network. If it will not return, use `tepui agents gone`.";
     let cause = Cause::new(&why, remedy, "tepui agents");
 
@@ -121,7 +122,7 @@ fn describe_drain(registry: &Registry, agent: &AgentRecord) -> Problem {
         ("their kill grace period has not ended", "Wait, or kill the tasks with a shorter grace period.")
     };
 
-    let why = format!("it still has {}: {why}", count(registry.rows_on(&id).count(), "task"));
+    let why = format!("it still has {}: {why}", format_count(registry.rows_on(&id).count(), "task"));
     let cause = Cause::new(&why, remedy, &format!("tepui tasks --agent {}", quote(id.as_str())));
     Problem::new(problem::DRAIN_BLOCKED, Subject::agent(agent), "has not finished draining", cause)
         .since(agent.drain.as_ref().map_or(0, |drain| drain.start_wall_ms))

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use tepui_std_ext::text::format_count;
 use tepui_proto::resources::Millis;
 use tepui_proto::v1;
 use tepui_scheduler_core::LocalView;
@@ -14,7 +15,7 @@ use tepui_std_ext::duration::DurationStyle;
 
 use super::Inputs;
 use super::placement::{format_amount, sum};
-use crate::monitor::object::{Subject, count, quote};
+use crate::monitor::object::{Subject, quote};
 use crate::monitor::problem::{self, Cause, Problem};
 
 /// An offer counts as idle after one to two such intervals.
@@ -88,8 +89,8 @@ fn describe(inputs: Inputs<'_>, id: &str, offers: &[&Arc<v1::Offer>], starved: u
     let why = format!(
         "for over {}, it has neither accepted nor declined {} with {cpus} and {mem}. Meanwhile there are none for {}",
         DurationStyle::Exact.format_ms(SAMPLE_INTERVAL_MS),
-        count(offers.len(), "offer"),
-        count(starved, "other framework"),
+        format_count(offers.len(), "offer"),
+        format_count(starved, "other framework"),
     );
     let remedy = "Fix or stop its scheduler, or lower the masters' --offer-timeout.";
     let cause = Cause::new(&why, remedy, &format!("tepui explain {}", quote(id)));

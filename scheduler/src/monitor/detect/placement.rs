@@ -5,6 +5,7 @@
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 
+use tepui_std_ext::text::format_count;
 use tepui_jobs_status::constraint::{Constraint, offer_attributes};
 use tepui_proto::resources::{Identity, Millis, Resources, ValueKind};
 use tepui_proto::{role, v1};
@@ -12,7 +13,7 @@ use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::registry::{AgentRecord, unallocated};
 
 use super::Inputs;
-use crate::monitor::object::{count, quote, shorten};
+use crate::monitor::object::{quote, shorten};
 use crate::monitor::problem::Cause;
 use crate::view::amounts::scalar;
 use crate::view::roles::{RoleUsage, roles};
@@ -179,7 +180,7 @@ impl<'a> PlacementExplainer<'a> {
         let agent = *full.or(agents.first())?;
         let place = format!(
             "It is missing on {}, such as {}.",
-            count(agents.len(), "agent"),
+            format_count(agents.len(), "agent"),
             shorten(agent.hostname())
         );
 

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use tepui_std_ext::text::format_count;
 use tepui_scheduler_core::master::{DemandState, QueueEntry, WaitReason};
 
 use super::Inputs;
-use crate::monitor::object::{Right, Subject, count, quote};
+use crate::monitor::object::{Right, Subject, quote};
 use crate::monitor::problem::{self, Cause, Problem};
 use crate::monitor::queue::{explain, find_owner};
 
@@ -59,7 +60,7 @@ fn describe_guarantee(inputs: Inputs<'_>, role: &str, entries: &[&QueueEntry]) -
 fn describe_claim(inputs: Inputs<'_>, entry: &QueueEntry) -> Option<Problem> {
     let DemandState::Claiming { agents, .. } = &entry.state else { return None };
     let subject = find_owner(inputs.registry, inputs.jobs, &entry.key)?;
-    let predicate = format!("has a long-standing claim on {}", count(agents.len(), "agent"));
+    let predicate = format!("has a long-standing claim on {}", format_count(agents.len(), "agent"));
 
     let cause = explain(inputs.registry, entry, inputs.now_ms);
     let problem = Problem::new(problem::CLAIM_HELD, subject, &predicate, cause);

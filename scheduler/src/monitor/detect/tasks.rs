@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use tepui_std_ext::text::format_count;
 use tepui_jobs_status::{JobState, JobSummary};
 use tepui_proto::json::packed::fields;
 use tepui_proto::sharing::describe_preemption;
@@ -16,7 +17,7 @@ use tepui_scheduler_core::registry::TaskRow;
 
 use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, is_recurring};
 use crate::monitor::history::Event;
-use crate::monitor::object::{Subject, abridge, count, quote, shorten, task_ref};
+use crate::monitor::object::{Subject, abridge, quote, shorten, task_ref};
 use crate::monitor::problem::{self, Cause, Problem, Severity};
 use crate::view::tasks::EncodedTask;
 
@@ -224,7 +225,7 @@ fn check_streak(inputs: Inputs<'_>, streak: &FailureStreak) -> Option<Problem> {
         return None;
     }
 
-    let why = format!("it has failed {}: {}", count(streak.failures, "time"), streak.message);
+    let why = format!("it has failed {}: {}", format_count(streak.failures, "time"), streak.message);
     let cause =
         Cause::new(&why, "Read the task's log, then fix it or roll it back.", &logs_command(&streak.last));
     let predicate = match task_health(&streak.last) {

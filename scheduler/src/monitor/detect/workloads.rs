@@ -1,5 +1,6 @@
 //! Problems of drivers, streams, jobs and frameworks.
 
+use tepui_std_ext::text::format_count;
 use tepui_jobs_status::{Blocked, BlockedAction, JobSummary, WaitingCause};
 use tepui_proto::failure::{self, Failure};
 use tepui_proto::resources::{Millis, Resources};
@@ -13,7 +14,7 @@ use tepui_std_ext::duration::DurationStyle;
 use super::placement::{Need, PlacementExplainer};
 use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, is_failure, is_recurring};
 use crate::monitor::jobs::{role_of, status_command, with_drivers};
-use crate::monitor::object::{ObjectRef, Subject, count, find_driver, quote};
+use crate::monitor::object::{ObjectRef, Subject, find_driver, quote};
 use crate::monitor::problem::{self, Cause, Problem};
 use crate::monitor::queue::{DemandIndex, advise_timeout, refine_cause};
 use crate::monitor::streams;
@@ -387,7 +388,7 @@ impl Detector<'_> {
         let predicate = if demand.per_agent {
             "does not run on every agent".to_owned()
         } else {
-            format!("cannot start {}", count(job.counts.waiting as usize, "task"))
+            format!("cannot start {}", format_count(job.counts.waiting, "task"))
         };
         Some(Problem::new(problem::JOB_WAITING, Subject::job(registry, driver, &job.name), &predicate, cause))
     }

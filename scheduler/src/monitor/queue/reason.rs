@@ -2,6 +2,7 @@
 //!
 //! The sentences name no work and no amounts of quota, because viewers with different rights share them.
 
+use tepui_std_ext::text::format_count;
 use tepui_jobs_status::JobSummary;
 use tepui_proto::tepui::sharing::preemption;
 use tepui_scheduler_core::Registry;
@@ -9,7 +10,7 @@ use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::master::{DemandState, QueueEntry, WaitReason};
 use tepui_std_ext::duration::DurationStyle;
 
-use crate::monitor::object::{count, quote, shorten};
+use crate::monitor::object::{quote, shorten};
 use crate::monitor::problem::Cause;
 
 /// The names of all states of a demand.
@@ -71,7 +72,7 @@ pub(in crate::monitor) fn explain(registry: &Registry, entry: &QueueEntry, now_m
             };
             let why = format!(
                 "it preempts {} on {}{purpose}. It starts after their grace period",
-                count(*victims as usize, "task"),
+                format_count(victims, "task"),
                 name_agents(registry, agents)
             );
             Cause::new(&why, JUST_WAIT, "tepui queue")
@@ -168,7 +169,7 @@ fn name_agents(registry: &Registry, agents: &[AgentId]) -> String {
 
     match agents.len() - 1 {
         0 => format!("agent {hostname}"),
-        others => format!("agent {hostname} and {}", count(others, "other")),
+        others => format!("agent {hostname} and {}", format_count(others, "other")),
     }
 }
 

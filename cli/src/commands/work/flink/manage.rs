@@ -4,6 +4,7 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use tepui_std_ext::text::format_count;
 use anyhow::Context;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -176,8 +177,7 @@ pub(super) async fn scale(args: ScaleArgs) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(!job.has_ended(), "{name} is {}; submit it again with --task-managers", job.state_name());
 
     output::print_status(&format!(
-        "scaling {name} to {count} TaskManager{}",
-        if count == 1 { "" } else { "s" }
+        "scaling {name} to {}", format_count(count, "TaskManager")
     ));
     Ok(ExitCode::SUCCESS)
 }

@@ -6,10 +6,10 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::FileTypeExt;
 use std::process::ExitCode;
 
+use tepui_std_ext::text::format_count;
 use anyhow::Context;
 use tepui_streaming::checkpoint::DeadLetterFiles;
 
-use super::run_view::format_count;
 use super::savepoint::find_job;
 use crate::args::ClientArgs;
 use crate::output::{self, print_status};

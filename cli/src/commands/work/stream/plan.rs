@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use tepui_std_ext::text::format_count;
 use anyhow::Context;
 use serde::Serialize;
 use tepui_streaming::Job;
@@ -14,7 +15,6 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::run_view::format_count;
 use crate::args::ClientArgs;
 use crate::commands::work::workload_file::WorkloadFile;
 use crate::output::{self, Table, print_status};

@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use tepui_std_ext::text::format_count;
 use anyhow::Context;
 use serde::Serialize;
 use tepui_proto::stream_status::{StreamStatus, StreamTotals};
@@ -21,7 +22,7 @@ use tepui_streaming::value::Column;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
-use super::run_view::{ProgressLine, format_count, render_preview};
+use super::run_view::{ProgressLine, render_preview};
 use crate::commands::work::workload_file::WorkloadFile;
 use crate::exit::INTERRUPTED;
 use crate::output::{self, Format, print_status};

@@ -3,6 +3,7 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
+use tepui_std_ext::text::format_count;
 use rustix::termios::tcgetwinsize;
 use tepui_streaming::infer::escape_controls;
 use tepui_streaming::local::RunProgress;
@@ -64,10 +65,6 @@ fn render_progress(progress: &RunProgress, elapsed: Duration) -> String {
     let records = format_count(totals.records, "record");
     let rows = format_count(totals.output_rows, "row");
     format!("{}{records} in, {rows} out, {} s", bar.unwrap_or_default(), elapsed.as_secs())
-}
-
-pub(super) fn format_count(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 /// Renders rows under their column names. Returns an empty string if there are none.

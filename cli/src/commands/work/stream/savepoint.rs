@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use tepui_std_ext::text::format_count;
 use anyhow::Context;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::Driver;
@@ -57,7 +58,8 @@ pub(crate) async fn take(client: &Client, name: &str, dir: &Path) -> anyhow::Res
 
     let batch = taken.committed.batch;
     let records = taken.totals.records;
-    output::print_status(&format!("{name} after batch {batch}, {records} records: {}", dir.display()));
+    let records = format_count(records, "record");
+    output::print_status(&format!("{name} after batch {batch}, {records}: {}", dir.display()));
     Ok(())
 }
 

@@ -214,7 +214,7 @@ impl Job {
             Vec::from_iter(pinned.map(|(index, pin)| format!("instance {index} must run on {}", pin.host)));
         reasons.extend(self.explain_inquiries(context));
         reasons.extend(self.explain_spread());
-        if self.specs[&self.version_to_place()].gang {
+        if self.specs[&self.version_to_place()].gang && self.demand.tasks > 1 {
             reasons.push(format!("the gang needs room for {} tasks at once", self.demand.tasks));
         }
 

@@ -9,6 +9,8 @@ mod times;
 use std::borrow::Cow;
 use std::cell::Cell;
 
+use tepui_std_ext::text::format_count;
+
 use self::times::KnownDate;
 use super::format::{FormatError, JsonDecoder, may_have_non_finite, replace_non_finite};
 use crate::connectors::registry::MessageError;
@@ -60,7 +62,11 @@ pub(crate) enum DecodeError {
     Message(MessageError),
     #[error("the message has more than one line")]
     MultipleLines,
-    #[error("the message has {found} fields, but the job reads {expected} columns")]
+    #[error(
+        "the message has {}, but the job reads {}",
+        format_count(.found, "field"),
+        format_count(.expected, "column")
+    )]
     FieldCount { found: usize, expected: usize },
 }
 

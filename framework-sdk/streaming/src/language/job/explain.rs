@@ -1,5 +1,6 @@
 //! Human-readable plan of a job, as shown by `tepui stream plan`.
 
+use tepui_std_ext::text::format_count;
 use serde::Serialize;
 use tepui_std_ext::duration::DurationStyle;
 use tokio_postgres::config::Host;
@@ -82,7 +83,8 @@ impl Job {
             (false, false) => "; sooner with a backlog",
             (false, true) => "; sooner and larger with a backlog",
         };
-        let size = format!("at most {} records, in {} slots", self.batch.max_records, self.slots);
+        let records = format_count(self.batch.max_records, "record");
+        let size = format!("at most {records}, in {}", format_count(self.slots, "slot"));
         if self.starts_on_arrival() {
             add("batches", format!("when input arrives, {size}"));
         } else {
@@ -189,6 +191,7 @@ fn describe_generator(generator: &Generator) -> String {
     let partitions = generator.partitions;
     let mut text = match generator.nexmark_seed {
         Some(_) => format!("generated NEXMark auction events, {rate} per second"),
+        None if partitions == 1 => format!("generated records, {rate} per second"),
         None => format!("generated records, {rate} per second in each of {partitions} partitions"),
     };
 

@@ -9,6 +9,8 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use tepui_std_ext::text::format_count;
+
 use super::topic::check_topic;
 use super::{SampleError, choose_files, escape_controls};
 use crate::connectors::lookup::check_table;
@@ -41,8 +43,8 @@ impl fmt::Display for InputReport {
             0 => f.write_str("no input was sampled"),
             sampled => write!(
                 f,
-                "sampled {sampled} of {} input files, records: {}",
-                self.files, self.sampled_records
+                "sampled {sampled} of {}, records: {}",
+                format_count(self.files, "input file"), self.sampled_records
             ),
         }
     }

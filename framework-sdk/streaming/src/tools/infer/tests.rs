@@ -147,7 +147,7 @@ fn the_check_fails_only_for_input_that_would_stop_the_job() {
         checked.map(|report| report.to_string()).map_err(|error| error.to_string())
     };
     let bad: [(&str, &[u8]); 2] = [("in/a.csv", b"n\n1\n"), ("in/b.csv", b"n\n2\nmany\n")];
-    assert_eq!(check("", &bad[..1]).unwrap(), "sampled 1 of 1 input files, records: 1");
+    assert_eq!(check("", &bad[..1]).unwrap(), "sampled 1 of 1 input file, records: 1");
     assert!(check("", &bad).unwrap_err().contains("line 3"));
     assert!(check("on_bad_record = 'skip'", &bad).unwrap().contains("1 of 2 sampled records"));
     assert!(check("finite = true", &[]).unwrap().contains("not readable on this host"));

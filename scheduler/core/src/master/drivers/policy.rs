@@ -252,6 +252,7 @@ fn budget_exhausted_message(supervise: &Supervise, message: &str) -> String {
         restarts if supervise.within_ms() >= MAX_SHOWN_WINDOW_MS => {
             format!("gave up after {} runs: {message}", restarts.saturating_add(1))
         }
+        1 => format!("gave up after 1 restart within {} ms: {message}", supervise.within_ms()),
         restarts => {
             format!("gave up after {restarts} restarts within {} ms: {message}", supervise.within_ms())
         }

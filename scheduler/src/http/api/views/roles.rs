@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use tepui_std_ext::text::format_count;
 use serde_json::{Value, json};
 use tepui_proto::tepui::operator::response::ExplainOffers;
 use tepui_scheduler_core::authorization::{Action, Object};
@@ -156,11 +157,11 @@ fn to_sentences(explanation: &ExplainOffers) -> Vec<String> {
         let name = role.role();
         let made = role.offers_made();
         let declined = role.offers_declined();
-        sentences.push(format!("Role {name}: {declined} of {made} offers declined"));
+        sentences.push(format!("Role {name}: {declined} of {} declined", format_count(made, "offer")));
         sentences.extend(role.blocked.iter().map(|reason| format!("Role {name} gets no offers: {reason}")));
         for obstacle in &role.obstacles {
-            let noun = if obstacle.agents() == 1 { "agent" } else { "agents" };
-            sentences.push(format!("Role {name}, {} {noun}: {}", obstacle.agents(), obstacle.text()));
+            let agents = format_count(obstacle.agents(), "agent");
+            sentences.push(format!("Role {name}, {agents}: {}", obstacle.text()));
         }
     }
     sentences

@@ -167,6 +167,10 @@ fn transfer(index: &mut FileIndex, key: &str, name: &str, stamp: FileStamp) {
     let former = former_name(key);
     let records = entry.records;
     if former != name {
-        index.add_event(format!("{name} continues {former}: its first {records} records are not read again"));
+        let known = match records {
+            1 => "record is".to_owned(),
+            _ => format!("{records} records are"),
+        };
+        index.add_event(format!("{name} continues {former}: its first {known} not read again"));
     }
 }

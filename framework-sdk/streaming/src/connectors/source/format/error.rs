@@ -2,6 +2,8 @@
 
 use std::fmt::Display;
 
+use tepui_std_ext::text::format_count;
+
 use super::content::find_line;
 use crate::connectors::source::SourceError;
 use crate::connectors::source::decode::DecodeError;
@@ -13,16 +15,18 @@ const MAX_EXCERPT_CHARS: usize = 200;
 /// An error in the syntax or structure of a file.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FormatError {
-    #[error("the record has {found} fields; column `{column}` is missing")]
+    #[error("the record has {}; column `{column}` is missing", format_count(.found, "field"))]
     MissingField { found: usize, column: String },
     #[error(
-        "the record has {found} fields; column `{column}` is missing (if a whole file lacks the last columns, give \
-         them `optional = true`)"
+        "the record has {}; column `{column}` is missing (if a whole file lacks the last columns, give \
+         them `optional = true`)",
+        format_count(.found, "field")
     )]
     MissingLastField { found: usize, column: String },
     #[error(
-        "the record has {found} fields instead of {expected}; a field that contains the delimiter must be quoted \
-         (if rows only differ at their end, set `ragged_rows = true`)"
+        "the record has {} instead of {expected}; a field that contains the delimiter must be quoted \
+         (if rows only differ at their end, set `ragged_rows = true`)",
+        format_count(.found, "field")
     )]
     FieldCount { found: usize, expected: usize },
     #[error(

@@ -151,7 +151,7 @@ async fn bad_records_stop_the_job_or_are_counted() {
     };
     let expected = letter(13, "column `n`: `x` is not a valid int", "x,k0,6")
         + &letter(20, "column `t`: `` is not a timestamp in format unix_ms", "3,k0,")
-        + &letter(26, "the record has 1 fields; column `k` is missing", "4");
+        + &letter(26, "the record has 1 field; column `k` is missing", "4");
     assert_eq!(letters.concat(), expected);
 }
 

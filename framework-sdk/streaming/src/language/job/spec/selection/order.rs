@@ -1,5 +1,6 @@
 //! The `[order]` section, which sorts and limits the output of a finite job: its types and validation.
 
+use tepui_std_ext::text::format_count;
 use serde::Serialize;
 
 use crate::language::job::MAX_COLUMNS;
@@ -81,10 +82,10 @@ impl Order {
         let mut text =
             if keys.is_empty() { "unsorted".to_owned() } else { format!("by {}", keys.join(", ")) };
         if self.offset > 0 {
-            text += &format!("; skips {} rows", self.offset);
+            text += &format!("; skips {}", format_count(self.offset, "row"));
         }
         if let Some(limit) = self.limit {
-            text += &format!("; at most {limit} rows");
+            text += &format!("; at most {}", format_count(limit, "row"));
         }
         text
     }
