@@ -29,18 +29,12 @@ const AGENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
 
 /// An instance is ready if it has a port.
 fn instance(index: u32, address: &str, port: Option<u32>) -> ZoneInstance {
-    let ports = port.into_iter().collect();
-    ZoneInstance { index: Some(index), address: address.to_owned(), is_ready: port.is_some(), ports }
+    ZoneInstance::new(Some(index), address.to_owned(), port.map(|port| vec![port]))
 }
 
 fn create_update(name: &str, instances: Vec<ZoneInstance>) -> ZoneUpdate {
-    let service = ZoneService { name: name.to_owned(), ports: vec!["my_sql".to_owned()], instances };
-    ZoneUpdate {
-        version: name.to_owned(),
-        is_incremental: true,
-        services: vec![service],
-        removed: Vec::new(),
-    }
+    let service = ZoneService::new(name.to_owned(), vec!["my_sql".to_owned()], instances);
+    ZoneUpdate::incremental(name.to_owned(), vec![service])
 }
 
 fn create_zone() -> Zone {
@@ -369,8 +363,8 @@ async fn the_last_zone_is_stored_at_a_stop_and_a_corrupt_file_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("zone");
     let (zone, changes) = watch::channel(create_zone());
-    let removal =
-        ZoneUpdate { removed: vec!["many.web.tepui".to_owned()], ..create_update("a.b.tepui", Vec::new()) };
+    let mut removal = create_update("a.b.tepui", Vec::new());
+    removal.removed.push("many.web.tepui".to_owned());
     zone.send_modify(|zone| zone.apply(removal));
 
     let stop = CancellationToken::new();

@@ -57,7 +57,7 @@ impl Zone {
     /// Returns the update that restores this zone.
     pub(super) fn to_update(&self) -> ZoneUpdate {
         let services = self.services.values().cloned().collect();
-        ZoneUpdate { version: self.version.clone(), services, ..ZoneUpdate::default() }
+        ZoneUpdate::complete(self.version.clone(), services)
     }
 
     /// Returns whether any instance has this address.

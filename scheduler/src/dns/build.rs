@@ -146,7 +146,7 @@ fn read_candidates<'a>(registry: &'a Registry, driver: &'a DriverRecord) -> Vec<
         driver,
         seniority,
         page_generation: None,
-        service: ZoneService { name: dns::service_name(role, name), ..ZoneService::default() },
+        service: ZoneService::new(dns::service_name(role, name), Vec::new(), Vec::new()),
     };
     let mut candidates = BTreeMap::<String, Candidate<'a>>::new();
 
@@ -163,8 +163,8 @@ fn read_candidates<'a>(registry: &'a Registry, driver: &'a DriverRecord) -> Vec<
             let address = find_address(registry, &AgentId::from(instance.agent_id.as_str()))?;
             let task_id = instance.ready_task_id.as_deref();
             let is_ready = task_id.and_then(|id| find_serving_agent(registry, driver, id)).is_some();
-            let ports = if is_ready { instance.ports } else { Vec::new() };
-            Some(ZoneInstance { index: Some(instance.index), address: address.to_string(), is_ready, ports })
+            let ready_ports = is_ready.then_some(instance.ports);
+            Some(ZoneInstance::new(Some(instance.index), address.to_string(), ready_ports))
         });
         add_page(&mut candidate.service, &page.ports, instances);
     }
@@ -190,7 +190,7 @@ fn read_candidates<'a>(registry: &'a Registry, driver: &'a DriverRecord) -> Vec<
             let agent = find_serving_agent(registry, driver, &instance.task_id)?;
             let address = instance.host.parse::<IpAddr>().ok().or_else(|| find_address(registry, agent))?;
             let address = address.to_canonical().to_string();
-            Some(ZoneInstance { index: None, address, is_ready: true, ports: instance.ports })
+            Some(ZoneInstance::new(None, address, Some(instance.ports)))
         });
         add_page(&mut candidate.service, &ports, instances);
     }

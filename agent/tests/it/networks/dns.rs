@@ -58,10 +58,10 @@ fn replace_resolv_conf() {
 /// Returns a zone with the service `db` of the role `*`.
 fn create_zone(address: &str) -> ZoneUpdate {
     let instance =
-        ZoneInstance { index: Some(0), address: address.to_owned(), is_ready: true, ports: Vec::new() };
+        ZoneInstance::new(Some(0), address.to_owned(), Some(Vec::new()));
     let service =
-        ZoneService { name: "db.any.tepui".to_owned(), ports: Vec::new(), instances: vec![instance] };
-    ZoneUpdate { version: address.to_owned(), services: vec![service], ..ZoneUpdate::default() }
+        ZoneService::new("db.any.tepui".to_owned(), Vec::new(), vec![instance]);
+    ZoneUpdate::complete(address.to_owned(), vec![service])
 }
 
 /// Returns a command that keeps writing what `line` prints to the file `seen` of its sandbox.

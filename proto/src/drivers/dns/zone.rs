@@ -12,6 +12,7 @@ pub const MAX_WAIT_SECS: u64 = 300;
 
 /// A whole zone, or its difference from the version in the request.
 #[derive(Clone, PartialEq, Message)]
+#[non_exhaustive]
 pub struct ZoneUpdate {
     /// A digest of the resulting zone, so that a new leader with the same zone sends nothing.
     #[prost(string, tag = "1")]
@@ -27,8 +28,23 @@ pub struct ZoneUpdate {
     pub removed: Vec<String>,
 }
 
+impl ZoneUpdate {
+    /// Creates a whole zone.
+    #[must_use]
+    pub fn complete(version: String, services: Vec<ZoneService>) -> Self {
+        Self { version, is_incremental: false, services, removed: Vec::new() }
+    }
+
+    /// Creates a difference that changes these services and removes none.
+    #[must_use]
+    pub fn incremental(version: String, services: Vec<ZoneService>) -> Self {
+        Self { is_incremental: true, ..Self::complete(version, services) }
+    }
+}
+
 /// A service with the addresses of its instances.
 #[derive(Clone, PartialEq, Message)]
+#[non_exhaustive]
 pub struct ZoneService {
     /// `SERVICE.ROLE.tepui`.
     #[prost(string, tag = "1")]
@@ -41,8 +57,17 @@ pub struct ZoneService {
     pub instances: Vec<ZoneInstance>,
 }
 
+impl ZoneService {
+    /// Creates a service from the names of its ports and its instances.
+    #[must_use]
+    pub fn new(name: String, ports: Vec<String>, instances: Vec<ZoneInstance>) -> Self {
+        Self { name, ports, instances }
+    }
+}
+
 /// An instance of a service.
 #[derive(Clone, PartialEq, Message)]
+#[non_exhaustive]
 pub struct ZoneInstance {
     /// Absent if its driver publishes only endpoints.
     #[prost(uint32, optional, tag = "1")]
@@ -56,4 +81,12 @@ pub struct ZoneInstance {
     /// For a ready instance, a number for each port of the service; 0 or absent if the instance lacks it.
     #[prost(uint32, repeated, tag = "4")]
     pub ports: Vec<u32>,
+}
+
+impl ZoneInstance {
+    /// Creates an instance. One with `ready_ports` is ready, even if that list is empty.
+    #[must_use]
+    pub fn new(index: Option<u32>, address: String, ready_ports: Option<Vec<u32>>) -> Self {
+        Self { index, address, is_ready: ready_ports.is_some(), ports: ready_ports.unwrap_or_default() }
+    }
 }
