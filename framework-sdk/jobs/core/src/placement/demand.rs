@@ -14,6 +14,8 @@ use crate::storage::records::{PinRecord, hash};
 
 /// Time for offers to arrive before a job with `spread` chooses among them.
 const GATHER_MS: u64 = 150;
+/// Time for the masters to respond to a new demand. Until then, a lack of offers says nothing about the cluster.
+const FIRST_OFFER_MS: u64 = 1_000;
 const MAX_REJECTIONS: usize = 4;
 /// A rejection that no offer has repeated this long after the end of its decline filter is no longer shown.
 const REJECTION_TTL_MS: u64 = 7_000;
@@ -233,7 +235,9 @@ impl Job {
         }
 
         let is_reserved = pinned.is_some_and(|(index, _)| self.holds_reservation(*index));
-        let cause = if is_reserved {
+        let cause = if context.now_ms < self.demand.since_ms + FIRST_OFFER_MS {
+            "waiting for an offer"
+        } else if is_reserved {
             "no offers: waiting for that agent to offer the instance's reserved resources"
         } else {
             "no offers: the agents are full or unavailable, or the role is at its quota"

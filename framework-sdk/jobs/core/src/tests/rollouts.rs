@@ -484,6 +484,18 @@ fn a_service_starts_once_it_no_longer_names_its_dependency() {
 }
 
 #[test]
+fn a_new_demand_does_not_blame_the_cluster_before_an_offer_could_arrive() {
+    let mut cluster = start(2, &web(1, "one"));
+    cluster.advance(STEP_MS);
+    cluster.withholds_offers = true;
+    cluster.run(&job("db", JobKind::Service, 1, 1.0));
+    assert_eq!(cluster.reason("db"), "waiting for an offer");
+
+    cluster.advance(1_000);
+    assert!(cluster.reason("db").starts_with("no offers: the agents are full"));
+}
+
+#[test]
 fn a_rollout_that_fails_on_a_check_names_its_result() {
     let mut cluster = start_checked(&checked(3, "one"));
     cluster.run(&with_deadline(checked(3, "two"), 2 * STEP_MS));
