@@ -63,13 +63,7 @@ impl WaitGoal {
     pub(crate) fn describe_failed_task(self, status: &JobStatus) -> Option<String> {
         let Self::Run(number) = self else { return None };
         let prefix = format!("{}.{number}.", status.summary.name);
-        let tasks: Vec<&TaskSummary> =
-            status.tasks.iter().filter(|task| task.task_id.starts_with(&prefix)).collect();
-        let is_last_attempt = |task: &TaskSummary| {
-            tasks.iter().all(|other| other.index != task.index || other.attempt <= task.attempt)
-        };
-
-        let task = tasks.iter().copied().rfind(|&task| is_failure(task) && is_last_attempt(task))?;
+        let task = find_lasting_failure(&status.tasks, &prefix)?;
         Some(format!("{} {}: {}", task.task_id, task.state, task.message))
     }
 }
@@ -134,6 +128,14 @@ pub(super) async fn warn_if_blocked(job: &JobHandle) {
     if let Ok(Some(blocked)) = tokio::time::timeout(CHECK_TIMEOUT, poll).await {
         print_status(&format!("warning: the update waits: {}", blocked.reason));
     }
+}
+
+/// Returns the latest failed task with this prefix whose index has no later task. The order of the tasks decides that,
+/// because a rerun counts its attempts from 1 again.
+fn find_lasting_failure<'a>(tasks: &'a [TaskSummary], prefix: &str) -> Option<&'a TaskSummary> {
+    let mut indexes = BTreeSet::new();
+    let newest_first = tasks.iter().rev().filter(|task| task.task_id.starts_with(prefix));
+    newest_first.filter(|task| indexes.insert(task.index)).find(|task| is_failure(task))
 }
 
 fn is_failure(task: &TaskSummary) -> bool {
@@ -246,4 +248,38 @@ fn draw(line: &str) {
         escape_control(line).chars().take(size.ws_col.checked_sub(1).unwrap_or(79).into()).collect();
     // A failure to write to standard error cannot be reported.
     let _ = io::stderr().write_all(format!("{CLEAR_LINE}{line}").as_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn create_task(task_id: &str, index: u32, attempt: u32, state: &str) -> TaskSummary {
+        TaskSummary {
+            task_id: task_id.to_owned(),
+            index,
+            attempt,
+            version: 1,
+            agent_id: String::new(),
+            host: String::new(),
+            state: state.to_owned(),
+            message: String::new(),
+            exit_code: None,
+            signal: None,
+        }
+    }
+
+    #[test]
+    fn a_failure_that_a_rerun_has_repaired_is_not_reported() {
+        let tasks = [
+            create_task("a.1.0.3", 0, 2, "failed"),
+            create_task("a.1.1.4", 1, 2, "failed"),
+            create_task("a.1.1.5", 1, 1, "succeeded"),
+            create_task("a.2.0.6", 0, 1, "succeeded"),
+        ];
+        let find = |tasks| find_lasting_failure(tasks, "a.1.").map(|task| task.task_id.as_str());
+
+        assert_eq!(find(&tasks[..2]), Some("a.1.1.4"));
+        assert_eq!(find(&tasks[..]), Some("a.1.0.3"));
+    }
 }

@@ -30,6 +30,9 @@ fn an_array_retries_within_its_limits_and_reruns_only_what_failed() {
     for (indexes, task) in [(&[2][..], "a.1.2"), (&[], "a.1.1")] {
         cluster.apply(rerun(indexes));
         assert_eq!(cluster.running(), [task]);
+        let tasks = cluster.status("a").tasks;
+        let running = tasks.iter().filter(|task| task.state == "running");
+        assert_eq!(Vec::from_iter(running.map(|task| task.attempt)), [1], "a rerun counts from 1 again");
         cluster.end("a", TaskFinished);
     }
     cluster.advance(1_000);
