@@ -57,8 +57,7 @@ pub(crate) async fn take(client: &Client, name: &str, dir: &Path) -> anyhow::Res
         .with_context(|| format!("take a savepoint of {name}"))?;
 
     let batch = taken.committed.batch;
-    let records = taken.totals.records;
-    let records = format_count(records, "record");
+    let records = format_count(taken.totals.records, "record");
     output::print_status(&format!("{name} after batch {batch}, {records}: {}", dir.display()));
     Ok(())
 }

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use tepui_std_ext::text::format_count;
+
 use super::columns::{InferredColumn, InferredSchema};
 use super::sample::InputSample;
 use super::{escape_controls, quote};
@@ -26,7 +28,7 @@ pub(super) fn render_job(name: &str, base: &Path, sample: &InputSample, schema: 
     columns.push_str(&render_columns(&schema.columns));
 
     let drift = render_drift_keys(&sample.left_out, schema);
-    let records = sample.records;
+    let records = format_count(sample.records, "record");
     let steps = render_next_steps(&schema.columns);
     format!(
         r#"# Run this job with `tepui stream run`, or on a cluster with `tepui submit`.
@@ -39,7 +41,7 @@ path = {path}
 {keys}finite = true  # false keeps watching for new files and new lines
 {drift}on_bad_record = "fail"  # or "skip", or "dead_letter" to set them aside
 
-# The types are inferred from {records} records. There are text, int, decimal, float, bool, date, time, time_us,
+# The types are inferred from {records}. There are text, int, decimal, float, bool, date, time, time_us,
 # interval and json.
 {columns}
 {steps}

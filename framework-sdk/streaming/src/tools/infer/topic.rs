@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use tepui_std_ext::text::format_count;
+
 use super::columns::{InferredColumn, InferredSchema};
 use super::records::{infer_json_records, infer_text_rows};
 use super::template::{render_drift_keys, render_next_steps};
@@ -397,6 +399,7 @@ impl Draft {
     }
 
     fn render(&self, name: &str, connection: &str, messages: usize) -> String {
+        let messages = format_count(messages, "message");
         let format = self.format;
         let keys: String = self.schema.keys.iter().flat_map(|line| [line, "\n"]).collect();
         let drift = render_drift_keys(&BTreeSet::new(), &self.schema);
@@ -426,7 +429,7 @@ kind = "kafka"
 {keys}finite = true  # false keeps reading new messages
 {drift}on_bad_record = "fail"  # or "skip", or "dead_letter" to set them aside
 
-# The columns are inferred from {messages} messages, and from their schemas if they have any.
+# The columns are inferred from {messages}, and from any schemas.
 {warnings}columns = [
 {columns}]
 

@@ -364,6 +364,13 @@ mod tests {
     }
 
     #[test]
+    fn a_single_restart_is_named_in_the_singular() {
+        let supervise = Supervise { max_restarts: Some(1), within_ms: Some(60_000), ..Supervise::default() };
+        let message = budget_exhausted_message(&supervise, "exit 1");
+        assert_eq!(message, "gave up after 1 restart within 60000 ms: exit 1");
+    }
+
+    #[test]
     fn a_limited_number_of_transient_exits_use_no_restart() {
         let [halted, failed] = [75, 1].map(|code| format!("{}{code}", final_exit::EXITED));
         let decide = |driver: &DriverRecord, message: &str| {

@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use tepui_std_ext::text::format_count;
 use tepui_std_ext::clock::unix_time_ms;
 
 use super::{Engine, SlotExecutor, blocking, millis};
@@ -28,7 +29,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let waiting_rows = self.extension.waiting_output.as_ref().map_or(0, |waiting| waiting.rows);
         if waiting_rows > 0 && !matches!(job.sink.target, SinkTarget::Files) {
             let message = format!(
-                "{waiting_rows} rows wait for the files of the previous sink; run `tepui stream stop` with that sink first"
+                "the previous sink has not written {} yet; run `tepui stream stop` with that sink first",
+                format_count(waiting_rows, "row")
             );
             return Err(Refused { key: "sink.kind", message }.into());
         }
