@@ -4,8 +4,9 @@
 use std::fs;
 use std::path::Path;
 
+use tepui_scheduler_core::registry::FEATURE_LEVEL;
 use tepui_streaming::Job;
-use tepui_testkit::{Prerequisite, recount, require};
+use tepui_testkit::{Prerequisite, recount, require, run_command};
 use tepui_tests::harness::{self, WAIT_TIMEOUT, eventually};
 
 use super::previous_build;
@@ -16,6 +17,20 @@ use crate::streams::fixture::{DRIVER, EXECUTOR, SubmittedJob, ensure_exactly_onc
 
 fn is_running(pid: i32, executable: &Path) -> bool {
     fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|path| path == executable)
+}
+
+/// Checks that the commands of an executable read the cluster and its stream.
+async fn check_commands(executable: &Path, masters: &[String]) -> anyhow::Result<()> {
+    let level = format!("{FEATURE_LEVEL} of {FEATURE_LEVEL}");
+    for (line, expected) in
+        [("raft status", level.as_str()), ("drivers", "numbers"), ("tasks", "numbers"), ("stream status", "numbers")]
+    {
+        let mut command = tokio::process::Command::new(executable);
+        command.args(line.split(' ')).env("TEPUI_MASTERS", masters.join(","));
+        let output = run_command(&mut command).await?.ensure_success()?;
+        anyhow::ensure!(output.contains(expected), "`{line}` does not print `{expected}`:\n{output}");
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -72,6 +87,7 @@ async fn a_rolling_upgrade_under_a_running_stream_counts_each_record_once() -> a
     stream
         .wait_until("the open windows to close", |register| register.totals.records > records + 800)
         .await?;
+    check_commands(&old, &test.cluster.masters()).await?;
     stream.stop().await?;
 
     // The windows that are still open have no rows yet.
