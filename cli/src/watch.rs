@@ -4,8 +4,8 @@ use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use tepui_std_ext::text::format_count;
 use futures::future::LocalBoxFuture;
+use tepui_std_ext::text::format_count;
 use tokio::time::Instant;
 
 use crate::output::{self, Format};

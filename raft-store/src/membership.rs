@@ -208,7 +208,9 @@ impl MembershipChanger {
         let start = tokio::time::Instant::now();
         tokio::time::timeout(timeout, caught_up).await.unwrap_or_else(|_| {
             let entries = self.lag(id)?;
-            let lag = entries.map_or("does not respond".to_owned(), |n| format!("is {n} {} behind", if n == 1 { "entry" } else { "entries" }));
+            let lag = entries.map_or("does not respond".to_owned(), |n| {
+                format!("is {n} {} behind", if n == 1 { "entry" } else { "entries" })
+            });
             Err(MembershipError::Busy(format!("replica {id} {lag}; it has no vote yet")))
         })?;
 

@@ -3,10 +3,10 @@
 use std::io;
 use std::sync::Arc;
 
-use tepui_std_ext::text::format_count;
 use hyper::StatusCode;
 use tepui_http::HttpError;
 use tepui_proto::artifact::ArtifactId;
+use tepui_std_ext::text::format_count;
 
 /// Why an artifact was not stored or served.
 #[derive(Clone, Debug, thiserror::Error)]

@@ -155,8 +155,7 @@ fn log_omission(OmittedService { name, driver, cause }: &OmittedService) {
 
 impl ZoneVersion {
     fn new(services: BTreeMap<String, ZoneService>, previous: Option<&Self>) -> Self {
-        let mut complete =
-            ZoneUpdate::complete(String::new(), services.values().cloned().collect());
+        let mut complete = ZoneUpdate::complete(String::new(), services.values().cloned().collect());
         complete.version = hex::encode(&Sha256::digest(complete.encode_to_vec())[..VERSION_BYTES]);
 
         let mut history = VecDeque::new();
@@ -187,8 +186,7 @@ impl ZoneVersion {
             let steps = self.history.iter().take(age + 1);
             let changed: BTreeSet<&String> = steps.flat_map(|earlier| earlier.changed.iter()).collect();
 
-            let mut update =
-                ZoneUpdate::incremental(self.version.clone(), Vec::new());
+            let mut update = ZoneUpdate::incremental(self.version.clone(), Vec::new());
             for name in changed {
                 match self.services.get(name) {
                     Some(service) => update.services.push(service.clone()),

@@ -22,9 +22,12 @@ fn is_running(pid: i32, executable: &Path) -> bool {
 /// Checks that the commands of an executable read the cluster and its stream.
 async fn check_commands(executable: &Path, masters: &[String]) -> anyhow::Result<()> {
     let level = format!("{FEATURE_LEVEL} of {FEATURE_LEVEL}");
-    for (line, expected) in
-        [("raft status", level.as_str()), ("drivers", "numbers"), ("tasks", "numbers"), ("stream status", "numbers")]
-    {
+    for (line, expected) in [
+        ("raft status", level.as_str()),
+        ("drivers", "numbers"),
+        ("tasks", "numbers"),
+        ("stream status", "numbers"),
+    ] {
         let mut command = tokio::process::Command::new(executable);
         command.args(line.split(' ')).env("TEPUI_MASTERS", masters.join(","));
         let output = run_command(&mut command).await?.ensure_success()?;

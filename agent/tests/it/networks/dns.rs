@@ -57,10 +57,8 @@ fn replace_resolv_conf() {
 
 /// Returns a zone with the service `db` of the role `*`.
 fn create_zone(address: &str) -> ZoneUpdate {
-    let instance =
-        ZoneInstance::new(Some(0), address.to_owned(), Some(Vec::new()));
-    let service =
-        ZoneService::new("db.any.tepui".to_owned(), Vec::new(), vec![instance]);
+    let instance = ZoneInstance::new(Some(0), address.to_owned(), Some(Vec::new()));
+    let service = ZoneService::new("db.any.tepui".to_owned(), Vec::new(), vec![instance]);
     ZoneUpdate::complete(address.to_owned(), vec![service])
 }
 

@@ -4,11 +4,11 @@
 
 use std::process::ExitCode;
 
-use tepui_std_ext::text::format_count;
 use anyhow::Context;
 use serde_json::{Value, json};
 use tepui_jobs_core::schedule::format_utc;
 use tepui_sdk::operator::Client;
+use tepui_std_ext::text::format_count;
 
 use crate::api::{self, items, to_text};
 use crate::args::ClientArgs;

@@ -2,9 +2,9 @@
 
 use std::process::ExitCode;
 
-use tepui_std_ext::text::format_count;
 use serde_json::Value;
 use tepui_sdk::operator::Client;
+use tepui_std_ext::text::format_count;
 
 use crate::api::{self, items, to_text};
 use crate::args::ClientArgs;

@@ -1,10 +1,10 @@
 //! Problems of agents: lost connections, disk faults and drains that do not finish.
 
-use tepui_std_ext::text::format_count;
 use tepui_proto::drain::parse_notice_ms;
 use tepui_proto::tepui::agent_link::disk_fault;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::AgentRecord;
+use tepui_std_ext::text::format_count;
 
 use super::Inputs;
 use crate::monitor::object::{ObjectRef, Subject, quote};

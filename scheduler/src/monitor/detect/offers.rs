@@ -5,13 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use tepui_std_ext::text::format_count;
 use tepui_proto::resources::Millis;
 use tepui_proto::v1;
 use tepui_scheduler_core::LocalView;
 use tepui_scheduler_core::ids::FrameworkId;
 use tepui_scheduler_core::registry::FrameworkRecord;
 use tepui_std_ext::duration::DurationStyle;
+use tepui_std_ext::text::format_count;
 
 use super::Inputs;
 use super::placement::{format_amount, sum};

@@ -5,12 +5,12 @@
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 
-use tepui_std_ext::text::format_count;
 use tepui_jobs_status::constraint::{Constraint, offer_attributes};
 use tepui_proto::resources::{Identity, Millis, Resources, ValueKind};
 use tepui_proto::{role, v1};
 use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::registry::{AgentRecord, unallocated};
+use tepui_std_ext::text::format_count;
 
 use super::Inputs;
 use crate::monitor::object::{quote, shorten};

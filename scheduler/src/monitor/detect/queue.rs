@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use tepui_std_ext::text::format_count;
 use tepui_scheduler_core::master::{DemandState, QueueEntry, WaitReason};
+use tepui_std_ext::text::format_count;
 
 use super::Inputs;
 use crate::monitor::object::{Right, Subject, quote};

@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tepui_std_ext::text::format_count;
 use tepui_jobs_status::{JobState, JobSummary};
 use tepui_proto::json::packed::fields;
 use tepui_proto::sharing::describe_preemption;
@@ -14,6 +13,7 @@ use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::ids::{DRIVERS_FRAMEWORK, TaskKey};
 use tepui_scheduler_core::master::view::changed_tasks;
 use tepui_scheduler_core::registry::TaskRow;
+use tepui_std_ext::text::format_count;
 
 use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, is_recurring};
 use crate::monitor::history::Event;

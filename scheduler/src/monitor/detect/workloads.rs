@@ -1,6 +1,5 @@
 //! Problems of drivers, streams, jobs and frameworks.
 
-use tepui_std_ext::text::format_count;
 use tepui_jobs_status::{Blocked, BlockedAction, JobSummary, WaitingCause};
 use tepui_proto::failure::{self, Failure};
 use tepui_proto::resources::{Millis, Resources};
@@ -10,6 +9,7 @@ use tepui_scheduler_core::ids::{AgentId, FrameworkId};
 use tepui_scheduler_core::master::{DemandState, QueueEntry, WaitReason};
 use tepui_scheduler_core::registry::{DriverRecord, FrameworkRecord, Registry};
 use tepui_std_ext::duration::DurationStyle;
+use tepui_std_ext::text::format_count;
 
 use super::placement::{Need, PlacementExplainer};
 use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, is_failure, is_recurring};

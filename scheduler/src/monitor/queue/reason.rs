@@ -2,13 +2,13 @@
 //!
 //! The sentences name no work and no amounts of quota, because viewers with different rights share them.
 
-use tepui_std_ext::text::format_count;
 use tepui_jobs_status::JobSummary;
 use tepui_proto::tepui::sharing::preemption;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::master::{DemandState, QueueEntry, WaitReason};
 use tepui_std_ext::duration::DurationStyle;
+use tepui_std_ext::text::format_count;
 
 use crate::monitor::object::{quote, shorten};
 use crate::monitor::problem::Cause;

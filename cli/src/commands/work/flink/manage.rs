@@ -4,12 +4,12 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use tepui_std_ext::text::format_count;
 use anyhow::Context;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1::TaskState;
+use tepui_std_ext::text::format_count;
 
 use super::job::{FlinkJob, JobRecord, RunState};
 use super::settings::parse_location;
@@ -176,9 +176,7 @@ pub(super) async fn scale(args: ScaleArgs) -> anyhow::Result<ExitCode> {
     let job = job.with_context(|| format!("scale {name}"))?;
     anyhow::ensure!(!job.has_ended(), "{name} is {}; submit it again with --task-managers", job.state_name());
 
-    output::print_status(&format!(
-        "scaling {name} to {}", format_count(count, "TaskManager")
-    ));
+    output::print_status(&format!("scaling {name} to {}", format_count(count, "TaskManager")));
     Ok(ExitCode::SUCCESS)
 }
 

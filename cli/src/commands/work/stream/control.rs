@@ -1,11 +1,11 @@
 //! The changes and outcomes of a stream that the commands and the resource routes share. Repeating a change has no
 //! further effect.
 
-use tepui_std_ext::text::format_count;
 use anyhow::Context;
 use tepui_sdk::leader_call::CallError;
 use tepui_sdk::operator::{Client, OperatorError};
 use tepui_sdk::tepui::operator::{Driver, DriverSpec, DriverState};
+use tepui_std_ext::text::format_count;
 use tepui_streaming::submit::{self, is_publish_only, is_stream};
 
 use super::status::JobReport;
@@ -146,7 +146,9 @@ impl Goal {
                 Self::Stopped => Ok("stopped; all committed output is published".to_owned()),
                 _ if !summary.finished => Err("another command stopped it".to_owned()),
                 Self::Receiving => Err("it has finished, and has no receivers".to_owned()),
-                Self::Finished | Self::Committed => Ok(format!("finished after {}", format_count(summary.records, "record"))),
+                Self::Finished | Self::Committed => {
+                    Ok(format!("finished after {}", format_count(summary.records, "record")))
+                }
             }),
             DriverState::DriverFailed | DriverState::DriverKilled => {
                 let cause = summary.last_error.as_deref().unwrap_or(driver.message());

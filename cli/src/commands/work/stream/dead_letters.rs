@@ -6,8 +6,8 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::FileTypeExt;
 use std::process::ExitCode;
 
-use tepui_std_ext::text::format_count;
 use anyhow::Context;
+use tepui_std_ext::text::format_count;
 use tepui_streaming::checkpoint::DeadLetterFiles;
 
 use super::savepoint::find_job;

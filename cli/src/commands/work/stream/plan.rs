@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use tepui_std_ext::text::format_count;
 use anyhow::Context;
 use serde::Serialize;
+use tepui_std_ext::text::format_count;
 use tepui_streaming::Job;
 use tepui_streaming::change::{ChangePlan, PositionHolder};
 use tepui_streaming::infer::escape_controls;

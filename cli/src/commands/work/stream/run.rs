@@ -7,11 +7,11 @@ use std::pin::pin;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use tepui_std_ext::text::format_count;
 use anyhow::Context;
 use serde::Serialize;
 use tepui_proto::stream_status::{StreamStatus, StreamTotals};
 use tepui_std_ext::duration::format_duration_ms;
+use tepui_std_ext::text::format_count;
 use tepui_streaming::Job;
 use tepui_streaming::change::ChangePlan;
 use tepui_streaming::driver::EngineError;

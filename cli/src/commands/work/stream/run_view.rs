@@ -3,8 +3,8 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-use tepui_std_ext::text::format_count;
 use rustix::termios::tcgetwinsize;
+use tepui_std_ext::text::format_count;
 use tepui_streaming::infer::escape_controls;
 use tepui_streaming::local::RunProgress;
 use tepui_streaming::value::{Column, Type};

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use tepui_std_ext::text::format_count;
 use anyhow::Context;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::Driver;
+use tepui_std_ext::text::format_count;
 use tepui_streaming::Job;
 use tepui_streaming::{savepoint, submit};
 

@@ -1,8 +1,8 @@
 //! Human-readable plan of a job, as shown by `tepui stream plan`.
 
-use tepui_std_ext::text::format_count;
 use serde::Serialize;
 use tepui_std_ext::duration::DurationStyle;
+use tepui_std_ext::text::format_count;
 use tokio_postgres::config::Host;
 use toml::{Table, Value};
 

@@ -44,7 +44,8 @@ impl fmt::Display for InputReport {
             sampled => write!(
                 f,
                 "sampled {sampled} of {}, records: {}",
-                format_count(self.files, "input file"), self.sampled_records
+                format_count(self.files, "input file"),
+                self.sampled_records
             ),
         }
     }

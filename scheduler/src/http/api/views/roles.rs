@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use tepui_std_ext::text::format_count;
 use serde_json::{Value, json};
 use tepui_proto::tepui::operator::response::ExplainOffers;
 use tepui_scheduler_core::authorization::{Action, Object};
 use tepui_scheduler_core::registry::FrameworkRecord;
 use tepui_scheduler_core::{OperatorCall, Reply};
+use tepui_std_ext::text::format_count;
 
 use super::agents::{MAX_HOLDINGS, collect_offers, collect_reservations, list_capacity};
 use super::scope::{

@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use tepui_std_ext::text::format_count;
 use tepui_std_ext::clock::unix_time_ms;
+use tepui_std_ext::text::format_count;
 
 use super::{Engine, SlotExecutor, blocking, millis};
 use crate::connectors::sink::rolling::{has_due_files, list_rolled_files, read_closed_files};

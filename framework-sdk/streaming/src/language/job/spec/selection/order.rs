@@ -1,7 +1,7 @@
 //! The `[order]` section, which sorts and limits the output of a finite job: its types and validation.
 
-use tepui_std_ext::text::format_count;
 use serde::Serialize;
+use tepui_std_ext::text::format_count;
 
 use crate::language::job::MAX_COLUMNS;
 use crate::language::job::expr::available_columns;
