@@ -222,9 +222,13 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        // A peer query may hold the lock, and this thread sends the heartbeats.
+        let machine = Arc::clone(&self.machine);
+        let frozen = crate::env::blocking::run(move || lock(&machine).freeze()).await.map_err(io::Error::other);
+
         SnapshotBuilder {
             counts: self.snapshot_trigger.reset(),
-            frozen: Mutex::new(Some(lock(&self.machine).freeze())),
+            frozen: Mutex::new(self.report_if_error("the state could not be frozen", frozen).ok()),
             meta: SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() },
             snapshots: self.snapshots.clone(),
             cluster_id: self.cluster.id().unwrap_or_default(),
@@ -281,7 +285,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let frozen = get_unshared(&mut self.frozen).take();
-        let frozen = frozen.ok_or_else(|| io::Error::other("this snapshot was already written"))?;
+        let frozen = frozen.ok_or_else(|| io::Error::other("there is no frozen state to write"))?;
         let header = SnapshotHeader {
             cluster_id: self.cluster_id.clone(),
             last: self.meta.last_log_id.map(Into::into),
