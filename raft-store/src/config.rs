@@ -35,7 +35,7 @@ const MAX_ELECTION_MS: u64 = 60_000;
 /// Heartbeat and election timers, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Interval between the leader's heartbeats.
+    /// Interval between the leader's heartbeats. A follower that has acknowledged the last one is spared the next.
     pub heartbeat_ms: u64,
     /// Minimum election timeout: how long a follower waits before it requests votes.
     pub election_min_ms: u64,
@@ -48,6 +48,17 @@ impl Timing {
     pub const LAN: Timing = Timing { heartbeat_ms: 30, election_min_ms: 100, election_max_ms: 150 };
     /// For distant replicas or slow disks. Failover takes less than two seconds.
     pub const WAN: Timing = Timing { heartbeat_ms: 100, election_min_ms: 500, election_max_ms: 1000 };
+
+    /// A follower gets no heartbeat for this long after a message that it has acknowledged. So an idle one gets every
+    /// second heartbeat and a busy one none, while a lost heartbeat is repeated after one interval.
+    pub(crate) fn heartbeat_skip_ms(self) -> u64 {
+        self.heartbeat_ms * 3 / 2
+    }
+
+    /// Returns the silence of the leader after which a heartbeat is overdue. It is below the minimum election timeout.
+    pub(crate) fn overdue_after(self) -> Duration {
+        Duration::from_millis(self.heartbeat_ms) * 3
+    }
 }
 
 impl Default for Timing {

@@ -37,6 +37,8 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// Number of terms whose last contact is remembered.
 const MAX_CONTACT_TERMS: usize = 8;
+/// Maximum election timeouts for which a leader that has begun a transfer leaves the elections to the others.
+const GIVE_WAY_FACTOR: u32 = 4;
 
 /// The part of openraft's metrics that leadership depends on.
 #[derive(Clone, Debug)]
@@ -125,6 +127,10 @@ pub(crate) struct LeadershipGate {
     leader_contact_ms: AtomicU64,
     /// When a vote was last denied because this replica's log is more up to date; encoded like `leader_contact_ms`.
     vote_denied_ms: AtomicU64,
+    /// When the latest transfer began; encoded like `leader_contact_ms`.
+    transfer_started_ms: AtomicU64,
+    /// When a peer closed a connection, unless a leader's message has arrived since.
+    disconnected_at: Mutex<Option<Instant>>,
     /// For each recent term, when its leader was last heard from or, if it is this replica, last had a quorum.
     term_contacts: Mutex<BTreeMap<u64, Instant>>,
     rejected: AtomicU64,
@@ -134,7 +140,7 @@ pub(crate) struct LeadershipGate {
     suppressed: AtomicBool,
     health: DiskHealth,
     wakeup: Notify,
-    /// Tells the crash detector that a leader was heard from.
+    /// Tells the crash detector that a leader was heard from, or that a peer closed a connection.
     contacted: Notify,
     /// Notified whenever the reported leadership changes.
     changed: Notify,
@@ -149,6 +155,8 @@ impl LeadershipGate {
             last_update_ms: AtomicU64::new(0),
             leader_contact_ms: AtomicU64::new(0),
             vote_denied_ms: AtomicU64::new(0),
+            transfer_started_ms: AtomicU64::new(0),
+            disconnected_at: Mutex::default(),
             term_contacts: Mutex::default(),
             rejected: AtomicU64::new(0),
             transferring: AtomicBool::new(false),
@@ -202,6 +210,9 @@ impl LeadershipGate {
 
     /// Marks a leadership transfer as in progress. While set, this replica is not reported as the leader.
     pub(crate) fn set_transferring(&self, on: bool) {
+        if on {
+            self.transfer_started_ms.store(self.now_ms().saturating_add(1), Ordering::Release);
+        }
         self.transferring.store(on, Ordering::Release);
         self.wakeup.notify_one();
     }
@@ -229,9 +240,26 @@ impl LeadershipGate {
         &self.health
     }
 
+    /// Records that a peer has closed a connection to this replica. It may be a leader that has exited.
+    pub(crate) fn record_disconnect(&self) {
+        *lock(&self.disconnected_at) = Some(Instant::now());
+        self.contacted.notify_one();
+    }
+
+    fn has_disconnect(&self) -> bool {
+        lock(&self.disconnected_at).is_some()
+    }
+
+    /// Returns whether a leader was heard from within `overdue`, and no peer has closed a connection since.
+    pub(crate) fn has_live_leader(&self, overdue: Duration) -> bool {
+        self.last_leader_contact().is_some_and(|at| at.elapsed() < overdue) && !self.has_disconnect()
+    }
+
     /// Records that a message of the leader of `term` was accepted.
-    pub(crate) fn record_leader_contact(&self, term: u64) {
+    pub(crate) fn record_leader_contact(&self, term: u64, received_at: Instant) {
         self.record_term_contact(term, Instant::now());
+        // The leader may have exited while its entries were being synced.
+        lock(&self.disconnected_at).take_if(|at| *at < received_at);
 
         let had_leader = self.last_leader_contact().is_some_and(|at| at.elapsed() < self.timeout);
         self.leader_contact_ms.store(self.now_ms().saturating_add(1), Ordering::Release);
@@ -316,9 +344,10 @@ pub(crate) async fn watch_raft(
     let mut suppression = HeartbeatSuppression::new(gate.timeout);
     let mut candidacy = CandidacyPolicy::new(Duration::from_millis(timing.election_max_ms), Instant::now());
     let mut campaigns = true;
+    let give_way_time = Duration::from_millis(timing.election_max_ms) * GIVE_WAY_FACTOR;
 
     // Every heartbeat changes the metrics, so this timer fires only when one is missing.
-    let poll_interval = crash_detector::overdue_after(timing).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+    let poll_interval = timing.overdue_after().clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
     gate.wakeup.notify_one();
 
     loop {
@@ -364,8 +393,11 @@ pub(crate) async fn watch_raft(
         let stepped_down = observation.ready_term.is_some_and(|term| gate.stepped_down(term));
         let transferring = gate.transferring.load(Ordering::Acquire);
 
-        // If the successor is late, openraft makes the leader campaign along with the others. They go first.
-        let gives_way = observation.is_raft_leader && transferring && !stepped_down;
+        // If the successor is late, openraft makes the leader campaign along with the others. They go first, even if
+        // the caller of the transfer has stopped waiting.
+        let transfer_started_at = gate.load_instant(&gate.transfer_started_ms);
+        let gives_way =
+            observation.is_raft_leader && transfer_started_at.is_some_and(|at| now < at + give_way_time);
         let elects = campaigns && !gives_way;
         if raft.runtime_config().is_elect_enabled() != elects {
             raft.runtime_config().elect(elects);
@@ -535,10 +567,30 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn only_a_message_that_arrives_after_a_disconnect_shows_a_live_leader() {
+        let gate = LeadershipGate::new(TIMEOUT);
+        let step = Duration::from_millis(1);
+        let before = Instant::now();
+        gate.record_leader_contact(1, before);
+        assert!(gate.has_live_leader(TIMEOUT));
+
+        tokio::time::advance(step).await;
+        gate.record_disconnect();
+        tokio::time::advance(step).await;
+        gate.record_leader_contact(1, before);
+        assert!(!gate.has_live_leader(TIMEOUT));
+
+        gate.record_leader_contact(1, Instant::now());
+        assert!(gate.has_live_leader(TIMEOUT));
+        tokio::time::advance(TIMEOUT).await;
+        assert!(!gate.has_live_leader(TIMEOUT));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn the_last_contact_of_a_term_outlives_its_leader() {
         let gate = LeadershipGate::new(TIMEOUT);
         for term in [1, 1, 3] {
-            gate.record_leader_contact(term);
+            gate.record_leader_contact(term, Instant::now());
             tokio::time::advance(Duration::from_millis(30)).await;
         }
 
@@ -546,7 +598,7 @@ mod tests {
         assert_eq!(ages, [Some(60), None, Some(30)]);
 
         for term in 4..11 {
-            gate.record_leader_contact(term);
+            gate.record_leader_contact(term, Instant::now());
         }
         assert_eq!(gate.term_contact_age(1), None);
         assert_eq!(gate.term_contact_age(3), Some(Duration::from_millis(30)));

@@ -222,7 +222,7 @@ impl Node {
             &self.config,
             query_handler,
         );
-        self.spawn_until_cancelled(Box::pin(serve(server, serving, self.fatal.clone())));
+        self.spawn_until_cancelled(Box::pin(serve(server, serving, Arc::clone(&self.gate), self.fatal.clone())));
     }
 
     /// Spawns the storage monitor and the task that takes snapshots.
@@ -431,8 +431,8 @@ pub(crate) fn check_log_and_snapshot(
     Ok(())
 }
 
-async fn serve(server: PeerServer, serving: ServeFn, fatal: FatalReporter) {
-    if let Err(e) = serving(server.router()).await {
+async fn serve(server: PeerServer, serving: ServeFn, gate: Arc<LeadershipGate>, fatal: FatalReporter) {
+    if let Err(e) = serving(server.router(), Arc::new(move || gate.record_disconnect())).await {
         fatal.report(format!("the peer listener failed: {e}"));
     }
 }
@@ -466,6 +466,7 @@ fn raft_config(config: &Config) -> Result<openraft::Config, OpenError> {
     openraft::Config {
         cluster_name: "tepui".to_owned(),
         heartbeat_interval: config.timing.heartbeat_ms,
+        heartbeat_min_interval: Some(config.timing.heartbeat_skip_ms()),
         election_timeout_min: config.timing.election_min_ms,
         election_timeout_max: config.timing.election_max_ms,
         enable_pre_vote: Some(true),

@@ -53,6 +53,7 @@ struct Activity {
 struct ConnectionState {
     activity: Mutex<Activity>,
     close: Notify,
+    on_close: CloseHook,
 }
 
 impl ConnectionState {
@@ -81,8 +82,22 @@ impl Drop for InFlight {
 /// Serves until dropped, which closes all connections. Each request has a [`ConnectionInfo`](crate::ConnectionInfo)
 /// extension.
 pub async fn serve(listener: TcpListener, router: Router, tls: Tls, limits: ServerLimits) -> Infallible {
-    let mut server =
-        Server { router: router.with_state(()), tls, limits, tasks: JoinSet::new(), open: Vec::new() };
+    serve_with_close_hook(listener, router, tls, limits, Arc::new(|| {})).await
+}
+
+/// Called when a connection ends on which a request has succeeded.
+pub type CloseHook = Arc<dyn Fn() + Send + Sync>;
+
+/// Like [`serve`], and reports closed connections, which are the first sign that a client's process has exited.
+pub async fn serve_with_close_hook(
+    listener: TcpListener,
+    router: Router,
+    tls: Tls,
+    limits: ServerLimits,
+    on_close: CloseHook,
+) -> Infallible {
+    let router = router.with_state(());
+    let mut server = Server { router, tls, limits, on_close, tasks: JoinSet::new(), open: Vec::new() };
     loop {
         match listener.accept().await {
             Ok((stream, _)) => server.admit(stream),
@@ -101,6 +116,7 @@ struct Server {
     router: Router,
     tls: Tls,
     limits: ServerLimits,
+    on_close: CloseHook,
     tasks: JoinSet<()>,
     open: Vec<(AbortHandle, Arc<ConnectionState>)>,
 }
@@ -114,7 +130,8 @@ impl Server {
         }
 
         let activity = Mutex::new(Activity { in_flight: 0, has_succeeded: false, last_at: Instant::now() });
-        let state = Arc::new(ConnectionState { activity, close: Notify::new() });
+        let on_close = Arc::clone(&self.on_close);
+        let state = Arc::new(ConnectionState { activity, close: Notify::new(), on_close });
         let serving =
             serve_connection(stream, self.router.clone(), self.tls.clone(), self.limits, Arc::clone(&state));
         self.open.push((self.tasks.spawn(serving), state));
@@ -178,10 +195,15 @@ async fn serve_connection(
     while !state.time_left(limits.idle_timeout).is_zero() {
         tokio::select! {
             biased;
-            _ = connection.as_mut() => return,
+            _ = connection.as_mut() => break,
             () = state.close.notified() => connection.as_mut().graceful_shutdown(),
             () = sleep(state.time_left(limits.idle_timeout)) => {}
         }
+    }
+
+    let has_succeeded = state.activity().has_succeeded;
+    if has_succeeded {
+        (state.on_close)();
     }
 }
 
@@ -230,6 +252,27 @@ mod tests {
             still_open += usize::from(is_served(stream).await);
         }
         assert_eq!(still_open, LIMITS.connections - 2);
+    }
+
+    #[tokio::test]
+    async fn only_a_connection_that_was_served_is_reported_as_closed() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let (sender, mut closed) = tokio::sync::mpsc::unbounded_channel();
+        let router = Router::new().fallback(async || ());
+        let on_close: CloseHook = Arc::new(move || sender.send(()).unwrap());
+        let mut tasks = JoinSet::new();
+        tasks.spawn(serve_with_close_hook(listener, router, Tls::new(), LIMITS, on_close));
+
+        let mut unserved = TcpStream::connect(address).await.unwrap();
+        unserved.shutdown().await.unwrap();
+        drop(unserved.read_to_end(&mut Vec::new()).await);
+        let mut served = TcpStream::connect(address).await.unwrap();
+        assert!(is_served(&mut served).await);
+        assert!(closed.is_empty());
+
+        drop(served);
+        assert_eq!(closed.recv().await, Some(()));
     }
 
     #[tokio::test]

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use axum::Router;
 use futures::future::BoxFuture;
 use tepui_tls::Tls;
+use tepui_tls::server::CloseHook;
 use tokio::net::TcpListener;
 
 use crate::config::Config;
@@ -21,8 +22,8 @@ use crate::membership::node_identity::{self, NodeIdentity};
 use crate::membership::record::Incarnation;
 use crate::network::{HttpTransport, Transport, serve};
 
-/// Serves a router to peers until it is dropped or fails.
-pub(crate) type ServeFn = Box<dyn FnOnce(Router) -> BoxFuture<'static, std::io::Result<()>> + Send>;
+/// Serves a router to peers until it is dropped or fails, and reports the connections that peers close.
+pub(crate) type ServeFn = Box<dyn FnOnce(Router, CloseHook) -> BoxFuture<'static, std::io::Result<()>> + Send>;
 
 /// Provides a replica's log storage and network.
 pub(crate) trait Environment: Send + Sync + 'static {
@@ -92,7 +93,7 @@ impl Environment for RealEnvironment {
             let failed = |source| OpenError::Listen { addr, source };
             let listener = TcpListener::bind(addr).await.map_err(failed)?;
             let bound = listener.local_addr().map_err(failed)?;
-            let serving: ServeFn = Box::new(move |router| Box::pin(serve(listener, router, tls, secret)));
+            let serving: ServeFn = Box::new(move |router, on_close| Box::pin(serve(listener, router, tls, secret, on_close)));
             Ok((bound, serving))
         })
     }

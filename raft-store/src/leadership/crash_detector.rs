@@ -1,9 +1,10 @@
 //! Crash detector: starts an election early when the leader's process has exited.
 //!
-//! The election timers allow for a slow leader. But if a heartbeat is overdue and the leader's host refuses
-//! connections, there is nothing to wait for. A follower that sees both gives up its leader lease, and the followers
-//! take turns to start a pre-vote. Its peers grant that only if they have given up their leases too, so one mistaken
-//! follower deposes no leader. A mistaken majority costs an election but not safety, since no read relies on a lease.
+//! The election timers allow for a slow leader. But if the leader's host refuses connections, there is nothing to wait
+//! for. A follower checks that when a peer has closed a connection, or a heartbeat is overdue. It then gives up its
+//! leader lease, and the followers take turns to start a pre-vote. Its peers grant that only if they have given up
+//! their leases too, so one mistaken follower deposes no leader. A mistaken majority costs an election but not safety,
+//! since no read relies on a lease.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +22,6 @@ use crate::types::{Raft, Vote};
 
 /// Turns that each follower gets before the election timers take over.
 const TURNS_PER_FOLLOWER: usize = 2;
-
-/// Returns the silence of the leader after which a heartbeat is overdue.
-pub(crate) fn overdue_after(timing: Timing) -> Duration {
-    Duration::from_millis(timing.heartbeat_ms) * 3 / 2
-}
 
 pub(crate) struct CrashDetector {
     pub(crate) me: NodeId,
@@ -47,13 +43,13 @@ impl CrashDetector {
     /// Runs until dropped.
     pub(crate) async fn run(self) {
         let heartbeat = Duration::from_millis(self.timing.heartbeat_ms);
-        let overdue = overdue_after(self.timing);
+        let overdue = self.timing.overdue_after();
         let lease = Duration::from_millis(self.timing.election_max_ms);
 
         loop {
             let silence = self.gate.leader_contact_age();
-            if silence < overdue {
-                // Each message restarts the timer, which thus never wakes the thread while the leader is healthy.
+            if silence < overdue && !self.gate.has_disconnect() {
+                // Each message restarts the timer, which thus never expires while the leader is healthy.
                 drop(timeout(overdue - silence, self.gate.contacted.notified()).await);
                 continue;
             }
@@ -69,10 +65,10 @@ impl CrashDetector {
                 continue;
             };
 
-            // The silence is measured again after the probe, because a leader may have made contact meanwhile.
+            // A leader may make contact during the probe.
             let id = leader.vote.leader_id.node_id;
             if self.network.refuses_connections(id, &leader.record, lease).await
-                && self.gate.leader_contact_age() >= overdue
+                && !self.gate.has_live_leader(overdue)
             {
                 tracing::info!(leader = id, "the leader refuses connections; starting an election");
                 self.replace(&leader, heartbeat / 2).await;

@@ -12,14 +12,18 @@ use std::time::Duration;
 use axum::http::header::InvalidHeaderValue;
 use axum::http::{HeaderMap, Response, StatusCode};
 use bytes::Bytes;
+use futures::Stream;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
-use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
+use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
     AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
 use tepui_std_ext::sync::lock;
 
+use super::commit_notice::delay_commit_notices;
 use super::join::{self, HelloResponse};
 use super::transport::{Lane, PeerRequest, RequestBody, Transport, TransportError};
 use super::wire::{
@@ -71,6 +75,8 @@ struct Shared {
     /// Minimum timeout of an append request. Openraft allows one heartbeat interval, but an fsync on a busy disk can
     /// take longer.
     append_timeout: Duration,
+    /// How long a new commit index waits for entries that can carry it.
+    commit_notice_delay: Duration,
     /// Peers that rejected a request, so that each is logged once.
     rejected_by: Mutex<BTreeSet<NodeId>>,
 }
@@ -91,6 +97,7 @@ impl Network {
                 gate,
                 transport,
                 append_timeout: Duration::from_millis(config.timing.election_max_ms * 4),
+                commit_notice_delay: Duration::from_millis(config.timing.heartbeat_ms) / 2,
                 rejected_by: Mutex::new(BTreeSet::new()),
             }),
         }
@@ -359,7 +366,7 @@ fn snapshot_body(
     head: &SnapshotHead,
     file: &SnapshotFile,
     progress: Arc<AtomicU64>,
-) -> impl futures::Stream<Item = std::io::Result<Bytes>> + Send + use<> {
+) -> impl Stream<Item = std::io::Result<Bytes>> + Send + use<> {
     let first = Bytes::from(head.encode());
     let start = tokio::time::Instant::now();
     let state = (file.raw_reader(head.offset), progress);
@@ -414,6 +421,18 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let response: AppendResponse =
             self.call(self.lane, path::APPEND, body, timeout, RPCTypes::AppendEntries).await?;
         response.into_result(&rpc).map_err(|e| NetworkError::new(&e).into())
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RpcError>>, RpcError>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        let requests = delay_commit_notices(Box::pin(input), self.shared.commit_notice_delay);
+        stream_append_sequential::<TypeConfig, _, _>(self, requests, option)
     }
 
     async fn vote(

@@ -12,7 +12,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use tepui_tls::server::ServerLimits;
+use tepui_tls::server::{CloseHook, ServerLimits, serve_with_close_hook};
 use tepui_tls::{ConnectionInfo, HostKind, Mode, Tls};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -43,11 +43,12 @@ pub(crate) async fn serve(
     router: Router,
     tls: Tls,
     secret: Option<String>,
+    on_close: CloseHook,
 ) -> io::Result<()> {
     let secret = HeaderValue::try_from(secret.unwrap_or_default()).map_err(io::Error::other)?;
     let admission = PeerAdmission { tls: tls.clone(), secret, budget: Semaphore::new(BODY_BUDGET_BYTES) };
     let router = router.layer(from_fn_with_state(Arc::new(admission), admit));
-    match tepui_tls::server::serve(listener, router, tls, LIMITS).await {}
+    match serve_with_close_hook(listener, router, tls, LIMITS, on_close).await {}
 }
 
 async fn admit(State(admission): State<Arc<PeerAdmission>>, mut request: Request, next: Next) -> Response {

@@ -31,7 +31,7 @@ use super::wire::{
 use super::{MAX_BODY_BYTES, MAX_JOIN_BYTES, header, path};
 use crate::config::{Config, NodeId};
 use crate::disk::space::{DiskLevel, is_full};
-use crate::leadership::{LeadershipGate, crash_detector};
+use crate::leadership::LeadershipGate;
 use crate::membership::cluster_identity::{ClusterIdentity, PeerHeaders, PeerRejection};
 use crate::membership::join::JoinHandler;
 use crate::membership::view::{Expelled, MembershipView};
@@ -91,7 +91,7 @@ impl PeerServer {
             staleness,
             read_timeout: config.contact_timeout(),
             lease: Duration::from_millis(config.timing.election_max_ms),
-            overdue: crash_detector::overdue_after(config.timing),
+            overdue: config.timing.overdue_after(),
             query_handler,
             rejected,
             receiver: SnapshotReceiver::new(snapshots),
@@ -299,7 +299,7 @@ async fn append(
     let response =
         AppendResponse::from(server.shared.raft.append_entries(message).await.map_err(unavailable)?);
     if !matches!(response, AppendResponse::HigherVote(_)) {
-        server.shared.gate.record_leader_contact(term);
+        server.shared.gate.record_leader_contact(term, received);
         let applied = server.shared.raft.metrics().borrow_watched().last_applied.map_or(0, |id| id.index);
         server.shared.staleness.record_commit_index(received, committed, applied);
     }
@@ -322,7 +322,7 @@ async fn pre_vote(State(server): State<PeerServer>, request: Request) -> Handler
     let mut response = server.shared.raft.pre_vote(message).await.map_err(unavailable)?;
 
     // Openraft does not renew a lease that the crash detector gave up, even if the leader turns out to be alive.
-    if server.shared.gate.last_leader_contact().is_some_and(|at| at.elapsed() < server.shared.overdue) {
+    if server.shared.gate.has_live_leader(server.shared.overdue) {
         response.vote_granted = false;
     }
 

@@ -1,7 +1,9 @@
-//! Failover time test: how long writes are unavailable after the leader dies, also while one follower has a nearly
-//! full disk and should not lead.
+//! Failover tests: who leads after a failed transfer, and how long writes are unavailable after the leader dies, also
+//! while one follower has a nearly full disk and should not lead.
 //!
-//! It runs in virtual time, so the results depend only on the timers.
+//! They run in virtual time, so the results depend only on the timers.
+
+use std::time::Duration;
 
 use super::Settings;
 use super::replica::DISK_LIMITS;
@@ -73,9 +75,36 @@ fn a_nearly_full_disk_makes_no_failover_longer_than_its_timers() {
 }
 
 #[test]
-fn a_crashed_leader_is_replaced_before_its_lease_expires() {
+fn a_crashed_leader_is_replaced_before_a_heartbeat_is_overdue() {
     // There is no replica 0, so all disks are healthy.
     let mut times = kill_leaders(1, 9, 0, 0).unwrap();
     times.sort_unstable();
-    assert!(times[times.len() / 2] < crate::Timing::LAN.election_max_ms, "{times:?}");
+    let median = Duration::from_millis(times[times.len() / 2]);
+    assert!(median < crate::Timing::LAN.overdue_after(), "{times:?}");
+}
+
+#[test]
+fn after_a_failed_transfer_the_others_campaign_first() {
+    for (seed, timeout_ms) in [(1, 10), (2, 10), (3, 500), (5, 5_000)] {
+        let _context = sim_context::enter(seed, None);
+        let mut world = World::new(seed, Settings { replicas: Some(3), ..Settings::default() });
+        world.bootstrap().unwrap();
+        (0..1_000).try_for_each(|_| world.step()).unwrap();
+
+        // The successor has responded a moment ago, so the transfer begins.
+        let (leader, lead) = world.leading().pop_first().unwrap();
+        let successor = leader % 3 + 1;
+        world.crash(successor, RECOVERY_TIMEOUT_MS);
+        let process = world.replicas[&leader].process.as_ref().unwrap();
+        let store = process.store.clone();
+        process.spawn(async move {
+            drop(store.hand_over_to(successor, Duration::from_millis(timeout_ms)).await);
+        });
+
+        let elected = (0..RECOVERY_TIMEOUT_MS).find_map(|_| {
+            world.step().unwrap();
+            world.leading().into_values().find(|next| next.term > lead.term)
+        });
+        assert_eq!(elected.map(|next| next.node_id), Some(successor % 3 + 1), "seed {seed}");
+    }
 }

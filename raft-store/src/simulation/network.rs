@@ -15,6 +15,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use tepui_std_ext::sync::lock;
+use tepui_tls::server::CloseHook;
 use tokio::sync::{mpsc, oneshot};
 use tower::ServiceExt;
 
@@ -25,6 +26,8 @@ use crate::network::{PeerRequest, RequestBody, Transport, TransportError};
 
 /// Milliseconds after which a silent connection is reset: one keep-alive interval plus its timeout.
 const KEEP_ALIVE_MS: u64 = 3_000;
+/// Milliseconds after which a peer sees a closed connection. Slow messages of that connection arrive even later.
+const CLOSE_DELAY_MS: u64 = 3;
 /// Larger than any peer message.
 const MAX_BODY_BYTES: usize = 64 << 20;
 
@@ -45,10 +48,10 @@ enum Outgoing {
     Response { call: u64, response: Response<Bytes> },
 }
 
-/// A request delivered to a replica.
-struct Arrival {
-    call: u64,
-    packet: Packet,
+/// What a replica's listener receives.
+enum Arrival {
+    Request { call: u64, packet: Packet },
+    Close,
 }
 
 type Outbox = Arc<Mutex<Vec<Outgoing>>>;
@@ -97,13 +100,14 @@ impl Socket {
     pub(super) fn listen(&self, addr: SocketAddr) -> (SocketAddr, ServeFn) {
         let arrivals = lock(&self.arrivals).take();
         let outbox = Arc::clone(&self.outbox);
-        let serve: ServeFn = Box::new(move |router| Box::pin(serve(router, arrivals, outbox)));
+        let serve: ServeFn = Box::new(move |router, on_close| Box::pin(serve(router, on_close, arrivals, outbox)));
         (addr, serve)
     }
 }
 
 async fn serve(
     router: Router,
+    on_close: CloseHook,
     arrivals: Option<mpsc::UnboundedReceiver<Arrival>>,
     outbox: Outbox,
 ) -> io::Result<()> {
@@ -111,13 +115,17 @@ async fn serve(
     let mut handling = tokio::task::JoinSet::new();
     while let Some(arrival) = arrivals.recv().await {
         while handling.try_join_next().is_some() {}
-        handling.spawn(handle(router.clone(), arrival, Arc::clone(&outbox)));
+        match arrival {
+            Arrival::Request { call, packet } => {
+                handling.spawn(handle(router.clone(), call, packet, Arc::clone(&outbox)));
+            }
+            Arrival::Close => on_close(),
+        }
     }
     Ok(())
 }
 
-async fn handle(router: Router, arrival: Arrival, outbox: Outbox) {
-    let Arrival { call, packet } = arrival;
+async fn handle(router: Router, call: u64, packet: Packet, outbox: Outbox) {
     let mut request = Request::post(packet.path).body(Body::from(packet.body)).unwrap_or_default();
     *request.headers_mut() = packet.headers;
     let Ok(response) = router.oneshot(request).await;
@@ -160,6 +168,7 @@ enum Event {
     Response { call: u64, by: u64, response: Response<Bytes> },
     Reset { call: u64 },
     Refused { call: u64 },
+    Close { to: u64 },
 }
 
 /// One process on the network.
@@ -237,6 +246,16 @@ impl Network {
         for call in pending {
             self.schedule(now, 1, Event::Reset { call });
         }
+
+        let peers: Vec<u64> = self.hosts.keys().copied().filter(|to| !cut.contains(&(replica, *to))).collect();
+        for to in peers {
+            self.close_connection(now, to);
+        }
+    }
+
+    /// Lets a replica see that a peer's connection has ended.
+    pub(super) fn close_connection(&mut self, now: u64, to: u64) {
+        self.schedule(now, CLOSE_DELAY_MS, Event::Close { to });
     }
 
     pub(super) fn pause(&mut self, replica: u64, paused: bool) {
@@ -347,7 +366,7 @@ impl Network {
                     Some(host) if host.paused => host.held.push(Event::Request { call, packet }),
                     Some(host) => {
                         // A process that is shutting down accepts no more requests.
-                        drop(host.arrivals.send(Arrival { call, packet }));
+                        drop(host.arrivals.send(Arrival::Request { call, packet }));
                     }
                 }
             }
@@ -375,6 +394,11 @@ impl Network {
                 }
                 self.calls.remove(&call);
             }
+            Event::Close { to } => match self.hosts.get_mut(&to) {
+                Some(host) if host.paused => host.held.push(Event::Close { to }),
+                Some(host) => drop(host.arrivals.send(Arrival::Close)),
+                None => {}
+            },
             Event::Refused { call } => self.fail_call(call, TransportError::Refused("filtered".to_owned())),
             Event::Reset { call } => self.fail_call(call, TransportError::ConnectionLost("reset".to_owned())),
         }

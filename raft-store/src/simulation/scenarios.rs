@@ -79,6 +79,9 @@ fn crash_all_during_syncs(world: &mut World, _leader: u64) -> Result<(), String>
 fn refuse_connections(world: &mut World, leader: u64, followers: &[u64]) -> Result<(), String> {
     world.network.partitions_refuse = true;
     world.network.faults.cut.extend(followers.iter().flat_map(|id| [(*id, leader), (leader, *id)]));
+    for id in followers {
+        world.network.close_connection(world.now, *id);
+    }
     run_for(world, 200)?;
     world.network.faults.cut.clear();
     run_for(world, 300)

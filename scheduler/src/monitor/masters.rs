@@ -21,7 +21,7 @@ pub(crate) const DISK_QUERY: &[u8] = b"disk";
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// A member lags if it lacks this many committed entries.
 const MAX_LAG_ENTRIES: u64 = 500;
-/// Interval between samples during a failover, whose duration is overstated by up to this plus one heartbeat.
+/// Interval between samples during a failover, whose duration is overstated by up to this plus two heartbeats.
 const CONTACT_INTERVAL: Duration = Duration::from_millis(50);
 /// The same while there is a leader. A failover begins with a change of this master's role.
 const STEADY_CONTACT_INTERVAL: Duration = Duration::from_secs(1);
