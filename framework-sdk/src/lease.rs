@@ -53,6 +53,8 @@ pub struct Lease {
     renewed_at: Option<Instant>,
     /// For a fenced driver, the leader's suspicion timeout.
     suspicion_timeout: Option<watch::Sender<Option<Duration>>>,
+    /// The renewal interval that the leader has named for a fenced driver that shares its host with others.
+    shared_interval: Option<Duration>,
 }
 
 impl Lease {
@@ -70,6 +72,7 @@ impl Lease {
             margin: Duration::ZERO,
             renewed_at: None,
             suspicion_timeout: None,
+            shared_interval: None,
         }
     }
 
@@ -118,7 +121,8 @@ impl Lease {
                 Err(lost) => return lost,
             };
 
-            let interval = self.renewal_interval.min(self.max_silence() / RENEWALS_PER_SUSPICION_TIMEOUT);
+            let fenced_interval = self.shared_interval.unwrap_or(self.max_silence() / RENEWALS_PER_SUSPICION_TIMEOUT);
+            let interval = self.renewal_interval.min(fenced_interval);
             tokio::time::sleep_until(self.lost_at(renewed_at).min(Instant::now() + interval)).await;
         }
     }
@@ -169,6 +173,7 @@ impl Lease {
                         timeout.send_replace(
                             renewed.suspicion_ms.filter(|ms| *ms > 0).map(Duration::from_millis),
                         );
+                        self.shared_interval = renewed.renew_ms.filter(|ms| *ms > 0).map(Duration::from_millis);
                     }
 
                     debug!(generation = self.generation, "lease renewed");

@@ -149,6 +149,7 @@ fn lease_response(valid: bool) -> Response {
         generation: Some(5),
         lease_ms: Some(400),
         suspicion_ms: None,
+        renew_ms: None,
     };
     Response {
         r#type: Some(response::Type::RenewLease as i32),
@@ -186,6 +187,7 @@ async fn a_fenced_lease_is_renewed_within_the_suspicion_timeout() {
             generation: Some(5),
             lease_ms: None,
             suspicion_ms: Some(500),
+            renew_ms: None,
         };
         Ok(Response { renew_lease: Some(renewed), ..lease_response(true) })
     });
@@ -194,6 +196,26 @@ async fn a_fenced_lease_is_renewed_within_the_suspicion_timeout() {
     let keeping = lease(&master).timing(HOUR, HOUR).fenced(sender).keep();
     assert_eq!(tokio::time::timeout(HANG_TIMEOUT, keeping).await, Ok(LeaseLost::Replaced { generation: 5 }));
     assert_eq!(*suspicion_timeout.borrow(), Some(Duration::from_millis(500)));
+}
+
+#[tokio::test]
+async fn a_fenced_lease_is_renewed_at_the_interval_that_the_leader_names() {
+    let master = ScriptedMaster::start().await.unwrap();
+    let mut renewals = 0;
+    master.on_tepui(move |_, _| {
+        renewals += 1;
+        let renewed = response::RenewLease {
+            valid: Some(renewals < 3),
+            generation: Some(5),
+            lease_ms: None,
+            suspicion_ms: Some(3_600_000),
+            renew_ms: Some(10),
+        };
+        Ok(Response { renew_lease: Some(renewed), ..lease_response(true) })
+    });
+
+    let keeping = lease(&master).timing(HOUR, HOUR).fenced(tokio::sync::watch::Sender::new(None)).keep();
+    assert_eq!(tokio::time::timeout(HANG_TIMEOUT, keeping).await, Ok(LeaseLost::Replaced { generation: 5 }));
 }
 
 #[tokio::test]

@@ -47,6 +47,7 @@ pub use view::{get_drivers, next_launch_in_ms, restarts};
 use self::children::ChildFrameworks;
 use self::lease::Leases;
 use super::Config;
+use super::agents::suspicion::FailureDetector;
 use super::effect::{LogEvent, Reply};
 use super::id_generator::IdGenerator;
 use super::input::{Now, RequestId};
@@ -71,6 +72,7 @@ pub(crate) struct Context<'a> {
     pub(crate) now: Now,
     pub(crate) registry: &'a Registry,
     pub(crate) config: &'a Config,
+    pub(crate) failure_detector: &'a FailureDetector,
     pub(crate) id_generator: &'a mut IdGenerator,
     pub(crate) requests: &'a mut Vec<Request>,
 }

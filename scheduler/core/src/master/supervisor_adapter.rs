@@ -21,6 +21,7 @@ impl Master {
             now: self.now,
             registry: &self.registry,
             config: &self.config,
+            failure_detector: &self.failure_detector,
             id_generator: &mut self.id_generator,
             requests: &mut requests,
         };

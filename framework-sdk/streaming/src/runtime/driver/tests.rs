@@ -77,6 +77,7 @@ fn respond(log: &Mutex<MockRegister>, call: &tepui::Call, token: Option<&str>) -
     let renewal = call.renew_lease.as_ref().expect("nothing else is called");
     let renew_lease = Some(response::RenewLease {
         suspicion_ms: None,
+        renew_ms: None,
         valid: Some(renewal.generation() == log.generation),
         generation: Some(log.generation),
         lease_ms: Some(900),

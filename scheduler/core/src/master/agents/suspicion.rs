@@ -23,6 +23,8 @@ const ROUNDS_PER_TIMEOUT: u64 = 5;
 const FIRST_PING_ROUND: u64 = 2;
 /// Number of other agents that are pinged along with silent ones, to show that the leader can hear.
 const WITNESSES: usize = 3;
+/// This many fenced drivers on a host cover most rounds even if each renews only twice per timeout.
+const MIN_SHARING_DRIVERS: usize = 3;
 
 #[derive(Debug, Default)]
 pub(crate) struct FailureDetector {
@@ -31,6 +33,8 @@ pub(crate) struct FailureDetector {
     rounds: u64,
     /// For each host of a fenced driver, the number of rounds since its last call.
     silent_rounds: BTreeMap<AgentId, u64>,
+    /// The hosts that had at least [`MIN_SHARING_DRIVERS`] in the last round.
+    shared_hosts: BTreeSet<AgentId>,
     /// Whether any host has called since the last round.
     has_heard_any: bool,
     /// Witnesses rotate, because they may have failed too.
@@ -46,12 +50,20 @@ impl FailureDetector {
         }
     }
 
-    fn count_round(&mut self, hosts: BTreeSet<AgentId>) {
+    /// Returns whether the host has so many fenced drivers that each may renew less often.
+    pub(crate) fn is_shared(&self, host: &str) -> bool {
+        self.shared_hosts.contains(&AgentId::from(host))
+    }
+
+    /// `hosts` has the number of fenced drivers on each host.
+    fn count_round(&mut self, hosts: BTreeMap<AgentId, usize>) {
         self.rounds += 1;
-        self.silent_rounds.retain(|host, _| hosts.contains(host));
+        self.silent_rounds.retain(|host, _| hosts.contains_key(host));
+        let shared = hosts.iter().filter(|(_, drivers)| **drivers >= MIN_SHARING_DRIVERS);
+        self.shared_hosts = shared.map(|(host, _)| host.clone()).collect();
 
         let has_heard_any = std::mem::take(&mut self.has_heard_any);
-        for host in hosts {
+        for host in hosts.into_keys() {
             let rounds = self.silent_rounds.entry(host).or_default();
             if *rounds < FIRST_PING_ROUND || has_heard_any {
                 *rounds += 1;
@@ -81,13 +93,12 @@ impl Master {
             return;
         }
 
-        let hosts = fenced
-            .into_iter()
-            .filter(|driver| {
-                matches!(driver.state(), DriverState::DriverStaging | DriverState::DriverRunning)
-            })
-            .map(|driver| AgentId::from(driver.agent_id.as_str()))
-            .collect();
+        let mut hosts = BTreeMap::<AgentId, usize>::new();
+        for driver in fenced {
+            if matches!(driver.state(), DriverState::DriverStaging | DriverState::DriverRunning) {
+                *hosts.entry(AgentId::from(driver.agent_id.as_str())).or_default() += 1;
+            }
+        }
         if self.reregistrations.connected.is_empty() || self.agents_have_priority() {
             // Hosts are still finding this leader.
             self.failure_detector.silent_rounds.clear();
@@ -160,6 +171,20 @@ impl Master {
             && self.reregistrations.connected.len() + 1 == self.registry.reachable_agents()
         {
             self.quota_recovered = true;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_is_shared_while_it_has_three_fenced_drivers() {
+        let mut detector = FailureDetector::default();
+        for (drivers, expected) in [([2, 3], [false, true]), ([9, 2], [true, false])] {
+            detector.count_round(["a", "b"].map(AgentId::from).into_iter().zip(drivers).collect());
+            assert_eq!(["a", "b"].map(|host| detector.is_shared(host)), expected);
         }
     }
 }

@@ -7,7 +7,6 @@ use tepui_proto::tepui::operator::{self, call, response};
 use super::{Context, ProposalTag, Request, Supervisor, lease, parse_child_framework};
 use crate::digest::sha256;
 use crate::ids::{DRIVER_FRAMEWORK_PREFIX, DRIVERS_FRAMEWORK, FrameworkId};
-use crate::master::Config;
 use crate::master::effect::Reply;
 use crate::master::input::RequestId;
 use crate::master::operator::stores::{describe_driver_bound, describe_register_bound};
@@ -358,7 +357,8 @@ impl Supervisor {
             let tag = ProposalTag::Renew { request, name, generation };
             cx.requests.push(Request::Propose { operation: Operation::RenewLease(renew), tag });
         } else {
-            respond(cx, request, renewal_response(cx.config, &driver, valid));
+            let response = renewal_response(cx, &driver, valid);
+            respond(cx, request, response);
         }
     }
 
@@ -378,7 +378,8 @@ impl Supervisor {
         // Later entries of the same batch may have ended the run, and the record may then have another lease duration.
         let valid =
             *outcome == Outcome::Done && driver.generation == generation && driver.exclusive_lease_ms > 0;
-        respond(cx, request, renewal_response(cx.config, driver, valid));
+        let response = renewal_response(cx, driver, valid);
+        respond(cx, request, response);
     }
 
     /// Authorizes a SUBSCRIBE with this framework ID.
@@ -459,12 +460,15 @@ fn admit_write(cx: &mut Context<'_>, request: RequestId, scope: &str, token: Opt
     Some(sha256(token.as_bytes()))
 }
 
-fn renewal_response(config: &Config, driver: &DriverRecord, valid: bool) -> operator::Response {
+fn renewal_response(cx: &Context<'_>, driver: &DriverRecord, valid: bool) -> operator::Response {
+    let timeout_ms = cx.config.suspicion_timeout_ms;
     let renew_lease = response::RenewLease {
         valid: Some(valid),
         generation: Some(driver.generation),
         lease_ms: Some(lease::duration_ms(driver)),
-        suspicion_ms: Some(config.suspicion_timeout_ms).filter(|timeout_ms| *timeout_ms > 0),
+        suspicion_ms: (timeout_ms > 0).then_some(timeout_ms),
+        // One driver must still suffice to show that its host is alive: the others may exit while the agent restarts.
+        renew_ms: cx.failure_detector.is_shared(&driver.agent_id).then_some(timeout_ms / 2),
     };
     operator::Response {
         r#type: Some(response::Type::RenewLease as i32),

@@ -70,6 +70,7 @@ fn assert_not_replaced(fixture: &Fixture) {
 fn a_fenced_driver_on_a_silent_host_is_replaced_and_killed() {
     let TwoHosts { mut fixture, home, spare, launched } = TwoHosts::new();
     assert_eq!(fixture.renew(&launched).suspicion_ms, Some(1_000));
+    assert_eq!(fixture.renew(&launched).renew_ms, None, "it is alone on its host");
     run(&mut fixture, &[&spare], 950);
     assert_not_replaced(&fixture);
 
