@@ -121,7 +121,8 @@ impl Lease {
                 Err(lost) => return lost,
             };
 
-            let fenced_interval = self.shared_interval.unwrap_or(self.max_silence() / RENEWALS_PER_SUSPICION_TIMEOUT);
+            let fenced_interval =
+                self.shared_interval.unwrap_or(self.max_silence() / RENEWALS_PER_SUSPICION_TIMEOUT);
             let interval = self.renewal_interval.min(fenced_interval);
             tokio::time::sleep_until(self.lost_at(renewed_at).min(Instant::now() + interval)).await;
         }
@@ -173,7 +174,8 @@ impl Lease {
                         timeout.send_replace(
                             renewed.suspicion_ms.filter(|ms| *ms > 0).map(Duration::from_millis),
                         );
-                        self.shared_interval = renewed.renew_ms.filter(|ms| *ms > 0).map(Duration::from_millis);
+                        self.shared_interval =
+                            renewed.renew_ms.filter(|ms| *ms > 0).map(Duration::from_millis);
                     }
 
                     debug!(generation = self.generation, "lease renewed");

@@ -58,6 +58,8 @@ pub struct MasterDetector {
     /// The configured masters.
     masters: Arc<[String]>,
     state: Arc<Mutex<DetectorState>>,
+    /// How long a request is outstanding before another master is asked about the leader.
+    first_check_delay: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -77,7 +79,12 @@ impl MasterDetector {
     /// dead masters.
     pub fn new<S: Into<String>>(masters: impl IntoIterator<Item = S>) -> Self {
         let masters = masters.into_iter().map(|master| authority(&master.into()).to_owned()).collect();
-        MasterDetector { masters, state: Arc::default() }
+        MasterDetector { masters, state: Arc::default(), first_check_delay: INITIAL_CHECK_INTERVAL }
+    }
+
+    /// Returns a clone that leaves a request to the leader alone for `delay`.
+    pub(crate) fn with_first_check_delay(&self, delay: Duration) -> Self {
+        MasterDetector { first_check_delay: delay, ..self.clone() }
     }
 
     /// Returns all known masters: those last reported by a leader, then the configured ones.
@@ -260,7 +267,7 @@ impl MasterDetector {
 
     /// Polls over pooled connections, because streams to all masters would add handshakes to every slow request.
     async fn poll_for_successor(&self, transport: &Transport, leader: &str) -> String {
-        let mut interval = INITIAL_CHECK_INTERVAL;
+        let mut interval = self.first_check_delay;
         loop {
             tokio::time::sleep(interval).await;
             interval = (interval + interval / 4).min(MAX_CHECK_INTERVAL);

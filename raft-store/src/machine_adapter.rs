@@ -224,7 +224,8 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         // A peer query may hold the lock, and this thread sends the heartbeats.
         let machine = Arc::clone(&self.machine);
-        let frozen = crate::env::blocking::run(move || lock(&machine).freeze()).await.map_err(io::Error::other);
+        let frozen =
+            crate::env::blocking::run(move || lock(&machine).freeze()).await.map_err(io::Error::other);
 
         SnapshotBuilder {
             counts: self.snapshot_trigger.reset(),

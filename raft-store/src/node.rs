@@ -222,7 +222,12 @@ impl Node {
             &self.config,
             query_handler,
         );
-        self.spawn_until_cancelled(Box::pin(serve(server, serving, Arc::clone(&self.gate), self.fatal.clone())));
+        self.spawn_until_cancelled(Box::pin(serve(
+            server,
+            serving,
+            Arc::clone(&self.gate),
+            self.fatal.clone(),
+        )));
     }
 
     /// Spawns the storage monitor and the task that takes snapshots.

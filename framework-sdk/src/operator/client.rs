@@ -18,6 +18,8 @@ use crate::v1::master::{Call, Response, response};
 
 const PATH: &str = "/api/v1";
 const DEFAULT_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longer than the leader holds any poll of this crate.
+const OVERDUE_POLL_DELAY: Duration = Duration::from_millis(5_500);
 
 /// Error from an operator call.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -66,6 +68,15 @@ impl Client {
     /// Sets how long each call retries to reach a leader. The default is ten seconds.
     pub fn retry_timeout(mut self, timeout: Duration) -> Self {
         self.retry_timeout = timeout;
+        self
+    }
+
+    /// Makes this a client for long polls that are not urgent. It asks the other masters about a silent leader only
+    /// once a poll is overdue, instead of several times during each. Not a stable interface.
+    #[doc(hidden)]
+    pub fn for_background_polls(mut self) -> Self {
+        let detector = self.caller.detector().with_first_check_delay(OVERDUE_POLL_DELAY);
+        self.caller = LeaderCaller::new(self.caller.transport().clone(), detector);
         self
     }
 

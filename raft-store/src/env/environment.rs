@@ -23,7 +23,8 @@ use crate::membership::record::Incarnation;
 use crate::network::{HttpTransport, Transport, serve};
 
 /// Serves a router to peers until it is dropped or fails, and reports the connections that peers close.
-pub(crate) type ServeFn = Box<dyn FnOnce(Router, CloseHook) -> BoxFuture<'static, std::io::Result<()>> + Send>;
+pub(crate) type ServeFn =
+    Box<dyn FnOnce(Router, CloseHook) -> BoxFuture<'static, std::io::Result<()>> + Send>;
 
 /// Provides a replica's log storage and network.
 pub(crate) trait Environment: Send + Sync + 'static {
@@ -93,7 +94,8 @@ impl Environment for RealEnvironment {
             let failed = |source| OpenError::Listen { addr, source };
             let listener = TcpListener::bind(addr).await.map_err(failed)?;
             let bound = listener.local_addr().map_err(failed)?;
-            let serving: ServeFn = Box::new(move |router, on_close| Box::pin(serve(listener, router, tls, secret, on_close)));
+            let serving: ServeFn =
+                Box::new(move |router, on_close| Box::pin(serve(listener, router, tls, secret, on_close)));
             Ok((bound, serving))
         })
     }

@@ -56,7 +56,9 @@ mod tests {
         let end = stream::once(sleep_until(at(end_ms))).flat_map(|()| stream::empty());
 
         let sent = delay_commit_notices(input.chain(end).boxed(), Duration::from_millis(15));
-        sent.map(|request| (start.elapsed().as_millis(), request.leader_commit.unwrap().index)).collect().await
+        sent.map(|request| (start.elapsed().as_millis(), request.leader_commit.unwrap().index))
+            .collect()
+            .await
     }
 
     #[tokio::test(start_paused = true)]
@@ -66,7 +68,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_latest_notice_is_sent_at_the_deadline_of_the_first() {
-        assert_eq!(send(&[(0, 0, 2), (2, 1, 0), (9, 2, 0), (50, 3, 1)], 100).await, [(0, 0), (17, 2), (50, 3)]);
+        assert_eq!(
+            send(&[(0, 0, 2), (2, 1, 0), (9, 2, 0), (50, 3, 1)], 100).await,
+            [(0, 0), (17, 2), (50, 3)]
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -100,7 +100,8 @@ impl Socket {
     pub(super) fn listen(&self, addr: SocketAddr) -> (SocketAddr, ServeFn) {
         let arrivals = lock(&self.arrivals).take();
         let outbox = Arc::clone(&self.outbox);
-        let serve: ServeFn = Box::new(move |router, on_close| Box::pin(serve(router, on_close, arrivals, outbox)));
+        let serve: ServeFn =
+            Box::new(move |router, on_close| Box::pin(serve(router, on_close, arrivals, outbox)));
         (addr, serve)
     }
 }
@@ -247,7 +248,8 @@ impl Network {
             self.schedule(now, 1, Event::Reset { call });
         }
 
-        let peers: Vec<u64> = self.hosts.keys().copied().filter(|to| !cut.contains(&(replica, *to))).collect();
+        let peers: Vec<u64> =
+            self.hosts.keys().copied().filter(|to| !cut.contains(&(replica, *to))).collect();
         for to in peers {
             self.close_connection(now, to);
         }

@@ -99,7 +99,10 @@ impl StallTracker {
         // The last value written. Unknown (`None`) after a failed write, which may still have been applied.
         let mut reported = Some(None);
         loop {
-            sleep(CHECK_INTERVAL).await;
+            // A wait that begins during the longer pause is too short to report until it ends.
+            let is_quiet = reported == Some(None) && lock(&self.stalls).is_empty();
+            sleep(if is_quiet { REPORT_THRESHOLD } else { CHECK_INTERVAL }).await;
+
             let (cause, text) = self.describe().unzip();
             if reported.as_ref() != Some(&text) {
                 let published = self.published_batch.load(Ordering::Relaxed);

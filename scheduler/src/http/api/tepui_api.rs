@@ -165,8 +165,12 @@ async fn renew_child_lease(
 
     let lease_ms =
         token.and_then(|token| app.applied_state.latest().registry.verify_child_token(name, token));
-    let renewal =
-        RenewLease { valid: Some(lease_ms.is_some()), generation: Some(1), lease_ms, ..RenewLease::default() };
+    let renewal = RenewLease {
+        valid: Some(lease_ms.is_some()),
+        generation: Some(1),
+        lease_ms,
+        ..RenewLease::default()
+    };
     let message = Message { renew_lease: Some(renewal), ..typed_response(ResponseType::RenewLease) };
     Ok(respond::message(media, &message))
 }

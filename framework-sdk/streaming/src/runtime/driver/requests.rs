@@ -60,7 +60,8 @@ pub(super) fn spawn_server() {
 async fn serve() -> anyhow::Result<()> {
     let driver = DriverEnvironment::from_env()?;
     let registers = RegisterClient::from_environment(&driver)?;
-    let receiver = RequestReceiver::new(Client::new(driver.masters.clone())?, &driver.name, &driver.token);
+    let client = Client::new(driver.masters.clone())?.for_background_polls();
+    let receiver = RequestReceiver::new(client, &driver.name, &driver.token);
     let mut cache = VecDeque::new();
 
     loop {

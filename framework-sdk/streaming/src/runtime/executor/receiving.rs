@@ -1,5 +1,6 @@
 //! Starts an executor's receiver, once it is known that the executor can work on this agent.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tepui_sdk::environment::REGISTER_TOKEN;
@@ -15,6 +16,9 @@ use crate::storage::{Disk, shared_dirs};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between reads of the roster while the masters reject the wait for a change.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the receiver while polled. Returns the reason why the executor must exit.
 pub(super) async fn run(
@@ -29,14 +33,22 @@ pub(super) async fn run(
         tokio::time::sleep(RETRY_DELAY).await;
     }
 
-    let mut reader = RegisterReader::new(client, &job.name).retry_timeout(LOOKUP_TIMEOUT);
-    if let Ok(token) = std::env::var(REGISTER_TOKEN) {
-        reader = reader.token(&token);
-    }
+    let watcher = create_reader(client.clone().for_background_polls(), job);
+    let reader = create_reader(client, job);
+    let version = AtomicU64::new(0);
     let read_roster = || async {
         let found =
             Box::pin(reader.lookup(RECEIVERS_KEY)).await.map_err(|error| StoreError(error.to_string()))?;
+        version.store(found.version, Ordering::Relaxed);
         Ok(found.value.unwrap_or_default().to_vec())
+    };
+    let wait_for_roster = || async {
+        if Box::pin(watcher.wait(RECEIVERS_KEY, version.load(Ordering::Relaxed), WATCH_TIMEOUT))
+            .await
+            .is_err()
+        {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     };
 
     // A receiver checks records as the slots will, and so under the same rules.
@@ -56,7 +68,15 @@ pub(super) async fn run(
         uses_tls: environment::executor_uses_tls(),
         disk: Disk::DURABLE,
     };
-    run_receiver(job, receiver, host, read_roster).await
+    run_receiver(job, receiver, host, read_roster, wait_for_roster).await
+}
+
+fn create_reader(client: Client, job: &Job) -> RegisterReader {
+    let reader = RegisterReader::new(client, &job.name).retry_timeout(LOOKUP_TIMEOUT);
+    match std::env::var(REGISTER_TOKEN) {
+        Ok(token) => reader.token(&token),
+        Err(_) => reader,
+    }
 }
 
 async fn shares_directories(job: &Job, locator: &impl DriverLocator) -> bool {

@@ -11,7 +11,7 @@ use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{debug, info, warn};
 
 use super::{DriverLocation, DriverLocator, HighestGeneration};
@@ -107,11 +107,12 @@ impl Worker {
         locator: &impl DriverLocator,
         generation: u64,
     ) -> SessionEnd {
+        let mut messages = self.heard_at.subscribe();
         loop {
-            let heard_at = *self.heard_at.borrow();
-            sleep((heard_at.elapsed() / 20).clamp(MIN_LOOKUP_INTERVAL, MAX_LOOKUP_INTERVAL)).await;
-            sleep_until(heard_at + SUCCESSOR_LOOKUP_DELAY).await;
-            if *self.heard_at.borrow() != heard_at {
+            let heard_at = *messages.borrow_and_update();
+            let pause = (heard_at.elapsed() / 20).clamp(MIN_LOOKUP_INTERVAL, MAX_LOOKUP_INTERVAL);
+            let lookup_at = (heard_at + SUCCESSOR_LOOKUP_DELAY).max(Instant::now() + pause);
+            if timeout_at(lookup_at, messages.changed()).await.is_ok() {
                 continue;
             }
 

@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tracing::{debug, info};
 
 use crate::storage::register::StoreError;
@@ -15,11 +15,14 @@ use crate::storage::wal::endpoint::WalEndpoint;
 use crate::storage::wal::roster::Roster;
 use crate::storage::{Disk, FileFault};
 
-const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay after a read that has returned no roster.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Shortest time between two reads of the register.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
-/// Each read of the register also triggers the announcer, so this elapses only if the reads fail.
+/// Longest time between two announcements of a pending receiver. Each read of the register also triggers one.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(1_200);
+/// The same for an admitted receiver, which only checks that its endpoint file still exists.
+const ADMITTED_ANNOUNCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Whether a receiver may acknowledge records.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,20 +37,33 @@ impl Default for Admission {
     }
 }
 
-/// Keeps this process's roster up to date. `read` returns the register's latest value.
-pub(super) async fn follow_roster<F>(client: &WalClient, read: impl Fn() -> F) -> Infallible
+/// Keeps this process's roster up to date. `read` returns the register's latest value, and `wait_for_change`
+/// returns once there may be a newer one.
+pub(super) async fn follow_roster<F, W>(
+    client: &WalClient,
+    read: impl Fn() -> F,
+    wait_for_change: impl Fn() -> W,
+) -> Infallible
 where
     F: Future<Output = Result<Vec<u8>, StoreError>>,
+    W: Future<Output = ()>,
 {
     loop {
-        match read().await.and_then(|value| Roster::decode(&value)) {
+        let found = read().await.and_then(|value| Roster::decode(&value));
+        let is_current = matches!(found, Ok(Some(_)));
+        match found {
             Ok(Some(roster)) => drop(client.roster().send_replace(roster)),
             Ok(None) => {}
             Err(error) => debug!(%error, "failed to read the list of receivers"),
         }
 
         sleep(MIN_REFRESH_INTERVAL).await;
-        let _ = timeout(REFRESH_INTERVAL, client.refresh_requested()).await;
+        tokio::select! {
+            biased;
+            () = client.refresh_requested() => {}
+            () = wait_for_change(), if is_current => {}
+            () = sleep(RETRY_DELAY), if !is_current => {}
+        }
     }
 }
 
@@ -72,12 +88,16 @@ impl Announcer {
             } else {
                 self.announce_to_driver(endpoint).await
             };
+            let interval = match admission {
+                Admission::Admitted => ADMITTED_ANNOUNCE_INTERVAL,
+                Admission::Pending { .. } => ANNOUNCE_INTERVAL,
+            };
             self.set_admission(admission);
 
             tokio::select! {
                 Ok(()) = self.endpoint.changed() => {}
                 Ok(()) = rosters.changed() => {}
-                () = sleep(ANNOUNCE_INTERVAL) => {}
+                () = sleep(interval) => {}
             }
         }
     }

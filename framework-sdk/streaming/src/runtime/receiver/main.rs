@@ -57,15 +57,18 @@ struct ReceiverContext {
 }
 
 /// Runs the receiver while polled, and returns the reason why the executor must exit. `read_roster` reads that
-/// register. The caller must have checked that this agent shares the driver's directories.
-pub(crate) async fn run_receiver<F>(
+/// register, and `wait_for_roster` returns once it may have changed since. The caller must have checked that this agent
+/// shares the driver's directories.
+pub(crate) async fn run_receiver<F, W>(
     job: &Job,
     receiver: &Receiver,
     host: ReceiverHost,
     read_roster: impl Fn() -> F,
+    wait_for_roster: impl Fn() -> W,
 ) -> String
 where
     F: Future<Output = Result<Vec<u8>, StoreError>>,
+    W: Future<Output = ()>,
 {
     let client = WalClient::of(job);
     let key = loop {
@@ -77,7 +80,7 @@ where
     };
 
     tokio::select! {
-        never = follow_roster(&client, read_roster) => match never {},
+        never = follow_roster(&client, read_roster, wait_for_roster) => match never {},
         () = wait_for_new_key(job, &client, key) => "the job key has changed".to_owned(),
         result = Box::pin(serve(job, receiver, &client, host)) => result.unwrap_or_else(|error| error.to_string()),
     }

@@ -17,7 +17,7 @@ use futures::future::join_all;
 use tepui_proto::discovery::KEY_PREFIX;
 use tepui_tls::{ConnectionInfo, server};
 use tokio::net::TcpListener;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::gone::remove_gone_files;
@@ -109,8 +109,8 @@ async fn probe_disks(client: &WalClient) -> Infallible {
         // The engine's scan reports unreadable endpoint files.
         if let Ok(mut disks) = client.endpoints() {
             disks.truncate(MAX_DISKS);
-            let responses = join_all(disks.iter().map(|disk| client.list(disk))).await;
-            let live = disks.iter().zip(responses).filter(|(_, response)| response.is_ok());
+            let responses = join_all(disks.iter().map(|disk| client.is_live(disk))).await;
+            let live = disks.iter().zip(responses).filter(|(_, is_live)| *is_live);
             let live = live.map(|(disk, _)| disk.address.clone()).collect();
 
             client.roster().send_modify(|roster| {
@@ -120,7 +120,7 @@ async fn probe_disks(client: &WalClient) -> Infallible {
                 }
             });
         }
-        sleep(PROBE_INTERVAL).await;
+        let _ = timeout(PROBE_INTERVAL, client.wait_for_failed_listing()).await;
     }
 }
 

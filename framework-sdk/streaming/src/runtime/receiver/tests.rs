@@ -114,7 +114,14 @@ impl Fixture {
             };
             panic!(
                 "{agent}: {}",
-                run_receiver(&job, receiver, host, || store.read_note(RECEIVERS_KEY)).await
+                run_receiver(
+                    &job,
+                    receiver,
+                    host,
+                    || store.read_note(RECEIVERS_KEY),
+                    || sleep(Duration::from_secs(1))
+                )
+                .await
             );
         });
         self.agents.insert(agent, runtime);

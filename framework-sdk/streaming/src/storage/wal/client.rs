@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tepui_tls::{Alpn, Expect, Tls};
 use tokio::sync::{Notify, OnceCell, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::endpoint::{EndpointFiles, WalEndpoint};
-use super::failure_detector::{CHECK_INTERVAL, Suspects, wait_for_silence};
+use super::failure_detector::{CHECK_INTERVAL, RecentListings, Suspects, wait_for_silence};
 use super::roster::Roster;
 use crate::language::digest::hex_sha256;
 use crate::language::job::Job;
@@ -80,6 +80,7 @@ struct ClientState {
     roster: watch::Sender<Roster>,
     refresh: Notify,
     suspects: Suspects,
+    listings: RecentListings,
 }
 
 impl WalClient {
@@ -107,6 +108,7 @@ impl WalClient {
             roster: watch::Sender::default(),
             refresh: Notify::new(),
             suspects: Suspects::default(),
+            listings: RecentListings::default(),
         };
         Self { http, state: Arc::new(state) }
     }
@@ -196,8 +198,23 @@ impl WalClient {
     }
 
     pub(crate) async fn list(&self, endpoint: &WalEndpoint) -> Result<Vec<WalInfo>, WalClientError> {
-        let response = self.send(endpoint, self.http.get(self.url(endpoint, ""))).await?;
-        serde_json::from_slice(&response).map_err(|error| unreachable_error(endpoint, &error))
+        let response = self.send(endpoint, self.http.get(self.url(endpoint, ""))).await;
+        let listed = response.and_then(|body| {
+            serde_json::from_slice(&body).map_err(|error| unreachable_error(endpoint, &error))
+        });
+
+        self.state.listings.record(endpoint, listed.is_ok(), Instant::now());
+        listed
+    }
+
+    /// Returns whether a server lists its WALs. It is asked only if it has not just done so.
+    pub(crate) async fn is_live(&self, endpoint: &WalEndpoint) -> bool {
+        self.state.listings.contains(endpoint, Instant::now()) || self.list(endpoint).await.is_ok()
+    }
+
+    /// Returns once a server that was live has failed to list its WALs.
+    pub(crate) async fn wait_for_failed_listing(&self) {
+        self.state.listings.failure.notified().await;
     }
 
     /// Returns a receiver's progress once it is beyond `seen`, or after some seconds. Servers of releases respond with
