@@ -73,6 +73,7 @@ pub(super) async fn wait(job: &JobHandle, goal: WaitGoal) -> anyhow::Result<Wait
     let mut progress = ProgressLine { logged: String::new(), logged_at: started };
     let mut reported = BTreeSet::new();
     let mut earlier = None;
+    let mut previous: Option<(Instant, Counts)> = None;
 
     let mut latest = job.find_status(None).await?;
     loop {
@@ -109,9 +110,21 @@ pub(super) async fn wait(job: &JobHandle, goal: WaitGoal) -> anyhow::Result<Wait
             return Ok(WaitOutcome { succeeded, message, status: Some(status) });
         }
         progress.show(format_progress(&status, goal));
-        tokio::time::sleep((started.elapsed() / 50).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
+
+        let counts = status.summary.counts;
+        let before = previous.replace((Instant::now(), counts));
+        let backlog = before.map(|(at, before)| estimate_backlog(at.elapsed(), before, counts));
+        // Each poll of a run in progress costs its driver a write.
+        let interval = (started.elapsed() / 50).max(backlog.unwrap_or_default() / 4);
+        tokio::time::sleep(interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
         latest = job.poll_again(&status).await?;
     }
+}
+
+/// Returns how long the waiting tasks take at the rate between two polls, or zero if no task has ended between them.
+fn estimate_backlog(interval: Duration, before: Counts, after: Counts) -> Duration {
+    let ended = (after.succeeded + after.failed).saturating_sub(before.succeeded + before.failed);
+    interval.saturating_mul(after.waiting).checked_div(ended).unwrap_or_default()
 }
 
 /// Warns if a rollout that has just begun cannot continue. The change is committed, so a failure here is no error.
@@ -267,6 +280,18 @@ mod tests {
             exit_code: None,
             signal: None,
         }
+    }
+
+    #[test]
+    fn the_backlog_follows_from_the_tasks_that_ended_between_two_polls() {
+        let counts = |succeeded, failed, waiting| Counts { succeeded, failed, waiting, ..Counts::default() };
+        let estimate_ms = |after| estimate_backlog(Duration::from_millis(100), counts(4, 0, 99), after).as_millis();
+
+        assert_eq!(estimate_ms(counts(10, 2, 80)), 1_000);
+        assert_eq!(estimate_ms(counts(10, 2, 0)), 0);
+        assert_eq!(estimate_ms(counts(4, 0, 99)), 0);
+        // Another run has begun.
+        assert_eq!(estimate_ms(counts(0, 0, 99)), 0);
     }
 
     #[test]
