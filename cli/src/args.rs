@@ -293,9 +293,14 @@ pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     }
 
     tepui_sdk::transport::install_crypto();
-    let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    if matches!(cli.command, Command::Executor(_) | Command::JobDriver(_)) {
-        // These live as long as their tasks and are mostly idle.
+    let mut runtime = if matches!(cli.command, Command::JobDriver(_)) {
+        // It is one event loop, and a worker thread would be woken for every request and event.
+        tokio::runtime::Builder::new_current_thread()
+    } else {
+        tokio::runtime::Builder::new_multi_thread()
+    };
+    if matches!(cli.command, Command::Executor(_)) {
+        // It lives as long as its tasks and is mostly idle.
         runtime.worker_threads(1);
     }
     if matches!(cli.command, Command::Agent(_)) {
