@@ -14,7 +14,7 @@ const TIME_LIMIT_LABEL: &str = "tepui.time_limit_ms";
 const PRIORITY_LABEL: &str = "tepui.priority";
 const GANG_LABEL: &str = "tepui.gang";
 const DEMAND_LABEL: &str = "tepui.demand";
-const QUIET_START_LABEL: &str = "tepui.quiet_start";
+const QUIET_START_LABEL: &str = "tepui.quiet_start_ms";
 
 /// Whether a task ends by itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,8 +48,8 @@ pub struct TaskTraits {
     pub gang: Option<String>,
     /// The name of the demand that the task's launch reduces by one.
     pub demand: Option<String>,
-    /// The agent may report the task's start a little late, and only its end if it has ended by then.
-    pub quiet_start: bool,
+    /// The agent may report the task's start this late, and only its end if it has ended by then.
+    pub quiet_start_ms: Option<u64>,
 }
 
 impl TaskTraits {
@@ -72,7 +72,7 @@ impl TaskTraits {
                 (PRIORITY_LABEL, value) => traits.priority = value.parse().unwrap_or(0),
                 (GANG_LABEL, value) => traits.gang = Some(value.to_owned()),
                 (DEMAND_LABEL, value) => traits.demand = Some(value.to_owned()),
-                (QUIET_START_LABEL, value) => traits.quiet_start = value == "true",
+                (QUIET_START_LABEL, value) => traits.quiet_start_ms = value.parse().ok(),
                 _ => {}
             }
         }
@@ -95,7 +95,7 @@ impl TaskTraits {
             (PRIORITY_LABEL, (self.priority > 0).then(|| self.priority.to_string())),
             (GANG_LABEL, self.gang.clone()),
             (DEMAND_LABEL, self.demand.clone()),
-            (QUIET_START_LABEL, self.quiet_start.then(|| "true".to_owned())),
+            (QUIET_START_LABEL, self.quiet_start_ms.map(|delay_ms| delay_ms.to_string())),
         ];
 
         for (key, value) in values {
@@ -136,7 +136,7 @@ mod tests {
             priority: 7,
             gang: Some("train.1".to_owned()),
             demand: Some("train".to_owned()),
-            quiet_start: true,
+            quiet_start_ms: Some(50),
         };
 
         for traits in [TaskTraits::default(), TaskTraits::new(Workload::Service), all] {

@@ -14,8 +14,8 @@ use crate::timers::Timer;
 use crate::updates::status::StatusDetails;
 use crate::{Effect, ExecutorKey, Launch, LogEvent, TaskKey};
 
-/// How long the start of a task with a quiet start is not reported. A shorter task costs one update instead of three.
-const QUIET_START_MS: u64 = 50;
+/// The longest that a task can keep its start unreported. One that ends earlier costs one update instead of three.
+const MAX_QUIET_START_MS: u64 = 1_000;
 
 impl Agent {
     pub(crate) fn on_run_task(&mut self, turn: &mut Turn<'_>, run: event::RunTask) {
@@ -80,7 +80,7 @@ impl Agent {
 
         task.phase = Phase::Launching;
         let was_starting = task.outbox.latest_state() == v1::TaskState::TaskStarting;
-        let is_quiet = is_quiet(task);
+        let quiet_ms = find_quiet_start_ms(task);
         let launch = Launch {
             task: key.clone(),
             container_id: task.container_id.clone(),
@@ -92,8 +92,8 @@ impl Agent {
             limits: task.limits,
         };
 
-        if is_quiet {
-            self.timers.set(Timer::QuietStart(key.clone()), turn.now.mono_ms + QUIET_START_MS);
+        if let Some(quiet_ms) = quiet_ms {
+            self.timers.set(Timer::QuietStart(key.clone()), turn.now.mono_ms + quiet_ms);
         } else if !was_starting {
             // A previous agent run that stopped during the launch may already have reported it.
             self.report(turn, key, StatusDetails::executor(v1::TaskState::TaskStarting));
@@ -169,14 +169,21 @@ impl Agent {
     }
 }
 
-/// Returns whether a task has asked for a quiet start and has reported nothing yet. Checks and init steps report their
-/// own progress, so they rule that out.
 fn is_quiet(task: &Task) -> bool {
+    find_quiet_start_ms(task).is_some()
+}
+
+/// Returns the length of a task's quiet start, if it has asked for one and has reported nothing yet. Checks and init
+/// steps report their own progress, so they rule that out.
+fn find_quiet_start_ms(task: &Task) -> Option<u64> {
     let info = &task.info;
     let is_probed = info.check.is_some() || info.health_check.is_some() || task.checks.init_steps > 0;
-    task.outbox.latest_state() == v1::TaskState::TaskStaging
-        && !is_probed
-        && TaskTraits::from_labels(info.labels.as_ref()).quiet_start
+    if is_probed || task.outbox.latest_state() != v1::TaskState::TaskStaging {
+        return None;
+    }
+
+    let requested_ms = TaskTraits::from_labels(info.labels.as_ref()).quiet_start_ms?;
+    Some(requested_ms.min(MAX_QUIET_START_MS))
 }
 
 /// Returns the task's `max_completion_time` in milliseconds, if set.

@@ -1,4 +1,4 @@
-//! Tests of tasks with the label `tepui.quiet_start`, whose start is not reported if they end at once.
+//! Tests of tasks with the label `tepui.quiet_start_ms`, whose start is not reported if they end at once.
 
 use tepui_agent_core::{Exit, Input, RecoveredProcess};
 use tepui_proto::sharing::TaskTraits;
@@ -9,7 +9,7 @@ use crate::rig::{Rig, key};
 /// Returns an agent that is launching the quiet task `t`.
 fn launching(change: impl FnOnce(&mut v1::TaskInfo)) -> Rig {
     let mut traits = TaskTraits::default();
-    traits.quiet_start = true;
+    traits.quiet_start_ms = Some(50);
 
     let mut rig = Rig::registered();
     rig.run_with("t", 1, |run| {
@@ -51,6 +51,21 @@ fn a_longer_task_reports_that_it_runs() {
     assert_eq!(reported_states(&mut rig), []);
     rig.wait(1);
     assert_eq!(reported_states(&mut rig), [State::TaskRunning]);
+}
+
+#[test]
+fn the_label_sets_the_length_of_the_quiet_start_up_to_a_second() {
+    for (requested_ms, quiet_ms) in [(400, 400), (u64::MAX, 1_000)] {
+        let mut traits = TaskTraits::default();
+        traits.quiet_start_ms = Some(requested_ms);
+
+        let mut rig = launching(|task| traits.add_to(task));
+        rig.input(Input::Launched { task: key("t"), pid: 7 });
+        rig.wait(quiet_ms - 1);
+        assert_eq!(reported_states(&mut rig), []);
+        rig.wait(1);
+        assert_eq!(reported_states(&mut rig), [State::TaskRunning]);
+    }
 }
 
 #[test]

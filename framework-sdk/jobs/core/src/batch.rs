@@ -90,6 +90,7 @@ impl Job {
     pub(crate) fn advance_batch(&mut self, context: &mut Context, deadlines: &mut Deadlines) -> u32 {
         self.finish_runs(context.now_ms);
         self.trigger_runs(context, deadlines);
+        self.expire_prepared(deadlines);
 
         let backoffs =
             self.index_tables.values_mut().filter_map(|table| table.expire_backoffs(context.now_ms));

@@ -8,6 +8,7 @@ use tepui_proto::v1::offer::{Operation, operation};
 use tepui_proto::v1::scheduler::{Call, call};
 
 use crate::io::{Config, Effect};
+use crate::tasks::parse_task_id;
 
 /// Services must outlive any outage of their driver.
 const FAILOVER_TIMEOUT_SECONDS: f64 = 365.0 * 86_400.0;
@@ -59,41 +60,15 @@ pub(crate) fn accept(offer_ids: Vec<v1::OfferId>, operations: Vec<Operation>) ->
     effect(call::Type::Accept, Call { accept, ..Call::default() })
 }
 
-/// Joins each `ACCEPT` that only launches tasks to the preceding call, if that does the same on the same agent.
-pub(crate) fn merge_launches(effects: Vec<Effect>) -> Vec<Effect> {
-    let mut merged: Vec<Effect> = Vec::with_capacity(effects.len());
-    for mut effect in effects {
-        let preceding = merged.iter_mut().rfind(|other| matches!(other, Effect::Call(_)));
-        if let Some(earlier) = preceding.and_then(as_launch)
-            && let Some(later) = as_launch(&mut effect)
-            && earlier.agent() == later.agent()
-        {
-            earlier.offer_ids.append(later.offer_ids);
-            earlier.tasks.append(later.tasks);
-        } else {
-            merged.push(effect);
-        }
-    }
-    merged
-}
+/// Returns whether a call does nothing but launch tasks whose launch numbers are at most `last_launch`.
+pub(crate) fn launches_only_up_to(call: &Call, last_launch: u64) -> bool {
+    let Some(accept) = &call.accept else { return false };
+    let [Operation { launch: Some(launch), .. }] = accept.operations.as_slice() else { return false };
 
-/// The parts of an `ACCEPT` whose only operation is a launch.
-struct LaunchCall<'a> {
-    offer_ids: &'a mut Vec<v1::OfferId>,
-    tasks: &'a mut Vec<v1::TaskInfo>,
-}
-
-impl LaunchCall<'_> {
-    fn agent(&self) -> Option<&v1::AgentId> {
-        self.tasks.first()?.agent_id.as_ref()
-    }
-}
-
-fn as_launch(effect: &mut Effect) -> Option<LaunchCall<'_>> {
-    let Effect::Call(call) = effect else { return None };
-    let accept = call.accept.as_mut()?;
-    let [operation] = accept.operations.as_mut_slice() else { return None };
-    Some(LaunchCall { offer_ids: &mut accept.offer_ids, tasks: &mut operation.launch.as_mut()?.task_infos })
+    launch.task_infos.iter().all(|task| {
+        let id = task.task_id.as_ref().map_or("", v1::TaskId::value);
+        parse_task_id(id).is_some_and(|(.., number)| number <= last_launch)
+    })
 }
 
 pub(crate) fn decline(offer_ids: Vec<v1::OfferId>, refuse_seconds: f64) -> Effect {

@@ -7,7 +7,7 @@ use tepui_proto::resources::Resources;
 use tepui_proto::v1::scheduler::call::reconcile;
 
 use crate::io::{Config, Effect};
-use crate::placement::{AbandonedVolumes, FixedPorts, Watch};
+use crate::placement::{AbandonedVolumes, FixedPorts, FreedSlots, Watch};
 use crate::storage::expired_keys::ExpiredKeys;
 use crate::storage::records::SchedulerRecord;
 use crate::storage::store::RecordStore;
@@ -42,8 +42,7 @@ pub(crate) struct Context {
     pub(crate) to_reconcile: Vec<reconcile::Task>,
     /// Launches that no agent has confirmed, each with the time until which it holds back further ones.
     pub(crate) unconfirmed: BTreeMap<u64, u64>,
-    /// Since the last commit, a task has succeeded before its start was reported.
-    pub(crate) has_seen_short_task: bool,
+    pub(crate) freed_slots: FreedSlots,
     /// Deadline, job, and the launch number if the timer is a task's.
     pub(crate) timers: BTreeSet<(u64, JobName, Option<u64>)>,
     /// Agents to vacate, with the time at which the request lapses.
@@ -67,6 +66,11 @@ pub(crate) struct Context {
 }
 
 impl Context {
+    pub(crate) fn take_launch_number(&mut self) -> u64 {
+        self.record.last_launch += 1;
+        self.record.last_launch
+    }
+
     /// Moves the timer whose deadline is kept in `armed`.
     pub(crate) fn set_timer(
         &mut self,

@@ -344,8 +344,6 @@ pub(crate) fn task_traits(spec: &JobSpec, run: u64, demand: String) -> TaskTrait
     traits.priority = spec.priority;
     traits.gang = spec.gang.then(|| format!("{}.{run}", spec.name));
     traits.demand = Some(demand);
-    // The tasks of an array may be so short that reporting their start costs more than running them.
-    traits.quiet_start = !is_service && !spec.gang && spec.count > 1;
     traits
 }
 

@@ -20,7 +20,7 @@ pub(crate) struct IndexTable {
     results: Vec<u16>,
     succeeded: u32,
     failed: u32,
-    /// Every index below this one is finished or in one of the three sets.
+    /// Every index below this one is finished, set aside, or in one of the three sets.
     cursor: u32,
     /// Indexes that were active before the cursor reached them. They too are finished or in one of the three sets.
     adopted: BTreeSet<u32>,
@@ -76,14 +76,29 @@ impl IndexTable {
 
     /// Takes the next index that can start, and marks it active.
     pub(crate) fn start_next(&mut self) -> Option<u32> {
-        let index = self.retryable.pop_first().or_else(|| {
+        let index = self.set_aside_next()?;
+        self.start(index);
+        Some(index)
+    }
+
+    /// Takes the next index that can start. It counts as waiting until the caller starts it or puts it back.
+    pub(crate) fn set_aside_next(&mut self) -> Option<u32> {
+        self.retryable.pop_first().or_else(|| {
             let is_waiting = |index: &u32| self.get(*index) < FAILED && !self.adopted.contains(index);
             let index = (self.cursor..self.count).find(is_waiting)?;
             self.cursor = index + 1;
             Some(index)
-        })?;
+        })
+    }
+
+    /// Marks an index that was set aside active.
+    pub(crate) fn start(&mut self, index: u32) {
         self.active.insert(index);
-        Some(index)
+    }
+
+    /// Queues an index that was set aside again.
+    pub(crate) fn put_back(&mut self, index: u32) {
+        self.retryable.insert(index);
     }
 
     /// Marks the index of a recovered task active. Returns false if the task's result is already recorded.

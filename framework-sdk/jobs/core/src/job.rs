@@ -12,7 +12,7 @@ use crate::context::{Context, Deadlines, JobName};
 use crate::exits::ExitRecord;
 use crate::expiry::JobExpiry;
 use crate::indexes::IndexTable;
-use crate::placement::{Demand, PlacementState};
+use crate::placement::{Demand, PlacementState, PreparedLaunches};
 use crate::service::{ServiceState, StartGate};
 use crate::spec::{JobKind, JobSpec, RestartPolicy};
 use crate::storage::records::{
@@ -35,6 +35,7 @@ pub(crate) struct Job {
     pub(crate) specs: BTreeMap<u64, Box<JobSpec>>,
     /// By launch number.
     pub(crate) tasks: BTreeMap<u64, Box<Task>>,
+    pub(crate) prepared: PreparedLaunches,
     /// By run, for the active runs and for the latest if it can be rerun.
     pub(crate) index_tables: BTreeMap<u64, IndexTable>,
     /// By index.
@@ -179,8 +180,10 @@ impl Job {
             }
             RecordId::Reservation { index } => Some(encode(&self.placement.owners.get(&index)?.record)),
             RecordId::Tasks { page } => {
-                let tasks = self.tasks.range(page * TASKS_PER_PAGE..(page + 1) * TASKS_PER_PAGE);
-                let tasks: Vec<_> = tasks.map(|(_, task)| &task.record).collect();
+                let launches = page * TASKS_PER_PAGE..(page + 1) * TASKS_PER_PAGE;
+                let launched = self.tasks.range(launches.clone()).map(|(_, task)| &task.record);
+                let prepared = self.prepared.records.range(launches).map(|(_, record)| record);
+                let tasks: Vec<_> = launched.chain(prepared).collect();
                 (!tasks.is_empty()).then(|| encode(&tasks))
             }
         }

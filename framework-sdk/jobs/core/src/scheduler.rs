@@ -1,7 +1,7 @@
 //! The job scheduler: routes inputs to jobs, orders jobs for placement, and commits state before it releases output.
 //!
 //! Inputs that arrive during a write are committed together by the next one. The progress of batch tasks waits briefly
-//! for a write that is needed anyway.
+//! for a write that is needed anyway, and a launch that was prepared by an earlier write waits for none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,8 +29,6 @@ use crate::volumes::PROBE_LAUNCH;
 const MAX_UNCONFIRMED_LAUNCHES: usize = 1_000;
 /// How long the progress of batch tasks may stay uncommitted. A write of its own would hold up the next launch.
 pub(crate) const MAX_COMMIT_DELAY_MS: u64 = 200;
-/// How long the launch of a very short task's successor may wait for others to share its commit.
-pub(crate) const MAX_LAUNCH_DELAY_MS: u64 = 10;
 const MAX_TASKS_PER_RECONCILE: usize = 500;
 const MAX_REMEMBERED_PURGES: usize = 64;
 const RECONCILE_INTERVAL_MS: u64 = 600_000;
@@ -125,6 +123,7 @@ impl JobScheduler {
                 if excluded_before || self.context.has_closed_agents() {
                     self.stated.mark_stale();
                 }
+                self.context.freed_slots.on_offers(self.context.unconfirmed.len());
                 self.needs_placement = true;
             }
             Input::Rescind(id) => {
@@ -163,6 +162,7 @@ impl JobScheduler {
             self.advance_jobs();
             if self.context.subscribed_at_ms.is_some() {
                 self.place_jobs();
+                self.release_prepared_launches();
                 self.reconcile();
             }
             self.finish_watches();
@@ -179,7 +179,8 @@ impl JobScheduler {
             return None;
         }
 
-        let has_work = (self.needs_placement && !self.is_throttled) || !self.changed.is_empty();
+        let may_place = self.needs_placement && !self.is_throttled;
+        let place_ms = self.context.freed_slots.deadline_ms().unwrap_or(self.context.now_ms);
         let resume_ms =
             if self.is_throttled { self.context.unconfirmed.values().next().copied() } else { None };
         let timer_ms = self.context.timers.first().map(|(at_ms, ..)| *at_ms);
@@ -187,7 +188,8 @@ impl JobScheduler {
         // Expiry is part of a commit, so it is put off with it.
         let commit_ms = self.commit_at_ms.or_else(|| expiries.into_iter().flatten().min());
         let deadlines = [
-            has_work.then_some(self.context.now_ms),
+            (!self.changed.is_empty()).then_some(self.context.now_ms),
+            may_place.then_some(place_ms),
             timer_ms,
             resume_ms,
             self.pool.deadline_ms,
@@ -415,13 +417,25 @@ impl JobScheduler {
         budget
     }
 
+    /// Returns whether placement waits for the slots of further very short tasks.
+    fn awaits_freed_slots(&mut self) -> bool {
+        let Context { freed_slots, now_ms, .. } = &mut self.context;
+        freed_slots.expire(*now_ms);
+        // Offers that are about to be declined must be tried first.
+        if !self.pool.agents.is_empty() && !self.pool.is_held(*now_ms) {
+            freed_slots.release();
+        }
+        freed_slots.deadline_ms().is_some()
+    }
+
     fn place_jobs(&mut self) {
         self.use_directed_offers();
         self.release_abandoned();
         let has_reviewed = self.review_offers();
 
         let budget = self.update_launch_budget();
-        if budget > 0 && std::mem::take(&mut self.needs_placement) && !self.pool.agents.is_empty() {
+        let may_place = budget > 0 && !self.awaits_freed_slots();
+        if may_place && std::mem::take(&mut self.needs_placement) && !self.pool.agents.is_empty() {
             let is_full = self.context.store.used_percent() >= LAUNCH_LIMIT_PERCENT;
             let mut limit = if is_full { 0 } else { budget };
             let mut unfit = BTreeSet::new();
@@ -476,6 +490,19 @@ impl JobScheduler {
         self.pool.control_flow(&mut self.context, wants_offers, tasks_wait, reliance);
     }
 
+    /// Releases the calls that launch only tasks which are already stored, unless they must follow a call that is held.
+    fn release_prepared_launches(&mut self) {
+        let last_stored = self.saved_record.last_launch;
+        let is_held = |effect: &Effect| match effect {
+            Effect::Call(call) => !calls::launches_only_up_to(call, last_stored),
+            Effect::Acknowledge(_) | Effect::Respond { .. } | Effect::Write(_) => false,
+        };
+
+        let effects = &mut self.context.outbox.effects;
+        let end = effects.iter().position(is_held).unwrap_or(effects.len());
+        self.ready.extend(effects.extract_if(..end, |effect| matches!(effect, Effect::Call(_))));
+    }
+
     fn reconcile(&mut self) {
         let context = &mut self.context;
         if self.reconcile_at_ms <= context.now_ms {
@@ -509,38 +536,18 @@ impl JobScheduler {
             job.is_some_and(|job| !job.is_service() && (!job.tasks.is_empty() || job.demand.tasks > 0))
         };
         let is_progress = !self.unsaved.is_empty() && self.unsaved.iter().all(has_work_left);
-        if !is_progress || subscribed_at_ms.is_none() || !outbox.unlisted.is_empty() {
-            return 0;
-        }
+        let is_awaited = !outbox.unlisted.is_empty()
+            || outbox.effects.iter().any(|effect| !matches!(effect, Effect::Acknowledge(_)));
 
-        let delays = outbox.effects.iter().map(|effect| match effect {
-            Effect::Acknowledge(_) => MAX_COMMIT_DELAY_MS,
-            Effect::Call(call) if call.accept.is_some() && self.expects_more_launches() => {
-                MAX_LAUNCH_DELAY_MS
-            }
-            Effect::Call(_) | Effect::Respond { .. } | Effect::Write(_) => 0,
-        });
-        delays.min().unwrap_or(MAX_COMMIT_DELAY_MS)
-    }
-
-    /// Returns whether tasks are very short, and more of them are under way than wait for the commit. Their slots are
-    /// about to be free, and two rounds of replication cost more than several such tasks.
-    fn expects_more_launches(&self) -> bool {
-        let held = self.context.record.last_launch.saturating_sub(self.saved_record.last_launch);
-        let under_way = (self.context.unconfirmed.len() as u64).saturating_sub(held);
-        self.context.has_seen_short_task && under_way > held
+        if is_progress && subscribed_at_ms.is_some() && !is_awaited { MAX_COMMIT_DELAY_MS } else { 0 }
     }
 
     fn start_commit(&mut self) {
         let context = &mut self.context;
-        // Launches that have waited for each other also share a log entry of the masters.
-        if std::mem::take(&mut context.has_seen_short_task) {
-            context.outbox.effects = calls::merge_launches(std::mem::take(&mut context.outbox.effects));
-        }
-
         let mut changes = Vec::new();
         for name in std::mem::take(&mut self.unsaved) {
             let Some(job) = self.jobs.get_mut(&name) else { continue };
+            job.prepare_launches(context);
             changes.push(job.take_changes(&context.store));
             if job.is_purged() {
                 if let Some(request) = job.record.requests.pop_back() {

@@ -41,7 +41,7 @@ pub(crate) const RESERVED_LABELS: [&str; 8] = [
     "tepui.priority",
     "tepui.gang",
     "tepui.demand",
-    "tepui.quiet_start",
+    "tepui.quiet_start_ms",
 ];
 
 /// What the scheduler has decided about one task.

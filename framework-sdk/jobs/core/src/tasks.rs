@@ -28,6 +28,8 @@ const SPARK_MEMORY_ADVICE: &str =
 #[derive(Default)]
 pub(crate) struct Task {
     pub(crate) record: TaskRecord,
+    /// When this driver launched or recovered it.
+    pub(crate) launched_at_ms: u64,
     /// An update has arrived during this subscription.
     pub(crate) confirmed: bool,
     pub(crate) unreachable_at_ms: Option<u64>,
@@ -139,6 +141,7 @@ impl Job {
             launch,
             Box::new(Task {
                 record,
+                launched_at_ms: context.now_ms,
                 unhealthy_since_ms: context.now_ms,
                 unlisted_at_ms,
                 reconcile_at_ms,
@@ -321,7 +324,10 @@ impl Job {
             if !usage.is_empty() {
                 context.batch_usage.insert(record.agent.clone(), usage);
             }
-            context.has_seen_short_task |= outcome == TaskEnd::Succeeded && !record.delivered;
+            if outcome == TaskEnd::Succeeded {
+                self.note_success(context.now_ms, &task);
+                context.freed_slots.on_success(context.now_ms, &task);
+            }
             self.on_attempt_ended(context, record, outcome);
         }
 

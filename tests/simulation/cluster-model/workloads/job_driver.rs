@@ -35,6 +35,11 @@ fn config() -> Config {
     Config { role: "jobs".to_owned(), principal: None }
 }
 
+fn is_launch(effect: &Effect) -> bool {
+    let Effect::Call(call) = effect else { return false };
+    call.accept.iter().flat_map(|accept| &accept.operations).any(|operation| operation.launch.is_some())
+}
+
 pub(crate) fn framework_info() -> v1::FrameworkInfo {
     tepui_jobs_core::framework_info(&config())
 }
@@ -143,11 +148,15 @@ impl World {
         if process.paused_until <= self.now {
             let now_ms = wall_ms + driver.clock_offset_ms;
             driver.availability.advance(self.now / MS, process.paused_until / MS);
+            let has_written = driver.inbox.iter().any(|input| matches!(input, Input::Written));
             for input in driver.inbox.drain(..) {
                 driver.availability.observe(&input, &mut self.report);
                 driver.scheduler.handle(now_ms, input);
             }
             effects = driver.scheduler.poll(now_ms);
+            if !has_written && effects.iter().any(is_launch) {
+                self.report.count("prepared launch");
+            }
             tick_at = driver
                 .scheduler
                 .next_deadline_ms()

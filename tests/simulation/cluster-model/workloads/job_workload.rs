@@ -180,6 +180,8 @@ impl JobWorkload {
                 JobSpec { max_parallel: Some(3), ..batch("array", 15, 3, "run 4000 0") },
                 vec![AwaitResult, AwaitFaultsEnd],
             ),
+            // Its tasks are so short that their launches are prepared.
+            (JobSpec { max_parallel: Some(2), ..batch("quick", 50, 0, "run 20 0") }, vec![AwaitResult]),
             // Only its dependent keeps the first, and only its waiter the second.
             (expiring(batch("input", 1, 3, "run 100 0")), Vec::new()),
             (expiring(batch("brief", 1, 0, "run 3000 3")), vec![AwaitResult]),

@@ -107,7 +107,8 @@ fn jobs_survive_every_seed() {
     }
     let counts = sim::counts(&outcome.reports);
     let faults = ["leader killed", "host of an agent lost", "driver paused", "job driver killed at a commit"];
-    for name in faults.into_iter().chain(["rollout resumed", "attempt retried", "scheduled run"]) {
+    let steps = ["rollout resumed", "attempt retried", "scheduled run", "prepared launch"];
+    for name in faults.into_iter().chain(steps) {
         assert!(counts.contains_key(name), "'{name}' never happened");
     }
     for name in MUST_HAPPEN_TO_SERVICES {

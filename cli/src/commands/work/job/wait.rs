@@ -285,7 +285,8 @@ mod tests {
     #[test]
     fn the_backlog_follows_from_the_tasks_that_ended_between_two_polls() {
         let counts = |succeeded, failed, waiting| Counts { succeeded, failed, waiting, ..Counts::default() };
-        let estimate_ms = |after| estimate_backlog(Duration::from_millis(100), counts(4, 0, 99), after).as_millis();
+        let estimate_ms =
+            |after| estimate_backlog(Duration::from_millis(100), counts(4, 0, 99), after).as_millis();
 
         assert_eq!(estimate_ms(counts(10, 2, 80)), 1_000);
         assert_eq!(estimate_ms(counts(10, 2, 0)), 0);

@@ -39,13 +39,12 @@ impl Job {
         let gang_size = if self.specs[&version].gang { count } else { 0 };
         let gang_hosts = list_gang_hosts(pool, &indexed, gang_size);
 
-        for (index, Assignment { agent, domains, allotment, .. }) in indexed {
+        for (index, Assignment { agent, prepared, domains, allotment, .. }) in indexed {
             let Allotment { resources, ports, reservation, operations, .. } = allotment;
             let spec = &self.specs[&version];
             let Some(offer) = pool.agents.get_mut(&agent) else { continue };
 
-            context.record.last_launch += 1;
-            let launch = context.record.last_launch;
+            let launch = prepared.unwrap_or_else(|| context.take_launch_number());
             let host = offer.host.clone();
             let restarts = self.service.backoffs.remove(&index).map_or(0, |(failures, _)| failures);
             let failures = self.index_tables.get(&run).map_or(restarts, |table| table.get(index));
@@ -78,7 +77,8 @@ impl Job {
                 resources: resources.to_proto(),
             };
             offer.operations.extend(operations);
-            let traits = task_traits(spec, run, self.demand_name(Some(index), &task.agent));
+            let mut traits = task_traits(spec, run, self.demand_name(Some(index), &task.agent));
+            traits.quiet_start_ms = self.choose_quiet_start_ms(spec, context.now_ms);
             offer.tasks.push(build_task(spec, details, &traits));
             self.demand.uncovered.remove(&task.agent);
 
@@ -123,8 +123,10 @@ impl Job {
     fn assign_indexes(&mut self, run: u64, assignments: Vec<Assignment>) -> Vec<(u32, Assignment)> {
         let mut indexed = Vec::new();
         for assignment in assignments {
-            if let Some(index) = assignment.index.or_else(|| self.index_tables.get_mut(&run)?.start_next()) {
+            if let Some(index) = assignment.index {
                 indexed.push((index, assignment));
+            } else if let Some((index, prepared)) = self.start_index(run, &assignment.agent) {
+                indexed.push((index, Assignment { prepared, ..assignment }));
             }
         }
         indexed

@@ -21,6 +21,8 @@ pub(super) struct Assignment {
     pub(super) agent: String,
     /// Of a service. A batch run's indexes are taken at the commit.
     pub(super) index: Option<u32>,
+    /// The number of the prepared launch that comes with a batch run's index, if any.
+    pub(super) prepared: Option<u64>,
     pub(super) domains: Vec<u64>,
     pub(super) allotment: Allotment,
 }
@@ -277,7 +279,13 @@ impl<'a> Planner<'a> {
             self.fixed_hosts.insert(&offer.host);
         }
         self.next_port = allotment.last_new_port.map_or(self.next_port, |port| port.wrapping_add(1));
-        self.assignments.push(Assignment { agent: agent.to_owned(), index, domains, allotment });
+        self.assignments.push(Assignment {
+            agent: agent.to_owned(),
+            index,
+            prepared: None,
+            domains,
+            allotment,
+        });
         Ok(())
     }
 

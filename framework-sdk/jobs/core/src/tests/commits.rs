@@ -1,7 +1,7 @@
 //! Tests of when the scheduler writes: the progress of batch tasks joins a write that is needed anyway.
 
 use super::*;
-use crate::scheduler::{MAX_COMMIT_DELAY_MS, MAX_LAUNCH_DELAY_MS};
+use crate::scheduler::MAX_COMMIT_DELAY_MS;
 use TaskState::{TaskFinished, TaskStarting};
 
 /// Returns a cluster whose two CPUs run tasks of an array, with nothing left to write.
@@ -20,24 +20,31 @@ impl TestCluster {
         self.settle();
     }
 
+    /// Ends a task, and returns an offer of its slot that has the task's ID.
+    pub(super) fn end_and_build_offer(&mut self, id: &str, state: TaskState) -> v1::Offer {
+        let agent = self.tasks[id].agent_id.as_ref().unwrap().value().to_owned();
+        self.report(id, state, "");
+
+        let free = std::mem::take(self.free.get_mut(&agent).unwrap());
+        let offer = build_offer(id, &agent, &free);
+        self.offered.insert(id.to_owned(), (agent, free));
+        offer
+    }
+
     /// Finishes a task and offers its slot, without letting time pass.
-    fn finish_and_offer(&mut self, id: &str) {
-        self.report(id, TaskFinished, "");
-        let free = std::mem::take(self.free.get_mut("h0").unwrap());
-        self.input(Input::Offers(vec![build_offer(id, "h0", &free)]));
-        self.offered.insert(id.to_owned(), ("h0".to_owned(), free));
+    pub(super) fn finish_and_offer(&mut self, id: &str) {
+        let offer = self.end_and_build_offer(id, TaskFinished);
+        self.input(Input::Offers(vec![offer]));
         self.settle();
     }
 }
 
-/// Returns a cluster whose eight CPUs run tasks of an array, and which has just restated its demand.
+/// Returns a cluster whose eight CPUs have just got tasks of an array, which start quietly.
 fn quiet_array() -> TestCluster {
     let mut cluster = TestCluster { starts_quietly: true, ..TestCluster::new(1, 8) };
-    cluster.run(&job("a", JobKind::Batch, 100, 1.0));
-    cluster.advance(1_000);
-    cluster.finish_and_offer("a.1.7.8");
+    cluster.send("", Command::Run { spec: Box::new(job("a", JobKind::Batch, 40, 1.0)) }).unwrap();
+    cluster.advance(50);
     assert_eq!(cluster.tasks.len(), 8);
-    cluster.writes = 0;
     cluster.accepts = 0;
     cluster
 }
@@ -46,10 +53,32 @@ fn quiet_array() -> TestCluster {
 fn the_successors_of_very_short_tasks_are_launched_when_half_of_the_slots_are_free() {
     let mut cluster = quiet_array();
     for (id, running) in [("a.1.0.1", 7), ("a.1.1.2", 6), ("a.1.2.3", 5), ("a.1.3.4", 8)] {
+        cluster.writes = 0;
         cluster.finish_and_offer(id);
         assert_eq!(cluster.tasks.len(), running, "{id}");
     }
     assert_eq!((cluster.writes, cluster.accepts), (1, 1));
+}
+
+#[test]
+fn a_directed_offer_neither_waits_nor_shares_a_call_with_ordinary_ones() {
+    let mut cluster = quiet_array();
+    cluster.finish_and_offer("a.1.0.1");
+    let offer = cluster.end_and_build_offer("a.1.1.2", TaskFinished);
+    cluster.input(Input::Offers(vec![v1::Offer { tepui_demand: Some("a".to_owned()), ..offer }]));
+    cluster.settle();
+
+    assert_eq!((cluster.tasks.len(), cluster.accepts), (7, 1));
+    assert_eq!(Vec::from_iter(cluster.offered.keys()), ["a.1.0.1"]);
+}
+
+#[test]
+fn no_launch_uses_an_offer_that_was_rescinded_while_it_waited() {
+    let mut cluster = quiet_array();
+    cluster.finish_and_offer("a.1.0.1");
+    cluster.input(Input::Rescind(v1::OfferId { value: Some("a.1.0.1".to_owned()) }));
+    cluster.advance(50);
+    assert_eq!((cluster.tasks.len(), cluster.accepts), (7, 0));
 }
 
 #[test]
@@ -67,7 +96,7 @@ fn launches_on_different_agents_stay_apart() {
 fn a_launch_waits_for_others_only_briefly_and_only_after_a_very_short_task() {
     let mut cluster = quiet_array();
     cluster.finish_and_offer("a.1.0.1");
-    for (delay_ms, running) in [(MAX_LAUNCH_DELAY_MS - 1, 7), (1, 8)] {
+    for (delay_ms, running) in [(19, 7), (1, 8)] {
         cluster.now_ms += delay_ms;
         cluster.settle();
         assert_eq!(cluster.tasks.len(), running);
@@ -75,6 +104,10 @@ fn a_launch_waits_for_others_only_briefly_and_only_after_a_very_short_task() {
 
     cluster.report("a.1.1.2", TaskState::TaskRunning, "");
     cluster.finish_and_offer("a.1.1.2");
+    assert_eq!(cluster.tasks.len(), 8);
+
+    cluster.now_ms += 60;
+    cluster.finish_and_offer("a.1.2.3");
     assert_eq!(cluster.tasks.len(), 8);
 }
 

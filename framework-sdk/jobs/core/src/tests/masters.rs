@@ -8,6 +8,8 @@ use tepui_proto::v1::offer::Operation;
 
 use super::*;
 use crate::placement::to_ranges;
+use crate::storage::records::{RecordId, TASKS_PER_PAGE, TaskRecord, decode};
+use crate::tasks::{format_task_id, parse_task_id};
 
 fn parse(list: &[v1::Resource]) -> Resources {
     Resources::from_proto(list).unwrap()
@@ -71,9 +73,21 @@ impl TestCluster {
         self.exchange(agent, &parse(&task.resources), &Resources::new());
         let id = task.task_id.as_ref().unwrap().value().to_owned();
         self.tasks.insert(id.clone(), task);
+        self.launched.push(id.clone());
+        if !self.is_stored(&id, agent) {
+            self.launched_unstored.push(id.clone());
+        }
+
         if !self.starts_quietly {
             self.report(&id, TaskState::TaskRunning, "");
         }
+    }
+
+    fn is_stored(&self, id: &str, agent: &str) -> bool {
+        let (job, _, launch) = parse_task_id(id).unwrap();
+        let page = self.registers.get(&RecordId::Tasks { page: launch / TASKS_PER_PAGE }.key(job));
+        let records = page.and_then(|page| decode::<Vec<TaskRecord>>(page).ok()).unwrap_or_default();
+        records.iter().any(|record| format_task_id(job, record) == id && record.agent == agent)
     }
 
     pub(super) fn respond_to_probe(&mut self, probe: call::reconcile::Task) {

@@ -9,6 +9,7 @@ mod exits;
 mod expiry;
 mod fixed_ports;
 mod masters;
+mod prepared;
 mod rollouts;
 mod services;
 mod sharing;
@@ -68,6 +69,9 @@ struct TestCluster {
     revives: u32,
     writes: u32,
     accepts: u32,
+    /// The IDs of all launches, and of those that the registers lacked at the time.
+    launched: Vec<String>,
+    launched_unstored: Vec<String>,
     /// The tasks whose terminal update was acknowledged, in that order.
     acknowledged: Vec<String>,
     /// Of the latest `DECLINE`.
@@ -109,6 +113,11 @@ impl TestCluster {
     }
 
     fn restart(&mut self) {
+        self.replace_scheduler();
+        self.settle();
+    }
+
+    fn replace_scheduler(&mut self) {
         self.scheduler =
             JobScheduler::recover(config(), self.registers.clone().into_iter().collect(), self.now_ms)
                 .unwrap();
@@ -116,7 +125,6 @@ impl TestCluster {
             *self.free.get_mut(&agent).unwrap() += &resources;
         }
         self.input(Input::Subscribed);
-        self.settle();
     }
 
     fn input(&mut self, input: Input) {

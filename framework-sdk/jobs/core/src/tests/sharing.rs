@@ -306,7 +306,7 @@ fn tasks_are_labelled_and_a_job_cannot_override_the_labels() {
     assert_eq!((service.workload, service.movable, service.preemptible), (Workload::Service, true, false));
 
     expected.movable = true;
-    expected.quiet_start = true;
+    expected.quiet_start_ms = Some(50);
     let mut task = v1::TaskInfo::default();
     expected.add_to(&mut task);
     assert_eq!(task.labels.unwrap().labels.iter().map(v1::Label::key).collect::<Vec<_>>(), RESERVED_LABELS);
@@ -322,7 +322,7 @@ fn only_the_tasks_of_an_array_start_quietly() {
     ] {
         let mut cluster = TestCluster::new(1, 8);
         cluster.run(&spec);
-        assert_eq!(cluster.traits("a.1.0.1").quiet_start, is_quiet, "{spec:?}");
+        assert_eq!(cluster.traits("a.1.0.1").quiet_start_ms, is_quiet.then_some(50), "{spec:?}");
     }
 }
 
