@@ -234,6 +234,13 @@ fn a_truncated_file_is_incomplete_and_another_format_is_invalid() {
     assert_eq!(read(&store(b"a,b\n1,2\n"), &NAMES).unwrap_err().kind(), io::ErrorKind::InvalidData);
 }
 
+/// Reads a file in steps, which use other cursors than its rendering.
+fn count_digest_bytes(file: &File) -> io::Result<u64> {
+    let columns = NAMES.map(|name| Column { name: name.into(), kind: Type::Text });
+    let rows = open_rows(InputFile::Local(file.try_clone()?), &columns)?;
+    io::copy(&mut DigestStream { rows, offset: 0 }, &mut io::sink())
+}
+
 #[test]
 fn a_corrupt_byte_neither_panics_nor_changes_the_number_of_rows() {
     let content = write_all_types(3, SinkCompression::None);
@@ -243,6 +250,10 @@ fn a_corrupt_byte_neither_panics_nor_changes_the_number_of_rows() {
             file.write_all_at(&[changed], offset).unwrap();
             match read(&file, &NAMES) {
                 Ok(text) => assert_eq!(text.lines().count(), 6, "byte {offset}"),
+                Err(error) => assert_eq!(error.kind(), io::ErrorKind::InvalidData, "byte {offset}: {error}"),
+            }
+            match count_digest_bytes(&file) {
+                Ok(bytes) => assert_eq!(bytes, 6 * DIGEST_BYTES, "byte {offset}"),
                 Err(error) => assert_eq!(error.kind(), io::ErrorKind::InvalidData, "byte {offset}: {error}"),
             }
         }
