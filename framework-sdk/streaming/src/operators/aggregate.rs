@@ -14,8 +14,11 @@
 //!
 //! A job that sorts without aggregating keeps its rows in the one group of a running aggregate without keys.
 
+mod group_cache;
+
 use std::iter;
 
+pub(crate) use self::group_cache::GroupCache;
 use super::accumulate::{Accumulator, Overflow, PRECISE_SCALE, is_average, round_to_column};
 use super::calendar_windows::{CALENDAR_RANGE_MS, CalendarWindows};
 use super::fixed_windows::{FixedWindows, RecentStart};

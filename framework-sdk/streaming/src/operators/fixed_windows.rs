@@ -54,8 +54,9 @@ impl FixedWindows {
         window_start.saturating_add(self.size_ms)
     }
 
+    /// Like [`Self::find_latest`], but faster if the result is `recent`.
     #[inline]
-    fn find_latest_near(self, event_ms: i64, recent: &mut RecentStart) -> i64 {
+    pub(super) fn find_latest_near(self, event_ms: i64, recent: &mut RecentStart) -> i64 {
         if let Some(start_ms) = recent.0
             && (start_ms..start_ms + self.every_ms).contains(&event_ms)
         {

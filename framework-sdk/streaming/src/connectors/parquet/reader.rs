@@ -248,6 +248,11 @@ impl RowReader {
         &self.digests
     }
 
+    /// Returns the number of the row group of the loaded rows, from 1. Each has its own dictionaries.
+    pub(crate) fn row_group(&self) -> usize {
+        self.next_group
+    }
+
     /// Returns the loaded values of the column at `position`, if they are all of one common type.
     pub(crate) fn view_dense(&self, position: usize) -> Option<DenseValues<'_>> {
         let node = &self.members[position].node;

@@ -123,6 +123,11 @@ impl RowEncoder {
 /// microseconds.
 const COPY_TIME_RANGE: RangeInclusive<i128> = -210_450_000_000_000_000..=9_215_580_000_000_000_000;
 
+/// Returns whether there is any value that [`rejection_reason`] rejects in `format`.
+pub(crate) fn rejects_values(format: SinkFormat) -> bool {
+    matches!(format, SinkFormat::Copy | SinkFormat::Lines)
+}
+
 /// Returns why `value` cannot be written in `format`, if so. Checked before the commit, after which the record can no
 /// longer be skipped.
 pub(crate) fn rejection_reason(format: SinkFormat, value: &Value) -> Option<&'static str> {

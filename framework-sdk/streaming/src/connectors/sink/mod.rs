@@ -30,4 +30,4 @@ pub(crate) mod webhook;
 
 pub use error::Refused;
 pub(crate) use error::{PublishError, PublishRetry};
-pub(crate) use format::{EncodedRows, rejection_reason};
+pub(crate) use format::{EncodedRows, rejection_reason, rejects_values};

@@ -128,21 +128,53 @@ impl GroupTable {
         row: &[Value],
         time: i64,
     ) -> Result<bool, Overflow> {
-        let mut key = std::mem::take(&mut self.row_key);
+        let key = self.pack_key(keys, row);
         let mut is_added = false;
-        key.clear();
-        for index in keys {
-            encoding::write_value(&row[*index], &mut key);
-        }
-
         for start_ms in starts {
             let id = self.find_or_insert(self.hash(start_ms, &key), start_ms, start_ms, &key)?;
-            self.layout.add(self.records.cells(id), inputs, row, time)?;
+            self.add_to(id, inputs, row, time)?;
             is_added = true;
         }
 
         self.row_key = key;
         Ok(is_added)
+    }
+
+    /// Returns the group that [`Self::add`] would update for one window, and adds it if it is missing.
+    #[inline(never)]
+    pub(super) fn open_group(
+        &mut self,
+        start_ms: i64,
+        keys: &[usize],
+        row: &[Value],
+    ) -> Result<GroupId, Overflow> {
+        let key = self.pack_key(keys, row);
+        let id = self.find_or_insert(self.hash(start_ms, &key), start_ms, start_ms, &key);
+        self.row_key = key;
+        id
+    }
+
+    /// Adds a row to one group.
+    #[inline(always)]
+    pub(super) fn add_to(
+        &mut self,
+        id: GroupId,
+        inputs: &[InputColumns],
+        row: &[Value],
+        time: i64,
+    ) -> Result<(), Overflow> {
+        self.layout.add(self.records.cells(id), inputs, row, time)
+    }
+
+    /// Returns the packed key of a row in the buffer `row_key`, which the caller puts back.
+    #[inline(always)]
+    fn pack_key(&mut self, keys: &[usize], row: &[Value]) -> Vec<u8> {
+        let mut key = std::mem::take(&mut self.row_key);
+        key.clear();
+        for index in keys {
+            encoding::write_value(&row[*index], &mut key);
+        }
+        key
     }
 
     /// Returns the external accumulators of the only group in a table without keys and windows, which it adds if it is

@@ -2,6 +2,8 @@
 //!
 //! A row is rendered as JSON only to report it, or if the typed decoder gives up at its step. Under the rules of the
 //! releases, offsets count that rendering, so the whole range is rendered and processed like lines instead.
+//!
+//! If rows go straight into an aggregation, the dictionary indexes of their keys find their groups in a [`GroupCache`].
 
 #[cfg(test)]
 mod tests;
@@ -12,9 +14,12 @@ use super::bad_record::RecordError;
 use super::slot::{SlotProgress, SlotRunner, decode_error, read_failure, source_failure};
 use super::task::{SlotFailure, SlotTask};
 use crate::connectors::parquet::DIGEST_BYTES;
+use crate::connectors::sink::rejects_values;
 use crate::connectors::source::SourceError;
+use crate::connectors::source::decode::Row;
 use crate::connectors::source::files::ParquetFile;
 use crate::connectors::source::format::{Decoded, RangeData, RecordDecoder, TypedDecoder};
+use crate::operators::{GroupCache, Observed};
 use crate::storage::position::Range;
 
 /// The rows of a file that were decoded last.
@@ -72,6 +77,7 @@ impl SlotRunner {
 
         let layout = file.layout.clone();
         let mut decoder = TypedDecoder::new(&self.job.source, &layout, &file.rows, task.legacy);
+        let mut cache = self.create_group_cache(range.records);
         let mut crc = crc32fast::Hasher::new();
         let mut processed = Ok(());
         let mut first_row = start_row;
@@ -85,7 +91,8 @@ impl SlotRunner {
 
             // A failure is reported only once the rows are verified, since a changed file would be its real cause.
             if processed.is_ok() {
-                processed = self.process_step(Step { name, file, first_row }, &mut decoder, task, progress);
+                let step = Step { name, file, first_row };
+                processed = self.process_step(step, &mut decoder, cache.as_mut(), task, progress);
             }
             first_row += digests.count() as u64;
         }
@@ -97,20 +104,41 @@ impl SlotRunner {
         processed
     }
 
+    /// Returns `None` unless each record goes to the aggregation as it is, and needs no check of its values.
+    fn create_group_cache(&self, records: u64) -> Option<GroupCache<'_>> {
+        let stateful = self.stateful.as_ref()?;
+        if !self.pipeline.is_empty()
+            || stateful.deduplicator.is_some()
+            || rejects_values(self.job.sink.format)
+        {
+            return None;
+        }
+        GroupCache::new(stateful.aggregator.as_ref()?, records)
+    }
+
     fn process_step(
         &self,
         step: Step<'_>,
         decoder: &mut Option<TypedDecoder<'_>>,
+        cache: Option<&mut GroupCache<'_>>,
         task: &SlotTask,
         progress: &mut SlotProgress,
     ) -> Result<(), SlotFailure> {
         let Some(decoder) = decoder else { return self.process_rendering(step, task, progress) };
+        let codes = cache.as_ref().and_then(|cache| decoder.encode_keys(&step.file.rows, cache.keys()));
+        let mut coded = cache.zip(codes);
         let Some(rows) = decoder.decode(&step.file.rows) else {
             return self.process_rendering(step, task, progress);
         };
 
         for (index, row) in rows.iter_mut().enumerate() {
-            if let Err(error) = self.process_values(&mut row.values, row.event_ms, task, progress) {
+            let added = match &mut coded {
+                Some((cache, codes)) => self.add_coded_row(cache, codes[index], row, task, progress),
+                None => None,
+            };
+            let processed =
+                added.unwrap_or_else(|| self.process_values(&mut row.values, row.event_ms, task, progress));
+            if let Err(error) = processed {
                 self.reject_row(step, index, error, progress)?;
             }
             self.check_output_size(progress)?;
@@ -118,6 +146,32 @@ impl SlotRunner {
         decoder.merge_cut(&mut progress.cut_columns);
         decoder.merge_absent(&mut progress.absent_columns);
         Ok(())
+    }
+
+    /// Aggregates a row with a key code. Returns `None`, and leaves it to [`Self::process_values`], if its time is
+    /// missing, late or in the future.
+    #[inline(always)]
+    fn add_coded_row(
+        &self,
+        cache: &mut GroupCache<'_>,
+        key_code: u128,
+        row: &Row,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Option<Result<(), Box<RecordError>>> {
+        let time_ms = self.stateful.as_ref()?.time_of(row.event_ms, task.batch_time_ms, task.watermark_ms)?;
+        if task.batch_time_ms.is_some() && row.event_ms > task.batch_time_ms {
+            return None;
+        }
+
+        match cache.observe(&mut progress.groups, &row.values, key_code, time_ms, task.watermark_ms) {
+            Ok(Observed::Added) => {
+                progress.max_event_ms = progress.max_event_ms.max(row.event_ms);
+                Some(Ok(()))
+            }
+            Ok(Observed::Late) => None,
+            Err(overflow) => Some(Err(Box::new(RecordError::Overflow(overflow)))),
+        }
     }
 
     /// Processes a step as lines of JSON, whose decoder explains bad records.

@@ -95,16 +95,22 @@ impl FieldParser<'_> {
         Ok(ms)
     }
 
+    #[inline]
     pub(super) fn read_event_time(&self, index: usize, value: &Value) -> Result<i64, Box<DecodeError>> {
         match value {
-            Value::Time(ms) => return Ok(*ms),
-            Value::TimeMicros(us) => return Ok(us.div_euclid(1000)),
-            Value::Date(days) => {
-                let midnight = i64::from(*days) * DAY_MS;
-                let zone = self.source.notation.window_zone.as_ref();
-                return Ok(zone.map_or(midnight, |zone| zone.to_utc_ms(midnight)));
-            }
-            _ => {}
+            Value::Time(ms) => Ok(*ms),
+            Value::TimeMicros(us) => Ok(us.div_euclid(1000)),
+            _ => self.convert_event_time(index, value),
+        }
+    }
+
+    /// Handles the types that are not times. It is not inlined, so that its caller can be.
+    #[inline(never)]
+    fn convert_event_time(&self, index: usize, value: &Value) -> Result<i64, Box<DecodeError>> {
+        if let Value::Date(days) = value {
+            let midnight = i64::from(*days) * DAY_MS;
+            let zone = self.source.notation.window_zone.as_ref();
+            return Ok(zone.map_or(midnight, |zone| zone.to_utc_ms(midnight)));
         }
 
         let parser = &self.time_parsers[index];

@@ -11,6 +11,9 @@ use crate::connectors::source::decode::{FieldParser, Row};
 use crate::language::job::Source;
 use crate::language::value::{CutColumns, Value};
 
+/// A key code has 32 bits for the row group, and as many for each column.
+const MAX_CODED_COLUMNS: usize = 3;
+
 /// Decodes the rows of one range.
 pub(crate) struct TypedDecoder<'a> {
     source: &'a Source,
@@ -55,6 +58,37 @@ impl<'a> TypedDecoder<'a> {
             return None;
         }
         Some(&mut self.rows[..reader.digests().count()])
+    }
+
+    /// Returns a code for each loaded row. Rows of this file with equal codes have equal values in the columns `keys`.
+    /// Returns `None` unless the file stores those as dictionary indexes or small integers, and none of them as null.
+    pub(crate) fn encode_keys(&self, reader: &RowReader, keys: &[usize]) -> Option<Vec<u128>> {
+        // A column that the file lacks has one value in all rows.
+        let varying = keys.iter().filter(|key| !self.missing.contains(key));
+        if varying.clone().count() > MAX_CODED_COLUMNS {
+            return None;
+        }
+
+        let row_group = u32::try_from(reader.row_group()).ok()?;
+        let mut codes = vec![u128::from(row_group); reader.digests().count()];
+        let append = |code: &mut u128, number: i32| *code = *code << 32 | u128::from(number.cast_unsigned());
+        for key in varying {
+            let position = self.stored.iter().position(|index| index == key)?;
+            match reader.view_dense(position)? {
+                DenseValues::Entries { indexes, .. } => {
+                    for (code, index) in codes.iter_mut().zip(indexes) {
+                        append(code, *index);
+                    }
+                }
+                DenseValues::Ints(numbers) => {
+                    for (code, number) in codes.iter_mut().zip(numbers) {
+                        append(code, i32::try_from(*number).ok()?);
+                    }
+                }
+                DenseValues::Times { .. } => return None,
+            }
+        }
+        Some(codes)
     }
 
     fn convert(&mut self, reader: &RowReader) -> Option<()> {

@@ -80,6 +80,7 @@ const TEXTS: [&str; 12] = [
 static OFFSET: LazyLock<regex::Regex> =
     LazyLock::new(|| regex::Regex::new(r#"(, record at byte |"offset":|at offset )([0-9]+)"#).unwrap());
 const FILE: &str = "in/part=7/a.parquet";
+const HOUR_MS: i64 = 3_600_000;
 
 /// Generates the values of one file.
 struct Generator {
@@ -379,7 +380,7 @@ fn typed_rows_give_the_results_errors_and_dead_letters_of_their_rendering() {
         let mut typed = [(); 2].map(|()| SlotRunner::new(&job, Disk::VOLATILE));
 
         for mut task in tasks {
-            task.watermark_ms = rng.random_bool(0.3).then_some(3_600_000);
+            task.watermark_ms = rng.random_bool(0.3).then_some(HOUR_MS);
             let expected = run_rendered(&job, &task);
             let runner = &mut typed[rng.random_range(0..2)];
 
@@ -390,6 +391,78 @@ fn typed_rows_give_the_results_errors_and_dead_letters_of_their_rendering() {
         }
     }
     assert!(typed_tasks > seeds && tasks_with_letters > seeds / 4, "{typed_tasks}, {tasks_with_letters}");
+}
+
+/// Writes ten hours of unordered events without nulls. Each row group has its own dictionaries.
+fn write_events(dir: &Path, rng: &mut SmallRng) {
+    let schema = "message m { required int64 t (TIMESTAMP(MILLIS, true)); required binary a (UTF8); \
+                  required binary b (UTF8); required int64 m; required int64 n; }";
+    let schema = Arc::new(parse_message_type(schema).unwrap());
+    let mut writer = SerializedFileWriter::new(Vec::new(), schema, Arc::default()).unwrap();
+
+    // The last number of the second row group equals 1 in its lower 32 bits.
+    for (rows, last_number) in [(300, 2), (30, 1 + (1 << 32)), (90, 3)] {
+        let mut group = writer.next_row_group().unwrap();
+        for column in 0..5 {
+            let writer = group.next_column().unwrap().unwrap();
+            let leaf = Leaf { writer, max_level: 0, levels: [vec![0; rows], vec![0; rows]] };
+            match column {
+                0 => leaf.write::<Int64Type>(|| rng.random_range(0..10 * HOUR_MS)),
+                1 | 2 => leaf.write::<ByteArrayType>(|| (*TEXTS[..6].choose(rng).unwrap()).into()),
+                _ => leaf.write::<Int64Type>(|| *[-1, 1, last_number].choose(rng).unwrap()),
+            }
+        }
+        group.close().unwrap();
+    }
+
+    let path = dir.join(FILE);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, writer.into_inner().unwrap()).unwrap();
+}
+
+#[test]
+fn rows_with_key_codes_are_aggregated_like_their_rendering() {
+    let common = "source.columns = [{ name = 't', type = 'time' }, { name = 'part' }, { name = 'a' }, \
+                  { name = 'b' }, { name = 'm', type = 'int' }, { name = 'n', type = 'int' }]\n\
+                  source.null_values = ['NA', 'null']\nsource.on_bad_record = 'skip'\n\
+                  aggregate.values = [{ function = 'count', as = 'rows' }, \
+                  { function = 'sum', column = 'n', as = 'sum' }, { function = 'max', column = 'b', as = 'max' }]\n";
+    let timed = |window: &str| format!("source.event_time = {{ column = 't', max_ahead = '10m' }}\n{window}");
+    let tumbling = timed("window = { size = '1h', offset = '7m' }");
+
+    for (seed, (windows, keys, has_codes)) in (0..).zip([
+        (tumbling.clone(), "[]", true),
+        (tumbling.clone(), "['a']", true),
+        (tumbling.clone(), "['n']", true),
+        (tumbling.clone(), "['a', 'part', 'n', 'b']", true),
+        (tumbling.clone(), "['a', 'b', 'm', 'n']", false),
+        (tumbling, "['t']", false),
+        (timed("window = { size = '1h', every = '14m' }"), "['a']", true),
+        (timed("window = { size = '1h', every = '30m' }"), "['a']", false),
+        (String::new(), "['b', 'a']", true),
+    ]) {
+        let dir = tempfile::tempdir().unwrap();
+        write_events(dir.path(), &mut SmallRng::seed_from_u64(seed));
+        let job = create_job(dir.path(), &format!("{common}aggregate.keys = {keys}\n{windows}"));
+        let mut runner = SlotRunner::new(&job, Disk::VOLATILE);
+
+        let mut task = plan_tasks(&job, 1000, 1).remove(0);
+        task.watermark_ms = Some(2 * HOUR_MS);
+        task.batch_time_ms = Some(9 * HOUR_MS);
+        let found = run(&mut runner, &task);
+        assert_eq!(found, run_rendered(&job, &task), "{keys} {windows}");
+
+        let result = found.0.unwrap();
+        assert!(result.records == 420 && result.delta.is_some());
+        assert_eq!([result.late > 0, result.bad > 0], [!windows.is_empty(); 2], "{keys} {windows}");
+
+        let mut file = runner.parquet.take(&task.ranges[0].file).unwrap();
+        assert!(file.rows.load_step(0, 9).unwrap());
+        let decoder = TypedDecoder::new(&job.source, &file.layout, &file.rows, false).unwrap();
+        let codes =
+            runner.create_group_cache(9).and_then(|cache| decoder.encode_keys(&file.rows, cache.keys()));
+        assert_eq!(codes.is_some(), has_codes, "{keys} {windows}");
+    }
 }
 
 #[test]
