@@ -299,8 +299,8 @@ pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     } else {
         tokio::runtime::Builder::new_multi_thread()
     };
-    if matches!(cli.command, Command::Executor(_)) {
-        // It lives as long as its tasks and is mostly idle.
+    if matches!(cli.command, Command::Executor(_) | Command::StreamDriver(_) | Command::StreamExecutor(_)) {
+        // These are mostly idle, or compute on blocking threads. A second worker would be woken for every message.
         runtime.worker_threads(1);
     }
     if matches!(cli.command, Command::Agent(_)) {

@@ -43,6 +43,8 @@ const MAX_ENTRIES_PER_CHECK: u64 = 1_000;
 const HASH_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the leader polls whether a check is due.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The same after a poll that has found no new entry, unless the interval between checks is shorter.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// This master's state hashes and check results, shared between threads.
 #[derive(Debug, Default)]
@@ -279,6 +281,7 @@ pub(crate) async fn coordinate(coordinator: CheckCoordinator, stop: Cancellation
 
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut polled_index = 0;
     let mut index = 0;
     let mut since = Instant::now();
     let mut role = coordinator.role.clone();
@@ -290,6 +293,10 @@ pub(crate) async fn coordinate(coordinator: CheckCoordinator, stop: Cancellation
         }
 
         let latest = coordinator.applied_state.latest();
+        if std::mem::replace(&mut polled_index, latest.applied_index) == latest.applied_index {
+            ticks.reset_after(IDLE_POLL_INTERVAL.min(coordinator.interval.max(POLL_INTERVAL)));
+        }
+
         // The previous check's own entry does not count as a change.
         let entries = latest.applied_index.saturating_sub(index + 1);
         let due = entries >= MAX_ENTRIES_PER_CHECK || entries > 0 && since.elapsed() >= coordinator.interval;

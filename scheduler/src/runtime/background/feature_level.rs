@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tepui_raft_store::Status;
+use tepui_scheduler_core::registry::FEATURE_LEVEL;
 use tokio_util::sync::CancellationToken;
 
 use crate::runtime::applied_state::AppliedState;
@@ -18,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Poll interval of a new cluster. Until its first raise, it refuses newer requests and does not count usage.
 const NEW_CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Polls until `stop` is cancelled.
+/// Polls until `stop` is cancelled, or the cluster has the level of this build.
 pub(crate) async fn watch(
     applied_state: Arc<AppliedState>,
     replica: Arc<dyn Replica>,
@@ -26,8 +27,12 @@ pub(crate) async fn watch(
     stop: CancellationToken,
 ) {
     loop {
-        let is_new = applied_state.latest().registry.feature_level == 0;
-        let interval = if is_new { NEW_CLUSTER_POLL_INTERVAL } else { POLL_INTERVAL };
+        let level = applied_state.latest().registry.feature_level;
+        if level >= FEATURE_LEVEL {
+            return;
+        }
+
+        let interval = if level == 0 { NEW_CLUSTER_POLL_INTERVAL } else { POLL_INTERVAL };
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(interval) => {}

@@ -28,6 +28,8 @@ use crate::storage::wal::client::{ANNOUNCE_PATH, Announcement, WalClient};
 use crate::storage::wal::roster::{MAX_DISKS, RECEIVERS_KEY};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// The same while all disks are live.
+const STEADY_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const MAX_ANNOUNCEMENT_BYTES: usize = 8 << 10;
 
@@ -120,7 +122,13 @@ async fn probe_disks(client: &WalClient) -> Infallible {
                 }
             });
         }
-        let _ = timeout(PROBE_INTERVAL, client.wait_for_failed_listing()).await;
+
+        let is_steady = {
+            let roster = client.roster().borrow();
+            !roster.live.is_empty() && roster.live.len() == roster.disks.len()
+        };
+        let interval = if is_steady { STEADY_PROBE_INTERVAL } else { PROBE_INTERVAL };
+        let _ = timeout(interval, client.wait_for_failed_listing()).await;
     }
 }
 
