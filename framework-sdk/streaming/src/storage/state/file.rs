@@ -1,7 +1,7 @@
 //! File format of keyed state, for both deltas and bases.
 //!
 //! Layout: `TPSD`, the format version (u32, little endian), then the groups in any order, encoded with postcard. The
-//! SHA-256 is stored in the file's reference.
+//! SHA-256 is stored in the file's reference. A concatenation of deltas can have a group several times, in input order.
 //!
 //! Format 2 appends the keys that deduplication has seen. A file without such keys is written in format 1.
 //!
@@ -11,7 +11,7 @@
 //! Format 4 is like format 3, but its groups are panes of hopping windows.
 
 use crate::operators::{GroupLayout, GroupTable, Overflow, SeenKey, StoredGroup};
-use crate::storage::{Disk, FileFault, FileRef, StorageLocation};
+use crate::storage::{Disk, FileFault, FileRef, StorageLocation, read_each};
 
 const MAGIC: &[u8; 4] = b"TPSD";
 const FORMAT: u32 = 1;
@@ -57,17 +57,8 @@ pub(super) fn write_with_seen<'a>(
         seen_bytes += key.encoded.len();
     }
 
-    let format = match (groups.layout().is_released(), seen_count == 0) {
-        (true, true) => FORMAT,
-        (true, false) => FORMAT_WITH_SEEN_KEYS,
-        (false, _) if groups.layout().has_panes => FORMAT_WITH_PANES,
-        (false, _) => FORMAT_WITH_MORE_ACCUMULATORS,
-    };
-    let mut content = [*MAGIC, format.to_le_bytes()].concat();
-    if format >= FORMAT_WITH_MORE_ACCUMULATORS {
-        content.extend(groups.layout().precise_values.to_le_bytes());
-    }
-
+    let format = choose_format(groups.layout(), seen_count);
+    let mut content = encode_header(format, groups.layout());
     groups.write(&mut content);
     if format != FORMAT {
         content = postcard::to_extend(&seen_count, content).map_err(|error| unreadable(name, error))?;
@@ -75,6 +66,70 @@ pub(super) fn write_with_seen<'a>(
         seen.for_each(|key| content.extend_from_slice(key.encoded));
     }
     Ok(disk.write_new(dir, name, &content)?)
+}
+
+/// Writes the groups and seen keys of `deltas` as a new file. Merging it has the same effect as merging them in order.
+pub(super) fn concatenate(
+    disk: Disk,
+    dir: &StorageLocation,
+    name: &str,
+    layout: &GroupLayout,
+    deltas: &[FileRef],
+) -> Result<FileRef, StateError> {
+    let mut groups = Section::default();
+    let mut seen = Section::default();
+    read_each(dir, &Vec::from_iter(deltas), |index, content| {
+        let mut reader = StateReader::new(&deltas[index].name, &content)?;
+        reader.check_units(layout)?;
+        groups.count += reader.groups_left;
+        groups.encoded.extend_from_slice(reader.read_encoded_groups(layout)?);
+
+        let keys = reader.read_seen_keys()?;
+        seen.count += SeenKey::list(keys).count();
+        seen.encoded.extend_from_slice(keys);
+        Ok::<_, StateError>(())
+    })?;
+
+    let format = choose_format(layout, seen.count);
+    let mut content = encode_header(format, layout);
+    content = groups.append_to(content).map_err(|error| unreadable(name, error))?;
+    if format != FORMAT {
+        content = seen.append_to(content).map_err(|error| unreadable(name, error))?;
+    }
+    Ok(disk.write_new(dir, name, &content)?)
+}
+
+/// The groups or the seen keys of a file.
+#[derive(Default)]
+struct Section {
+    count: usize,
+    encoded: Vec<u8>,
+}
+
+impl Section {
+    fn append_to(self, content: Vec<u8>) -> postcard::Result<Vec<u8>> {
+        let mut content = postcard::to_extend(&self.count, content)?;
+        content.reserve_exact(self.encoded.len());
+        content.extend_from_slice(&self.encoded);
+        Ok(content)
+    }
+}
+
+fn choose_format(layout: &GroupLayout, seen_count: usize) -> u32 {
+    match (layout.is_released(), seen_count == 0) {
+        (true, true) => FORMAT,
+        (true, false) => FORMAT_WITH_SEEN_KEYS,
+        (false, _) if layout.has_panes => FORMAT_WITH_PANES,
+        (false, _) => FORMAT_WITH_MORE_ACCUMULATORS,
+    }
+}
+
+fn encode_header(format: u32, layout: &GroupLayout) -> Vec<u8> {
+    let mut header = [*MAGIC, format.to_le_bytes()].concat();
+    if format >= FORMAT_WITH_MORE_ACCUMULATORS {
+        header.extend(layout.precise_values.to_le_bytes());
+    }
+    header
 }
 
 /// Decodes the content of a state file: first all its groups, then its seen keys.
@@ -124,6 +179,14 @@ impl<'a> StateReader<'a> {
         self.groups_left -= 1;
         let group = layout.read_group(&mut self.rest);
         group.ok_or_else(|| unreadable(self.name, "a group does not match the job's aggregation"))
+    }
+
+    fn read_encoded_groups(&mut self, layout: &GroupLayout) -> Result<&'a [u8], StateError> {
+        let start = self.rest;
+        while self.groups_left > 0 {
+            self.read_group(layout)?;
+        }
+        Ok(&start[..start.len() - self.rest.len()])
     }
 
     /// Returns the encoded keys, which are not yet checked.

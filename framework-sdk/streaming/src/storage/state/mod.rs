@@ -10,6 +10,8 @@
 //!
 //! In a deduplicating job, the driver adds one delta for each batch, with the keys that it has kept.
 //!
+//! To limit the number of its deltas, a large state concatenates them, which costs far less than new bases.
+//!
 //! This module never modifies or removes a file. The state consists of the files that the register references.
 
 mod file;

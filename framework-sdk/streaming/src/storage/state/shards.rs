@@ -120,7 +120,7 @@ impl ShardedState {
         self.memory.latest_window_end(at_most_ms)
     }
 
-    /// Writes the bases that are due, and returns the references for the commit of `batch`.
+    /// Writes the bases and concatenations that are due, and returns the references for the commit of `batch`.
     pub(crate) fn save(&mut self, disk: Disk, batch: u64, generation: u64) -> Result<StateRefs, StateError> {
         let shards = self.memory.shards();
         let refs = &mut self.refs;
@@ -161,6 +161,13 @@ impl ShardedState {
             refs.shards[index] = Shard { base: base?, batch, covers: refs.deltas.len() };
         }
         refs.trim();
+
+        while let Some(range) = refs.find_due_concatenation() {
+            let name = names::unique(batch, generation, "deltas");
+            let deltas = &refs.deltas[range.clone()];
+            let concatenation = file::concatenate(disk, &self.dir, &name, self.memory.layout(), deltas)?;
+            refs.replace_deltas(range, concatenation);
+        }
         Ok(refs.clone())
     }
 

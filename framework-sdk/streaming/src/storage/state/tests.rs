@@ -1,6 +1,7 @@
 //! Seeded differential tests of the keyed state. The reference is a sorted map of plain values and accumulators, which
 //! serde encodes as release 0.1.0 did.
 
+mod concatenation;
 mod panes;
 
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! Crash tests of rolled files, in a directory and in S3, and of rows that PostgreSQL rejects.
+//! Crash tests of rolled files, in a directory and in S3, of rows that PostgreSQL rejects, and of deduplication into
+//! the sinks that do not stage output files.
 
 use super::*;
 use crate::language::job::edit;
@@ -82,6 +83,60 @@ async fn rolled_files_have_each_row_once_despite_driver_faults() {
 async fn rolled_objects_have_each_row_once_despite_driver_faults() {
     let Some(server) = Minio::start(false) else { return };
     assert_rolled_exactly_once(seeds(4), Some(Arc::new(server))).await;
+}
+
+/// Runs a job that deduplicates an input in which every record appears twice. Its files are rolled.
+async fn run_deduplicating_seed(seed: u64, sink_kind: SinkKind) -> (u64, SeedReport) {
+    let scenario = Scenario { is_in_cluster: seed % 3 == 1, ..Scenario::new(sink_kind) };
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let dir = tempfile::tempdir().unwrap();
+    let input = TestInput::write(seed, &mut rng, &dir.path().join("in"), &scenario.sink_kind);
+    let data = TestInput { aggregate: false, ..input };
+
+    for entry in dir.path().join("in").read_dir().unwrap() {
+        let path = entry.unwrap().path();
+        let text = std::fs::read_to_string(&path).unwrap();
+        std::fs::write(path, format!("{text}{}", text.split_once('\n').unwrap().1)).unwrap();
+    }
+    if let SinkKind::Kafka(broker) = &scenario.sink_kind {
+        TestInput { records: data.records.repeat(2), ..data }.produce(&mut rng, broker).await;
+    }
+
+    let is_rolled = matches!(scenario.sink_kind, SinkKind::Files);
+    let build_job = |rng: &mut SmallRng| {
+        let job = if is_rolled {
+            build_rolling_job(&data, rng, dir.path(), &scenario)
+        } else {
+            data.job(rng, dir.path(), &scenario)
+        };
+        let changes = [("deduplicate.keys", toml::Value::Array(vec!["seq".into()]))];
+        Job::from_toml_str(&edit(job.as_toml(), &changes).unwrap()).unwrap()
+    };
+    let (register, mut report) = run_with_faults(&mut rng, &scenario, build_job).await;
+
+    let stored = register.writer(0).get().await.unwrap().unwrap().value;
+    let stored: serde_json::Value = serde_json::from_slice(&stored).unwrap();
+    assert_eq!(stored["totals"]["filtered"], data.records.len(), "seed {seed}");
+
+    let out = dir.path().join("out");
+    report.recount = if is_rolled {
+        recount_rolled_files(&data, &out).err()
+    } else {
+        data.recount(data.output(&out, &register, &scenario).await).err()
+    };
+    (seed, report)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rolled_files_topics_and_tables_get_no_duplicates_despite_driver_faults() {
+    let server = Server::start().await;
+    let mut sink_kinds = vec![SinkKind::Files, SinkKind::Kafka(Arc::new(Broker::fake().await))];
+    sink_kinds.extend(server.as_ref().map(|server| SinkKind::Postgres(server.url())));
+
+    for sink_kind in sink_kinds {
+        let running: JoinSet<_> = seeds(4).map(|seed| run_deduplicating_seed(seed, sink_kind.clone())).collect();
+        assert_exactly_once(running.join_all().await);
+    }
 }
 
 /// The table has a unique index, so a batch that was applied twice would have all its rows rejected.
