@@ -69,7 +69,9 @@ pub(crate) struct SeenKeys {
     within_ms: Option<i64>,
     /// In insertion order.
     pages: Vec<Vec<u8>>,
+    len: usize,
     hasher: RandomState,
+    /// Lacks the restored keys until [`Self::index_restored`].
     index: HashTable<KeyAddress>,
     earliest_ms: Option<i64>,
     latest_ms: Option<i64>,
@@ -88,11 +90,11 @@ impl SeenKeys {
 
     /// Includes the expired keys that are not yet removed, unless all have expired.
     pub(crate) fn len(&self) -> usize {
-        self.index.len()
+        self.len
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.index.is_empty()
+        self.len == 0
     }
 
     /// Returns whether a key has ever expired in this table.
@@ -106,15 +108,23 @@ impl SeenKeys {
         keys.filter(|key| Some(key.time_ms) > self.cutoff_ms)
     }
 
-    /// Adds keys that were kept before.
+    /// Adds keys that were kept before. They are indexed later, all at once, so that the index need not grow in steps.
     pub(crate) fn restore(&mut self, keys: &[NumberedKey<'_>]) {
         for NumberedKey { key, .. } in keys {
-            self.insert(*key, self.hash_key(*key));
+            self.push(*key);
+        }
+    }
+
+    pub(crate) fn index_restored(&mut self) {
+        if self.index.len() < self.len {
+            self.rebuild_index(self.len);
         }
     }
 
     /// Adds each key that matches no earlier one, and returns the positions of the others.
     pub(crate) fn deduplicate(&mut self, keys: &[NumberedKey<'_>]) -> Vec<usize> {
+        self.index_restored();
+
         let mut duplicates = Vec::new();
         let mut hashes = [0; PREFETCH_KEYS];
         for keys in keys.chunks(PREFETCH_KEYS) {
@@ -122,8 +132,7 @@ impl SeenKeys {
             for (hash, numbered) in hashes.iter_mut().zip(keys) {
                 *hash = self.hash_key(numbered.key);
             }
-            // These probes are independent, so their cache misses overlap.
-            std::hint::black_box(hashes.iter().filter_map(|hash| self.index.find(*hash, |_| true)).count());
+            prefetch(&self.index, hashes.iter().copied());
 
             for (hash, numbered) in hashes.iter().zip(keys) {
                 if self.has_match(numbered.key, *hash) {
@@ -174,7 +183,7 @@ impl SeenKeys {
     #[inline]
     fn insert(&mut self, key: SeenKey<'_>, hash: u64) {
         if self.index.len() == self.index.capacity() {
-            self.rebuild_index(self.len() + 1);
+            self.rebuild_index(self.len + self.len / 2 + 1);
         }
         let address = self.push(key);
         self.index.insert_unique(hash, address, never_rehash);
@@ -193,6 +202,7 @@ impl SeenKeys {
         let page = self.pages.len() - 1;
         let offset = self.pages[page].len();
         self.pages[page].extend_from_slice(key.encoded);
+        self.len += 1;
 
         self.earliest_ms = Some(self.earliest_ms.map_or(key.time_ms, |ms| ms.min(key.time_ms)));
         self.latest_ms = self.latest_ms.max(Some(key.time_ms));
@@ -207,37 +217,41 @@ impl SeenKeys {
         }
         self.earliest_ms = None;
         self.latest_ms = None;
+        self.len = 0;
 
-        let mut left = 0;
         for page in pages {
             for key in SeenKey::list(&page) {
                 if Some(key.time_ms) > self.cutoff_ms {
                     self.push(key);
-                    left += 1;
                 }
             }
         }
 
-        self.compacted_len = left;
+        self.compacted_len = self.len;
         self.compacted_latest_ms = self.latest_ms;
-        self.rebuild_index(left);
+        self.rebuild_index(self.len + self.len / 2);
     }
 
-    /// Makes room for `keys` in all. Unlike a rehash, this frees the old index first and reads the keys sequentially.
+    /// Unlike a rehash, this frees the old index first and reads the keys sequentially.
     #[cold]
-    fn rebuild_index(&mut self, keys: usize) {
+    fn rebuild_index(&mut self, capacity: usize) {
         self.index = HashTable::new();
-        let mut index = HashTable::with_capacity(keys + keys / 2);
+        let mut index = HashTable::with_capacity(capacity);
 
+        let mut entries = Vec::new();
         for (page, bytes) in (0..).zip(&self.pages) {
+            entries.clear();
             let mut offset = 0;
             for key in SeenKey::list(bytes) {
-                index.insert_unique(
-                    self.hash_key(key),
-                    KeyAddress { page, offset: offset as u16 },
-                    never_rehash,
-                );
+                entries.push((self.hash_key(key), KeyAddress { page, offset: offset as u16 }));
                 offset += key.encoded.len();
+            }
+
+            for entries in entries.chunks(PREFETCH_KEYS) {
+                prefetch(&index, entries.iter().map(|(hash, _)| *hash));
+                for (hash, address) in entries {
+                    index.insert_unique(*hash, *address, never_rehash);
+                }
             }
         }
         self.index = index;
@@ -268,6 +282,12 @@ impl SeenKeys {
     }
 }
 
+/// These probes are independent, so their cache misses overlap.
+#[inline]
+fn prefetch(index: &HashTable<KeyAddress>, hashes: impl Iterator<Item = u64>) {
+    std::hint::black_box(hashes.filter_map(|hash| index.find(hash, |_| true)).count());
+}
+
 fn never_rehash(_: &KeyAddress) -> u64 {
     unreachable!("a full index is rebuilt instead")
 }
@@ -295,6 +315,19 @@ mod tests {
         let mut table = SeenKeys::new(None);
         assert_eq!(deduplicate(&mut table, &keys), [0usize; 0]);
         assert_eq!(deduplicate(&mut table, &keys), (0..400).collect::<Vec<usize>>());
+    }
+
+    #[test]
+    fn restored_keys_are_found_and_need_no_larger_index() {
+        let keys: Vec<_> = (0..700).map(|n: u16| (n.to_le_bytes().to_vec(), 0)).collect();
+        let mut table = SeenKeys::new(None);
+        deduplicate(&mut table, &keys[..690]);
+
+        let mut restored = SeenKeys::new(None);
+        restored.restore(&table.list().map(|key| NumberedKey { key, position: 0 }).collect::<Vec<_>>());
+        assert_eq!(restored.len(), 690);
+        assert_eq!(deduplicate(&mut restored, &keys), (0..690).collect::<Vec<usize>>());
+        assert_eq!(restored.index.capacity(), table.index.capacity());
     }
 
     #[test]

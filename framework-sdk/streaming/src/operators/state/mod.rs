@@ -130,6 +130,12 @@ impl KeyedState {
         Some(())
     }
 
+    /// Indexes the restored keys on several threads, which the first deduplication would otherwise have to do.
+    pub(crate) fn index_seen(&mut self) {
+        let keys = self.shards.iter().map(|shard| shard.seen.len()).sum();
+        parallel::map(self.shards.iter_mut(), keys, |shard| shard.seen.index_restored());
+    }
+
     /// Takes the keys of a slot's rows, adds the new ones, and returns the rows of the others. Returns `None` if a key
     /// is invalid.
     pub(crate) fn deduplicate(&mut self, mut keys: &[u8]) -> Option<Duplicates> {

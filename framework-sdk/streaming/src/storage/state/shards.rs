@@ -47,6 +47,7 @@ impl ShardedState {
         })?;
 
         state.expire(committed.watermark_ms);
+        state.memory.index_seen();
         if state.operators().writes_final_rows && !state.operators().withholds_rows {
             state.needs_new_bases = state.memory.set_withholding(true)?;
         }
