@@ -17,7 +17,8 @@ pub(crate) fn read_each<E: From<FileFault>>(
     files: &[&FileRef],
     mut consume: impl FnMut(usize, Vec<u8>) -> Result<(), E>,
 ) -> Result<(), E> {
-    let max_bytes = MAX_BYTES_AHEAD.max(files.iter().map(|file| file.bytes).fold(0, u64::saturating_add) / AHEAD_DIVISOR);
+    let max_bytes =
+        MAX_BYTES_AHEAD.max(files.iter().map(|file| file.bytes).fold(0, u64::saturating_add) / AHEAD_DIVISOR);
 
     thread::scope(|scope| {
         let mut reading = VecDeque::new();

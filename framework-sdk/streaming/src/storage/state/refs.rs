@@ -83,8 +83,7 @@ impl StateRefs {
             let uncovered = self.deltas.get(shard.covers..).unwrap_or_default();
             let by_number = count * uncovered.len() as u64 / max_deltas;
             let by_age = count * batch.saturating_sub(shard.batch) / max_batches;
-            let by_size =
-                count * sum_bytes(uncovered).min(max_freed_bytes) / max_bytes;
+            let by_size = count * sum_bytes(uncovered).min(max_freed_bytes) / max_bytes;
             if is_append_only { by_number } else { by_number.max(by_age).max(by_size) }
         };
 

@@ -48,7 +48,8 @@ fn a_concatenation_gives_the_rows_of_its_deltas() {
 fn a_large_state_limits_its_deltas_without_new_bases_and_reloads() {
     let rng = &mut SmallRng::seed_from_u64(0);
     let dir = tempfile::tempdir().unwrap();
-    let changes = [("source.finite", true.into()), ("deduplicate.keys", toml::Value::Array(vec!["c0".into()]))];
+    let changes =
+        [("source.finite", true.into()), ("deduplicate.keys", toml::Value::Array(vec!["c0".into()]))];
     let text = edit(job(TUMBLING, &FUNCTIONS).as_toml(), &changes).unwrap();
     let job = Job::from_toml_str(&text).unwrap().with_base(dir.path()).unwrap();
     DISK.prepare(&job.checkpoint.state_dir()).unwrap();

@@ -134,7 +134,8 @@ async fn rolled_files_topics_and_tables_get_no_duplicates_despite_driver_faults(
     sink_kinds.extend(server.as_ref().map(|server| SinkKind::Postgres(server.url())));
 
     for sink_kind in sink_kinds {
-        let running: JoinSet<_> = seeds(4).map(|seed| run_deduplicating_seed(seed, sink_kind.clone())).collect();
+        let running: JoinSet<_> =
+            seeds(4).map(|seed| run_deduplicating_seed(seed, sink_kind.clone())).collect();
         assert_exactly_once(running.join_all().await);
     }
 }
