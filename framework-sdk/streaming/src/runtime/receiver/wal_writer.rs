@@ -215,7 +215,8 @@ impl WalWriter {
     }
 
     async fn find_replica(&self, failed_replicas: &BTreeSet<String>) -> Result<WalEndpoint, WriteError> {
-        let mut others = self.client.endpoints().map_err(|error| WriteError::NoReplica(error.to_string()))?;
+        let endpoints = self.client.load_endpoints().await;
+        let mut others = endpoints.map_err(|error| WriteError::NoReplica(error.to_string()))?;
         others.retain(|other| other.id != self.store.id() && !failed_replicas.contains(&other.address));
         if others.is_empty() {
             return Err(WriteError::NoReplica("no other receiver is running".to_owned()));

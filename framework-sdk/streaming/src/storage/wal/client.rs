@@ -174,6 +174,12 @@ impl WalClient {
         Ok(endpoints)
     }
 
+    /// Like [`Self::endpoints`], but a mount that hangs does not stop the runtime's only worker.
+    pub(crate) async fn load_endpoints(&self) -> Result<Vec<WalEndpoint>, FileFault> {
+        let client = self.clone();
+        self.state.checkpoint.run_blocking(move |_| client.endpoints()).await
+    }
+
     /// Makes requests to a server fail at once, until it responds again.
     pub(crate) async fn suspect(&self, endpoint: &WalEndpoint) {
         let Ok(token) = self.token(&endpoint.id, &endpoint.address).await else { return };

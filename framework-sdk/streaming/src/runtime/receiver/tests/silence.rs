@@ -53,3 +53,20 @@ async fn a_slow_server_is_not_given_up() {
         listing = client.list(&endpoint) => assert_eq!(listing.unwrap(), []),
     }
 }
+
+#[tokio::test]
+async fn an_endpoint_file_that_hangs_does_not_block_the_runtime() {
+    let fixture = Fixture::new("kind = 'http'");
+    let dir = EndpointFiles::of(&fixture.job).unwrap().dir;
+    let fifo = dir.join("slow.json");
+    std::fs::create_dir_all(&dir).unwrap();
+    nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
+
+    let client = WalClient::of(&fixture.job);
+    let mut loading = Box::pin(client.load_endpoints());
+    assert!(loading.as_mut().now_or_never().is_none());
+
+    let endpoint = WalEndpoint { id: "slow".to_owned(), agent: "a1".to_owned(), ..WalEndpoint::default() };
+    std::fs::write(&fifo, serde_json::to_vec(&endpoint).unwrap()).unwrap();
+    assert_eq!(loading.await.unwrap(), [endpoint]);
+}
