@@ -11,6 +11,7 @@ use crate::calls;
 use crate::context::{Context, Deadlines};
 use crate::exits::Exit;
 use crate::job::{Job, MAX_MESSAGE_BYTES};
+use crate::placement::may_prepare;
 use crate::spec::JobKind;
 use crate::storage::records::{RecordId, StopCause, TASKS_PER_PAGE, TaskRecord};
 use crate::task_info::passes_checks;
@@ -88,6 +89,11 @@ pub(crate) fn parse_task_id(id: &str) -> Option<(&str, u32, u64)> {
     Some((parts.next()?, parts.nth(1)?.parse().ok()?, parts.next()?.parse().ok()?))
 }
 
+/// Returns whether no report of a task is stored, and the masters have no record of it either.
+fn is_unknown_launch(task: &TaskRecord, status: &TaskStatus) -> bool {
+    !task.delivered && TaskOutcome::of_status(status).cause() == Cause::NotInRegistry
+}
+
 fn classify(task: &TaskRecord, status: &TaskStatus) -> Option<TaskEnd> {
     let is_preempted = status.tepui_preemption.is_some() || status.reason() == Reason::ContainerPreempted;
     Some(match status.state() {
@@ -95,11 +101,7 @@ fn classify(task: &TaskRecord, status: &TaskStatus) -> Option<TaskEnd> {
         state if state.is_terminal() && is_preempted => TaskEnd::Preempted,
         TaskState::TaskDropped if task.running_at_ms.is_none() => TaskEnd::NotStarted,
         // The masters commit a launch before they send it, and keep the task until its end is acknowledged.
-        TaskState::TaskGone
-            if !task.delivered && TaskOutcome::of_status(status).cause() == Cause::NotInRegistry =>
-        {
-            TaskEnd::NotStarted
-        }
+        TaskState::TaskGone if is_unknown_launch(task, status) => TaskEnd::NotStarted,
         TaskState::TaskKilled if status.reason() == Reason::AgentDraining => TaskEnd::Lost,
         TaskState::TaskFailed | TaskState::TaskError | TaskState::TaskKilled => TaskEnd::Failed,
         state if state.is_terminal() || state == TaskState::TaskUnknown => TaskEnd::Lost,
@@ -165,7 +167,12 @@ impl Job {
 
     pub(crate) fn on_update(&mut self, context: &mut Context, launch: u64, status: &TaskStatus) {
         let Some(task) = self.tasks.get_mut(&launch) else { return };
-        if let Some(outcome) = classify(&task.record, status) {
+        // A launch that may have been only prepared is no attempt, whatever has become of its agent.
+        let may_be_unsent =
+            may_prepare(&self.specs[&task.record.version]) && is_unknown_launch(&task.record, status);
+        let end = if may_be_unsent { Some(TaskEnd::NotStarted) } else { classify(&task.record, status) };
+
+        if let Some(outcome) = end {
             task.exit = Exit::from_status(status);
             // The message of a reconciliation does not name the cause.
             let cause = status.tepui_preemption.as_deref().map(describe_preemption);

@@ -181,7 +181,7 @@ impl JobWorkload {
                 vec![AwaitResult, AwaitFaultsEnd],
             ),
             // Its tasks are so short that their launches are prepared.
-            (JobSpec { max_parallel: Some(2), ..batch("quick", 50, 0, "run 20 0") }, vec![AwaitResult]),
+            (JobSpec { max_parallel: Some(2), ..batch("quick", 50, 3, "run 20 0") }, vec![AwaitResult]),
             // Only its dependent keeps the first, and only its waiter the second.
             (expiring(batch("input", 1, 3, "run 100 0")), Vec::new()),
             (expiring(batch("brief", 1, 0, "run 3000 3")), vec![AwaitResult]),

@@ -37,7 +37,7 @@ pub(crate) use self::freed_slots::FreedSlots;
 pub(crate) use self::need::{Need, to_ranges};
 pub(crate) use self::owner::Owner;
 use self::planner::{Planner, check_constraints};
-pub(crate) use self::prepared::PreparedLaunches;
+pub(crate) use self::prepared::{PreparedLaunches, may_prepare};
 pub(crate) use self::spread::SpreadStage;
 use self::spread::SpreadWait;
 use self::successor::Inquiry;

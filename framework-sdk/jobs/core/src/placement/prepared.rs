@@ -4,6 +4,9 @@
 //! resources, its index still counts as waiting, and the planner does not know of it. A successor of the driver takes
 //! it for a launch that was lost.
 //!
+//! If its agent is lost too, that successor cannot prove that it was never sent. Counting an attempt could fail an
+//! index that never ran, and not counting one could repeat a task. So only jobs that permit a free repeat prepare any.
+//!
 //! Records are prepared only at the start of a commit, and nothing is placed until that has ended.
 
 use std::collections::BTreeMap;
@@ -25,7 +28,7 @@ const PREPARED_TTL_MS: u64 = 1_000;
 const MIN_ARRAY_COUNT: u32 = 50;
 /// With more tasks at a time, many launches share each write.
 const MAX_ACTIVE_TASKS: usize = 64;
-/// If the driver is lost together with an agent, each launch that was prepared for that agent counts as an attempt.
+/// The number of launches that a slot can make between two writes.
 const PREPARED_PER_TASK: usize = 3;
 
 #[derive(Default)]
@@ -50,12 +53,18 @@ impl LaunchTarget {
     }
 }
 
+/// Returns whether a job's launches may be prepared. A preemptible task may already be repeated without using a retry,
+/// but the repeat of a Spark driver must wait for its lease.
+pub(crate) fn may_prepare(spec: &JobSpec) -> bool {
+    spec.is_preemptible() && spec.count >= MIN_ARRAY_COUNT && !spec.gang && spec.task.spark.is_none()
+}
+
 fn is_open(runs: &[RunRecord], number: u64) -> bool {
     runs.iter().any(|run| run.status.run == number && run.is_active() && !run.canceled && !run.aborted)
 }
 
 impl Job {
-    /// Has launches prepared if this task has succeeded quickly.
+    /// Notes that the job's tasks are short, if this one has succeeded quickly.
     pub(crate) fn note_success(&mut self, now_ms: u64, task: &Task) {
         let is_large = self.specs[&task.record.version].count >= MIN_ARRAY_COUNT;
         if is_large && now_ms < task.launched_at_ms + SHORT_TASK_MS {
@@ -93,6 +102,11 @@ impl Job {
             for _ in 0..count {
                 let Some(table) = self.index_tables.get_mut(&target.run) else { break };
                 let Some(index) = table.set_aside_next() else { break };
+                // A driver of an earlier release may count an attempt, so the index must have all its retries left.
+                if table.get(index) > 0 {
+                    table.put_back(index);
+                    break;
+                }
 
                 let launch = context.take_launch_number();
                 let record = TaskRecord {
@@ -100,7 +114,6 @@ impl Job {
                     run: target.run,
                     version: target.version,
                     index,
-                    failures: table.get(index),
                     agent: target.agent.clone(),
                     host: target.host.clone(),
                     ..TaskRecord::default()
@@ -120,8 +133,9 @@ impl Job {
         for task in self.tasks.values() {
             let record = &task.record;
             // Ports and domains depend on the offer.
-            let is_predictable =
-                !self.specs[&record.version].gang && record.ports.is_empty() && record.domains.is_empty();
+            let is_predictable = may_prepare(&self.specs[&record.version])
+                && record.ports.is_empty()
+                && record.domains.is_empty();
             if is_predictable && !task.is_unheard() && is_open(&self.record.runs, record.run) {
                 *counts.entry(LaunchTarget::of(record)).or_default() += PREPARED_PER_TASK;
             }

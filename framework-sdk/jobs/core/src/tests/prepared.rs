@@ -6,13 +6,13 @@ use tepui_proto::sharing::TaskTraits;
 
 use super::*;
 use crate::storage::records::{TaskRecord, decode};
-use crate::tasks::parse_task_id;
+use crate::tasks::{format_task_id, parse_task_id};
 use TaskState::{TaskFailed, TaskFinished};
 
 const COUNT: u32 = 50;
 
 fn array() -> JobSpec {
-    job("a", JobKind::Batch, COUNT, 1.0)
+    JobSpec { retries: 1, ..job("a", JobKind::Batch, COUNT, 1.0) }
 }
 
 /// Returns a cluster with two CPUs on each agent, on which the first task has succeeded at once.
@@ -36,9 +36,19 @@ impl TestCluster {
         self.finish_and_offer(&id);
     }
 
-    fn count_stored_tasks(&self) -> usize {
+    fn list_stored_tasks(&self) -> Vec<String> {
         let pages = self.registers.iter().filter(|(key, _)| key.starts_with("job.a.tasks."));
-        pages.map(|(_, page)| decode::<Vec<TaskRecord>>(page).unwrap().len()).sum()
+        let records = pages.flat_map(|(_, page)| decode::<Vec<TaskRecord>>(page).unwrap());
+        records.map(|record| format_task_id("a", &record)).collect()
+    }
+
+    fn count_stored_tasks(&self) -> usize {
+        self.list_stored_tasks().len()
+    }
+
+    /// Responds to a reconciliation as the masters do if they have no record of the task.
+    fn report_unknown(&mut self, id: &str, state: TaskState) {
+        self.report_outcome(id, state, "", Some(TaskOutcome::new(Cause::NotInRegistry)));
     }
 
     fn list_launched_indexes(&self) -> Vec<u32> {
@@ -92,6 +102,13 @@ fn nothing_is_prepared_for_a_small_array_for_ports_or_after_a_long_task() {
 }
 
 #[test]
+fn nothing_is_prepared_for_tasks_that_must_not_be_repeated_for_free() {
+    for spec in [JobSpec { retries: 0, ..array() }, JobSpec { preemptible: Some(false), ..array() }] {
+        assert_eq!(after_a_short_task(1, spec).count_stored_tasks(), 2);
+    }
+}
+
+#[test]
 fn prepared_launches_expire_and_their_indexes_keep_their_turn() {
     let mut cluster = after_a_short_task(1, array());
     cluster.advance(1_000 + crate::scheduler::MAX_COMMIT_DELAY_MS);
@@ -131,9 +148,37 @@ fn a_successor_of_the_driver_counts_no_prepared_launch_as_an_attempt() {
     assert_eq!(cluster.count_stored_tasks(), 2);
 }
 
+#[test]
+fn no_prepared_index_fails_if_the_driver_is_lost_with_its_agent() {
+    for state in [TaskState::TaskUnreachable, TaskState::TaskGoneByOperator, TaskState::TaskUnknown] {
+        let mut cluster = after_a_short_task(1, JobSpec { retries: 0, preemptible: Some(true), ..array() });
+        let stored = cluster.list_stored_tasks();
+        assert_eq!(stored.len(), 8);
+
+        cluster.replace_scheduler();
+        for id in &stored {
+            if !cluster.launched.contains(id) {
+                cluster.report_unknown(id, state);
+            }
+        }
+
+        let counts = cluster.status("a").summary.counts;
+        assert_eq!((counts.failed, counts.active, counts.waiting), (0, 2, COUNT - 3), "{state:?}");
+    }
+}
+
+#[test]
+fn an_unreported_task_on_a_removed_agent_is_an_attempt_unless_its_job_is_preemptible() {
+    let mut cluster = TestCluster { starts_quietly: true, ..TestCluster::new(1, 2) };
+    cluster.run(&JobSpec { retries: 0, ..array() });
+    cluster.replace_scheduler();
+    cluster.report_unknown("a.1.0.1", TaskState::TaskGoneByOperator);
+    assert_eq!(cluster.status("a").summary.counts.failed, 1);
+}
+
 /// Ends tasks, lets time pass and replaces the driver, as the steps say. Then finishes the run.
 fn check_run(steps: &[(u8, usize)]) {
-    let mut cluster = after_a_short_task(2, JobSpec { retries: 1, ..array() });
+    let mut cluster = after_a_short_task(2, array());
     let mut ended: Vec<(String, TaskState)> = Vec::new();
     let mut failed = BTreeSet::new();
 
