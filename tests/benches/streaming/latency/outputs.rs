@@ -1,6 +1,6 @@
 //! Readers of a stream's sink, which note when each record becomes visible.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
@@ -26,8 +26,8 @@ use crate::harness::eventually;
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The longest wait for a sink that can.
 const WAIT_INTERVAL: Duration = Duration::from_millis(200);
-/// This many of the newest batch directories may still get files.
-const OPEN_BATCHES: usize = 4;
+/// The batches up to this far from the newest one with output are searched. Batches without output are rare.
+const SEARCHED_BATCHES: u64 = 4;
 const MAX_UNREAD_REQUESTS: usize = 10_000;
 const TOPIC: &str = "out";
 
@@ -48,23 +48,20 @@ pub(super) trait Output {
 pub(super) struct FileOutput {
     dir: TempDir,
     read_files: HashSet<PathBuf>,
-    complete_batches: HashSet<PathBuf>,
+    newest_batch: u64,
 }
 
 impl FileOutput {
     pub(super) fn create() -> anyhow::Result<Self> {
-        Ok(Self { dir: create_dir()?, read_files: HashSet::new(), complete_batches: HashSet::new() })
+        Ok(Self { dir: create_dir()?, read_files: HashSet::new(), newest_batch: 0 })
     }
 
+    /// Listing all batch directories at each call would take a third of a core from the cluster.
     fn scan(&mut self) -> anyhow::Result<Vec<(u64, Instant)>> {
-        let mut batches = list(self.dir.path(), "batch=")?;
-        batches.retain(|batch| !self.complete_batches.contains(batch));
-        // The numbers have a fixed width, so the names sort in their order.
-        let batches = BTreeSet::from_iter(batches);
-
         let mut records = Vec::new();
-        for batch in &batches {
-            for file in list(batch, "part-")? {
+        for batch in self.newest_batch.saturating_sub(SEARCHED_BATCHES)..=self.newest_batch + SEARCHED_BATCHES {
+            for file in list_parts(&self.dir.path().join(format!("batch={batch:010}")))? {
+                self.newest_batch = self.newest_batch.max(batch);
                 if !self.read_files.insert(file.clone()) {
                     continue;
                 }
@@ -74,8 +71,6 @@ impl FileOutput {
                 }
             }
         }
-
-        self.complete_batches.extend(batches.into_iter().rev().skip(OPEN_BATCHES));
         Ok(records)
     }
 }
@@ -95,11 +90,16 @@ impl Output for FileOutput {
     }
 }
 
-fn list(dir: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
+fn list_parts(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+
     let mut paths = Vec::new();
-    for entry in fs::read_dir(dir)? {
+    for entry in entries {
         let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with(prefix) {
+        if entry.file_name().to_string_lossy().starts_with("part-") {
             paths.push(entry.path());
         }
     }
@@ -218,9 +218,9 @@ mod tests {
             output.scan().unwrap().into_iter().map(|(record, _)| record).collect::<Vec<_>>()
         };
 
-        assert_eq!(publish("batch=1/part-0.csv", "n\n1\n2\n"), [1, 2]);
-        assert_eq!(publish("batch=2/part-0.csv", "n\n4\n"), [4]);
-        assert_eq!(publish("batch=1/part-1.csv", "n\n3\n"), [3]);
+        assert_eq!(publish("batch=0000000001/part-0.csv", "n\n1\n2\n"), [1, 2]);
+        assert_eq!(publish("batch=0000000002/part-0.csv", "n\n4\n"), [4]);
+        assert_eq!(publish("batch=0000000001/part-1.csv", "n\n3\n"), [3]);
         assert!(publish(".staging/part-0.csv", "n\n5\n").is_empty());
         assert_eq!(output.count_files(), Some(3));
     }

@@ -15,6 +15,8 @@ use crate::benches::streaming::inputs::create_topic;
 use crate::harness::WAIT_TIMEOUT;
 
 const TOPIC: &str = "in";
+/// Senders that wait for their receivers must not slow down the start of many streams.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The values of `n` that are reserved for each stream.
 const RECORDS_PER_STREAM: u64 = 1_000_000_000;
 
@@ -114,7 +116,7 @@ impl Sender {
                 fs::rename(staged, dir.path().join(format!("in/{record}.csv")))?;
             }
             Input::Http(input) => {
-                let wait = Wait::up_to(WAIT_TIMEOUT);
+                let wait = Wait::up_to(WAIT_TIMEOUT).every(RETRY_INTERVAL);
                 while let Err(error) = input.post(&self.stream, record).await {
                     wait.retry(|| format!("send to stream {}: {error:#}", self.stream)).await?;
                 }
