@@ -26,6 +26,11 @@ impl SealingKey {
         Self(random_bytes())
     }
 
+    /// Derives the key for one `purpose` from a random secret.
+    pub fn derive(secret: &[u8], purpose: &str) -> Self {
+        Self(hmac_sha256(secret, purpose.as_bytes()))
+    }
+
     /// Returns the key as one line of text.
     pub fn encode(&self) -> String {
         format!("{KEY_PREFIX}{}", hex::encode(self.0))

@@ -9,7 +9,7 @@ pub enum Point {
     Claimed,
     /// The last committed batch has been republished.
     Recovered,
-    /// The plan of the next batch is durable in the register.
+    /// The next batch is planned. The plan is durable in the register, unless the batch takes a single write.
     Planned,
     /// Some slots have returned results or, if the job deduplicates, their keys.
     MidSlots,

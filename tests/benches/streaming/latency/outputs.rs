@@ -59,7 +59,8 @@ impl FileOutput {
     /// Listing all batch directories at each call would take a third of a core from the cluster.
     fn scan(&mut self) -> anyhow::Result<Vec<(u64, Instant)>> {
         let mut records = Vec::new();
-        for batch in self.newest_batch.saturating_sub(SEARCHED_BATCHES)..=self.newest_batch + SEARCHED_BATCHES {
+        for batch in self.newest_batch.saturating_sub(SEARCHED_BATCHES)..=self.newest_batch + SEARCHED_BATCHES
+        {
             for file in list_parts(&self.dir.path().join(format!("batch={batch:010}")))? {
                 self.newest_batch = self.newest_batch.max(batch);
                 if !self.read_files.insert(file.clone()) {

@@ -25,6 +25,7 @@ use tepui_std_ext::sync::lock;
 use crate::connectors::sink::EncodedRows;
 use crate::connectors::sink::format::RowEncoder;
 use crate::connectors::sink::rolling::Partitioner;
+use crate::language::digest::hex_sha256;
 use crate::language::job::{Job, SinkCompression, SinkFormat};
 use crate::language::value::{Column, Type, Value};
 use crate::storage::backends::bucket::CopyOutcome;
@@ -50,6 +51,15 @@ pub struct FileSink {
     /// Set if rows are staged as spools.
     partitioner: Option<Partitioner>,
     disk: Disk,
+}
+
+/// The output of one slot.
+#[derive(Default)]
+pub(crate) struct SlotOutput {
+    /// `None` if there are no rows.
+    pub(crate) file: Option<OutputFile>,
+    /// Its encrypted content, if it was not written.
+    pub(crate) embedded: Option<String>,
 }
 
 // The released type has both traits. Its storage clients do not declare them, but a panic leaves at most a staged file.
@@ -109,14 +119,35 @@ impl FileSink {
         part: u32,
         rows: &EncodedRows,
     ) -> Result<Option<OutputFile>, FileFault> {
+        Ok(self.stage_or_embed(batch, generation, part, rows, 0)?.file)
+    }
+
+    /// Like [`FileSink::stage_encoded`], but returns up to `max_embedded_bytes` for the register instead of writing
+    /// them to the masters' checkpoint store.
+    pub(crate) fn stage_or_embed(
+        &self,
+        batch: u64,
+        generation: u64,
+        part: u32,
+        rows: &EncodedRows,
+        max_embedded_bytes: usize,
+    ) -> Result<SlotOutput, FileFault> {
         if rows.rows == 0 {
-            return Ok(None);
+            return Ok(SlotOutput::default());
         }
 
         let name = names::unique(batch, generation, &format!("part{part:05}"));
         let content =
             self.build_file(rows).map_err(FileFault::io("encode", &self.staging.path.join(&name)))?;
-        let FileRef { name, bytes, sha256 } = self.disk.write_new(&self.staging, &name, &content)?;
+
+        let mut embedded = None;
+        let FileRef { name, bytes, sha256 } = match self.staging.cluster() {
+            Some(cluster) if (1..=max_embedded_bytes).contains(&content.len()) => {
+                embedded = Some(cluster.seal(&self.staging.path.join(&name), &content)?);
+                FileRef { name, bytes: content.len() as u64, sha256: hex_sha256(&content) }
+            }
+            _ => self.disk.write_new(&self.staging, &name, &content)?,
+        };
 
         let published = match self.partitioner {
             Some(_) => String::new(),
@@ -125,7 +156,8 @@ impl FileSink {
                 self.encoder.format.full_extension(self.compression)
             ),
         };
-        Ok(Some(OutputFile { staged: name, published, rows: rows.rows, bytes, sha256 }))
+        let file = OutputFile { staged: name, published, rows: rows.rows, bytes, sha256 };
+        Ok(SlotOutput { file: Some(file), embedded })
     }
 
     /// Returns the content of a file. It depends only on the rows: the gzip header has no timestamp.
@@ -209,10 +241,7 @@ impl FileSink {
             return self.publish_object(bucket, file);
         }
 
-        // Each new level needs its own fsync.
-        for (end, _) in file.published.match_indices('/') {
-            self.disk.create_dir(&self.root.path.join(&file.published[..end]))?;
-        }
+        fs::create_dir_all(dir).map_err(FileFault::io("create directory", dir))?;
         if !self.disk.publishes_idempotently() {
             return fs::rename(&staged, &target)
                 .or_else(|_| target.metadata().map(drop))
@@ -229,8 +258,11 @@ impl FileSink {
             Err(error) => return Err(FileFault::io("publish", &target)(error)),
         }
 
-        // The published name must be durable before the staged one is removed, or a crash could lose both.
-        self.disk.sync_dir(dir)?;
+        // The published name must be durable before the staged one is removed, or a crash could lose both. That includes
+        // the directories that exist already: a predecessor may have died before it had synced them.
+        for level in target.ancestors().skip(1).take(file.published.split('/').count()) {
+            self.disk.sync_dir(level)?;
+        }
         crate::storage::remove_if_present(&staged)
     }
 

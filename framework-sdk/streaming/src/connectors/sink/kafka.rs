@@ -19,7 +19,7 @@ use krafka::admin::OffsetSpec;
 use krafka::producer::TransactionalProducer;
 use krafka::{Kafka, Record};
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::PublishError;
 use crate::connectors::kafka::{Connection, KafkaFault, PartitionCursor, connect, list_offsets};
@@ -42,6 +42,8 @@ const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 /// Brokers reject a transaction while they complete the one before it, which takes them a few milliseconds.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(10);
+/// Limits that were read during a batch are read again if its slots have taken longer than this.
+const MAX_PREFETCH_AGE: Duration = Duration::from_millis(50);
 /// Maximum number of messages in flight.
 const MAX_IN_FLIGHT: usize = 10_000;
 /// How many offsets at the end of the marker topic are read first, and the factor by which that range grows.
@@ -61,6 +63,8 @@ pub(crate) struct KafkaPublisher {
     producer: Option<SinkProducer>,
     /// The client that reads the topic's configuration before each commit.
     config_client: Option<Connection>,
+    /// What it has read ahead for the running batch, and when.
+    prefetched_limits: Option<(Instant, MessageLimits)>,
     /// The newest batch that this driver knows to be published.
     published_batch: u64,
     /// False only in negative-control tests.
@@ -86,6 +90,7 @@ impl KafkaPublisher {
             staging,
             producer: None,
             config_client: None,
+            prefetched_limits: None,
             legacy: false,
             published_batch: 0,
             uses_marker,
@@ -96,8 +101,20 @@ impl KafkaPublisher {
         &self.staging
     }
 
+    /// Reads the limits for the next [`Self::read_limits`], which also reports any error.
+    pub(crate) async fn prefetch_limits(&mut self) {
+        self.prefetched_limits = self.fetch_limits().await.ok().map(|limits| (Instant::now(), limits));
+    }
+
     /// Returns what the topic currently accepts.
     pub(crate) async fn read_limits(&mut self) -> Result<MessageLimits, PublishError> {
+        match self.prefetched_limits.take() {
+            Some((read_at, limits)) if read_at.elapsed() <= MAX_PREFETCH_AGE => Ok(limits),
+            _ => self.fetch_limits().await,
+        }
+    }
+
+    async fn fetch_limits(&mut self) -> Result<MessageLimits, PublishError> {
         // The client is kept only on success.
         let mut client = self.config_client.take();
         let kafka = Connection::ensure(&mut client, &self.target.cluster, &self.job).await?;

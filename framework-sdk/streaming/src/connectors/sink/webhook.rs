@@ -3,7 +3,8 @@
 //! It is at-least-once: if a response is lost, the same part is sent again with the same `Idempotency-Key`.
 //!
 //! A staged file is truncated once its part is accepted, so a new driver sends only the remaining parts. A missing
-//! staged file means lost output, unless the job has finished: then all parts were sent and swept.
+//! staged file means lost output, unless the job has finished: then all parts were sent and swept. Parts that are
+//! embedded in the register are sent again until it records that their batch is published.
 
 use std::time::Duration;
 
@@ -37,6 +38,10 @@ impl WebhookPublisher {
 
     /// Sends part `part` of the last committed batch, unless it has already been accepted.
     pub(crate) async fn send(&mut self, register: &Register, part: usize) -> Result<(), PublishError> {
+        if register.published {
+            return Ok(());
+        }
+
         let file = &register.committed.outputs[part];
         let key = format_key(register, part, &file.staged);
         let name = file.staged.clone();

@@ -173,6 +173,7 @@ mod tests {
             is_deduplicated: false,
             delta: None,
             output: None,
+            embedded_output: None,
         }
     }
 

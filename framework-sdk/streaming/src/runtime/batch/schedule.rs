@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::connectors::source::Wakeup;
+use crate::language::job::{Job, Rules};
 
 /// The shortest gap, and the shortest time between two polls.
 const MIN_GAP: Duration = Duration::from_millis(10);
@@ -37,7 +38,8 @@ const QUIET_TIME: Duration = Duration::from_millis(200);
 /// Entries per second in the masters' log, above which jobs that start on arrival add none.
 const LOG_BUDGET: f64 = 200.0;
 const LOG_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// The gap is at least this many commits long. Unlike the budget, this reacts within a few batches.
+/// The gap is at least this many commits long, or one less after a batch of a single write. Unlike the budget, this
+/// reacts within a few batches.
 const COMMITS_PER_GAP: u32 = 3;
 /// Bytes of keyed state per second of gap. A batch rewrites a twentieth of the state, so that is 2 MiB a second.
 const STATE_BYTES_PER_SECOND: f64 = (40 << 20) as f64;
@@ -45,10 +47,19 @@ const STATE_BYTES_PER_SECOND: f64 = (40 << 20) as f64;
 const DEAD_LETTER_BURST: u32 = 10;
 const TEMPORARY_TABLE_GAP: Duration = Duration::from_millis(25);
 
+/// Returns whether the batches of an endless job follow its input so closely that their fixed costs set its latency.
+/// A job of a release keeps the parts and statistics that its users know.
+pub(crate) fn has_frequent_batches(job: &Job) -> bool {
+    let has_short_interval = job.batch.interval <= MAX_POLL_INTERVAL && job.rules >= Rules::V3;
+    !job.source.finite && (job.starts_on_arrival() || has_short_interval)
+}
+
 /// What a batch has cost the cluster.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BatchCost {
     pub(crate) commit_time: Duration,
+    /// Its plan was not stored before its commit.
+    pub(crate) is_single_write: bool,
     /// Total size of the keyed state's files.
     pub(crate) state_bytes: u64,
     pub(crate) has_dead_letters: bool,
@@ -80,6 +91,8 @@ pub(crate) struct Schedule {
     wakeup: Wakeup,
     /// Number of consecutive scans that the source has asked for and that found nothing.
     empty_polls: u32,
+    /// How long the last empty scan took.
+    scan_time: Option<Duration>,
 }
 
 impl Schedule {
@@ -92,6 +105,7 @@ impl Schedule {
             earliest: now,
             wakeup: Wakeup::TimedOut,
             empty_polls: 0,
+            scan_time: None,
         }
     }
 
@@ -109,6 +123,10 @@ impl Schedule {
         self.started_at = started_at;
         self.earliest = started_at;
 
+        // One slow scan must not delay the next record. It may have waited for a CPU, or written the register.
+        let elapsed = now - started_at;
+        let scan_time = self.scan_time.replace(elapsed).map_or(elapsed, |before| before.min(elapsed));
+
         // A source that cannot wait, or that wakes the driver without input, is polled.
         if self.wakeup == Wakeup::TimedOut {
             self.empty_polls = 0;
@@ -116,7 +134,7 @@ impl Schedule {
         }
         self.empty_polls = self.empty_polls.saturating_add(1);
         let steps = (1 + self.empty_polls / POLLS_PER_STEP).min(MAX_POLL_STEPS);
-        let by_cost = (now - started_at).saturating_mul(POLL_PAUSE_FACTOR * steps).min(self.interval);
+        let by_cost = scan_time.saturating_mul(POLL_PAUSE_FACTOR * steps).min(self.interval);
         self.earliest += by_cost.max(MIN_GAP * steps);
     }
 
@@ -220,7 +238,8 @@ impl AdaptivePace {
         }
 
         let by_sink = if cost.has_temporary_table { TEMPORARY_TABLE_GAP } else { Duration::ZERO };
-        let by_log = self.shared_gap.max(self.commit_time * COMMITS_PER_GAP);
+        let commits = if cost.is_single_write { COMMITS_PER_GAP - 1 } else { COMMITS_PER_GAP };
+        let by_log = self.shared_gap.max(self.commit_time * commits);
         let gap = by_log.max(by_state).max(by_letters).max(by_sink);
         started_at + gap.min(self.max_gap)
     }

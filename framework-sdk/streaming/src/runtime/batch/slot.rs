@@ -180,7 +180,7 @@ impl SlotRunner {
 
         let output = self
             .sink
-            .stage_encoded(task.batch, task.generation, task.slot, &progress.output)
+            .stage_or_embed(task.batch, task.generation, task.slot, &progress.output, task.max_embedded_bytes)
             .map_err(|error| SlotFailure::transient(error.to_string()))?;
 
         let buffered = groups.memory_bytes() + progress.output.bytes();
@@ -206,7 +206,8 @@ impl SlotRunner {
             memory_bytes: buffered as u64 + delta.as_ref().map_or(0, |file| file.bytes),
             is_deduplicated: false,
             delta,
-            output,
+            output: output.file,
+            embedded_output: output.embedded,
         })
     }
 

@@ -49,6 +49,9 @@ pub(crate) struct SlotTask {
     /// The slot may send its keys to be deduplicated. Otherwise, and in a release, it returns a row file.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) sends_keys: bool,
+    /// Output up to this size is returned in the result instead of being written. A release always writes it.
+    #[serde(default)]
+    pub(crate) max_embedded_bytes: usize,
 }
 
 fn is_from_released_driver() -> bool {
@@ -112,6 +115,16 @@ pub(crate) struct SlotResult {
     pub(crate) delta: Option<FileRef>,
     /// Staged output, if the job does not aggregate.
     pub(crate) output: Option<OutputFile>,
+    /// The encrypted content of `output`, if no file has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) embedded_output: Option<String>,
+}
+
+impl SlotResult {
+    /// Returns the staged name and the encrypted content of an output that the commit must hold.
+    pub(crate) fn find_embedded_output(&self) -> Option<(String, String)> {
+        Some((self.output.as_ref()?.staged.clone(), self.embedded_output.clone()?))
+    }
 }
 
 /// The result of a failed attempt.

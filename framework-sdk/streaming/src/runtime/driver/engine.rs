@@ -18,6 +18,7 @@ mod kafka;
 mod notes;
 mod output;
 mod planning;
+mod small_batches;
 mod storage;
 mod sweep;
 mod waiting;
@@ -45,6 +46,7 @@ use crate::connectors::source::{Scan, SourceError, SplitEnumerator};
 use crate::language::job::{Input, Job, Rules, Signature};
 use crate::operators::{StatefulOperators, watermark_ms};
 use crate::runtime::batch::pacing::Pacer;
+use crate::runtime::batch::schedule::has_frequent_batches;
 use crate::runtime::batch::{self, BatchOutcome, SlotFailure, SlotResult, SlotTask, backpressure};
 use crate::runtime::environment::DriverOptions;
 use crate::runtime::probe::{Point, Probe};
@@ -111,6 +113,8 @@ pub(crate) struct Engine<S, X, P> {
     version: u64,
     /// Files that the register's last encoding refers to.
     spilled: Vec<FileRef>,
+    /// When the masters were last told to delete all files, unless the register has referred to any since.
+    emptied_at: Option<Instant>,
     history: BatchHistory,
     details: DetailsWriter,
     pacer: Pacer,
@@ -145,6 +149,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             pending_change: None,
             version: 0,
             spilled: Vec::new(),
+            emptied_at: None,
             history: BatchHistory::default(),
             details: DetailsWriter::new(job),
             pacer: Pacer::default(),
@@ -289,8 +294,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.stalls.clone()
     }
 
-    /// Takes one batch from its plan to its published output. The plan is already in the register, so a successor that
-    /// repeats the batch reads the same records.
+    /// Takes one batch from its plan to its published output.
     async fn run_batch(&mut self, plan: Plan) -> Result<(), EngineError> {
         let batch = plan.batch;
         self.setup.probe.reach(Point::Planned, batch).await?;
@@ -328,7 +332,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         if let Some(stats) = register.stats.last_mut() {
             stats.records = register.totals.records - self.register.totals.records;
         }
-        if !plans_ahead && self.setup.job.starts_on_arrival() {
+        if !plans_ahead && has_frequent_batches(&self.setup.job) {
             register.merge_last_stats();
         }
 
@@ -390,7 +394,16 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             (results, merged, started.elapsed())
         };
 
-        let (scan, (results, merged, slot_time)) = tokio::join!(scanning, running);
+        let expects_output =
+            has_frequent_batches(&self.setup.job) && !self.register.committed.outputs.is_empty();
+        let publisher = &mut self.publisher;
+        let preparing = async {
+            if expects_output {
+                publisher.prepare_screening(stalls).await;
+            }
+        };
+
+        let (scan, (results, merged, slot_time), ()) = tokio::join!(scanning, running, preparing);
         // If merging has failed, so have the slots that waited for it.
         let merged = merged?;
         let mut results = match results {
@@ -422,6 +435,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         extension.end_offsets = extension.end_offsets.after_commit(plan.end_of_input);
         extension.paths = shared_dirs::list_paths(&self.setup.job);
         extension.withholds_rows = self.setup.job.writes_final_rows();
+
+        // The last batch is published, so its output is no longer read.
+        extension.embedded_output = results.iter().filter_map(SlotResult::find_embedded_output).collect();
+        self.serve_embedded_output(&extension);
 
         // A column is absent only while no slot of any batch has seen it.
         extension.cut_columns.extend(results.iter().flat_map(|result| result.cut_columns.clone()));
@@ -486,6 +503,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             revisions: self.extension.revisions.select(plan.batch),
             moved: BTreeMap::new(),
             sends_keys: false,
+            max_embedded_bytes: self.find_max_embedded_bytes(plan),
             heads: ranges.iter().map(|range| self.enumerator.files()?.head(&range.file)).collect(),
             access_points: self
                 .enumerator

@@ -17,7 +17,7 @@ use crate::runtime::batch::screen::screen_for_topic;
 use crate::runtime::probe::{Point, Probe};
 use crate::storage::Disk;
 use crate::storage::register::{OutputFile, Register, RegisterStore};
-use crate::storage::stall::StallTracker;
+use crate::storage::stall::{StallReason, StallTracker};
 
 /// Number of files published concurrently. Each waits for an fsync.
 const MAX_CONCURRENT_FILES: usize = 8;
@@ -33,6 +33,15 @@ pub(crate) enum Publisher {
 }
 
 impl Publisher {
+    /// Requests what [`Self::screen`] needs from the target, so that this can overlap the slots.
+    pub(super) async fn prepare_screening(&mut self, stalls: &StallTracker) {
+        if let Self::Kafka(sink) = self {
+            stalls.begin(StallReason::Sink);
+            Box::pin(sink.prefetch_limits()).await;
+            stalls.set(StallReason::Sink, None);
+        }
+    }
+
     /// Treats the staged rows that the target can never take as bad records, before `register` is committed.
     pub(super) async fn screen(
         &mut self,

@@ -118,6 +118,7 @@ fn copy_state(job: &Job, register: &[u8], pending: &Path) -> Result<Manifest, Sa
     let dir = job.checkpoint.state_dir();
     let (register, mut extension) = register::decode(register, &dir)?;
     extension.planned_files = None;
+    extension.embedded_output.clear();
 
     if register.job != job.name || !job.with_rules(extension.rules).can_resume(&register.topology_hash) {
         return Err(SavepointError::OtherDescription);

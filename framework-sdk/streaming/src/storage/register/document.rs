@@ -154,8 +154,8 @@ pub struct Totals {
     pub output_files: u64,
 }
 
-/// Statistics of one batch. In a job that starts its batches on arrival, they cover all batches of one second: `batch`
-/// is the last, `records` the sum, and `ms` the longest.
+/// Statistics of one batch. In a job with frequent batches, they cover all batches of one second: `batch` is the last,
+/// `records` the sum, and `ms` the longest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchStats {
     pub batch: u64,

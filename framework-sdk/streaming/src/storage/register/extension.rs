@@ -61,6 +61,9 @@ pub(crate) struct RegisterExtension {
     /// Set once the job has had a sink with rolled files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) waiting_output: Option<WaitingOutput>,
+    /// The outputs of the last batch that no file has: their encrypted content by staged name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) embedded_output: BTreeMap<String, String>,
     /// PostgreSQL has rejected rows of the last batch. They are counted, and their dead letters are stored.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) rejections_counted: bool,

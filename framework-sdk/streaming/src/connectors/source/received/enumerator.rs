@@ -85,6 +85,7 @@ impl WalEnumerator {
         let client = self.client.clone();
         let mut listing = list_wals(&client).await.map_err(|error| wal_error(error.to_string()))?;
         self.watcher.record_listing(&listing);
+        self.watcher.poll_ahead(&client);
         let mut updates = expire_entries(position, &listing);
 
         let mut deletions = Vec::new();

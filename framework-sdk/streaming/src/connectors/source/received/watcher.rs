@@ -42,6 +42,8 @@ pub(super) struct WalWatcher {
     /// By address.
     servers: BTreeMap<String, WatchedServer>,
     polls: JoinSet<(String, Result<WalProgress, WalClientError>)>,
+    /// The last wait has ended with new input, and no scan has followed yet.
+    has_signaled: bool,
 }
 
 impl WalWatcher {
@@ -68,6 +70,13 @@ impl WalWatcher {
         }
     }
 
+    /// After a signal, polls again at once, so that input during the batch costs the next one no round trip.
+    pub(super) fn poll_ahead(&mut self, client: &WalClient) {
+        if std::mem::take(&mut self.has_signaled) {
+            self.start_polls(client);
+        }
+    }
+
     pub(super) async fn wait(&mut self, client: &WalClient, mut deadline: Instant) -> Wakeup {
         // Without a server to wait on, the driver polls.
         let servers = || self.servers.values();
@@ -91,7 +100,10 @@ impl WalWatcher {
             server.poll = PollState::Idle;
             match result {
                 Ok(progress) if progress <= server.seen => continue,
-                Ok(progress) => server.seen = progress,
+                Ok(progress) => {
+                    server.seen = progress;
+                    self.has_signaled = true;
+                }
                 Err(WalClientError::Rejected { status: 404, .. }) => server.poll = PollState::Unsupported,
                 // The scan finds out what has happened to the server.
                 Err(_) => {}

@@ -3,7 +3,6 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::language::job::{Job, Rules};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -116,6 +115,31 @@ fn an_idle_driver_polls_for_a_hundredth_of_its_time() {
         now += pause;
     }
     assert_eq!(pause, ms(200));
+}
+
+#[test]
+fn one_slow_scan_does_not_lengthen_the_pause_but_two_do() {
+    let mut now = Instant::now();
+    let mut schedule = Schedule::new(SECOND, true, now);
+    schedule.find_next_start(now, Wakeup::MayHaveInput);
+
+    let pauses = [0, 30, 0, 30, 20].map(|scan_ms| {
+        schedule.record_empty_scan(now, now + ms(scan_ms));
+        let pause = schedule.find_next_start(now + ms(scan_ms), Wakeup::MayHaveInput) - now;
+        now += pause.max(ms(scan_ms));
+        pause
+    });
+    assert_eq!(pauses, [10, 10, 10, 10, 400].map(ms));
+}
+
+#[test]
+fn a_batch_of_one_write_is_followed_sooner() {
+    let zero = Instant::now();
+    let mut schedule = Schedule::new(SECOND, true, zero);
+    let cost = BatchCost { commit_time: ms(20), is_single_write: true, ..BatchCost::default() };
+    let gaps: Vec<_> =
+        (0..100).map(|batch| measure_gap(&mut schedule, zero + SECOND * batch, cost)).collect();
+    assert!(gaps[99].abs_diff(ms(40)) < ms(1), "{:?}", gaps[99]);
 }
 
 #[test]

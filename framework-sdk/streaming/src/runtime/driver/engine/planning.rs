@@ -21,9 +21,6 @@ use crate::storage::register::{EndOffsets, Plan, Register, RegisterExtension, Re
 
 /// Maximum number of times that one batch follows renamed files.
 const MAX_RELOCATIONS: u32 = 10;
-/// A job that starts on arrival does not divide a batch of up to this many records, while its batches are quick.
-const MAX_UNDIVIDED_RECORDS: usize = 100;
-const QUICK_BATCH_MS: u64 = 50;
 
 /// What the engine remembers of its last scan.
 pub(super) struct ScanSummary {
@@ -48,7 +45,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     }
 
     /// Plans a batch while none is running, if there is input. A job that `is_quiet` otherwise records that its last
-    /// batch is published; a busy one leaves that to its next plan.
+    /// batch is published; a busy one leaves that to its next write.
     pub(super) async fn plan_now(&mut self, is_quiet: bool) -> Result<(), EngineError> {
         let limits = self.scan_limits();
         let is_first_batch = self.register.committed.batch == 0;
@@ -85,10 +82,17 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             return Ok(());
         }
 
-        // The plan is stored before any slot runs, so that every attempt reads the same records.
+        let must_store = plan.as_ref().is_some_and(|plan| self.must_store_plan(plan, &scan));
         let source = scan.source.or_else(|| self.register.source.clone());
         let planned = Register { plan, source, published, unread_bytes, ..self.register.clone() };
-        self.write_extended(planned, extension).await.map(drop)
+        if must_store {
+            return self.write_extended(planned, extension).await.map(drop);
+        }
+
+        // The next write includes all of this: the commit, or else the error that stops the driver.
+        self.register = planned;
+        self.extension = extension;
+        Ok(())
     }
 
     /// Rejects a source that was replaced, since positions are meaningless in a different source.
@@ -138,14 +142,6 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         extension.planned_files =
             self.enumerator.with_files(move |files| files.save(disk, &name)).await?.transpose()?;
         Ok(Some(plan))
-    }
-
-    /// Each slot costs a file in the checkpoint, and a request to a webhook.
-    fn count_slots(&self, scan: &Scan) -> u32 {
-        let records: usize = scan.chunks.iter().map(|chunk| chunk.ends.len()).sum();
-        let is_quick = self.register.stats.last().is_none_or(|stats| stats.ms <= QUICK_BATCH_MS);
-        let is_small = records <= MAX_UNDIVIDED_RECORDS && !scan.has_backlog;
-        if is_small && is_quick && self.setup.job.starts_on_arrival() { 1 } else { self.setup.job.slots }
     }
 
     /// Returns the watermark that closes the windows of a source that `scan` has found idle.

@@ -74,6 +74,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                     info!(generation = own_generation, batch = register.committed.batch, "register claimed");
                     self.set_register(register, extension, version, spilled);
                     self.set_job(resumption);
+                    self.serve_embedded_output(&self.extension);
                     if !self.register.finished {
                         self.release_cluster_files();
                     }

@@ -1,13 +1,18 @@
 //! Garbage collection: removes the files that the register no longer refers to.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use super::{Engine, blocking};
 use crate::runtime::driver::EngineError;
 use crate::storage::backends::cluster::{OUTPUT_DIR, RetentionRule, STATE_DIR};
 use crate::storage::{names, shared_dirs};
+
+/// How often a job that keeps no files in the masters has them delete any orphans.
+const ORPHAN_RELEASE_INTERVAL: Duration = Duration::from_secs(60);
 
 impl<S, X, P> Engine<S, X, P> {
     /// Call it only when the last commit is published. Staged files can be removed two commits after their batch, and
@@ -54,12 +59,23 @@ impl<S, X, P> Engine<S, X, P> {
     }
 
     /// Lets the masters delete what the register does not need, whether or not its output is published.
-    pub(super) fn release_cluster_files(&self) {
+    pub(super) fn release_cluster_files(&mut self) {
         let Some(cluster) = self.setup.job.checkpoint.cluster() else { return };
         let committed = &self.register.committed;
-        let staged = committed.outputs.iter().map(|file| file.staged.clone()).collect();
+        let state = self.list_state_files();
+        let mut staged: BTreeSet<_> = committed.outputs.iter().map(|file| file.staged.clone()).collect();
+        staged.retain(|name| !self.extension.embedded_output.contains_key(name));
+
+        // Each rule is an entry in the masters' log. A job with keyed state also writes files that no commit lists.
+        let has_staged_files = !staged.is_empty() && self.sink.staging().cluster().is_some();
+        let has_files = has_staged_files || !state.is_empty() || self.setup.job.has_keyed_state();
+        if !has_files && self.emptied_at.is_some_and(|at| at.elapsed() < ORPHAN_RELEASE_INTERVAL) {
+            return;
+        }
+        self.emptied_at = (!has_files).then(Instant::now);
+
         cluster.retain_later(vec![
-            RetentionRule::new(STATE_DIR, committed.batch, self.setup.generation, self.list_state_files()),
+            RetentionRule::new(STATE_DIR, committed.batch, self.setup.generation, state),
             RetentionRule::new(OUTPUT_DIR, committed.batch, self.setup.generation, staged),
         ]);
     }

@@ -43,9 +43,12 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
     /// Runs the stored plan, or a new one if there is input.
     async fn take_turn(&mut self, schedule: &mut Schedule, started: Instant) -> Result<(), EngineError> {
-        if self.register.plan.is_none() {
+        let version = self.version;
+        let is_planned = self.register.plan.is_some();
+        if !is_planned {
             Box::pin(self.plan_now(schedule.is_quiet(started))).await?;
         }
+        let is_single_write = !is_planned && self.version == version;
         let Some(plan) = self.register.plan.clone() else {
             schedule.record_empty_scan(started, Instant::now());
             return Ok(());
@@ -62,6 +65,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let stats = self.register.stats.last();
         let cost = BatchCost {
             commit_time: Duration::from_millis(stats.map_or(0, |stats| stats.commit_ms)),
+            is_single_write,
             state_bytes: stats.and_then(|stats| stats.state_bytes).unwrap_or(0),
             has_dead_letters: self.register.totals.bad_records > bad_records
                 && self.setup.job.source.on_bad_record == OnBadRecord::DeadLetter,

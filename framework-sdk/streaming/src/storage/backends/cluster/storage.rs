@@ -6,12 +6,15 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tepui_sdk::backoff::Backoff;
 use tepui_sdk::checkpoints::CheckpointError;
 use tepui_sdk::operator::Client;
 use tepui_std_ext::sync::lock;
+use tepui_tls::SealingKey;
 use tracing::warn;
 
 use super::OUTPUT_DIR;
@@ -62,6 +65,8 @@ pub(crate) struct ClusterStorage {
     recent_output: Mutex<VecDeque<(PathBuf, Bytes)>>,
     /// The staged output that earlier drivers left.
     inherited_output: OnceLock<BTreeSet<String>>,
+    /// The staged output that is in the register instead of the store: its encrypted content by name.
+    embedded_output: Mutex<BTreeMap<String, String>>,
 }
 
 struct Connection {
@@ -101,6 +106,30 @@ impl ClusterStorage {
     /// Returns the secret that only the job's processes and its owners can read. `path` is for errors.
     pub(crate) fn read_secret(&self, path: &Path) -> Result<String, FileFault> {
         self.request("open", path, self.on_read_outage(), |store| store.read_secret())
+    }
+
+    /// Encrypts the content of a staged file for the register, which more users may read than the store.
+    pub(crate) fn seal(&self, path: &Path, content: &[u8]) -> Result<String, FileFault> {
+        Ok(STANDARD.encode(self.derive_key(path)?.seal(name_of(path), content)))
+    }
+
+    /// Makes these results of [`Self::seal`] readable under their names, in place of earlier ones.
+    pub(crate) fn set_embedded_output(&self, files: BTreeMap<String, String>) {
+        *lock(&self.embedded_output) = files;
+    }
+
+    fn read_embedded(&self, path: &Path) -> Result<Option<Vec<u8>>, FileFault> {
+        let Some(text) = lock(&self.embedded_output).get(name_of(path)).cloned() else { return Ok(None) };
+        let key = self.derive_key(path)?;
+
+        let content = STANDARD.decode(text).ok().and_then(|sealed| key.open(name_of(path), &sealed).ok());
+        content
+            .map(Some)
+            .ok_or_else(|| FileFault::corrupt(path, "its copy in the register cannot be decrypted"))
+    }
+
+    fn derive_key(&self, path: &Path) -> Result<SealingKey, FileFault> {
+        Ok(SealingKey::derive(self.read_secret(path)?.as_bytes(), "embedded output"))
     }
 
     /// Lets the masters delete the garbage of `rules` soon. Does not block.
@@ -189,6 +218,10 @@ impl ClusterStorage {
 
 impl Backend for ClusterStorage {
     fn open(&self, path: &Path) -> Result<StoredFile, FileFault> {
+        if let Some(content) = self.read_embedded(path)? {
+            return Ok(Box::new(Cursor::new(content)));
+        }
+
         let content = match self.find_recent(path) {
             Some(content) => content,
             None => self.request("open", path, self.on_read_outage(), |store| {
@@ -199,6 +232,9 @@ impl Backend for ClusterStorage {
     }
 
     fn length(&self, path: &Path) -> Result<u64, FileFault> {
+        if let Some(content) = self.read_embedded(path)? {
+            return Ok(content.len() as u64);
+        }
         if dir_of(path) == OUTPUT_DIR && self.was_truncated(path)? {
             return Ok(0);
         }
@@ -231,6 +267,11 @@ impl Backend for ClusterStorage {
 
     // It must not wait for space, because only publishing frees any.
     fn truncate(&self, path: &Path) -> Result<(), FileFault> {
+        // The mark would cost as much as the file that was avoided.
+        if lock(&self.embedded_output).contains_key(name_of(path)) {
+            return Ok(());
+        }
+
         let mark = format!("{}{TRUNCATED_SUFFIX}", name_of(path));
         self.request("truncate", path, OnOutage::Fail, |store| store.put(dir_of(path), &mark, Bytes::new()))
     }

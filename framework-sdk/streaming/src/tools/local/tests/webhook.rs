@@ -1,17 +1,25 @@
 //! Tests of the webhook sink against a server with scripted responses.
 
 use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
+use super::engine::FnProbe;
 use crate::language::job::Job;
-use crate::runtime::driver::{EngineError, Point, Probe, Stopped};
+use crate::runtime::driver::{EngineError, NoProbe, Point, Probe, Stopped};
 use crate::storage::Disk;
 use crate::storage::backends::cluster::memory::MemoryStore;
-use crate::testing::Minio;
+use crate::storage::register::RegisterStore;
+use crate::testing::{Minio, seeds};
 use crate::tools::local::{MemoryRegister, run_generation};
 
 const JOB: &str = "name = 'hook'\nslots = 2\n[source]\nkind = 'files'\npath = '{root}/in'\nfinite = true\n\
@@ -68,21 +76,35 @@ async fn read_request(stream: &mut BufReader<TcpStream>) -> Option<(String, Stri
     Some((key, String::from_utf8(body).unwrap()))
 }
 
-/// Runs a job over 40 records. `respond` returns the status for the n-th request, or `None` to disconnect. Returns the
-/// request bodies by key.
+/// Runs a job over 40 records. Returns the request bodies by key.
 async fn run_with_server(
     set_checkpoint: impl Fn(&Job) -> Job,
     respond: impl Fn(usize) -> Option<&'static str>,
 ) -> (Result<(), EngineError>, BTreeMap<String, Vec<String>>) {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::create_dir_all(dir.path().join("in")).unwrap();
-    let lines: String = (0..40).map(|n| format!("{n}\n")).collect();
-    std::fs::write(dir.path().join("in/a.csv"), format!("n\n{lines}")).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let job = Job::from_toml_str(&prepare_job(dir.path(), &listener, 40)).unwrap();
+    serve_during(&listener, respond, Box::pin(run(|| set_checkpoint(&job)))).await
+}
+
+/// Writes an input file with the first `records` numbers, and returns the job file.
+fn prepare_job(dir: &Path, listener: &TcpListener, records: u64) -> String {
+    std::fs::create_dir_all(dir.join("in")).unwrap();
+    let lines: String = (0..records).map(|n| format!("{n}\n")).collect();
+    std::fs::write(dir.join("in/a.csv"), format!("n\n{lines}")).unwrap();
+
     let url = format!("http://{}/in", listener.local_addr().unwrap());
-    let text = JOB.replace("{root}", &dir.path().display().to_string()).replace("{url}", &url);
-    let job = Job::from_toml_str(&text).unwrap();
-    let (mut received, mut count) = (BTreeMap::<String, Vec<String>>::new(), 0);
+    JOB.replace("{root}", &dir.display().to_string()).replace("{url}", &url)
+}
+
+/// Serves until `work` ends. `respond` returns the status for the n-th request, or `None` to disconnect.
+async fn serve_during<T>(
+    listener: &TcpListener,
+    respond: impl Fn(usize) -> Option<&'static str>,
+    work: impl Future<Output = T>,
+) -> (T, BTreeMap<String, Vec<String>>) {
+    let mut received = BTreeMap::<String, Vec<String>>::new();
+    let mut count = 0;
     let hook = async {
         loop {
             let mut stream = BufReader::new(listener.accept().await.unwrap().0);
@@ -96,10 +118,127 @@ async fn run_with_server(
         }
     };
     let result = tokio::select! {
-        result = run(|| set_checkpoint(&job)) => result,
+        result = work => result,
         () = hook => unreachable!("it serves forever"),
     };
     (result, received)
+}
+
+async fn read_register(register: &MemoryRegister) -> serde_json::Value {
+    let stored = register.writer(0).get().await.unwrap();
+    stored.map(|stored| serde_json::from_slice(&stored.value).unwrap()).unwrap_or_default()
+}
+
+/// Returns a probe that keeps appending numbers to `path`, and that kills or fences its driver at a random point.
+fn feed_until_fault(
+    rng: &mut SmallRng,
+    path: &Path,
+    written: &Arc<AtomicU64>,
+    register: &MemoryRegister,
+) -> FnProbe {
+    // The first two points are reached only once.
+    let fault_at = Point::ALL[rng.random_range(2..Point::ALL.len())];
+    let is_killed = rng.random_bool(0.5);
+    let mut left = rng.random_range(1..4);
+    // Only a batch with a backlog has several parts.
+    let step = if fault_at == Point::MidPublish { 12 } else { rng.random_range(1..6) };
+
+    let mut file = std::fs::OpenOptions::new().append(true).open(path).unwrap();
+    let written = Arc::clone(written);
+    let register = register.clone();
+    FnProbe::new(move |point, _| {
+        if matches!(point, Point::Recovered | Point::Published) {
+            let first = written.fetch_add(step, Ordering::Relaxed);
+            let lines: String = (first..first + step).map(|n| format!("{n}\n")).collect();
+            file.write_all(lines.as_bytes()).unwrap();
+        }
+        left -= i32::from(point == fault_at);
+        if left == 0 && !is_killed {
+            register.next_generation();
+        }
+        left == 0 && is_killed
+    })
+}
+
+#[tokio::test]
+async fn embedded_parts_keep_their_keys_and_rows_when_drivers_are_killed_or_fenced() {
+    for seed in seeds(3) {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let dir = tempfile::tempdir().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let text = prepare_job(dir.path(), &listener, 0);
+        let finite = Job::from_toml_str(&text).unwrap();
+        let endless = Job::from_toml_str(&text.replace("finite = true", "")).unwrap();
+
+        let store = MemoryStore::default();
+        let register = MemoryRegister::default();
+        let written = Arc::new(AtomicU64::new(0));
+        let drivers = async {
+            for _ in 0..8 {
+                let probe = feed_until_fault(&mut rng, &dir.path().join("in/a.csv"), &written, &register);
+                let job = store.keep(&endless);
+                let driver =
+                    run_generation(&job, &register, register.next_generation(), probe, Disk::VOLATILE);
+                let error = Box::pin(driver).await.unwrap_err();
+                let is_expected =
+                    matches!(error, EngineError::Fenced { .. }) || error.to_string().contains("stopped at");
+                assert!(is_expected, "seed {seed}: {error}");
+
+                let stored = read_register(&register).await;
+                for file in stored["committed"]["outputs"].as_array().unwrap() {
+                    let sealed =
+                        stored["embedded_output"][file["staged"].as_str().unwrap()].as_str().unwrap();
+                    assert!(!STANDARD.decode(sealed).unwrap().windows(5).any(|part| part == b"{\"n\":"));
+                }
+                assert_eq!(job.staging_dir().list().unwrap(), [""; 0], "seed {seed}");
+            }
+
+            let job = store.keep(&finite);
+            let driver = run_generation(&job, &register, register.next_generation(), NoProbe, Disk::VOLATILE);
+            Box::pin(driver).await.unwrap();
+        };
+        let ((), received) = serve_during(&listener, |_| Some("204 No Content"), Box::pin(drivers)).await;
+
+        let mut rows = Vec::new();
+        for bodies in received.values() {
+            assert!(bodies.iter().all(|body| *body == bodies[0]), "seed {seed}: {bodies:?}");
+            rows.extend(bodies[0].lines().map(str::to_owned));
+        }
+        let mut expected =
+            Vec::from_iter((0..written.load(Ordering::Relaxed)).map(|n| format!("{{\"n\":{n}}}")));
+        rows.sort_unstable();
+        expected.sort_unstable();
+        assert_eq!(rows, expected, "seed {seed}");
+    }
+}
+
+#[tokio::test]
+async fn embedded_parts_are_not_resent_once_their_job_is_quiet() {
+    let dir = tempfile::tempdir().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let job =
+        Job::from_toml_str(&prepare_job(dir.path(), &listener, 4).replace("finite = true", "")).unwrap();
+    let store = MemoryStore::default();
+    let register = MemoryRegister::default();
+
+    let drivers = async {
+        let first = store.keep(&job);
+        let driver = run_generation(&first, &register, register.next_generation(), NoProbe, Disk::VOLATILE);
+        let is_published = || async { (read_register(&register).await["published"] == true).then_some(()) };
+        tokio::select! {
+            result = Box::pin(driver) => panic!("{result:?}"),
+            result = tepui_testkit::eventually("the publication", is_published) => result.unwrap(),
+        }
+
+        let second = store.keep(&job);
+        let probe = FnProbe::new(|point, _| point == Point::Recovered);
+        let driver = run_generation(&second, &register, register.next_generation(), probe, Disk::VOLATILE);
+        Box::pin(driver).await.unwrap_err()
+    };
+    let (error, received) = serve_during(&listener, |_| Some("204 No Content"), Box::pin(drivers)).await;
+
+    assert!(matches!(error, EngineError::Stopped(_)), "{error}");
+    assert_eq!(received.values().map(Vec::len).collect::<Vec<_>>(), [1]);
 }
 
 #[tokio::test]

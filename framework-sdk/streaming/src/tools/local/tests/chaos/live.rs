@@ -1,4 +1,4 @@
-//! Endless jobs without a backlog, which store each plan with a write of its own just before its batch runs.
+//! Endless jobs without a backlog, which plan each batch just before it runs.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -110,6 +110,68 @@ async fn a_record_waits_only_for_the_next_start_and_its_batch_takes_two_writes()
     };
     // The first write is the claim, and the empty scan at 12 s records the publication.
     assert_eq!(seen, [(0, 3), (4, 5), (8, 7), (16, 10)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn frequent_batches_after_the_first_take_one_write_unless_they_may_have_dead_letters() {
+    for (key, policy, writes) in [
+        ("source.on_bad_record", "skip", 5),
+        ("source.on_bad_record", "dead_letter", 7),
+        ("source.event_time.on_late", "dead_letter", 7),
+    ] {
+        let fixture = Fixture::new();
+        let path = fixture.input("a.csv");
+        write(&path, &records(0..1, |_| 0));
+
+        let probe = FnProbe::new(move |point, batch| {
+            if point == Point::Published {
+                append(&path, batch.cast_signed()..batch.cast_signed() + 1);
+            }
+            (point, batch) == (Point::Published, 3)
+        });
+        fixture.run(&[("source.finite", false.into()), (key, policy.into())], probe).await.unwrap_err();
+
+        // The first write is the claim.
+        let (stored, version) = read(&fixture.register).await;
+        assert_eq!((stored.totals.records, version), (3, writes), "{key} = {policy}");
+        assert_eq!(stored.stats.iter().map(|stats| stats.records).sum::<u64>(), 3);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_of_one_write_stores_its_plan_with_its_error() {
+    let fixture = Fixture::new();
+    let path = fixture.input("a.csv");
+    write(&path, &records(0..1, |_| 0));
+
+    let probe = FnProbe::new(move |point, _| {
+        if point == Point::Published {
+            OpenOptions::new().append(true).open(&path).unwrap().write_all(b"x,k0,5\n").unwrap();
+        }
+        false
+    });
+    let error = fixture.run(&[("source.finite", false.into())], probe).await.unwrap_err();
+    assert!(error.to_string().contains("`x` is not a valid int"), "{error}");
+
+    let (stored, _) = read(&fixture.register).await;
+    assert_eq!((stored.plan.map(|plan| plan.batch), stored.published), (Some(2), true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_small_and_frequent_batch_is_one_slot() {
+    for (interval_ms, count, slots) in [(50, 100, 1), (50, 101, 3), (51, 100, 3)] {
+        let fixture = Fixture::new();
+        write(&fixture.input("a.csv"), &records(0..count, |_| 0));
+
+        let changes = [
+            ("source.finite", false.into()),
+            ("batch.interval_ms", interval_ms.into()),
+            ("batch.max_records", 1000.into()),
+        ];
+        fixture.run(&changes, FnProbe::new(|point, _| point == Point::Planned)).await.unwrap_err();
+        let (stored, _) = read(&fixture.register).await;
+        assert_eq!(stored.plan.unwrap().slots.len(), slots, "{count} records every {interval_ms} ms");
+    }
 }
 
 #[tokio::test]

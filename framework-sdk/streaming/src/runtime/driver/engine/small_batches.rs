@@ -1,0 +1,70 @@
+//! Shortcuts for frequent, small batches, whose latency consists mostly of durable writes.
+//!
+//! | Shortcut | Saves | After a crash before the commit |
+//! |---|---|---|
+//! | The batch is one slot | A file, or a request to a webhook, for each other slot | As with any batch |
+//! | The plan is not stored | One of two register writes | The successor plans the batch again, with any new input |
+//! | The output is embedded in the register | A file on each master | No trace of the output is left |
+
+use super::Engine;
+use crate::connectors::source::Scan;
+use crate::language::job::{OnBadRecord, OnLate, Operator};
+use crate::runtime::batch::schedule::has_frequent_batches;
+use crate::storage::register::{Plan, RegisterExtension};
+
+/// A batch of up to this many records and bytes is not divided.
+const MAX_UNDIVIDED_RECORDS: usize = 100;
+const MAX_UNDIVIDED_BYTES: usize = 1 << 20;
+/// After a slower batch, a job whose single records may take long divides its batches again.
+const QUICK_BATCH_MS: u64 = 50;
+/// Total size of the output that one commit may hold. It bounds the growth of the masters' log.
+const MAX_EMBEDDED_BYTES: usize = 4 << 10;
+/// The list of more parts could leave no room for their content in the register.
+const MAX_EMBEDDED_PARTS: usize = 8;
+
+impl<S, X, P> Engine<S, X, P> {
+    /// Returns the maximum number of slots for the input of `scan`.
+    pub(super) fn count_slots(&self, scan: &Scan) -> u32 {
+        let job = &self.setup.job;
+        let records: usize = scan.chunks.iter().map(|chunk| chunk.ends.len()).sum();
+        let bytes: usize = scan.chunks.iter().filter_map(|chunk| chunk.ends.last()).sum();
+        let is_small = records <= MAX_UNDIVIDED_RECORDS && bytes <= MAX_UNDIVIDED_BYTES && !scan.has_backlog;
+
+        // Other jobs are slow only on a loaded cluster, to which more slots would add load.
+        let is_slow = job.operators.iter().any(Operator::fans_out)
+            && self.register.stats.last().is_some_and(|stats| stats.ms > QUICK_BATCH_MS);
+        if is_small && !is_slow && has_frequent_batches(job) { 1 } else { job.slots }
+    }
+
+    /// Returns whether `plan` must be durable before its slots run. If not, all that they leave behind has a unique
+    /// name, and counts only if the commit lists it.
+    pub(super) fn must_store_plan(&self, plan: &Plan, scan: &Scan) -> bool {
+        let job = &self.setup.job;
+        let keeps_late =
+            job.source.event_time.as_ref().is_some_and(|time| time.on_late == OnLate::DeadLetter);
+
+        // Dead letters precede the commit, so a repeated batch must have the same records.
+        let has_dead_letters = job.source.on_bad_record == OnBadRecord::DeadLetter || keeps_late;
+        // The first plan fixes where the job starts, and shows that the staged files are its own.
+        let is_first = self.register.committed.batch == 0;
+        let is_urgent = has_frequent_batches(job) && plan.records > 0 && !scan.has_backlog;
+        has_dead_letters || is_first || !is_urgent
+    }
+
+    /// Returns how much output each slot of `plan` may return instead of writing it to the masters' checkpoint store.
+    pub(super) fn find_max_embedded_bytes(&self, plan: &Plan) -> usize {
+        let job = &self.setup.job;
+        let parts = plan.slots.len().max(1);
+
+        // A job with keyed state writes files in any case.
+        let embeds = has_frequent_batches(job) && !job.has_keyed_state() && parts <= MAX_EMBEDDED_PARTS;
+        if embeds { MAX_EMBEDDED_BYTES / parts } else { 0 }
+    }
+
+    /// Lets the sink read the output in `extension` like staged files.
+    pub(super) fn serve_embedded_output(&self, extension: &RegisterExtension) {
+        if let Some(cluster) = self.setup.job.checkpoint.cluster() {
+            cluster.set_embedded_output(extension.embedded_output.clone());
+        }
+    }
+}
