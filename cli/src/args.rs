@@ -21,6 +21,8 @@ use crate::logging::{LogArgs, SERVER_LOG};
 use crate::output::Format;
 
 const DURATION_UNITS: &str = "ns, us, ms, s, secs, m, mins, h, hrs, d, days or weeks";
+/// A stream's driver or executor has one runtime worker for this many CPUs.
+const CPUS_PER_STREAM_WORKER: usize = 4;
 
 const EXAMPLES: &str = "Examples:
   tepui status                 find out what is wrong, why, and what to do
@@ -299,9 +301,15 @@ pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     } else {
         tokio::runtime::Builder::new_multi_thread()
     };
-    if matches!(cli.command, Command::Executor(_) | Command::StreamDriver(_) | Command::StreamExecutor(_)) {
-        // These are mostly idle, or compute on blocking threads. A second worker would be woken for every message.
+    if matches!(cli.command, Command::Executor(_)) {
+        // It lives as long as its tasks and is mostly idle.
         runtime.worker_threads(1);
+    }
+    if matches!(cli.command, Command::StreamDriver(_) | Command::StreamExecutor(_)) {
+        // They compute on blocking threads, and a second worker is woken for every message. Only a large host has the
+        // CPUs to gain from more workers, for a receiver's HTTP and TLS.
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        runtime.worker_threads(cpus.div_ceil(CPUS_PER_STREAM_WORKER));
     }
     if matches!(cli.command, Command::Agent(_)) {
         // Blocking threads are used in rotation, so with tokio's default keep-alive of ten seconds none would ever exit
