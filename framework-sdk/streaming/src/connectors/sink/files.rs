@@ -258,8 +258,8 @@ impl FileSink {
             Err(error) => return Err(FileFault::io("publish", &target)(error)),
         }
 
-        // The published name must be durable before the staged one is removed, or a crash could lose both. That includes
-        // the directories that exist already: a predecessor may have died before it had synced them.
+        // The published name must be durable before the staged one is removed, or a crash could lose both. That
+        // includes the directories that exist already: a predecessor may have died before it had synced them.
         for level in target.ancestors().skip(1).take(file.published.split('/').count()) {
             self.disk.sync_dir(level)?;
         }
