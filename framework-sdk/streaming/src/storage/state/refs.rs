@@ -105,11 +105,11 @@ impl StateRefs {
         }
     }
 
-    /// Returns adjacent deltas to replace with their concatenation, if there are too many. Each base includes either all
-    /// or none of them.
+    /// Returns adjacent deltas to replace with their concatenation, if there are too many. Each base includes either
+    /// all or none of them.
     ///
-    /// It chooses those that exceed their largest by the greatest factor. A byte then moves to a far larger file whenever
-    /// it is rewritten, which therefore happens a logarithmic number of times.
+    /// It chooses those that exceed their largest by the greatest factor. A byte then moves to a far larger file
+    /// whenever it is rewritten, which therefore happens a logarithmic number of times.
     pub(super) fn find_due_concatenation(&self) -> Option<Range<usize>> {
         if (self.deltas.len() as u64) < MAX_DELTAS {
             return None;
