@@ -15,11 +15,11 @@ use super::task::{SlotFailure, SlotResult, SlotTask};
 use crate::connectors::lookup::Lookup;
 use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::postgres::find_key_inputs;
-use crate::connectors::sink::{EncodedRows, rejection_reason};
+use crate::connectors::sink::{EncodedRows, rejection_reason, rejects_values};
 use crate::connectors::source::decode::{DecodeError, Row};
 use crate::connectors::source::files::ParquetFiles;
 use crate::connectors::source::{RangeReader, RawRecords, SourceError};
-use crate::language::job::{Input, Job, OnBadRecord, OnLate, Operator, SinkFormat};
+use crate::language::job::{Input, Job, OnBadRecord, OnLate, Operator};
 use crate::language::value::{CutColumns, Value};
 use crate::operators::{GroupTable, Observed, Pipeline, StatefulOperators};
 use crate::storage::register::DriftFinding;
@@ -89,7 +89,7 @@ impl SlotRunner {
             schemas: SlotSchemas::new(job),
             sink: FileSink::new(job, disk),
             sink_key: find_key_inputs(job),
-            sink_rejects_values: matches!(job.sink.format, SinkFormat::Copy | SinkFormat::Lines),
+            sink_rejects_values: rejects_values(job.sink.format),
             state_dir: job.checkpoint.state_dir(),
             disk,
         }
