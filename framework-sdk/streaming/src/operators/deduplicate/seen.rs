@@ -97,6 +97,11 @@ impl SeenKeys {
         self.len == 0
     }
 
+    /// Returns the size of the keys that [`Self::len`] counts.
+    pub(crate) fn key_bytes(&self) -> usize {
+        self.pages.iter().map(Vec::len).sum()
+    }
+
     /// Returns whether a key has ever expired in this table.
     pub(crate) fn has_expired_any(&self) -> bool {
         self.has_expired_any

@@ -28,6 +28,11 @@ impl ShardContent {
     pub(crate) fn is_empty(&self) -> bool {
         self.groups.is_empty() && self.seen.is_empty()
     }
+
+    /// Returns an estimate of the bytes of the groups and keys. It may scan all groups.
+    pub(crate) fn measure_memory(&self) -> usize {
+        self.groups.memory_bytes() + self.seen.key_bytes()
+    }
 }
 
 /// The keyed state of a job. After an error it is invalid.

@@ -14,6 +14,8 @@ const MAX_BATCHES: u64 = 20;
 const SMALL_STATE_BYTES: u64 = 4 << 20;
 /// Concatenated deltas are held in memory, so they are at most this fraction of the state.
 const CONCATENATION_DIVISOR: u64 = 16;
+/// Files of more than this multiple of the state's memory are mostly obsolete.
+const OBSOLETE_FACTOR: u64 = 4;
 /// Lower bound on the total delta size that triggers compaction.
 const COMPACT_ABOVE_BYTES: u64 = 256 << 10;
 
@@ -96,6 +98,17 @@ impl StateRefs {
         due.map(|(_, (index, _))| index).collect()
     }
 
+    /// Returns whether a large state has shrunk so far that all bases are due. The limits of [`Self::due_shards`]
+    /// follow the size of the files, so they would keep the obsolete ones for thousands of batches.
+    ///
+    /// `measure_memory` takes a scan, so it is called only once in [`MAX_BATCHES`].
+    pub(super) fn is_mostly_obsolete(&self, batch: u64, measure_memory: impl FnOnce() -> usize) -> bool {
+        let total_bytes = sum_bytes(self.files());
+        batch.is_multiple_of(MAX_BATCHES)
+            && total_bytes > SMALL_STATE_BYTES
+            && total_bytes / OBSOLETE_FACTOR > measure_memory() as u64
+    }
+
     /// Drops the deltas that every base includes.
     pub(super) fn trim(&mut self) {
         let covered = self.shards.iter().map(|shard| shard.covers).min().unwrap_or_default();
@@ -171,7 +184,8 @@ mod tests {
         due.len()
     }
 
-    /// Commits batches in which all keys are new, and returns how often a byte is rewritten on average.
+    /// Commits batches in which all keys are new, and returns how often a byte is rewritten on average. Asserts the
+    /// limits after each batch, and that each base lacks exactly the deltas since it was written.
     fn count_rewrites(shards: usize, is_append_only: bool, batches: &[Vec<u64>]) -> u64 {
         let mut refs = StateRefs { shards: vec![Shard::default(); shards], deltas: Vec::new() };
         let mut state_bytes = 0;
@@ -187,6 +201,8 @@ mod tests {
                 *bytes += added_bytes;
             }
 
+            let max_batches = MAX_BATCHES * (sum_bytes(refs.files()) / SMALL_STATE_BYTES).max(1);
+            let max_bytes = sum_bytes(refs.bases()).max(COMPACT_ABOVE_BYTES);
             for index in refs.due_shards(batch, is_append_only, 0) {
                 let base = file(state_bytes / shards as u64);
                 rewritten_bytes += base.bytes;
@@ -205,6 +221,7 @@ mod tests {
             assert!((refs.deltas.len() as u64) < MAX_DELTAS);
             for (shard, bytes) in refs.shards.iter().zip(&uncovered_bytes) {
                 assert_eq!(sum_bytes(&refs.deltas[shard.covers..]), *bytes);
+                assert!(is_append_only || (batch - shard.batch < max_batches && *bytes < max_bytes));
             }
         }
         rewritten_bytes / state_bytes
@@ -257,6 +274,18 @@ mod tests {
     }
 
     #[test]
+    fn only_files_that_far_exceed_a_large_state_are_obsolete() {
+        let is_obsolete = |file_bytes, batch, memory_bytes: usize| {
+            let refs = StateRefs { shards: vec![Shard::default()], deltas: vec![file(file_bytes)] };
+            refs.is_mostly_obsolete(batch, || memory_bytes)
+        };
+        assert!(is_obsolete(40 << 20, 60, 9 << 20));
+        assert!(!is_obsolete(40 << 20, 60, 10 << 20));
+        assert!(!is_obsolete(40 << 20, 61, 0));
+        assert!(!is_obsolete(SMALL_STATE_BYTES, 60, 0));
+    }
+
+    #[test]
     fn the_one_base_of_format_1_is_one_shard() {
         let old = serde_json::json!({ "base": file(5), "base_batch": 7, "deltas": [file(6)] });
         let shards = vec![Shard { base: Some(file(5)), batch: 7, covers: 0 }];
@@ -277,6 +306,21 @@ mod tests {
                     prop_assert!(shard.covers == refs.deltas.len() || batch - shard.batch < MAX_BATCHES);
                 }
             }
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(40))]
+        #[test]
+        fn a_state_of_any_size_stays_within_its_limits(
+            shards in 1usize..=32,
+            is_append_only in any::<bool>(),
+            batches in prop::collection::vec(
+                prop::collection::vec((0u32..24).prop_map(|bits| 1u64 << bits), 1..30),
+                1..60,
+            ),
+        ) {
+            count_rewrites(shards, is_append_only, &batches);
         }
     }
 }

@@ -133,7 +133,9 @@ impl ShardedState {
         // With another number of shards, keys change their shard, so every base is written again.
         let is_resharded = !refs.shards.is_empty() && refs.shards.len() != shards.len();
         refs.shards.resize(shards.len(), Shard { base: None, batch: batch.saturating_sub(1), covers: 0 });
-        let rewrites_all = std::mem::take(&mut self.needs_new_bases) || is_resharded;
+        let has_shrunk =
+            refs.is_mostly_obsolete(batch, || shards.iter().map(ShardContent::measure_memory).sum());
+        let rewrites_all = std::mem::take(&mut self.needs_new_bases) || is_resharded || has_shrunk;
         let is_append_only = self.memory.is_append_only();
         let mut due = refs.due_shards(batch, is_append_only, 0);
 

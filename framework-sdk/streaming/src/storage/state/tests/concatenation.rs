@@ -83,3 +83,31 @@ fn a_large_state_limits_its_deltas_without_new_bases_and_reloads() {
     assert_eq!(reloaded.deduplicate(&all_keys).unwrap().count(), 54);
     assert_eq!(advance(&mut reloaded, i64::MAX), advance(&mut state, i64::MAX));
 }
+
+#[test]
+fn a_large_state_that_has_shrunk_gives_up_its_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = job(TUMBLING, &FUNCTIONS[..1]).with_base(dir.path()).unwrap();
+    let files = job.checkpoint.state_dir();
+    DISK.prepare(&files).unwrap();
+
+    let aggregator = Aggregator::new(&job).unwrap();
+    let mut table = aggregator.new_table();
+    for (key_bytes, time_ms) in [(4 << 20, 0), (1, 100)] {
+        let row = [Value::Text("k".repeat(key_bytes)), Value::Null, Value::Int(1), Value::Null];
+        aggregator.observe(&mut table, &row, time_ms, None).unwrap();
+    }
+
+    let mut committed = Committed::default();
+    let mut state = load(&job, &committed);
+    state.add(&write(DISK, &files, "groups", &table).unwrap()).unwrap();
+    let large = state.save(DISK, 1, 1).unwrap();
+    assert_eq!(state.save(DISK, 20, 1).unwrap(), large);
+
+    state.expire(Some(10));
+    committed.state = state.save(DISK, 40, 1).unwrap();
+    assert!(committed.state.files().map(|file| file.bytes).sum::<u64>() < 100);
+
+    let open = [Value::Time(100), Value::Time(110), Value::Text("k".into()), Value::Null, Value::Int(1)];
+    assert_eq!(advance(&mut load(&job, &committed), i64::MAX), [open]);
+}
