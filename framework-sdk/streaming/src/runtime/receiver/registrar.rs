@@ -109,7 +109,7 @@ async fn on_announcement(
 async fn probe_disks(client: &WalClient) -> Infallible {
     loop {
         // The engine's scan reports unreadable endpoint files.
-        if let Ok(mut disks) = client.endpoints() {
+        if let Ok(mut disks) = client.load_endpoints().await {
             disks.truncate(MAX_DISKS);
             let responses = join_all(disks.iter().map(|disk| client.is_live(disk))).await;
             let live = disks.iter().zip(responses).filter(|(_, is_live)| *is_live);

@@ -176,6 +176,10 @@ impl WalClient {
 
     /// Like [`Self::endpoints`], but a mount that hangs does not stop the runtime's only worker.
     pub(crate) async fn load_endpoints(&self) -> Result<Vec<WalEndpoint>, FileFault> {
+        if self.files().is_none() {
+            return self.endpoints();
+        }
+
         let client = self.clone();
         self.state.checkpoint.run_blocking(move |_| client.endpoints()).await
     }
