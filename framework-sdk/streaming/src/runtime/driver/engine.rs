@@ -28,13 +28,15 @@ use std::future::Future;
 use std::time::Duration;
 
 use tepui_std_ext::clock::unix_time_ms;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use self::early_merge::EarlyMerge;
 pub(crate) use self::early_merge::EarlyResults;
 use self::planning::ScanSummary;
+use self::small_batches::MAX_UNSTORED_TIME;
+use self::storage::RegisterWriter;
 use super::deduplication::Deduplication;
 use super::details::DetailsWriter;
 use super::error::EngineError;
@@ -111,6 +113,8 @@ pub(crate) struct Engine<S, X, P> {
     /// The signature of the job, while the register is still that of another job file.
     pending_change: Option<Signature>,
     version: u64,
+    /// `register` has a plan that is only in memory.
+    has_unstored_plan: bool,
     /// Files that the register's last encoding refers to.
     spilled: Vec<FileRef>,
     /// When the masters were last told to delete all files, unless the register has referred to any since.
@@ -148,6 +152,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             extension: RegisterExtension::default(),
             pending_change: None,
             version: 0,
+            has_unstored_plan: false,
             spilled: Vec::new(),
             emptied_at: None,
             history: BatchHistory::default(),
@@ -403,7 +408,29 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             }
         };
 
-        let (scan, (results, merged, slot_time), ()) = tokio::join!(scanning, running, preparing);
+        let writer = RegisterWriter {
+            store: &self.setup.store,
+            job: &self.setup.job,
+            disk: self.setup.disk,
+            generation: self.setup.generation,
+            version: self.version,
+            spilled: &self.spilled,
+        };
+        let storing = Box::pin(async {
+            let is_overdue = self.has_unstored_plan
+                && slots_done.run_until_cancelled(sleep(MAX_UNSTORED_TIME)).await.is_some();
+            if is_overdue { Some(Box::pin(writer.write(&self.register, &self.extension)).await) } else { None }
+        });
+
+        let (scan, (results, merged, slot_time), (), stored) =
+            tokio::join!(scanning, running, preparing, storing);
+        // Even the write that records an error needs the new version.
+        if let Some(receipt) = stored.transpose()? {
+            self.version = receipt.version;
+            self.spilled = receipt.spilled;
+            self.has_unstored_plan = false;
+        }
+
         // If merging has failed, so have the slots that waited for it.
         let merged = merged?;
         let mut results = match results {

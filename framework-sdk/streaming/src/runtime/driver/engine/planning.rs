@@ -89,9 +89,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             return self.write_extended(planned, extension).await.map(drop);
         }
 
-        // The next write includes all of this: the commit, or else the error that stops the driver.
+        // The next write includes all of this: normally the commit.
         self.register = planned;
         self.extension = extension;
+        self.has_unstored_plan = true;
         Ok(())
     }
 

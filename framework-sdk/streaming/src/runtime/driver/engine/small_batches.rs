@@ -6,6 +6,8 @@
 //! | The plan is not stored | One of two register writes | The successor plans the batch again, with any new input |
 //! | The output is embedded in the register | A file on each master | No trace of the output is left |
 
+use std::time::Duration;
+
 use super::Engine;
 use crate::connectors::source::Scan;
 use crate::language::job::{OnBadRecord, OnLate, Operator};
@@ -17,6 +19,9 @@ const MAX_UNDIVIDED_RECORDS: usize = 100;
 const MAX_UNDIVIDED_BYTES: usize = 1 << 20;
 /// After a slower batch, a job whose single records may take long divides its batches again.
 const QUICK_BATCH_MS: u64 = 50;
+/// A plan is stored after all if its slots take longer. It tells a successor that its records exist, even if their WALs
+/// are lost, and a savepoint that the last batch is published.
+pub(super) const MAX_UNSTORED_TIME: Duration = Duration::from_secs(1);
 /// Total size of the output that one commit may hold. It bounds the growth of the masters' log.
 const MAX_EMBEDDED_BYTES: usize = 4 << 10;
 /// The list of more parts could leave no room for their content in the register.

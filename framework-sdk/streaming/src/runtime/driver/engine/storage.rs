@@ -7,6 +7,7 @@ use tracing::{debug, info};
 
 use super::{Engine, SlotExecutor, blocking, millis};
 use crate::language::digest::hex_sha256;
+use crate::language::job::Job;
 use crate::runtime::driver::EngineError;
 use crate::runtime::probe::Probe;
 use crate::runtime::receiver;
@@ -14,10 +15,27 @@ use crate::runtime::savepoint::{Savepoint, SavepointError};
 use crate::storage::register::{
     self, CasOutcome, DriverAddress, Register, RegisterExtension, RegisterStore, RegisterSummary, StoreError,
 };
-use crate::storage::{FileRef, names, shared_dirs};
+use crate::storage::{Disk, FileRef, names, shared_dirs};
 
 /// Maximum number of attempts to claim a register that is being written concurrently.
 const MAX_CLAIM_ATTEMPTS: u32 = 100;
+
+/// The parts of an engine that one write of the register needs. They can be borrowed while the slots run.
+pub(super) struct RegisterWriter<'a, S> {
+    pub(super) store: &'a S,
+    pub(super) job: &'a Job,
+    pub(super) disk: Disk,
+    pub(super) generation: u64,
+    pub(super) version: u64,
+    pub(super) spilled: &'a [FileRef],
+}
+
+/// What the engine must keep of a write for its next one, and the write's latency.
+pub(super) struct WriteReceipt {
+    pub(super) version: u64,
+    pub(super) spilled: Vec<FileRef>,
+    pub(super) ms: u64,
+}
 
 impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     /// Claims the register for this driver, which fences older generations. Returns whether the job has already
@@ -68,7 +86,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 None => None,
             };
 
-            let (bytes, spilled) = self.encode(&register, &extension).await?;
+            let (bytes, spilled) = self.writer().encode(&register, &extension).await?;
             match self.setup.store.cas(version, bytes).await? {
                 CasOutcome::Ok { version } => {
                     info!(generation = own_generation, batch = register.committed.batch, "register claimed");
@@ -158,24 +176,22 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         register: Register,
         extension: RegisterExtension,
     ) -> Result<u64, EngineError> {
-        let (bytes, spilled) = self.encode(&register, &extension).await?;
-
-        let started = Instant::now();
-        let version = match self.setup.store.cas(self.version, bytes.clone()).await? {
-            CasOutcome::Ok { version } => version,
-            CasOutcome::Fenced { generation } => {
-                return Err(EngineError::Fenced { mine: self.setup.generation, current: generation });
-            }
-            CasOutcome::Conflict { version } => match self.setup.store.get().await? {
-                // The register holds exactly these bytes, so an earlier attempt of this write was applied.
-                Some(found) if found.value == bytes => found.version,
-                _ => return Err(EngineError::Superseded { version }),
-            },
-        };
+        let WriteReceipt { version, spilled, ms } = self.writer().write(&register, &extension).await?;
 
         // The engine adopts the register only once it is stored.
         self.set_register(register, extension, version, spilled);
-        Ok(millis(started.elapsed()))
+        Ok(ms)
+    }
+
+    fn writer(&self) -> RegisterWriter<'_, S> {
+        RegisterWriter {
+            store: &self.setup.store,
+            job: &self.setup.job,
+            disk: self.setup.disk,
+            generation: self.setup.generation,
+            version: self.version,
+            spilled: &self.spilled,
+        }
     }
 
     fn set_register(
@@ -189,6 +205,46 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.extension = extension;
         self.version = version;
         self.spilled = spilled;
+        self.has_unstored_plan = false;
+    }
+
+    async fn decode(&self, bytes: Vec<u8>) -> Result<(Register, RegisterExtension), EngineError> {
+        let dir = self.setup.job.checkpoint.state_dir();
+        let (register, extension) = blocking(move || register::decode(&bytes, &dir)).await??;
+
+        if register.job != self.setup.job.name {
+            return Err(EngineError::OtherJob(register.job));
+        }
+
+        let savepoint = &self.setup.options.savepoint;
+        if savepoint.is_some() && *savepoint != register.from {
+            return Err(SavepointError::HasPosition(register.job).into());
+        }
+        Ok((register, extension))
+    }
+}
+
+impl<S: RegisterStore> RegisterWriter<'_, S> {
+    pub(super) async fn write(
+        &self,
+        register: &Register,
+        extension: &RegisterExtension,
+    ) -> Result<WriteReceipt, EngineError> {
+        let (bytes, spilled) = self.encode(register, extension).await?;
+
+        let started = Instant::now();
+        let version = match self.store.cas(self.version, bytes.clone()).await? {
+            CasOutcome::Ok { version } => version,
+            CasOutcome::Fenced { generation } => {
+                return Err(EngineError::Fenced { mine: self.generation, current: generation });
+            }
+            CasOutcome::Conflict { version } => match self.store.get().await? {
+                // The register holds exactly these bytes, so an earlier attempt of this write was applied.
+                Some(found) if found.value == bytes => found.version,
+                _ => return Err(EngineError::Superseded { version }),
+            },
+        };
+        Ok(WriteReceipt { version, spilled, ms: millis(started.elapsed()) })
     }
 
     /// Returns the encoded register and its spilled parts. Unchanged parts are not written again, so that a job whose
@@ -200,10 +256,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     ) -> Result<(Vec<u8>, Vec<FileRef>), EngineError> {
         let register = register.clone();
         let extension = extension.clone();
-        let stored = self.spilled.clone();
-        let dir = self.setup.job.checkpoint.state_dir();
-        let disk = self.setup.disk;
-        let generation = self.setup.generation;
+        let stored = self.spilled.to_vec();
+        let dir = self.job.checkpoint.state_dir();
+        let disk = self.disk;
+        let generation = self.generation;
 
         let encoded = blocking(move || {
             let mut spilled = Vec::new();
@@ -223,20 +279,5 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             Ok::<_, EngineError>((bytes, spilled))
         });
         encoded.await?
-    }
-
-    async fn decode(&self, bytes: Vec<u8>) -> Result<(Register, RegisterExtension), EngineError> {
-        let dir = self.setup.job.checkpoint.state_dir();
-        let (register, extension) = blocking(move || register::decode(&bytes, &dir)).await??;
-
-        if register.job != self.setup.job.name {
-            return Err(EngineError::OtherJob(register.job));
-        }
-
-        let savepoint = &self.setup.options.savepoint;
-        if savepoint.is_some() && *savepoint != register.from {
-            return Err(SavepointError::HasPosition(register.job).into());
-        }
-        Ok((register, extension))
     }
 }

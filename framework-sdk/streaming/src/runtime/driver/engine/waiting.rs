@@ -43,12 +43,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
     /// Runs the stored plan, or a new one if there is input.
     async fn take_turn(&mut self, schedule: &mut Schedule, started: Instant) -> Result<(), EngineError> {
-        let version = self.version;
-        let is_planned = self.register.plan.is_some();
-        if !is_planned {
+        if self.register.plan.is_none() {
             Box::pin(self.plan_now(schedule.is_quiet(started))).await?;
         }
-        let is_single_write = !is_planned && self.version == version;
+        let is_single_write = self.has_unstored_plan;
         let Some(plan) = self.register.plan.clone() else {
             schedule.record_empty_scan(started, Instant::now());
             return Ok(());

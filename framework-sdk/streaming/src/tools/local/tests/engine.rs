@@ -50,7 +50,7 @@ impl Fixture {
     pub(super) async fn run(
         &self,
         changes: &[(&str, Value)],
-        probe: FnProbe,
+        probe: impl Probe + Clone,
     ) -> Result<Register, EngineError> {
         let job =
             Job::from_toml_str(&edit(JOB, changes).unwrap()).unwrap().with_base(self.dir.path()).unwrap();

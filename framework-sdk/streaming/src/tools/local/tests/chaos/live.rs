@@ -14,7 +14,7 @@ use tepui_testkit::Wait;
 use tokio::time::{Instant, sleep};
 
 use crate::language::job::Job;
-use crate::runtime::driver::{EngineError, NoProbe, Point};
+use crate::runtime::driver::{EngineError, NoProbe, Point, Probe, Stopped};
 use crate::storage::Disk;
 use crate::storage::register::{Register, RegisterStore};
 use crate::testing::{Broker, seeds};
@@ -155,6 +155,45 @@ async fn a_batch_of_one_write_stores_its_plan_with_its_error() {
 
     let (stored, _) = read(&fixture.register).await;
     assert_eq!((stored.plan.map(|plan| plan.batch), stored.published), (Some(2), true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_with_slow_slots_stores_its_plan_after_all() {
+    #[derive(Clone)]
+    struct SlowSlots(FnProbe);
+
+    impl Probe for SlowSlots {
+        async fn reach(&self, point: Point, batch: u64) -> Result<(), Stopped> {
+            if (point, batch) == (Point::MidSlots, 2) {
+                sleep(Duration::from_secs(2)).await;
+            }
+            self.0.reach(point, batch).await
+        }
+    }
+
+    // The first three writes are the claim, and the plan and the commit of batch 1.
+    for (stop, expected) in [
+        (Point::Planned, (1, None, false, 3)),
+        (Point::MidSlots, (1, Some(2), true, 4)),
+        (Point::Committed, (2, None, false, 5)),
+    ] {
+        let fixture = Fixture::new();
+        let path = fixture.input("a.csv");
+        write(&path, &records(0..1, |_| 0));
+
+        let probe = FnProbe::new(move |point, batch| {
+            if point == Point::Published {
+                append(&path, 1..2);
+            }
+            (point, batch) == (stop, 2)
+        });
+        fixture.run(&[("source.finite", false.into())], SlowSlots(probe)).await.unwrap_err();
+
+        let (stored, version) = read(&fixture.register).await;
+        let planned = stored.plan.map(|plan| plan.batch);
+        assert_eq!((stored.committed.batch, planned, stored.published, version), expected, "{stop:?}");
+        assert_eq!(fixture.run_to_end(&[]).await.unwrap().totals.records, 2, "{stop:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
