@@ -93,6 +93,10 @@ impl StallTracker {
         self.published_batch.store(batch, Ordering::Relaxed);
     }
 
+    pub(crate) fn published_batch(&self) -> u64 {
+        self.published_batch.load(Ordering::Relaxed)
+    }
+
     /// Keeps the register up to date. Readers trust it only for the running generation, so a dead driver needs no
     /// cleanup.
     pub(crate) async fn run_reporter(&self, store: &impl RegisterStore, generation: u64) -> Infallible {
@@ -105,7 +109,7 @@ impl StallTracker {
 
             let (cause, text) = self.describe().unzip();
             if reported.as_ref() != Some(&text) {
-                let published = self.published_batch.load(Ordering::Relaxed);
+                let published = self.published_batch();
                 let document = json!({
                     "format": 1, "generation": generation, "for": text, "cause": cause, "published": published,
                 });

@@ -4,7 +4,8 @@
 //!
 //! A staged file is truncated once its part is accepted, so a new driver sends only the remaining parts. A missing
 //! staged file means lost output, unless the job has finished: then all parts were sent and swept. Parts that are
-//! embedded in the register are sent again until it records that their batch is published.
+//! embedded in the register are sent again until it records that their batch is published, as a driver does on
+//! SIGTERM.
 
 use std::time::Duration;
 

@@ -21,13 +21,16 @@ mod planning;
 mod small_batches;
 mod storage;
 mod sweep;
+mod termination;
 mod waiting;
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tepui_std_ext::clock::unix_time_ms;
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -105,6 +108,8 @@ pub(crate) struct Engine<S, X, P> {
     setup: EngineSetup<S, X, P>,
     sink: FileSink,
     publisher: Publisher,
+    /// Held during a publication.
+    publishing: Arc<Mutex<()>>,
     enumerator: SplitEnumerator,
     /// Keyed state, once loaded. `None` if the job does not aggregate.
     shards: Option<ShardedState>,
@@ -145,6 +150,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let sink = FileSink::new(job, setup.disk);
         Self {
             publisher: Publisher::new(job, &sink, setup.disk),
+            publishing: Arc::default(),
             sink,
             enumerator: SplitEnumerator::new(job),
             shards: None,
@@ -612,6 +618,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     }
 
     async fn publish(&mut self) -> Result<(), EngineError> {
+        let _publishing = Arc::clone(&self.publishing).lock_owned().await;
         if let Publisher::Kafka(sink) = &mut self.publisher {
             sink.legacy = self.extension.legacy;
         }

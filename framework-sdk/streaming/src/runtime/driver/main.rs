@@ -15,6 +15,7 @@ use tepui_sdk::state::RegisterClient;
 use tepui_sdk::transport::Transport;
 use tepui_sdk::{MasterDetector, checkpoints, scheduler};
 use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
@@ -25,7 +26,7 @@ use super::host_check;
 use super::masters_register::MastersRegister;
 use super::memory::{self, MemoryDecision};
 use super::pool::{self, Admission, ConnectedExecutors, Listener, PoolSlots};
-use crate::language::job::Job;
+use crate::language::job::{Job, SinkTarget};
 use crate::runtime::environment::{self, DriverOptions};
 use crate::runtime::fail_point::FailPoint;
 use crate::runtime::program::Program;
@@ -46,7 +47,11 @@ pub const EXIT_FAILED: u8 = 1;
 pub const EXIT_DATA: u8 = 65;
 /// Another generation has taken over. This process is stale and has changed nothing since.
 pub const EXIT_REPLACED: u8 = 75;
+/// As a shell reports SIGTERM. Whether the driver is launched again is up to the masters.
+const EXIT_TERMINATED: u8 = 143;
 
+/// By default, an agent sends SIGKILL three seconds after SIGTERM.
+const TERMINATION_GRACE: Duration = Duration::from_secs(2);
 const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs the hidden `stream-driver` subcommand of `program`, configured by environment variables. Returns the exit code.
@@ -208,7 +213,7 @@ pub(super) async fn run(
     let roster_store = store()?;
     let registrar = Box::pin(run_registrar(job, &roster_store, environment::own_address().await));
     tokio::select! {
-        code = run_with_executors(&mut engine, listener, scheduling, lease, &finished, probe) => Ok(code),
+        code = run_with_executors(job, &mut engine, listener, scheduling, lease, &finished, probe) => Ok(code),
         Err(error) = registrar => Err(error),
     }
 }
@@ -256,6 +261,7 @@ async fn schedule(
 ///
 /// Only a finished job shuts down its executors, by canceling `finished`. Otherwise the next generation reuses them.
 async fn run_with_executors(
+    job: &Job,
     engine: &mut Engine<MastersRegister, PoolSlots<FailPoint>, FailPoint>,
     listener: Listener,
     mut scheduling: Pin<&mut impl Future<Output = Result<(), FrameworkError>>>,
@@ -265,7 +271,10 @@ async fn run_with_executors(
 ) -> u8 {
     let mut listening = pin!(listener.run());
     let result = tokio::select! {
-        result = engine.run() => result,
+        result = engine.run_until(wait_for_termination(job), TERMINATION_GRACE) => match result {
+            Some(result) => result,
+            None => return EXIT_TERMINATED,
+        },
         code = &mut lease => return code,
         ended = probe.suppress_if_paused(&mut scheduling) => {
             let reason = ended.err().map(|error| error.to_string()).unwrap_or_default();
@@ -287,6 +296,17 @@ async fn run_with_executors(
         }
     }
     exit_code(result)
+}
+
+/// Completes on SIGTERM if the job has a webhook, which would see a repeated publication. Any other driver just dies.
+async fn wait_for_termination(job: &Job) {
+    if matches!(job.sink.target, SinkTarget::Webhook(_))
+        && let Ok(mut termination) = signal(SignalKind::terminate())
+        && termination.recv().await.is_some()
+    {
+        return;
+    }
+    std::future::pending().await
 }
 
 /// Renews the lease and reports stalls, both of which must continue while the engine is blocked. Returns an exit code.

@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -12,15 +13,17 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
+use tokio_util::sync::CancellationToken;
 
 use super::engine::FnProbe;
 use crate::language::job::Job;
-use crate::runtime::driver::{EngineError, NoProbe, Point, Probe, Stopped};
+use crate::runtime::driver::{Engine, EngineError, EngineSetup, NoProbe, Point, Probe, Stopped};
+use crate::runtime::environment::DriverOptions;
 use crate::storage::Disk;
 use crate::storage::backends::cluster::memory::MemoryStore;
 use crate::storage::register::RegisterStore;
 use crate::testing::{Minio, seeds};
-use crate::tools::local::{MemoryRegister, run_generation};
+use crate::tools::local::{LocalSlots, MemoryRegister, run_generation};
 
 const JOB: &str = "name = 'hook'\nslots = 2\n[source]\nkind = 'files'\npath = '{root}/in'\nfinite = true\n\
     columns = [{ name = 'n', type = 'int' }]\n\
@@ -239,6 +242,54 @@ async fn embedded_parts_are_not_resent_once_their_job_is_quiet() {
 
     assert!(matches!(error, EngineError::Stopped(_)), "{error}");
     assert_eq!(received.values().map(Vec::len).collect::<Vec<_>>(), [1]);
+}
+
+#[tokio::test]
+async fn a_terminated_driver_leaves_its_successor_only_the_parts_that_were_not_accepted() {
+    for (status, grace, is_published) in [
+        ("204 No Content", Duration::from_secs(60), true),
+        ("503 Service Unavailable", Duration::ZERO, false),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let text = prepare_job(dir.path(), &listener, 4).replace("finite = true", "");
+        let job = Job::from_toml_str(&text).unwrap();
+        let store = MemoryStore::default();
+        let register = MemoryRegister::default();
+
+        let first = store.keep(&job);
+        let generation = register.next_generation();
+        let mut engine = Box::new(Engine::new(EngineSetup {
+            slots: LocalSlots::new(&first, Disk::VOLATILE, NoProbe),
+            job: first,
+            store: register.writer(generation),
+            probe: NoProbe,
+            disk: Disk::VOLATILE,
+            generation,
+            address: None,
+            options: DriverOptions::default(),
+        }));
+        Box::pin(engine.claim()).await.unwrap();
+
+        // The request arrives while the driver waits for the webhook's response.
+        let request = CancellationToken::new();
+        let respond = |_: usize| {
+            request.cancel();
+            Some(status)
+        };
+        let driver = Box::pin(engine.run_until(request.cancelled(), grace));
+        let (result, sent) = serve_during(&listener, respond, driver).await;
+        drop(engine);
+        assert!(result.is_none() && sent.len() == 1, "{result:?}, {sent:?}");
+        assert_eq!(read_register(&register).await["published"] == true, is_published, "{status}");
+
+        let second = store.keep(&job);
+        let probe = FnProbe::new(|point, _| point == Point::Recovered);
+        let driver = run_generation(&second, &register, register.next_generation(), probe, Disk::VOLATILE);
+        let (result, resent) = serve_during(&listener, |_| Some("204 No Content"), Box::pin(driver)).await;
+        assert!(matches!(result, Err(EngineError::Stopped(_))), "{result:?}");
+        assert_eq!(resent.keys().eq(sent.keys()), !is_published, "{status}: {resent:?}");
+    }
 }
 
 #[tokio::test]
