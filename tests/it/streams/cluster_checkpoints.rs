@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tepui_streaming::local::published_files;
 use tepui_tests::harness::{self, TestCluster};
 
@@ -63,6 +63,19 @@ impl Fixture {
         Ok(())
     }
 
+    async fn save_from_dashboard(&self, name: &str) -> anyhow::Result<()> {
+        let path = self.dir.join(name);
+        let action = json!({"kind": "stream", "action": "savepoint", "id": "sums", "path": path, "key": name});
+        let url = format!("http://{}/tepui/v1/actions", self.test.cluster.masters()[0]);
+        let request = reqwest::Client::builder().no_proxy().build()?.post(url);
+
+        let response = request.header("content-type", "application/json").body(action.to_string()).send().await?;
+        let text = response.text().await?;
+        assert!(text.contains("saved sums after batch"), "{text}");
+        assert!(fs::read_dir(path.join("state"))?.next().is_some());
+        Ok(())
+    }
+
     async fn read_status(&self) -> anyhow::Result<Value> {
         Ok(serde_json::from_str::<Value>(&self.run("stream status sums -o json").await?)?[0].take())
     }
@@ -81,6 +94,7 @@ async fn a_job_waits_at_the_size_bound_until_its_dead_letters_are_purged() -> an
     })
     .await?;
     fixture.run("stream savepoint sums ./at-the-bound").await?;
+    Box::pin(fixture.save_from_dashboard("from-the-dashboard")).await?;
 
     let letter: Value = serde_json::from_str(&fixture.run("stream dead-letters sums --purge --yes").await?)?;
     assert_eq!(letter["file"], "1.csv");

@@ -16,7 +16,8 @@ use tepui_sdk::tepui::operator::RelayedMessage;
 use tracing::{debug, warn};
 
 use crate::runtime::{environment, savepoint};
-use crate::storage::register::{REGISTER_KEY, StoreError};
+use crate::storage::backends::cluster::ClusterAccess;
+use crate::storage::register::{REGISTER_KEY, StoreError, WAITING_KEY};
 
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// How long a savepoint waits for its batch's output to be published.
@@ -114,11 +115,14 @@ async fn execute(command: Command, registers: &RegisterClient) -> anyhow::Result
         Command::Savepoint { path } => {
             anyhow::ensure!(path.is_absolute(), "the savepoint's path must be absolute");
             let job = environment::decode(&std::env::var(environment::JOB)?)?;
-            let read = async || {
-                let found = Box::pin(registers.get(REGISTER_KEY)).await;
-                found.map(|found| found.value.to_vec()).map_err(|error| StoreError(error.to_string()))
-            };
+            if let Some(cluster) = job.checkpoint.cluster() {
+                // Copying blocks this thread, and with it the connections of its other clients.
+                let driver = DriverEnvironment::from_env()?;
+                let client = Client::new(driver.masters.clone())?;
+                cluster.connect(client, &job.name, ClusterAccess::Driver(driver));
+            }
 
+            let read = async || Box::pin(read_register(registers)).await;
             let taken = Box::pin(savepoint::take(&job, &path, PUBLISH_TIMEOUT, read)).await?;
             Ok(format!("saved {} after batch {} to {}", job.name, taken.committed.batch, path.display()))
         }
@@ -128,4 +132,10 @@ async fn execute(command: Command, registers: &RegisterClient) -> anyhow::Result
             Ok(environment::encode(&environment::decode(&job)?.with_executor_count(count)?))
         }
     }
+}
+
+async fn read_register(registers: &RegisterClient) -> Result<Vec<u8>, StoreError> {
+    let stall = registers.get(WAITING_KEY).await.map_err(|error| StoreError(error.to_string()))?;
+    let stored = registers.get(REGISTER_KEY).await.map_err(|error| StoreError(error.to_string()))?;
+    Ok(savepoint::apply_stall_report(&stored.value, &stall.value))
 }

@@ -26,6 +26,7 @@ mod transfer;
 
 pub use error::SavepointError;
 pub use restore::Savepoint;
+pub(crate) use take::apply_stall_report;
 pub use take::{take, take_from_masters};
 pub(crate) use transfer::SavepointUpload;
 

@@ -44,13 +44,16 @@ pub async fn take_from_masters(
     take(job, dir, timeout, async || read_register(client, &job.name).await).await
 }
 
-/// Reads a job's register, and marks its last batch as published if a stalled driver has reported that.
 async fn read_register(client: &Client, job: &str) -> Result<Vec<u8>, StoreError> {
     let stall = client.state_get(job, WAITING_KEY).await.map_err(|error| StoreError(error.to_string()))?;
     let stored = client.state_get(job, REGISTER_KEY).await.map_err(|error| StoreError(error.to_string()))?;
+    Ok(apply_stall_report(stored.value(), stall.value()))
+}
 
-    let stall: Value = serde_json::from_slice(stall.value()).unwrap_or_default();
-    let mut register: Value = serde_json::from_slice(stored.value()).unwrap_or_default();
+/// Returns a job's register, with its last batch marked as published if a stalled driver has reported that.
+pub(crate) fn apply_stall_report(stored: &[u8], stall: &[u8]) -> Vec<u8> {
+    let stall: Value = serde_json::from_slice(stall).unwrap_or_default();
+    let mut register: Value = serde_json::from_slice(stored).unwrap_or_default();
     // A stop closes rolled files without a new batch.
     let has_closed_files = !register["waiting_output"]["closed"].is_null();
     if !has_closed_files
@@ -58,9 +61,9 @@ async fn read_register(client: &Client, job: &str) -> Result<Vec<u8>, StoreError
         && stall["published"] == register["committed"]["batch"]
     {
         register["published"] = true.into();
-        return Ok(register.to_string().into_bytes());
+        return register.to_string().into_bytes();
     }
-    Ok(stored.value().to_vec())
+    stored.to_vec()
 }
 
 /// Takes a savepoint of `job` in `dir`, which must not exist, and returns the saved register. `read` returns the
@@ -235,5 +238,18 @@ impl Drop for PendingSavepoint {
     fn drop(&mut self) {
         // After `finish` this path no longer exists.
         let _ = fs::remove_dir_all(&self.path);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stall_report_proves_only_the_publication_of_its_own_batch() {
+        let register = br#"{"committed":{"batch":7}}"#;
+        let reports = [r#"{"published":7}"#, r#"{"published":6}"#, ""];
+        let verdicts = reports.map(|report| is_published(&apply_stall_report(register, report.as_bytes()), 7));
+        assert_eq!(verdicts, [true, false, false]);
     }
 }
