@@ -18,7 +18,7 @@ pub const MAX_REGISTER_BYTES: usize = 64 * 1024;
 /// Above this size, parts are spilled to files.
 const SPILL_ABOVE_BYTES: usize = 48 * 1024;
 /// JSON pointers of the parts that can be spilled, in the order in which they are spilled.
-const SPILLABLE: [&str; 7] = [
+const SPILLABLE: [&str; 8] = [
     "/committed/position",
     "/plan/slots",
     "/plan/after",
@@ -26,6 +26,7 @@ const SPILLABLE: [&str; 7] = [
     "/planned_files",
     "/absent_columns",
     "/signature",
+    "/embedded_output",
 ];
 /// Key that marks a spilled part; no part has a key that starts with `$`.
 const FILE_KEY: &str = "$file";
@@ -173,6 +174,25 @@ mod tests {
         assert!(
             decode(&bytes, &StorageLocation::local(dir.path())).unwrap_err().to_string().contains("changed")
         );
+    }
+
+    #[test]
+    fn embedded_output_never_makes_a_register_too_large() {
+        let dir = tempfile::tempdir().unwrap();
+        let location = StorageLocation::local(dir.path());
+        let extension = RegisterExtension {
+            notes: vec!["n".repeat(60 << 10)],
+            embedded_output: [("part".to_owned(), "e".repeat(5 << 10))].into(),
+            ..RegisterExtension::default()
+        };
+
+        let mut count = 0;
+        let spill = |part: &[u8]| {
+            count += 1;
+            Disk::VOLATILE.write_new(&location, &format!("part-{count}"), part)
+        };
+        let bytes = encode(&register(1), &extension, spill).unwrap();
+        assert_eq!(decode(&bytes, &location).unwrap().1.embedded_output, extension.embedded_output);
     }
 
     #[test]

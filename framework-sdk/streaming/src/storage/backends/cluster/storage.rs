@@ -128,8 +128,10 @@ impl ClusterStorage {
             .ok_or_else(|| FileFault::corrupt(path, "its copy in the register cannot be decrypted"))
     }
 
+    /// Each file has its own key, because a busy job would exceed the safe number of random nonces for one.
     fn derive_key(&self, path: &Path) -> Result<SealingKey, FileFault> {
-        Ok(SealingKey::derive(self.read_secret(path)?.as_bytes(), "embedded output"))
+        let purpose = format!("embedded output {}", name_of(path));
+        Ok(SealingKey::derive(self.read_secret(path)?.as_bytes(), &purpose))
     }
 
     /// Lets the masters delete the garbage of `rules` soon. Does not block.
