@@ -65,11 +65,13 @@ impl Fixture {
 
     async fn save_from_dashboard(&self, name: &str) -> anyhow::Result<()> {
         let path = self.dir.join(name);
-        let action = json!({"kind": "stream", "action": "savepoint", "id": "sums", "path": path, "key": name});
+        let action =
+            json!({"kind": "stream", "action": "savepoint", "id": "sums", "path": path, "key": name});
         let url = format!("http://{}/tepui/v1/actions", self.test.cluster.masters()[0]);
         let request = reqwest::Client::builder().no_proxy().build()?.post(url);
 
-        let response = request.header("content-type", "application/json").body(action.to_string()).send().await?;
+        let response =
+            request.header("content-type", "application/json").body(action.to_string()).send().await?;
         let text = response.text().await?;
         assert!(text.contains("saved sums after batch"), "{text}");
         assert!(fs::read_dir(path.join("state"))?.next().is_some());

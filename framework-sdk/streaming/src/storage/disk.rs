@@ -24,6 +24,9 @@ pub struct Disk {
     rename_noreplace: bool,
     /// The size at which a driver starts another output file. Tests lower it.
     pub(crate) min_part_bytes: usize,
+    /// The name of a directory whose fsync fails.
+    #[cfg(test)]
+    failing_dir: Option<&'static str>,
 }
 
 impl Disk {
@@ -34,6 +37,8 @@ impl Disk {
         hard_links: true,
         rename_noreplace: true,
         min_part_bytes: 8 << 20,
+        #[cfg(test)]
+        failing_dir: None,
     };
     /// Nothing is fsynced: for tests.
     pub const VOLATILE: Self = Self { sync: false, ..Self::DURABLE };
@@ -45,6 +50,11 @@ impl Disk {
     pub(crate) const WITHOUT_LINKS: Self = Self { hard_links: false, ..Self::VOLATILE };
     #[cfg(test)]
     pub(crate) const WITHOUT_EITHER: Self = Self { rename_noreplace: false, ..Self::WITHOUT_LINKS };
+
+    #[cfg(test)]
+    pub(crate) fn failing_to_sync(dir: &'static str) -> Self {
+        Self { failing_dir: Some(dir), ..Self::VOLATILE }
+    }
 
     /// Writes a new file `name` in `dir` and returns its reference. Its directory entry is fsynced too.
     pub(crate) fn write_new(
@@ -118,6 +128,11 @@ impl Disk {
 
     /// Fsyncs a directory.
     pub(crate) fn sync_dir(self, dir: &Path) -> Result<(), FileFault> {
+        #[cfg(test)]
+        if self.failing_dir.is_some_and(|name| dir.ends_with(name)) {
+            return Err(FileFault::io("fsync directory", dir)(io::Error::from(Errno::EIO)));
+        }
+
         if self.sync {
             sync_dir(dir).map_err(FileFault::io("fsync directory", dir))?;
         }

@@ -357,6 +357,29 @@ mod tests {
     }
 
     #[test]
+    fn a_file_stays_staged_until_every_directory_above_it_is_synced() {
+        for level in ["out", "day=1", "hour=2"] {
+            let dir = tempfile::tempdir().unwrap();
+            let root = dir.path().join("out");
+            let sink = sink_on(Disk::VOLATILE, &root);
+            let mut file = sink.stage(1, 1, 0, &rows("a")).unwrap().unwrap();
+            file.published = "day=1/hour=2/part.csv".into();
+            let paths = [root.join(&file.published), sink.staging().path.join(&file.staged)];
+
+            // The second attempt finds the directories and the file of the first, and must sync them too.
+            let failing = sink_on(Disk::failing_to_sync(level), &root);
+            for _ in 0..2 {
+                let error = failing.publish(&file).unwrap_err().to_string();
+                assert!(error.contains("fsync directory"), "{level}: {error}");
+                assert_eq!(paths.each_ref().map(|path| path.exists()), [true, true], "{level}");
+            }
+
+            sink.publish(&file).unwrap();
+            assert_eq!(paths.each_ref().map(|path| path.exists()), [true, false], "{level}");
+        }
+    }
+
+    #[test]
     fn a_published_file_is_never_replaced() {
         for disk in [Disk::DURABLE, Disk::WITHOUT_LINKS] {
             let dir = tempfile::tempdir().unwrap();

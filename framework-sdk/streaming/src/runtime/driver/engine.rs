@@ -40,6 +40,7 @@ pub(crate) use self::early_merge::EarlyResults;
 use self::planning::ScanSummary;
 use self::small_batches::MAX_UNSTORED_TIME;
 use self::storage::RegisterWriter;
+use self::sweep::ReleasePace;
 use super::deduplication::Deduplication;
 use super::details::DetailsWriter;
 use super::error::EngineError;
@@ -122,8 +123,7 @@ pub(crate) struct Engine<S, X, P> {
     has_unstored_plan: bool,
     /// Files that the register's last encoding refers to.
     spilled: Vec<FileRef>,
-    /// When the masters were last told to delete all files, unless the register has referred to any since.
-    emptied_at: Option<Instant>,
+    release_pace: ReleasePace,
     history: BatchHistory,
     details: DetailsWriter,
     pacer: Pacer,
@@ -160,7 +160,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             version: 0,
             has_unstored_plan: false,
             spilled: Vec::new(),
-            emptied_at: None,
+            release_pace: ReleasePace::default(),
             history: BatchHistory::default(),
             details: DetailsWriter::new(job),
             pacer: Pacer::default(),
@@ -425,7 +425,11 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let storing = Box::pin(async {
             let is_overdue = self.has_unstored_plan
                 && slots_done.run_until_cancelled(sleep(MAX_UNSTORED_TIME)).await.is_some();
-            if is_overdue { Some(Box::pin(writer.write(&self.register, &self.extension)).await) } else { None }
+            if is_overdue {
+                Some(Box::pin(writer.write(&self.register, &self.extension)).await)
+            } else {
+                None
+            }
         });
 
         let (scan, (results, merged, slot_time), (), stored) =

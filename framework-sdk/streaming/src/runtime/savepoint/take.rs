@@ -249,7 +249,8 @@ mod tests {
     fn a_stall_report_proves_only_the_publication_of_its_own_batch() {
         let register = br#"{"committed":{"batch":7}}"#;
         let reports = [r#"{"published":7}"#, r#"{"published":6}"#, ""];
-        let verdicts = reports.map(|report| is_published(&apply_stall_report(register, report.as_bytes()), 7));
+        let verdicts =
+            reports.map(|report| is_published(&apply_stall_report(register, report.as_bytes()), 7));
         assert_eq!(verdicts, [true, false, false]);
     }
 }

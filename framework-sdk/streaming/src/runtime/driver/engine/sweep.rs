@@ -14,6 +14,24 @@ use crate::storage::{names, shared_dirs};
 /// How often a job that keeps no files in the masters has them delete any orphans.
 const ORPHAN_RELEASE_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Decides when a driver writes retention rules, each of which is an entry in the masters' log.
+#[derive(Default)]
+pub(super) struct ReleasePace {
+    /// When the masters were last told to delete all files, unless the job has had any since.
+    emptied_at: Option<Instant>,
+}
+
+impl ReleasePace {
+    /// Returns whether rules are due, and if so counts them as written.
+    fn admit(&mut self, has_files: bool, now: Instant) -> bool {
+        let is_due = has_files || self.emptied_at.is_none_or(|at| now >= at + ORPHAN_RELEASE_INTERVAL);
+        if is_due {
+            self.emptied_at = (!has_files).then_some(now);
+        }
+        is_due
+    }
+}
+
 impl<S, X, P> Engine<S, X, P> {
     /// Call it only when the last commit is published. Staged files can be removed two commits after their batch, and
     /// all of them once the job has finished.
@@ -66,13 +84,12 @@ impl<S, X, P> Engine<S, X, P> {
         let mut staged: BTreeSet<_> = committed.outputs.iter().map(|file| file.staged.clone()).collect();
         staged.retain(|name| !self.extension.embedded_output.contains_key(name));
 
-        // Each rule is an entry in the masters' log. A job with keyed state also writes files that no commit lists.
+        // A job with keyed state also writes files that no commit lists.
         let has_staged_files = !staged.is_empty() && self.sink.staging().cluster().is_some();
         let has_files = has_staged_files || !state.is_empty() || self.setup.job.has_keyed_state();
-        if !has_files && self.emptied_at.is_some_and(|at| at.elapsed() < ORPHAN_RELEASE_INTERVAL) {
+        if !self.release_pace.admit(has_files, Instant::now()) {
             return;
         }
-        self.emptied_at = (!has_files).then(Instant::now);
 
         cluster.retain_later(vec![
             RetentionRule::new(STATE_DIR, committed.batch, self.setup.generation, state),
@@ -84,5 +101,28 @@ impl<S, X, P> Engine<S, X, P> {
         let files =
             self.register.committed.state.files().chain(self.extension.state_files()).chain(&self.spilled);
         files.map(|file| file.name.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_files_are_released_at_once_and_orphans_once_a_minute() {
+        let zero = Instant::now();
+        let mut pace = ReleasePace::default();
+        for (seconds, has_files, is_due) in [
+            (0, false, true),
+            (59, false, false),
+            (60, false, true),
+            (61, true, true),
+            (62, true, true),
+            (63, false, true),
+            (122, false, false),
+            (123, false, true),
+        ] {
+            assert_eq!(pace.admit(has_files, zero + Duration::from_secs(seconds)), is_due, "at {seconds} s");
+        }
     }
 }
