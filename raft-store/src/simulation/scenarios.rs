@@ -20,9 +20,13 @@ pub(super) type Scenario = fn(&mut World, u64) -> Result<(), String>;
 
 /// Returns the violation that `mutant` causes in its scenario, or `None` if it has no scenario or is not detected.
 pub fn staged(mutant: Mutant) -> Option<Violation> {
-    let scenario = scenario_for(mutant)?;
+    list_violations(scenario_for(mutant)?, mutant).next()
+}
+
+/// Runs a scenario with one seed after another, and yields the violations.
+pub(super) fn list_violations(scenario: Scenario, mutant: Mutant) -> impl Iterator<Item = Violation> {
     // Every fourth seed keeps short logs and therefore uses snapshots.
-    (4..=60).step_by(4).find_map(|seed| {
+    (4..=60).step_by(4).filter_map(move |seed| {
         let what = run_scenario(scenario, seed, Some(mutant)).err()?;
         Some(Violation { seed, at_ms: 0, what, faults: Vec::new() })
     })

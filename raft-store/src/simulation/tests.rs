@@ -1,6 +1,6 @@
 //! Simulation tests: seeds pass, runs are deterministic, and injected bugs are detected.
 
-use super::{Mutant, Settings, run, scenarios, staged};
+use super::{Mutant, Settings, run, scenarios};
 
 /// Returns the seeds to run: one with `TEPUI_RAFT_SEED=17`, many with `TEPUI_RAFT_SEEDS=100`.
 fn seeds() -> std::ops::Range<u64> {
@@ -43,9 +43,18 @@ fn the_same_seed_produces_the_same_run() {
 /// Asserts that the scenario passes without the mutant, and that with it some seed reports a violation containing
 /// `expected`.
 fn assert_detected(mutant: Mutant, expected: &str) {
-    assert_eq!(scenarios::run_scenario(scenarios::scenario_for(mutant).unwrap(), 4, None), Ok(()));
-    let message = staged(mutant).unwrap().what;
-    assert!(message.contains(expected), "{message}");
+    let scenario = scenarios::scenario_for(mutant).unwrap();
+    assert_eq!(scenarios::run_scenario(scenario, 4, None), Ok(()));
+
+    // One bug can break several invariants, and the seed decides which comes first.
+    let mut others = Vec::new();
+    for violation in scenarios::list_violations(scenario, mutant) {
+        if violation.what.contains(expected) {
+            return;
+        }
+        others.push(violation.what);
+    }
+    panic!("no violation contains {expected:?}: {others:?}");
 }
 
 #[test]
