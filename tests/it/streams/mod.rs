@@ -7,3 +7,4 @@ mod programs;
 mod routes;
 mod s3_files;
 mod savepoints;
+mod webhook;

@@ -286,7 +286,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
     /// Records in the register that the last batch is published, unless it already does.
     async fn mark_published(&mut self) -> Result<(), EngineError> {
-        if self.register.published || self.register.committed.batch == 0 {
+        // An unstored plan sets the flag only in memory.
+        let is_recorded = self.register.published && !self.has_unstored_plan;
+        if is_recorded || self.register.committed.batch == 0 {
             return Ok(());
         }
         self.write_register(Register { published: true, ..self.register.clone() }).await.map(drop)

@@ -293,6 +293,62 @@ async fn a_terminated_driver_leaves_its_successor_only_the_parts_that_were_not_a
 }
 
 #[tokio::test]
+async fn a_driver_that_is_terminated_with_an_unstored_plan_records_its_last_publication() {
+    /// Adds input after batch 1, and holds batch 2 once it is planned.
+    #[derive(Clone)]
+    struct HoldSecondBatch {
+        input: std::path::PathBuf,
+        is_held: CancellationToken,
+    }
+
+    impl Probe for HoldSecondBatch {
+        async fn reach(&self, point: Point, batch: u64) -> Result<(), Stopped> {
+            if (point, batch) == (Point::Published, 1) {
+                let mut file = std::fs::OpenOptions::new().append(true).open(&self.input).unwrap();
+                file.write_all(b"4\n").unwrap();
+            }
+            if (point, batch) == (Point::Planned, 2) {
+                self.is_held.cancel();
+                std::future::pending::<()>().await;
+            }
+            Ok(())
+        }
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let text = prepare_job(dir.path(), &listener, 4).replace("finite = true", "");
+    let store = MemoryStore::default();
+    let job = store.keep(&Job::from_toml_str(&text).unwrap());
+    let register = MemoryRegister::default();
+
+    let is_held = CancellationToken::new();
+    let generation = register.next_generation();
+    let mut engine = Box::new(Engine::new(EngineSetup {
+        slots: LocalSlots::new(&job, Disk::VOLATILE, NoProbe),
+        job,
+        store: register.writer(generation),
+        probe: HoldSecondBatch { input: dir.path().join("in/a.csv"), is_held: is_held.clone() },
+        disk: Disk::VOLATILE,
+        generation,
+        address: None,
+        options: DriverOptions::default(),
+    }));
+    Box::pin(engine.claim()).await.unwrap();
+
+    let request = async {
+        is_held.cancelled().await;
+        assert_ne!(read_register(&register).await["published"], true);
+    };
+    let driver = Box::pin(engine.run_until(request, Duration::from_secs(60)));
+    let (result, sent) = serve_during(&listener, |_| Some("204 No Content"), driver).await;
+    assert!(result.is_none() && sent.len() == 1, "{result:?}, {sent:?}");
+
+    let stored = read_register(&register).await;
+    assert!(stored["published"] == true && stored["committed"]["batch"] == 1, "{stored}");
+}
+
+#[tokio::test]
 async fn each_part_is_retried_with_the_same_key_until_accepted() {
     let (result, received) = run_with_server(Job::clone, |count| match count {
         2 => Some("503 Service Unavailable"),
