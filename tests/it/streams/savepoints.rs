@@ -78,6 +78,7 @@ async fn a_stream_stops_and_resumes_under_another_name() -> anyhow::Result<()> {
 
     let error = run_tepui(&masters, &["submit", &job, "--from", &last]).await.unwrap_err().to_string();
     assert!(error.contains("flights has a position already"), "{error}");
+    assert!(error.contains("omit --from to resume. Unless its source is `http` or `tcp`"), "{error}");
     let again = write_renamed_job(&files, dir.path(), "again")?;
     // No agent can fit the driver, so the job is replaced before it has started.
     run_tepui(&masters, &["submit", &again, "--from", &last, "--resources", "cpus:1000;mem:64"]).await?;

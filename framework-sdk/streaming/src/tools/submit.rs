@@ -113,8 +113,8 @@ pub fn begin_from(spec: &mut DriverSpec, job: &Job, dir: &Path) -> anyhow::Resul
 pub async fn ensure_not_started(client: &Client, name: &str) -> anyhow::Result<()> {
     anyhow::ensure!(
         !has_position(client, name).await?,
-        "{name} has a position already and can only resume from it; omit --from to resume, or give the job \
-         another `name` and its own directories to start from a savepoint"
+        "{name} has a position already and can only resume from it; omit --from to resume. Unless its source \
+         is `http` or `tcp`, a job with another `name` and its own directories can start from the savepoint"
     );
     Ok(())
 }

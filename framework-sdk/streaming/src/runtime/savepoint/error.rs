@@ -32,7 +32,8 @@ pub enum SavepointError {
     OtherTopology(String),
     #[error(
         "received records are stored on the agents under job name `{0}`, \
-         so only a job with that name can start from this savepoint"
+         so only a job with that name can start from this savepoint, to move its checkpoint; \
+         without --from, that job resumes and a new one starts from scratch"
     )]
     Received(String),
     #[error(
@@ -43,8 +44,9 @@ pub enum SavepointError {
     Used(PathBuf),
     #[error(
         "job `{0}` has a position already and can only resume from it; \
-         give the new job another `name` and its own directories, or to move the checkpoint of this one, \
-         use the savepoint of `tepui stream stop --savepoint`"
+         to move its checkpoint, use the savepoint of `tepui stream stop --savepoint`. \
+         Unless its source is `http` or `tcp`, a job with another `name` and its own directories can start from any \
+         savepoint"
     )]
     HasPosition(String),
     #[error(transparent)]
