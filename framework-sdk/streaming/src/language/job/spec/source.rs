@@ -193,6 +193,11 @@ pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
     if let Input::Files(dir) = &input {
         directory::check_columns(section, dir, &columns);
     }
+    for key in section.unread_keys() {
+        if matches!(key.as_str(), "on_late" | "watermark_delay" | "max_ahead") {
+            section.reject(&key, &format!("unknown key; did you mean `source.event_time.{key}`?"));
+        }
+    }
     let event_time = section
         .has("event_time")
         .then(|| section.section("event_time", |s| read_event_time(s, &columns, &mut notation)));
