@@ -109,6 +109,12 @@ pub fn check_exposure(work_dir: &Path) -> Option<Finding> {
         state => state.unwrap_or_default(),
     };
 
+    // The agent learns its mode only with its certificate.
+    if endpoint["joins"] == true && state["identity"].is_null() {
+        let advice = "it refuses operator requests until it has a certificate; if this lasts, see its log";
+        return Some(Finding::degraded(name, format!("not joined yet on {address}"), advice));
+    }
+
     let mode = state["mode"].as_str().unwrap_or("off");
     let detail = format!("mode {mode} on {address}");
     let step = match mode {
@@ -287,6 +293,19 @@ mod tests {
             tepui_tls::write_private(&dir.path().join(file), text.as_bytes()).unwrap();
             let finding = check_exposure(dir.path()).unwrap();
             assert_eq!((finding.name, finding.status), (name, status), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_agent_with_a_token_has_no_mode_until_it_has_joined() {
+        let dir = tempfile::tempdir().unwrap();
+        for (file, text, detail) in [
+            ("endpoint.json", r#"{"listen":"0.0.0.0:1","joins":false}"#, "mode off on 0.0.0.0:1"),
+            ("endpoint.json", r#"{"listen":"0.0.0.0:1","joins":true}"#, "not joined yet on 0.0.0.0:1"),
+            (STATE_FILE, r#"{"mode":"strict","identity":{}}"#, "mode strict on 0.0.0.0:1"),
+        ] {
+            tepui_tls::write_private(&dir.path().join(file), text.as_bytes()).unwrap();
+            assert_eq!(check_exposure(dir.path()).unwrap().detail, detail);
         }
     }
 

@@ -118,7 +118,7 @@ impl Server {
 
         // Serve before recovery, so that clients get a retryable 503 instead of a refused connection.
         let app = startup.serve_http(listener, address);
-        write_endpoint(&startup.layout, startup.advertised, address)?;
+        write_endpoint(&startup.layout, startup.advertised, address, startup.security.is_joining())?;
 
         // Before recovery, because running tasks are waiting for it.
         let dns = startup.start_dns(&info).await;
@@ -450,10 +450,10 @@ fn check_isolation(config: &Config, layout: &Layout) -> Result<(), Error> {
     Ok(())
 }
 
-/// Writes the agent's address and PID to the work directory.
-fn write_endpoint(layout: &Layout, advertised: SocketAddr, bound: SocketAddr) -> Result<(), Error> {
-    let endpoint =
-        format!("{{\"api\":\"{advertised}\",\"listen\":\"{bound}\",\"pid\":{}}}\n", std::process::id());
+/// Writes the agent's address and PID to the work directory, and whether it starts by joining with a token.
+fn write_endpoint(layout: &Layout, advertised: SocketAddr, bound: SocketAddr, joins: bool) -> Result<(), Error> {
+    let pid = std::process::id();
+    let endpoint = format!("{{\"api\":\"{advertised}\",\"listen\":\"{bound}\",\"pid\":{pid},\"joins\":{joins}}}\n");
     AtomicWrite::new(&layout.endpoint())
         .write(endpoint.as_bytes())
         .or_else(|error| {
