@@ -451,9 +451,15 @@ fn check_isolation(config: &Config, layout: &Layout) -> Result<(), Error> {
 }
 
 /// Writes the agent's address and PID to the work directory, and whether it starts by joining with a token.
-fn write_endpoint(layout: &Layout, advertised: SocketAddr, bound: SocketAddr, joins: bool) -> Result<(), Error> {
+fn write_endpoint(
+    layout: &Layout,
+    advertised: SocketAddr,
+    bound: SocketAddr,
+    joins: bool,
+) -> Result<(), Error> {
     let pid = std::process::id();
-    let endpoint = format!("{{\"api\":\"{advertised}\",\"listen\":\"{bound}\",\"pid\":{pid},\"joins\":{joins}}}\n");
+    let endpoint =
+        format!("{{\"api\":\"{advertised}\",\"listen\":\"{bound}\",\"pid\":{pid},\"joins\":{joins}}}\n");
     AtomicWrite::new(&layout.endpoint())
         .write(endpoint.as_bytes())
         .or_else(|error| {

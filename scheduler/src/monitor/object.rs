@@ -185,7 +185,10 @@ impl Subject {
 
     /// Returns the start of a sentence, such as `Job web`.
     pub(super) fn title(&self) -> String {
-        capitalize(&format!("{} {}", self.object.kind, self.object.name))
+        let ObjectRef { kind, name, .. } = &self.object;
+        // A name like `clicks executor` would read as part of the sentence.
+        let mark = if kind == "task" && name.contains(' ') { "'" } else { "" };
+        capitalize(&format!("{kind} {mark}{name}{mark}"))
     }
 }
 

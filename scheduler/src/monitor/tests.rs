@@ -152,14 +152,14 @@ fn many_lost_agents_make_one_problem_that_opens_after_its_delay() {
 
 #[test]
 fn only_recent_successive_failures_are_a_crash_loop() {
-    let count_problems = |runs: &[(u32, u32, &str)], now_ms| {
+    let find_problems = |runs: &[(u32, u32, &str)], now_ms| {
         let (mut registry, mut watcher) = (Registry::default(), TaskWatcher::default());
         registry.frameworks.insert("f".into(), Arc::default());
         for (start, end, state) in runs {
             let status =
                 |seconds: &u32| v1::TaskStatus { timestamp: Some((*seconds).into()), ..Default::default() };
             let task = Some(v1::Task {
-                name: Some("web".into()),
+                name: Some("web server".into()),
                 framework_id: Some(v1::FrameworkId { value: Some("f".into()) }),
                 state: v1::TaskState::from_str_name(&format!("TASK_{state}")).map(|state| state as i32),
                 statuses: vec![status(start), status(end)],
@@ -172,13 +172,16 @@ fn only_recent_successive_failures_are_a_crash_loop() {
                 .push_back(Arc::new(TaskRecord { task, ..Default::default() }.into()));
             watcher.update(&registry, now_ms);
         }
-        watcher.find_problems(inputs(&registry, now_ms)).len()
+        watcher.find_problems(inputs(&registry, now_ms))
     };
+    let count_problems = |runs: &[(u32, u32, &str)], now_ms| find_problems(runs, now_ms).len();
     let runs = [(1, 2, "FAILED"), (3, 4, "FAILED"), (5, 6, "FAILED"), (7, 8, "FINISHED")];
     assert_eq!([2, 3, 4].map(|length| count_problems(&runs[..length], 65_000)), [0, 1, 0]);
     assert_eq!(count_problems(&runs[..3], 66_000), 0);
     assert_eq!(count_problems(&[(1, 2, "FAILED"), (1, 4, "FAILED"), (1, 6, "FAILED")], 9_000), 0);
     assert_eq!(count_problems(&runs.map(|(start, end, _)| (start, end, "KILLED")), 9_000), 0);
+
+    assert_eq!(find_problems(&runs[..3], 9_000)[0].what, "Task 'web server' keeps failing");
 }
 
 #[test]

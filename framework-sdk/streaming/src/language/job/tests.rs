@@ -53,7 +53,11 @@ fn every_problem_names_its_key() {
         ("sink.path", text("s3://host:9000/b"), "sink.path: expected s3://bucket/prefix"),
         ("source.path", text("file://bucket"), "source.path: a file URI needs an absolute path"),
         ("source.pth", text("x"), "source.pth: unknown key"),
-        ("source.on_late", text("drop"), "source.on_late: unknown key; did you mean `source.event_time.on_late`?"),
+        (
+            "source.on_late",
+            text("drop"),
+            "source.on_late: unknown key; did you mean `source.event_time.on_late`?",
+        ),
         ("source.finite", text("yes"), "source.finite: expected true or false, found string"),
         (
             "source.compression",
