@@ -33,14 +33,28 @@ struct Workload {
     tasks: usize,
     slots: usize,
     command: &'static [&'static str],
+    /// With retries, the job driver may store launches before their slots are free.
+    retries: u32,
     /// For the ratio of the wall times.
     target: &'static str,
 }
 
-const WORKLOADS: [Workload; 3] = [
-    Workload { name: "true-8", tasks: 5_000, slots: 8, command: &["/bin/true"], target: "<= 1.1" },
-    Workload { name: "true-200", tasks: 5_000, slots: 200, command: &["/bin/true"], target: "" },
-    Workload { name: "sleep-8", tasks: 400, slots: 8, command: &["/bin/sleep", "0.1"], target: "<= 1.1" },
+const TRUE: Workload = Workload {
+    name: "true-8",
+    tasks: 5_000,
+    slots: 8,
+    command: &["/bin/true"],
+    retries: 0,
+    target: "<= 1.1",
+};
+const SLEEP: Workload = Workload { name: "sleep-8", tasks: 400, command: &["/bin/sleep", "0.1"], ..TRUE };
+
+const WORKLOADS: [Workload; 5] = [
+    TRUE,
+    Workload { name: "true-8-retries", retries: 1, ..TRUE },
+    Workload { name: "true-200", slots: 200, target: "", ..TRUE },
+    SLEEP,
+    Workload { name: "sleep-8-retries", retries: 1, ..SLEEP },
 ];
 
 /// Runs `short-tasks`. The systems take turns, in reverse order in every other round.
@@ -126,8 +140,8 @@ impl Workload {
 
     async fn run_job(&self, cluster: &BenchCluster, name: &str, tasks: usize) -> Result<()> {
         let keys = format!(
-            "kind = 'batch'\ncount = {tasks}\nargs = {:?}\nresources = {{ cpus = 1, mem = 32 }}",
-            self.command
+            "kind = 'batch'\ncount = {tasks}\nargs = {:?}\nretries = {}\nresources = {{ cpus = 1, mem = 32 }}",
+            self.command, self.retries
         );
         let mut command = cluster.servers.command();
         command.args(["job", "run"]).arg(cluster.write_job(name, &keys)?).arg("--wait");
