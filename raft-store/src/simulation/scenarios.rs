@@ -14,6 +14,8 @@ use crate::types;
 /// Milliseconds for which the leader cannot send: long enough for an election, but too short for it to step down by
 /// itself.
 const MUTE_MS: u64 = 900;
+/// A single crash of all replicas rarely loses the same acknowledged entry on a majority.
+const CRASH_ROUNDS: usize = 8;
 
 /// A scenario. Its argument is the leader's node ID.
 pub(super) type Scenario = fn(&mut World, u64) -> Result<(), String>;
@@ -68,15 +70,18 @@ fn mute_leader(world: &mut World, leader: u64) -> Result<(), String> {
 
 /// Crashes all replicas while their disks are slow, so that each is likely to lose a write that it has not synced.
 fn crash_all_during_syncs(world: &mut World, _leader: u64) -> Result<(), String> {
-    for id in 1..=3 {
-        world.start_fault(Fault::SlowDisk(id, 30), 200);
-    }
-    run_for(world, 150)?;
+    for _ in 0..CRASH_ROUNDS {
+        for id in 1..=3 {
+            world.start_fault(Fault::SlowDisk(id, 30), 200);
+        }
+        run_for(world, 150)?;
 
-    for id in 1..=3 {
-        world.crash(id, 10);
+        for id in 1..=3 {
+            world.crash(id, 10);
+        }
+        run_for(world, 1_500)?;
     }
-    run_for(world, 1_500)
+    Ok(())
 }
 
 /// Makes the leader look crashed to `followers` for a while.
