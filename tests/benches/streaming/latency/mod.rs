@@ -124,7 +124,7 @@ impl LatencyCase {
             }
             Route::KafkaToKafka => {
                 let Some(mut output) = Box::pin(KafkaOutput::start()).await? else { return Ok(Vec::new()) };
-                let input = Input::kafka(&output.kafka, output.server.address()).await?;
+                let input = Box::pin(Input::kafka(output.server.address())).await?;
                 Box::pin(self.measure(settings, Some(input), &mut output)).await
             }
         }

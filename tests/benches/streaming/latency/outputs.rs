@@ -162,7 +162,6 @@ impl Output for Webhook {
 /// A topic on a new Kafka server, of which only committed transactions are read.
 pub(super) struct KafkaOutput {
     consumer: Consumer,
-    pub(super) kafka: Kafka,
     pub(super) server: KafkaServer,
 }
 
@@ -181,7 +180,7 @@ impl KafkaOutput {
         let consumer = Box::pin(builder.build()).await?;
         let assign = || async { Box::pin(consumer.assign(TOPIC, (0..PARTITIONS).collect())).await.ok() };
         eventually("the output topic", assign).await?;
-        Ok(Some(Self { consumer, kafka, server }))
+        Ok(Some(Self { consumer, server }))
     }
 }
 

@@ -47,8 +47,10 @@ impl Input {
         Self::Http(HttpInput { client: client.clone(), master, port: None })
     }
 
-    pub(super) async fn kafka(kafka: &Kafka, brokers: String) -> anyhow::Result<Self> {
-        Box::pin(create_topic(kafka, TOPIC)).await?;
+    pub(super) async fn kafka(brokers: String) -> anyhow::Result<Self> {
+        // A broker serves a connection's requests in order, so on the reader's connection each would wait for a fetch.
+        let kafka = Box::pin(Kafka::builder(brokers.clone()).connect()).await?;
+        Box::pin(create_topic(&kafka, TOPIC)).await?;
         let producer = Box::pin(kafka.producer().linger(Duration::ZERO).build()).await?;
         Ok(Self::Kafka { producer: Box::new(producer), brokers })
     }
