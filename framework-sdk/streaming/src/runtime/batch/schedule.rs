@@ -41,7 +41,8 @@ const LOG_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The gap is at least this many commits long, or one less after a batch of a single write. Unlike the budget, this
 /// reacts within a few batches.
 const COMMITS_PER_GAP: u32 = 3;
-/// Bytes of keyed state per second of gap. A batch rewrites a twentieth of the state, so that is 2 MiB a second.
+/// Bytes of keyed state per second of gap. A batch rewrites a twentieth of a small state, which is 2 MiB a second,
+/// and a smaller share of a large one.
 const STATE_BYTES_PER_SECOND: f64 = (40 << 20) as f64;
 /// This many batches with dead letters may follow each other at once. After that, one may in each interval.
 const DEAD_LETTER_BURST: u32 = 10;
