@@ -1,6 +1,13 @@
 //! Simulation tests: seeds pass, runs are deterministic, and injected bugs are detected.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use openraft::EntryPayload;
+use openraft::async_runtime::watch::WatchReceiver;
+
+use super::world::World;
 use super::{Mutant, Settings, run, scenarios};
+use crate::types::Membership;
 
 /// Returns the seeds to run: one with `TEPUI_RAFT_SEED=17`, many with `TEPUI_RAFT_SEEDS=100`.
 fn seeds() -> std::ops::Range<u64> {
@@ -29,6 +36,40 @@ fn seeds_pass() {
 #[test]
 fn a_replica_whose_addition_was_never_committed_may_be_expelled() {
     run(8, &Settings::default()).unwrap();
+}
+
+/// Leaves the log as a leader of release 0.2.0 does that dies while it promotes a learner, and waits for the reconciler.
+fn leave_joint_consensus(world: &mut World, leader: u64) -> Result<(), String> {
+    let process = world.replicas[&leader].process.as_ref().ok_or("the leader is down")?;
+    let raft = process.store.raft();
+    let metrics = raft.metrics();
+    let before = metrics.borrow_watched().membership_config.clone();
+
+    let voters = BTreeSet::from([1, 2, 3]);
+    let former_voters = BTreeSet::from([leader, leader % 3 + 1]);
+    let nodes = before.membership().nodes().map(|(id, record)| (*id, record.clone()));
+    let joint =
+        Membership::new(vec![former_voters, voters.clone()], nodes.collect::<BTreeMap<_, _>>()).unwrap();
+    process.spawn(async move {
+        raft.append_membership(joint, EntryPayload::Blank, []).await.unwrap();
+    });
+
+    let mut seen = vec![before.membership().get_joint_config().clone()];
+    for _ in 0..2_000 {
+        world.step()?;
+        seen.push(metrics.borrow_watched().membership_config.membership().get_joint_config().clone());
+        seen.dedup();
+    }
+
+    let set_counts: Vec<usize> = seen.iter().map(Vec::len).collect();
+    assert_eq!(set_counts, [1, 2, 1], "{seen:?}");
+    assert_eq!(seen[2], [voters]);
+    Ok(())
+}
+
+#[test]
+fn joint_consensus_that_an_earlier_release_began_is_completed() {
+    assert_eq!(scenarios::run_scenario(leave_joint_consensus, 4, None), Ok(()));
 }
 
 #[test]

@@ -300,37 +300,42 @@ async fn a_duplicate_address_is_rejected_with_a_hint() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_interrupted_by_the_leaders_death_is_completed() {
-    let mut cluster = Cluster::started(4, |_| {}).await;
+    let mut cluster = Cluster::started(5, |_| {}).await;
     cluster.write("x").await;
     // Until then the initial membership counts as a change in progress, which the witness would report.
-    cluster.await_voters(&[1, 2, 3, 4]).await;
+    cluster.await_voters(&[1, 2, 3, 4, 5]).await;
     let (leader, _) = cluster.leader().await;
-    let [witness, second, leaving] = cluster.others(leader)[..] else { panic!() };
-    // Two of four die but briefly still count as reachable, so the joint membership reaches only one other log.
-    cluster.kill(second);
-    cluster.kill(leaving);
+    let [witness, second, third, leaving] = cluster.others(leader)[..] else { panic!() };
+
+    // Three die but briefly still count as reachable. The change reaches two of the four remaining voters, so it cannot
+    // commit.
+    for id in [second, third, leaving] {
+        cluster.kill(id);
+    }
     let store = cluster.store(leader).clone();
     let mut changing = tokio::task::JoinSet::new();
     changing.spawn(async move { store.remove_member(leaving, TIMEOUT).await });
-    wait_until("joint consensus", || cluster.store(witness).status().changing.then_some(())).await;
+    wait_until("the change in the log", || cluster.store(witness).status().changing.then_some(())).await;
     cluster.kill(leader);
     changing.shutdown().await;
+
+    // These two cannot elect a leader without the witness, whose log is longer.
     cluster.start(second).await;
-    cluster.start(leaving).await;
-    let rest: Vec<u64> = [leader, witness, second].into_iter().collect();
+    cluster.start(third).await;
     wait_until("the witness to become the leader", || cluster.leading().filter(|(id, _)| *id == witness))
         .await;
+    cluster.start(leaving).await;
     assert_eq!(await_fatal(&cluster, leaving).await.0, Some(Expelled::Removed));
     cluster.shutdown(leaving).await;
+
     cluster.start(leader).await;
-    let mut sorted = rest;
-    sorted.sort_unstable();
-    cluster.await_voters(&sorted).await;
+    let mut rest = [leader, witness, second, third];
+    rest.sort_unstable();
+    cluster.await_voters(&rest).await;
     cluster.write("whole").await;
 }
 
-/// Kills leaders at varying points of a membership change. The result is always the old or the new membership, never
-/// the joint one.
+/// Kills leaders at varying points of a membership change. The result is always the old or the new membership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn membership_changes_are_atomic_across_leader_crashes() {
     let mut cluster = Cluster::started(5, |config| {

@@ -139,17 +139,23 @@ async fn a_single_master_changes_its_address_before_it_is_stopped() -> anyhow::R
     run_task(&mut framework, "moved").await
 }
 
-/// Makes the first master start removing the fourth while the `paused` masters are stopped, and kills it once `witness`
-/// has the joint configuration in its log.
+/// Makes the first master start removing the last while the `paused` masters are stopped, and kills it once `witness`
+/// has the change in its log.
 async fn kill_leader_mid_change(
     test: &mut TestCluster,
     paused: &[usize],
     witness: usize,
 ) -> anyhow::Result<()> {
+    let masters = test.cluster.masters().len();
+    let last = u64::try_from(masters)?;
+    // A majority of the voters that remain commits a removal.
+    let running = masters - paused.len();
+    assert!(2 * running < masters, "{running} of the {} remaining voters could commit", masters - 1);
+
     // A leader changes membership only after it has committed an entry of its own and heard from the others, which is
     // impossible once they are paused.
     raft_succeeds(test, &["transfer", "1"]).await?;
-    for id in 2..=4 {
+    for id in 2..=last {
         wait_for_catch_up(test, id).await?;
     }
     let client = Client::new([test.cluster.masters()[0].clone()])?.retry_timeout(harness::WAIT_TIMEOUT);
@@ -157,17 +163,17 @@ async fn kill_leader_mid_change(
     paused.iter().for_each(|master| test.cluster.pause_master(*master));
     let removal = async {
         // The change cannot complete. Its result matters only if it was not even started.
-        match client.raft_remove(4).await {
+        match client.raft_remove(last).await {
             Err(OperatorError::Call(CallError::Unknown(_))) => std::future::pending().await,
             result => result,
         }
     };
-    let joint_config = harness::eventually("the joint configuration", || async {
+    let logged = harness::eventually("the change in the log", || async {
         raft_status(test, witness).await.filter(GetRaft::changing).map(drop)
     });
     tokio::select! {
         result = removal => anyhow::bail!("the removal returned early: {result:?}\n{}", test.cluster.log_tails()),
-        joint_config = joint_config => joint_config.with_context(|| test.cluster.log_tails())?,
+        logged = logged => logged.with_context(|| test.cluster.log_tails())?,
     }
     test.cluster.kill_master(0);
     Ok(())
@@ -198,7 +204,7 @@ async fn a_membership_change_is_atomic_under_master_crashes() -> anyhow::Result<
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "whole").await?;
     join_master(&mut test, &[1, 2, 3, 4]).await?;
 
-    // All masters are killed while only the leader's log has the joint configuration, and the leader restarts last. The
+    // All masters are killed while only the leader's log has the change, and the leader restarts last. The
     // membership is unchanged, and the removal can be retried. Entries in flight to the others are lost with them.
     kill_leader_mid_change(&mut test, &[1, 2, 3], 0).await?;
     for other in 1..4 {
@@ -215,33 +221,35 @@ async fn a_membership_change_is_atomic_under_master_crashes() -> anyhow::Result<
     }
     wait_for_voters(&test, &[1, 2, 3, 4]).await?;
 
-    // The leader is killed when one follower has the joint configuration. That follower becomes the leader and
-    // completes the change on its own.
-    kill_leader_mid_change(&mut test, &[2, 3], 1).await?;
+    // The leader is killed when one follower has the change. Without the fifth master, no majority can ignore that
+    // follower's log, so the next leader completes the change on its own.
+    let fifth = join_master(&mut test, &[1, 2, 3, 4, 5]).await?;
+    kill_leader_mid_change(&mut test, &[2, 3, fifth], 1).await?;
     for other in [2, 3] {
         test.cluster.resume_master(other);
     }
-    wait_for_voters(&test, &[1, 2, 3]).await?;
-    let message = wait_for_master_exit(&mut test, 3).await?;
+    wait_for_voters(&test, &[1, 2, 3, 4]).await?;
+    test.cluster.resume_master(fifth);
+    let message = wait_for_master_exit(&mut test, fifth).await?;
     assert!(message.contains("was removed"), "{message}");
-    let message = raft_fails(&test, &["remove", "4"]).await?;
+    let message = raft_fails(&test, &["remove", "5"]).await?;
     assert!(message.contains("not a member any more"), "{message}");
     test.cluster.start_master(0)?;
     wait_for_catch_up(&test, 1).await?;
     run_task(&mut framework, "made").await?;
 
     // The new master is killed as soon as it is a member. After a restart it keeps its node ID and becomes a voter.
-    let fifth = add_member(&mut test, 5).await?;
-    test.cluster.kill_master(fifth);
-    run_task(&mut framework, "without-5").await?;
-    test.cluster.start_master(fifth)?;
-    wait_for_voters(&test, &[1, 2, 3, 5]).await?;
+    let sixth = add_member(&mut test, 6).await?;
+    test.cluster.kill_master(sixth);
+    run_task(&mut framework, "without-6").await?;
+    test.cluster.start_master(sixth)?;
+    wait_for_voters(&test, &[1, 2, 3, 4, 6]).await?;
 
     // The leader is killed as soon as a new master is a member. The next leader promotes it to voter.
     let leader = test.cluster.wait_for_leader(harness::WAIT_TIMEOUT).await?;
-    add_member(&mut test, 6).await?;
+    add_member(&mut test, 7).await?;
     test.cluster.kill_master(leader);
-    wait_for_voters(&test, &[1, 2, 3, 5, 6]).await?;
+    wait_for_voters(&test, &[1, 2, 3, 4, 6, 7]).await?;
     test.cluster.start_master(leader)?;
     wait_for_catch_up(&test, u64::try_from(leader)? + 1).await?;
     test.wait_for_agents(1).await?;
