@@ -1,7 +1,9 @@
-//! A secure cluster with a master and an agent on each of three hosts, built with the commands of
+//! A cluster with a master and an agent on each of three hosts, built with the commands of
 //! `docs/operations/deploy.md` and default timers.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,22 +16,40 @@ use tepui_sdk::operator::Client;
 use tepui_streaming::register::{DriverAddress, REGISTER_KEY, Totals};
 use tepui_testkit::hosts::{Host, Site};
 
-use super::wait_for;
+use super::{Server, install_executable, wait_for};
 
-const MASTER: &str = "tepui master --work-dir /var/lib/tepui/master";
 /// The resources are fixed, so that placement does not depend on the machine.
-const AGENT: &str = "tepui agent --work-dir /var/lib/tepui/agent --resources 'cpus:8;mem:8192;disk:8192'";
+const AGENT_RESOURCES: &str = "--resources 'cpus:8;mem:8192;disk:8192'";
 const ADMIN_FILE: &str = "/var/lib/tepui/master/admin.toml";
 const CLIENT_FILE: &str = "/srv/.config/tepui/client.toml";
 /// Limits how long a partitioned master delays an observation.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Security {
+    #[default]
+    Secure,
+    /// No TLS, and a shared secret in place of tokens.
+    Off,
+}
+
+/// The choices that the deployment page leaves open.
+#[derive(Clone, Debug, Default)]
+pub struct Deployment {
+    pub security: Security,
+    pub agent_flags: &'static str,
+    /// An executable before 0.3.0, which every host gets in place of the site's.
+    pub release: Option<PathBuf>,
+}
+
 pub struct HostCluster {
     pub hosts: Vec<Host>,
     /// The operator's host, which runs no server.
-    workstation: Host,
+    pub workstation: Host,
     pub operator: Client,
-    agent_flags: &'static str,
+    deployment: Deployment,
+    /// The flags for the next start of each host's servers.
+    server_flags: BTreeMap<(usize, Server), String>,
     /// The agent of each host, when the cluster was last healthy.
     pub agent_ids: Vec<AgentId>,
 }
@@ -47,31 +67,32 @@ impl HostCluster {
 
     /// Boots the hosts and waits until all masters vote and all agents are active.
     pub async fn deploy(site: &Arc<Site>) -> anyhow::Result<Self> {
-        Self::deploy_with(site, "").await
+        Self::deploy_with(site, Deployment::default()).await
     }
 
-    /// Like [`Self::deploy`], with further flags for the agents.
-    pub async fn deploy_with(site: &Arc<Site>, agent_flags: &'static str) -> anyhow::Result<Self> {
-        let mut hosts = vec![Host::boot(site, 1)?, Host::boot(site, 2)?, Host::boot(site, 3)?];
+    /// Like [`Self::deploy`], with other choices.
+    pub async fn deploy_with(site: &Arc<Site>, deployment: Deployment) -> anyhow::Result<Self> {
+        let hosts = vec![Host::boot(site, 1)?, Host::boot(site, 2)?, Host::boot(site, 3)?];
         let workstation = Host::boot(site, 10)?;
-
-        let first_master = format!("{MASTER} --ip {} --node-id 1 --secure", hosts[0].ip());
-        hosts[0].start("master", &format!("{first_master} --bootstrap"))?;
-        hosts[0].enable("master", &first_master);
-
-        let admin_file = hosts[0].path(ADMIN_FILE);
-        let config = wait_for("the client file", async || Ok(ClientConfig::from_file(&admin_file)?)).await?;
-        fs::copy(admin_file, workstation.path("/srv/admin.toml"))?;
-        workstation.run(&format!("install -D -m 600 admin.toml {CLIENT_FILE}"))?;
-
-        let operator = Client::with_config(hosts.iter().map(api_address), &config)?;
-        let mut cluster = Self { hosts, workstation, operator, agent_flags, agent_ids: Vec::new() };
-        cluster.wait_for_voters(1).await?;
-        for index in 1..Self::HOSTS {
-            cluster.start_joining_master(index, 0)?;
-            cluster.wait_for_voters(index + 1).await?;
+        if let Some(release) = &deployment.release {
+            for host in hosts.iter().chain([&workstation]) {
+                install_executable(host, release)?;
+            }
         }
-        cluster.cli("context refresh")?;
+
+        let operator = Client::with_config(hosts.iter().map(api_address), &ClientConfig::plain())?;
+        let mut cluster = Self {
+            hosts,
+            workstation,
+            operator,
+            deployment,
+            server_flags: BTreeMap::new(),
+            agent_ids: Vec::new(),
+        };
+        match cluster.deployment.security {
+            Security::Secure => cluster.start_secure_masters().await?,
+            Security::Off => cluster.start_open_masters()?,
+        }
 
         for index in 0..Self::HOSTS {
             cluster.start_agent(index)?;
@@ -82,13 +103,23 @@ impl HostCluster {
 
     /// Runs a `tepui` command on the operator's host and returns its output.
     pub fn cli(&self, arguments: &str) -> anyhow::Result<String> {
-        self.workstation.run(&format!("tepui {arguments}"))
+        self.shell(&format!("tepui {arguments}"))
+    }
+
+    /// Runs a shell command on the operator's host, where `tepui` finds the cluster, and returns its output.
+    pub fn shell(&self, script: &str) -> anyhow::Result<String> {
+        match self.deployment.security {
+            Security::Secure => self.workstation.run(script),
+            Security::Off => {
+                self.workstation.run(&format!("export TEPUI_MASTERS={}; {script}", self.list_masters()))
+            }
+        }
     }
 
     /// Submits a job file that has no name and no checkpoint.
     pub fn submit(&self, name: &str, job: &str, flags: &str) -> anyhow::Result<()> {
         let mut text = format!("name = '{name}'\n{job}\n");
-        if is_older_release() {
+        if self.is_older_release() {
             text.push_str(&format!("[checkpoint]\npath = '/run/shared/{name}'\n"));
         }
         fs::write(self.workstation.path("/srv/job.toml"), text)?;
@@ -114,6 +145,21 @@ impl HostCluster {
         self.start_agent(index)
     }
 
+    /// Starts a stopped server with the flags that it had.
+    pub fn start_server(&mut self, index: usize, server: Server) -> anyhow::Result<()> {
+        self.hosts[index].start(server.name(), &server.script(&self.server_flags[&(index, server)]))
+    }
+
+    /// Adds a master with an empty directory on each other host to that of the first, one at a time.
+    pub async fn add_masters(&mut self) -> anyhow::Result<()> {
+        self.wait_for_voters(1).await?;
+        for index in 1..Self::HOSTS {
+            self.start_joining_master(index, 0)?;
+            self.wait_for_voters(index + 1).await?;
+        }
+        Ok(())
+    }
+
     /// Waits until every master votes and has caught up, and every agent is active. Fails if a server has exited.
     pub async fn wait_until_healthy(&mut self) -> anyhow::Result<()> {
         let voters = self.wait_for_voters(Self::HOSTS).await;
@@ -136,6 +182,11 @@ impl HostCluster {
         wait_for("a leader", async || self.ask_masters(&read).await).await
     }
 
+    /// Returns the view of the master of a host.
+    pub async fn raft_status_at(&self, index: usize) -> anyhow::Result<GetRaft> {
+        Ok(self.operator.get_raft(&api_address(&self.hosts[index])).await?)
+    }
+
     /// Returns the index of the leader's host.
     pub async fn find_leader(&self) -> anyhow::Result<usize> {
         self.find_host(self.raft_status().await?.leader_api())
@@ -143,7 +194,7 @@ impl HostCluster {
 
     /// Makes the master of a host the leader.
     pub async fn move_leader(&self, index: usize) -> anyhow::Result<()> {
-        let status = self.operator.get_raft(&api_address(&self.hosts[index])).await?;
+        let status = self.raft_status_at(index).await?;
         if status.leader != status.node_id {
             self.operator.raft_transfer(status.node_id).await?;
         }
@@ -195,6 +246,11 @@ impl HostCluster {
             .join("\n")
     }
 
+    /// Returns whether the cluster began before 0.3.0, so that streams need a shared directory and list no receivers.
+    pub(super) fn is_older_release(&self) -> bool {
+        self.deployment.release.is_some() || std::env::var_os("TEPUI_HOSTS_SHARED").is_some()
+    }
+
     /// Returns the first successful response of a master that is on. Measurements thus do not include the time that a
     /// client needs to give up on a silent leader.
     async fn ask_masters<T>(&self, read: &impl AsyncFn(String) -> anyhow::Result<T>) -> anyhow::Result<T> {
@@ -231,38 +287,87 @@ impl HostCluster {
         self.hosts.iter().map(find).collect()
     }
 
+    async fn start_secure_masters(&mut self) -> anyhow::Result<()> {
+        self.bootstrap(format!("--ip {} --node-id 1 --secure", self.hosts[0].ip()))?;
+
+        let admin_file = self.hosts[0].path(ADMIN_FILE);
+        let config = wait_for("the client file", async || Ok(ClientConfig::from_file(&admin_file)?)).await?;
+        fs::copy(admin_file, self.workstation.path("/srv/admin.toml"))?;
+        self.workstation.run(&format!("install -D -m 600 admin.toml {CLIENT_FILE}"))?;
+        self.operator = Client::with_config(self.hosts.iter().map(api_address), &config)?;
+
+        self.add_masters().await?;
+        self.cli("context refresh").map(drop)
+    }
+
+    fn start_open_masters(&mut self) -> anyhow::Result<()> {
+        let members: Vec<String> =
+            (1..).zip(&self.hosts).map(|(id, host)| format!("{id}={}:5060/5050", host.ip())).collect();
+        let members = members.join(",");
+
+        for index in 0..Self::HOSTS {
+            let credential = self.install_credential(index, Server::Master)?;
+            let ip = self.hosts[index].ip();
+            let flags = format!("--ip {ip} --node-id {} --masters {members} {credential}", index + 1);
+            if index == 0 {
+                self.bootstrap(flags)?;
+            } else {
+                self.start_with(index, Server::Master, flags)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts the first master, with `--bootstrap` only this once.
+    fn bootstrap(&mut self, flags: String) -> anyhow::Result<()> {
+        self.start_with(0, Server::Master, format!("{flags} --bootstrap"))?;
+        self.hosts[0].enable(Server::Master.name(), &Server::Master.script(&flags));
+        self.server_flags.insert((0, Server::Master), flags);
+        Ok(())
+    }
+
     fn start_joining_master(&mut self, index: usize, member: usize) -> anyhow::Result<()> {
-        self.install_token(index, "master")?;
-        let member = api_address(&self.hosts[member]);
-        let host = &mut self.hosts[index];
-        host.start(
-            "master",
-            &format!("{MASTER} --ip {} --join {member} --token-file master.token", host.ip()),
+        let credential = self.install_credential(index, Server::Master)?;
+        let member = match self.deployment.security {
+            Security::Secure => api_address(&self.hosts[member]),
+            Security::Off => format!("{}:5060", self.hosts[member].ip()),
+        };
+        self.start_with(
+            index,
+            Server::Master,
+            format!("--ip {} --join {member} {credential}", self.hosts[index].ip()),
         )
     }
 
     fn start_agent(&mut self, index: usize) -> anyhow::Result<()> {
-        self.install_token(index, "agent")?;
-        let masters = self.hosts.iter().map(api_address).collect::<Vec<_>>().join(",");
-        let flags = self.agent_flags;
-        let host = &mut self.hosts[index];
-        host.start(
-            "agent",
-            &format!("{AGENT} {flags} --ip {} --masters {masters} --token-file agent.token", host.ip()),
-        )
+        let credential = self.install_credential(index, Server::Agent)?;
+        let addresses = format!("--ip {} --masters {}", self.hosts[index].ip(), self.list_masters());
+        let flags = format!("{AGENT_RESOURCES} {} {addresses} {credential}", self.deployment.agent_flags);
+        self.start_with(index, Server::Agent, flags)
     }
 
-    fn install_token(&self, index: usize, server: &str) -> anyhow::Result<()> {
-        let path = format!("/srv/{server}.token");
-        self.workstation.run(&format!("umask 077; tepui token create --{server} > {path}"))?;
+    fn start_with(&mut self, index: usize, server: Server, flags: String) -> anyhow::Result<()> {
+        self.server_flags.insert((index, server), flags);
+        self.start_server(index, server)
+    }
+
+    /// Puts a token or the shared secret on a host, and returns the flag that names its file.
+    fn install_credential(&self, index: usize, server: Server) -> anyhow::Result<String> {
+        let name = server.name();
+        let (flag, command) = match self.deployment.security {
+            Security::Secure => ("--token-file", format!("tepui token create --{name}")),
+            Security::Off => ("--secret-file", "echo secret-of-a-test-cluster".to_owned()),
+        };
+
+        let path = format!("/srv/{name}.credential");
+        self.workstation.run(&format!("umask 077; {command} > {path}"))?;
         fs::copy(self.workstation.path(&path), self.hosts[index].path(&path))?;
-        Ok(())
+        Ok(format!("{flag} {path}"))
     }
-}
 
-/// Returns whether the executable predates 0.3.0, so that it needs a shared directory and lists no receivers.
-pub(super) fn is_older_release() -> bool {
-    std::env::var_os("TEPUI_HOSTS_SHARED").is_some()
+    fn list_masters(&self) -> String {
+        self.hosts.iter().map(api_address).collect::<Vec<_>>().join(",")
+    }
 }
 
 fn api_address(host: &Host) -> String {

@@ -5,13 +5,17 @@
 pub mod campaign;
 mod cluster;
 mod database;
+mod files;
 pub mod flights;
 pub mod full_cluster;
 mod pipeline;
 mod runner;
 mod sender;
+mod server;
 pub mod stack;
 
-pub use cluster::{HostCluster, StreamProgress};
+pub use cluster::{Deployment, HostCluster, Security, StreamProgress};
+pub use files::{copy, link_or_copy};
 pub use pipeline::Pipeline;
 pub use runner::{EXECUTABLE_VARIABLE, run_in_site, select_executable, wait_for};
+pub use server::{Server, install_executable};

@@ -7,13 +7,13 @@ use std::time::Duration;
 use anyhow::Context;
 use serde_json::Value;
 use tepui_testkit::hosts::Site;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::cluster::is_older_release;
 use super::database::Database;
 use super::sender::Sender;
-use super::{HostCluster, StreamProgress, flights, wait_for};
+use super::{Deployment, HostCluster, StreamProgress, flights, wait_for};
 
 const NAME: &str = "flights";
 const PORT: u16 = 8088;
@@ -48,21 +48,34 @@ pub struct Pipeline {
     database: Database,
     sender: Arc<Sender>,
     input: JoinSet<anyhow::Result<()>>,
+    /// Held during each request of the input.
+    input_gate: Arc<Mutex<()>>,
     stop_input: CancellationToken,
 }
 
 impl Pipeline {
     /// Deploys the cluster and the database, and waits until the job has a receiver on every host.
     pub async fn start(site: &Arc<Site>) -> anyhow::Result<Self> {
+        Self::start_with(site, Deployment::default()).await
+    }
+
+    /// Like [`Self::start`], with other choices for the cluster.
+    pub async fn start_with(site: &Arc<Site>, deployment: Deployment) -> anyhow::Result<Self> {
         let database = Database::start(site).await?;
-        let cluster = HostCluster::deploy(site).await?;
+        let cluster = HostCluster::deploy_with(site, deployment).await?;
         let job = format!("{JOB}\nsource.listen = '0.0.0.0:{PORT}'\nsink.url = '{}'", database.url());
         cluster.submit(NAME, &job, "")?;
 
         let receivers = cluster.hosts.iter().map(|host| SocketAddr::from((host.ip(), PORT))).collect();
         let sender = Arc::new(Sender::new(receivers)?);
-        let mut pipeline =
-            Self { cluster, database, sender, input: JoinSet::new(), stop_input: CancellationToken::new() };
+        let mut pipeline = Self {
+            cluster,
+            database,
+            sender,
+            input: JoinSet::new(),
+            input_gate: Arc::default(),
+            stop_input: CancellationToken::new(),
+        };
         pipeline.wait_until_healthy().await?;
         Ok(pipeline)
     }
@@ -74,18 +87,25 @@ impl Pipeline {
     ) -> anyhow::Result<()> {
         self.wait_for_sender().await?;
         let sender = Arc::clone(&self.sender);
+        let gate = Arc::clone(&self.input_gate);
         let stop = self.stop_input.clone();
         self.input.spawn(async move {
             for records in requests {
                 if stop.is_cancelled() {
                     break;
                 }
+                let _open = gate.lock().await;
                 sender.send(records).await.inspect_err(|error| eprintln!("the sender failed: {error:#}"))?;
                 tokio::time::sleep(REQUEST_INTERVAL).await;
             }
             Ok(())
         });
         Ok(())
+    }
+
+    /// Waits for the request in progress, and holds back the others until the guard is dropped.
+    pub async fn pause_input(&self) -> OwnedMutexGuard<()> {
+        Arc::clone(&self.input_gate).lock_owned().await
     }
 
     /// Returns the number of records that have left the sender, acknowledged or not.
@@ -129,7 +149,7 @@ impl Pipeline {
                 .with_context(|| self.cluster.describe())?;
         }
 
-        if is_older_release() {
+        if self.cluster.is_older_release() {
             return Ok(());
         }
         wait_for("the receivers in the status", async || self.check_listed_receivers()).await

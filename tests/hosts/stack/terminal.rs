@@ -3,7 +3,6 @@
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 
 use anyhow::Context;
@@ -12,7 +11,7 @@ use tepui_testkit::hosts::{Host, Site};
 
 use super::system::{Edit, Service};
 use super::wait_long_for;
-use crate::hosts::HostCluster;
+use crate::hosts::{HostCluster, copy, link_or_copy};
 
 const HOST_NUMBER: u8 = 11;
 const EXAMPLES_DIR: &str = "examples/stack";
@@ -110,17 +109,4 @@ pub(super) fn install_programs(programs: &Path, host: &Host) -> anyhow::Result<(
 /// Resolves a path against the root of the repository.
 pub(super) fn locate_source(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(path)
-}
-
-/// Hard links need one file system.
-pub(super) fn link_or_copy(source: &Path, target: &Path) -> anyhow::Result<()> {
-    copy(&["--link"], source, target).or_else(|_error| copy(&[], source, target))
-}
-
-pub(super) fn copy(flags: &[&str], source: &Path, target: &Path) -> anyhow::Result<()> {
-    let mut command = Command::new("cp");
-    let output =
-        command.args(["--archive", "--no-target-directory"]).args(flags).arg(source).arg(target).output()?;
-    anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Ok(())
 }

@@ -44,7 +44,7 @@ impl Drop for Links {
     }
 }
 
-fn find_engines() -> Option<PathBuf> {
+pub(super) fn find_engines() -> Option<PathBuf> {
     Some(Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(std::env::var_os("TEPUI_ENGINES_DIR")?))
 }
 
@@ -64,9 +64,9 @@ async fn submit(test: &TestCluster) -> anyhow::Result<()> {
 }
 
 /// Returns the committed rows, in any order.
-fn read_rows(test: &TestCluster) -> anyhow::Result<Vec<String>> {
+fn read_rows(output: &Path) -> anyhow::Result<Vec<String>> {
     let mut rows = Vec::new();
-    for entry in fs::read_dir(test.cluster.dir().join("data/out"))? {
+    for entry in fs::read_dir(output)? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with("part-") {
             rows.extend(fs::read_to_string(entry.path())?.lines().map(str::to_owned));
@@ -76,13 +76,25 @@ fn read_rows(test: &TestCluster) -> anyhow::Result<Vec<String>> {
 }
 
 /// Waits for more commits than an earlier JobManager can have begun.
-async fn wait_for_progress(test: &TestCluster) -> anyhow::Result<()> {
-    let count_rows = || read_rows(test).map_or(0, |rows| rows.len());
+pub(super) async fn wait_for_progress(output: &Path) -> anyhow::Result<()> {
+    let count_rows = || read_rows(output).map_or(0, |rows| rows.len());
     for _ in 0..3 {
         let before = count_rows();
         eventually("more output", || async { (count_rows() > before).then_some(()) }).await?;
     }
     Ok(())
+}
+
+/// Checks that `CountJob` has committed each number once, with its sum. Returns the number of rows.
+pub(super) fn recount(output: &Path) -> anyhow::Result<usize> {
+    let mut rows = read_rows(output)?;
+    let format_row =
+        |number: usize| format!("{number},{},1", (number % 7..=number).step_by(7).sum::<usize>());
+    let mut expected: Vec<String> = (0..rows.len()).map(format_row).collect();
+    rows.sort();
+    expected.sort();
+    assert_eq!(rows, expected);
+    Ok(rows.len())
 }
 
 async fn observe_status(test: &TestCluster) -> anyhow::Result<Interface> {
@@ -93,7 +105,8 @@ async fn observe_status(test: &TestCluster) -> anyhow::Result<Interface> {
 }
 
 async fn check_resumed(test: &TestCluster) -> anyhow::Result<()> {
-    wait_for_progress(test).await?;
+    let output = test.cluster.dir().join("data/out");
+    wait_for_progress(&output).await?;
 
     let operator = test.operator()?;
     let released = operator.state_get("count", "flink.job").await?.generation();
@@ -103,18 +116,10 @@ async fn check_resumed(test: &TestCluster) -> anyhow::Result<()> {
         (record.generation() > released).then_some(())
     })
     .await?;
-    wait_for_progress(test).await?;
+    wait_for_progress(&output).await?;
     observe_status(test).await?.ensure_covers(&Interface::released(KEYS_FIXTURE)?)?;
     run(test, &["flink", "stop", "count"]).await?;
-
-    let mut rows = read_rows(test)?;
-    let format_row =
-        |number: usize| format!("{number},{},1", (number % 7..=number).step_by(7).sum::<usize>());
-    let mut expected: Vec<String> = (0..rows.len()).map(format_row).collect();
-    rows.sort();
-    expected.sort();
-    assert_eq!(rows, expected);
-    Ok(())
+    recount(&output).map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -149,7 +154,7 @@ async fn record() -> anyhow::Result<()> {
         .await?;
 
     submit(&test).await?;
-    wait_for_progress(&test).await?;
+    wait_for_progress(&test.cluster.dir().join("data/out")).await?;
     observe_status(&test).await?.record(KEYS_FIXTURE)?;
     record_after_power_loss(test, FIXTURE)
 }

@@ -10,6 +10,7 @@ mod cluster;
 mod command_line;
 mod endpoints;
 mod flink;
+mod hosts;
 mod interface;
 mod job_files;
 mod jobs;

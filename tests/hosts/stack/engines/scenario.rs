@@ -21,9 +21,9 @@ use tepui_testkit::hosts::{Host, Site};
 
 use super::gap::{Gap, Startup};
 use super::{Application, Installations};
-use crate::hosts::stack::terminal::{Terminal, copy, install_programs, link_or_copy, locate_source};
+use crate::hosts::stack::terminal::{Terminal, install_programs, locate_source};
 use crate::hosts::stack::{STEP_TIMEOUT, wait_long_for};
-use crate::hosts::{HostCluster, wait_for};
+use crate::hosts::{Deployment, HostCluster, copy, link_or_copy, wait_for};
 
 const STABLE_HOST: usize = 0;
 const DRIVER_HOST: usize = 1;
@@ -53,7 +53,8 @@ pub async fn run(
     application: &'static Application,
     installations: &Installations,
 ) -> anyhow::Result<Gaps> {
-    let cluster = HostCluster::deploy_with(site, "--image-dir /run/shared --image-pulls=false").await?;
+    let agent_flags = "--image-dir /run/shared --image-pulls=false";
+    let cluster = HostCluster::deploy_with(site, Deployment { agent_flags, ..Deployment::default() }).await?;
     let terminal = Terminal::open(site, &cluster)?;
 
     let mut scenario =

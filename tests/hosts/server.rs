@@ -1,0 +1,58 @@
+//! The servers of a host, which an operator can stop singly, and their executable.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::Context;
+use tepui_testkit::hosts::Host;
+
+use super::link_or_copy;
+
+/// The site's executable is a read-only mount, over which nothing can be renamed. A link takes its place.
+const RENAME_EXECUTABLE: &str = "
+    mv /srv/bin/tepui.new /srv/bin/tepui
+    [ -L /run/bin/tepui ] || { umount /run/bin/tepui; ln -sf /srv/bin/tepui /run/bin/tepui; }";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Server {
+    Master,
+    Agent,
+}
+
+impl Server {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Master => "master",
+            Self::Agent => "agent",
+        }
+    }
+
+    /// Returns the script of the host's service. It outlasts a clean exit that [`Self::stop`] has asked for, so that
+    /// [`Host::check_services`] reports only other exits.
+    pub(super) fn script(self, flags: &str) -> String {
+        let name = self.name();
+        format!(
+            "tepui {name} --work-dir /var/lib/tepui/{name} {flags}; rm /run/{name}.stopping; exec sleep infinity"
+        )
+    }
+
+    /// Sends SIGTERM to the process in `endpoint.json`, and waits until it has exited.
+    pub fn stop(self, host: &Host) -> anyhow::Result<()> {
+        let name = self.name();
+        let endpoint = fs::read(host.path(&format!("/var/lib/tepui/{name}/endpoint.json")))?;
+        let endpoint: serde_json::Value = serde_json::from_slice(&endpoint)?;
+        let pid = endpoint["pid"].as_u64().with_context(|| format!("no process ID in {endpoint}"))?;
+
+        host.run(&format!(
+            "touch /run/{name}.stopping; kill {pid}; while kill -0 {pid} 2>/dev/null; do sleep 0.05; done"
+        ))?;
+        Ok(())
+    }
+}
+
+/// Gives a host a `tepui` of its own, until it loses power. The file is renamed over an earlier one, as by a package.
+pub fn install_executable(host: &Host, executable: &Path) -> anyhow::Result<()> {
+    fs::create_dir_all(host.path("/srv/bin"))?;
+    link_or_copy(&executable.canonicalize()?, &host.path("/srv/bin/tepui.new"))?;
+    host.run(RENAME_EXECUTABLE).map(drop)
+}
