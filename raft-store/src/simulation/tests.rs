@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use openraft::EntryPayload;
 use openraft::async_runtime::watch::WatchReceiver;
 
+use super::faults::Fault;
 use super::world::World;
 use super::{Mutant, Settings, run, scenarios};
 use crate::types::Membership;
@@ -32,10 +33,50 @@ fn seeds_pass() {
     }
 }
 
-/// With this seed a partitioned leader adds one replica, and the next leader adds another.
+/// Steps until `is_reached`, for at most ten simulated seconds.
+fn wait_until(world: &mut World, what: &str, is_reached: impl Fn(&World) -> bool) -> Result<(), String> {
+    for _ in 0..10_000 {
+        if is_reached(world) {
+            return Ok(());
+        }
+        world.step()?;
+    }
+    Err(format!("timed out waiting for {what}"))
+}
+
+/// A partitioned leader adds replica 4, and the next leader adds replica 5.
+fn add_replicas_under_two_leaders(world: &mut World, leader: u64) -> Result<(), String> {
+    for follower in (1..=3).filter(|id| *id != leader) {
+        world.start_fault(Fault::Part(leader, follower), 0);
+    }
+    world.add_member();
+    wait_until(world, "replica 4 to receive its addition", |world| {
+        let process = world.replicas[&4].process.as_ref();
+        process.is_some_and(|process| {
+            let metrics = process.store.raft().metrics();
+            let latest = metrics.borrow_watched().membership_config.clone();
+            latest.membership().get_node(&4).is_some()
+        })
+    })?;
+
+    wait_until(world, "the next leader", |world| {
+        world.leading().keys().next().is_some_and(|id| *id != leader)
+    })?;
+    world.add_member();
+    wait_until(world, "the addition of replica 5", |world| world.ever_members.contains(&5))?;
+
+    world.network.faults.cut.clear();
+    wait_until(world, "replica 4 to stop", |world| world.replicas[&4].start_error.is_some())?;
+    let error = world.replicas[&4].start_error.clone().unwrap_or_default();
+    assert!(error.contains("replica 4 was removed from its cluster"), "{error}");
+    assert_eq!(world.ever_members, BTreeSet::from([1, 2, 3, 5]));
+
+    wait_until(world, "a healthy cluster", World::is_healthy)
+}
+
 #[test]
 fn a_replica_whose_addition_was_never_committed_may_be_expelled() {
-    run(8, &Settings::default()).unwrap();
+    assert_eq!(scenarios::run_scenario(add_replicas_under_two_leaders, 1, None), Ok(()));
 }
 
 /// Leaves the log as a leader of release 0.2.0 does that dies while it promotes a learner, and waits for the reconciler.
