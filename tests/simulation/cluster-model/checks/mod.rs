@@ -4,4 +4,5 @@ pub(super) mod failover_grace;
 pub(super) mod ground_truth;
 pub(super) mod invariants;
 pub(super) mod quotas;
+pub(super) mod repeats;
 pub(super) mod sharing;

@@ -15,6 +15,7 @@ use tepui_proto::{discovery, v1};
 
 use super::job_scenario::{BAD_VERSION, Defect, GOOD_VERSION, Scenario, parse_instance_id};
 use super::tasks::env_var;
+use crate::checks::repeats::RepeatChecker;
 use crate::event::Event;
 use crate::event_queue::{MS, SECOND};
 use crate::world::World;
@@ -58,6 +59,7 @@ pub(crate) struct JobWorkload {
     users: Vec<JobUser>,
     has_outage: bool,
     starts: BTreeMap<IndexId, u32>,
+    repeats: RepeatChecker,
     /// The launch number of each success that the scheduler has acknowledged.
     recorded: BTreeMap<IndexId, u64>,
     /// Tasks that were reported lost, whose late success the scheduler may discard.
@@ -483,6 +485,7 @@ impl World {
         if state.for_framework(false) == v1::TaskState::TaskLost {
             self.workload.reported_lost.insert(id.to_owned());
         }
+        self.workload.repeats.observe(status, &self.truth.fleet.dropped);
     }
 
     /// Checks the effects that the scheduler releases together.
@@ -549,6 +552,7 @@ impl World {
         } else if *starts > 1 {
             self.report.count("attempt retried");
         }
+        self.workload.repeats.check_start(&index, task.task_id.as_ref().map_or("", v1::TaskId::value))?;
         let time = env_var(task, "TEPUI_SCHEDULED_TIME");
         if !time.is_empty() {
             self.report.count("scheduled run");
