@@ -11,7 +11,7 @@ use clap::{Parser, ValueEnum};
 use tepui_testkit::{EACH_ONCE, Prerequisite, find_program, require};
 use tepui_tests::benches::Figure;
 use tepui_tests::chaos::isolation::{self, Stage};
-use tepui_tests::chaos::{self, Cycle, Report, Settings, Totals};
+use tepui_tests::chaos::{self, Cycle, Direction, Fault, Report, Settings, Totals};
 use tepui_tests::{hosts, points};
 
 #[derive(Parser)]
@@ -44,6 +44,9 @@ struct Arguments {
     /// Inject only the fault kinds whose name contains this text, such as `leader kill`.
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
+    /// Begin with six fixed faults, which include a partition, a slow link and a new master.
+    #[arg(long, conflicts_with_all = ["only", "hosts"])]
+    scripted: bool,
     /// Keep the campaign's directory, /tmp/tepui-chaos-…, with all logs, until the next campaign.
     #[arg(long)]
     keep: bool,
@@ -142,6 +145,19 @@ fn print_text(arguments: &Arguments, text: &str) {
     }
 }
 
+/// The first three depend on the form: they filter packets, shape traffic and add a host.
+fn list_scripted_faults() -> Vec<Fault> {
+    let span = Duration::from_millis(1_500);
+    vec![
+        Fault::CutLeader(Direction::Both, span),
+        Fault::DripFollower(0, span),
+        Fault::ReplaceInTurmoil(0, Duration::from_millis(200)),
+        Fault::DamagedFollower(0),
+        Fault::KillDriver,
+        Fault::KillFollower(1),
+    ]
+}
+
 fn run_campaign(arguments: &Arguments, full: bool) -> anyhow::Result<ExitCode> {
     if full {
         print_text(arguments, "full form: a network namespace for every master and agent");
@@ -159,6 +175,7 @@ fn run_campaign(arguments: &Arguments, full: bool) -> anyhow::Result<ExitCode> {
         launches: arguments.launches,
         stream: !arguments.no_stream,
         only: arguments.only.clone(),
+        initial_faults: if arguments.scripted { list_scripted_faults() } else { Vec::new() },
         keep: arguments.keep,
         full,
         record: arguments.record.clone(),

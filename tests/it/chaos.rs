@@ -160,11 +160,24 @@ async fn nothing_is_lost_with_a_network_namespace_for_each_server() -> anyhow::R
     }
     let _core = crate::load::reserve_core().await?;
     let output = Command::new(env!("CARGO_BIN_EXE_chaos"))
-        .args(["--form", "full", "--no-stream", "--cycles", "6", "--seed", "2", "--slow-timers"])
+        .args([
+            "--form",
+            "full",
+            "--no-stream",
+            "--cycles",
+            "6",
+            "--scripted",
+            "--seed",
+            "2",
+            "--slow-timers",
+        ])
         .output()?;
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{stdout}\n{stderr}");
     assert!(stdout.contains("full form") && stdout.contains("\n0 lost\n"), "{stdout}");
+    for fault in ["leader cut off for", "slow drip to a follower", "while a master joins"] {
+        assert!(stdout.contains(fault), "no cycle has '{fault}': {stdout}");
+    }
     Ok(())
 }
 
