@@ -112,7 +112,7 @@ impl World {
     }
 
     /// Corrupts one master's disk. Does so only for one disk at a time, and only while all voters are caught up.
-    fn corrupt_disk(&mut self) -> bool {
+    pub(crate) fn corrupt_disk(&mut self) -> bool {
         let voters = self.voters();
         let length = self.checks.committed.len();
         let is_healthy = |node: &usize| self.is_awake(*node) && self.nodes[*node].applied == length;

@@ -36,6 +36,7 @@ mod faults;
 #[cfg(feature = "mutants")]
 pub mod mutants;
 pub mod raft;
+mod scenes;
 mod trace;
 mod workloads;
 mod world;
@@ -47,6 +48,7 @@ use rand::{Rng, SeedableRng};
 
 pub use campaign::{CampaignOutcome, Plan, campaign, run};
 pub use checks::invariants::Violation;
+pub use scenes::{Scene, run_scene};
 
 /// Size and duration of a run.
 #[derive(Clone, Debug)]

@@ -154,7 +154,15 @@ impl World {
     /// # Errors
     /// The first invariant violation.
     pub(crate) fn run(mut self) -> Result<Report, Violation> {
-        self.schedule_initial_events();
+        self.start_components();
+        self.after(3 * SECOND, Event::OperatorStep);
+        let delay = self.rng.between(1, 2 * self.settings.fault_interval_ms) * MS;
+        self.after(delay, Event::Fault);
+        self.run_to_end()
+    }
+
+    /// Runs the rest of the fault phase, and then until the cluster has settled.
+    pub(crate) fn run_to_end(mut self) -> Result<Report, Violation> {
         let fault_end = self.settings.fault_ms * MS;
         let deadline = fault_end + self.settings.settle_ms * MS;
         while let Some((at, event)) = self.event_queue.pop() {
@@ -196,11 +204,11 @@ impl World {
         Ok(self.report)
     }
 
-    fn violation(&self, what: String) -> Violation {
+    pub(crate) fn violation(&self, what: String) -> Violation {
         Violation { seed: self.report.seed, at_ms: self.now_ms(), what, history: Vec::new() }
     }
 
-    fn schedule_initial_events(&mut self) {
+    pub(crate) fn start_components(&mut self) {
         self.after(0, Event::RaftTick);
         for node in 0..self.nodes.len() {
             self.after(0, Event::MasterTick { node, instance: 0, timer_id: None });
@@ -220,12 +228,9 @@ impl World {
         if self.settings.sharing {
             self.after(SECOND, Event::SharingStep);
         }
-        self.after(3 * SECOND, Event::OperatorStep);
-        let delay = self.rng.between(1, 2 * self.settings.fault_interval_ms) * MS;
-        self.after(delay, Event::Fault);
     }
 
-    fn step(&mut self, event: Event) -> Result<(), String> {
+    pub(crate) fn step(&mut self, event: Event) -> Result<(), String> {
         self.report.inputs += 1;
         self.trace.mix(self.now);
         for code in event.trace_codes() {

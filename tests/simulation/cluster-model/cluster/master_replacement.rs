@@ -9,7 +9,7 @@ use crate::event::Event;
 use crate::world::World;
 
 /// Once a run has had this many masters, faults trigger no more replacements.
-const MAX_MASTERS: usize = 9;
+pub(crate) const MAX_MASTERS: usize = 9;
 /// Maximum lag, in entries, at which a learner is promoted.
 const MAX_PROMOTION_LAG: usize = 20;
 

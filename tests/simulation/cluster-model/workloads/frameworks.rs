@@ -41,7 +41,7 @@ pub(crate) struct KnownTask {
     /// Time of the launch or of the latest update.
     updated_at: u64,
     /// The task runs until it is killed.
-    endless: bool,
+    pub(crate) endless: bool,
 }
 
 impl KnownTask {

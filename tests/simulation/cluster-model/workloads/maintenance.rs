@@ -243,7 +243,7 @@ impl World {
         self.send_operator_call(node, CallIntent::Other, call);
     }
 
-    fn schedule_of(&mut self, machine_ids: Vec<MachineId>) -> maintenance::Schedule {
+    pub(crate) fn schedule_of(&mut self, machine_ids: Vec<MachineId>) -> maintenance::Schedule {
         let start = i64::try_from(self.wall_ms()).unwrap_or_default() * 1_000_000;
         let unavailability =
             Unavailability { start: Some(TimeInfo { nanoseconds: Some(start) }), duration: None };
@@ -251,7 +251,7 @@ impl World {
         maintenance::Schedule { windows: vec![window] }
     }
 
-    fn call_fleet(&mut self, node: usize, call: FleetCall) {
+    pub(crate) fn call_fleet(&mut self, node: usize, call: FleetCall) {
         self.log(|| format!("the operator calls {call:?}"));
         let intent = match &call {
             FleetCall::MarkGone(agent) => CallIntent::Gone(agent.as_str().to_owned()),

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use tepui_cluster_model::{self as sim, Plan, Settings};
+use tepui_cluster_model::{self as sim, Plan, Scene, Settings};
 
 const FIXED_SEEDS: u64 = 200;
 
@@ -131,23 +131,33 @@ fn tenants_share_a_full_cluster_in_every_seed() {
     }
 }
 
-/// In this seed a disk is corrupted, and the run's last node ID goes to another replacement before the corruption is
-/// detected.
+fn run_scene(scene: Scene) {
+    match sim::run_scene(scene) {
+        Ok(report) => eprintln!("seed {} reaches {scene:?}", report.seed),
+        Err(violation) => panic!("{violation}"),
+    }
+}
+
 #[test]
 fn a_master_with_a_corrupt_disk_is_always_replaced() {
-    run(1134, &Settings::minutes(10));
+    run_scene(Scene::CorruptMasterWithoutNodeId);
 }
 
-/// In this seed an agent creates a volume and crashes before the volume, or its own ID, is checkpointed.
 #[test]
 fn a_volume_that_was_never_checkpointed_is_removed() {
-    run(5_542_016_925, &Settings::short());
+    run_scene(Scene::UnrecordedVolume);
 }
 
-/// In this seed a never-ending task is reported lost and then returns with a shared volume.
 #[test]
 fn a_lost_task_that_returns_is_eventually_killed() {
-    run(1_798_230_651_913, &Settings::short());
+    run_scene(Scene::ReturnOfLostTask);
+}
+
+#[test]
+fn one_repeated_launch_of_a_job_with_retries_is_detected() {
+    let violation = sim::run_scene(Scene::RepeatedLaunch).err().map(|violation| violation.what);
+    let is_detected = |what: &String| what.starts_with("quick.") && what.contains("ran twice without");
+    assert!(violation.as_ref().is_some_and(is_detected), "{violation:?}");
 }
 
 /// A seed gives the same trace when rerun in this process, on another thread and in another process.
