@@ -16,6 +16,7 @@ mod live;
 mod objects;
 mod schemas;
 mod sinks;
+mod stale_publisher;
 mod stateful;
 mod unnest;
 
@@ -441,8 +442,10 @@ async fn run_seeds(seeds: std::ops::Range<u64>, scenario: Scenario) -> Vec<(u64,
     reports
 }
 
-/// Panics if any record was lost or duplicated. Returns the number of stale drivers and of their rejected writes.
+/// Panics if any record was lost or duplicated, or if no seed has interrupted a driver. Returns the number of stale
+/// drivers and of their rejected writes.
 fn assert_exactly_once(reports: Vec<(u64, SeedReport)>) -> (u32, u64) {
+    let has_faults = reports.iter().any(|(_, report)| report.generations > 1);
     let (mut generations, mut pauses, mut rejected) = (0, 0, 0);
     for (seed, report) in reports {
         let is_ok = report.recount.is_none() && report.errors.is_empty();
@@ -453,6 +456,10 @@ fn assert_exactly_once(reports: Vec<(u64, SeedReport)>) -> (u32, u64) {
         rejected += report.rejected;
     }
     println!("{generations} generations, {pauses} stale drivers, {rejected} writes rejected");
+    assert!(
+        has_faults || std::env::var_os("TEPUI_STREAM_SEED").is_some(),
+        "no seed has interrupted a driver"
+    );
     (pauses, rejected)
 }
 
@@ -528,13 +535,6 @@ async fn a_topic_has_each_message_once_despite_driver_faults() {
     if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
         assert!(pauses > 15 && rejected > 5, "the seeds produced too few stale drivers or fenced writes");
     }
-}
-
-/// In this seed a stale driver wakes up to publish a batch whose staged files have been swept.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stale_driver_does_not_report_published_messages_as_lost() {
-    let broker = Arc::new(Broker::fake().await);
-    assert_exactly_once(run_seeds(38..39, Scenario::new(SinkKind::Kafka(broker))).await);
 }
 
 /// Runs four seeds unless `TEPUI_STREAM_SEEDS` is set. No driver dies in the first two.

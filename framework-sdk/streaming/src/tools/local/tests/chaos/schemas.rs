@@ -115,11 +115,13 @@ async fn run_format_seed(seed: u64) -> (u64, SeedReport) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_avro_topic_has_each_message_once_despite_driver_faults_and_registry_outages() {
     let seeds: Vec<u64> = seeds(6).collect();
+    let mut reports = Vec::new();
     for concurrent in seeds.chunks(6) {
-        assert_exactly_once(
+        reports.extend(
             futures::future::join_all(concurrent.iter().map(|seed| Box::pin(run_format_seed(*seed)))).await,
         );
     }
+    assert_exactly_once(reports);
 }
 
 async fn run_mirror_seed(seed: u64, url: &str) -> (u64, SeedReport) {
@@ -175,10 +177,12 @@ async fn a_mirror_equals_its_table_despite_driver_faults() {
     let Some(server) = Server::start().await else { return };
     let url = server.url();
     let seeds: Vec<u64> = seeds(6).collect();
+    let mut reports = Vec::new();
     for concurrent in seeds.chunks(6) {
-        assert_exactly_once(
+        reports.extend(
             futures::future::join_all(concurrent.iter().map(|seed| Box::pin(run_mirror_seed(*seed, &url))))
                 .await,
         );
     }
+    assert_exactly_once(reports);
 }
