@@ -91,7 +91,7 @@ async fn run_with_server(
 }
 
 /// Writes an input file with the first `records` numbers, and returns the job file.
-fn prepare_job(dir: &Path, listener: &TcpListener, records: u64) -> String {
+pub(super) fn prepare_job(dir: &Path, listener: &TcpListener, records: u64) -> String {
     std::fs::create_dir_all(dir.join("in")).unwrap();
     let lines: String = (0..records).map(|n| format!("{n}\n")).collect();
     std::fs::write(dir.join("in/a.csv"), format!("n\n{lines}")).unwrap();
@@ -101,7 +101,7 @@ fn prepare_job(dir: &Path, listener: &TcpListener, records: u64) -> String {
 }
 
 /// Serves until `work` ends. `respond` returns the status for the n-th request, or `None` to disconnect.
-async fn serve_during<T>(
+pub(super) async fn serve_during<T>(
     listener: &TcpListener,
     respond: impl Fn(usize) -> Option<&'static str>,
     work: impl Future<Output = T>,

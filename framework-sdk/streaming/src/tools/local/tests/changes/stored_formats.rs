@@ -1,16 +1,24 @@
 //! The fixtures of register format 4, savepoint format 4, state formats 3 and 4, and the waiting rows of rolled files.
 //!
 //! One is a job after three of its six batches: one window is closed and waits for its file, and the next is open. The
-//! other has the panes of hopping windows after two of its three batches, some of whose windows have closed.
+//! second has the panes of hopping windows after two of its three batches, some of whose windows have closed. The third
+//! has committed a batch whose output is embedded in the register, and has published none of it.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use tokio::net::TcpListener;
+
 use super::*;
 use crate::connectors::sink::rolling::list_rolled_files;
+use crate::runtime::driver::NoProbe;
+use crate::storage::backends::cluster::memory::MemoryStore;
+use crate::tools::local::run_generation;
+use crate::tools::local::tests::webhook::{prepare_job, serve_during};
 
 const ROLLED_WINDOWS: &str = "rolled-windows";
 const PANES: &str = "panes";
+const EMBEDDED_OUTPUT: &str = "embedded-output";
 const REGISTER_FILE: &str = "register.json";
 
 const JOB: &str = "source.event_time = { column = 'n', format = 'unix_ms', watermark_delay = '0s' }
@@ -161,4 +169,49 @@ async fn record_panes() {
 
     assert!(!locate_fixture(PANES).exists(), "a recorded fixture never changes");
     copy_tree(fixture.dir.path(), &locate_fixture(PANES));
+}
+
+/// The checkpoint store is empty, so the first ten rows can only come from the register.
+#[tokio::test]
+async fn stored_embedded_output_is_published_once() {
+    let fixture = Fixture::new();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let job = Job::from_toml_str(&prepare_job(fixture.dir.path(), &listener, 0)).unwrap();
+    copy_tree(&locate_fixture(EMBEDDED_OUTPUT), fixture.dir.path());
+
+    let register = &fixture.register;
+    let stored = fs::read(fixture.dir.path().join(REGISTER_FILE)).unwrap();
+    register.writer(register.next_generation()).cas(0, stored).await.unwrap();
+    assert_eq!(fixture.stored().await["embedded_output"].as_object().unwrap().len(), 2);
+
+    let job = MemoryStore::default().keep(&job);
+    let driver = run_generation(&job, register, register.next_generation(), NoProbe, Disk::VOLATILE);
+    let (result, received) = serve_during(&listener, |_| Some("204 No Content"), Box::pin(driver)).await;
+    assert_eq!(result.unwrap().totals.records, 14);
+
+    let rows = received.values().flatten().flat_map(|body| body.lines());
+    let mut numbers: Vec<_> =
+        rows.map(|row| serde_json::from_str::<Value>(row).unwrap()["n"].as_u64().unwrap()).collect();
+    numbers.sort_unstable();
+    assert_eq!(numbers, Vec::from_iter(0..14));
+}
+
+#[tokio::test]
+#[ignore = "writes a fixture into the source tree"]
+async fn record_embedded_output() {
+    let fixture = Fixture::new();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // Only an endless job embeds its output.
+    let text = prepare_job(fixture.dir.path(), &listener, 14).replace("finite = true", "");
+    let job = MemoryStore::default().keep(&Job::from_toml_str(&text).unwrap());
+
+    let register = &fixture.register;
+    let probe = FnProbe::new(|point, _| point == Point::Committed);
+    let driver = run_generation(&job, register, register.next_generation(), probe, Disk::VOLATILE);
+    let error = Box::pin(driver).await.unwrap_err();
+    assert!(matches!(error, EngineError::Stopped(_)), "{error}");
+    fs::write(fixture.dir.path().join(REGISTER_FILE), fixture.read_register().await.unwrap()).unwrap();
+
+    assert!(!locate_fixture(EMBEDDED_OUTPUT).exists(), "a recorded fixture never changes");
+    copy_tree(fixture.dir.path(), &locate_fixture(EMBEDDED_OUTPUT));
 }
