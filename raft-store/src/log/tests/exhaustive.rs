@@ -203,7 +203,7 @@ fn corruption_is_rejected_or_harmless() {
 }
 
 #[test]
-#[ignore = "takes minutes; run by name when the log store or its database changes"]
+#[ignore = "takes minutes; part of `.ci/full explore`"]
 fn corruption_of_every_byte_is_rejected_or_harmless() {
     check_corruptions(1);
 }
