@@ -4,10 +4,12 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context;
-use tepui_testkit::{Prerequisite, require, run_command};
-use tepui_tests::harness::{self, TestCluster, eventually};
+use tepui_sdk::operator::Client;
+use tepui_testkit::{Prerequisite, eventually_within, require, run_command};
+use tepui_tests::harness::{self, TestCluster};
 use tokio::process::Command;
 
 use super::interface::Interface;
@@ -18,6 +20,8 @@ const FIXTURE: &str = "flink.gz";
 const KEYS_FIXTURE: &str = "flink-status.txt";
 /// Flink stores normalized absolute paths, so the job reaches its data and Flink through links in this directory.
 const LINKS_DIR: &str = "/tmp/tepui-flink-fixture";
+/// Detects a hang. Two JVMs start in a row, which takes minutes on a busy machine.
+const START_TIMEOUT: Duration = Duration::from_secs(6 * 60);
 
 /// Owner of [`LINKS_DIR`].
 struct Links;
@@ -80,9 +84,24 @@ pub(super) async fn wait_for_progress(output: &Path) -> anyhow::Result<()> {
     let count_rows = || read_rows(output).map_or(0, |rows| rows.len());
     for _ in 0..3 {
         let before = count_rows();
-        eventually("more output", || async { (count_rows() > before).then_some(()) }).await?;
+        eventually_within(START_TIMEOUT, "more output", || async { (count_rows() > before).then_some(()) })
+            .await?;
     }
     Ok(())
+}
+
+/// Repeats the submission, and waits until the new JobManager has taken over the job's record.
+pub(super) async fn replace_job(
+    operator: &Client,
+    submit: impl AsyncFnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let released = operator.state_get("count", "flink.job").await?.generation();
+    submit().await?;
+    eventually_within(START_TIMEOUT, "a job record of this build", || async {
+        let record = operator.state_get("count", "flink.job").await.ok()?;
+        (record.generation() > released).then_some(())
+    })
+    .await
 }
 
 /// Checks that `CountJob` has committed each number once, with its sum. Returns the number of rows.
@@ -108,14 +127,7 @@ async fn check_resumed(test: &TestCluster) -> anyhow::Result<()> {
     let output = test.cluster.dir().join("data/out");
     wait_for_progress(&output).await?;
 
-    let operator = test.operator()?;
-    let released = operator.state_get("count", "flink.job").await?.generation();
-    submit(test).await?;
-    eventually("a job record of this build", || async {
-        let record = operator.state_get("count", "flink.job").await.ok()?;
-        (record.generation() > released).then_some(())
-    })
-    .await?;
+    replace_job(&test.operator()?, async || submit(test).await).await?;
     wait_for_progress(&output).await?;
     observe_status(test).await?.ensure_covers(&Interface::released(KEYS_FIXTURE)?)?;
     run(test, &["flink", "stop", "count"]).await?;

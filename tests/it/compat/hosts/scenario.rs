@@ -97,7 +97,7 @@ impl Scenario {
     pub(super) async fn restart(&mut self, host: usize, server: Server) -> anyhow::Result<()> {
         let cluster = &mut self.pipeline.cluster;
         let agent_ids = cluster.agent_ids.clone();
-        let registered_at = read_reregistration(cluster, host).await?;
+        let registered_at = wait_for("the agent", async || read_reregistration(cluster, host).await).await?;
 
         server.stop(&cluster.hosts[host])?;
         cluster.start_server(host, server)?;

@@ -74,15 +74,8 @@ impl Scenario {
         self.run_step("restart_service")?;
         self.check_volume(2).await?;
 
-        let operator = &self.cluster().operator;
-        let released = operator.state_get("count", "flink.job").await?.generation();
-        self.run_step("replace_flink_job")?;
-        let is_replaced = async || {
-            let record = operator.state_get("count", "flink.job").await?;
-            anyhow::ensure!(record.generation() > released, "it is of generation {released}");
-            Ok(())
-        };
-        wait_for("a job record of this build", is_replaced).await?;
+        let submit = async || self.run_step("replace_flink_job").map(drop);
+        flink::replace_job(&self.cluster().operator, submit).await?;
         self.wait_for_progress().await?;
         self.run_step("take_flink_savepoint").map(drop)
     }
