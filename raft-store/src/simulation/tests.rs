@@ -79,7 +79,7 @@ fn a_replica_whose_addition_was_never_committed_may_be_expelled() {
     assert_eq!(scenarios::run_scenario(add_replicas_under_two_leaders, 1, None), Ok(()));
 }
 
-/// Leaves the log as a leader of release 0.2.0 does that dies while it promotes a learner, and waits for the reconciler.
+/// Leaves the log as a leader of 0.2.0 does that dies while it promotes a learner, and waits for the reconciler.
 fn leave_joint_consensus(world: &mut World, leader: u64) -> Result<(), String> {
     let process = world.replicas[&leader].process.as_ref().ok_or("the leader is down")?;
     let raft = process.store.raft();
