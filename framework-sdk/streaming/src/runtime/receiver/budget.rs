@@ -8,7 +8,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::storage::wal::MAX_REQUEST_BYTES;
 
-/// Total size of the bodies in progress. Each is held twice: as lines and as a block.
+/// Total size of the bodies in progress.
 pub(super) const BODY_BUDGET_BYTES: usize = 16 << 20;
 /// This much of each body is not charged, so large bodies never keep out small ones.
 const FREE_BYTES: usize = 64 << 10;

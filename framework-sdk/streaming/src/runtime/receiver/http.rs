@@ -144,11 +144,6 @@ async fn post_records(State(state): State<IngestState>, headers: HeaderMap, body
         return unavailable(&error.to_string());
     }
 
-    let (block, count) = match block::encode(sender.clone(), &body) {
-        Ok(encoded) => encoded,
-        Err(reason) => return reject(reason),
-    };
-
     // The records are checked before they are stored, because a bad one in the WAL would stop the job.
     match state.checker.check(&body).await {
         Ok(()) => {}
@@ -159,6 +154,13 @@ async fn post_records(State(state): State<IngestState>, headers: HeaderMap, body
         }
         Err(error @ CheckError::Unavailable(_)) => return unavailable(&error.to_string()),
     }
+
+    let (block, count) = match block::encode(sender.clone(), &body) {
+        Ok(encoded) => encoded,
+        Err(reason) => return reject(reason),
+    };
+    // A request waits for the check and for the disk, and holds only one copy of its records at each.
+    drop(body);
 
     // An empty request still consumes its sequence number.
     if (count > 0 || sender.is_some())
