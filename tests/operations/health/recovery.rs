@@ -7,6 +7,8 @@ use tepui_tests::harness::WAIT_TIMEOUT;
 
 use super::{MonitoredCluster, list, wait_for, wait_for_event};
 
+const WEIGHT_EVENTS: &str = "events?q=weight_changed";
+
 #[tokio::test]
 #[ignore = "waits for crash loops and a blocked drain; see .ci/full operations"]
 async fn work_that_waits_or_keeps_failing_is_explained() -> Result<()> {
@@ -59,8 +61,10 @@ async fn work_that_waits_or_keeps_failing_is_explained() -> Result<()> {
 #[ignore = "waits for several elections; see .ci/full operations"]
 async fn the_timeline_times_a_failover_and_survives_a_restart() -> Result<()> {
     let (started, mut site) = (Instant::now(), MonitoredCluster::start().await?);
+    // Each master has a timeline of its own. All see this change, whereas an agent can register before one has started.
+    site.run("weights set lab 2").await?;
+    let before = wait_for(&site.admin, WEIGHT_EVENTS, &|events| events["total"] == 1).await?;
     let old = site.test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
-    let before = wait_for(&site.admin, "events?q=agent_added", &|events| events["total"] == 2).await?;
     site.test.cluster.kill_master(old);
     let election =
         wait_for_event(&site.admin, &format!("q=failover&after={}", before["cursor"].as_str().unwrap()))
@@ -86,8 +90,13 @@ async fn the_timeline_times_a_failover_and_survives_a_restart() -> Result<()> {
     wait_for(&client, "cluster", &|cluster| cluster["problems"][0]["kind"] == "no_leader").await?;
     wait_for_event(&client, "q=no_leader").await?;
     wait_for_event(&client, "q=failover").await?;
+    wait_for(&client, WEIGHT_EVENTS, &|events| events["total"] == 1).await?;
     wait_for(&client, "overview", &|overview| !list(&overview["history"]).is_empty()).await?;
+
+    // The leader serves the timeline, and the master that was killed may not have saved its own.
     site.test.cluster.start_master(3 - old - survivor)?;
+    site.test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
+    site.run(&format!("raft transfer {} --timeout 100s", survivor + 1)).await?;
     wait_for_event(&client, "q=resolved+no+leader").await?;
-    wait_for(&client, "events?q=agent_added", &|events| events["total"] == 2).await.map(drop)
+    wait_for(&client, WEIGHT_EVENTS, &|events| events["total"] == 1).await.map(drop)
 }
