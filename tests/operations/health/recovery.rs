@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::Result;
-use tepui_tests::harness::WAIT_TIMEOUT;
+use tepui_tests::harness::{WAIT_TIMEOUT, eventually};
 
 use super::{MonitoredCluster, list, wait_for, wait_for_event};
 
@@ -95,8 +95,8 @@ async fn the_timeline_times_a_failover_and_survives_a_restart() -> Result<()> {
 
     // The leader serves the timeline, and the master that was killed may not have saved its own.
     site.test.cluster.start_master(3 - old - survivor)?;
-    site.test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
-    site.run(&format!("raft transfer {} --timeout 100s", survivor + 1)).await?;
+    let transfer = format!("raft transfer {}", survivor + 1);
+    eventually("the survivor to lead", || async { site.run(&transfer).await.ok() }).await?;
     wait_for_event(&client, "q=resolved+no+leader").await?;
     wait_for(&client, WEIGHT_EVENTS, &|events| events["total"] == 1).await.map(drop)
 }
