@@ -17,7 +17,7 @@ build_flink_job() {
 submit_flink_job() {
     tepui flink submit "$@" --name count --flink-home /run/shared/flink --storage-dir /run/shared/count-storage \
         --task-managers 1 -D jobmanager.memory.process.size=900m -D taskmanager.memory.process.size=1200m \
-        -D execution.checkpointing.interval=2s -D env.java.opts.all=-XX:TieredStopAtLevel=1 job.jar -- /run/shared/count
+        -D execution.checkpointing.interval=3s -D env.java.opts.all=-XX:TieredStopAtLevel=1 job.jar -- /run/shared/count
 }
 
 restart_job_drivers() {
