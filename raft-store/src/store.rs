@@ -576,9 +576,11 @@ fn status(metrics: &Metrics, cluster_id: Option<String>) -> Status {
 mod tests {
     use std::collections::BTreeSet;
 
+    use futures::FutureExt;
+
     use super::*;
     use crate::testing::ListMachine;
-    use crate::types::{Membership, StoredMembership, log_id};
+    use crate::types::{Membership, StoredMembership, log_id, read_vote};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_bootstrap_interrupted_by_a_crash_is_completed() {
@@ -601,6 +603,32 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(30), leads).await.expect("it becomes the leader").unwrap();
         let again = store.bootstrap(BTreeMap::new()).await;
         assert!(matches!(again, Err(BootstrapError::AlreadyBootstrapped { .. })), "{again:?}");
+        store.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_canceled_read_of_the_vote_logs_no_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let peer = Peer { peer_addr: "127.0.0.1:1".to_owned(), api_addr: String::new() };
+        let config = Config::new(1, dir.path(), ([127, 0, 0, 1], 0).into(), peer);
+        let store = RaftStore::open(config, ListMachine::default()).await.unwrap();
+        let raft = &store.node.raft;
+
+        // Raft's only thread logs its errors to this file, and waits until the read has been canceled.
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let errors = tracing_subscriber::fmt().with_max_level(tracing::Level::ERROR);
+        let errors = errors.with_writer(log.reopen().unwrap()).finish();
+        let (resume, resumed) = std::sync::mpsc::channel::<()>();
+        let pause = raft.external_request(move |_| {
+            std::mem::forget(tracing::subscriber::set_default(errors));
+            let _closed = resumed.recv();
+        });
+        pause.await.unwrap();
+        assert_eq!(read_vote(raft).now_or_never(), None);
+        drop(resume);
+
+        assert_eq!(read_vote(raft).await.unwrap().leader_id.term, 0);
+        assert_eq!(std::fs::read_to_string(log.path()).unwrap(), "");
         store.shutdown().await;
     }
 

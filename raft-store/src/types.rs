@@ -38,6 +38,18 @@ pub(crate) fn log_id(term: u64, node_id: u64, index: u64) -> LogId {
     LogId::new(LeaderId { term, node_id }, index)
 }
 
+/// Returns this replica's vote, which the metrics show only once it is on disk, or `None` if Raft has stopped.
+///
+/// Unlike `Raft::with_raft_state`, it logs no error if it is canceled, as it is when a peer gives up on a request.
+pub(crate) async fn read_vote(raft: &Raft) -> Option<Vote> {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    let request = raft.external_request(move |state| {
+        let _canceled = sender.send(*state.vote_ref());
+    });
+    request.await.ok()?;
+    receiver.await.ok()
+}
+
 /// An opaque command and the only term in which it may take effect. If the proposer appends it as the leader of another
 /// term, every replica skips it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,7 +18,7 @@ use crate::config::{NodeId, Timing};
 use crate::membership::record::MemberRecord;
 use crate::mutants::{self, Mutant};
 use crate::network::Network;
-use crate::types::{Raft, Vote};
+use crate::types::{Raft, Vote, read_vote};
 
 /// Turns that each follower gets before the election timers take over.
 const TURNS_PER_FOLLOWER: usize = 2;
@@ -107,8 +107,7 @@ impl CrashDetector {
         sleep(turn / 3).await;
 
         for successor in leader.successors.repeat(TURNS_PER_FOLLOWER) {
-            // The metrics show a new vote only once it is on disk.
-            if self.raft.with_raft_state(|state| *state.vote_ref()).await.ok()? != leader.vote {
+            if read_vote(&self.raft).await? != leader.vote {
                 break;
             }
             if successor == self.me && !self.gate.health().is_unfit() {

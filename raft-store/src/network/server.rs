@@ -37,7 +37,7 @@ use crate::membership::join::JoinHandler;
 use crate::membership::view::{Expelled, MembershipView};
 use crate::read::{self, StalenessTracker};
 use crate::snapshot::{SnapshotFile, SnapshotStore};
-use crate::types::{LogId, Raft, Snapshot, TypeConfig, Vote};
+use crate::types::{LogId, Raft, Snapshot, TypeConfig, Vote, read_vote};
 
 /// State of the peer RPC server.
 #[derive(Clone)]
@@ -184,10 +184,7 @@ impl PeerServer {
     /// Authenticates and decodes a request for a vote or a pre-vote.
     async fn receive_vote(&self, request: Request) -> Result<VoteRequest<TypeConfig>, ErrorResponse> {
         let message: VoteMessage = self.receive(request).await?;
-
-        // The metrics show a new vote only once it is on disk.
-        let current =
-            self.shared.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(unavailable)?;
+        let current = read_vote(&self.shared.raft).await.ok_or_else(|| unavailable("Raft has stopped"))?;
         Ok(message.into_request(current))
     }
 }
