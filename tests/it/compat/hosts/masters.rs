@@ -23,14 +23,14 @@ impl Scenario {
         use Build::{New, Old};
 
         self.observe([Old, Old, Old], 0).await?;
-        self.replace_master(1, New).await?;
+        self.install_package(1, New).await?;
         self.observe([Old, New, Old], 0).await?;
         self.observe([Old, New, Old], 1).await?;
 
         // The old build then starts from a snapshot and a log that the new one wrote.
         let node_id = self.cluster().raft_status_at(1).await?.node_id();
         self.cluster().cli(&format!("raft snapshot --node {node_id}"))?;
-        self.replace_master(1, Old).await?;
+        self.install_package(1, Old).await?;
         self.observe([Old, Old, Old], 1).await?;
 
         self.lead_from(0).await?;
@@ -45,6 +45,13 @@ impl Scenario {
         self.wait_for_progress().await
     }
 
+    /// Restarts the agent too, as the package does.
+    async fn install_package(&mut self, host: usize, build: Build) -> anyhow::Result<()> {
+        self.replace_master(host, build).await?;
+        self.restart(host, Server::Agent).await
+    }
+
+    /// The host's agent keeps running, with another build at the path of its executable.
     async fn replace_master(&mut self, host: usize, build: Build) -> anyhow::Result<()> {
         self.report(&format!("restart the master of host {} with the {build:?} build", host + 1));
         let executable = match build {

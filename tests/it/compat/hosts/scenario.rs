@@ -144,18 +144,17 @@ impl Scenario {
             wait_for(&format!("the next driver of {stream}"), has_resumed).await?;
         }
         self.wait_for_progress().await?;
+        self.run_step("replace_executors")?;
+        self.wait_for_progress().await?;
 
         if self.release.has_jobs {
             self.restart_jobs().await?;
         }
 
-        // Only the shims of old tasks, and executors that are not too old for their job, may remain.
         let check = async || {
             for host in &self.cluster().hosts {
                 let old = host.run(LIST_OLD_PROCESSES)?;
-                let is_done =
-                    old.split_whitespace().all(|name| ["supervise", "stream-executor"].contains(&name));
-                anyhow::ensure!(is_done, "{} runs the old build as: {old}", host.name());
+                anyhow::ensure!(old.is_empty(), "{} runs the old build as: {old}", host.name());
             }
             Ok(())
         };

@@ -43,6 +43,11 @@ take_flink_savepoint() {
 }
 
 stop_jobs() {
+    local now
+    now=$(date +%s)
+    until [ "$(tail -n 1 /run/shared/ticks)" -ge "$now" ]; do
+        sleep 1
+    done
     old job stop tick
     expect savepoint- old flink stop count
 }
@@ -50,7 +55,7 @@ stop_jobs() {
 old_steps+=(read_jobs_with_old_commands run_jobs_with_old_commands secure_with_old_commands)
 
 read_jobs_with_old_commands() {
-    expect ' 0\.3\.0' old version
+    expect 'master 192\.0\.2\.3' old version
     expect db old job status
     expect tick old job status tick
     expect '192\.0\.2' old job endpoints db

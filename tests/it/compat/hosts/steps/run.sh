@@ -1,6 +1,6 @@
 # Usage: run.sh RELEASE STEP. Runs one function of this file or of the release's, on the operator's host.
 # shellcheck shell=bash
-set -euo pipefail
+set -Eeuo pipefail
 
 backup=/run/shared/backup
 
@@ -13,7 +13,7 @@ expect() {
     grep -qE -- "$1" <<<"$output" || { printf '`%s` does not print `%s`:\n%s\n' "${*:2}" "$1" "$output"; return 1; }
 }
 
-# eventually PATTERN COMMAND…: repeats `expect`, until the limit for a step ends it.
+# eventually PATTERN COMMAND…: repeats `expect`, until the time limit of a step ends it.
 eventually() {
     until expect "$@"; do
         sleep 1
@@ -36,8 +36,17 @@ prepare() {
     tepui raft backup "$backup/before-upgrade"
 }
 
+# The file of `flights` is the last that the test has submitted.
+replace_executors() {
+    tepui stream stop flights
+    tepui stream submit job.toml
+    tepui stream stop numbers
+    tepui stream submit steps/numbers.toml
+}
+
 check_result() {
-    expect ' 0\.3\.0' tepui version
+    # The client and three masters, all with the same time of their build.
+    expect '^ *4 ' eval "tepui version | grep -oE '[0-9-]+ [0-9:]+$' | uniq -c"
     tepui status --check
     tepui raft backup "$backup/after-upgrade"
     tepui raft backup --verify "$backup/after-upgrade"
@@ -59,7 +68,7 @@ read_with_old_commands() {
     expect flights old stream status
     expect exactly old stream status flights --batches 10
     expect . old logs flights --stderr
-    expect 192.0.2 old status
+    expect flights old status
 }
 
 run_with_old_commands() {
@@ -69,7 +78,6 @@ run_with_old_commands() {
     [ "$status" = 7 ]
 }
 
-# The new driver keeps the rules and formats of a new job, for a file that the old command has checked.
 stream_with_old_commands() {
     sed 's/numbers/more/' steps/numbers.toml > more.toml
     old submit more.toml
@@ -101,5 +109,5 @@ add_output_before_savepoint() {
 
 # shellcheck disable=SC1090
 [ ! -e "steps/$1.sh" ] || . "steps/$1.sh"
-set -x
+trap 'echo "failed: $BASH_COMMAND" >&2' ERR
 "$2"
