@@ -3,12 +3,12 @@
 use tepui_tests::hosts::{HostCluster, Security, Server, install_executable};
 
 use super::scenario::Scenario;
+use crate::compat::flink;
 
 const RESTORE: &str = "tepui raft restore /run/shared/backup/before-upgrade --work-dir /var/lib/tepui/master";
 
 impl Scenario {
     pub(super) async fn go_back(&mut self) -> anyhow::Result<()> {
-        self.run_step("prepare_going_back")?;
         install_executable(&self.cluster().workstation, &self.old)?;
         for (index, host) in self.cluster().hosts.iter().enumerate() {
             Server::Master.stop(host)?;
@@ -28,7 +28,19 @@ impl Scenario {
 
         if self.release.has_jobs {
             self.check_volume(3).await?;
+            self.resume_flink_job().await?;
         }
+        Ok(())
+    }
+
+    /// Starts the job from the savepoint with which it stopped on the upgraded cluster.
+    async fn resume_flink_job(&self) -> anyhow::Result<()> {
+        let output = self.shared.join("count");
+        self.run_step("resume_flink_job")?;
+        flink::wait_for_progress(&output).await?;
+
+        self.run_step("stop_flink_job")?;
+        self.report(&format!("{} rows of Flink, each once", flink::recount(&output)?));
         Ok(())
     }
 

@@ -49,7 +49,15 @@ stop_jobs() {
         sleep 1
     done
     old job stop tick
-    expect savepoint- old flink stop count
+    old flink stop count > flink-savepoint
+}
+
+resume_flink_job() {
+    submit_flink_job --replace --from-savepoint "$(cat flink-savepoint)"
+}
+
+stop_flink_job() {
+    expect savepoint- tepui flink stop count
 }
 
 old_steps+=(read_jobs_with_old_commands run_jobs_with_old_commands secure_with_old_commands)

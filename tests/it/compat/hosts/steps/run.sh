@@ -87,10 +87,6 @@ stream_with_old_commands() {
     old stream stop more
 }
 
-prepare_going_back() {
-    :
-}
-
 start_from_savepoint() {
     sed 's/numbers/numbers-again/' steps/numbers.toml > again.toml
     tepui submit again.toml --from "$backup/numbers-before-upgrade"
