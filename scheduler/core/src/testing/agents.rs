@@ -18,6 +18,7 @@ pub struct AgentPeer {
     pub connection: ConnectionId,
     pub stream_id: String,
     pub boot_id: String,
+    pub ip: String,
     pub info: v1::AgentInfo,
     pub accepted_launch_seq: u64,
     pub tasks: Vec<AgentTask>,
@@ -29,7 +30,7 @@ pub struct AgentPeer {
     pub executors: Vec<AgentExecutor>,
 }
 
-/// The version and IP address that every fake agent reports.
+/// The version that every fake agent reports, and its first IP address.
 const VERSION: &str = "0.1.0";
 const IP: &str = "10.0.0.9";
 
@@ -41,7 +42,7 @@ impl AgentPeer {
         let mut hasher = StateDigest::new(AgentFacts {
             boot_id: &self.boot_id,
             version: VERSION,
-            ip: IP,
+            ip: &self.ip,
             info: &info,
             resources_version: self.resources_version,
         });
@@ -76,7 +77,7 @@ impl AgentPeer {
             version: Some(VERSION.to_owned()),
             frameworks: self.frameworks.clone(),
             executors: self.executors.clone(),
-            ip: Some(IP.to_owned()),
+            ip: Some(self.ip.clone()),
             resources: self.resources.clone(),
             resources_version: Some(self.resources_version),
             orphaned_volumes: self.orphaned.clone(),
@@ -94,6 +95,7 @@ impl Harness {
             connection: 0,
             stream_id: String::new(),
             boot_id: format!("boot-{number}"),
+            ip: IP.to_owned(),
             info: agent_info(&format!("host-{number}"), text),
             accepted_launch_seq: 0,
             tasks: Vec::new(),

@@ -31,6 +31,11 @@ pub(super) enum RegistrationError {
     UnexpectedDomain,
     #[error("agent has no domain, and the master requires one")]
     MissingDomain,
+    #[error(
+        "{claimant} has the ID of the agent at {holder}. If its work directory is a copy, stop that agent, delete the \
+         directory and start it again. If the host has a new address, it registers once the old one has timed out"
+    )]
+    IdInUse { holder: String, claimant: String },
 }
 
 impl Master {
@@ -66,6 +71,8 @@ impl Master {
         if self.shut_down_if_barred(&id, hostname, request.ip(), connection) {
             return Ok(());
         }
+
+        self.validate_address(&id, request.ip())?;
 
         let is_new = id.as_str().is_empty();
         let id = if is_new { self.generate_agent_id() } else { id };
@@ -123,6 +130,12 @@ impl Master {
 
         let accepted = call.accepted_launch_seq.unwrap_or_default();
         let request = call.register.unwrap_or_default();
+        if let Err(error) = self.validate_address(id, request.ip()) {
+            self.log_rejected_registration(id, &error);
+            self.on_registration_failed(id, connection);
+            return;
+        }
+
         if !request.boot_id().is_empty() {
             self.pending_boot_ids.insert(request.boot_id().to_owned(), id.clone());
         }

@@ -1,0 +1,94 @@
+//! Tests of agents that register from another IP address: copies of a work directory, and hosts that have moved.
+
+use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
+
+use crate::master::Config;
+use crate::master::tests::{launched, running};
+use crate::testing::{AgentPeer, Harness};
+
+const OTHER_IP: &str = "10.0.0.77";
+
+fn copy_to_other_host(agent: &AgentPeer) -> AgentPeer {
+    AgentPeer { ip: OTHER_IP.to_owned(), boot_id: "copy".to_owned(), ..agent.clone() }
+}
+
+#[track_caller]
+fn assert_rejected(harness: &mut Harness, copy: &mut AgentPeer) {
+    harness.send_register(copy);
+    assert!(harness.is_closed(copy.connection));
+    assert_eq!(harness.agent_events(copy), []);
+    assert_ne!(harness.registry.agents[&copy.id].ip, copy.ip);
+}
+
+#[test]
+fn a_copy_of_a_connected_agent_gets_neither_its_id_nor_its_launches() {
+    let mut harness = Harness::new();
+    let (agent, _) = launched(&mut harness);
+    harness.advance(Config::default().agent_ping_interval_ms);
+
+    assert_rejected(&mut harness, &mut copy_to_other_host(&agent));
+    assert!(!harness.is_closed(agent.connection));
+
+    let warning = format!("{:?}", harness.log_events.last().unwrap());
+    assert!(warning.contains(&agent.ip) && warning.contains(OTHER_IP), "{warning}");
+}
+
+#[test]
+fn an_agent_keeps_its_id_through_a_broken_connection_and_a_leader_change() {
+    let (mut harness, mut agent, _) = running();
+    let mut copy = copy_to_other_host(&agent);
+    harness.advance(Config::default().agent_ping_interval_ms);
+
+    harness.break_stream(agent.connection);
+    assert_rejected(&mut harness, &mut copy);
+    harness.register(&mut agent);
+    harness.advance(Config::default().agent_ping_interval_ms);
+
+    harness.elect();
+    assert_rejected(&mut harness, &mut copy);
+    harness.register(&mut agent);
+}
+
+#[test]
+fn an_agent_moves_with_its_tasks_one_ping_interval_after_it_has_stopped() {
+    let (mut harness, agent, _) = running();
+    let mut moved = copy_to_other_host(&agent);
+    harness.break_stream(agent.connection);
+
+    harness.advance(Config::default().agent_ping_interval_ms - 1);
+    assert_rejected(&mut harness, &mut moved);
+    harness.advance(1);
+    harness.register(&mut moved);
+
+    assert_eq!(harness.registry.agents[&agent.id].ip, OTHER_IP);
+    assert_eq!(harness.registry.tasks.len(), 1);
+}
+
+#[test]
+fn an_agent_moves_once_its_silent_host_is_unreachable() {
+    let (mut harness, agent, _) = running();
+    let config = Config::default();
+    harness.advance(config.agent_ping_interval_ms * u64::from(config.agent_ping_timeouts + 2));
+    assert!(harness.registry.agents[&agent.id].unreachable_ms.is_some());
+
+    harness.register(&mut copy_to_other_host(&agent));
+    assert_eq!(harness.registry.agents[&agent.id].ip, OTHER_IP);
+}
+
+#[test]
+fn a_former_holder_cannot_take_the_id_back_with_a_digest() {
+    let (mut harness, mut former, _) = running();
+    let mut holder = copy_to_other_host(&former);
+    harness.break_stream(former.connection);
+    harness.advance(Config::default().agent_ping_interval_ms);
+    harness.register(&mut holder);
+
+    let digest = former.state_digest();
+    harness.send_reregister(&mut former, digest);
+    assert_eq!(harness.agent_event_types(&former), [AgentEventType::TellAll]);
+    harness.send_full_state(&former);
+    assert!(harness.is_closed(former.connection));
+
+    assert_rejected(&mut harness, &mut former);
+    harness.register(&mut holder);
+}
