@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use tepui_proto::outcome::TaskOutcome;
 use tepui_proto::resources::Resources;
 use tepui_proto::tepui::operator::{DriverSpec, DriverState};
 use tepui_proto::v1;
@@ -182,6 +183,37 @@ fn only_recent_successive_failures_are_a_crash_loop() {
     assert_eq!(count_problems(&runs.map(|(start, end, _)| (start, end, "KILLED")), 9_000), 0);
 
     assert_eq!(find_problems(&runs[..3], 9_000)[0].what, "Task 'web server' keeps failing");
+}
+
+#[test]
+fn restarts_of_hosts_are_no_crash_loop_but_crashes_of_an_executor_are() {
+    for (exit_code, problems) in [(None, 0), (Some(1), 1)] {
+        let mut registry = Registry::default();
+        registry.frameworks.insert("f".into(), Arc::default());
+        let mut watcher = TaskWatcher::default();
+        watcher.update(&registry, 0);
+
+        for seconds in [1.0, 3.0, 5.0] {
+            let outcome = TaskOutcome { exit_code, ..Default::default() };
+            let status = v1::TaskStatus {
+                timestamp: Some(seconds),
+                reason: Some(v1::task_status::Reason::ExecutorTerminated as i32),
+                tepui_outcome: Some(Box::new(outcome)),
+                ..Default::default()
+            };
+            let task = Some(v1::Task {
+                name: Some("web".into()),
+                framework_id: Some(v1::FrameworkId { value: Some("f".into()) }),
+                state: Some(v1::TaskState::TaskFailed as i32),
+                statuses: vec![status],
+                ..Default::default()
+            });
+            let history = registry.history.entry("f".into()).or_default();
+            history.push_back(Arc::new(TaskRecord { task, ..Default::default() }.into()));
+            assert_eq!(watcher.update(&registry, 9_000).len(), 1, "each failure is an event");
+        }
+        assert_eq!(watcher.find_problems(inputs(&registry, 9_000)).len(), problems);
+    }
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use tepui_jobs_status::{JobState, JobSummary};
 use tepui_proto::json::packed::fields;
 use tepui_proto::sharing::describe_preemption;
+use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{TaskState, TaskStatus};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::ids::{DRIVERS_FRAMEWORK, TaskKey};
@@ -122,6 +123,10 @@ impl TaskWatcher {
             &format!("failed: {message}"),
         );
 
+        if has_vanished(statuses.last()?) {
+            return Some(event.at(last_ms));
+        }
+
         let key = group_key(row);
         let mut streak = FailureStreak {
             last: row.clone(),
@@ -198,6 +203,13 @@ fn has_failed(row: &TaskRow) -> bool {
         TaskState::TaskKilled => !row.kill_requested && task_health(row) == Some(false),
         _ => false,
     }
+}
+
+/// Returns whether a task ended without an exit status, as in a restart of its host. That is not the task's fault.
+fn has_vanished(status: &TaskStatus) -> bool {
+    let outcome = status.tepui_outcome.as_deref();
+    let has_exit = outcome.is_some_and(|outcome| outcome.exit_code.or(outcome.signal).is_some());
+    status.reason() == Reason::ExecutorTerminated && !has_exit
 }
 
 /// Returns the event of a killed task, if the masters evicted it.
