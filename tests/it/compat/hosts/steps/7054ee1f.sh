@@ -21,10 +21,7 @@ submit_flink_job() {
 }
 
 restart_job_drivers() {
-    local driver
-    for driver in $(tepui drivers | grep -o '^tepui-jobs[^ ]*'); do
-        tepui restart-driver "$driver"
-    done
+    tepui drivers | grep -o '^tepui-jobs[^ ]*' | xargs -n 1 tepui restart-driver
     expect db tepui job status
     tepui job endpoints db -o json | diff endpoints.json -
 }
