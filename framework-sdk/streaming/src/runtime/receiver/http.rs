@@ -144,6 +144,10 @@ async fn post_records(State(state): State<IngestState>, headers: HeaderMap, body
         return unavailable(&error.to_string());
     }
 
+    if let Err(reason) = block::split_records(&body).try_for_each(block::validate_record) {
+        return reject(reason);
+    }
+
     // The records are checked before they are stored, because a bad one in the WAL would stop the job.
     match state.checker.check(&body).await {
         Ok(()) => {}

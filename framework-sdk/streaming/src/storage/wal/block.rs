@@ -45,9 +45,7 @@ pub(crate) fn encode(sender: Option<(String, u64)>, body: &[u8]) -> Result<(Vec<
     let mut lines = Vec::with_capacity(body.len() + 1);
     let mut records = 0;
     for line in split_records(body) {
-        if line[0] == HEADER_MARKER {
-            return Err("a record must not start with the byte 0x01");
-        }
+        validate_record(line)?;
         lines.extend_from_slice(line);
         lines.push(b'\n');
         records += 1;
@@ -62,6 +60,14 @@ pub(crate) fn encode(sender: Option<(String, u64)>, body: &[u8]) -> Result<(Vec<
     block.push(b'\n');
     block.extend(lines);
     Ok((block, records))
+}
+
+/// Rejects a record that would be read as a block header.
+pub(crate) fn validate_record(record: &[u8]) -> Result<(), &'static str> {
+    if record.first() == Some(&HEADER_MARKER) {
+        return Err("a record must not start with the byte 0x01");
+    }
+    Ok(())
 }
 
 /// One line of a WAL.
