@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use tepui_proto::outcome::TaskOutcome;
 use tepui_proto::resources::Resources;
 use tepui_proto::tepui::operator::{DriverSpec, DriverState};
 use tepui_proto::v1;
@@ -186,23 +185,23 @@ fn only_recent_successive_failures_are_a_crash_loop() {
 }
 
 #[test]
-fn restarts_of_hosts_are_no_crash_loop_but_crashes_of_an_executor_are() {
-    for (exit_code, problems) in [(None, 0), (Some(1), 1)] {
+fn tasks_without_an_exit_status_are_a_crash_loop_unless_their_agent_was_away() {
+    for (reregistered_wall_ms, problems) in [(6_000, 0), (500, 1)] {
         let mut registry = Registry::default();
+        registry.agents.insert("a".into(), Arc::new(AgentRecord { reregistered_wall_ms, ..Default::default() }));
         registry.frameworks.insert("f".into(), Arc::default());
         let mut watcher = TaskWatcher::default();
         watcher.update(&registry, 0);
 
         for seconds in [1.0, 3.0, 5.0] {
-            let outcome = TaskOutcome { exit_code, ..Default::default() };
             let status = v1::TaskStatus {
                 timestamp: Some(seconds),
                 reason: Some(v1::task_status::Reason::ExecutorTerminated as i32),
-                tepui_outcome: Some(Box::new(outcome)),
                 ..Default::default()
             };
             let task = Some(v1::Task {
                 name: Some("web".into()),
+                agent_id: Some(v1::AgentId { value: Some("a".into()) }),
                 framework_id: Some(v1::FrameworkId { value: Some("f".into()) }),
                 state: Some(v1::TaskState::TaskFailed as i32),
                 statuses: vec![status],

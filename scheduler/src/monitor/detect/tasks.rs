@@ -123,7 +123,7 @@ impl TaskWatcher {
             &format!("failed: {message}"),
         );
 
-        if has_vanished(statuses.last()?) {
+        if has_ended_with_host(registry, row, statuses.last()?, started_ms) {
             return Some(event.at(last_ms));
         }
 
@@ -205,11 +205,10 @@ fn has_failed(row: &TaskRow) -> bool {
     }
 }
 
-/// Returns whether a task ended without an exit status, as in a restart of its host. That is not the task's fault.
-fn has_vanished(status: &TaskStatus) -> bool {
-    let outcome = status.tepui_outcome.as_deref();
-    let has_exit = outcome.is_some_and(|outcome| outcome.exit_code.or(outcome.signal).is_some());
-    status.reason() == Reason::ExecutorTerminated && !has_exit
+/// Returns whether a task was found dead by an agent that has returned since its start, as after a restart of the host.
+fn has_ended_with_host(registry: &Registry, row: &TaskRow, last: &TaskStatus, started_ms: u64) -> bool {
+    let agent = registry.agents.get(&row.agent);
+    last.reason() == Reason::ExecutorTerminated && agent.is_some_and(|agent| agent.reregistered_wall_ms > started_ms)
 }
 
 /// Returns the event of a killed task, if the masters evicted it.
