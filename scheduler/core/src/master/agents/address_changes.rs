@@ -5,6 +5,7 @@
 //! So the registered address keeps the ID while its agent is connected or may be about to reconnect.
 
 use super::registration::RegistrationError;
+use super::session::AgentSession;
 use crate::ids::AgentId;
 use crate::master::core::Master;
 use crate::registry::AgentRecord;
@@ -15,15 +16,17 @@ impl Master {
         let Some(record) = self.registry.agents.get(id) else { return Ok(()) };
 
         let has_moved = !record.ip.is_empty() && !ip.is_empty() && record.ip != ip;
-        if has_moved && self.holds_its_id(record) {
+        if has_moved && self.holds_its_id(id, record) {
             return Err(RegistrationError::IdInUse { holder: record.ip.clone(), claimant: ip.to_owned() });
         }
         Ok(())
     }
 
-    /// After a broken connection or a leader change, an agent has one ping interval to return.
-    fn holds_its_id(&self, record: &AgentRecord) -> bool {
-        if record.unreachable_ms.is_some() {
+    /// An agent has one ping interval to answer a ping, or to return after a broken connection or a leader change. That
+    /// leaves a host with a new address time to register before its tasks are lost.
+    fn holds_its_id(&self, id: &AgentId, record: &AgentRecord) -> bool {
+        let is_silent = self.agents.get(id).is_some_and(AgentSession::has_missed_ping);
+        if is_silent || record.unreachable_ms.is_some() {
             return false;
         }
 

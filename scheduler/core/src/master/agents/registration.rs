@@ -32,8 +32,8 @@ pub(super) enum RegistrationError {
     #[error("agent has no domain, and the master requires one")]
     MissingDomain,
     #[error(
-        "{claimant} has the ID of the agent at {holder}. If its work directory is a copy, stop that agent, delete the \
-         directory and start it again. If the host has a new address, it registers once the old one has timed out"
+        "{claimant} has the ID of the agent at {holder}. If one work directory is a copy of the other, stop the copy's \
+         agent and give it an empty directory. A host with a new address registers once the old one is silent"
     )]
     IdInUse { holder: String, claimant: String },
 }

@@ -72,6 +72,11 @@ impl AgentSession {
         (self.state == RegistrationState::Registered).then_some(self.connection)
     }
 
+    /// Returns whether a ping has been unanswered for a whole interval.
+    pub(super) fn has_missed_ping(&self) -> bool {
+        self.missed_pings > 1
+    }
+
     /// Records that a call arrived from the agent.
     pub(crate) fn record_activity(&mut self) {
         self.missed_pings = 0;

@@ -65,14 +65,14 @@ fn an_agent_moves_with_its_tasks_one_ping_interval_after_it_has_stopped() {
 }
 
 #[test]
-fn an_agent_moves_once_its_silent_host_is_unreachable() {
-    let (mut harness, agent, _) = running();
-    let config = Config::default();
-    harness.advance(config.agent_ping_interval_ms * u64::from(config.agent_ping_timeouts + 2));
-    assert!(harness.registry.agents[&agent.id].unreachable_ms.is_some());
+fn an_agent_moves_from_a_silent_address_before_its_tasks_are_lost() {
+    let (mut harness, agent, peer) = running();
+    harness.advance(2 * Config::default().agent_ping_interval_ms);
+    assert!(!harness.is_closed(agent.connection));
 
     harness.register(&mut copy_to_other_host(&agent));
     assert_eq!(harness.registry.agents[&agent.id].ip, OTHER_IP);
+    assert!(harness.events(&peer).iter().all(|event| event.update.is_none()));
 }
 
 #[test]
@@ -89,6 +89,7 @@ fn a_former_holder_cannot_take_the_id_back_with_a_digest() {
     harness.send_full_state(&former);
     assert!(harness.is_closed(former.connection));
 
+    // ATTACH carries no address, so it has closed the holder's stream. From now on, the former holder sends REGISTER.
     assert_rejected(&mut harness, &mut former);
     harness.register(&mut holder);
 }
