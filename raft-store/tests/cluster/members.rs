@@ -302,7 +302,8 @@ async fn a_duplicate_address_is_rejected_with_a_hint() {
 async fn a_change_interrupted_by_the_leaders_death_is_completed() {
     let mut cluster = Cluster::started(5, |_| {}).await;
     cluster.write("x").await;
-    // Until then the initial membership counts as a change in progress, which the witness would report.
+    // Until then the initial membership and its bindings are changes in progress, which the witness would report.
+    wait_until("the members to be bound", || (1..=5).all(|id| is_bound(&cluster, id)).then_some(())).await;
     cluster.await_voters(&[1, 2, 3, 4, 5]).await;
     let (leader, _) = cluster.leader().await;
     let [witness, second, third, leaving] = cluster.others(leader)[..] else { panic!() };

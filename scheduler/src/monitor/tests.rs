@@ -188,7 +188,9 @@ fn only_recent_successive_failures_are_a_crash_loop() {
 fn tasks_without_an_exit_status_are_a_crash_loop_unless_their_agent_was_away() {
     for (reregistered_wall_ms, problems) in [(6_000, 0), (500, 1)] {
         let mut registry = Registry::default();
-        registry.agents.insert("a".into(), Arc::new(AgentRecord { reregistered_wall_ms, ..Default::default() }));
+        registry
+            .agents
+            .insert("a".into(), Arc::new(AgentRecord { reregistered_wall_ms, ..Default::default() }));
         registry.frameworks.insert("f".into(), Arc::default());
         let mut watcher = TaskWatcher::default();
         watcher.update(&registry, 0);

@@ -197,8 +197,8 @@ async fn add_member(test: &mut TestCluster, id: u64) -> anyhow::Result<usize> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_membership_change_is_atomic_under_master_crashes() -> anyhow::Result<()> {
-    let mut options = harness::options(TEPUI, 3, 1);
-    // A leader with paused followers must not step down before the removal request arrives, however long that takes.
+    // A leader with paused followers must keep its lease and its role until the removal request arrives.
+    let mut options = harness::stable_options(TEPUI, 3, 1);
     options.master_args.extend(["--leader-contact-timeout", "100secs"].map(str::to_owned));
     let mut test = harness::start(options).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "whole").await?;

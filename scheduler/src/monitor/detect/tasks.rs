@@ -208,7 +208,8 @@ fn has_failed(row: &TaskRow) -> bool {
 /// Returns whether a task was found dead by an agent that has returned since its start, as after a restart of the host.
 fn has_ended_with_host(registry: &Registry, row: &TaskRow, last: &TaskStatus, started_ms: u64) -> bool {
     let agent = registry.agents.get(&row.agent);
-    last.reason() == Reason::ExecutorTerminated && agent.is_some_and(|agent| agent.reregistered_wall_ms > started_ms)
+    last.reason() == Reason::ExecutorTerminated
+        && agent.is_some_and(|agent| agent.reregistered_wall_ms > started_ms)
 }
 
 /// Returns the event of a killed task, if the masters evicted it.

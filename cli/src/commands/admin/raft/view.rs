@@ -18,7 +18,7 @@ pub(super) struct StatusView {
     leader: Option<u64>,
     /// Whether there is a leader in contact with a majority of the voters. Otherwise nothing can be committed.
     majority: bool,
-    /// Whether a membership change is in progress (joint consensus).
+    /// Whether a membership change is in progress.
     changing: bool,
     masters: Vec<Row>,
 }
