@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use tepui_proto::outcome::TaskOutcome;
 use tepui_proto::resources::Resources;
-use tepui_proto::tepui::operator::{DriverSpec, DriverState};
+use tepui_proto::tepui::operator::{Attempt, DriverSpec, DriverState};
 use tepui_proto::v1;
 use tepui_raft_store::{Peer, Status};
 use tepui_scheduler_core::Registry;
@@ -214,6 +215,36 @@ fn tasks_without_an_exit_status_are_a_crash_loop_unless_their_agent_was_away() {
             assert_eq!(watcher.update(&registry, 9_000).len(), 1, "each failure is an event");
         }
         assert_eq!(watcher.find_problems(inputs(&registry, 9_000)).len(), problems);
+    }
+}
+
+#[test]
+fn runs_of_a_driver_that_end_with_their_host_are_no_crash_loop() {
+    for (exit_code, reregistered_wall_ms, is_loop) in
+        [(None, 6_000, false), (None, 500, true), (Some(1), 6_000, true)]
+    {
+        let attempt = |started_at_ms: u64| Attempt {
+            agent_id: Some(v1::AgentId { value: Some("a".into()) }),
+            state: Some(v1::TaskState::TaskFailed as i32),
+            started_at_ms: Some(started_at_ms),
+            ended_at_ms: Some(started_at_ms + 500),
+            outcome: Some(TaskOutcome { exit_code, ..Default::default() }),
+            ..Default::default()
+        };
+        let driver = DriverRecord {
+            state: DriverState::DriverBackoff as i32,
+            attempts: [1_000, 3_000, 5_000].map(attempt).into(),
+            failed_at_ms: vec![1_500, 3_500, 5_500],
+            ..Default::default()
+        };
+        let agent = AgentRecord { reregistered_wall_ms, ..Default::default() };
+
+        let mut registry = Registry::default();
+        registry.drivers.insert("d".into(), Arc::new(driver));
+        registry.agents.insert("a".into(), Arc::new(agent));
+
+        let problems = detect::find_problems(inputs(&registry, 9_000));
+        assert_eq!(problems.iter().any(|problem| problem.kind.name == "driver_crash_loop"), is_loop);
     }
 }
 

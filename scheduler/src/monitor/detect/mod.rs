@@ -13,6 +13,7 @@ mod workloads;
 
 use tepui_proto::tepui::operator::Attempt;
 use tepui_proto::v1::TaskState;
+use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::{LocalView, Registry};
 
 use super::jobs::JobLists;
@@ -46,6 +47,12 @@ pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
 pub(super) fn is_failure(attempt: &Attempt) -> bool {
     attempt.ended_at_ms.is_some()
         && !matches!(attempt.state(), TaskState::TaskFinished | TaskState::TaskKilled)
+}
+
+/// Returns whether an agent has re-registered after this time. A task that started then and left no exit status has
+/// probably ended with its host, which is not a crash of its own.
+fn has_returned_since(registry: &Registry, agent: &AgentId, time_ms: u64) -> bool {
+    registry.agents.get(agent).is_some_and(|record| record.reregistered_wall_ms > time_ms)
 }
 
 /// Returns whether another failure is still to be expected after two at these times.

@@ -16,7 +16,7 @@ use tepui_scheduler_core::master::view::changed_tasks;
 use tepui_scheduler_core::registry::TaskRow;
 use tepui_std_ext::text::format_count;
 
-use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, is_recurring};
+use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, has_returned_since, is_recurring};
 use crate::monitor::history::Event;
 use crate::monitor::object::{Subject, abridge, quote, shorten, task_ref};
 use crate::monitor::problem::{self, Cause, Problem, Severity};
@@ -123,7 +123,8 @@ impl TaskWatcher {
             &format!("failed: {message}"),
         );
 
-        if has_ended_with_host(registry, row, statuses.last()?, started_ms) {
+        let has_vanished = statuses.last()?.reason() == Reason::ExecutorTerminated;
+        if has_vanished && has_returned_since(registry, &row.agent, started_ms) {
             return Some(event.at(last_ms));
         }
 
@@ -203,13 +204,6 @@ fn has_failed(row: &TaskRow) -> bool {
         TaskState::TaskKilled => !row.kill_requested && task_health(row) == Some(false),
         _ => false,
     }
-}
-
-/// Returns whether a task was found dead by an agent that has returned since its start, as after a restart of the host.
-fn has_ended_with_host(registry: &Registry, row: &TaskRow, last: &TaskStatus, started_ms: u64) -> bool {
-    let agent = registry.agents.get(&row.agent);
-    last.reason() == Reason::ExecutorTerminated
-        && agent.is_some_and(|agent| agent.reregistered_wall_ms > started_ms)
 }
 
 /// Returns the event of a killed task, if the masters evicted it.

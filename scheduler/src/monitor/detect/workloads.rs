@@ -4,15 +4,15 @@ use tepui_jobs_status::{Blocked, BlockedAction, JobSummary, WaitingCause};
 use tepui_proto::failure::{self, Failure};
 use tepui_proto::resources::{Millis, Resources};
 use tepui_proto::stream_status::StallCause;
-use tepui_proto::tepui::operator::DriverState;
-use tepui_scheduler_core::ids::{AgentId, FrameworkId};
+use tepui_proto::tepui::operator::{Attempt, DriverState};
+use tepui_scheduler_core::ids::{self, AgentId, FrameworkId};
 use tepui_scheduler_core::master::{DemandState, QueueEntry, WaitReason};
 use tepui_scheduler_core::registry::{DriverRecord, FrameworkRecord, Registry};
 use tepui_std_ext::duration::DurationStyle;
 use tepui_std_ext::text::format_count;
 
 use super::placement::{Need, PlacementExplainer};
-use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, is_failure, is_recurring};
+use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, has_returned_since, is_failure, is_recurring};
 use crate::monitor::jobs::{role_of, status_command, with_drivers};
 use crate::monitor::object::{ObjectRef, Subject, find_driver, quote};
 use crate::monitor::problem::{self, Cause, Problem};
@@ -147,7 +147,7 @@ impl Detector<'_> {
             // An update or a new submission clears `failed_at_ms`.
             let failures: Vec<_> = ended
                 .take(driver.failed_at_ms.len())
-                .take_while(|attempt| is_failure(attempt))
+                .take_while(|attempt| is_failure(attempt) && !has_ended_with_host(registry, attempt))
                 .take_while(|attempt| {
                     attempt.ended_at_ms().saturating_sub(attempt.started_at_ms()) < MAX_QUIET_MS
                 })
@@ -435,4 +435,10 @@ impl Detector<'_> {
         let cause = Cause { command: "tepui quota".to_owned(), ..cause };
         Some(Problem::new(problem::FRAMEWORK_AT_QUOTA, subject, "cannot start more tasks", cause))
     }
+}
+
+fn has_ended_with_host(registry: &Registry, attempt: &Attempt) -> bool {
+    let exit = attempt.outcome.as_ref().and_then(|outcome| outcome.exit_code.or(outcome.signal));
+    let agent = ids::from_wire(attempt.agent_id.as_ref());
+    exit.is_none() && has_returned_since(registry, &agent, attempt.started_at_ms())
 }
