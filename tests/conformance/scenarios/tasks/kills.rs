@@ -2,9 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use tepui_proto::v1::command_info::Uri;
 use tepui_proto::v1::framework_info::capability::Type::{PartitionAware, TaskKillingState};
 use tepui_proto::v1::task_status::{Reason, Source};
 use tepui_proto::v1::{self, TaskState};
+use tokio::net::TcpListener;
 
 use crate::conformance::Context;
 use crate::conformance::context::{AGENT_SIZE, QUIET_PERIOD};
@@ -114,24 +116,31 @@ pub(crate) async fn unknown_tasks(cx: &mut Context) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Part of scenario 50: a kill follows the launch of a command task to its agent.
 pub(crate) async fn check_kill_in_flight(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(durable("hasty")).await?;
     let offer = framework.offer().await?;
     let index = cx.agent_index(offer.agent_id.as_str()).await?;
+
+    // An agent can finish a launch before it reads the next event, even if both have already arrived. This server never
+    // responds, so the download keeps the task in its launch until the kill is read.
+    let silent_server = TcpListener::bind("127.0.0.1:0").await?;
+    let url = format!("http://{}/file", silent_server.local_addr()?);
     let marker = cx.scratch("ran");
-    let command = format!("echo x >> {}; exec sleep 1000", marker.display());
+    let mut launched = task("t", &format!("echo x >> {}; exec sleep 1000", marker.display()));
+    launched.command.get_or_insert_default().uris.push(Uri { value: Some(url), ..Default::default() });
+
     cx.pause_agent(index);
     let sent = async {
-        framework.launch_on(&offer, vec![task("t", &command)]).await?;
+        framework.launch_on(&offer, vec![launched]).await?;
         framework.kill("t").await?;
         // A 202 does not imply a commit, and the kill is sent only once committed. A later commit proves that it is.
         cx.subscribe(info("later")).await.map(drop)
     };
     let sent = sent.await;
-    // Both the launch and the kill must be in flight before the agent reads the first.
-    tokio::time::sleep(Duration::from_millis(200)).await;
     cx.resume_agent(index);
     sent?;
+
     let status = framework.wait_for_state("t", TaskState::TaskKilled).await?;
     anyhow::ensure!(status.reason() == Reason::TaskKilledDuringLaunch, "{status:?}");
     let states = framework.states_of("t");
