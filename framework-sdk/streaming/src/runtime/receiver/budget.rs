@@ -12,6 +12,8 @@ use crate::storage::wal::MAX_REQUEST_BYTES;
 pub(super) const BODY_BUDGET_BYTES: usize = 16 << 20;
 /// This much of each body is not charged, so large bodies never keep out small ones.
 const FREE_BYTES: usize = 64 << 10;
+/// Size of the buffers in which an incomplete body is held.
+const SEGMENT_BYTES: usize = 16 << 10;
 
 /// Why a body was not read.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -53,7 +55,7 @@ impl<'a> BodyCharge<'a> {
     pub(super) async fn read(&mut self, body: Body) -> Result<Bytes, ReadBodyError> {
         let mut chunks = body.into_data_stream();
         let mut length = 0;
-        let mut content = Ok(Vec::new());
+        let mut content = Ok(Segments::default());
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.map_err(|_| ReadBodyError::Incomplete)?;
             length += chunk.len();
@@ -61,13 +63,42 @@ impl<'a> BodyCharge<'a> {
                 return Err(ReadBodyError::TooLarge);
             }
 
-            content = content.and_then(|mut bytes: Vec<u8>| {
+            content = content.and_then(|mut segments: Segments| {
                 self.grow_to(length)?;
-                bytes.extend_from_slice(&chunk);
-                Ok(bytes)
+                segments.push(&chunk);
+                Ok(segments)
             });
         }
-        content.map(Bytes::from)
+        content.map(Segments::join)
+    }
+}
+
+/// An incomplete body, in buffers of one size, which the allocator can pass from one request to the next. A single
+/// growing buffer would take up to twice its charge, and leave freed memory of every size behind.
+#[derive(Default)]
+struct Segments {
+    full: Vec<Vec<u8>>,
+    last: Vec<u8>,
+}
+
+impl Segments {
+    fn push(&mut self, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            if self.last.len() == SEGMENT_BYTES {
+                self.full.push(std::mem::take(&mut self.last));
+            }
+
+            let room = SEGMENT_BYTES - self.last.len();
+            let taken = room.min(bytes.len());
+            self.last.reserve_exact(room);
+            self.last.extend_from_slice(&bytes[..taken]);
+            bytes = &bytes[taken..];
+        }
+    }
+
+    fn join(mut self) -> Bytes {
+        self.full.push(self.last);
+        Bytes::from(self.full.concat())
     }
 }
 
@@ -89,5 +120,19 @@ mod tests {
         drop(other);
         assert_eq!(read(MAX_REQUEST_BYTES).await, Ok(MAX_REQUEST_BYTES));
         assert_eq!(read(MAX_REQUEST_BYTES + 1).await, Err(ReadBodyError::TooLarge));
+    }
+
+    #[test]
+    fn segments_keep_a_body_whole_and_waste_less_than_one_segment() {
+        let body: Vec<u8> = (0..=250).cycle().take(3 * SEGMENT_BYTES + 7).collect();
+        for chunk_bytes in [1, 1_000, SEGMENT_BYTES - 1, SEGMENT_BYTES, SEGMENT_BYTES + 1, body.len()] {
+            let mut segments = Segments::default();
+            body.chunks(chunk_bytes).for_each(|chunk| segments.push(chunk));
+
+            let buffers = segments.full.iter().chain([&segments.last]);
+            assert_eq!(buffers.map(Vec::capacity).sum::<usize>(), 4 * SEGMENT_BYTES);
+            assert_eq!(segments.join(), body);
+        }
+        assert_eq!(Segments::default().join(), "");
     }
 }
