@@ -97,6 +97,8 @@ async fn a_cluster_is_bootstrapped_once() {
     assert!(matches!(cluster.store(1).bootstrap(only_others).await, Err(BootstrapError::Members(_))));
     let id = cluster.store(1).bootstrap(members.clone()).await.unwrap();
     cluster.write("x").await;
+    // The write needs only a majority, so the third replica may not have stored the cluster ID yet.
+    cluster.await_all_applied(&["x".to_owned()]).await;
     for replica in 1..=3 {
         match cluster.store(replica).bootstrap(members.clone()).await {
             Err(BootstrapError::AlreadyBootstrapped { cluster_id }) => assert_eq!(cluster_id, id),
