@@ -1,7 +1,7 @@
 //! Tests of normal operation: elections, replication, restarts, leadership transfer and membership changes.
 
 use std::os::unix::fs::PermissionsExt;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tepui_raft_store::{BootstrapError, HandOverError, Leadership, MembershipError, OpenError, ProposeError};
@@ -294,9 +294,16 @@ async fn every_replica_serves_linearizable_reads_and_reports_staleness() {
     assert!(cluster.store(survivor).await_read_index().await.is_err(), "there is no leader");
     let age = cluster.store(survivor).age();
     wait_until("the staleness to grow", || (cluster.store(survivor).age() > age).then_some(())).await;
+
+    let restarted_at = Instant::now();
     cluster.start(other).await;
     cluster.leader().await;
-    wait_until("the staleness to drop", || (cluster.store(survivor).age() < age).then_some(())).await;
+    let is_confirmed = || {
+        // Read first, so that a contact from before the restart is always older.
+        let since_restart = restarted_at.elapsed();
+        cluster.store(survivor).age().is_some_and(|age| age < since_restart)
+    };
+    wait_until("the staleness to count from the new leadership", || is_confirmed().then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
