@@ -171,9 +171,14 @@ async fn a_lease_is_renewed_until_a_newer_generation_replaces_it() {
         assert_eq!(call.renew_lease.as_ref().unwrap().name(), "flights");
         assert_eq!(token, Some("secret"));
         renewals += 1;
-        Ok(lease_response(renewals < 4))
+        let mut renewed = lease_response(renewals < 4);
+        // A short lease could expire during a stall of this process, before it is replaced.
+        renewed.renew_lease.as_mut().unwrap().lease_ms = None;
+        Ok(renewed)
     });
-    assert_eq!(lease(&master).keep().await, LeaseLost::Replaced { generation: 5 });
+
+    let keeping = lease(&master).timing(Duration::from_millis(50), HOUR).keep();
+    assert_eq!(tokio::time::timeout(HANG_TIMEOUT, keeping).await, Ok(LeaseLost::Replaced { generation: 5 }));
 }
 
 #[tokio::test]
