@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use tepui_proto::v1::TaskState;
 use tepui_proto::v1::framework_info::capability::Type::PartitionAware;
 use tepui_proto::v1::task_status::Reason;
@@ -19,6 +20,14 @@ fn failures(framework: &Framework) -> Vec<String> {
     failures.map(|failure| failure.agent_id.as_str().to_owned()).collect()
 }
 
+/// Returns when the master removed an agent, since the Unix epoch. The arrival of the FAILURE would not tell, because a
+/// slow commit delays it.
+async fn fetch_removal_time(framework: &mut Framework, agent: &str) -> anyhow::Result<Duration> {
+    let update = reconcile_task(framework, "unknown", Some(agent)).await?;
+    let time = update.unreachable_time.as_ref().with_context(|| format!("no time of removal: {update:?}"))?;
+    Ok(Duration::from_nanos(u64::try_from(time.nanoseconds())?))
+}
+
 pub(crate) async fn limited_removals(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(durable("watches")).await?;
     let count = cx.cluster.agents().len();
@@ -26,8 +35,7 @@ pub(crate) async fn limited_removals(cx: &mut Context) -> anyhow::Result<()> {
     for index in 0..count {
         cx.pause_agent(index);
     }
-    framework.wait("the first agent removal", |this| failures(this).first().cloned()).await?;
-    let first = Instant::now();
+    let first = framework.wait("the first agent removal", |this| failures(this).first().cloned()).await?;
     // One of the other agents responds again before the rate limit allows its removal.
     let removed = failures(&framework);
     let agents = cx.agents().await?;
@@ -36,8 +44,11 @@ pub(crate) async fn limited_removals(cx: &mut Context) -> anyhow::Result<()> {
     anyhow::ensure!(remaining.len() == 2, "{remaining:?} remain after the first removal");
     let spared = &remaining[1];
     cx.resume_agent(cx.agent_index(spared).await?);
+
+    // The registry keeps only one unreachable agent, so the first is pruned after the second removal.
+    let first_at = fetch_removal_time(&mut framework, &first).await?;
     let second = framework.wait("the second agent removal", |this| failures(this).get(1).cloned()).await?;
-    let interval = first.elapsed();
+    let interval = fetch_removal_time(&mut framework, &second).await?.saturating_sub(first_at);
     anyhow::ensure!(
         interval >= REMOVAL_INTERVAL.mul_f64(0.7),
         "the second agent was removed {interval:?} after the first"
