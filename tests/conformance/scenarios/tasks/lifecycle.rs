@@ -107,16 +107,26 @@ pub(crate) async fn repeated_updates(cx: &mut Context) -> anyhow::Result<()> {
     let once = created.elapsed()?;
     framework.next_update("t", 2).await?;
     let twice = created.elapsed()?;
+    framework.next_update("t", 3).await?;
+    let thrice = created.elapsed()?;
     for again in framework.updates_of("t") {
         anyhow::ensure!(again.uuid == first.uuid && again.state() == TaskState::TaskStarting, "{again:?}");
     }
-    let backed_off = once >= UPDATE_RETRY_DELAY.mul_f64(0.9) && twice >= UPDATE_RETRY_DELAY.mul_f64(2.9);
-    anyhow::ensure!(backed_off, "repeated {once:?} and {twice:?} after its creation");
-    let (first_delay, second_delay) = (once - start, twice - once);
+
+    for (age, delays) in [(once, 0.9), (twice, 2.9), (thrice, 6.9)] {
+        anyhow::ensure!(
+            age >= UPDATE_RETRY_DELAY.mul_f64(delays),
+            "repeated {once:?}, {twice:?} and {thrice:?} after its creation"
+        );
+    }
+    // One late arrival lengthens a delay and shortens the next, so adjacent delays are not compared.
+    let first_delay = once - start;
+    let third_delay = thrice - twice;
     anyhow::ensure!(
-        second_delay >= first_delay.mul_f64(1.5),
-        "repeated after {first_delay:?} and {second_delay:?}"
+        third_delay >= first_delay.mul_f64(1.5),
+        "repeated first after {first_delay:?}, and the third time after {third_delay:?}"
     );
+
     let seen = framework.updates_of("t").count();
     framework.acknowledge(&first).await?;
     // Retries that were already in flight may still arrive.
