@@ -92,6 +92,7 @@ async fn serve_connection(
 
         // A sender whose host died never closes the connection.
         let deadline = long_record.as_ref().map_or(Instant::now() + IDLE_TIMEOUT, |(_, deadline)| *deadline);
+        let unterminated_len = buffer.len();
         let Ok(read) =
             timeout_at(deadline, (&mut stream).take(READ_BYTES as u64).read_buf(&mut buffer)).await
         else {
@@ -102,8 +103,10 @@ async fn serve_connection(
         };
         let at_eof = read? == 0;
 
-        // A last line without a newline may be an incomplete record.
-        let complete_len = buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |result| result + 1);
+        // A last line without a newline may be an incomplete record. Only the new bytes are searched, or a long record
+        // would take quadratic time and delay the executor's heartbeats.
+        let last_newline = memchr::memrchr(b'\n', &buffer[unterminated_len..]);
+        let complete_len = last_newline.map_or(0, |index| unterminated_len + index + 1);
         if complete_len > 0 {
             let rest = buffer.split_off(complete_len);
             let (lines, rejection) = check_lines(checker, std::mem::replace(&mut buffer, rest).into()).await;
