@@ -123,7 +123,7 @@ pub(crate) async fn repeated_updates(cx: &mut Context) -> anyhow::Result<()> {
     let first_delay = once - start;
     let third_delay = thrice - twice;
     anyhow::ensure!(
-        third_delay >= first_delay.mul_f64(1.5),
+        third_delay >= first_delay.mul_f64(1.5 * 1.5),
         "repeated first after {first_delay:?}, and the third time after {third_delay:?}"
     );
 
