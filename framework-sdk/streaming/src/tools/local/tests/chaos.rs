@@ -425,21 +425,40 @@ async fn run_observed_with_faults(
 
 /// Runs several seeds concurrently, since each one mostly waits.
 async fn run_seeds(seeds: std::ops::Range<u64>, scenario: Scenario) -> Vec<(u64, SeedReport)> {
+    run_concurrently(seeds, |seed| {
+        let mut scenario = scenario.clone();
+        async move {
+            scenario.sink_kind = renew_fake_broker(scenario.sink_kind).await;
+            (seed, run_seed(seed, &scenario).await)
+        }
+    })
+    .await
+}
+
+/// Runs a few seeds at a time. A long run has more seeds than a database allows connections.
+async fn run_concurrently<F>(seeds: std::ops::Range<u64>, run: impl Fn(u64) -> F) -> Vec<(u64, SeedReport)>
+where
+    F: Future<Output = (u64, SeedReport)> + Send + 'static,
+{
     const MAX_CONCURRENT_SEEDS: usize = 8;
-    let (mut running, mut reports) = (JoinSet::new(), Vec::new());
+    let mut running = JoinSet::new();
+    let mut reports = Vec::new();
     for seed in seeds {
         if running.len() == MAX_CONCURRENT_SEEDS {
             reports.push(running.join_next().await.unwrap().unwrap());
         }
-        let mut scenario = scenario.clone();
-        // A fake broker gets slower with every topic, so use one per seed.
-        if matches!(&scenario.sink_kind, SinkKind::Kafka(broker) if matches!(**broker, Broker::Fake(_))) {
-            scenario.sink_kind = SinkKind::Kafka(Arc::new(Broker::fake().await));
-        }
-        running.spawn(async move { (seed, run_seed(seed, &scenario).await) });
+        running.spawn(run(seed));
     }
     reports.extend(running.join_all().await);
     reports
+}
+
+/// A fake broker gets slower with every topic, so each seed has its own.
+async fn renew_fake_broker(sink_kind: SinkKind) -> SinkKind {
+    if matches!(&sink_kind, SinkKind::Kafka(broker) if matches!(**broker, Broker::Fake(_))) {
+        return SinkKind::Kafka(Arc::new(Broker::fake().await));
+    }
+    sink_kind
 }
 
 /// Panics if any record was lost or duplicated, or if no seed has interrupted a driver. Returns the number of stale

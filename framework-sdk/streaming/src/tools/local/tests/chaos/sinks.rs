@@ -62,11 +62,7 @@ async fn run_rolling_seed(seed: u64, server: Option<Arc<Minio>>) -> (u64, SeedRe
 }
 
 async fn assert_rolled_exactly_once(seeds: std::ops::Range<u64>, server: Option<Arc<Minio>>) {
-    let mut reports = Vec::new();
-    for group in Vec::from_iter(seeds).chunks(8) {
-        let running: JoinSet<_> = group.iter().map(|seed| run_rolling_seed(*seed, server.clone())).collect();
-        reports.extend(running.join_all().await);
-    }
+    let reports = run_concurrently(seeds, |seed| run_rolling_seed(seed, server.clone())).await;
     let (pauses, _) = assert_exactly_once(reports);
     assert!(
         pauses > 0 || std::env::var_os("TEPUI_STREAM_SEED").is_some(),
@@ -87,6 +83,7 @@ async fn rolled_objects_have_each_row_once_despite_driver_faults() {
 
 /// Runs a job that deduplicates an input in which every record appears twice. Its files are rolled.
 async fn run_deduplicating_seed(seed: u64, sink_kind: SinkKind) -> (u64, SeedReport) {
+    let sink_kind = renew_fake_broker(sink_kind).await;
     let scenario = Scenario { is_in_cluster: seed % 3 == 1, ..Scenario::new(sink_kind) };
     let mut rng = SmallRng::seed_from_u64(seed);
     let dir = tempfile::tempdir().unwrap();
@@ -134,9 +131,9 @@ async fn rolled_files_topics_and_tables_get_no_duplicates_despite_driver_faults(
     sink_kinds.extend(server.as_ref().map(|server| SinkKind::Postgres(server.url())));
 
     for sink_kind in sink_kinds {
-        let running: JoinSet<_> =
-            seeds(4).map(|seed| run_deduplicating_seed(seed, sink_kind.clone())).collect();
-        assert_exactly_once(running.join_all().await);
+        let reports =
+            run_concurrently(seeds(4), |seed| run_deduplicating_seed(seed, sink_kind.clone())).await;
+        assert_exactly_once(reports);
     }
 }
 

@@ -6,9 +6,8 @@ use std::path::Path;
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use tokio::task::JoinSet;
 
-use super::{Scenario, SeedReport, SinkKind, assert_exactly_once, run_with_faults};
+use super::{Scenario, SeedReport, SinkKind, assert_exactly_once, run_concurrently, run_with_faults};
 use crate::language::job::Job;
 use crate::testing::seeds;
 use crate::tools::local::published_files;
@@ -66,5 +65,5 @@ async fn run_seed(seed: u64) -> (u64, SeedReport) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_element_is_written_once_despite_driver_faults() {
-    assert_exactly_once(seeds(8).map(run_seed).collect::<JoinSet<_>>().join_all().await);
+    assert_exactly_once(run_concurrently(seeds(8), run_seed).await);
 }
