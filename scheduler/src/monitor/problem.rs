@@ -42,6 +42,7 @@ kinds! {
     MASTER_LAGGING: "master_lagging", Warning, 5_000, "a-master-is-down-or-lagging";
     MASTER_DISK: "master_disk", Warning, 0, "a-masters-disk-is-full-or-slow";
     CHECKPOINT_COPIES: "checkpoint_copies", Warning, 10_000, "a-master-lacks-checkpoint-files";
+    AGENT_DUPLICATE: "agent_duplicate", Warning, 0, "two-agents-have-one-id";
     AGENT_DISCONNECTED: "agent_disconnected", Warning, 3_000, "an-agent-is-lost";
     VOLUME_SPACE_SHORT: "volume_space_short", Warning, 0, "a-volume-lacks-space";
     VOLUME_OVER_SIZE: "volume_over_size", Warning, 0, "a-volume-lacks-space";

@@ -287,6 +287,7 @@ impl Master {
                 Timer::TakeLead => self.propose_take_lead(),
                 _ if !self.is_serving() => {}
                 Timer::Heartbeat(connection) => self.on_heartbeat_timer(connection),
+                Timer::IdClaim(key) => self.on_id_claim_timeout(&key),
                 Timer::Ping(connection) => self.on_ping_timer(connection),
                 Timer::FullStateTimeout(connection) => self.on_full_state_timeout(connection),
                 Timer::Reregistrations => self.on_reregistration_timer(),

@@ -7,6 +7,7 @@ use imbl::{OrdMap, OrdSet};
 use tepui_proto::tepui::agent_link::{DiskFault, VolumeAlert};
 use tepui_proto::v1;
 
+use super::agents::address_changes::IdClaim;
 use super::fleet::FleetCounters;
 use super::metrics::LeaderMetrics;
 use super::queue::QueueView;
@@ -26,6 +27,8 @@ pub struct LocalView {
     pub disk_faults: OrdMap<AgentId, Arc<DiskFault>>,
     /// What threatens the space of volumes, as connected agents last reported it.
     pub volume_alerts: OrdMap<AgentId, Arc<[VolumeAlert]>>,
+    /// Rejected registrations, by the claimed ID and the IP address of the claimant.
+    pub id_claims: OrdMap<(AgentId, String), IdClaim>,
     pub queue: Arc<QueueView>,
     pub counters: FleetCounters,
     pub metrics: LeaderMetrics,

@@ -36,6 +36,7 @@ pub mod view;
 #[cfg(test)]
 mod tests;
 
+pub use agents::address_changes::IdClaim;
 pub use config::Config;
 pub use core::Master;
 pub use effect::{Effect, LocalChange, LogEvent, LogLevel, Reply};

@@ -41,6 +41,8 @@ pub(crate) enum Timer {
     Framework(FrameworkId),
     /// Marks a disconnected agent unreachable.
     Agent(AgentId),
+    /// Forgets that an IP address has claimed an agent's ID.
+    IdClaim(Box<(AgentId, String)>),
     Supervisor,
     /// Runs a round of the failure detector.
     Suspicion,
@@ -63,6 +65,7 @@ impl Timer {
                     | Self::EarlyAllocation
                     | Self::FilterExpiry
                     | Self::Retry
+                    | Self::IdClaim(_)
                     | Self::Queue
                     | Self::Fleet(_)
                     | Self::Operation(_)

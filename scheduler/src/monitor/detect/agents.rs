@@ -1,9 +1,11 @@
-//! Problems of agents: lost connections, disk faults and drains that do not finish.
+//! Problems of agents: lost connections, disk faults, duplicate IDs and drains that do not finish.
+
+use std::collections::BTreeMap;
 
 use tepui_proto::drain::parse_notice_ms;
 use tepui_proto::tepui::agent_link::disk_fault;
-use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::AgentRecord;
+use tepui_scheduler_core::{LocalView, Registry};
 use tepui_std_ext::text::format_count;
 
 use super::Inputs;
@@ -48,8 +50,39 @@ pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<P
         );
     }
 
+    if let Some(local) = local {
+        problems.extend(find_duplicates(registry, local));
+    }
+
     let draining = registry.agent_index.draining.iter().filter_map(|id| registry.agents.get(id));
     problems.extend(draining.map(|agent| describe_drain(registry, agent)));
+    problems
+}
+
+fn find_duplicates(registry: &Registry, local: &LocalView) -> Vec<Problem> {
+    let mut duplicates = BTreeMap::<_, Vec<&str>>::new();
+    for ((id, ip), _) in local.id_claims.iter().filter(|(_, claim)| claim.is_duplicate) {
+        duplicates.entry(id).or_default().push(ip);
+    }
+
+    let mut problems = Vec::new();
+    for (id, rejected) in duplicates {
+        let Some(agent) = registry.agents.get(id) else { continue };
+        let why = format!(
+            "a work directory was copied. The leader accepts {} and rejects {}",
+            agent.ip,
+            rejected.join(", ")
+        );
+        let remedy = "Find out which host has the copy, and restart its agent with an empty work directory. \
+                      If the original is the rejected one, also stop its agent for 30 seconds.";
+        let cause = Cause::new(&why, remedy, "tepui agents");
+        problems.push(Problem::new(
+            problem::AGENT_DUPLICATE,
+            Subject::agent(agent),
+            "shares its ID with another host",
+            cause,
+        ));
+    }
     problems
 }
 

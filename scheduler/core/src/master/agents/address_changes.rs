@@ -3,23 +3,75 @@
 //! A copy of an agent's work directory, as in a machine image, has that agent's ID and certificate. If both hosts could
 //! register, they would take the ID from each other, and each would run the launches that the other has just received.
 //! So the registered address keeps the ID while its agent is connected or may be about to reconnect.
+//!
+//! A host that has moved leaves nothing behind that responds. So a claimant beside which the registered agent keeps
+//! responding is a duplicate, and stays rejected even when that agent stops. Claims are leader-local.
+
+use tepui_proto::text::truncate;
 
 use super::registration::RegistrationError;
 use super::session::AgentSession;
 use crate::ids::AgentId;
 use crate::master::core::Master;
+use crate::master::timers::Timer;
 use crate::registry::AgentRecord;
+
+/// A claim expires this long after its last registration. By default, agents retry within seconds.
+const CLAIM_TIMEOUT_MS: u64 = 30_000;
+/// Further claimants are rejected only while the registered agent responds.
+const MAX_CLAIMS: usize = 1_000;
+/// The address is text that the claimant chooses.
+const MAX_ADDRESS_BYTES: usize = 64;
+
+/// The rejected attempts of one IP address to register with the ID of an agent at another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IdClaim {
+    since_ms: u64,
+    /// Whether both agents have been seen running at once.
+    pub is_duplicate: bool,
+}
 
 impl Master {
     /// Rejects a registration from `ip` while another address holds the agent's ID.
-    pub(super) fn validate_address(&self, id: &AgentId, ip: &str) -> Result<(), RegistrationError> {
+    pub(super) fn validate_address(&mut self, id: &AgentId, ip: &str) -> Result<(), RegistrationError> {
         let Some(record) = self.registry.agents.get(id) else { return Ok(()) };
-
-        let has_moved = !record.ip.is_empty() && !ip.is_empty() && record.ip != ip;
-        if has_moved && self.holds_its_id(id, record) {
-            return Err(RegistrationError::IdInUse { holder: record.ip.clone(), claimant: ip.to_owned() });
+        if record.ip.is_empty() || ip.is_empty() || record.ip == ip {
+            return Ok(());
         }
-        Ok(())
+
+        let key = (id.clone(), truncate(ip, MAX_ADDRESS_BYTES).into_owned());
+        let is_duplicate = self.view.id_claims.get(&key).is_some_and(|claim| claim.is_duplicate);
+        if !is_duplicate && !self.holds_its_id(id, record) {
+            self.view.id_claims.remove(&key);
+            return Ok(());
+        }
+
+        let holder = record.ip.clone();
+        self.record_id_claim(key);
+        Err(RegistrationError::IdInUse { holder, claimant: ip.to_owned() })
+    }
+
+    pub(crate) fn on_id_claim_timeout(&mut self, key: &(AgentId, String)) {
+        self.view.id_claims.remove(key);
+    }
+
+    fn record_id_claim(&mut self, key: (AgentId, String)) {
+        let now_ms = self.now.cluster_ms;
+        let mut claim = match self.view.id_claims.get(&key) {
+            Some(claim) => *claim,
+            None if self.view.id_claims.len() >= MAX_CLAIMS => return,
+            None => IdClaim { since_ms: now_ms, is_duplicate: false },
+        };
+
+        // An earlier call may be a delayed one, which the claimant sent before it moved.
+        let conclusive_from_ms = claim.since_ms.saturating_add(self.config.agent_ping_interval_ms);
+        let holder = self.agents.get(&key.0).filter(|session| session.registered().is_some());
+        if holder.is_some_and(|session| session.last_call_ms >= conclusive_from_ms) {
+            claim.is_duplicate = true;
+        }
+
+        self.view.id_claims.insert(key.clone(), claim);
+        self.timers.arm(now_ms + CLAIM_TIMEOUT_MS, Timer::IdClaim(Box::new(key)));
     }
 
     /// An agent has one ping interval to answer a ping, or to return after a broken connection or a leader change. That

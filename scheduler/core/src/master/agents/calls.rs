@@ -29,7 +29,7 @@ impl Master {
 
         // Any call shows that the agent is alive.
         if let Some(session) = self.agents.get_mut(&id) {
-            session.record_activity();
+            session.record_activity(self.now.cluster_ms);
         }
         self.cancel_removal(&id);
         self.clear_suspicion(&id);

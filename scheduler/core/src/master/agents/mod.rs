@@ -1,6 +1,6 @@
 //! Agents on the leader: registration, re-registration, sessions and calls.
 
-mod address_changes;
+pub(super) mod address_changes;
 pub(super) mod calls;
 mod disk_faults;
 pub(super) mod display_state;

@@ -40,6 +40,8 @@ pub(crate) struct AgentSession {
     pub(crate) is_suspect: bool,
     /// Number of pings sent since the agent's last call.
     missed_pings: u32,
+    /// Cluster time of the agent's last call in this session, or 0.
+    pub(super) last_call_ms: u64,
 }
 
 /// Progress of an agent's registration on one stream.
@@ -64,6 +66,7 @@ impl AgentSession {
             disk_fault: disk_fault.map(truncate_fault),
             is_suspect: false,
             missed_pings: 0,
+            last_call_ms: 0,
         }
     }
 
@@ -78,7 +81,8 @@ impl AgentSession {
     }
 
     /// Records that a call arrived from the agent.
-    pub(crate) fn record_activity(&mut self) {
+    pub(crate) fn record_activity(&mut self, now_ms: u64) {
+        self.last_call_ms = now_ms;
         self.missed_pings = 0;
     }
 }

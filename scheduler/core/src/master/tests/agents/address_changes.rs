@@ -93,3 +93,45 @@ fn a_former_holder_cannot_take_the_id_back_with_a_digest() {
     assert_rejected(&mut harness, &mut former);
     harness.register(&mut holder);
 }
+
+#[test]
+fn a_copy_that_ran_beside_the_original_gets_the_id_only_after_it_has_been_stopped() {
+    let (mut harness, mut agent, _) = running();
+    let mut copy = copy_to_other_host(&agent);
+    let interval_ms = Config::default().agent_ping_interval_ms;
+    assert_rejected(&mut harness, &mut copy);
+    harness.advance(interval_ms);
+    harness.pong(&agent);
+    assert_rejected(&mut harness, &mut copy);
+
+    harness.break_stream(agent.connection);
+    for _ in 0..20 {
+        harness.advance(interval_ms);
+        assert_rejected(&mut harness, &mut copy);
+    }
+    assert!(harness.registry.agents[&agent.id].unreachable_ms.is_some());
+    harness.register(&mut agent);
+
+    harness.break_stream(agent.connection);
+    harness.advance(30_000);
+    assert!(harness.master.local_view().id_claims.is_empty());
+    harness.register(&mut copy);
+    assert_eq!(harness.registry.agents[&agent.id].ip, OTHER_IP);
+}
+
+#[test]
+fn a_delayed_call_from_its_old_address_does_not_make_an_agent_a_duplicate() {
+    let (mut harness, agent, _) = running();
+    let mut moved = copy_to_other_host(&agent);
+    let interval_ms = Config::default().agent_ping_interval_ms;
+    assert_rejected(&mut harness, &mut moved);
+    harness.advance(interval_ms - 1);
+    harness.pong(&agent);
+    harness.advance(1);
+    assert_rejected(&mut harness, &mut moved);
+
+    harness.advance(2 * interval_ms);
+    harness.register(&mut moved);
+    assert_eq!(harness.registry.agents[&agent.id].ip, OTHER_IP);
+    assert!(harness.master.local_view().id_claims.is_empty());
+}
