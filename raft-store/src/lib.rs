@@ -42,6 +42,7 @@ pub use error::{
 };
 pub use machine::{Entry, StateMachine};
 pub use membership::view::{Expelled, Member, Members};
+pub use network::cluster_detector::wait_for_cluster_member;
 pub use recovery::{NewCluster, OfflineReplica, bootstrap_from_state, read_offline};
 pub use status::{Applied, Lead, Leadership, SnapshotTaken, Status, Storage};
 pub use store::RaftStore;

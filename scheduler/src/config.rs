@@ -23,6 +23,7 @@ use tepui_scheduler_core::registry::FEATURE_LEVEL;
 
 pub use self::addresses::MasterAddress;
 use crate::artifacts::ArtifactLimits;
+use crate::offline::RAFT_DIR;
 use crate::secret::Secret;
 use crate::security::SecurityConfig;
 
@@ -495,6 +496,11 @@ impl Config {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the work directory holds a Raft store.
+    pub(crate) fn has_raft_data(&self) -> bool {
+        self.work_dir.join(RAFT_DIR).read_dir().is_ok_and(|mut files| files.next().is_some())
     }
 
     /// Returns the host name that this master advertises to clients.

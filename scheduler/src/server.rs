@@ -1,10 +1,11 @@
 //! The master server: assembles the components, owns their tasks, and shuts them down in order.
 //!
 //! ```text
-//!   start   listen → security → open the log → bootstrap if requested → endpoint.json → tasks
+//!   start   bootstrap guard → listen → security → open the log → bootstrap if requested → endpoint.json → tasks
 //!   stop    reject new work (503) → transfer leadership → close streams, drain connections → shut down Raft
 //! ```
 
+mod bootstrap_guard;
 mod endpoint_file;
 mod zookeeper;
 
@@ -90,6 +91,14 @@ pub enum ServerError {
     Join(#[from] JoinError),
     #[error("failed to bootstrap the cluster: {0}")]
     Bootstrap(#[from] BootstrapError),
+    #[error(
+        "--bootstrap would create a second cluster: an existing one has a master at this address. To replace that \
+         master, remove it with `tepui raft remove`, and start this one with --join instead of --bootstrap, \
+         --node-id and --masters (in a secure cluster, also with --token-file). To create a new cluster, stop the \
+         old masters and delete {}",
+        refusal_file.display()
+    )]
+    ClusterExists { refusal_file: PathBuf },
     /// This replica cannot continue; a restart alone does not help.
     #[error("{0}")]
     Fatal(String),
@@ -146,6 +155,7 @@ impl Server {
             tracing::warn!("{finding}");
         }
         prepare_work_dir(&config)?;
+        bootstrap_guard::ensure_no_existing_cluster(&config).await?;
 
         let listener = listen(SocketAddr::new(config.ip, config.port))?;
         let api = listener.local_addr().map_err(|source| ServerError::Listen {

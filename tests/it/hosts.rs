@@ -1,5 +1,6 @@
 //! Tests on separate hosts, which share no disk and fail silently.
 
+use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
@@ -69,6 +70,95 @@ fn a_stream_and_a_service_return_on_a_full_cluster() -> anyhow::Result<()> {
     }
     eprintln!("grace period {:?}; {} rows, each once", full_cluster::GRACE_PERIOD, recovery.rows);
     Ok(())
+}
+
+#[test]
+fn a_wiped_master_that_still_has_bootstrap_creates_no_second_cluster() -> anyhow::Result<()> {
+    if !require(Prerequisite::SeparateHosts) {
+        return Ok(());
+    }
+    let _lock = MachineLock::shared()?;
+
+    for mode in ["--secure", ""] {
+        run_in_site(&select_executable(TEPUI), async |site| {
+            let mut first = Host::boot(&site, 1)?;
+            let mut second = Host::boot(&site, 2)?;
+            let master = "tepui master --work-dir master --raft-profile wan";
+            let bootstrap = format!("{master} --ip 192.0.2.1 --node-id 1 --bootstrap {mode}");
+            let (cluster, join) = match mode {
+                "" => ("TEPUI_MASTERS=192.0.2.1:5050", "--join 192.0.2.1:5060"),
+                _ => ("TEPUI_CLIENT_FILE=master/admin.toml", "--join 192.0.2.1:5050 --token-file token"),
+            };
+
+            first.start("master", &bootstrap)?;
+            if mode == "--secure" {
+                let create = format!("umask 077; {cluster} tepui token create --master > token");
+                wait_for("a token", async || first.run(&create)).await?;
+                fs::copy(first.path("/srv/token"), second.path("/srv/token"))?;
+            }
+            second.start("master", &format!("{master} --ip 192.0.2.2 {join}"))?;
+            // Only a master that knows that it votes can take the leadership.
+            wait_for("a second voter", async || first.run(&format!("{cluster} tepui raft transfer 2")))
+                .await?;
+
+            first.power_off()?;
+            first.wipe()?;
+            first.power_on()?;
+
+            // The long election timeout lets the master listen through a stall of the other.
+            let restart = format!("{bootstrap} --raft-election-max 10secs 2>&1 || echo exit code $?");
+            let output = first.run(&restart)?;
+            assert!(output.contains("would create a second cluster"), "{output}");
+            assert!(output.contains("192.0.2.2") && output.ends_with("exit code 1\n"), "{output}");
+            assert_eq!(first.run("ls master")?, "bootstrap-refused\n");
+
+            second.power_off()?;
+            let output = first.run(&restart)?;
+            assert!(output.contains("would create a second cluster"), "{output}");
+
+            first.run("rm master/bootstrap-refused")?;
+            first.start("master", &bootstrap)?;
+            wait_for("a new cluster", async || first.run(&format!("{cluster} tepui agents"))).await?;
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn status_names_the_host_that_runs_a_copy_of_an_agents_directory() -> anyhow::Result<()> {
+    if !require(Prerequisite::SeparateHosts) {
+        return Ok(());
+    }
+    let _lock = MachineLock::shared()?;
+
+    run_in_site(&select_executable(TEPUI), async |site| {
+        let mut original = Host::boot(&site, 1)?;
+        let mut clone = Host::boot(&site, 2)?;
+        let masters = "--masters 192.0.2.1:5050";
+        let resources = "--resources 'cpus:1;mem:512;disk:512'";
+        let agent = format!("tepui agent --work-dir agent --hostname 192.0.2.1 {masters} {resources}");
+
+        original.start(
+            "master",
+            "tepui master --work-dir master --ip 192.0.2.1 --node-id 1 --bootstrap --raft-profile wan",
+        )?;
+        original.start("agent", &format!("{agent} --ip 192.0.2.1"))?;
+        // An agent that has run a task has stored its ID.
+        wait_for("a task", async || original.run(&format!("tepui run {masters} -- true"))).await?;
+
+        fs::create_dir(clone.path("/srv/agent"))?;
+        original.run("mkdir -m 700 image; cp -a agent/meta/format agent/meta/journal image")?;
+        fs::rename(original.path("/srv/image"), clone.path("/srv/agent/meta"))?;
+        clone.start("agent", &format!("{agent} --ip 192.0.2.2"))?;
+
+        wait_for("the problem", async || {
+            let status = original.run(&format!("tepui status {masters} -o json || true"))?;
+            anyhow::ensure!(status.contains("accepts 192.0.2.1 and rejects 192.0.2.2"), "{status}");
+            Ok(())
+        })
+        .await
+    })
 }
 
 #[test]

@@ -96,7 +96,7 @@ impl Tls {
             _ => settings.own.as_ref()?,
         };
 
-        let requested = hello.alpn().is_some_and(|mut offered| offered.any(|p| p == CLIENT_CERTIFICATE_ALPN));
+        let requested = is_cluster_client(hello);
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
             .with_safe_default_protocol_versions()
             .ok()?
@@ -107,6 +107,35 @@ impl Tls {
         config.send_tls13_tickets = 0;
         Some(config)
     }
+}
+
+/// How a client opens its connection.
+pub enum ClientGreeting {
+    /// Without TLS. Nothing has been read from the stream.
+    Plain(TcpStream),
+    /// With TLS, as the servers and clients of a Tepui cluster do.
+    ClusterTls,
+    OtherTls,
+}
+
+/// Classifies a client without responding, so the server needs no certificate. The caller must bound the time.
+pub async fn read_client_greeting(stream: TcpStream) -> io::Result<ClientGreeting> {
+    let mut first = [0];
+    stream.peek(&mut first).await?;
+    if first != [HANDSHAKE_RECORD] {
+        return Ok(ClientGreeting::Plain(stream));
+    }
+
+    let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+    Ok(if is_cluster_client(&start.client_hello()) {
+        ClientGreeting::ClusterTls
+    } else {
+        ClientGreeting::OtherTls
+    })
+}
+
+fn is_cluster_client(hello: &ClientHello<'_>) -> bool {
+    hello.alpn().is_some_and(|mut offered| offered.any(|protocol| protocol == CLIENT_CERTIFICATE_ALPN))
 }
 
 fn has_name(certified: &CertifiedKey, name: &str) -> bool {

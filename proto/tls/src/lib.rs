@@ -24,7 +24,7 @@ mod tests;
 mod token;
 mod verify;
 
-pub use accept::{ConnectionInfo, HANDSHAKE_TIMEOUT};
+pub use accept::{ClientGreeting, ConnectionInfo, HANDSHAKE_TIMEOUT, read_client_greeting};
 pub use ca::{CA_LIFETIME, CERTIFICATE_LIFETIME, Ca};
 pub use certificate::{AGENT_NAME, CertificateInfo, HostKind, Identity, MASTER_NAME, unix_now};
 pub use connect::{Alpn, Expect, find_tls_error, is_certificate_error};

@@ -4,6 +4,7 @@
 //! votes, and snapshots use three separate connections, so that none delays another.
 
 mod client;
+pub(crate) mod cluster_detector;
 mod commit_notice;
 mod dialer;
 pub(crate) mod join;

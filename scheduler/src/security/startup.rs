@@ -13,7 +13,6 @@ use super::state::{CachedState, SECURITY_DIR, Signer};
 use super::{Security, SecurityError, client, tokens, transitions};
 use crate::config::Config;
 use crate::http::App;
-use crate::offline::RAFT_DIR;
 
 impl Config {
     /// Returns the path to which a secure bootstrap writes the administrator's client file.
@@ -29,7 +28,7 @@ impl Security {
         security.load_operator_certificate()?;
         tepui_tls::create_private_dir(&config.work_dir.join(SECURITY_DIR))?;
 
-        let has_log = config.work_dir.join(RAFT_DIR).read_dir().is_ok_and(|mut files| files.next().is_some());
+        let has_log = config.has_raft_data();
         let cached = match (CachedState::read(&config.work_dir)?, &config.security.token_file) {
             (Some(cached), _) if config.bootstrap && !has_log && cached.admin_token.is_none() => {
                 return Err(SecurityError::Usage(
@@ -113,6 +112,7 @@ mod tests {
     use tepui_scheduler_core::Registry;
 
     use super::*;
+    use crate::offline::RAFT_DIR;
 
     #[tokio::test]
     async fn an_interrupted_bootstrap_keeps_its_ca_and_token_and_is_strict_before_any_commit() {

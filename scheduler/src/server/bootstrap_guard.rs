@@ -1,0 +1,56 @@
+//! Bootstrap guard: keeps a master that lost its disk, and still has `--bootstrap`, from creating a second cluster.
+//!
+//! The Raft store asks the other masters of `--masters`. A master that lists none, like the first of a secure cluster,
+//! listens for them instead. It does so before it writes anything, so that a refusal leaves no CA or client file.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tepui_raft_store::wait_for_cluster_member;
+use tepui_std_ext::fs::AtomicWrite;
+
+use super::{ServerError, listen};
+use crate::config::Config;
+
+/// Records a refusal. A service manager keeps restarting the master, also after `tepui raft remove`, when no other
+/// master connects to it any more.
+const REFUSAL_FILE: &str = "bootstrap-refused";
+/// A leader retries an unreachable master about five times in this period.
+const MIN_LISTEN_PERIOD: Duration = Duration::from_secs(1);
+/// Masters without a leader request votes at least once in this many election timeouts.
+const LISTEN_ELECTION_TIMEOUTS: u32 = 3;
+
+/// Fails if this start would create a cluster at the address of an existing cluster's master.
+pub(super) async fn ensure_no_existing_cluster(config: &Config) -> Result<(), ServerError> {
+    if !config.bootstrap || config.has_raft_data() {
+        return Ok(());
+    }
+
+    let path = config.work_dir.join(REFUSAL_FILE);
+    if path.exists() {
+        return Err(ServerError::ClusterExists { refusal_file: path });
+    }
+
+    // Local clusters start without the delay: no other host can know their masters.
+    let is_local = config.ip.is_loopback() || config.peer_port == 0;
+    if is_local || config.masters.len() > 1 {
+        return Ok(());
+    }
+
+    let address = SocketAddr::new(config.ip, config.peer_port);
+    let election_timeout = Duration::from_millis(config.raft_timing.election_max_ms);
+    let period = MIN_LISTEN_PERIOD.max(election_timeout.saturating_mul(LISTEN_ELECTION_TIMEOUTS));
+
+    tracing::info!(?period, "listening for masters of an existing cluster before the bootstrap");
+    let member = match tokio::time::timeout(period, wait_for_cluster_member(listen(address)?)).await {
+        Ok(member) => member.map_err(|source| ServerError::Listen { address, source })?,
+        Err(_) => return Ok(()),
+    };
+
+    tracing::warn!(%member, "a master of an existing cluster connected to the peer port");
+    let record = format!("A master of an existing cluster connected from {member} to {address}.\n");
+    match AtomicWrite::new(&path).write(record.as_bytes()) {
+        Ok(()) => Err(ServerError::ClusterExists { refusal_file: path }),
+        Err(source) => Err(ServerError::File { what: "write", path, source }),
+    }
+}
