@@ -1,5 +1,6 @@
 //! A pass's picture of the cluster: the offerable agents, the claims made so far, and what quotas would then allow.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use tepui_proto::resources::Resources;
 use tepui_proto::tepui::sharing::preemption::Cause;
 
 use super::occupants::{Ending, Occupant, TaskCache, TaskFacts};
-use crate::allocator::{OfferableAgent, Quantities, QuotaOutlook};
+use crate::allocator::{Demand, OfferableAgent, Quantities, QuotaOutlook};
 use crate::ids::{AgentId, TaskKey};
 use crate::master::core::Master;
 use crate::master::queue::Claims;
@@ -29,6 +30,8 @@ pub(super) struct Placement {
 /// An offerable agent.
 pub(super) struct Site<'a> {
     pub(super) agent: OfferableAgent<'a>,
+    /// What is free, before any claim.
+    pub(super) free: Cow<'a, Resources>,
     /// What is free or only in ordinary offers, before any claim.
     pub(super) available: Resources,
     pub(super) available_amounts: Quantities,
@@ -114,7 +117,14 @@ impl<'a> Survey<'a> {
         self.cost += SITE_COST;
         self.largest_available = self.largest_available.at_least(&available_amounts);
         self.largest_total = self.largest_total.at_least(agent.total_amounts());
-        self.sites.push(Site { agent, available, available_amounts, claims: Vec::new(), occupants: None });
+        self.sites.push(Site {
+            agent,
+            free: Cow::Borrowed(agent.free()),
+            available,
+            available_amounts,
+            claims: Vec::new(),
+            occupants: None,
+        });
     }
 
     fn release_leaving_tasks(&mut self) {
@@ -130,6 +140,30 @@ impl<'a> Survey<'a> {
                 }
             }
         }
+    }
+
+    /// Keeps counting the room that was held for a driver's restart as taken. It looks free until the driver is placed,
+    /// but the allocator gives it to the driver regardless of claims.
+    pub(super) fn set_aside_for_restart(&mut self, demand: &Demand) {
+        let agent = demand.held_on.as_ref().filter(|agent| demand.excluded_agent.as_ref() != Some(*agent));
+        let Some(index) = agent.and_then(|agent| self.find_site(agent)) else { return };
+        let site = &mut self.sites[index];
+
+        self.cost += MATCH_COST;
+        let shape = demand.shape();
+        if shape.count_in(&site.free) == 0 {
+            return;
+        }
+
+        let allocator = &self.master.allocator;
+        let room = shape.select(&site.free, 1);
+        site.free = Cow::Owned(site.free.less(&room));
+        site.available = site.available.less(&room);
+        site.available_amounts = allocator.measure(&site.available);
+
+        let amounts = allocator.measure_unreserved(&room);
+        self.quotas_now.charge(&demand.role, &amounts);
+        self.quotas_later.charge(&demand.role, &amounts);
     }
 
     pub(super) fn has_quotas(&self) -> bool {

@@ -157,6 +157,22 @@ fn a_driver_restarts_in_its_own_room_although_a_guaranteed_demand_waits() {
 }
 
 #[test]
+fn nothing_is_evicted_for_a_demand_that_would_need_the_room_of_a_restarting_driver() {
+    let mut cluster = Cluster::new(&[2]);
+    submit_driver(&mut cluster, "d", "other", "cpus:1;mem:32");
+    cluster.run(200);
+    cluster.start("other", batch("filler", 1, 1).preemptible());
+    cluster.set_quota("owed", Some(2.0), None);
+    cluster.submit("owed", batch("job", 1, 2));
+    cluster.run(2_000);
+
+    cluster.report("d.g1", TaskState::TaskFailed);
+    cluster.run(5_000);
+    assert_eq!(cluster.running("d"), [(0, "d.g2".to_owned())]);
+    assert!(cluster.killed.is_empty(), "{:?}", cluster.killed);
+}
+
+#[test]
 fn the_room_of_a_restarting_driver_is_no_headroom_for_another() {
     let mut cluster = Cluster::new(&[1, 2]);
     submit_driver(&mut cluster, "d", "other", "cpus:2;mem:32");

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::PassResult;
+use crate::allocator::Demand;
 use crate::ids::AgentId;
 use crate::master::core::Master;
 use crate::master::queue::demand::{ClaimKind, Entry, Origin};
@@ -106,6 +107,21 @@ fn new_candidate<'a>(
         within_guarantee: false,
         has_claim: false,
         is_skipped: false,
+    }
+}
+
+/// Sets aside the room of the drivers that are about to restart. One that has stalled competes as a candidate instead,
+/// because it may need a claim to have offers rescinded.
+pub(super) fn set_aside_for_restarts(
+    survey: &mut Survey<'_>,
+    demands: &[Demand],
+    candidates: &[Candidate<'_>],
+) {
+    for demand in demands.iter().filter(|demand| demand.held_on.is_some()) {
+        let key = DemandKey { framework: demand.framework.clone(), name: demand.driver.as_str().into() };
+        if candidates.binary_search_by(|candidate| candidate.key.cmp(&key)).is_err() {
+            survey.set_aside_for_restart(demand);
+        }
     }
 }
 
