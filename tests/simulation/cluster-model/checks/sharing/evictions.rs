@@ -224,7 +224,10 @@ impl Eviction<'_> {
             };
             own.map(count_cpus).max().unwrap_or(0)
         };
-        let is_short = |role: &str| usage.consumed(role) + count_claimed(role) < usage.guarantee(role);
+        let is_short = |role: &str| {
+            let kept = count_claimed(role).max(self.count_evicted_for_priority(role));
+            usage.consumed(role) + kept < usage.guarantee(role)
+        };
 
         // A guarantee does not shelter a task or gang that is larger than it.
         let is_sheltered = |victim: &&CountedTask| {
@@ -241,6 +244,18 @@ impl Eviction<'_> {
             Some(role) => Err(format!("the eviction takes role {role} below its guarantee")),
             None => Ok(()),
         }
+    }
+
+    /// Returns the CPUs that a role gives up for its own priorities in this turn, which normally follows the
+    /// evictions by other roles. With a gang among them, they can exceed what the role claims.
+    fn count_evicted_for_priority(&self, role: &str) -> u64 {
+        let is_victim = |task: &&CountedTask| {
+            let is_new = self.turn.before.tasks.get(&task.key).is_some_and(|row| !row.kill_requested);
+            let preemption = find_preemption(&self.turn.leader.projected, &task.key);
+            is_new && preemption.is_some_and(|preemption| preemption.cause() == Cause::Priority)
+        };
+        let own = self.possible.iter().filter(|task| task.holding.role == role);
+        own.filter(is_victim).map(|task| task.holding.unreserved).sum()
     }
 
     /// Checks that the demand then fits, and that it would fit less well if any victim were spared.
