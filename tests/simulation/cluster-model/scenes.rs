@@ -6,7 +6,7 @@
 use tepui_agent_core::{TaskKey, VolumeName};
 use tepui_jobs_core::Input;
 use tepui_proto::outcome::{Cause, TaskOutcome};
-use tepui_proto::v1;
+use tepui_proto::v1::{self, task_status::Reason};
 use tepui_scheduler_core::{FleetCall, ids};
 
 use crate::cluster::master_replacement::MAX_MASTERS;
@@ -33,6 +33,10 @@ pub enum Scene {
     ReturnOfLostTask,
     /// A negative control: the job driver is told that a running task of a short array was never launched.
     RepeatedLaunch,
+    /// The job driver is told that a task was preempted whose index then uses all its retries.
+    PreemptedAttempt,
+    /// A negative control: the checks see that report as a failure, so the index runs once too often.
+    ExcessAttempt,
 }
 
 /// Why a scene has ended early.
@@ -54,7 +58,9 @@ impl From<String> for Interruption {
 /// The first invariant violation. It also counts as one if no seed reaches the situation.
 pub fn run_scene(scene: Scene) -> Result<Report, Violation> {
     let settings = match scene {
-        Scene::RepeatedLaunch => Settings::short().with_jobs(),
+        Scene::RepeatedLaunch | Scene::PreemptedAttempt | Scene::ExcessAttempt => {
+            Settings::short().with_jobs()
+        }
         _ => Settings::short(),
     };
 
@@ -68,6 +74,8 @@ pub fn run_scene(scene: Scene) -> Result<Report, Violation> {
             Scene::UnrecordedVolume => world.leave_unrecorded_volume(),
             Scene::ReturnOfLostTask => world.lose_task_that_returns(),
             Scene::RepeatedLaunch => world.disown_running_task(),
+            Scene::PreemptedAttempt => world.preempt_failing_task(Reason::ContainerPreempted),
+            Scene::ExcessAttempt => world.preempt_failing_task(Reason::CommandExecutorFailed),
         };
         match staged {
             Ok(()) => return world.settle_after_scene(),
@@ -239,28 +247,44 @@ impl World {
         if is_lost(self) { Ok(()) } else { Err(Interruption::NotReached("a return that is not reported")) }
     }
 
-    /// Returns the report that the masters would give of a running task of `quick` if they had no record of it.
-    fn forge_unknown_task(&self) -> Option<v1::TaskStatus> {
+    /// Returns a report without a state for a running task whose ID has this prefix.
+    fn find_running_task(&self, prefix: &str) -> Option<v1::TaskStatus> {
         self.agents.iter().find_map(|agent| {
             let mut running = agent.processes.iter().filter(|(_, process)| process.exit.is_none());
-            let (key, _) = running.find(|(key, _)| key.task_id.starts_with("quick."))?;
+            let (key, _) = running.find(|(key, _)| key.task_id.starts_with(prefix))?;
             Some(v1::TaskStatus {
                 task_id: Some(v1::TaskId { value: Some(key.task_id.clone()) }),
                 agent_id: Some(v1::AgentId { value: Some(agent.agent_id().to_owned()) }),
-                state: Some(v1::TaskState::TaskGone as i32),
-                tepui_outcome: Some(Box::new(TaskOutcome::new(Cause::NotInRegistry))),
                 ..v1::TaskStatus::default()
             })
         })
     }
 
-    fn disown_running_task(&mut self) -> Result<(), Interruption> {
-        self.wait_until("a prepared launch", |world| world.report.counts.contains_key("prepared launch"))?;
-        let status = self.wait_for("a running task", |world| world.forge_unknown_task())?;
+    fn send_to_job_driver(&mut self, status: v1::TaskStatus) -> Result<(), Interruption> {
         let driver = self.job_drivers.keys().copied().find(|number| self.drivers[*number].alive);
         let driver = driver.ok_or(Interruption::NotReached("a job driver"))?;
+        Ok(self.job_input(driver, Input::Update(Box::new(status)))?)
+    }
+
+    /// Forges the report that the masters would give of a running task if they had no record of it.
+    fn disown_running_task(&mut self) -> Result<(), Interruption> {
+        self.wait_until("a prepared launch", |world| world.report.counts.contains_key("prepared launch"))?;
+        let mut status = self.wait_for("a running task", |world| world.find_running_task("quick."))?;
+        status.set_state(v1::TaskState::TaskGone);
+        status.tepui_outcome = Some(Box::new(TaskOutcome::new(Cause::NotInRegistry)));
 
         self.observe_job_update(&status);
-        Ok(self.job_input(driver, Input::Update(Box::new(status)))?)
+        self.send_to_job_driver(status)
+    }
+
+    /// Forges the report of a preemption. The checks see it with `observed_reason`.
+    fn preempt_failing_task(&mut self, observed_reason: Reason) -> Result<(), Interruption> {
+        let mut status = self.wait_for("a running task", |world| world.find_running_task("broken."))?;
+        status.set_state(v1::TaskState::TaskKilled);
+        status.set_reason(observed_reason);
+        self.observe_job_update(&status);
+
+        status.set_reason(Reason::ContainerPreempted);
+        self.send_to_job_driver(status)
     }
 }

@@ -5,4 +5,5 @@ pub(super) mod ground_truth;
 pub(super) mod invariants;
 pub(super) mod quotas;
 pub(super) mod repeats;
+pub(super) mod retries;
 pub(super) mod sharing;

@@ -16,6 +16,7 @@ use tepui_proto::{discovery, v1};
 use super::job_scenario::{BAD_VERSION, Defect, GOOD_VERSION, Scenario, parse_instance_id};
 use super::tasks::env_var;
 use crate::checks::repeats::RepeatChecker;
+use crate::checks::retries::RetryChecker;
 use crate::event::Event;
 use crate::event_queue::{MS, SECOND};
 use crate::world::World;
@@ -58,7 +59,7 @@ pub(crate) struct JobWorkload {
     pub(super) scenario: Scenario,
     users: Vec<JobUser>,
     has_outage: bool,
-    starts: BTreeMap<IndexId, u32>,
+    retries: RetryChecker,
     repeats: RepeatChecker,
     /// The launch number of each success that the scheduler has acknowledged.
     recorded: BTreeMap<IndexId, u64>,
@@ -486,6 +487,16 @@ impl World {
             self.workload.reported_lost.insert(id.to_owned());
         }
         self.workload.repeats.observe(status, &self.truth.fleet.dropped);
+
+        let is_preempted = status.tepui_preemption.is_some()
+            || status.reason() == v1::task_status::Reason::ContainerPreempted;
+        if is_preempted && state.is_terminal() {
+            let job = id.split('.').next();
+            let gang = job.filter(|job| self.workload.spec(job).is_some_and(|spec| spec.gang));
+            self.workload.retries.record_preemption(id, gang);
+        } else if state.is_terminal() {
+            self.workload.retries.record_end(id);
+        }
     }
 
     /// Checks the effects that the scheduler releases together.
@@ -513,6 +524,7 @@ impl World {
             for task in launches.flat_map(|launch| &launch.task_infos) {
                 *launched.entry(task.name()).or_default() += 1;
                 let (index, launch) = split_task_id(task.task_id.as_ref());
+                self.workload.retries.record_launch(&index, &format!("{index}.{launch}"));
                 self.log(|| {
                     format!(
                         "the job driver launches {index}.{launch} on {}",
@@ -545,14 +557,13 @@ impl World {
         if dependencies.any(|other| self.count_successes(&other.name) < other.count) {
             return Err(format!("{index} starts before its dependency has succeeded"));
         }
-        let starts = self.workload.starts.entry(index.clone()).or_default();
-        *starts += 1;
-        if *starts > retries + 1 {
-            return Err(format!("{index} ran {starts} times with {retries} retries"));
-        } else if *starts > 1 {
+
+        let id = task.task_id.as_ref().map_or("", v1::TaskId::value);
+        if self.workload.retries.check_start(&index, id, retries)? > 1 {
             self.report.count("attempt retried");
         }
-        self.workload.repeats.check_start(&index, task.task_id.as_ref().map_or("", v1::TaskId::value))?;
+        self.workload.repeats.check_start(&index, id)?;
+
         let time = env_var(task, "TEPUI_SCHEDULED_TIME");
         if !time.is_empty() {
             self.report.count("scheduled run");

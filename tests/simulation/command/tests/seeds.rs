@@ -160,6 +160,15 @@ fn one_repeated_launch_of_a_job_with_retries_is_detected() {
     assert!(violation.as_ref().is_some_and(is_detected), "{violation:?}");
 }
 
+#[test]
+fn only_a_preemption_allows_a_run_beyond_the_retries() {
+    run_scene(Scene::PreemptedAttempt);
+
+    let violation = sim::run_scene(Scene::ExcessAttempt).err().map(|violation| violation.what);
+    let is_detected = |what: &String| what.ends_with("ran 4 times with 2 retries");
+    assert!(violation.as_ref().is_some_and(is_detected), "{violation:?}");
+}
+
 /// A seed gives the same trace when rerun in this process, on another thread and in another process.
 #[test]
 fn the_same_seed_gives_the_same_run() {
