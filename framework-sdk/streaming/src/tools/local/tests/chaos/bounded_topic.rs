@@ -89,10 +89,11 @@ async fn run_bounded_seed(seed: u64, broker: Arc<Broker>) -> SeedReport {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_finite_job_keeps_its_start_and_end_despite_driver_faults() {
-    let mut reports = Vec::new();
-    for seed in seeds(6) {
-        reports.push((seed, Box::pin(run_bounded_seed(seed, Arc::new(Broker::fake().await))).await));
-    }
+    let reports = run_concurrently(seeds(6), |seed| async move {
+        let broker = Arc::new(Broker::fake().await);
+        (seed, Box::pin(run_bounded_seed(seed, broker)).await)
+    })
+    .await;
 
     let (pauses, _) = assert_exactly_once(reports);
     assert!(
