@@ -487,16 +487,7 @@ impl World {
             self.workload.reported_lost.insert(id.to_owned());
         }
         self.workload.repeats.observe(status, &self.truth.fleet.dropped);
-
-        let is_preempted = status.tepui_preemption.is_some()
-            || status.reason() == v1::task_status::Reason::ContainerPreempted;
-        if is_preempted && state.is_terminal() {
-            let job = id.split('.').next();
-            let gang = job.filter(|job| self.workload.spec(job).is_some_and(|spec| spec.gang));
-            self.workload.retries.record_preemption(id, gang);
-        } else if state.is_terminal() {
-            self.workload.retries.record_end(id);
-        }
+        self.workload.retries.observe(status);
     }
 
     /// Checks the effects that the scheduler releases together.
@@ -524,7 +515,6 @@ impl World {
             for task in launches.flat_map(|launch| &launch.task_infos) {
                 *launched.entry(task.name()).or_default() += 1;
                 let (index, launch) = split_task_id(task.task_id.as_ref());
-                self.workload.retries.record_launch(&index, &format!("{index}.{launch}"));
                 self.log(|| {
                     format!(
                         "the job driver launches {index}.{launch} on {}",

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tepui_proto::tepui::sharing::{Preemption, preemption::Cause};
+use tepui_scheduler_core::Operation;
 use tepui_scheduler_core::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId};
 use tepui_scheduler_core::master::{DemandKey, QueueEntry};
 use tepui_scheduler_core::registry::TaskRow;
@@ -33,6 +34,8 @@ struct Beneficiary {
 /// The tasks that one turn evicts for one demand.
 struct Eviction<'a> {
     turn: &'a Turn<'a>,
+    /// The turn's proposals, in the order of its decisions.
+    operations: &'a [&'a Operation],
     preemption: Preemption,
     demand: Beneficiary,
     victims: Vec<CountedTask>,
@@ -42,7 +45,7 @@ struct Eviction<'a> {
 
 impl Turn<'_> {
     /// Checks the turn's evictions, and returns the names of their causes.
-    pub(super) fn check_evictions(&self) -> Result<Vec<&'static str>, String> {
+    pub(super) fn check_evictions(&self, operations: &[&Operation]) -> Result<Vec<&'static str>, String> {
         let projected = &self.leader.projected;
         if projected.tasks.ptr_eq(&self.before.tasks) {
             return Ok(Vec::new());
@@ -69,8 +72,15 @@ impl Turn<'_> {
             let demand = self.find_beneficiary(&preemption);
             let demand =
                 demand.ok_or_else(|| format!("an eviction names no waiting demand: {preemption:?}"))?;
-            let eviction =
-                Eviction { turn: self, preemption, demand, victims, sure: &sure, possible: &possible };
+            let eviction = Eviction {
+                turn: self,
+                operations,
+                preemption,
+                demand,
+                victims,
+                sure: &sure,
+                possible: &possible,
+            };
             eviction.check().map_err(|error| eviction.describe(&error))?;
 
             events.push(match eviction.preemption.cause() {
@@ -225,7 +235,7 @@ impl Eviction<'_> {
             own.map(count_cpus).max().unwrap_or(0)
         };
         let is_short = |role: &str| {
-            let kept = count_claimed(role).max(self.count_evicted_for_priority(role));
+            let kept = count_claimed(role).max(self.count_later_priority_victims(role));
             usage.consumed(role) + kept < usage.guarantee(role)
         };
 
@@ -246,13 +256,24 @@ impl Eviction<'_> {
         }
     }
 
-    /// Returns the CPUs that a role gives up for its own priorities in this turn, which normally follows the
-    /// evictions by other roles. With a gang among them, they can exceed what the role claims.
-    fn count_evicted_for_priority(&self, role: &str) -> u64 {
+    /// Returns the CPUs that a role gives up for its own priorities later in this turn. With a gang among them, they
+    /// can exceed what the role claims.
+    fn count_later_priority_victims(&self, role: &str) -> u64 {
+        let marks = self.operations.iter().rev().filter_map(|operation| match operation {
+            Operation::MarkKill(mark) => Some(mark),
+            _ => None,
+        });
+        let later: Vec<_> = marks
+            .take_while(|mark| mark.preemption.as_ref() != Some(&self.preemption))
+            .filter(|mark| mark.preemption.as_ref().map(Preemption::cause) == Some(Cause::Priority))
+            .collect();
+
         let is_victim = |task: &&CountedTask| {
             let is_new = self.turn.before.tasks.get(&task.key).is_some_and(|row| !row.kill_requested);
-            let preemption = find_preemption(&self.turn.leader.projected, &task.key);
-            is_new && preemption.is_some_and(|preemption| preemption.cause() == Cause::Priority)
+            is_new
+                && later.iter().any(|mark| {
+                    mark.framework_id == task.key.framework.as_str() && mark.task_id == task.key.task.as_str()
+                })
         };
         let own = self.possible.iter().filter(|task| task.holding.role == role);
         own.filter(is_victim).map(|task| task.holding.unreserved).sum()

@@ -275,7 +275,7 @@ impl World {
         let leader = &checker.leaders[&node];
         let turn = Turn { now, leader, applied: core.registry(), before: &before, view_before: &view_before };
         let mut events = turn.check_allocations(&operations)?;
-        let causes = turn.check_evictions()?;
+        let causes = turn.check_evictions(&operations)?;
         checker.check_kill_orders(&turn, effects)?;
 
         let has_evicted = !causes.is_empty();
