@@ -97,7 +97,7 @@ pub(in crate::master::queue) fn run_pass(master: &Master, queue: &mut Queue) -> 
 
     queue.tasks.retain_registered(&master.registry);
     let mut survey = Survey::new(master, &mut queue.tasks, queue.departures.tasks().cloned().collect());
-    candidates::set_aside_for_restarts(&mut survey, &queue.driver_demands, &candidates);
+    candidates::set_aside_for_restarts(&mut survey, &queue.driver_demands, &mut candidates);
     candidates::attach_claims(&survey, previous, &mut candidates);
     result.cost += CANDIDATE_COST * candidates.len();
 

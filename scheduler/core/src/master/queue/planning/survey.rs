@@ -9,7 +9,7 @@ use tepui_proto::resources::Resources;
 use tepui_proto::tepui::sharing::preemption::Cause;
 
 use super::occupants::{Ending, Occupant, TaskCache, TaskFacts};
-use crate::allocator::{Demand, OfferableAgent, Quantities, QuotaOutlook};
+use crate::allocator::{Demand, OfferableAgent, Quantities, QuotaObstacle, QuotaOutlook};
 use crate::ids::{AgentId, TaskKey};
 use crate::master::core::Master;
 use crate::master::queue::Claims;
@@ -143,27 +143,34 @@ impl<'a> Survey<'a> {
     }
 
     /// Keeps counting the room that was held for a driver's restart as taken. It looks free until the driver is placed,
-    /// but the allocator gives it to the driver regardless of claims.
-    pub(super) fn set_aside_for_restart(&mut self, demand: &Demand) {
+    /// but the allocator gives it to the driver regardless of claims. Returns whether the driver will get that room.
+    pub(super) fn set_aside_for_restart(&mut self, demand: &Demand) -> bool {
         let agent = demand.held_on.as_ref().filter(|agent| demand.excluded_agent.as_ref() != Some(*agent));
-        let Some(index) = agent.and_then(|agent| self.find_site(agent)) else { return };
+        let Some(index) = agent.and_then(|agent| self.find_site(agent)) else { return false };
         let site = &mut self.sites[index];
 
         self.cost += MATCH_COST;
         let shape = demand.shape();
         if shape.count_in(&site.free) == 0 {
-            return;
+            return false;
         }
 
         let allocator = &self.master.allocator;
         let room = shape.select(&site.free, 1);
+        let amounts = allocator.measure_unreserved(&room);
+        // No guarantee binds a restart, but the limit of its own role does.
+        let obstacle = self.quotas_now.find_obstacle(&demand.role, &amounts, &Quantities::default());
+        if obstacle == Some(QuotaObstacle::Limit) {
+            return false;
+        }
+
         site.free = Cow::Owned(site.free.less(&room));
         site.available = site.available.less(&room);
         site.available_amounts = allocator.measure(&site.available);
 
-        let amounts = allocator.measure_unreserved(&room);
         self.quotas_now.charge(&demand.role, &amounts);
         self.quotas_later.charge(&demand.role, &amounts);
+        true
     }
 
     pub(super) fn has_quotas(&self) -> bool {

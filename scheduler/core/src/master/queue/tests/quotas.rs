@@ -173,6 +173,44 @@ fn nothing_is_evicted_for_a_demand_that_would_need_the_room_of_a_restarting_driv
 }
 
 #[test]
+fn nothing_is_evicted_for_the_room_of_a_driver_that_stalled_while_it_avoided_its_agent() {
+    let mut cluster = Cluster::new(&[2, 1]);
+    submit_driver(&mut cluster, "d", "other", "cpus:1;mem:32");
+    cluster.run(200);
+    cluster.start("other", batch("filler", 1, 1).preemptible());
+    cluster.start("other", batch("fixed", 1, 1));
+    assert_eq!(cluster.running("fixed"), [(1, "fixed.0".to_owned())]);
+    cluster.set_quota("owed", Some(2.0), None);
+    cluster.submit("owed", batch("job", 1, 2));
+    cluster.run(2_000);
+
+    cluster.report("d.g1", TaskState::TaskFailed);
+    cluster.run(3_000);
+    cluster.report("d.g2", TaskState::TaskFailed);
+    cluster.run(15_000);
+    assert_eq!(cluster.running("d"), [(0, "d.g3".to_owned())]);
+    assert!(cluster.killed.is_empty(), "{:?}", cluster.killed);
+}
+
+#[test]
+fn a_driver_that_its_quota_limit_blocks_keeps_no_room_from_a_guaranteed_demand() {
+    let mut cluster = Cluster::new(&[2]);
+    submit_driver(&mut cluster, "d", "limited", "cpus:1;mem:32");
+    cluster.run(200);
+    cluster.start("other", batch("filler", 1, 1).preemptible());
+    cluster.set_quota("limited", None, Some(0.5));
+    cluster.set_quota("owed", Some(2.0), None);
+    cluster.submit("owed", batch("job", 1, 2));
+    cluster.run(2_000);
+
+    cluster.report("d.g1", TaskState::TaskFailed);
+    cluster.run(15_000);
+    cluster.finish_kills();
+    assert!(cluster.running("d").is_empty());
+    assert_eq!(cluster.running("job").len(), 1);
+}
+
+#[test]
 fn the_room_of_a_restarting_driver_is_no_headroom_for_another() {
     let mut cluster = Cluster::new(&[1, 2]);
     submit_driver(&mut cluster, "d", "other", "cpus:2;mem:32");

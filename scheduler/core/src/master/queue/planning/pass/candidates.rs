@@ -110,17 +110,21 @@ fn new_candidate<'a>(
     }
 }
 
-/// Sets aside the room of the drivers that are about to restart. One that has stalled competes as a candidate instead,
-/// because it may need a claim to have offers rescinded.
+/// Sets aside the room of the drivers that are about to restart, which then need no claim. A driver whose room is not
+/// free remains a candidate, because it may need a claim to have offers rescinded.
 pub(super) fn set_aside_for_restarts(
     survey: &mut Survey<'_>,
     demands: &[Demand],
-    candidates: &[Candidate<'_>],
+    candidates: &mut [Candidate<'_>],
 ) {
-    for demand in demands.iter().filter(|demand| demand.held_on.is_some()) {
+    for demand in demands {
+        if !survey.set_aside_for_restart(demand) {
+            continue;
+        }
+
         let key = DemandKey { framework: demand.framework.clone(), name: demand.driver.as_str().into() };
-        if candidates.binary_search_by(|candidate| candidate.key.cmp(&key)).is_err() {
-            survey.set_aside_for_restart(demand);
+        if let Ok(index) = candidates.binary_search_by(|candidate| candidate.key.cmp(&key)) {
+            candidates[index].unplaced = 0;
         }
     }
 }
