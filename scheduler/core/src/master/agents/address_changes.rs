@@ -7,6 +7,7 @@
 //! A host that has moved leaves nothing behind that responds. So a claimant beside which the registered agent keeps
 //! responding is a duplicate, and stays rejected even when that agent stops. Claims are leader-local.
 
+use tepui_proto::tepui::agent_link::call::Register;
 use tepui_proto::text::truncate;
 
 use super::registration::RegistrationError;
@@ -17,29 +18,37 @@ use crate::master::timers::Timer;
 use crate::registry::AgentRecord;
 
 /// A claim expires this long after its last registration. By default, agents retry within seconds.
-const CLAIM_TIMEOUT_MS: u64 = 30_000;
+pub(super) const CLAIM_TIMEOUT_MS: u64 = 30_000;
 /// Further claimants are rejected only while the registered agent responds.
 const MAX_CLAIMS: usize = 1_000;
-/// The address is text that the claimant chooses.
-const MAX_ADDRESS_BYTES: usize = 64;
+/// The address and the boot ID are text that the claimant chooses.
+const MAX_TEXT_BYTES: usize = 64;
 
 /// The rejected attempts of one IP address to register with the ID of an agent at another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IdClaim {
+    /// Identifies the claimant's process.
+    boot_id: String,
+    /// Time of that process's first attempt.
     since_ms: u64,
     /// Whether both agents have been seen running at once.
     pub is_duplicate: bool,
 }
 
 impl Master {
-    /// Rejects a registration from `ip` while another address holds the agent's ID.
-    pub(super) fn validate_address(&mut self, id: &AgentId, ip: &str) -> Result<(), RegistrationError> {
+    /// Rejects a registration while another address holds the agent's ID.
+    pub(super) fn validate_address(
+        &mut self,
+        id: &AgentId,
+        request: &Register,
+    ) -> Result<(), RegistrationError> {
+        let ip = request.ip();
         let Some(record) = self.registry.agents.get(id) else { return Ok(()) };
         if record.ip.is_empty() || ip.is_empty() || record.ip == ip {
             return Ok(());
         }
 
-        let key = (id.clone(), truncate(ip, MAX_ADDRESS_BYTES).into_owned());
+        let key = (id.clone(), truncate(ip, MAX_TEXT_BYTES).into_owned());
         let is_duplicate = self.view.id_claims.get(&key).is_some_and(|claim| claim.is_duplicate);
         if !is_duplicate && !self.holds_its_id(id, record) {
             self.view.id_claims.remove(&key);
@@ -47,20 +56,27 @@ impl Master {
         }
 
         let holder = record.ip.clone();
-        self.record_id_claim(key);
-        Err(RegistrationError::IdInUse { holder, claimant: ip.to_owned() })
+        let claimant = ip.to_owned();
+        if self.record_id_claim(key, request.boot_id()) {
+            Err(RegistrationError::Duplicate { holder, claimant })
+        } else {
+            Err(RegistrationError::IdInUse { holder, claimant })
+        }
     }
 
     pub(crate) fn on_id_claim_timeout(&mut self, key: &(AgentId, String)) {
         self.view.id_claims.remove(key);
     }
 
-    fn record_id_claim(&mut self, key: (AgentId, String)) {
+    /// Records a rejected attempt, and returns whether the claimant is a duplicate.
+    fn record_id_claim(&mut self, key: (AgentId, String), boot_id: &str) -> bool {
         let now_ms = self.now.cluster_ms;
+        let boot_id = truncate(boot_id, MAX_TEXT_BYTES).into_owned();
         let mut claim = match self.view.id_claims.get(&key) {
-            Some(claim) => *claim,
-            None if self.view.id_claims.len() >= MAX_CLAIMS => return,
-            None => IdClaim { since_ms: now_ms, is_duplicate: false },
+            Some(claim) if claim.is_duplicate || claim.boot_id == boot_id => claim.clone(),
+            None if self.view.id_claims.len() >= MAX_CLAIMS => return false,
+            // Between two of its processes, the claimant's host may have been the one at the registered address.
+            Some(_) | None => IdClaim { boot_id, since_ms: now_ms, is_duplicate: false },
         };
 
         // An earlier call may be a delayed one, which the claimant sent before it moved.
@@ -70,8 +86,10 @@ impl Master {
             claim.is_duplicate = true;
         }
 
+        let is_duplicate = claim.is_duplicate;
         self.view.id_claims.insert(key.clone(), claim);
         self.timers.arm(now_ms + CLAIM_TIMEOUT_MS, Timer::IdClaim(Box::new(key)));
+        is_duplicate
     }
 
     /// An agent has one ping interval to answer a ping, or to return after a broken connection or a leader change. That

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tepui_proto::tepui::agent_link::{AgentTask, Call, Event, call::Register, event};
 use tepui_proto::v1::{DomainInfo, TaskState, task_status::Reason};
 
+use super::address_changes::CLAIM_TIMEOUT_MS;
 use super::registration_split::{self, SplitError};
 use super::session::{AgentSession, RegistrationState};
 use crate::ids::{self, AgentId, FrameworkId, TaskKey};
@@ -36,6 +37,13 @@ pub(super) enum RegistrationError {
          agent and give it an empty directory. A host with a new address registers once the old one is silent"
     )]
     IdInUse { holder: String, claimant: String },
+    #[error(
+        "{claimant} has run beside the agent at {holder} with the same ID, so one work directory is a copy of the \
+         other. Stop the copy's agent and give it an empty directory. {claimant} can take the ID only after its agent \
+         has been stopped for {} seconds",
+        CLAIM_TIMEOUT_MS / 1_000
+    )]
+    Duplicate { holder: String, claimant: String },
 }
 
 impl Master {
@@ -72,7 +80,7 @@ impl Master {
             return Ok(());
         }
 
-        self.validate_address(&id, request.ip())?;
+        self.validate_address(&id, &request)?;
 
         let is_new = id.as_str().is_empty();
         let id = if is_new { self.generate_agent_id() } else { id };
@@ -130,7 +138,7 @@ impl Master {
 
         let accepted = call.accepted_launch_seq.unwrap_or_default();
         let request = call.register.unwrap_or_default();
-        if let Err(error) = self.validate_address(id, request.ip()) {
+        if let Err(error) = self.validate_address(id, &request) {
             self.log_rejected_registration(id, &error);
             self.on_registration_failed(id, connection);
             return;

@@ -104,6 +104,12 @@ fn a_copy_that_ran_beside_the_original_gets_the_id_only_after_it_has_been_stoppe
     harness.pong(&agent);
     assert_rejected(&mut harness, &mut copy);
 
+    // Waiting does not help, so the warning must not advise it.
+    let warning = format!("{:?}", harness.log_events.last().unwrap());
+    assert!(warning.contains("stopped for 30 seconds"), "{warning}");
+
+    // A restart does not clear the copy.
+    copy.boot_id = "restarted copy".to_owned();
     harness.break_stream(agent.connection);
     for _ in 0..20 {
         harness.advance(interval_ms);
@@ -134,4 +140,24 @@ fn a_delayed_call_from_its_old_address_does_not_make_an_agent_a_duplicate() {
     harness.register(&mut moved);
     assert_eq!(harness.registry.agents[&agent.id].ip, OTHER_IP);
     assert!(harness.master.local_view().id_claims.is_empty());
+}
+
+#[test]
+fn a_host_that_moves_again_after_a_reverted_move_is_no_duplicate() {
+    let (mut harness, mut agent, _) = running();
+    let mut moved = copy_to_other_host(&agent);
+    let interval_ms = Config::default().agent_ping_interval_ms;
+    assert_rejected(&mut harness, &mut moved);
+
+    agent.boot_id = "reverted".to_owned();
+    harness.register(&mut agent);
+    harness.advance(interval_ms);
+    harness.pong(&agent);
+
+    // The connection from the old address breaks silently.
+    moved.boot_id = "moved again".to_owned();
+    assert_rejected(&mut harness, &mut moved);
+    harness.advance(2 * interval_ms);
+    harness.register(&mut moved);
+    assert_eq!(harness.registry.agents[&agent.id].ip, OTHER_IP);
 }
