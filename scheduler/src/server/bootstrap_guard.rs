@@ -15,8 +15,8 @@ use crate::config::Config;
 /// Records a refusal. A service manager keeps restarting the master, also after `tepui raft remove`, when no other
 /// master connects to it any more.
 const REFUSAL_FILE: &str = "bootstrap-refused";
-/// A leader retries an unreachable master about five times in this period.
-const MIN_LISTEN_PERIOD: Duration = Duration::from_secs(1);
+/// A leader that is sending retries an unreachable master about five times in this period.
+const RETRY_PERIOD: Duration = Duration::from_secs(1);
 /// Masters without a leader request votes at least once in this many election timeouts.
 const LISTEN_ELECTION_TIMEOUTS: u32 = 3;
 
@@ -38,8 +38,7 @@ pub(super) async fn ensure_no_existing_cluster(config: &Config) -> Result<(), Se
     }
 
     let address = SocketAddr::new(config.ip, config.peer_port);
-    let election_timeout = Duration::from_millis(config.raft_timing.election_max_ms);
-    let period = MIN_LISTEN_PERIOD.max(election_timeout.saturating_mul(LISTEN_ELECTION_TIMEOUTS));
+    let period = listen_period(config);
 
     tracing::info!(?period, "listening for masters of an existing cluster before the bootstrap");
     let member = match tokio::time::timeout(period, wait_for_cluster_member(listen(address)?)).await {
@@ -52,5 +51,36 @@ pub(super) async fn ensure_no_existing_cluster(config: &Config) -> Result<(), Se
     match AtomicWrite::new(&path).write(record.as_bytes()) {
         Ok(()) => Err(ServerError::ClusterExists { refusal_file: path }),
         Err(source) => Err(ServerError::File { what: "write", path, source }),
+    }
+}
+
+/// Returns the time within which a master of an existing cluster connects, if its timers are those of `config`.
+fn listen_period(config: &Config) -> Duration {
+    let election_timeout = Duration::from_millis(config.raft_timing.election_max_ms);
+    // The lost disk may have cost the leader its quorum. It then pauses for the Raft store's contact timeout at a time.
+    let leader_pause = config.timers.leader_contact_timeout.max(election_timeout.saturating_mul(2));
+
+    let for_leader = leader_pause.saturating_add(RETRY_PERIOD);
+    for_leader.max(election_timeout.saturating_mul(LISTEN_ELECTION_TIMEOUTS))
+}
+
+#[cfg(test)]
+mod tests {
+    use tepui_raft_store::Timing;
+
+    use super::*;
+
+    #[test]
+    fn the_listen_period_outlasts_the_pause_of_a_leader_without_a_quorum() {
+        let slow = Timing { election_max_ms: 10_000, ..Timing::WAN };
+        let cases = [(Timing::LAN, 1, 2), (Timing::WAN, 1, 3), (Timing::LAN, 5, 6), (slow, 1, 30)];
+
+        for (timing, contact_timeout_seconds, expected_seconds) in cases {
+            let mut config = Config::new(1, "unused");
+            config.raft_timing = timing;
+            config.timers.leader_contact_timeout = Duration::from_secs(contact_timeout_seconds);
+
+            assert_eq!(listen_period(&config), Duration::from_secs(expected_seconds), "{timing:?}");
+        }
     }
 }
