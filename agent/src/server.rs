@@ -534,7 +534,9 @@ fn open_cgroups(config: &Config, layout: &Layout) -> Result<Option<Cgroups>, Err
 
     let containers =
         std::fs::read_dir(layout.containers()).map_err(Error::file("read", &layout.containers()))?;
-    let known = containers.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
+    // The sweep kills what is missing here, so an entry that cannot be read must not be skipped.
+    let names = containers.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+    let known = names.collect::<std::io::Result<_>>().map_err(Error::file("read", &layout.containers()))?;
     cgroups.sweep(&known);
     Ok(Some(cgroups))
 }

@@ -14,10 +14,12 @@ mod delegation;
 mod hierarchy;
 mod limits;
 mod nested;
+mod orphans;
 mod protection;
 mod statistics;
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -231,19 +233,22 @@ impl Cgroups {
         }
     }
 
-    /// Removes the cgroups of all containers not in `known`, which an earlier agent run left behind. Blocking.
+    /// Removes the cgroups of all containers not in `known`, which an earlier agent run left behind, and kills any
+    /// processes in them. Blocking.
     pub(crate) fn sweep(&self, known: &BTreeSet<String>) {
-        for parent in self.parents() {
-            for entry in fs::read_dir(parent).into_iter().flatten().filter_map(Result::ok) {
-                let is_cgroup = entry.file_type().is_ok_and(|kind| kind.is_dir());
-                if let Some(name) =
-                    entry.file_name().to_str().filter(|name| is_cgroup && !known.contains(*name))
-                {
-                    self.remove_cgroup(parent, name);
-                }
-            }
+        let mut unknown = BTreeSet::new();
+        for cgroup in self.parents().into_iter().flat_map(|parent| nested::list_children(parent)) {
+            let name = cgroup.file_name().and_then(OsStr::to_str);
+            unknown.extend(name.filter(|name| !known.contains(*name)).map(str::to_owned));
         }
 
+        let in_each_parent = |name| self.parents().into_iter().map(move |parent| parent.join(name));
+        let cgroups: Vec<PathBuf> = unknown.iter().flat_map(in_each_parent).collect();
+        orphans::kill_processes(&cgroups);
+
+        for name in &unknown {
+            self.remove(name);
+        }
         self.recount_protection();
     }
 

@@ -11,7 +11,7 @@
 
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use tepui_agent_core::ResourceLimits;
 
@@ -123,11 +123,15 @@ pub(crate) fn remove_nested(cgroups: &CgroupPaths) {
 
 /// Removes those child cgroups of `cgroup` that have no processes. Blocking.
 pub(super) fn remove_children(cgroup: &Path) {
-    for entry in fs::read_dir(cgroup).into_iter().flatten().filter_map(Result::ok) {
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            let _still_used = fs::remove_dir(entry.path());
-        }
+    for child in list_children(cgroup) {
+        let _still_used = fs::remove_dir(child);
     }
+}
+
+/// Returns the direct children of a cgroup.
+pub(super) fn list_children(cgroup: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = fs::read_dir(cgroup).into_iter().flatten().filter_map(Result::ok);
+    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
 }
 
 #[cfg(test)]

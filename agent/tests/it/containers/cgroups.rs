@@ -132,3 +132,35 @@ async fn requested_memory_survives_pressure_on_the_host() {
     fs::write(parent.join("memory.low"), "0").unwrap();
     wait_for("reclaim within the request", || reclaim(&cgroups[0], 75)).await;
 }
+
+#[tokio::test]
+async fn an_agent_whose_work_directory_was_emptied_kills_its_former_tasks() {
+    if !has_limits("memory limits") {
+        return;
+    }
+    let master = Master::start().await;
+    let mut agent = TestAgent::start(&master).await;
+    master.registration(1).await;
+    let other_master = Master::start().await;
+    let neighbor = TestAgent::start(&other_master).await;
+    other_master.registration(1).await;
+
+    let line = "setsid sleep 1000 & trap '' TERM; echo ready; while :; do sleep 1000; done";
+    for (master, agent) in [(&master, &agent), (&other_master, &neighbor)] {
+        master.run(shell("t", line), 1).await;
+        master.update("t", TaskState::TaskRunning).await;
+        wait_for_lines(&agent.sandbox("t").join("stdout")).await;
+    }
+    let neighbors_processes = neighbor.processes();
+
+    agent.stop_agent().await;
+    let work_dir = agent.work_dir();
+    fs::remove_dir_all(&work_dir).unwrap();
+    fs::create_dir(&work_dir).unwrap();
+    assert!(!agent.processes().is_empty(), "the task outlives its agent");
+
+    agent.start_agent(|_| {}).await;
+    wait_for("the former task to exit", || agent.processes().is_empty().then_some(())).await;
+    let remaining = neighbor.processes();
+    assert!(neighbors_processes.iter().all(|pid| remaining.contains(pid)), "{remaining:?}");
+}

@@ -73,8 +73,9 @@ fn find_duplicates(registry: &Registry, local: &LocalView) -> Vec<Problem> {
             agent.ip,
             rejected.join(", ")
         );
-        let remedy = "Find out which host has the copy, and restart its agent with an empty work directory. \
-                      If the original is the rejected one, also stop its agent for 30 seconds.";
+        let remedy = "Find out which host has the copy. Stop its agent, empty its work directory and start it \
+                      again; without cgroups, also reboot it to end its tasks. If the original is the rejected \
+                      one, also stop its agent for 30 seconds.";
         let cause = Cause::new(&why, remedy, "tepui agents");
         problems.push(Problem::new(
             problem::AGENT_DUPLICATE,
