@@ -289,8 +289,8 @@ impl Server {
     /// Appends recovery instructions to the store's fatal error, where any are known.
     fn add_recovery_advice(&self, reason: String) -> String {
         let id = self.config.node_id;
-        let rejoin = "empty its --work-dir and start it with --join instead of --node-id and --masters; \
-                     it will get a new node ID";
+        let rejoin = "empty its --work-dir and start it with --join instead of --node-id, --masters and \
+                     --bootstrap, and in a secure cluster with --token-file; it will get a new node ID";
         match self.store.expelled() {
             Some(Expelled::Removed) => format!("{reason}; to use this host for a master again, {rejoin}"),
             Some(_) => format!(
