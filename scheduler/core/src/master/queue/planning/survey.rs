@@ -158,8 +158,10 @@ impl<'a> Survey<'a> {
         let allocator = &self.master.allocator;
         let room = shape.select(&site.free, 1);
         let amounts = allocator.measure_unreserved(&room);
-        // No guarantee binds a restart, but the limit of its own role does.
-        let obstacle = self.quotas_now.find_obstacle(&demand.role, &amounts, &Quantities::default());
+        // No guarantee binds a restart, but the limit of its own role does. Unlike the survey, the allocator counts
+        // offers against that limit, and only a claim has them rescinded.
+        let obstacle =
+            allocator.quota_outlook().find_obstacle(&demand.role, &amounts, &Quantities::default());
         if obstacle == Some(QuotaObstacle::Limit) {
             return false;
         }

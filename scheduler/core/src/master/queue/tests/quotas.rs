@@ -211,6 +211,25 @@ fn a_driver_that_its_quota_limit_blocks_keeps_no_room_from_a_guaranteed_demand()
 }
 
 #[test]
+fn an_offer_that_uses_up_the_limit_of_its_role_is_rescinded_for_a_restarting_driver() {
+    let mut cluster = Cluster::new(&[2, 1]);
+    // Without memory, of which the limit lets the offer take all.
+    submit_driver(&mut cluster, "d", "limited", "cpus:1");
+    cluster.run(200);
+    cluster.start("other", batch("fixed", 2, 1));
+    cluster.set_quota("limited", None, Some(1.0));
+    cluster.report("fixed.0", TaskState::TaskFinished);
+    assert_eq!(cluster.running("fixed"), [(1, "fixed.1".to_owned())]);
+
+    cluster.report("d.g1", TaskState::TaskFailed);
+    cluster.run(3_000);
+    cluster.team("limited").conduct = Conduct::Holds;
+    cluster.report("d.g2", TaskState::TaskFailed);
+    cluster.run(30_000);
+    assert_eq!(cluster.running("d"), [(0, "d.g3".to_owned())]);
+}
+
+#[test]
 fn the_room_of_a_restarting_driver_is_no_headroom_for_another() {
     let mut cluster = Cluster::new(&[1, 2]);
     submit_driver(&mut cluster, "d", "other", "cpus:2;mem:32");
