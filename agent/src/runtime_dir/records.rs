@@ -4,7 +4,7 @@
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -309,6 +309,17 @@ pub(crate) fn try_lock(dir: &Path) -> io::Result<Option<File>> {
         Err(TryLockError::WouldBlock) => Ok(None),
         Err(TryLockError::Error(error)) => Err(error),
     }
+}
+
+/// Returns the runtime directories of any agent whose lock a visible process has open. Blocking.
+pub(crate) fn list_dirs_with_open_lock() -> Vec<PathBuf> {
+    let list = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok);
+    let descriptors = list(PathBuf::from("/proc")).flat_map(|process| list(process.path().join("fd")));
+    let files = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok());
+
+    // The kernel appends " (deleted)" to the name of a file that was removed.
+    let locks = files.filter(|file| file.ends_with(LOCK));
+    locks.filter_map(|lock| lock.parent().map(Path::to_owned)).collect()
 }
 
 fn open_lock(dir: &Path) -> io::Result<File> {

@@ -233,8 +233,8 @@ impl Cgroups {
         }
     }
 
-    /// Removes the cgroups of all containers not in `known`, which an earlier agent run left behind, and kills any
-    /// processes in them. Blocking.
+    /// Removes the cgroups of all containers not in `known`, which an earlier agent run left behind, and kills the
+    /// orphans in them. Blocking.
     pub(crate) fn sweep(&self, known: &BTreeSet<String>) {
         let mut unknown = BTreeSet::new();
         for cgroup in self.parents().into_iter().flat_map(|parent| nested::list_children(parent)) {
@@ -242,9 +242,11 @@ impl Cgroups {
             unknown.extend(name.filter(|name| !known.contains(*name)).map(str::to_owned));
         }
 
+        // On cgroup v2, an agent that runs as a task puts its own cgroups beside that task's.
+        unknown.remove(ROOT);
+
         let in_each_parent = |name| self.parents().into_iter().map(move |parent| parent.join(name));
-        let cgroups: Vec<PathBuf> = unknown.iter().flat_map(in_each_parent).collect();
-        orphans::kill_processes(&cgroups);
+        orphans::kill_orphans(unknown.iter().flat_map(in_each_parent).collect());
 
         for name in &unknown {
             self.remove(name);

@@ -164,3 +164,29 @@ async fn an_agent_whose_work_directory_was_emptied_kills_its_former_tasks() {
     let remaining = neighbor.processes();
     assert!(neighbors_processes.iter().all(|pid| remaining.contains(pid)), "{remaining:?}");
 }
+
+/// Agents in containers can have different work directories at one path, and so the same parent cgroup.
+#[tokio::test]
+async fn an_agent_spares_the_tasks_of_another_work_directory_that_had_its_path() {
+    if !has_limits("memory limits") {
+        return;
+    }
+    let master = Master::start().await;
+    let mut agent = TestAgent::start(&master).await;
+    master.registration(1).await;
+    master.run(shell("t", "echo ready; until [ -e go ]; do sleep 0.02; done; echo alive > alive"), 1).await;
+    master.update("t", TaskState::TaskRunning).await;
+    wait_for_lines(&agent.sandbox("t").join("stdout")).await;
+
+    agent.stop_agent().await;
+    let work_dir = agent.work_dir();
+    let sandbox = fs::canonicalize(agent.sandbox("t")).unwrap();
+    let elsewhere = tempfile::tempdir().unwrap();
+    fs::rename(&work_dir, elsewhere.path()).unwrap();
+    fs::create_dir(&work_dir).unwrap();
+    agent.start_agent(|_| {}).await;
+
+    let sandbox = elsewhere.path().join(sandbox.strip_prefix(&work_dir).unwrap());
+    fs::write(sandbox.join("go"), "").unwrap();
+    assert_eq!(wait_for_lines(&sandbox.join("alive")).await.trim(), "alive");
+}

@@ -34,12 +34,12 @@ pub(super) enum RegistrationError {
     MissingDomain,
     #[error(
         "{claimant} has the ID of the agent at {holder}. If one work directory is a copy of the other, stop the copy's \
-         agent and give it an empty directory. A host with a new address registers once the old one is silent"
+         agent and empty its work directory. A host with a new address registers once the old one is silent"
     )]
     IdInUse { holder: String, claimant: String },
     #[error(
         "{claimant} has run beside the agent at {holder} with the same ID, so one work directory is a copy of the \
-         other. Stop the copy's agent and give it an empty directory. {claimant} can take the ID only after its agent \
+         other. Stop the copy's agent and empty its work directory. {claimant} can take the ID only after its agent \
          has been stopped for {} seconds",
         CLAIM_TIMEOUT_MS / 1_000
     )]
