@@ -134,9 +134,11 @@ fn the_debian_package_has_what_its_manifest_names() {
     let quoted = deb.split('"').skip(1).step_by(2);
     let own: Vec<&str> =
         quoted.filter(|text| text.starts_with("../") || text.starts_with("debian/")).collect();
+    // The pages link to each other, and the upgrade page refers to the changelog.
+    assert!(own.contains(&"../docs/**/*") && own.contains(&"../CHANGELOG.md"), "{own:?}");
     assert!(own.len() >= 4, "{own:?}");
     for path in own {
-        assert!(package.join(path.trim_end_matches("*.md")).exists(), "cli/{path} is missing");
+        assert!(package.join(path.trim_end_matches("**/*")).exists(), "cli/{path} is missing");
     }
     let units = deb.split("unit-name = \"").skip(1).filter_map(|rest| rest.split('"').next());
     let units: Vec<String> = units.map(|unit| read(&format!("debian/{unit}.service"))).collect();
