@@ -134,3 +134,24 @@ fn is_set(options: &[UninterpretedOption], name: &str) -> bool {
             && option.identifier_value() == "true"
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::language::job::MessageFormat;
+
+    #[test]
+    fn long_strings_and_comments_do_not_overflow_the_stack() {
+        let words = "日本語 é ".repeat(50_000);
+        let lines =
+            [format!("option java_package = \"{words}\";"), format!("// {words}"), format!("/* {words} */")];
+
+        for line in lines {
+            let text = format!("syntax = \"proto3\";\n{line}\nmessage Order {{ string id = 1; }}");
+            let texts = SchemaTexts { format: MessageFormat::Protobuf, text, references: Vec::new() };
+
+            let file = compile(&texts).unwrap();
+            assert_eq!(file.messages().next().unwrap().name(), "Order");
+        }
+    }
+}
