@@ -41,7 +41,7 @@ pub(super) fn scenario_for(mutant: Mutant) -> Option<Scenario> {
         Mutant::ForgetPlace => Some(restart_leader),
         Mutant::IgnoreTerm => Some(submit_late_command),
         Mutant::SkipPreVote => Some(mislead_one_follower),
-        Mutant::ReadFromLease => Some(mislead_all_followers),
+        Mutant::ReadAlone | Mutant::ReadFromLease => Some(mislead_all_followers),
         _ => None,
     }
 }

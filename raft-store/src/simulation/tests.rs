@@ -165,6 +165,11 @@ fn an_early_election_without_a_pre_vote_is_detected() {
 }
 
 #[test]
+fn a_read_without_a_quorum_is_detected() {
+    assert_detected(Mutant::ReadAlone, "a read saw entry");
+}
+
+#[test]
 fn a_read_that_relies_on_the_lease_is_detected() {
     assert_detected(Mutant::ReadFromLease, "a read saw entry");
 }
