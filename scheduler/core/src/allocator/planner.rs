@@ -191,15 +191,18 @@ impl<'a> Planner<'a> {
     }
 
     /// Gives restarting drivers the resources that were held for them, and returns what is left on their agents. No
-    /// guarantee binds such a restart, so those resources must not count as headroom for any other allocation.
+    /// guarantee binds such a restart, so those resources must not count as headroom for any other allocation. Nor may
+    /// an offer of another agent use up the limit of the driver's role first.
     fn restart_drivers(&mut self, allocations: &mut Vec<Allocation>) -> BTreeMap<&'a AgentId, Resources> {
         let mut remaining = BTreeMap::new();
-        if !self.has_guarantees {
-            return remaining;
-        }
-
         let allocator = self.allocator;
-        for id in allocator.demands.iter().filter_map(|demand| demand.held_on.as_ref()) {
+        for demand in allocator.demands.iter() {
+            let Some(id) = &demand.held_on else { continue };
+            let quota = self.ledger.nearest_node(&demand.role).and_then(|node| self.ledger.quota_of(node));
+            if quota.is_none() && !self.has_guarantees {
+                continue;
+            }
+
             let Some(agent) = allocator.agents.get(id).filter(|agent| agent.is_offerable()) else { continue };
             if !remaining.contains_key(id) {
                 let mut supply = AgentSupply::new(allocator, agent);

@@ -583,6 +583,29 @@ fn a_driver_gets_exactly_its_demand_before_frameworks_are_served() {
 }
 
 #[test]
+fn no_offer_takes_the_limit_that_a_restarting_driver_needs() {
+    // In one of the two rounds, the plan visits the small agent first.
+    for (held_on, small) in [("a", "b"), ("b", "a")] {
+        let mut cluster =
+            TestCluster::new().agent(held_on, "cpus:2").agent(small, "cpus:1").framework("f", &["r"]);
+        let limits = BTreeMap::from([("cpus".to_owned(), 2_000)]);
+        cluster.allocator.set_quota("r", &BTreeMap::new(), &limits).unwrap();
+
+        cluster.allocator.set_demands(vec![Demand {
+            driver: "d".into(),
+            framework: id("drivers"),
+            role: "r".into(),
+            resources: Resources::parse("cpus:2").unwrap(),
+            excluded_agent: None,
+            launch: crate::allocator::DriverLaunchKind::Restart,
+            held_on: Some(held_on.into()),
+        }]);
+
+        assert_eq!(cluster.offer_texts(), [format!("drivers@{held_on}=cpus:2")]);
+    }
+}
+
+#[test]
 fn an_explanation_counts_agents_and_names_a_few() {
     let mut cluster = TestCluster::new().framework("f", &["*"]);
     for agent in 0..9 {
