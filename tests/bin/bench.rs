@@ -65,6 +65,7 @@ struct Arguments {
 
 fn main() -> ExitCode {
     memory_allocator::configure();
+    tepui_testkit::keep_default_cpu_weight();
     if let Err(error) = run_without_backtraces() {
         eprintln!("failed to re-execute without backtraces: {error}");
         return ExitCode::FAILURE;

@@ -14,18 +14,23 @@ const TEST_CGROUP: &str = "tepui-tests";
 /// The weight of 16 threads, which is about how many others are runnable during a test run.
 const TASK_SHARES: u32 = 16 * 1024;
 
+static WEIGHT_CHOSEN: Once = Once::new();
+
 /// Moves this process into a CPU cgroup for tests, in which tasks and servers have a similar weight. It must be called
 /// before an agent starts.
 pub fn balance_cpu_weight() {
-    static BALANCED: Once = Once::new();
-
-    BALANCED.call_once(|| {
+    WEIGHT_CHOSEN.call_once(|| {
         let own_cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         if let Some(cgroup) = find_test_cgroup(&own_cgroups, Path::exists) {
             // If this fails, agents cannot create cgroups either, and their tasks compete as ordinary threads.
             let _no_permission = enter(&cgroup);
         }
     });
+}
+
+/// Disables [`balance_cpu_weight`] in this process. In a benchmark, it would favor Tepui's tasks over those of a peer.
+pub fn keep_default_cpu_weight() {
+    WEIGHT_CHOSEN.call_once(|| {});
 }
 
 /// Returns the cgroup to enter, given the contents of `/proc/self/cgroup`.

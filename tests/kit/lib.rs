@@ -20,7 +20,7 @@ pub mod registry;
 mod skips;
 mod wait;
 
-pub use cpu_weight::balance_cpu_weight;
+pub use cpu_weight::{balance_cpu_weight, keep_default_cpu_weight};
 pub use kafka::KafkaServer;
 pub use memory::{peak_rss, pss, rss};
 pub use ports::reserve_port;

@@ -63,7 +63,8 @@ fn kafka_job(name: &str, brokers: &str, steps: &str, sink: &str, root: &Path) ->
     let text = format!(
         "name = '{name}'\n{steps}\n[source]\nkind = 'kafka'\nbrokers = '{brokers}'\ntopic = '{TOPIC}'\nfinite = true\n\
          columns = [{{ name = 'seq', type = 'int' }}, {{ name = 'key' }}, {{ name = 'amount', type = 'int' }}, \
-         {{ name = 'time', type = 'int' }}]\nevent_time = {{ column = 'time', format = 'unix_ms' }}\n\
+         {{ name = 'time', type = 'int' }}]\n\
+         event_time = {{ column = 'time', format = 'unix_ms', watermark_delay = '0s' }}\n\
          [sink]\n{sink}\n[checkpoint]\npath = '{}/state-{name}'\n{BATCH_SETTINGS}",
         root.display()
     );
