@@ -138,7 +138,8 @@ impl<'a> Replay<'a> {
             let config = Config { role: format!("role-{role}"), ..Config::default() };
             let name = Some(config.role.clone());
             let user = Some("nobody".to_owned());
-            cluster.subscribe(v1::FrameworkInfo { name, user, ..framework_info(&config) });
+            // The guard label would wake the master's silence detector twice in each simulated second.
+            cluster.subscribe(v1::FrameworkInfo { name, user, labels: None, ..framework_info(&config) });
 
             let scheduler = JobScheduler::recover(config, Vec::new(), cluster.wall_ms())?;
             drivers.push(JobDriver { scheduler, wake_ms: None, open_jobs: 0, last_job_end_ms: 0 });
