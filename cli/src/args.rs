@@ -328,7 +328,9 @@ async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Resul
     let verbosity = match &command {
         Command::Master(args) => args.log.start(SERVER_LOG)?,
         Command::Agent(args) => args.log.start(SERVER_LOG)?,
-        Command::StreamDriver(args) | Command::StreamExecutor(args) => args.log.start("info")?,
+        Command::StreamDriver(args) | Command::StreamExecutor(args) => {
+            args.log.start(tepui_streaming::DEFAULT_LOG_FILTER)?
+        }
         Command::JobDriver(log) => log.start("info")?,
         _ => LogArgs { log: std::env::var("TEPUI_LOG").ok(), ..LogArgs::default() }.start("warn")?,
     };

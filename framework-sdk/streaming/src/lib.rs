@@ -33,6 +33,7 @@ pub use language::{job, sql, value};
 pub use operators::Overflow;
 pub use runtime::batch::{Inconsistent, SlotFailure};
 pub use runtime::driver::driver_main;
+pub use runtime::environment::DEFAULT_LOG_FILTER;
 pub use runtime::executor::executor_main;
 pub use runtime::program::{IntoRecords, Program};
 pub use runtime::{driver, executor, receiver, savepoint};

@@ -16,6 +16,12 @@ use crate::language::job::{Job, Signature};
 use crate::runtime::savepoint::SavepointUpload;
 use crate::storage::backends::cluster::ClusterAccess;
 
+/// The log filter of drivers and executors unless `TEPUI_LOG` is set.
+///
+/// At level `info`, the Kafka producer logs each transaction and opens a span for each message. Formatting that span
+/// costs more than sending the message.
+pub const DEFAULT_LOG_FILTER: &str = "info,krafka::producer=warn";
+
 /// Base64 of the job's TOML.
 pub(crate) const JOB: &str = "TEPUI_JOB";
 /// Directory of the savepoint that the job starts from.

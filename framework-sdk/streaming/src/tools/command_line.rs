@@ -17,6 +17,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::language::job::{Job, edit, read_job_text};
 use crate::runtime::driver::driver_main;
+use crate::runtime::environment::DEFAULT_LOG_FILTER;
 use crate::runtime::executor::executor_main;
 use crate::runtime::program::{Program, binary};
 use crate::tools::infer::check_input;
@@ -113,8 +114,8 @@ fn print_stderr(text: &str) {
 }
 
 fn run(command: Command, program: &Program) -> anyhow::Result<u8> {
-    let level = if matches!(command, Command::Submit(_)) { "warn" } else { "info" };
-    let filter = std::env::var("TEPUI_LOG").unwrap_or_else(|_| level.to_owned());
+    let default = if matches!(command, Command::Submit(_)) { "warn" } else { DEFAULT_LOG_FILTER };
+    let filter = std::env::var("TEPUI_LOG").unwrap_or_else(|_| default.to_owned());
     let filter = EnvFilter::try_new(&filter).with_context(|| format!("parse the log filter {filter:?}"))?;
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
     // Keep a subscriber that the program's author has already installed.
