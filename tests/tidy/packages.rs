@@ -19,6 +19,17 @@ fn assert_never(manifest: &str, forbidden: &[&str]) {
 }
 
 #[test]
+fn the_release_build_has_no_unoptimized_package() {
+    let manifest: toml::Table = read("Cargo.toml").parse().expect("parse the workspace's manifest");
+    let overrides = manifest["profile"]["release"]["package"].as_table().expect("a table of packages");
+
+    for (name, settings) in overrides {
+        let level = settings.get("opt-level").and_then(toml::Value::as_integer);
+        assert_ne!(level, Some(0), "other packages would call the unoptimized generic functions of {name}");
+    }
+}
+
+#[test]
 fn packages_depend_only_on_what_they_may() {
     let io_crates = [
         "tokio",
