@@ -4,10 +4,10 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use tepui::cluster::Process;
-use tepui_testkit::reserve_port;
+use tepui_testkit::{find_program, reserve_port};
 
 use super::{TASKS, WEB_SERVER};
 use crate::harness::{eventually, eventually_within};
@@ -51,9 +51,7 @@ impl NomadCluster {
                 "plugin": { "raw_exec": { "config": { "enabled": true } } },
             });
             fs::write(path.with_extension("json"), config.to_string())?;
-            let arguments = ["agent".to_owned(), format!("-config={}.json", path.display())];
-            let log = File::create(path.with_extension("log"))?;
-            cluster.processes.push(Process::start(program, &arguments, &[], log)?);
+            cluster.processes.push(start_node(program, &path)?);
         }
         eventually("Nomad's client", || async {
             let node = cluster.get("nodes").await?.get(0)?.clone();
@@ -117,6 +115,22 @@ impl NomadCluster {
     async fn get(&self, path: &str) -> Option<Value> {
         self.http.get(format!("{}/{path}", self.url)).send().await.ok()?.json().await.ok()
     }
+}
+
+/// Starts the node whose data directory is `path`.
+///
+/// As root, Nomad keeps two mounts for each task, even after its own exit. Each of Tepui's tasks would have to copy
+/// them, so the node gets a mount namespace of its own.
+fn start_node(program: &Path, path: &Path) -> Result<Process> {
+    let arguments = ["agent".to_owned(), format!("-config={}.json", path.display())];
+    let log = File::create(path.with_extension("log"))?;
+    if !nix::unistd::geteuid().is_root() {
+        return Process::start(program, &arguments, &[], log);
+    }
+
+    let unshare = find_program("unshare").context("as root, Nomad needs `unshare` of util-linux")?;
+    let prefix = ["--mount".to_owned(), program.display().to_string()];
+    Process::start(&unshare, &[prefix, arguments].concat(), &[], log)
 }
 
 impl Drop for NomadCluster {
