@@ -193,7 +193,8 @@ fn check_output_limits(work_dir: &Path) -> Finding {
 
 fn check_resources(work_dir: &Path) -> Finding {
     let parent = work_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
-    match resources::agent_resources(None, None, parent, resources::find_foreign_disk_mb(work_dir))
+    match resources::find_foreign_disk_mb(work_dir)
+        .and_then(|foreign_disk_mb| resources::agent_resources(None, None, parent, foreign_disk_mb))
         .map(|all| Resources::from_proto(&all))
     {
         Ok(Ok(resources)) => Finding::passed("offer", resources.to_string()),

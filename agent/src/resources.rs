@@ -86,20 +86,28 @@ pub(crate) fn agent_resources(
 
 /// Returns how much of the work directory's file system the agent cannot give to tasks: what was not available at its
 /// first start. A later measurement would count the tasks' own files, and change the resources under running tasks.
-pub(crate) fn find_foreign_disk_mb(work_dir: &Path) -> u64 {
-    if let Ok(text) = fs::read_to_string(work_dir.join(FOREIGN_DISK_PATH)) {
-        return text.trim().parse().unwrap_or(0);
+///
+/// # Errors
+/// The stored amount cannot be read.
+pub(crate) fn find_foreign_disk_mb(work_dir: &Path) -> Result<u64, Error> {
+    let path = work_dir.join(FOREIGN_DISK_PATH);
+    if path.exists() {
+        let text = fs::read_to_string(&path).map_err(Error::file("read", &path))?;
+        return text.trim_start_matches('\u{feff}').trim().parse().map_err(|_| {
+            Error::Config(format!(
+                "{} is not a whole number; write into it how many MiB of the disk are not for tasks",
+                path.display()
+            ))
+        });
     }
     // An earlier release has offered the whole disk.
     if work_dir.join(JOURNAL_PATH).exists() {
-        return 0;
+        return Ok(0);
     }
 
-    let Some(stat) = work_dir.ancestors().find_map(|path| statvfs(path).ok()) else { return 0 };
-    stat.blocks()
-        .saturating_sub(stat.blocks_available())
-        .saturating_mul(stat.fragment_size())
-        .div_ceil(1 << 20)
+    let Some(stat) = work_dir.ancestors().find_map(|path| statvfs(path).ok()) else { return Ok(0) };
+    let used_blocks = stat.blocks().saturating_sub(stat.blocks_available());
+    Ok(used_blocks.saturating_mul(stat.fragment_size()).div_ceil(1 << 20))
 }
 
 /// Stores the result of [`find_foreign_disk_mb`] at the first start.
@@ -209,19 +217,34 @@ mod tests {
     }
 
     #[test]
+    fn a_stored_amount_of_disk_that_is_no_number_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let _layout = Layout::open(dir.path()).unwrap();
+        let read = |text: &str| {
+            fs::write(dir.path().join(FOREIGN_DISK_PATH), text).unwrap();
+            find_foreign_disk_mb(dir.path())
+        };
+
+        assert_eq!(read("\u{feff}7\r\n").unwrap(), 7);
+        for text in ["", "20GiB", "-1"] {
+            assert!(read(text).unwrap_err().to_string().contains(FOREIGN_DISK_PATH), "{text}");
+        }
+    }
+
+    #[test]
     fn the_disk_that_others_use_is_measured_once_and_never_for_an_older_agent() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("data"), vec![1; 1 << 20]).unwrap();
-        assert!(find_foreign_disk_mb(&dir.path().join("new")) > 0);
+        assert!(find_foreign_disk_mb(&dir.path().join("new")).unwrap() > 0);
 
         let (layout, _lock) = Layout::open(dir.path()).unwrap();
         record_foreign_disk_mb(&layout, 7).unwrap();
         fs::write(layout.journal(), "").unwrap();
         record_foreign_disk_mb(&layout, 8).unwrap();
-        assert_eq!(find_foreign_disk_mb(dir.path()), 7);
+        assert_eq!(find_foreign_disk_mb(dir.path()).unwrap(), 7);
 
         fs::remove_file(dir.path().join(FOREIGN_DISK_PATH)).unwrap();
-        assert_eq!(find_foreign_disk_mb(dir.path()), 0);
+        assert_eq!(find_foreign_disk_mb(dir.path()).unwrap(), 0);
 
         let offered = agent_resources(None, Some("disk:1"), dir.path(), disk_mb(dir.path()) - 6).unwrap();
         assert_eq!(Resources::from_proto(&offered).unwrap().scalar("disk").to_f64(), 5.0);

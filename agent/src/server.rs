@@ -69,7 +69,7 @@ impl Server {
 
     async fn open(config: Config) -> Result<Self, Error> {
         fail_point::validate()?;
-        let foreign_disk_mb = resources::find_foreign_disk_mb(&config.work_dir);
+        let foreign_disk_mb = resources::find_foreign_disk_mb(&config.work_dir)?;
         let resources = offered_resources(&config, foreign_disk_mb)?;
         let attributes = resources::attributes(config.attributes.as_deref())?;
 

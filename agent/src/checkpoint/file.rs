@@ -51,13 +51,11 @@ impl JournalFile {
     /// # Errors
     /// The file is corrupt, has an unknown format, or cannot be read or written.
     pub(crate) fn open(path: &Path) -> Result<Self, Error> {
-        let bytes = match fs::read(path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        let (state, valid_bytes) = match fs::read(path) {
+            Ok(bytes) => replay(path, &bytes)?,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => (State::default(), 0),
             Err(error) => return Err(Error::file("read", path)(error)),
         };
-        let (state, valid_bytes) =
-            if bytes.is_empty() { (State::default(), 0) } else { replay(path, &bytes)? };
 
         let written = match write_compacted(path, &state) {
             Err(error) if is_disk_full(&error) && valid_bytes > 0 => {
@@ -325,6 +323,15 @@ mod tests {
         assert_eq!(journal.state().epoch, 3);
         journal.append(&[epoch(4)]).unwrap();
         assert_eq!(JournalFile::open(&path).unwrap().state().epoch, 4);
+    }
+
+    #[test]
+    fn an_emptied_journal_is_corrupt() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, _) = journal(dir.path());
+        fs::write(&path, "").unwrap();
+
+        assert!(matches!(JournalFile::open(&path), Err(Error::Corrupt { offset: 0, .. })));
     }
 
     #[test]
