@@ -35,8 +35,8 @@ pub enum SourceError {
     Gap { partition: String, from: u64, to: u64 },
     #[error(
         "requests {from} to {} of sender {sender} were acknowledged but are no longer on any disk, \
-         or the sender skipped these numbers; \
-         set `source.on_gap = \"skip\"` to continue without them", to - 1
+         or the sender skipped these numbers or sent them out of order; \
+         set `source.on_gap = \"skip\"` to continue without them and without those of any further gap", to - 1
     )]
     LostRequests { sender: String, from: u64, to: u64 },
     #[error(

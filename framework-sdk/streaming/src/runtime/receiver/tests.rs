@@ -3,6 +3,7 @@
 
 mod admission;
 mod backlog;
+mod gaps;
 mod gone;
 mod rejections;
 mod silence;

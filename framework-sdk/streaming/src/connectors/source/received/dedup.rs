@@ -33,6 +33,13 @@ pub(super) struct SequenceGap {
     pub(super) found: u64,
 }
 
+impl SequenceGap {
+    /// Identifies the gap across scans, between which `found` can change.
+    pub(super) fn key(&self) -> (String, u64) {
+        (self.sender.clone(), self.missing)
+    }
+}
+
 impl SenderSequences {
     pub(super) fn new(position: &Position, now_ms: i64) -> Self {
         let entries = position.iter().filter_map(|(name, at)| {
@@ -41,9 +48,14 @@ impl SenderSequences {
         Self { last: entries.collect(), advanced: BTreeSet::new(), now_ms }
     }
 
+    /// Returns the number of a sender's last accepted request, or 0 for a new sender.
+    pub(super) fn last_number(&self, sender: &str) -> u64 {
+        self.last.get(sender).map_or(0, |(last, _)| *last)
+    }
+
     /// Accepts a request if it is its sender's next one. Returns `false` for a duplicate.
     fn accept(&mut self, sender: &str, number: u64) -> Result<bool, SequenceGap> {
-        let last = self.last.get(sender).map_or(0, |(last, _)| *last);
+        let last = self.last_number(sender);
         if number <= last {
             return Ok(false);
         }
@@ -127,7 +139,7 @@ pub(super) fn removal_update(entry: &str) -> Chunk {
 }
 
 /// One WAL, and how far it has been read.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct WalCursor {
     pub(super) name: String,
     pub(super) offset: u64,

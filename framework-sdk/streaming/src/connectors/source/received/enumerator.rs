@@ -13,6 +13,7 @@ use super::dedup::{
     unseen_update,
 };
 use super::discovery::{WalListing, list_wals};
+use super::gaps::{BlockedWals, Diagnosis, GapSurvey};
 use super::grace::GraceTimers;
 use super::order;
 use super::replication::{WalReplicas, original_disks, run_concurrently};
@@ -47,7 +48,7 @@ pub(crate) struct WalEnumerator {
     missing: GraceTimers,
     /// Since when all servers have been reachable and all their data readable.
     healthy_since: Option<Instant>,
-    /// The sequence gaps found in the last scan.
+    /// The sequence gaps that earlier scans found and that may still be open.
     gaps: BTreeSet<(String, u64)>,
     /// Whether the last scan found data that it could not read.
     is_stalled: bool,
@@ -116,7 +117,8 @@ impl WalEnumerator {
         let mut left = limits;
         let mut chunks = Vec::new();
         let before: Vec<u64> = logs.iter().map(|(log, _)| log.offset).collect();
-        let gap = self.read(&client, &mut logs, &mut senders, &mut left, &mut chunks, &unreachable).await?;
+        let all_listed = unreachable.is_empty() && !hidden;
+        let gap = self.read(&client, &mut logs, &mut senders, &mut left, &mut chunks, all_listed).await?;
         hidden |= !logs.iter().all(is_fully_readable);
 
         // An unreachable server holds nothing up while the others have all of its data.
@@ -245,14 +247,16 @@ impl WalEnumerator {
         senders: &mut SenderSequences,
         left: &mut ScanLimits,
         chunks: &mut Vec<Chunk>,
-        unreachable: &[WalEndpoint],
+        all_listed: bool,
     ) -> Result<Option<SequenceGap>, SourceError> {
-        let mut all_readable = unreachable.is_empty() && logs.iter().all(is_fully_readable);
-        let known = std::mem::take(&mut self.gaps);
+        let mut all_readable = all_listed && logs.iter().all(is_fully_readable);
+        let known = self.gaps.clone();
+        self.gaps.retain(|(sender, missing)| senders.last_number(sender) == missing - 1);
+
         loop {
             let mut progress = false;
-            let mut gaps = Vec::new();
-            for (log, replicas) in &mut *logs {
+            let mut blocked = BlockedWals::new();
+            for (index, (log, replicas)) in logs.iter_mut().enumerate() {
                 while log.offset < log.end && left.records > 0 && left.bytes > 0 {
                     let before = log.offset;
                     // Read enough for at least one complete line.
@@ -265,7 +269,7 @@ impl WalEnumerator {
                     let new_gap = log.consume(&bytes, senders, left, chunks)?;
                     progress |= log.offset > before;
                     if new_gap.is_some() || log.offset == before {
-                        gaps.extend(new_gap);
+                        blocked.extend(new_gap.map(|gap| (index, gap)));
                         break;
                     }
                 }
@@ -279,27 +283,59 @@ impl WalEnumerator {
             } else {
                 self.healthy_since = None;
             }
-            self.gaps.extend(gaps.iter().map(|gap| (gap.sender.clone(), gap.missing)));
+            self.gaps.extend(blocked.values().map(SequenceGap::key));
 
             let timed_out = self.healthy_since.is_some_and(|since| since.elapsed() >= MISSING_DATA_TIMEOUT);
             // A gap that is new since the last scan may be a request in flight.
-            let old =
-                gaps.iter().position(|gap| timed_out && known.contains(&(gap.sender.clone(), gap.missing)));
-            let Some(index) = old else { return Ok(gaps.pop()) };
-            let gap = gaps.swap_remove(index);
-
-            if gap.missing > 1 && self.on_gap == OnGap::Fail {
-                let SequenceGap { sender, missing: from, found: to } = gap;
-                return Err(SourceError::LostRequests { sender, from, to });
+            let is_overdue = |gap: &SequenceGap| timed_out && known.contains(&gap.key());
+            if !blocked.values().any(is_overdue) {
+                return Ok(blocked.into_values().next());
             }
-            // A new sender need not start at 1, so that gap is skipped even with `on_gap = "fail"`.
-            warn!(
-                sender = gap.sender,
-                from = gap.missing,
-                to = gap.found,
-                "requests are missing; skipping them"
-            );
-            senders.skip(&gap);
+
+            let skipped = match Box::pin(survey_gaps(client, logs, senders, &blocked)).await? {
+                Some(Diagnosis::Missing(mut gaps)) => {
+                    self.gaps.extend(gaps.iter().map(SequenceGap::key));
+                    gaps.retain(is_overdue);
+                    // A new sender need not start at 1, so that gap is skipped even with `on_gap = "fail"`.
+                    self.on_requests_lost(gaps.iter().find(|gap| gap.missing > 1))?;
+                    gaps
+                }
+                Some(Diagnosis::Reordered(gap)) if blocked.values().all(is_overdue) => {
+                    self.on_requests_lost(Some(&gap))?;
+                    vec![gap]
+                }
+                Some(Diagnosis::Reordered(_)) => Vec::new(),
+                None => {
+                    self.healthy_since = None;
+                    Vec::new()
+                }
+            };
+            if skipped.is_empty() {
+                return Ok(blocked.into_values().next());
+            }
+
+            for gap in skipped {
+                let last = gap.found - 1;
+                warn!(
+                    sender = gap.sender,
+                    first = gap.missing,
+                    last,
+                    "skipping missing or reordered requests"
+                );
+                senders.skip(&gap);
+            }
+        }
+    }
+
+    /// Fails if there is a gap and the job may not skip it.
+    fn on_requests_lost(&self, gap: Option<&SequenceGap>) -> Result<(), SourceError> {
+        match gap {
+            Some(gap) if self.on_gap == OnGap::Fail => Err(SourceError::LostRequests {
+                sender: gap.sender.clone(),
+                from: gap.missing,
+                to: gap.found,
+            }),
+            _ => Ok(()),
         }
     }
 
@@ -338,10 +374,38 @@ impl WalEnumerator {
             self.warned_at = None;
         } else if self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
             self.warned_at = Some(Instant::now());
-            warn!(agents = agents.join(", "), ?gap, "some receiver WALs cannot be read");
+            warn!(reason = stall_reason.as_deref(), ?gap, "waiting for received records");
         }
         stall_reason
     }
+}
+
+/// Reads all unread data to find out why the WALs are blocked. Returns `None` if some of it is unreadable.
+async fn survey_gaps(
+    client: &WalClient,
+    logs: &[(WalCursor, WalReplicas)],
+    senders: &SenderSequences,
+    blocked: &BlockedWals,
+) -> Result<Option<Diagnosis>, SourceError> {
+    let mut survey = GapSurvey::new(senders, blocked);
+    for (index, (log, replicas)) in logs.iter().enumerate() {
+        let mut cursor = log.clone();
+        while cursor.offset < cursor.end {
+            let bytes = replicas.read(client, &cursor, MAX_READ_BYTES).await.unwrap_or_default();
+            let length = survey.observe(index, &bytes).map_err(|error| SourceError::Changed {
+                file: log.name.clone(),
+                detail: error.to_string(),
+            })?;
+            if length == 0 {
+                warn!(log = log.name, "failed to search WAL for missing requests; will retry");
+                return Ok(None);
+            }
+
+            cursor.offset += length as u64;
+        }
+    }
+
+    Ok(Some(survey.diagnose()))
 }
 
 /// Returns the updates that remove the entries of deleted and lost WALs.

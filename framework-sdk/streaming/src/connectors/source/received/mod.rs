@@ -17,12 +17,14 @@
 //! grace.rs        grace periods for unreachable WAL servers
 //! order.rs        which WAL is read first, and the time at which an unread one begins
 //! dedup.rs        deduplication and ordering of requests (pure)
+//! gaps.rs         which requests are missing from all WALs (pure)
 //! reader.rs       reads exactly one range from any replica (executors)
 //! ```
 
 mod dedup;
 mod discovery;
 mod enumerator;
+mod gaps;
 mod grace;
 mod order;
 mod reader;
