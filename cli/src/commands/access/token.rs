@@ -36,7 +36,7 @@ enum TokenCommand {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(group(ArgGroup::new("holder").required(true)), group(ArgGroup::new("rights").multiple(true)), after_help = "Examples:
-  tepui token create --agent --ttl 1h > agent.token
+  (umask 077; tepui token create --agent --ttl 1h > agent.token)
   tepui token create --user ana --preset submitter --role etl --run-as ana --write-client-file ana.toml
   tepui token create --user ann --team web --role web --write-client-file ann.toml")]
 struct CreateArgs {

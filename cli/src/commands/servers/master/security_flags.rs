@@ -124,10 +124,10 @@ pub(super) fn print_next_steps(admin_file: &Path, address: &str) {
         "This cluster requires TLS and tokens. To act as its administrator:
     export TEPUI_CLIENT_FILE={}
 To add agents:
-    tepui token create --agent > agent.token
+    (umask 077; tepui token create --agent > agent.token)
     tepui agent --masters {address} --token-file agent.token --ip IP --work-dir DIR
 To add a master:
-    tepui token create --master > master.token
+    (umask 077; tepui token create --master > master.token)
     tepui master --join {address} --token-file master.token --ip IP --work-dir DIR
     tepui context refresh
 Keep a copy of security/sealing.key from the work directory: restoring a backup needs it.",
