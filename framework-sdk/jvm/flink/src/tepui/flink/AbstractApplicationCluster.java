@@ -6,6 +6,7 @@ import java.util.concurrent.Executor;
 import org.apache.flink.client.deployment.application.ApplicationClusterEntryPoint;
 import org.apache.flink.client.program.PackagedProgram;
 import org.apache.flink.configuration.Configuration;
+import org.apache.flink.core.plugin.PluginManager;
 import org.apache.flink.runtime.heartbeat.HeartbeatServices;
 import org.apache.flink.runtime.highavailability.HighAvailabilityServices;
 import org.apache.flink.runtime.resourcemanager.StandaloneResourceManagerFactory;
@@ -31,6 +32,13 @@ abstract class AbstractApplicationCluster extends ApplicationClusterEntryPoint {
     @Override
     protected boolean supportsReactiveMode() {
         return true;
+    }
+
+    @Override
+    protected void initializeServices(Configuration configuration, PluginManager plugins) throws Exception {
+        HadoopSupport.nameUnknownUser();
+        application.startControlServer(configuration);
+        super.initializeServices(configuration, plugins);
     }
 
     @Override

@@ -43,6 +43,7 @@ final class Application {
     private final JobRecord record;
     private final Warnings warnings;
     private final TaskManagerScheduler taskManagers;
+    private final long generation;
     private final SavepointRequests savepoints;
     private final SharingCheck sharing;
     private final int slotsPerTaskManager;
@@ -51,13 +52,14 @@ final class Application {
     private final Map<JobID, CompletableFuture<JobManagerRunnerResult>> results = new ConcurrentHashMap<>();
 
     Application(Json plan, Registers registers, MetadataStore store, JobRecord record, Warnings warnings,
-            TaskManagerScheduler taskManagers) {
+            TaskManagerScheduler taskManagers, long generation) {
         this.plan = plan;
         this.registers = registers;
         this.store = store;
         this.record = record;
         this.warnings = warnings;
         this.taskManagers = taskManagers;
+        this.generation = generation;
         savepoints = new SavepointRequests(record);
         sharing = new SharingCheck(store, record);
         slotsPerTaskManager = Configuration.fromMap(LaunchPlan.toSettings(plan.get("settings")))
@@ -73,8 +75,13 @@ final class Application {
         return taskManagers.heartbeats();
     }
 
+    /** Accepts requests. They use file systems, so call this only after Flink has loaded its plugins again. */
+    void startControlServer(Configuration configuration) throws IOException {
+        new ControlServer(record, this, configuration.get(CheckpointingOptions.SAVEPOINT_DIRECTORY))
+                .start(LaunchPlan.findHost(), generation);
+    }
+
     HighAvailabilityServices createHaServices(Configuration configuration, Executor executor) throws IOException {
-        HadoopSupport.nameUnknownUser();
         LeaderWatcher watcher = new LeaderWatcher(registers, record.run(), register -> {});
         return new RegisterHaServices(configuration, executor, watcher, store, record.run());
     }

@@ -4,7 +4,6 @@ import java.io.IOException;
 import java.net.URI;
 import org.apache.flink.client.program.PackagedProgram;
 import org.apache.flink.client.program.ProgramInvocationException;
-import org.apache.flink.configuration.CheckpointingOptions;
 import org.apache.flink.configuration.Configuration;
 import org.apache.flink.configuration.RestOptions;
 import org.apache.flink.configuration.SecurityOptions;
@@ -120,10 +119,8 @@ public final class JobManagerMain {
 
         HeartbeatServices heartbeats = HeartbeatServices.fromConfiguration(configuration);
         var taskManagers = new TaskManagerScheduler(masters, driver, plan, record, warnings, heartbeats);
-        Application application = new Application(plan, registers, store, record, warnings, taskManagers);
+        var application = new Application(plan, registers, store, record, warnings, taskManagers, driver.generation());
         taskManagers.start();
-        new ControlServer(record, application, configuration.get(CheckpointingOptions.SAVEPOINT_DIRECTORY))
-                .start(host, driver.generation());
 
         PackagedProgram wrapped = ProgramRunner.wrap(program, configuration, application);
         ApplicationCluster cluster = new ApplicationCluster(configuration, wrapped, application);
