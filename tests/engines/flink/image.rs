@@ -112,7 +112,9 @@ async fn a_submitter_runs_a_job_in_a_private_image_with_its_state_on_s3() -> Res
         Box::pin(wait_for_checkpoints(cluster)).await?;
         cluster.output(as_submitter("stop").arg(NAME)).await?;
 
-        tokio::task::block_in_place(|| server.download_output("results", Path::new(&cluster.path(""))));
+        tokio::task::block_in_place(|| {
+            server.download_output("results/out", Path::new(&cluster.path("out")))
+        });
         job::recount(cluster)?;
         cluster.wait_until_idle().await
     })
