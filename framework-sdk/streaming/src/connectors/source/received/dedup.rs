@@ -13,7 +13,7 @@ use crate::storage::position::{FilePosition, Position, TOMBSTONE};
 use crate::storage::wal::block::{InvalidBlockHeader, WalLine, parse_lines};
 
 /// Maximum number of senders whose sequence numbers are tracked.
-const MAX_SENDERS: usize = 10_000;
+pub(super) const MAX_SENDERS: usize = 10_000;
 
 /// Each sender's last sequence number, and when it was accepted.
 #[derive(Debug, Default)]
@@ -31,13 +31,6 @@ pub(super) struct SequenceGap {
     /// The first missing number; `found` is the number that was read instead.
     pub(super) missing: u64,
     pub(super) found: u64,
-}
-
-impl SequenceGap {
-    /// Identifies the gap across scans, between which `found` can change.
-    pub(super) fn key(&self) -> (String, u64) {
-        (self.sender.clone(), self.missing)
-    }
 }
 
 impl SenderSequences {

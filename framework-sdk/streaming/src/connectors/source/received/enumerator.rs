@@ -13,7 +13,7 @@ use super::dedup::{
     unseen_update,
 };
 use super::discovery::{WalListing, list_wals};
-use super::gaps::{BlockedWals, Diagnosis, GapSurvey};
+use super::gaps::{BlockedWals, Diagnosis, GapSurvey, KnownGaps};
 use super::grace::GraceTimers;
 use super::order;
 use super::replication::{WalReplicas, original_disks, run_concurrently};
@@ -49,7 +49,7 @@ pub(crate) struct WalEnumerator {
     /// Since when all servers have been reachable and all their data readable.
     healthy_since: Option<Instant>,
     /// The sequence gaps that earlier scans found and that may still be open.
-    gaps: BTreeSet<(String, u64)>,
+    gaps: KnownGaps,
     /// Whether the last scan found data that it could not read.
     is_stalled: bool,
     warned_at: Option<Instant>,
@@ -66,7 +66,7 @@ impl WalEnumerator {
             under_replicated: GraceTimers::default(),
             missing: GraceTimers::default(),
             healthy_since: None,
-            gaps: BTreeSet::new(),
+            gaps: KnownGaps::default(),
             is_stalled: false,
             warned_at: None,
             watcher: WalWatcher::default(),
@@ -251,7 +251,7 @@ impl WalEnumerator {
     ) -> Result<Option<SequenceGap>, SourceError> {
         let mut all_readable = all_listed && logs.iter().all(is_fully_readable);
         let known = self.gaps.clone();
-        self.gaps.retain(|(sender, missing)| senders.last_number(sender) == missing - 1);
+        self.gaps.prune(senders);
 
         loop {
             let mut progress = false;
@@ -283,18 +283,18 @@ impl WalEnumerator {
             } else {
                 self.healthy_since = None;
             }
-            self.gaps.extend(blocked.values().map(SequenceGap::key));
+            self.gaps.record(blocked.values());
 
             let timed_out = self.healthy_since.is_some_and(|since| since.elapsed() >= MISSING_DATA_TIMEOUT);
             // A gap that is new since the last scan may be a request in flight.
-            let is_overdue = |gap: &SequenceGap| timed_out && known.contains(&gap.key());
+            let is_overdue = |gap: &SequenceGap| timed_out && known.covers(gap);
             if !blocked.values().any(is_overdue) {
                 return Ok(blocked.into_values().next());
             }
 
             let skipped = match Box::pin(survey_gaps(client, logs, senders, &blocked)).await? {
                 Some(Diagnosis::Missing(mut gaps)) => {
-                    self.gaps.extend(gaps.iter().map(SequenceGap::key));
+                    self.gaps.record(&gaps);
                     gaps.retain(is_overdue);
                     // A new sender need not start at 1, so that gap is skipped even with `on_gap = "fail"`.
                     self.on_requests_lost(gaps.iter().find(|gap| gap.missing > 1))?;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::dedup::{SenderSequences, SequenceGap};
+use super::dedup::{MAX_SENDERS, SenderSequences, SequenceGap};
 use crate::storage::wal::block::{InvalidBlockHeader, WalLine, parse_lines};
 
 /// A survey reads the whole backlog, so it also covers senders that block no WAL yet, up to this many in all.
@@ -13,6 +13,32 @@ const MAX_SURVEYED_SENDERS: usize = 1_000;
 
 /// The gap at which each WAL is blocked, by the WAL's index.
 pub(super) type BlockedWals = BTreeMap<usize, SequenceGap>;
+
+/// The highest number at which scans have found a gap of each sender. All lower ones were acknowledged by then, so no
+/// later scan can miss them for being in flight.
+#[derive(Clone, Debug, Default)]
+pub(super) struct KnownGaps(BTreeMap<String, u64>);
+
+impl KnownGaps {
+    pub(super) fn record<'a>(&mut self, gaps: impl IntoIterator<Item = &'a SequenceGap>) {
+        for gap in gaps {
+            let highest = self.0.entry(gap.sender.clone()).or_default();
+            *highest = gap.found.max(*highest);
+        }
+    }
+
+    pub(super) fn covers(&self, gap: &SequenceGap) -> bool {
+        self.0.get(&gap.sender).is_some_and(|highest| gap.found <= *highest)
+    }
+
+    /// Forgets the gaps that their senders have passed, and all if there are too many. That only delays a skip.
+    pub(super) fn prune(&mut self, senders: &SenderSequences) {
+        self.0.retain(|sender, highest| senders.last_number(sender) < *highest);
+        if self.0.len() > MAX_SENDERS {
+            self.0.clear();
+        }
+    }
+}
 
 /// Why the WALs are blocked.
 #[derive(Debug, PartialEq, Eq)]
@@ -187,6 +213,21 @@ mod tests {
 
             assert_eq!(read_with_skips(&wals), Vec::from_iter(stored), "seed {seed}");
         }
+    }
+
+    #[test]
+    fn a_known_gap_does_not_cover_requests_that_were_sent_after_it_was_found() {
+        let gap = |found| SequenceGap { sender: "a".to_owned(), missing: 1, found };
+        let mut senders = SenderSequences::default();
+        let mut known = KnownGaps::default();
+
+        known.record(&[gap(5), gap(3)]);
+        known.prune(&senders);
+        assert_eq!([4, 5, 6].map(|found| known.covers(&gap(found))), [true, true, false]);
+
+        senders.skip(&gap(6));
+        known.prune(&senders);
+        assert!(!known.covers(&gap(5)));
     }
 
     #[test]
