@@ -210,6 +210,7 @@ fn commands_in_the_manual_use_existing_subcommands_and_flags() {
     for page in pages {
         for line in fs::read_to_string(&page).unwrap().replace("\\\n", " ").lines() {
             let code = line.split('`').skip(1).step_by(2).chain(line.strip_prefix("    ").map(str::trim));
+            let code = code.map(|code| code.trim_start_matches("(umask 077; "));
             for arguments in code.filter_map(|code| code.strip_prefix("tepui ")) {
                 checked += 1;
                 let word = unknown_word(&tepui, arguments);
