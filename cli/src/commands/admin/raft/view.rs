@@ -160,7 +160,8 @@ impl StatusView {
             (Some(leader), _) if row.node_id == Some(leader) => "-".to_owned(),
             (_, Some(ago)) if ago < 10_000 => format!("{ago} ms ago"),
             (_, Some(ago)) => format!("{} s ago", ago / 1_000),
-            (Some(_), None) if row.vote.is_some() => "never".to_owned(),
+            // A leader knows of no contact before its election, not even with its predecessor.
+            (Some(_), None) if row.vote.is_some() => "none in this term".to_owned(),
             (_, None) => "-".to_owned(),
         }
     }
@@ -260,7 +261,7 @@ mod tests {
         has(1, &["h1:5050", "h1:5060", "leader", "voter", "49"]);
         has(2, &["h2:5050", "follower", "voter", "12 ms ago"]);
         has(3, &["h3:5050", "unresponsive", "voter", "61 s ago", "log replicated at least to 43", "refused"]);
-        has(4, &["h4:5050", "unresponsive", "learner", "never"]);
+        has(4, &["h4:5050", "unresponsive", "learner", "none in this term"]);
         has(5, &["old:5050", "not a member", "refused"]);
         has(6, &["no membership change in progress"]);
     }
