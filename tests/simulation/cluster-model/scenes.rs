@@ -6,14 +6,16 @@
 use tepui_agent_core::{TaskKey, VolumeName};
 use tepui_jobs_core::Input;
 use tepui_proto::outcome::{Cause, TaskOutcome};
-use tepui_proto::v1::{self, task_status::Reason};
+use tepui_proto::v1::scheduler::call;
+use tepui_proto::v1::{self, OperationState, task_status::Reason};
 use tepui_scheduler_core::{FleetCall, ids};
 
 use crate::cluster::master_replacement::MAX_MASTERS;
-use crate::event::Event;
+use crate::event::{Event, ToMaster};
 use crate::event_queue::{Micros, SECOND};
 use crate::trace::Trace;
 use crate::workloads::maintenance::machine;
+use crate::workloads::stateful_frameworks::{Delivery, KnownOperation, is_outcome};
 use crate::world::World;
 use crate::{Report, Settings, Violation};
 
@@ -37,6 +39,17 @@ pub enum Scene {
     PreemptedAttempt,
     /// A negative control: the checks see that report as a failure, so the index runs once too often.
     ExcessAttempt,
+    /// The reconciliation of an operation overtakes its ACCEPT, so the outcome follows OPERATION_UNKNOWN.
+    OvertakenOperation,
+    /// A negative control: the outcome follows OPERATION_UNKNOWN although the ACCEPT arrived first.
+    DisownedOperation,
+}
+
+/// An operation whose ACCEPT has not reached a master.
+struct OperationInFlight {
+    framework: usize,
+    stream: u64,
+    id: String,
 }
 
 /// Why a scene has ended early.
@@ -76,6 +89,8 @@ pub fn run_scene(scene: Scene) -> Result<Report, Violation> {
             Scene::RepeatedLaunch => world.disown_running_task(),
             Scene::PreemptedAttempt => world.preempt_failing_task(Reason::ContainerPreempted),
             Scene::ExcessAttempt => world.preempt_failing_task(Reason::CommandExecutorFailed),
+            Scene::OvertakenOperation => world.overtake_operation(),
+            Scene::DisownedOperation => world.disown_operation(),
         };
         match staged {
             Ok(()) => return world.settle_after_scene(),
@@ -286,5 +301,50 @@ impl World {
 
         status.set_reason(Reason::ContainerPreempted);
         self.send_to_job_driver(status)
+    }
+
+    fn find_operation_in_flight(&mut self) -> Option<OperationInFlight> {
+        self.frameworks.iter().enumerate().find_map(|(framework, model)| {
+            let (id, _) = model.operations.iter().find(|(_, known)| known.delivery == Delivery::InFlight)?;
+            Some(OperationInFlight { framework, stream: model.stream?, id: id.clone() })
+        })
+    }
+
+    fn known_operation(&self, operation: &OperationInFlight) -> &KnownOperation {
+        &self.frameworks[operation.framework].operations[&operation.id]
+    }
+
+    fn wait_for_outcome(&mut self, operation: &OperationInFlight) -> Result<(), Interruption> {
+        self.wait_until("the operation's outcome", |world| {
+            world.known_operation(operation).final_state.is_some_and(is_outcome)
+        })
+    }
+
+    fn overtake_operation(&mut self) -> Result<(), Interruption> {
+        let operation = self.wait_for("an ACCEPT in flight", Self::find_operation_in_flight)?;
+        let query = call::reconcile_operations::Operation {
+            operation_id: Some(v1::OperationId { value: Some(operation.id.clone()) }),
+            agent_id: Some(v1::AgentId { value: Some(self.known_operation(&operation).agent.clone()) }),
+            ..Default::default()
+        };
+
+        let mut call = self.frameworks[operation.framework].call(call::Type::ReconcileOperations);
+        call.reconcile_operations = Some(call::ReconcileOperations { operations: vec![query] });
+        self.master_receive(operation.stream, ToMaster::Framework { call: Box::new(call), token: None })?;
+
+        self.wait_until("OPERATION_UNKNOWN", |world| {
+            world.known_operation(&operation).final_state == Some(OperationState::OperationUnknown)
+        })?;
+        self.wait_for_outcome(&operation)
+    }
+
+    /// Makes a framework believe that it was told OPERATION_UNKNOWN, without any reconciliation.
+    fn disown_operation(&mut self) -> Result<(), Interruption> {
+        let operation = self.wait_for("an ACCEPT in flight", Self::find_operation_in_flight)?;
+        if let Some(known) = self.frameworks[operation.framework].operations.get_mut(&operation.id) {
+            known.final_state = Some(OperationState::OperationUnknown);
+        }
+
+        self.wait_for_outcome(&operation)
     }
 }

@@ -458,6 +458,10 @@ impl World {
             self.break_stream(stream, true, false);
             return Ok(());
         }
+        if let (Endpoint::Framework(framework), ToMaster::Framework { call, .. }) = (link.client, &message) {
+            self.observe_operation_call(framework, call);
+        }
+
         self.nodes[node].next_request += 1;
         let request = self.nodes[node].next_request;
         let update = match &message {

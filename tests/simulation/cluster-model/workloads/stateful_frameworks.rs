@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use tepui_proto::v1::offer::{Operation, operation};
-use tepui_proto::v1::scheduler::{Event as MasterEvent, call};
+use tepui_proto::v1::scheduler::{Call, Event as MasterEvent, call};
 use tepui_proto::v1::{self, OperationState, Resource};
 use tepui_scheduler_core::conversion::{self, without_volume};
 use tepui_scheduler_core::ids::AgentId;
@@ -27,11 +27,26 @@ const ENDLESS_MS: u64 = 1_000_000_000;
 /// A stateful framework's view of one of its operations.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KnownOperation {
-    agent: String,
+    pub(crate) agent: String,
     /// The final state that was reported. UNKNOWN means that the master has no record of the operation.
     pub(crate) final_state: Option<OperationState>,
     /// UUID of the status update to acknowledge.
     uuid: Option<Bytes>,
+    pub(crate) delivery: Delivery,
+}
+
+/// The order in which the masters have received an operation's ACCEPT and its reconciliation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    /// Neither has arrived.
+    #[default]
+    InFlight,
+    /// Only a reconciliation has arrived.
+    Queried,
+    /// The ACCEPT arrived first.
+    InOrder,
+    /// The ACCEPT arrived after a reconciliation, whose response therefore says nothing about the outcome.
+    Overtaken,
 }
 
 /// An offer's resources, split into unreserved scalars, reservations and volumes.
@@ -250,6 +265,29 @@ impl World {
         self.framework_send(framework, call);
     }
 
+    /// Records the delivery of the operations in a call that a master is about to handle.
+    pub(crate) fn observe_operation_call(&mut self, framework: usize, call: &Call) {
+        let operations = &mut self.frameworks[framework].operations;
+
+        let queries = call.reconcile_operations.iter().flat_map(|reconcile| &reconcile.operations);
+        for id in queries.filter_map(|query| query.operation_id.as_ref()) {
+            if let Some(known) = operations.get_mut(id.value())
+                && known.delivery == Delivery::InFlight
+            {
+                known.delivery = Delivery::Queried;
+            }
+        }
+
+        let accepted = call.accept.iter().flat_map(|accept| &accept.operations);
+        for id in accepted.filter_map(|operation| operation.id.as_ref()) {
+            let Some(known) = operations.get_mut(id.value()) else { continue };
+            known.delivery = match known.delivery {
+                Delivery::InFlight | Delivery::InOrder => Delivery::InOrder,
+                Delivery::Queried | Delivery::Overtaken => Delivery::Overtaken,
+            };
+        }
+    }
+
     pub(crate) fn on_operation(
         &mut self,
         framework: usize,
@@ -361,6 +399,12 @@ impl OfferParts {
     }
 }
 
+/// Returns whether a state reports how an operation ended, unlike those for an operation without a record.
+pub(crate) fn is_outcome(state: OperationState) -> bool {
+    use OperationState as State;
+    matches!(state, State::OperationFinished | State::OperationDropped | State::OperationError)
+}
+
 /// Checks an operation status against the earlier ones and against the log. `lost` means that the operation's agent was
 /// removed.
 fn check_operation_status(
@@ -373,6 +417,7 @@ fn check_operation_status(
     let state = status.state();
     let uuid = status.uuid.as_ref().and_then(|uuid| uuid.value.clone());
     let name = state.as_str_name();
+    let was_overtaken = known.delivery == Delivery::Overtaken;
     match state {
         State::OperationPending | State::OperationRecovering => return Ok(()),
         State::OperationFinished if truth != Some(true) => {
@@ -383,7 +428,7 @@ fn check_operation_status(
         }
         // These states are valid for operations that were never committed.
         State::OperationUnknown | State::OperationUnreachable | State::OperationGoneByOperator => {
-            if truth.is_some() && known.final_state.is_none() && !lost {
+            if truth.is_some() && known.final_state.is_none() && !lost && !was_overtaken {
                 return Err(format!("{name}, but the log says {truth:?}, which was never reported"));
             }
             known.final_state.get_or_insert(state);
@@ -394,6 +439,7 @@ fn check_operation_status(
     }
     if let Some(end) = known.final_state
         && end != state
+        && (is_outcome(end) || !was_overtaken)
     {
         return Err(format!("{name} after {}", end.as_str_name()));
     }

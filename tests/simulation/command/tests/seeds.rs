@@ -169,6 +169,15 @@ fn only_a_preemption_allows_a_run_beyond_the_retries() {
     assert!(violation.as_ref().is_some_and(is_detected), "{violation:?}");
 }
 
+#[test]
+fn only_an_overtaken_operation_may_have_an_outcome_after_unknown() {
+    run_scene(Scene::OvertakenOperation);
+
+    let violation = sim::run_scene(Scene::DisownedOperation).err().map(|violation| violation.what);
+    let is_detected = |what: &String| what.ends_with("after OPERATION_UNKNOWN");
+    assert!(violation.as_ref().is_some_and(is_detected), "{violation:?}");
+}
+
 /// A seed gives the same trace when rerun in this process, on another thread and in another process.
 #[test]
 fn the_same_seed_gives_the_same_run() {
