@@ -45,8 +45,8 @@ pub enum Scene {
     DisownedOperation,
 }
 
-/// An operation whose ACCEPT has not reached a master.
-struct OperationInFlight {
+/// The operation that a scene follows, and the stream of its ACCEPT.
+struct StagedOperation {
     framework: usize,
     stream: u64,
     id: String,
@@ -303,48 +303,66 @@ impl World {
         self.send_to_job_driver(status)
     }
 
-    fn find_operation_in_flight(&mut self) -> Option<OperationInFlight> {
+    fn find_operation_in_flight(&mut self) -> Option<StagedOperation> {
         self.frameworks.iter().enumerate().find_map(|(framework, model)| {
             let (id, _) = model.operations.iter().find(|(_, known)| known.delivery == Delivery::InFlight)?;
-            Some(OperationInFlight { framework, stream: model.stream?, id: id.clone() })
+            Some(StagedOperation { framework, stream: model.stream?, id: id.clone() })
         })
     }
 
-    fn known_operation(&self, operation: &OperationInFlight) -> &KnownOperation {
+    fn known_operation(&self, operation: &StagedOperation) -> &KnownOperation {
         &self.frameworks[operation.framework].operations[&operation.id]
     }
 
-    fn wait_for_outcome(&mut self, operation: &OperationInFlight) -> Result<(), Interruption> {
+    fn wait_for_outcome(&mut self, operation: &StagedOperation) -> Result<(), Interruption> {
         self.wait_until("the operation's outcome", |world| {
             world.known_operation(operation).final_state.is_some_and(is_outcome)
         })
     }
 
-    fn overtake_operation(&mut self) -> Result<(), Interruption> {
-        let operation = self.wait_for("an ACCEPT in flight", Self::find_operation_in_flight)?;
+    /// Delivers a reconciliation of the operation at once, ahead of all calls in flight.
+    fn reconcile_at_once(&mut self, operation: &StagedOperation) -> Result<(), Interruption> {
         let query = call::reconcile_operations::Operation {
             operation_id: Some(v1::OperationId { value: Some(operation.id.clone()) }),
-            agent_id: Some(v1::AgentId { value: Some(self.known_operation(&operation).agent.clone()) }),
+            agent_id: Some(v1::AgentId { value: Some(self.known_operation(operation).agent.clone()) }),
             ..Default::default()
         };
 
         let mut call = self.frameworks[operation.framework].call(call::Type::ReconcileOperations);
         call.reconcile_operations = Some(call::ReconcileOperations { operations: vec![query] });
-        self.master_receive(operation.stream, ToMaster::Framework { call: Box::new(call), token: None })?;
+        Ok(self.master_receive(operation.stream, ToMaster::Framework { call: Box::new(call), token: None })?)
+    }
+
+    /// Lets a reconciliation overtake an ACCEPT, and delays its response until the operation is committed.
+    fn overtake_operation(&mut self) -> Result<(), Interruption> {
+        let operation = self.wait_for("an ACCEPT in flight", Self::find_operation_in_flight)?;
+        if let Some(link) = self.network.streams.get_mut(&operation.stream) {
+            link.to_client_at = self.now + SECOND;
+        }
+        self.reconcile_at_once(&operation)?;
 
         self.wait_until("OPERATION_UNKNOWN", |world| {
             world.known_operation(&operation).final_state == Some(OperationState::OperationUnknown)
         })?;
+        let framework_id = self.frameworks[operation.framework].id.clone().unwrap_or_default();
+        if !self.truth.operations.contains_key(&(framework_id, operation.id.clone())) {
+            return Err(Interruption::NotReached("a commit before the response"));
+        }
+
         self.wait_for_outcome(&operation)
     }
 
-    /// Makes a framework believe that it was told OPERATION_UNKNOWN, without any reconciliation.
+    /// Forges OPERATION_UNKNOWN as the response to a reconciliation that has followed the ACCEPT.
     fn disown_operation(&mut self) -> Result<(), Interruption> {
         let operation = self.wait_for("an ACCEPT in flight", Self::find_operation_in_flight)?;
+        self.wait_until("its arrival", |world| {
+            world.known_operation(&operation).delivery == Delivery::InOrder
+        })?;
+        self.reconcile_at_once(&operation)?;
+
         if let Some(known) = self.frameworks[operation.framework].operations.get_mut(&operation.id) {
             known.final_state = Some(OperationState::OperationUnknown);
         }
-
         self.wait_for_outcome(&operation)
     }
 }

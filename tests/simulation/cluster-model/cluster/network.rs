@@ -1,7 +1,7 @@
 //! Modeled network: partitions, and the streams between clients and masters. A stream delivers in order with delays,
 //! and breaks permanently once anything on it is lost.
 //!
-//! Calls that wait for a paused master are the exception: if the pause is extended or ends early, later calls overtake
+//! Calls that wait for a paused master are an exception: if the pause is extended or ends early, later calls overtake
 //! them. Real calls are separate HTTP requests, so they can be reordered too.
 
 use std::collections::{BTreeMap, BTreeSet};

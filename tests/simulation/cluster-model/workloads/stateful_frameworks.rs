@@ -405,6 +405,17 @@ pub(crate) fn is_outcome(state: OperationState) -> bool {
     matches!(state, State::OperationFinished | State::OperationDropped | State::OperationError)
 }
 
+/// Returns whether an operation can still have `outcome` after a response that preceded its ACCEPT.
+fn may_follow_overtaking_response(response: OperationState, outcome: OperationState) -> bool {
+    use OperationState as State;
+    match response {
+        State::OperationUnknown => true,
+        // The offer was rescinded with its agent.
+        State::OperationUnreachable | State::OperationGoneByOperator => outcome != State::OperationFinished,
+        _outcome => false,
+    }
+}
+
 /// Checks an operation status against the earlier ones and against the log. `lost` means that the operation's agent was
 /// removed.
 fn check_operation_status(
@@ -428,6 +439,7 @@ fn check_operation_status(
         }
         // These states are valid for operations that were never committed.
         State::OperationUnknown | State::OperationUnreachable | State::OperationGoneByOperator => {
+            // The response to an overtaking reconciliation can arrive after the commit.
             if truth.is_some() && known.final_state.is_none() && !lost && !was_overtaken {
                 return Err(format!("{name}, but the log says {truth:?}, which was never reported"));
             }
@@ -439,7 +451,7 @@ fn check_operation_status(
     }
     if let Some(end) = known.final_state
         && end != state
-        && (is_outcome(end) || !was_overtaken)
+        && !(was_overtaken && may_follow_overtaking_response(end, state))
     {
         return Err(format!("{name} after {}", end.as_str_name()));
     }
