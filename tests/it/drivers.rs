@@ -136,8 +136,8 @@ async fn a_paused_driver_is_fenced_when_it_resumes() -> anyhow::Result<()> {
     let test = harness::start(harness::stable_options(TEPUI, 3, 2)).await?;
     let dir = tempfile::tempdir()?;
     let operator = test.operator()?;
-    // The driver's process never renews its lease, so the steps of each generation must fit into it.
-    operator.submit_driver(spec(dir.path(), 8_000)).await?;
+    // The driver's process never renews its lease, so the steps of each generation must fit into three leases.
+    operator.submit_driver(spec(dir.path(), 3_000)).await?;
     let first = wait_for_env(dir.path(), 1).await?;
     assert!(first.sandbox.is_dir(), "{:?}", first.sandbox);
     assert_eq!(

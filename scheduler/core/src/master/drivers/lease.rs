@@ -26,8 +26,12 @@ const MAX_SUSPECT_LEASE_LABEL: &str = "tepui.fenced_max_lease_ms";
 struct Lease {
     generation: u64,
     state: i32,
+    /// Whether the registry shows that the run is starting. It then has all startup periods, even without its agent.
     starting: bool,
     until_ms: u64,
+    /// Latest time for a first renewal that the registry would not show. It is `None` for an exclusive run, after a
+    /// renewal, and if this leader did not see the run staging.
+    first_renewal_due_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -47,12 +51,17 @@ impl Leases {
         // An exclusive run does nothing before its first renewal, so it counts as starting until then.
         let starting = driver.state() == DriverState::DriverStaging
             || (driver.exclusive_lease_ms > 0 && driver.exclusive_until_ms == 0);
-        let full = if starting { duration.saturating_mul(STARTUP_LEASE_PERIODS) } else { duration };
+        let startup_ms = duration.saturating_mul(STARTUP_LEASE_PERIODS);
+        let awaits_first_renewal = match self.current(driver) {
+            Some(lease) => lease.first_renewal_due_ms.is_some(),
+            None => driver.state() == DriverState::DriverStaging && driver.exclusive_lease_ms == 0,
+        };
         let fresh = Lease {
             generation: driver.generation,
             state: driver.state,
             starting,
-            until_ms: now_ms.saturating_add(full),
+            until_ms: now_ms.saturating_add(if starting { startup_ms } else { duration }),
+            first_renewal_due_ms: awaits_first_renewal.then(|| now_ms.saturating_add(startup_ms)),
         };
 
         let lease = self.0.entry(driver.name().to_owned()).or_insert(fresh);
@@ -62,13 +71,35 @@ impl Leases {
         Some(lease.until_ms)
     }
 
-    /// Extends the lease of the driver's current generation.
+    /// Records a renewal by the driver's current generation.
     pub(super) fn renew(&mut self, driver: &DriverRecord, now_ms: u64) {
-        if let Some(lease) = self.0.get_mut(driver.name())
-            && lease.generation == driver.generation
-        {
+        self.extend(driver, now_ms);
+        if let Some(lease) = self.current(driver) {
+            lease.first_renewal_due_ms = None;
+        }
+    }
+
+    /// Extends the lease of the driver's current generation on its behalf.
+    pub(super) fn extend(&mut self, driver: &DriverRecord, now_ms: u64) {
+        if let Some(lease) = self.current(driver) {
             lease.until_ms = lease.until_ms.max(now_ms.saturating_add(duration_ms(driver)));
         }
+    }
+
+    /// Extends an expired lease if the run still has time for its first renewal, and returns the expiry time. It adds
+    /// one period at most, so that the lease is as short as usual after that renewal.
+    pub(super) fn extend_for_startup(&mut self, driver: &DriverRecord, now_ms: u64) -> Option<u64> {
+        let lease = self.current(driver)?;
+        if let Some(due_ms) = lease.first_renewal_due_ms
+            && (lease.until_ms..due_ms).contains(&now_ms)
+        {
+            lease.until_ms = due_ms.min(now_ms.saturating_add(duration_ms(driver)));
+        }
+        Some(lease.until_ms)
+    }
+
+    fn current(&mut self, driver: &DriverRecord) -> Option<&mut Lease> {
+        self.0.get_mut(driver.name()).filter(|lease| lease.generation == driver.generation)
     }
 
     /// Drops the leases of drivers that are not among `known`.

@@ -104,8 +104,12 @@ impl Supervisor {
         let lease = match run_state {
             // No process exists yet to renew the lease, and the agent reports a failed launch.
             RunState::Staging if is_launching() => {
-                self.leases.renew(driver, now_ms);
+                self.leases.extend(driver, now_ms);
                 None
+            }
+            // A successor would start just as slowly. Without its agent, the run may be dead and gets no more time.
+            RunState::Running if is_agent_connected(cx.registry, driver) => {
+                self.leases.extend_for_startup(driver, now_ms)
             }
             _ => lease,
         };

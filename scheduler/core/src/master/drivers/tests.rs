@@ -20,6 +20,7 @@ mod failover;
 mod outcomes;
 mod ownership;
 mod runs;
+mod startup;
 mod suspicion;
 
 const LEASE_MS: u64 = 10_000;

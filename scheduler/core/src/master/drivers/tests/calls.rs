@@ -136,6 +136,7 @@ fn writes_of_an_old_generation_are_fenced() {
     assert_eq!(result_of(fixture.write(&old, 0, "one")), (Ok, 1));
     assert_eq!(result_of(fixture.write(&old, 0, "one")), (Ok, 1), "the same write again");
     assert_eq!(result_of(fixture.write(&old, 0, "two")), (Conflict, 1));
+    assert!(fixture.renew(&old).valid());
     fixture.advance(&agent, LEASE_MS + 100);
     let new = fixture.take_launch(&mut agent);
     let fenced = fixture.write(&old, 1, "late");

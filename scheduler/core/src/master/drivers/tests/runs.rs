@@ -392,12 +392,14 @@ fn a_driver_at_its_quota_limit_can_move_to_another_agent() {
 /// The whole host may be hung, which would stall the next generation too.
 #[test]
 fn an_unresponsive_driver_is_replaced_on_another_agent_if_it_fits() {
-    let (mut fixture, _first, _) = Fixture::running(spec_with(Policy::OnFailure));
+    let (mut fixture, _first, launched) = Fixture::running(spec_with(Policy::OnFailure));
+    assert!(fixture.renew(&launched).valid());
     let mut second = fixture.harness.agent("cpus:4;mem:1024");
     fixture.advance(&second, LEASE_MS + 200);
     assert_eq!(fixture.take_launch(&mut second).generation, 2);
 
-    let (mut fixture, mut first, _) = Fixture::running(spec_with(Policy::OnFailure));
+    let (mut fixture, mut first, launched) = Fixture::running(spec_with(Policy::OnFailure));
+    assert!(fixture.renew(&launched).valid());
     let small = fixture.harness.agent("cpus:0.1;mem:32");
     fixture.advance(&first, LEASE_MS);
     fixture.assert_no_launch(&small, super::super::AVOID_AGENT_MS - 500);
