@@ -3,7 +3,7 @@
 use tepui_proto::discovery::{KEY_PREFIX, Service};
 
 use super::*;
-use crate::spec::{HealthCheck, PersistentVolume};
+use crate::spec::{Constraint, HealthCheck, PersistentVolume};
 
 pub(super) fn web(count: u32, command: &str) -> JobSpec {
     let mut spec = JobSpec { shutdown_delay_ms: 1_000, ..job("web", JobKind::Service, count, 1.0) };
@@ -17,6 +17,18 @@ fn published_hosts(cluster: &TestCluster) -> Vec<String> {
     let mut hosts: Vec<String> = service.instances.into_iter().map(|instance| instance.host).collect();
     hosts.sort();
     hosts
+}
+
+/// Leaves the `per_agent` service `web` without an index.
+fn drain_the_only_agent(cluster: &mut TestCluster) {
+    cluster.closed.insert("h0".to_owned());
+    cluster.input(Input::InverseOffers(vec![v1::InverseOffer {
+        agent_id: Some(v1::AgentId { value: Some("h0".to_owned()) }),
+        unavailability: Some(Default::default()),
+        ..Default::default()
+    }]));
+    cluster.advance(3_000);
+    assert_eq!(cluster.status("web").summary.counts.desired, 0);
 }
 
 #[test]
@@ -47,14 +59,7 @@ fn an_update_that_needs_the_same_places_waits_for_absent_agents() {
     let mut cluster = TestCluster::new(1, 4);
     cluster.run(&JobSpec { per_agent: true, ..web(1, "one") });
     cluster.advance(3_000);
-    cluster.closed.insert("h0".to_owned());
-    cluster.input(Input::InverseOffers(vec![v1::InverseOffer {
-        agent_id: Some(v1::AgentId { value: Some("h0".to_owned()) }),
-        unavailability: Some(Default::default()),
-        ..Default::default()
-    }]));
-    cluster.advance(3_000);
-    assert_eq!(cluster.status("web").summary.counts.desired, 0);
+    drain_the_only_agent(&mut cluster);
 
     let mut update = JobSpec { per_agent: true, ..web(1, "two") };
     update.update.healthy_deadline_ms = 10_000;
@@ -68,6 +73,43 @@ fn an_update_that_needs_the_same_places_waits_for_absent_agents() {
 }
 
 #[test]
+fn an_update_that_needs_other_places_is_rolled_back_while_agents_are_absent() {
+    let stable = JobSpec { per_agent: true, ..web(1, "one") };
+
+    let mut resized = stable.clone();
+    resized.task.resources.insert("cpus".to_owned(), 2.0);
+    let mut constrained = stable.clone();
+    constrained.task.constraints.push(Constraint::parse("zone == a").unwrap());
+    let mut with_second_port = stable.clone();
+    with_second_port.task.ports.push("admin".to_owned());
+    let mut with_fixed_port = stable.clone();
+    with_fixed_port.task.fixed_ports.insert("http".to_owned(), 80);
+
+    for (field, mut update) in [
+        ("resources", resized),
+        ("constraints", constrained),
+        ("ports", with_second_port),
+        ("fixed_ports", with_fixed_port),
+    ] {
+        let mut cluster = TestCluster::new(1, 4);
+        cluster.run(&stable);
+        cluster.advance(3_000);
+        drain_the_only_agent(&mut cluster);
+
+        update.update.healthy_deadline_ms = 10_000;
+        cluster.run(&update);
+        assert_eq!(cluster.status("web").failed_version, None, "{field}");
+
+        cluster.advance(20_000);
+        assert_eq!(cluster.status("web").failed_version, Some(2), "{field}");
+
+        cluster.closed.clear();
+        cluster.advance(20_000);
+        assert_eq!(cluster.running(), ["web.1.0"], "{field}");
+    }
+}
+
+#[test]
 fn an_update_that_fits_on_no_agent_is_rolled_back_after_the_last_instance_has_left() {
     let mut cluster = TestCluster::new(1, 4);
     let mut spec = JobSpec { per_agent: true, ..web(1, "one") };
@@ -77,14 +119,7 @@ fn an_update_that_fits_on_no_agent_is_rolled_back_after_the_last_instance_has_le
     spec.update.healthy_deadline_ms = 10_000;
     cluster.run(&spec);
 
-    cluster.closed.insert("h0".to_owned());
-    cluster.input(Input::InverseOffers(vec![v1::InverseOffer {
-        agent_id: Some(v1::AgentId { value: Some("h0".to_owned()) }),
-        unavailability: Some(Default::default()),
-        ..Default::default()
-    }]));
-    cluster.advance(3_000);
-    assert_eq!(cluster.status("web").summary.counts.desired, 0);
+    drain_the_only_agent(&mut cluster);
 
     cluster.closed.clear();
     cluster.advance(20_000);
