@@ -21,12 +21,7 @@ fn published_hosts(cluster: &TestCluster) -> Vec<String> {
 
 /// Leaves the `per_agent` service `web` without an index.
 fn drain_the_only_agent(cluster: &mut TestCluster) {
-    cluster.closed.insert("h0".to_owned());
-    cluster.input(Input::InverseOffers(vec![v1::InverseOffer {
-        agent_id: Some(v1::AgentId { value: Some("h0".to_owned()) }),
-        unavailability: Some(Default::default()),
-        ..Default::default()
-    }]));
+    cluster.drain("h0");
     cluster.advance(3_000);
     assert_eq!(cluster.status("web").summary.counts.desired, 0);
 }
