@@ -28,20 +28,18 @@ fn every_alert_fires_and_resolves_in_promtool() -> anyhow::Result<()> {
     for name in RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
         assert!(include_str!("alerts_test.yml").contains(&format!("\"{name}\"")), "{name} has no test");
     }
+
+    run_promtool(&["check", "rules", "--lint-fatal", "../docs/operations/alerts.yml"])?;
+    run_promtool(&["test", "rules", "operations/health/alerts_test.yml"])
+}
+
+/// Asserts that promtool succeeds, or records a skip if it is not installed.
+pub(super) fn run_promtool(arguments: &[&str]) -> anyhow::Result<()> {
     let Some(promtool) = require_found("promtool (.ci/promtool)", find_program("promtool")) else {
         return Ok(());
     };
-    for line in [
-        "check rules --lint-fatal ../docs/operations/alerts.yml",
-        "test rules operations/health/alerts_test.yml",
-    ] {
-        let output =
-            Command::new(&promtool).args(line.split(' ')).current_dir(env!("CARGO_MANIFEST_DIR")).output()?;
-        assert!(
-            output.status.success(),
-            "{}",
-            String::from_utf8_lossy(&[output.stdout, output.stderr].concat())
-        );
-    }
+
+    let output = Command::new(promtool).args(arguments).current_dir(env!("CARGO_MANIFEST_DIR")).output()?;
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
     Ok(())
 }

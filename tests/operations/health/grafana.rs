@@ -1,4 +1,5 @@
-//! Check of the shipped Grafana dashboard: a real Prometheus scrapes a cluster and evaluates every query.
+//! Checks of the shipped Grafana dashboard: a real Prometheus scrapes a cluster and evaluates every query, and promtool
+//! evaluates the rates of replicated counters on series with a known rate.
 
 use std::fs;
 use std::path::Path;
@@ -9,6 +10,7 @@ use serde_json::{Value, json};
 use tepui_testkit::{BackgroundProcess, child_process, find_program, require_found, reserve_port};
 use tepui_tests::harness::{self, eventually};
 
+use super::alerts::run_promtool;
 use super::list;
 
 const DASHBOARD: &str = include_str!("../../../docs/operations/grafana.json");
@@ -25,6 +27,11 @@ path = "in"
 columns = [{ name = "time", type = "time" }, { name = "page" }]
 event_time = { column = "time" }
 "#;
+
+/// Fills in Grafana's variables as for a scrape interval of 15 s.
+fn expand_variables(query: &str) -> String {
+    query.replace("$job", "tepui").replace("$__rate_interval", "1m")
+}
 
 struct Prometheus {
     _server: BackgroundProcess,
@@ -53,7 +60,7 @@ impl Prometheus {
 
     /// Returns the values of a query's series, with Grafana's variables filled in.
     async fn evaluate(&self, query: &str) -> Result<Vec<f64>> {
-        let query = query.replace("$job", "tepui").replace("$__rate_interval", "1m");
+        let query = expand_variables(query);
         let url =
             Url::parse_with_params(&format!("http://{}/api/v1/query", self.address), [("query", query)])?;
         let response: Value = self.client.get(url).send().await?.error_for_status()?.json().await?;
@@ -103,4 +110,74 @@ async fn every_query_of_the_grafana_dashboard_has_a_result() -> Result<()> {
         }
     }
     Ok(())
+}
+
+const SCRAPE_SECONDS: usize = 15;
+
+fn find_query(metric: &str) -> Result<String> {
+    let dashboard: Value = serde_json::from_str(DASHBOARD)?;
+    let panels = list(&dashboard["panels"]).iter().filter(|panel| panel["type"] != "row");
+    let targets = panels.flat_map(|panel| list(&panel["targets"]));
+    let query = targets.filter_map(|target| target["expr"].as_str()).find(|query| query.contains(metric));
+    query.map(expand_variables).with_context(|| format!("find the query of {metric}"))
+}
+
+/// Returns half an hour of a master's samples, from a function of the time in seconds.
+fn build_series(metric: &str, instance: &str, value_at: impl Fn(usize) -> usize) -> Value {
+    let times = (0..=1_800).step_by(SCRAPE_SECONDS);
+    let values: Vec<String> = times.map(|seconds| value_at(seconds).to_string()).collect();
+    json!({ "series": format!("{metric}{{job='tepui', instance='{instance}'}}"), "values": values.join(" ") })
+}
+
+/// Asserts that the dashboard shows a rate within 15 % of 1, from minute 20 to minute 25.
+fn assert_unit_rate(
+    metric: &str,
+    on_leader: impl Fn(usize) -> usize,
+    on_standby: impl Fn(usize) -> usize,
+) -> Result<()> {
+    let deviation = format!("abs(({}) - 1)", find_query(metric)?);
+    let check_at = |seconds| {
+        json!({
+            "expr": format!("{deviation} < bool 0.15"),
+            "eval_time": format!("{seconds}s"),
+            "exp_samples": [{ "labels": "{}", "value": 1 }],
+        })
+    };
+    let checks: Vec<Value> = (1_200..=1_500).step_by(SCRAPE_SECONDS).map(check_at).collect();
+    let test = json!({
+        "interval": format!("{SCRAPE_SECONDS}s"),
+        "input_series": [
+            build_series("tepui_master_leader", "leader", |_| 1),
+            build_series("tepui_master_leader", "standby", |_| 0),
+            build_series(metric, "leader", on_leader),
+            build_series(metric, "standby", on_standby),
+        ],
+        "promql_expr_test": checks,
+    });
+
+    let file = tempfile::NamedTempFile::new()?;
+    fs::write(&file, json!({ "evaluation_interval": "15s", "tests": [test] }).to_string())?;
+    run_promtool(&["test", "rules", &file.path().to_string_lossy()])
+}
+
+#[test]
+fn a_standby_that_catches_up_does_not_raise_a_rate() -> Result<()> {
+    let partitioned = |seconds| if seconds < 1_260 { 0 } else { seconds };
+
+    for metric in [
+        "tepui_role_cpu_seconds_total",
+        "tepui_stream_records_total",
+        "tepui_stream_late_records_total",
+        "tepui_stream_bad_records_total",
+    ] {
+        assert_unit_rate(metric, |seconds| seconds, partitioned)?;
+    }
+    Ok(())
+}
+
+/// Usage advances with log entries, which are a little over a minute apart in a quiet cluster.
+#[test]
+fn the_cpus_of_a_role_are_steady_in_a_quiet_cluster() -> Result<()> {
+    let in_steps = |seconds| seconds - seconds % 62;
+    assert_unit_rate("tepui_role_cpu_seconds_total", in_steps, in_steps)
 }
