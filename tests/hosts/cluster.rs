@@ -150,6 +150,11 @@ impl HostCluster {
         self.hosts[index].start(server.name(), &server.script(&self.server_flags[&(index, server)]))
     }
 
+    /// Returns the flags for the next start of a server, except `--work-dir`.
+    pub fn server_flags(&self, index: usize, server: Server) -> &str {
+        &self.server_flags[&(index, server)]
+    }
+
     /// Adds a master with an empty directory on each other host to that of the first, one at a time.
     pub async fn add_masters(&mut self) -> anyhow::Result<()> {
         self.wait_for_voters(1).await?;

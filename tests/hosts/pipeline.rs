@@ -45,6 +45,7 @@ const QUERY: &str =
 
 pub struct Pipeline {
     pub cluster: HostCluster,
+    job_name: &'static str,
     database: Database,
     sender: Arc<Sender>,
     input: JoinSet<anyhow::Result<()>>,
@@ -63,21 +64,31 @@ impl Pipeline {
     pub async fn start_with(site: &Arc<Site>, deployment: Deployment) -> anyhow::Result<Self> {
         let database = Database::start(site).await?;
         let cluster = HostCluster::deploy_with(site, deployment).await?;
-        let job = format!("{JOB}\nsource.listen = '0.0.0.0:{PORT}'\nsink.url = '{}'", database.url());
-        cluster.submit(NAME, &job, "")?;
 
         let receivers = cluster.hosts.iter().map(|host| SocketAddr::from((host.ip(), PORT))).collect();
         let sender = Arc::new(Sender::new(receivers)?);
         let mut pipeline = Self {
             cluster,
+            job_name: NAME,
             database,
             sender,
             input: JoinSet::new(),
             input_gate: Arc::default(),
             stop_input: CancellationToken::new(),
         };
-        pipeline.wait_until_healthy().await?;
+        pipeline.submit().await?;
         Ok(pipeline)
+    }
+
+    /// Starts a new job with an empty table and a sender that counts from 1. The earlier job and its input must have
+    /// stopped.
+    pub async fn start_new_job(&mut self, name: &'static str) -> anyhow::Result<()> {
+        self.database.query("truncate departures")?;
+        self.job_name = name;
+        self.sender = Arc::new(Sender::new(self.sender.receivers.clone())?);
+        self.stop_input = CancellationToken::new();
+
+        self.submit().await
     }
 
     /// Waits until earlier input has been acknowledged, then sends these requests in the background.
@@ -125,7 +136,7 @@ impl Pipeline {
 
     /// Waits until the job has committed at least this many records.
     pub async fn wait_for_records(&self, records: u64) -> anyhow::Result<StreamProgress> {
-        self.cluster.wait_for_records(NAME, records).await
+        self.cluster.wait_for_records(self.job_name, records).await
     }
 
     /// Waits until the job commits a record that has not been sent yet.
@@ -176,7 +187,7 @@ impl Pipeline {
     /// Checks, after [`Self::verify_table`], that each bad record has one dead letter. Returns their number.
     pub fn verify_dead_letters(&self) -> anyhow::Result<usize> {
         let mut found = Vec::new();
-        for line in self.cluster.cli(&format!("stream dead-letters {NAME}"))?.lines() {
+        for line in self.cluster.cli(&format!("stream dead-letters {}", self.job_name))?.lines() {
             let letter: Value = serde_json::from_str(line).with_context(|| format!("parse {line}"))?;
             found.push(letter["record"].as_str().with_context(|| format!("no record in {line}"))?.to_owned());
         }
@@ -184,6 +195,12 @@ impl Pipeline {
         let expected = flights::recount(&self.sender.ledger().records)?.dead_letters;
         flights::compare(&expected, &found).context("compare the dead letters")?;
         Ok(found.len())
+    }
+
+    async fn submit(&mut self) -> anyhow::Result<()> {
+        let job = format!("{JOB}\nsource.listen = '0.0.0.0:{PORT}'\nsink.url = '{}'", self.database.url());
+        self.cluster.submit(self.job_name, &job, "")?;
+        self.wait_until_healthy().await
     }
 
     fn check_listed_receivers(&self) -> anyhow::Result<()> {

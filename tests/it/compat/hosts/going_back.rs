@@ -1,6 +1,6 @@
 //! "Going back" on the upgrade page, after the feature level has risen.
 
-use tepui_tests::hosts::{HostCluster, Security, Server, install_executable};
+use tepui_tests::hosts::{HostCluster, Security, Server, flights, install_executable};
 
 use super::scenario::Scenario;
 use crate::compat::flink;
@@ -21,15 +21,31 @@ impl Scenario {
         let status = self.cluster().raft_status().await?;
         anyhow::ensure!(status.cluster_feature_level() == self.release.feature_level, "{status:?}");
 
+        self.run_step("stop_restored_streams")?;
         self.run_step("start_from_savepoint")?;
         let records = self.stop_numbers("numbers-again").await?;
         self.run_step("add_output_before_savepoint")?;
         self.verify_numbers("numbers-again", records)?;
+        self.start_flights_again().await?;
 
         if self.release.has_jobs {
             self.check_volume(3).await?;
             self.resume_flink_job().await?;
         }
+        Ok(())
+    }
+
+    /// The new job has the WAL directories and the port of the upgraded one, and must read none of its records.
+    async fn start_flights_again(&mut self) -> anyhow::Result<()> {
+        self.pipeline.start_new_job("flights-again").await?;
+        self.pipeline.feed(flights::generate()).await?;
+        self.pipeline.wait_for_records(500).await?;
+
+        let rows = self.pipeline.verify_table().await?;
+        self.report(&format!(
+            "{} flights of a new job in {rows} rows, each once",
+            self.pipeline.count_sent()
+        ));
         Ok(())
     }
 

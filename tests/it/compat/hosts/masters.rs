@@ -28,8 +28,7 @@ impl Scenario {
         self.observe([Old, New, Old], 1).await?;
 
         // The old build then starts from a snapshot and a log that the new one wrote.
-        let node_id = self.cluster().raft_status_at(1).await?.node_id();
-        self.cluster().cli(&format!("raft snapshot --node {node_id}"))?;
+        self.take_snapshot(1).await?;
         self.install_package(1, Old).await?;
         self.observe([Old, Old, Old], 1).await?;
 
@@ -42,7 +41,36 @@ impl Scenario {
         self.replace_master(0, New).await?;
         let has_risen = async || self.check_levels([New, New, New], FEATURE_LEVEL).await;
         wait_for("the new feature level", has_risen).await?;
-        self.wait_for_progress().await
+        self.wait_for_progress().await?;
+
+        self.lead_from(0).await?;
+        self.try_old_master(1, "the cluster is at feature level").await?;
+
+        // The old build reads a snapshot's records before it checks the level.
+        self.take_snapshot(1).await?;
+        self.try_old_master(1, "unknown kind").await
+    }
+
+    /// Checks that the old build refuses a directory at the new feature level, and that the new build resumes from it.
+    async fn try_old_master(&mut self, index: usize, error: &str) -> anyhow::Result<()> {
+        self.report(&format!("start the old master of host {} at the new level", index + 1));
+        let host = &self.cluster().hosts[index];
+        Server::Master.stop(host)?;
+        self.install(index, &self.old)?;
+
+        let flags = self.cluster().server_flags(index, Server::Master);
+        let output = host.run(&format!("! tepui master --work-dir /var/lib/tepui/master {flags} 2>&1"))?;
+        anyhow::ensure!(output.contains(error), "it exited with: {output}");
+
+        self.install(index, &self.new)?;
+        self.pipeline.cluster.start_server(index, Server::Master)?;
+        self.pipeline.cluster.wait_until_healthy().await?;
+        self.compare_state_hashes().await
+    }
+
+    async fn take_snapshot(&self, host: usize) -> anyhow::Result<()> {
+        let node_id = self.cluster().raft_status_at(host).await?.node_id();
+        self.cluster().cli(&format!("raft snapshot --node {node_id}")).map(drop)
     }
 
     /// Restarts the agent too, as the package does.

@@ -60,6 +60,7 @@ impl Scenario {
         self.note_restarts("masters", &tasks).await?;
         self.upgrade_agents().await?;
         self.note_restarts("agents", &tasks).await?;
+        self.run_step(&format!("check_agent_versions {}", env!("CARGO_PKG_VERSION")))?;
 
         install_executable(&self.cluster().workstation, &self.new)?;
         self.restart_drivers().await?;

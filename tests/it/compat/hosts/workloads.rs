@@ -95,6 +95,7 @@ impl Scenario {
         let dead_letters = self.pipeline.verify_dead_letters()?;
         let flights = self.pipeline.count_sent();
         self.report(&format!("{flights} flights in {rows} rows and {dead_letters} dead letters, each once"));
+        self.cluster().cli("stream stop flights")?;
 
         let records = self.stop_numbers("numbers").await?;
         self.verify_numbers("numbers", records)

@@ -1,4 +1,4 @@
-# Usage: run.sh RELEASE STEP. Runs one function of this file or of the release's, on the operator's host.
+# Usage: run.sh RELEASE STEP [ARGUMENT]. Runs one function of this file or of the release's, on the operator's host.
 # shellcheck shell=bash
 set -Eeuo pipefail
 
@@ -34,6 +34,10 @@ prepare() {
     tepui stream savepoint flights "$backup/flights-before-upgrade"
     tepui stream savepoint numbers "$backup/numbers-before-upgrade"
     tepui raft backup "$backup/before-upgrade"
+}
+
+check_agent_versions() {
+    expect '^3$' grep -cF "\"version\": \"$1\"" <(tepui agents -o json)
 }
 
 # The file of `flights` is the last that the test has submitted.
@@ -87,6 +91,13 @@ stream_with_old_commands() {
     old stream stop more
 }
 
+stop_restored_streams() {
+    local name
+    for name in flights numbers; do
+        tepui stream stop "$name" || eventually "^$name .*FAILED" tepui drivers
+    done
+}
+
 start_from_savepoint() {
     sed 's/numbers/numbers-again/' steps/numbers.toml > again.toml
     tepui submit again.toml --from "$backup/numbers-before-upgrade"
@@ -106,4 +117,4 @@ add_output_before_savepoint() {
 # shellcheck disable=SC1090
 [ ! -e "steps/$1.sh" ] || . "steps/$1.sh"
 trap 'echo "failed: $BASH_COMMAND" >&2' ERR
-"$2"
+"${@:2}"
