@@ -140,9 +140,12 @@ groups:
           summary: "A stream has failed"
           runbook: docs/operations/troubleshooting.md#a-stream-is-stalled-or-has-failed
       - alert: TepuiStreamDropsRecords
+        # Each master is compared with itself, because the counters of a standby jump when it catches up.
         expr: >-
-          max without (instance) (rate(tepui_stream_late_records_total[5m]) + rate(tepui_stream_bad_records_total[5m]))
-          > 0.01 * max without (instance) (rate(tepui_stream_records_total[5m]))
+          max without (instance) (
+            rate(tepui_stream_late_records_total[5m]) + rate(tepui_stream_bad_records_total[5m])
+            > 0.01 * rate(tepui_stream_records_total[5m])
+          )
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -63,3 +63,25 @@ tests:
         eval_time: 100m
         exp_samples:
           - { labels: '{alertname="TepuiMastersAbsent"}', value: 1 }
+  # Standby b is cut off for an hour and catches up at once. Two percent of the records of `current` are late from
+  # minute 40 on. Those of `past` were bad only in the first 30 minutes.
+  - interval: 1m
+    input_series:
+      - { series: 'tepui_stream_records_total{stream="current",instance="a"}', values: 0+1000x80 }
+      - { series: 'tepui_stream_records_total{stream="current",instance="b"}', values: 0x59 60000+1000x20 }
+      - { series: 'tepui_stream_late_records_total{stream="current",instance="a"}', values: 0x39 0+20x40 }
+      - { series: 'tepui_stream_late_records_total{stream="current",instance="b"}', values: 0x59 400+20x20 }
+      - { series: 'tepui_stream_bad_records_total{stream="current",instance="a"}', values: 0x80 }
+      - { series: 'tepui_stream_bad_records_total{stream="current",instance="b"}', values: 0x80 }
+      - { series: 'tepui_stream_records_total{stream="past",instance="a"}', values: 0+1000x80 }
+      - { series: 'tepui_stream_records_total{stream="past",instance="b"}', values: 0x59 60000+1000x20 }
+      - { series: 'tepui_stream_late_records_total{stream="past",instance="a"}', values: 0x80 }
+      - { series: 'tepui_stream_late_records_total{stream="past",instance="b"}', values: 0x80 }
+      - { series: 'tepui_stream_bad_records_total{stream="past",instance="a"}', values: 0+100x29 3000x50 }
+      - { series: 'tepui_stream_bad_records_total{stream="past",instance="b"}', values: 0x59 3000x20 }
+    promql_expr_test:
+      # The alert fires in each of the last 25 minutes, and only for `current`.
+      - expr: sum by (stream) (count_over_time(ALERTS{alertname="TepuiStreamDropsRecords",alertstate="firing"}[24m30s]))
+        eval_time: 80m
+        exp_samples:
+          - { labels: '{stream="current"}', value: 25 }
