@@ -18,6 +18,7 @@
 mod agent_client;
 mod api;
 pub mod args;
+mod build_info;
 pub mod cluster;
 pub mod commands;
 mod container;
@@ -42,24 +43,18 @@ mod watch;
 
 use std::process::ExitCode;
 
+pub use build_info::BuildInfo;
 pub use settings::command_line;
-use tepui_proto::origin::Origin;
-
-/// The git commit of this build, if the build script could determine it.
-pub(crate) const ORIGIN: Origin = Origin {
-    git_sha: option_env!("TEPUI_GIT_SHA"),
-    git_branch: option_env!("TEPUI_GIT_BRANCH"),
-    git_tag: option_env!("TEPUI_GIT_TAG"),
-};
+pub use tepui_build_info::build_info;
 
 /// Parses this process's command line and runs the command.
-pub fn main() -> ExitCode {
+pub fn main(build: BuildInfo) -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     if arguments.next().is_some_and(|command| command == commands::servers::shim::NAME) {
         return commands::servers::shim::run_raw(arguments);
     }
 
-    tepui_http::process::set_build_time(env!("TEPUI_BUILD_DATE"), env!("TEPUI_BUILD_TIME"));
+    build.install();
     let cli = match settings::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(settings::ParseError::Usage(error)) => {

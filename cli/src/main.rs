@@ -6,5 +6,5 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     memory_allocator::configure();
-    tepui::main()
+    tepui::main(tepui::build_info!())
 }

@@ -36,7 +36,7 @@ struct Arguments {
 
 fn main() -> ExitCode {
     if tepui_tests::acts_as_tepui() {
-        return tepui::main();
+        return tepui::main(tepui::BuildInfo::default());
     }
     let arguments = Arguments::parse();
     if arguments.list {

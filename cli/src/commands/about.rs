@@ -39,10 +39,11 @@ pub(crate) struct ManArgs {
 }
 
 pub(crate) async fn print_versions(args: VersionArgs) -> anyhow::Result<ExitCode> {
+    let build = crate::BuildInfo::current();
     let own = json!({
         "version": env!("CARGO_PKG_VERSION"),
-        "git_sha": crate::ORIGIN.git_sha,
-        "build_date": env!("TEPUI_BUILD_DATE"),
+        "git_sha": build.git_sha,
+        "build_date": build.date,
     });
 
     let mut masters = Vec::new();

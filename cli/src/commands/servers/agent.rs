@@ -286,7 +286,7 @@ fn build_config(args: &AgentArgs) -> anyhow::Result<Config> {
     config.pull = args.pull.to_options();
     config.network = args.network.to_options();
     config.log_file.clone_from(&args.log.log_file);
-    config.origin = crate::ORIGIN;
+    config.origin = crate::BuildInfo::current().origin();
 
     let set = |to: &mut Duration, from: Option<Duration>| *to = from.unwrap_or(*to);
     set(&mut config.timers.reconnect_max, args.timers.registration_backoff_max);

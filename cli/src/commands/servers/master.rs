@@ -275,7 +275,7 @@ fn build_config(args: &MasterArgs) -> anyhow::Result<Config> {
     config.join = args.join.clone();
     config.vote = !args.learner;
     config.cluster = args.cluster.clone();
-    config.origin = crate::ORIGIN;
+    config.origin = crate::BuildInfo::current().origin();
     config.feature_level = args.feature_level.unwrap_or(config.feature_level);
     config.secret = read_secret(args.secret_file.as_deref())?.as_deref().map(Secret::new);
 
