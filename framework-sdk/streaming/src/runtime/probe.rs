@@ -2,6 +2,8 @@
 
 use std::future::Future;
 
+use futures::future::BoxFuture;
+
 /// A point between two steps of the engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Point {
@@ -52,5 +54,26 @@ pub struct NoProbe;
 impl Probe for NoProbe {
     async fn reach(&self, _: Point, _: u64) -> Result<(), Stopped> {
         Ok(())
+    }
+}
+
+/// Object-safe form of [`Probe`].
+pub(crate) trait DynProbe: Sync {
+    fn reach_boxed(&self, point: Point, batch: u64) -> BoxFuture<'_, Result<(), Stopped>>;
+}
+
+impl<P: Probe> DynProbe for P {
+    fn reach_boxed(&self, point: Point, batch: u64) -> BoxFuture<'_, Result<(), Stopped>> {
+        Box::pin(self.reach(point, batch))
+    }
+}
+
+/// A borrowed probe of any type. With it, the engine is compiled once instead of once for each probe.
+#[derive(Clone, Copy)]
+pub(crate) struct ProbeRef<'a>(pub(crate) &'a dyn DynProbe);
+
+impl Probe for ProbeRef<'_> {
+    fn reach(&self, point: Point, batch: u64) -> impl Future<Output = Result<(), Stopped>> + Send {
+        self.0.reach_boxed(point, batch)
     }
 }

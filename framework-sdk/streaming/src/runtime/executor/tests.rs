@@ -24,6 +24,7 @@ use crate::language::job::Job;
 use crate::runtime::driver::pool::{self, Admission, ConnectedExecutors, Listener, PoolSlots};
 use crate::runtime::driver::{Engine, EngineError, EngineSetup, Point, Probe, Stopped};
 use crate::runtime::environment::DriverOptions;
+use crate::runtime::probe::ProbeRef;
 use crate::runtime::wire::{FromExecutor, ToExecutor, read_frame, write_frame};
 use crate::storage::Disk;
 use crate::storage::job_key::JobKey;
@@ -118,7 +119,8 @@ impl Fixture {
     }
 
     /// Runs one driver generation until it ends.
-    async fn run_driver(&self, stop: impl Probe + Copy) -> (Result<(), EngineError>, Register) {
+    async fn run_driver(&self, stop: impl Probe) -> (Result<(), EngineError>, Register) {
+        let stop = ProbeRef(&stop);
         let generation = self.register.next_generation();
         let key = JobKey::load_or_create(&self.job.checkpoint.location()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -17,11 +17,14 @@ mod tests;
 
 use std::path::PathBuf;
 
+use futures::future::BoxFuture;
+
 use crate::connectors::sink::rolling::list_rolled_files;
 use crate::language::job::Job;
 use crate::runtime::batch::SlotFailure;
 use crate::runtime::driver::{Engine, EngineError, EngineSetup, NoProbe, Probe, SlotExecutor};
 use crate::runtime::environment::DriverOptions;
+use crate::runtime::probe::ProbeRef;
 use crate::storage::register::Register;
 use crate::storage::{Disk, StorageLocation};
 
@@ -68,7 +71,7 @@ const JOB: &str = r#"
 /// Any error that stops the engine, or if the job calls functions that its program lacks.
 pub async fn run(job: &Job) -> Result<Register, EngineError> {
     let job = &job.for_local_run();
-    run_standalone(job, LocalSlots::new(job, Disk::DURABLE, NoProbe)).await
+    run_standalone(job, LocalSlots::new(job, Disk::DURABLE, ProbeRef(&NoProbe))).await
 }
 
 /// Runs a finite job like `run`, but runs every slot twice, to test that user-defined functions are deterministic.
@@ -85,7 +88,8 @@ async fn run_standalone(job: &Job, slots: impl SlotExecutor) -> Result<Register,
     job.validate_functions().map_err(|error| SlotFailure::fatal(error.to_string()))?;
     let register = MemoryRegister::default();
     let generation = register.next_generation();
-    Box::pin(run_engine(job, &register, generation, slots, NoProbe, Disk::DURABLE, DriverOptions::default()))
+    let probe = ProbeRef(&NoProbe);
+    Box::pin(run_engine(job, &register, generation, slots, probe, Disk::DURABLE, DriverOptions::default()))
         .await
 }
 
@@ -113,9 +117,23 @@ pub(crate) async fn run_with_options<P: Probe + Clone>(
     disk: Disk,
     options: DriverOptions,
 ) -> Result<Register, EngineError> {
+    let slot_probe = probe.clone();
     let job = &job.for_local_run();
-    let slots = LocalSlots::new(job, disk, probe.clone());
-    Box::pin(run_engine(job, register, generation, slots, probe, disk, options)).await
+    let slots = LocalSlots::new(job, disk, ProbeRef(&slot_probe));
+    run_engine_boxed(job, register, generation, slots, ProbeRef(&probe), disk, options).await
+}
+
+/// Returns a boxed future, so that the engine is not compiled again in each crate that awaits it.
+fn run_engine_boxed<'a>(
+    job: &'a Job,
+    register: &'a MemoryRegister,
+    generation: u64,
+    slots: LocalSlots<ProbeRef<'a>>,
+    probe: ProbeRef<'a>,
+    disk: Disk,
+    options: DriverOptions,
+) -> BoxFuture<'a, Result<Register, EngineError>> {
+    Box::pin(run_engine(job, register, generation, slots, probe, disk, options))
 }
 
 async fn run_engine(
@@ -123,7 +141,7 @@ async fn run_engine(
     register: &MemoryRegister,
     generation: u64,
     slots: impl SlotExecutor,
-    probe: impl Probe,
+    probe: ProbeRef<'_>,
     disk: Disk,
     options: DriverOptions,
 ) -> Result<Register, EngineError> {
