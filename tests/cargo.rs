@@ -1,8 +1,9 @@
 //! Runs Cargo on this workspace from a program that Cargo itself may have started.
 
 use std::env;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::Context;
 
@@ -21,6 +22,16 @@ pub fn command(subcommand: &str) -> Command {
         }
     }
     command
+}
+
+/// Replaces this process by `cargo run SELECTION`, with the same arguments. Returns only on failure.
+pub fn exec_run(selection: &[&str]) -> ExitCode {
+    let profile = if cfg!(debug_assertions) { "dev" } else { "release" };
+    let arguments = env::args_os().skip(1);
+    let error = command("run").args(selection).args(["--profile", profile, "--"]).args(arguments).exec();
+
+    eprintln!("failed to run cargo: {error}");
+    ExitCode::FAILURE
 }
 
 /// Builds `tepui` exactly as `cargo build --release` does, and returns its path.

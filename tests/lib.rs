@@ -1,10 +1,10 @@
-//! Tepui's system test library: the harness for real clusters, the fuzz targets, the conformance scenarios, the fault
-//! campaigns and the benchmarks. It contains no product code, and no product package depends on it.
+//! Tepui's system test library: the harness for real clusters, the fuzz targets, the conformance scenarios and the
+//! fault campaigns. It contains no product code, and no product package depends on it.
 
-pub mod benches;
 pub mod cargo;
 pub mod chaos;
 pub mod conformance;
+pub mod figure;
 pub mod fuzz;
 pub mod harness;
 pub mod hosts;

@@ -9,9 +9,9 @@ use tepui::cluster::{LocalCluster, Options};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::response::GetRaft;
 use tepui_testkit::run_command;
+use tepui_tests::harness::{self, WAIT_TIMEOUT, Watchdog, eventually};
 
 use super::{CheckpointLocation, Settings};
-use crate::harness::{self, WAIT_TIMEOUT, Watchdog, eventually};
 
 /// The caller holds the machine lock.
 pub(super) struct BenchCluster {

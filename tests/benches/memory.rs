@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tepui::cluster::{LocalCluster, Options};
+use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT, pss};
 
 use super::{Figure, Settings};
-use crate::harness::{MachineLock, WAIT_TIMEOUT, pss};
 
 pub(super) async fn idle(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
 use tepui_testkit::{EACH_ONCE, Prerequisite, find_program, require};
-use tepui_tests::benches::Figure;
 use tepui_tests::chaos::isolation::{self, Stage};
 use tepui_tests::chaos::{self, Cycle, Direction, Fault, Report, Settings, Totals};
+use tepui_tests::figure::Figure;
 use tepui_tests::{hosts, points};
 
 #[derive(Parser)]

@@ -15,7 +15,7 @@ use tepui::cluster::Options;
 use tepui_testkit::EACH_ONCE;
 
 use super::{Settings, isolation};
-use crate::benches::Figure;
+use crate::figure::Figure;
 use crate::harness::{MachineLock, SteadyStream, Victim, disk_usage_mb};
 
 /// Approximate interval between progress reports.

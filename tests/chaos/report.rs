@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::checks::history::Counts;
 use super::{Fault, Settings};
-use crate::benches::Figure;
+use crate::figure::Figure;
 
 /// Result of one cycle.
 #[derive(Clone, Debug)]

@@ -7,7 +7,6 @@
 mod api;
 mod artifacts;
 mod basics;
-mod benches;
 mod chaos;
 mod cli_reference;
 mod clients;

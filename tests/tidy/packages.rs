@@ -109,12 +109,12 @@ fn list_packages(selection: &[&str]) -> BTreeSet<String> {
 
 #[test]
 fn the_benchmarks_link_the_libraries_of_the_release_build() {
-    let (product, benchmarks) = (resolved_features("tepui"), resolved_features("tepui-tests"));
+    let (product, benchmarks) = (resolved_features("tepui"), resolved_features("tepui-bench"));
     assert!(product.len() > 100, "{product:?}");
     let changed: Vec<&String> = product.difference(&benchmarks).collect();
     assert!(
         changed.is_empty(),
-        "tepui-tests enables more features of these; use a dev-dependency: {changed:#?}"
+        "tepui-bench enables more features of these; use a dev-dependency: {changed:#?}"
     );
     let is_test_feature = |word: &str| ["test-util", "test-broker", "testing", "simulation"].contains(&word);
     let with_test_code: Vec<&String> =

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use tepui_tests::harness::MachineLock;
 
 use super::synthetic_registry::{ClusterSize, SyntheticCluster, bootstrap_master};
-use crate::benches::{Figure, Settings};
-use crate::harness::MachineLock;
+use crate::{Figure, Settings};
 
 const ID: &str = "dashboard";
 const READERS: usize = 20;
@@ -80,7 +80,7 @@ impl Bench {
 
 fn list_first_view() -> anyhow::Result<Vec<String>> {
     let mut paths = FIRST_VIEW.map(str::to_owned).to_vec();
-    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scheduler/dashboard");
+    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scheduler/dashboard");
     for dir in ["modules", "modules/pages"] {
         for entry in std::fs::read_dir(sources.join(dir)).context("list the dashboard's modules")? {
             paths.push(format!("/tepui/assets/{dir}/{}", entry?.file_name().display()));

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use tepui::cluster::{LocalCluster, Options};
 use tepui_sdk::operator::Client;
+use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT};
 
-use crate::benches::{Figure, Settings};
-use crate::harness::{MachineLock, WAIT_TIMEOUT};
+use crate::{Figure, Settings};
 
 /// Interval at which the term is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

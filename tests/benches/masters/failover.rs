@@ -16,11 +16,11 @@ use tepui_proto::v1;
 use tepui_proto::wire;
 use tepui_sdk::operator::Client;
 use tepui_testkit::{Wait, find_program};
+use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT, eventually, task};
 use tepui_tls::Tls;
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 
-use crate::benches::{Figure, Settings};
-use crate::harness::{MachineLock, WAIT_TIMEOUT, eventually, task};
+use crate::{Figure, Settings};
 
 const DRIVER_NAME: &str = "bench";
 

@@ -11,13 +11,13 @@ use futures::{StreamExt, TryStreamExt};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use tepui::cluster::{LocalCluster, Options};
+use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT, pss};
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tepui_tls::{Alpn, Expect, MaybeTls, PrivateKey, Tls};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::benches::{Figure, Settings, cpu_time};
-use crate::harness::{MachineLock, WAIT_TIMEOUT, pss};
+use crate::{Figure, Settings, cpu_time};
 
 const CONCURRENT_HANDSHAKES: usize = 256;
 

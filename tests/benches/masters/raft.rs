@@ -13,11 +13,11 @@ use anyhow::Context;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tepui_raft_store::{Config, Entry, Lead, Leadership, Peer, RaftStore, StateMachine};
+use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinSet;
 
-use crate::benches::{Figure, Settings};
-use crate::harness::{MachineLock, WAIT_TIMEOUT};
+use crate::{Figure, Settings};
 
 const COMMAND_BYTES: usize = 256;
 /// Number of concurrent proposals in the throughput measurement.

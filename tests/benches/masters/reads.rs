@@ -13,11 +13,11 @@ use tepui::cluster::LocalCluster;
 use tepui_proto::v1::TaskState;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::TaskRow;
+use tepui_tests::harness::MachineLock;
 use tokio::task::JoinSet;
 
 use super::synthetic_registry::{ClusterSize, SyntheticCluster, bootstrap_master};
-use crate::benches::{Figure, Settings};
-use crate::harness::MachineLock;
+use crate::{Figure, Settings};
 
 const POLLERS: usize = 20;
 

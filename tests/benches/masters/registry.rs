@@ -9,7 +9,7 @@ use tepui_scheduler_core::registry::Registry;
 
 use super::synthetic_registry::{ClusterSize, SyntheticCluster};
 use super::takeover::TakeoverBench;
-use crate::benches::{Figure, Settings};
+use crate::{Figure, Settings};
 
 const CLONES: usize = 100_000;
 

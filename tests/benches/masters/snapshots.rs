@@ -12,10 +12,10 @@ use tepui::cluster::LocalCluster;
 use tepui_proto::tepui::operator::response::GetRaft;
 use tepui_sdk::operator::Client;
 use tepui_testkit::Wait;
+use tepui_tests::harness::MachineLock;
 
 use super::synthetic_registry::{ClusterSize, SyntheticCluster, bootstrap_master};
-use crate::benches::{Figure, Settings};
-use crate::harness::MachineLock;
+use crate::{Figure, Settings};
 
 /// Generous, because four masters with this state share two cores.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(1_200);

@@ -13,13 +13,13 @@ use serde::de::IgnoredAny;
 use tepui::cluster::{LocalCluster, Options};
 use tepui_proto::v1;
 use tepui_sdk::scheduler::Event;
+use tepui_tests::harness::{MachineLock, TestFramework, WAIT_TIMEOUT, eventually, task};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::benches::{Figure, Settings, cpu_time};
-use crate::harness::{MachineLock, TestFramework, WAIT_TIMEOUT, eventually, task};
+use crate::{Figure, Settings, cpu_time};
 
 const FRAMEWORKS: usize = 4;
 const PROCESSES: usize = 2;

@@ -16,9 +16,9 @@ use tepui_scheduler_core::registry::{
 };
 use tepui_scheduler_core::status::task_view;
 use tepui_scheduler_testing as testing;
+use tepui_tests::harness::WAIT_TIMEOUT;
 
-use crate::benches::Settings;
-use crate::harness::WAIT_TIMEOUT;
+use crate::Settings;
 
 /// Observations per batch.
 const BATCH_SIZE: usize = 1_000;

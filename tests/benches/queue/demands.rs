@@ -17,8 +17,8 @@ use tepui_proto::v1::{self, TaskState};
 use tepui_scheduler_testing as make;
 
 use super::cluster::{CoreLoad, InProcessCluster, Notice};
-use crate::benches::scheduling::{allocator, launches};
-use crate::benches::{Figure, Settings};
+use crate::scheduling::{allocator, launches};
+use crate::{Figure, Settings};
 
 const ID: &str = "demands";
 const DEMANDS: usize = 10_000;

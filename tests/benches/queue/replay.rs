@@ -351,7 +351,7 @@ impl<'a> Replay<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::benches::queue::swf;
+    use crate::queue::swf;
 
     /// Generates a log of four processors from arrival, run time, size and limit, in minutes.
     /// Each job has its own user.

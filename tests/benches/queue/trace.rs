@@ -8,7 +8,7 @@ use anyhow::Context;
 
 use super::replay::{Layout, ReplayResult, replay};
 use super::swf::{self, LoggedJob, Workload};
-use crate::benches::Figure;
+use crate::Figure;
 
 const ID: &str = "trace";
 const HOUR_MS: f64 = 3_600_000.0;

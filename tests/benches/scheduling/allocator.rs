@@ -12,7 +12,7 @@ use tepui_proto::v1::{AgentInfo, FrameworkInfo};
 use tepui_scheduler_core::allocator::{Allocation, Allocator, Amounts};
 use tepui_scheduler_core::ids::{AgentId, FrameworkId};
 
-use crate::benches::{Figure, Settings};
+use crate::{Figure, Settings};
 
 /// Resources of each agent.
 pub(crate) const AGENT_RESOURCES: &str = "cpus:24;mem:4096;disk:4096;ports:[31000-32000]";

@@ -14,9 +14,9 @@ use tepui_proto::v1;
 use tepui_proto::v1::TaskState::{TaskFinished, TaskRunning};
 use tepui_sdk::scheduler::Event;
 use tepui_testkit::Wait;
+use tepui_tests::harness::{MachineLock, TestFramework, WAIT_TIMEOUT, pss, slow_timers, task};
 
-use crate::benches::{Figure, Settings, plot};
-use crate::harness::{MachineLock, TestFramework, WAIT_TIMEOUT, pss, slow_timers, task};
+use crate::{Figure, Settings, plot};
 
 /// Maximum number of tasks in flight (launched but not yet terminal).
 const MAX_IN_FLIGHT: usize = 200;

@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tepui::cluster::{LocalCluster, Options};
+use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
 use self::framework::Workload;
-use crate::benches::{Figure, Settings, cpu_time};
-use crate::harness::{MachineLock, WAIT_TIMEOUT};
+use crate::{Figure, Settings, cpu_time};
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(250);
 const RUN_TIMEOUT: Duration = Duration::from_secs(900);

@@ -6,9 +6,9 @@ use tepui::cluster::Options;
 use tepui_testkit::image::{BUSYBOX, TestImage};
 use tepui_testkit::registry::{self, Access, Registry};
 use tepui_testkit::{Prerequisite, require};
+use tepui_tests::harness;
 
-use crate::benches::{Figure, Settings};
-use crate::harness;
+use crate::{Figure, Settings};
 
 pub(crate) async fn start_times(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     if !require(Prerequisite::Containers(&[BUSYBOX, registry::PROGRAM, "curl"])) {

@@ -16,11 +16,11 @@ use tepui_proto::v1;
 use tepui_proto::wire;
 use tepui_scheduler_testing::agent_info;
 use tepui_sdk::scheduler::Event;
+use tepui_tests::harness::{MachineLock, TestFramework, WAIT_TIMEOUT, eventually, slow_timers, task};
 use tokio::task::JoinSet;
 
 use super::fleet_launches;
-use crate::benches::{Figure, Settings, cpu_time};
-use crate::harness::{MachineLock, TestFramework, WAIT_TIMEOUT, eventually, slow_timers, task};
+use crate::{Figure, Settings, cpu_time};
 use tepui_fleet::MAX_BATCH_CALLS;
 
 pub(crate) const AGENTS: usize = 20;

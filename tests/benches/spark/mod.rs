@@ -15,9 +15,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tepui::cluster::{CLUSTER_VARIABLE, LocalCluster, Options, Process};
 use tepui_testkit::{Prerequisite, require};
+use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT, Watchdog, eventually, stream_processes};
 
 use super::{Figure, Settings};
-use crate::harness::{MachineLock, WAIT_TIMEOUT, Watchdog, eventually, stream_processes};
 use standalone::StandaloneCluster;
 
 const ROUNDS: usize = 5;

@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 
 use tepui_testkit::reserve_port;
+use tepui_tests::harness::wait_for_text;
 
 use super::Round;
-use crate::harness::wait_for_text;
 
 /// The tick of the configuration that ZooKeeper ships. A session lasts at most 20 ticks, so the 60 s that Spark
 /// requests become 40 s.

@@ -1,8 +1,9 @@
 //! The gap in the output of Spark and Flink after a power cut, on three separate hosts with default timers.
 
-use crate::benches::{Figure, Settings};
-use crate::hosts::run_in_site;
-use crate::hosts::stack::engines::{self, Gap, Installations};
+use tepui_tests::hosts::run_in_site;
+use tepui_tests::hosts::stack::engines::{self, Gap, Installations};
+
+use crate::{Figure, Settings};
 
 const ID: &str = "engine-cuts";
 

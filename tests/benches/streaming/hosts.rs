@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use tepui_sdk::operator::Client;
 use tepui_testkit::hosts::Site;
 use tepui_testkit::{Prerequisite, require};
+use tepui_tests::harness::MachineLock;
+use tepui_tests::hosts::{HostCluster, Pipeline, flights, run_in_site};
 
-use crate::benches::masters::elections::BusyLoops;
-use crate::benches::{Figure, Settings};
-use crate::harness::MachineLock;
-use crate::hosts::{HostCluster, Pipeline, flights, run_in_site};
+use crate::masters::elections::BusyLoops;
+use crate::{Figure, Settings};
 
 const BUSY_STREAMS: usize = 10;
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);

@@ -13,11 +13,11 @@ use tepui_sdk::operator::Client;
 use tepui_streaming::Job;
 use tepui_streaming::register::{REGISTER_KEY, Register};
 use tepui_testkit::{KafkaServer, Wait};
+use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT, eventually, eventually_within, receiver_addresses};
 use tokio::task::JoinSet;
 
 use super::streams;
-use crate::benches::{Figure, Settings};
-use crate::harness::{MachineLock, WAIT_TIMEOUT, eventually, eventually_within, receiver_addresses};
+use crate::{Figure, Settings};
 
 const TOPIC: &str = "in";
 pub(super) const PARTITIONS: i32 = 4;

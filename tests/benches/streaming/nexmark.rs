@@ -14,11 +14,11 @@ use std::time::Instant;
 use csv::ByteRecord;
 use tepui_streaming::job::{Job, edit};
 use tepui_streaming::local;
+use tepui_tests::harness::MachineLock;
 use toml::{Table, Value};
 
 use super::streams;
-use crate::benches::{Figure, Settings};
-use crate::harness::MachineLock;
+use crate::{Figure, Settings};
 
 /// A baseline: computes a query's rows from the files in a directory and returns the number of input records.
 type Baseline = fn(&Path, &mut BufWriter<File>) -> anyhow::Result<u64>;

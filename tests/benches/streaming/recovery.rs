@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tepui::cluster::Options;
+use tepui_tests::harness::{MachineLock, SteadyStream, Victim};
 
-use crate::benches::{Figure, Settings};
-use crate::harness::{MachineLock, SteadyStream, Victim};
+use crate::{Figure, Settings};
 
 /// For a pause at least this long, the benchmark prints what the processes logged during it.
 const LONG_PAUSE: Duration = Duration::from_secs(3);

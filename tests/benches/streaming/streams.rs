@@ -11,9 +11,9 @@ use tepui::cluster::{LocalCluster, Options};
 use tepui_streaming::Job;
 use tepui_streaming::register::{REGISTER_KEY, Register};
 use tepui_testkit::Wait;
+use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT};
 
-use crate::benches::{Figure, Settings};
-use crate::harness::{MachineLock, WAIT_TIMEOUT};
+use crate::{Figure, Settings};
 
 const KEYS: u64 = 1_000;
 const FILES: u64 = 8;

@@ -8,8 +8,7 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tepui::cluster::Process;
 use tepui_testkit::reserve_port;
-
-use crate::harness::{WAIT_TIMEOUT, eventually};
+use tepui_tests::harness::{WAIT_TIMEOUT, eventually};
 
 pub(super) struct EtcdCluster {
     program: PathBuf,

@@ -15,9 +15,8 @@ use tepui_scheduler_testing::framework_info;
 use tepui_sdk::event_stream::EventStream;
 use tepui_sdk::scheduler::Event;
 use tepui_sdk::transport::STREAM_ID;
+use tepui_tests::harness::{TestFramework, task};
 use tokio::task::JoinSet;
-
-use crate::harness::{TestFramework, task};
 
 const TASKS_PER_ACCEPT: usize = 100;
 const ACCEPTS_PER_REQUEST: usize = 6;

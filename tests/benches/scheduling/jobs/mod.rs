@@ -10,11 +10,11 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use tepui::cluster::{CLUSTER_VARIABLE, LocalCluster, Options, find_processes};
 use tepui_testkit::{find_program, peak_rss};
+use tepui_tests::harness::{self, TestCluster, eventually};
 use tokio::process::Command;
 
 use self::nomad::NomadCluster;
-use crate::benches::{Figure, Settings};
-use crate::harness::{self, TestCluster, eventually};
+use crate::{Figure, Settings};
 
 const TASKS: usize = 1000;
 const WEB_SERVER: &str = "exec python3 -m http.server -b 127.0.0.1";

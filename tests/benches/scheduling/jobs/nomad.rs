@@ -8,9 +8,9 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use tepui::cluster::Process;
 use tepui_testkit::{find_program, reserve_port};
+use tepui_tests::harness::{eventually, eventually_within};
 
 use super::{TASKS, WEB_SERVER};
-use crate::harness::{eventually, eventually_within};
 
 pub(super) struct NomadCluster {
     processes: Vec<Process>,

@@ -7,12 +7,12 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 use tepui_testkit::rss;
+use tepui_tests::harness::eventually;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
 use super::{find_driver, start_cluster};
-use crate::benches::{Figure, Settings};
-use crate::harness::eventually;
+use crate::{Figure, Settings};
 
 const SCRIPT: &str = include_str!("submit_jobs.py");
 /// Each submits a job and waits for its exit code, over and over.
@@ -29,7 +29,7 @@ pub(crate) async fn measure(settings: &Settings) -> Result<Vec<Figure>> {
 
     let mut script = Command::new(std::env::var_os("TEPUI_PYTHON").unwrap_or_else(|| "python3".into()))
         .args(["-B", "-c", SCRIPT, &count.to_string(), &THREADS.to_string()])
-        .env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("framework-sdk/python/src"))
+        .env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).join("../../framework-sdk/python/src"))
         .env("TEPUI_MASTERS", cluster.masters().join(","))
         .env("TEPUI_CONTEXT", "none")
         .stdout(Stdio::piped())

@@ -13,13 +13,13 @@ use anyhow::{Context, Result, bail, ensure};
 use tempfile::TempDir;
 use tepui::cluster::CLUSTER_VARIABLE;
 use tepui_testkit::{Prerequisite, require, require_found, run_command};
+use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT, Watchdog};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{ChildStdout, Command};
 
-use crate::benches::cluster::{BenchCluster, create_dir};
-use crate::benches::meter::{Cost, Memory, Meter};
-use crate::benches::{Figure, Settings};
-use crate::harness::{MachineLock, WAIT_TIMEOUT, Watchdog};
+use crate::cluster::{BenchCluster, create_dir};
+use crate::meter::{Cost, Memory, Meter};
+use crate::{Figure, Settings};
 
 const ID: &str = "short-tasks";
 const SCRIPT: &str = include_str!("run_hyperqueue.py");

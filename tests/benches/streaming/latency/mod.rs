@@ -12,15 +12,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use futures::future::try_join_all;
+use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT};
 
 pub(crate) use self::many_streams::measure_many_streams;
 use self::outputs::{FileOutput, KafkaOutput, Output, Webhook};
 use self::postgres::PostgresOutput;
 use self::senders::{Input, Sender, create_http_client};
-use crate::benches::cluster::BenchCluster;
-use crate::benches::meter::{Memory, Meter};
-use crate::benches::{CheckpointLocation, Figure, Settings};
-use crate::harness::{MachineLock, WAIT_TIMEOUT};
+use crate::cluster::BenchCluster;
+use crate::meter::{Memory, Meter};
+use crate::{CheckpointLocation, Figure, Settings};
 
 const AGENT_RESOURCES: &str = "cpus:10;mem:8192";
 const SMALLEST_INTERVAL: &str = "batch.interval_ms = 10";

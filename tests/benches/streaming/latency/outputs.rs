@@ -14,13 +14,13 @@ use krafka::consumer::{AutoOffsetReset, Consumer, IsolationLevel};
 use serde_json::Value;
 use tempfile::TempDir;
 use tepui_testkit::KafkaServer;
+use tepui_tests::harness::eventually;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::benches::cluster::create_dir;
-use crate::benches::streaming::inputs::{PARTITIONS, create_topic};
-use crate::harness::eventually;
+use crate::cluster::create_dir;
+use crate::streaming::inputs::{PARTITIONS, create_topic};
 
 /// The pause between two reads of a sink that cannot announce a record.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(2);

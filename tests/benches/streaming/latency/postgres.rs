@@ -10,12 +10,12 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 use tempfile::TempDir;
 use tepui_testkit::{find_postgres_dir, require_found, reserve_port, run_command};
+use tepui_tests::harness::eventually;
 use tokio::task::JoinSet;
 use tokio_postgres::{Client, NoTls, Statement};
 
 use super::outputs::{Output, POLL_INTERVAL};
-use crate::benches::cluster::create_dir;
-use crate::harness::eventually;
+use crate::cluster::create_dir;
 
 /// PostgreSQL refuses to run as root.
 const UNPRIVILEGED_ID: u32 = 65534;

@@ -9,10 +9,10 @@ use krafka::{Kafka, Record};
 use serde_json::Value;
 use tempfile::TempDir;
 use tepui_testkit::Wait;
+use tepui_tests::harness::WAIT_TIMEOUT;
 
-use crate::benches::cluster::{BenchCluster, create_dir};
-use crate::benches::streaming::inputs::create_topic;
-use crate::harness::WAIT_TIMEOUT;
+use crate::cluster::{BenchCluster, create_dir};
+use crate::streaming::inputs::create_topic;
 
 const TOPIC: &str = "in";
 /// Senders that wait for their receivers must not slow down the start of many streams.

@@ -14,12 +14,12 @@ use tempfile::TempDir;
 use tepui::cluster::CLUSTER_VARIABLE;
 use tepui_sdk::tepui::operator::DriverState;
 use tepui_testkit::{Wait, run_command};
+use tepui_tests::harness::MachineLock;
 
 use super::{JOB_TIMEOUT, POLL_INTERVAL, peers};
-use crate::benches::cluster::{BenchCluster, create_dir};
-use crate::benches::meter::{Cost, Memory, Meter};
-use crate::benches::{CheckpointLocation, Figure, Settings};
-use crate::harness::MachineLock;
+use crate::cluster::{BenchCluster, create_dir};
+use crate::meter::{Cost, Memory, Meter};
+use crate::{CheckpointLocation, Figure, Settings};
 
 const ID: &str = "workloads";
 const FILES: u64 = 4;

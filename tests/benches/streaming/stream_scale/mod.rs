@@ -18,10 +18,10 @@ use tepui_proto::resources::Resources;
 use tepui_sdk::tepui::operator::DriverSpec;
 use tepui_streaming::Job;
 use tepui_streaming::register::REGISTER_KEY;
+use tepui_tests::harness::{MachineLock, Watchdog};
 
 use super::streams;
-use crate::benches::{Figure, Settings};
-use crate::harness::{MachineLock, Watchdog};
+use crate::{Figure, Settings};
 pub(crate) use everyday::compare_workloads;
 use usage::Usage;
 use workload::Workload;

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::benches::cpu_time;
+use crate::cpu_time;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(40);
 

@@ -1,9 +1,10 @@
 //! Benchmark suite behind `docs/benchmarks.md`. Each figure has an ID, a target and a measurement. Results are
 //! reported, never asserted.
 
+#![cfg(feature = "benchmarks")]
+
 mod cluster;
 mod cpu_time;
-mod machine;
 mod masters;
 mod memory;
 mod meter;
@@ -13,7 +14,7 @@ mod scheduling;
 mod spark;
 mod streaming;
 
-use serde::Serialize;
+pub use tepui_tests::figure::Figure;
 
 /// Settings shared by all benchmarks.
 #[derive(Clone, Debug)]
@@ -52,88 +53,6 @@ pub enum CheckpointLocation {
     Cluster,
     /// In a local directory.
     Directory,
-}
-
-/// One measured figure.
-#[derive(Clone, Debug, Serialize)]
-pub struct Figure {
-    pub id: &'static str,
-    pub what: String,
-    /// The value to compare with the target: a median, a rate or a size.
-    pub value: f64,
-    pub unit: &'static str,
-    pub target: &'static str,
-    pub n: usize,
-    pub min: f64,
-    pub p50: f64,
-    pub p99: f64,
-    pub max: f64,
-    pub machine: String,
-}
-
-impl Figure {
-    /// Creates a figure whose value is the median of the samples.
-    pub fn of(
-        id: &'static str,
-        what: &str,
-        unit: &'static str,
-        target: &'static str,
-        mut samples: Vec<f64>,
-    ) -> Self {
-        samples.sort_by(f64::total_cmp);
-        let at = |quantile: f64| {
-            let rank = (samples.len() as f64 * quantile).ceil() as usize;
-            samples.get(rank.clamp(1, samples.len().max(1)) - 1).copied().unwrap_or(f64::NAN)
-        };
-        Figure {
-            id,
-            what: what.to_owned(),
-            value: at(0.5),
-            unit,
-            target,
-            n: samples.len(),
-            min: at(0.0),
-            p50: at(0.5),
-            p99: at(0.99),
-            max: at(1.0),
-            machine: machine::describe(),
-        }
-    }
-
-    fn single(id: &'static str, what: &str, unit: &'static str, target: &'static str, value: f64) -> Self {
-        Self::of(id, what, unit, target, vec![value])
-    }
-
-    /// Returns the p50 and the p99 of latencies, each with its target.
-    fn percentiles(
-        id: &'static str,
-        what: &str,
-        targets: [&'static str; 2],
-        samples_ms: Vec<f64>,
-    ) -> [Self; 2] {
-        let p50 = Self::of(id, &format!("{what}, p50"), "ms", targets[0], samples_ms);
-        let p99 = Self { what: format!("{what}, p99"), value: p50.p99, target: targets[1], ..p50.clone() };
-        [p50, p99]
-    }
-
-    /// Merges the figures of the same name, whose values become its samples. A single round keeps its own samples.
-    fn combine_rounds(mut rounds: Vec<Vec<Self>>) -> Vec<Self> {
-        if rounds.len() <= 1 {
-            return rounds.pop().unwrap_or_default();
-        }
-
-        let combine = |first: &Self| {
-            let same = rounds.iter().flatten().filter(|figure| figure.what == first.what);
-            Self::of(
-                first.id,
-                &first.what,
-                first.unit,
-                first.target,
-                same.map(|figure| figure.value).collect(),
-            )
-        };
-        rounds[0].iter().map(combine).collect()
-    }
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
@@ -309,24 +228,5 @@ mod tests {
     fn a_benchmark_is_selected_by_its_name_or_its_id() {
         assert_eq!((resolve("failover"), resolve("P4"), resolve("P16")), (Some("P4"), Some("P4"), None));
         assert!((1..=15).all(|number| resolve(&format!("P{number}")).is_some()));
-    }
-
-    #[test]
-    fn the_percentiles_of_several_rounds_are_medians() {
-        let round =
-            |samples: [f64; 3]| Vec::from(Figure::percentiles("P0", "test", ["", ""], samples.into()));
-        let combined =
-            Figure::combine_rounds([[1.0, 2.0, 9.0], [3.0, 4.0, 5.0], [6.0, 7.0, 8.0]].map(round).into());
-        let values: Vec<_> =
-            combined.iter().map(|figure| (figure.what.as_str(), figure.value, figure.n)).collect();
-        assert_eq!(values, [("test, p50", 4.0, 3), ("test, p99", 8.0, 3)]);
-    }
-
-    #[test]
-    fn percentiles_are_samples() {
-        let figure = Figure::of("P0", "test", "ms", "", (1..=100).map(f64::from).collect());
-        assert_eq!((figure.min, figure.p50, figure.p99, figure.max), (1.0, 50.0, 99.0, 100.0));
-        let single = Figure::of("P0", "test", "ms", "", vec![7.0]);
-        assert_eq!((single.min, single.value, single.max), (7.0, 7.0, 7.0));
     }
 }

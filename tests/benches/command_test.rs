@@ -9,7 +9,7 @@ use tepui_tests::harness;
 #[tokio::test]
 async fn benchmarks_run_without_backtrace_variables() -> anyhow::Result<()> {
     // The command first reads the secret from stdin, so it blocks until stdin is closed.
-    let mut bench = Command::new(env!("CARGO_BIN_EXE_bench"))
+    let mut bench = Command::new(env!("CARGO_BIN_EXE_tepui-bench"))
         .args(["simulated-agents", "0", "0", "/dev/stdin", "127.0.0.1:1"])
         .envs([("RUST_BACKTRACE", "1"), ("RUST_LIB_BACKTRACE", "full"), ("MARK", "1")])
         .stdin(Stdio::piped())
