@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use serde_json::Value;
+
 use crate::{read, root};
 
 /// Returns the names under `[dependencies]` in a package's manifest.
@@ -133,6 +135,35 @@ fn the_tests_reuse_the_build_of_cargo_tepui() {
         rebuilt.is_empty(),
         "the tests enable more features of these; add them in cli/dev-build: {rebuilt:#?}"
     );
+}
+
+/// Returns the members of the workspace, as `cargo metadata` describes them.
+fn list_members() -> Vec<Value> {
+    let mut command = tepui_tests::cargo::command("metadata");
+    let output = command.args(["--no-deps", "--format-version=1"]).output().expect("run cargo metadata");
+    let metadata: Value = serde_json::from_slice(&output.stdout).expect("parse the metadata");
+    metadata["packages"].as_array().expect("a list of packages").clone()
+}
+
+fn list_targets(package: &Value) -> &[Value] {
+    package["targets"].as_array().expect("a list of targets")
+}
+
+#[test]
+fn the_tests_of_one_package_reuse_the_build_of_the_workspace() {
+    let workspace = list_packages(&["--workspace"]);
+    let is_tested = |target: &Value| target["test"] == true && target["required-features"].is_null();
+
+    for package in list_members().iter().filter(|package| list_targets(package).iter().any(is_tested)) {
+        let name = package["name"].as_str().expect("a name");
+        let alone = list_packages(&["--package", name]);
+        let rebuilt: Vec<&String> = alone.difference(&workspace).collect();
+        assert!(
+            rebuilt.is_empty(),
+            "`cargo test -p {name}` compiles these again; add tepui-test-features to its dev-dependencies, \
+             or the missing features to cli/dev-build: {rebuilt:#?}"
+        );
+    }
 }
 
 /// `cargo deb` reports a missing file only after the release build, and does not check the systemd units.
