@@ -18,7 +18,7 @@ use std::time::Duration;
 
 pub use context::Context;
 pub use results_page::{render_page, summary_line};
-pub use runner::{Outcome, Report, Settings, Summary, run};
+pub use runner::{Outcome, Report, Settings, Summary, check_shard, run};
 pub use table::table;
 use tepui_proto::MediaType;
 pub use wire::chunks;

@@ -142,6 +142,32 @@ pub async fn run(settings: &Settings, mut on_report: impl FnMut(&Report)) -> any
     Ok(summary)
 }
 
+/// Runs every `shards`-th scenario that needs this kind of cluster, starting at `shard`, on one shared cluster.
+///
+/// # Errors
+/// If the shard is empty or one of its scenarios fails.
+pub async fn check_shard(
+    executable: &str,
+    kind: ClusterKind,
+    shard: usize,
+    shards: usize,
+) -> anyhow::Result<()> {
+    let all = select_scenarios(&[])?;
+    let of_kind = all.iter().filter(|(_, implementation)| implementation.cluster_kind == kind);
+    let selectors: Vec<String> =
+        of_kind.skip(shard).step_by(shards).map(|(scenario, _)| scenario.number.to_owned()).collect();
+    anyhow::ensure!(!selectors.is_empty(), "the shard has no scenario");
+
+    let settings = Settings { executable: executable.into(), selectors, default_timers: false };
+    let summary = Box::pin(run(&settings, |_| {})).await?;
+    anyhow::ensure!(summary.reports.len() >= settings.selectors.len(), "some scenarios did not run");
+
+    let failures: Vec<String> =
+        summary.failures().iter().map(|(name, reason)| format!("{name}: {reason}")).collect();
+    anyhow::ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
+}
+
 fn select_scenarios(selectors: &[String]) -> anyhow::Result<Vec<(&'static Scenario, Implementation)>> {
     if let Some(unknown) =
         selectors.iter().find(|selector| !table().iter().any(|candidate| candidate.matches(selector)))

@@ -11,9 +11,6 @@ use super::scenarios::{agents, frameworks, masters, offers, operator_api, protoc
 use super::{ClusterKind, Encodings, Implementation, Scenario, ScenarioState};
 
 /// Calls the macro `$callback` with one row for each scenario: `sNUMBER_NAME: built(…);` or `sNUMBER_NAME: later(…);`.
-///
-/// Both the table and the test functions are generated from this list.
-#[macro_export]
 macro_rules! conformance_scenarios {
     ($callback:ident) => {
         $callback! {

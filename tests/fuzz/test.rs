@@ -3,16 +3,14 @@
 
 mod heap_meter;
 
+use tepui_testkit::scale;
 use tepui_tests::fuzz;
-
-/// Number of inputs per target.
-const INPUTS: u64 = 20_000;
 
 fn run_shard(shard: usize, shards: usize) {
     heap_meter::install();
     let worker = std::thread::Builder::new().stack_size(2 << 20).spawn(move || {
         for (index, target) in fuzz::targets().iter_mut().enumerate() {
-            let inputs = INPUTS / target.relative_cost();
+            let inputs = scale(1_000, 20_000) / target.relative_cost();
             if index % shards == shard
                 && let Err(failure) = fuzz::run(target.as_mut(), 1, inputs, None)
             {

@@ -2,6 +2,7 @@
 //! can run concurrently.
 
 mod framework;
+pub mod load;
 mod lock;
 mod stream;
 mod test_bed;

@@ -1,35 +1,41 @@
-//! One test for each conformance scenario, each on its own cluster.
+//! All conformance scenarios. Each test runs a shard of them on one shared cluster.
 
-use tepui_tests::conformance::{self, Settings};
+use tepui_tests::conformance::{self, ClusterKind};
 
 use crate::TEPUI;
 
-macro_rules! test {
-    ($name:ident built) => {
-        #[tokio::test(flavor = "multi_thread")]
-        async fn $name() -> anyhow::Result<()> {
-            check(stringify!($name)).await
+/// Defines the tests of each kind of cluster, which divide its scenarios among them.
+macro_rules! shards {
+    ($($kind:ident: $($name:ident),+;)*) => {
+        /// Does not compile if a kind of cluster has no test.
+        fn list_shards(kind: ClusterKind) -> &'static [&'static str] {
+            match kind {
+                $(ClusterKind::$kind => &[$(stringify!($name)),+],)*
+            }
         }
+
+        $($(
+            #[tokio::test(flavor = "multi_thread")]
+            async fn $name() -> anyhow::Result<()> {
+                check(ClusterKind::$kind, stringify!($name)).await
+            }
+        )+)*
     };
-    ($name:ident later) => {};
 }
 
-macro_rules! tests {
-    ($($name:ident: $kind:ident $details:tt;)*) => {
-        $(test!($name $kind);)*
-    };
+shards! {
+    Standard: standard_1, standard_2, standard_3;
+    OfferTimeout: offer_timeout;
+    FastAgentTimers: fast_agent_timers;
+    FastTimeouts: fast_timeouts;
+    RateLimited: rate_limited;
+    Replicated: replicated_1, replicated_2;
+    TimedFailover: timed_failover;
+    Mixed: mixed;
 }
 
-tepui_tests::conformance_scenarios!(tests);
-
-/// Runs a scenario in each of its encodings.
-async fn check(name: &str) -> anyhow::Result<()> {
-    let settings =
-        Settings { executable: TEPUI.into(), selectors: vec![name.to_owned()], default_timers: false };
-    let summary = Box::pin(conformance::run(&settings, |_| {})).await?;
-    assert!(!summary.reports.is_empty(), "{name} did not run");
-    let failures: Vec<String> =
-        summary.failures().iter().map(|(name, reason)| format!("{name}: {reason}")).collect();
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
-    Ok(())
+async fn check(kind: ClusterKind, name: &str) -> anyhow::Result<()> {
+    let shards = list_shards(kind);
+    let shard = shards.iter().position(|shard| *shard == name).expect("the macro lists every test");
+    conformance::check_shard(TEPUI, kind, shard, shards.len()).await
 }

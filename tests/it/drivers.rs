@@ -19,6 +19,7 @@ use tepui_testkit::run_command;
 use tepui_tests::harness::{self, TestFramework, task};
 
 use crate::TEPUI;
+pub(crate) use crate::streams::fixture::run_tepui;
 
 /// Returns the spec of a driver that writes its environment to a file and then sleeps.
 fn spec(dir: &Path, lease_ms: u64) -> operator::DriverSpec {
@@ -101,12 +102,6 @@ fn info(env: &DriverEnv) -> v1::FrameworkInfo {
         checkpoint: Some(true),
         ..v1::FrameworkInfo::default()
     }
-}
-
-/// Runs a `run_tepui` command that must succeed, and returns its stdout.
-pub(crate) async fn run_tepui(masters: &[String], arguments: &[&str]) -> anyhow::Result<String> {
-    let mut command = tokio::process::Command::new(TEPUI);
-    run_command(command.args(arguments).env("TEPUI_MASTERS", masters.join(","))).await?.ensure_success()
 }
 
 #[tokio::test(flavor = "multi_thread")]

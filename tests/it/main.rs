@@ -6,9 +6,7 @@
 
 mod api;
 mod artifacts;
-mod basics;
 mod chaos;
-mod cli_reference;
 mod clients;
 mod commands;
 mod compat;
@@ -17,11 +15,12 @@ mod drivers;
 mod exactly_once;
 mod hosts;
 mod kafka;
-mod load;
 mod masters;
 mod pods;
 mod stored_files;
 mod streams;
+
+use tepui_tests::harness::load;
 
 /// The binary under test.
 const TEPUI: &str = env!("CARGO_BIN_EXE_tepui-under-test");

@@ -6,7 +6,6 @@ mod driver;
 mod limits;
 mod names;
 mod schedules;
-mod services;
 mod sharing;
 mod stack;
 mod streams;

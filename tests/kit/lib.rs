@@ -18,6 +18,7 @@ mod programs;
 mod recount;
 pub mod registry;
 mod skips;
+mod tiers;
 mod wait;
 
 pub use cpu_weight::{balance_cpu_weight, keep_default_cpu_weight};
@@ -29,4 +30,5 @@ pub use process::{BackgroundProcess, CommandOutput, finish_command, run_command}
 pub use programs::{find_postgres_dir, find_program};
 pub use recount::{EACH_ONCE, recount, recount_lines};
 pub use skips::take_skip_summary;
+pub use tiers::{is_full_scale, require_ci_tier, scale};
 pub use wait::{WAIT_TIMEOUT, Wait, eventually, eventually_within, wait_for_text};

@@ -15,6 +15,14 @@ const LOG_VARIABLE: &str = "TEPUI_SKIP_LOG";
 
 /// Logs and prints that the current test lacks `prerequisite`. Panics in strict mode.
 pub(crate) fn report(prerequisite: &str) {
+    report_allowed(prerequisite);
+
+    let is_strict = env::var_os(STRICT_VARIABLE).is_some_and(|value| !value.is_empty() && value != "0");
+    assert!(!is_strict, "the test needs {prerequisite}, and {STRICT_VARIABLE} forbids skipping it");
+}
+
+/// Like [`report`], for a skip that strict mode allows.
+pub(crate) fn report_allowed(prerequisite: &str) {
     let thread = thread::current();
     let test = thread.name().unwrap_or("a test");
 
@@ -22,9 +30,6 @@ pub(crate) fn report(prerequisite: &str) {
     let line = format!("{}\t{test}\n", prerequisite.replace(['\t', '\n'], " "));
     let mut log = File::options().create(true).append(true).open(log_path()).unwrap();
     log.write_all(line.as_bytes()).unwrap();
-
-    let is_strict = env::var_os(STRICT_VARIABLE).is_some_and(|value| !value.is_empty() && value != "0");
-    assert!(!is_strict, "{test} needs {prerequisite}, and {STRICT_VARIABLE} forbids skipping it");
 
     // The test runner would hide the output of `eprintln!`.
     let message = format!("skipped ({} so far): {test} needs {prerequisite}\n", count_tests(&read_log()));

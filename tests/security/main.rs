@@ -13,5 +13,4 @@ mod master_access;
 mod migration;
 mod outsider;
 mod registry_secrets;
-mod secrets;
 mod streams;

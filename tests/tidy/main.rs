@@ -1,5 +1,6 @@
 //! Repository rules that a linter cannot express. `CONTRIBUTING.md` explains them.
 
+mod cli_reference;
 mod http_clients;
 mod language;
 mod layers;

@@ -166,6 +166,20 @@ fn the_tests_of_one_package_reuse_the_build_of_the_workspace() {
     }
 }
 
+#[test]
+fn every_test_target_belongs_to_a_tier() {
+    let later_tiers = read(".ci/run") + &read(".ci/full");
+
+    for target in list_members().iter().flat_map(list_targets).filter(|target| target["kind"][0] == "test") {
+        let name = target["name"].as_str().expect("a name");
+        let is_in_first_tier = target["test"] == true && target["required-features"].is_null();
+        assert!(
+            is_in_first_tier || later_tiers.contains(&format!("--test={name}")),
+            "nothing runs the test target {name}; add it to .ci/run or .ci/full"
+        );
+    }
+}
+
 /// `cargo deb` reports a missing file only after the release build, and does not check the systemd units.
 #[test]
 fn the_debian_package_has_what_its_manifest_names() {

@@ -8,6 +8,7 @@ use tepui::cluster::{NODE_VARIABLE, find_processes};
 use tepui::demo::{self, live_view};
 use tepui::live::LiveView;
 use tepui_sdk::v1::TaskState::TaskRunning;
+use tepui_testkit::scale;
 use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT};
 
 use crate::TEPUI;
@@ -28,7 +29,13 @@ struct FlightsStream {
 
 impl FlightsStream {
     async fn start() -> anyhow::Result<FlightsStream> {
-        let test = harness::start(harness::options(TEPUI, 3, 2)).await?;
+        Self::start_with_flags(&[]).await
+    }
+
+    async fn start_with_flags(master_flags: &[&str]) -> anyhow::Result<FlightsStream> {
+        let mut options = harness::options(TEPUI, 3, 2);
+        options.master_args.extend(master_flags.iter().map(|flag| (*flag).to_owned()));
+        let test = harness::start(options).await?;
         let dir = tempfile::tempdir()?;
         let files = demo::write_files(dir.path())?;
         let text = std::fs::read_to_string(&files.job)?;
@@ -109,13 +116,15 @@ impl FlightsStream {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_resumes_after_all_masters_were_down_for_a_minute() -> anyhow::Result<()> {
-    let mut streaming = FlightsStream::start().await?;
+async fn a_stream_resumes_after_all_masters_were_down_beyond_every_timeout() -> anyhow::Result<()> {
+    let short_timers =
+        ["--agent-ping-timeout=2secs", "--agent-failover-grace=20secs", "--framework-failover-grace=20secs"];
+    let mut streaming = FlightsStream::start_with_flags(scale(&short_timers[..], &[])).await?;
     for master in 0..3 {
         streaming.test.cluster.kill_master(master);
     }
-    // Several times the driver's lease and the agent timeout. Deadlines use cluster time, which is stopped.
-    tokio::time::sleep(Duration::from_secs(60)).await;
+    // At least twice the driver's lease and the agent timeout. Deadlines use cluster time, which is stopped.
+    tokio::time::sleep(Duration::from_secs(scale(20, 60))).await;
     let before = live_view::stream(&streaming.live, JOB).batch;
     for master in 0..3 {
         streaming.test.cluster.start_master(master)?;

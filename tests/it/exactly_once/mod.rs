@@ -3,4 +3,3 @@
 mod driver_crashes;
 mod failure_matrix;
 mod flights;
-mod receivers;

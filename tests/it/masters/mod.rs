@@ -2,7 +2,6 @@
 
 mod disk_corruption;
 mod disk_faults;
-mod failover;
 mod master_replacement;
 pub(super) mod membership;
 pub(super) mod membership_changes;

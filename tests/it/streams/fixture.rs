@@ -23,7 +23,6 @@ use tepui_tests::harness::{
 };
 
 use crate::TEPUI;
-use crate::drivers::run_tepui;
 
 pub(crate) const DRIVER: &str = "stream-driver";
 pub(crate) const EXECUTOR: &str = "stream-executor";
@@ -249,4 +248,10 @@ impl SubmittedJob {
 /// Returns a process's state letter as `ps` shows it, or `None` if the process is gone.
 pub(crate) fn process_state(pid: i32) -> Option<char> {
     std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?.rsplit_once(") ")?.1.chars().next()
+}
+
+/// Runs a `tepui` command that must succeed, and returns its stdout.
+pub(crate) async fn run_tepui(masters: &[String], arguments: &[&str]) -> anyhow::Result<String> {
+    let mut command = tokio::process::Command::new(TEPUI);
+    run_command(command.args(arguments).env("TEPUI_MASTERS", masters.join(","))).await?.ensure_success()
 }

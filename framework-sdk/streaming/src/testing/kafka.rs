@@ -107,6 +107,10 @@ pub struct Apache(KafkaServer);
 impl Apache {
     /// Starts a server; `None` if Kafka is not installed.
     pub fn start() -> Option<Self> {
+        if !super::may_start_server() {
+            return None;
+        }
+
         KafkaServer::start().map(Self)
     }
 

@@ -30,6 +30,10 @@ impl Minio {
 
     /// Starts a server and waits until it is ready. Returns `None` if MinIO is not installed.
     pub fn start(tls: bool) -> Option<Self> {
+        if !super::may_start_server() {
+            return None;
+        }
+
         let program = require_found("MinIO (.ci/minio)", find_minio())?;
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("data/streams")).unwrap();

@@ -33,6 +33,11 @@ pub fn recount_lines(what: &str, lines: &[String], last: u64) -> Option<String> 
     require(Prerequisite::Python).then(|| tepui_testkit::recount_lines(what, lines, last))
 }
 
+/// Returns whether a third-party server may be started. This crate's unit tests leave those to `.ci/run`.
+fn may_start_server() -> bool {
+    !cfg!(test) || tepui_testkit::require_ci_tier()
+}
+
 /// Returns the seeds to run. `TEPUI_STREAM_SEEDS=1000` sets their number, and `TEPUI_STREAM_SEED=7` selects one.
 pub fn seeds(default: u64) -> std::ops::Range<u64> {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());

@@ -28,7 +28,7 @@ pub struct Postgres {
 impl Postgres {
     /// Starts a server and waits until it is ready. Returns `None` if PostgreSQL is not installed.
     pub async fn start() -> Option<Self> {
-        if !require(Prerequisite::Postgres) {
+        if !super::may_start_server() || !require(Prerequisite::Postgres) {
             return None;
         }
 

@@ -1,11 +1,10 @@
-//! The simulation as a test: seeds 1 to 200 on every machine, so a failure is caused by a change and not by chance.
+//! The simulation as a test: the same seeds on every machine, so a failure is caused by a change and not by chance.
 //! `.ci/full` adds fresh seeds. A failure prints the command that reproduces it.
 
 use std::process::Command;
 
 use tepui_cluster_model::{self as sim, Plan, Scene, Settings};
-
-const FIXED_SEEDS: u64 = 200;
+use tepui_testkit::{is_full_scale, scale};
 
 /// Faults and events that must each occur at least once in the campaign.
 const MUST_HAPPEN: [&str; 29] = [
@@ -63,7 +62,8 @@ fn run(seed: u64, settings: &Settings) -> sim::Report {
 #[test]
 fn a_cluster_survives_every_seed() {
     let settings = Settings::short();
-    let plan = Plan { stop_at_failure: true, ..Plan::exactly(1, FIXED_SEEDS) };
+    let seeds = scale(8, 200);
+    let plan = Plan { stop_at_failure: true, ..Plan::exactly(1, seeds) };
     let outcome = sim::campaign(&plan, &settings, &|_| {});
     if let Some(violation) = outcome.violations.first() {
         panic!("{violation}\nreproduce with: {}", sim::repro_command(violation.seed, &settings));
@@ -86,6 +86,13 @@ fn a_cluster_survives_every_seed() {
         sum(|r| r.executors),
         sum(|r| r.groups)
     );
+    assert!(count >= seeds && starts > count && writes > count, "the runs did too little work");
+
+    // A few seeds do not produce every rare event.
+    if !is_full_scale() {
+        return;
+    }
+
     let counts = sim::counts(&reports);
     eprintln!("{counts:#?}");
     for name in MUST_HAPPEN {
@@ -94,18 +101,23 @@ fn a_cluster_survives_every_seed() {
     let fleet = [sum(|r| r.drains), sum(|r| r.gone_agents), sum(|r| r.downtimes), sum(|r| r.inverse_offers)];
     assert!(fleet.iter().all(|total| *total > 0), "an operator action never happened: {fleet:?}");
     assert!(conversions > count, "nothing was reserved");
-    assert!(count >= FIXED_SEEDS && starts > count && writes > count, "the runs did too little work");
     assert!(fenced > 0, "no write was ever fenced: the faults do not exercise fencing");
 }
 
 #[test]
 fn jobs_survive_every_seed() {
     let settings = Settings::minutes(2).with_jobs();
-    let outcome = sim::campaign(&Plan { stop_at_failure: true, ..Plan::exactly(1, 16) }, &settings, &|_| {});
+    let outcome =
+        sim::campaign(&Plan { stop_at_failure: true, ..Plan::exactly(1, scale(2, 16)) }, &settings, &|_| {});
     if let Some(violation) = outcome.violations.first() {
         panic!("{violation}\nreproduce with: {}", sim::repro_command(violation.seed, &settings));
     }
     let counts = sim::counts(&outcome.reports);
+    assert!(counts.contains_key("scheduled run"), "no job ran");
+    if !is_full_scale() {
+        return;
+    }
+
     let faults = ["leader killed", "host of an agent lost", "driver paused", "job driver killed at a commit"];
     let steps = ["rollout resumed", "attempt retried", "scheduled run", "prepared launch"];
     for name in faults.into_iter().chain(steps) {
@@ -119,7 +131,8 @@ fn jobs_survive_every_seed() {
 #[test]
 fn tenants_share_a_full_cluster_in_every_seed() {
     let settings = Settings::minutes(1).with_sharing();
-    let outcome = sim::campaign(&Plan { stop_at_failure: true, ..Plan::exactly(1, 4) }, &settings, &|_| {});
+    let outcome =
+        sim::campaign(&Plan { stop_at_failure: true, ..Plan::exactly(1, scale(1, 4)) }, &settings, &|_| {});
     if let Some(violation) = outcome.violations.first() {
         panic!("{violation}\nreproduce with: {}", sim::repro_command(violation.seed, &settings));
     }

@@ -28,7 +28,7 @@ use std::sync::{Arc, Mutex};
 use krafka::Record;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use tepui_testkit::{EACH_ONCE, Prerequisite, recount_lines, require};
+use tepui_testkit::{EACH_ONCE, Prerequisite, recount_lines, require, scale};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 
@@ -482,6 +482,13 @@ fn assert_exactly_once(reports: Vec<(u64, SeedReport)>) -> (u32, u64) {
     (pauses, rejected)
 }
 
+/// Panics unless the seeds produced an event at all, and at full scale more than `full_scale_count` times.
+fn assert_frequent(event: &str, count: u64, full_scale_count: u64) {
+    if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
+        assert!(count > scale(0, full_scale_count), "the seeds produced only {count} {event}");
+    }
+}
+
 /// Panics unless both recounts report an error that contains `expected`. A seed does not determine who wins a race, so
 /// this tries seeds until one fails.
 async fn assert_recount_fails(scenario: Scenario, expected: &str) {
@@ -508,19 +515,17 @@ async fn assert_recount_fails(scenario: Scenario, expected: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_register_has_each_row_despite_driver_faults() {
     let scenario = Scenario::new(SinkKind::Register);
-    let (pauses, rejected) = assert_exactly_once(run_seeds(seeds(60), scenario).await);
-    if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
-        assert!(pauses > 15 && rejected > 5, "the seeds produced too few stale drivers or fenced writes");
-    }
+    let (pauses, rejected) = assert_exactly_once(run_seeds(seeds(scale(12, 60)), scenario).await);
+    assert_frequent("stale drivers", pauses.into(), 15);
+    assert_frequent("fenced writes", rejected, 5);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_have_each_row_once_despite_driver_faults() {
     let scenario = Scenario::new(SinkKind::Files);
-    let (pauses, rejected) = assert_exactly_once(run_seeds(seeds(220), scenario).await);
-    if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
-        assert!(pauses > 100 && rejected > 50, "the seeds produced too few stale drivers or fenced writes");
-    }
+    let (pauses, rejected) = assert_exactly_once(run_seeds(seeds(scale(24, 220)), scenario).await);
+    assert_frequent("stale drivers", pauses.into(), 100);
+    assert_frequent("fenced writes", rejected, 50);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -533,10 +538,9 @@ async fn without_fencing_the_recount_finds_errors() {
 async fn a_table_has_each_row_once_despite_driver_faults() {
     let Some(server) = Server::start().await else { return };
     let scenario = Scenario::new(SinkKind::Postgres(server.url()));
-    let (pauses, rejected) = assert_exactly_once(run_seeds(seeds(40), scenario).await);
-    if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
-        assert!(pauses > 20 && rejected > 10, "the seeds produced too few stale drivers or fenced writes");
-    }
+    let (pauses, rejected) = assert_exactly_once(run_seeds(seeds(scale(12, 40)), scenario).await);
+    assert_frequent("stale drivers", pauses.into(), 20);
+    assert_frequent("fenced writes", rejected, 10);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -550,10 +554,9 @@ async fn without_the_marker_the_recount_finds_duplicate_rows() {
 async fn a_topic_has_each_message_once_despite_driver_faults() {
     let broker = Arc::new(Broker::fake().await);
     let scenario = Scenario::new(SinkKind::Kafka(broker));
-    let (pauses, rejected) = assert_exactly_once(run_seeds(seeds(30), scenario).await);
-    if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
-        assert!(pauses > 15 && rejected > 5, "the seeds produced too few stale drivers or fenced writes");
-    }
+    let (pauses, rejected) = assert_exactly_once(run_seeds(seeds(scale(8, 30)), scenario).await);
+    assert_frequent("stale drivers", pauses.into(), 15);
+    assert_frequent("fenced writes", rejected, 5);
 }
 
 /// Runs four seeds unless `TEPUI_STREAM_SEEDS` is set. No driver dies in the first two.

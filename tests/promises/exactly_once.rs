@@ -19,8 +19,7 @@ use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT, eventually};
 use tokio::task::JoinSet;
 
 use crate::TEPUI;
-use crate::drivers::run_tepui;
-use crate::streams::fixture::SubmittedJob;
+use crate::stream_fixture::{SubmittedJob, run_tepui};
 
 const JOB: &str = "events";
 const SENDERS: u64 = 3;
@@ -91,7 +90,7 @@ async fn wait_for_batches(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_records_count_once_despite_host_driver_and_leader_crashes() -> anyhow::Result<()> {
-    let _core = crate::load::reserve_core().await?;
+    let _core = harness::load::reserve_core().await?;
     let mut test = harness::start(harness::options(TEPUI, 3, 3)).await?;
     let dir = tempfile::tempdir()?;
     let job = job(dir.path())?;

@@ -10,7 +10,7 @@ use tepui_proto::recordio::Decoder;
 use tepui_tests::harness::{TestCluster, WAIT_TIMEOUT, eventually, wait_for_text};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-use crate::harness::*;
+use crate::secure_cluster::*;
 
 const VALUE: &str = "correct-horse%41@battery";
 /// Base64 of `u:` and the value.

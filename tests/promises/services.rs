@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tepui_testkit::{Prerequisite, require};
 use tepui_tests::harness::{self, eventually, wait_for_text};
 
-use crate::cluster::{JobCluster, TEPUI, expect_exit};
+use crate::job_cluster::{JobCluster, TEPUI, expect_exit};
 
 const WEB: &str = include_str!("../../examples/jobs/web.toml");
 const NO_DELAYS: &str =
