@@ -39,7 +39,11 @@ const MASTER_ROUTES: &str = "/ /allocator(1)/offer_constraints_debug /api/v1 /ap
     /tepui/v1/view/driver?id=events /tepui/v1/view/drivers /tepui/v1/view/events /tepui/v1/view/files?id=long
     /tepui/v1/view/framework?id=probe /tepui/v1/view/frameworks /tepui/v1/view/job?id=web /tepui/v1/view/jobs /tepui/v1/view/overview
     /tepui/v1/view/reservations /tepui/v1/view/role?id=web /tepui/v1/view/roles /tepui/v1/view/stream?id=events /tepui/v1/view/streams
-    /tepui/v1/view/task?id=long /tepui/v1/view/tasks /tepui/v1/view/top /tepui/v1/view/usage?id=long";
+    /tepui/v1/view/task?id=long /tepui/v1/view/tasks /tepui/v1/view/top /tepui/v1/view/usage?id=long /tepui/v1/view/queue
+    /tepui/v1/checkpoints /tepui/v1/dns /tepui/v1/health/leader /tepui/v1/health/ready /tepui/v1/jobs?role=shop
+    /tepui/v1/jobs/no-such-job /tepui/v1/jobs/report?role=shop /tepui/v1/jobs/report/logs?role=shop /tepui/v1/jobs/report/wait?role=shop
+    /tepui/v1/jobs/web?role=shop /tepui/v1/openapi.json /tepui/v1/schemas/job.json /tepui/v1/schemas/stream.json /tepui/v1/streams
+    /tepui/v1/streams/events /tepui/v1/streams/events/logs /tepui/v1/streams/events/tasks";
 const AGENT_ROUTES: &str = "/api/v1 /api/v1/executor /containers /files/browse /files/debug /files/download /files/read /flags /health
     /help /logging/toggle /metrics /metrics/snapshot /monitor/statistics /monitor/statistics.json /slave(1)/state /state /state.json
     /stats /system/stats /tepui/v1/sandbox /version";
@@ -70,6 +74,8 @@ const JSON_COMMANDS: &[&str] = &[
     "job validate DIR/web.toml",
     "maintenance schedule",
     "maintenance status",
+    "policy",
+    "queue",
     "quota",
     "raft backup DIR/backup --force",
     "raft backup --verify DIR/backup",
@@ -87,6 +93,7 @@ const JSON_COMMANDS: &[&str] = &[
     "submit --name once -- true",
     "tasks",
     "tasks --all",
+    "usage",
     "version",
     "weights",
 ];
@@ -98,8 +105,10 @@ const INITIAL_COMMANDS: &[&str] = &[
     "job status no-such-job",
     "job validate DIR/job.toml",
     "kill-driver no-such-driver",
+    "policy set web --drivers 7",
     "run --quiet exit\t7",
     "tasks --timeout 100ms --masters NO_MASTER",
+    "wait no-such-driver",
 ];
 
 const SERVICE: &str = "name = 'web'

@@ -1,17 +1,27 @@
 //! A recorded interface: one line for each command, flag, route, JSON key or metric that programs may rely on.
+//!
+//! A line `ITEM ! TEXT` is a demand on programs, such as a required parameter. The opposite rule holds for it: a later
+//! build may drop it, but may not add one to a released item.
 
 use std::collections::BTreeSet;
 use std::fs;
 
+use anyhow::Context;
 use serde_json::Value;
 
 use super::{fixtures, recording_dir};
+
+const DEMAND_SEPARATOR: &str = " ! ";
 
 /// A set of interface items.
 #[derive(Debug, Default)]
 pub(super) struct Interface(BTreeSet<String>);
 
 impl Interface {
+    pub(super) fn parse(text: &str) -> Self {
+        Self(text.lines().map(str::to_owned).collect())
+    }
+
     /// Reads the items of all releases.
     pub(super) fn released(fixture: &str) -> anyhow::Result<Self> {
         let mut items = BTreeSet::new();
@@ -36,6 +46,10 @@ impl Interface {
 
     pub(super) fn add(&mut self, item: String) {
         self.0.insert(item);
+    }
+
+    pub(super) fn add_demand(&mut self, item: &str, demand: &str) {
+        self.add(format!("{item}{DEMAND_SEPARATOR}{demand}"));
     }
 
     /// Adds the path and the type of every value in a JSON document.
@@ -75,16 +89,32 @@ impl Interface {
         }
     }
 
-    /// Fails with the items of `released` that are missing here.
+    /// Compares with one release at a time, so that a demand which one of them dropped cannot return.
+    pub(super) fn ensure_covers_each_release(&self, fixture: &str) -> anyhow::Result<()> {
+        for path in fixtures(fixture)? {
+            let released = Self::parse(&fs::read_to_string(&path)?);
+            anyhow::ensure!(!released.0.is_empty(), "{} is empty", path.display());
+            self.ensure_covers(&released).with_context(|| path.display().to_string())?;
+        }
+        Ok(())
+    }
+
+    /// Fails with the items of `released` that are missing here, or that have a new demand.
     pub(super) fn ensure_covers(&self, released: &Self) -> anyhow::Result<()> {
         // A key that was recorded as `null` has no type, and may have any now.
         let has_any_type = |item: &str| {
             let typed = format!("{item}: ");
             self.0.range(typed.clone()..).next().is_some_and(|next| next.starts_with(&typed))
         };
-        let missing: Vec<&str> =
-            released.0.difference(&self.0).map(String::as_str).filter(|item| !has_any_type(item)).collect();
+        let mut missing: Vec<&str> = released.0.difference(&self.0).map(String::as_str).collect();
+        missing.retain(|item| !item.contains(DEMAND_SEPARATOR) && !has_any_type(item));
         anyhow::ensure!(missing.is_empty(), "released, but missing from this build:\n{}", missing.join("\n"));
+
+        let mut added: Vec<&str> = self.0.difference(&released.0).map(String::as_str).collect();
+        added.retain(|line| {
+            line.split_once(DEMAND_SEPARATOR).is_some_and(|(item, _)| released.0.contains(item))
+        });
+        anyhow::ensure!(added.is_empty(), "new demands of released items:\n{}", added.join("\n"));
         Ok(())
     }
 }

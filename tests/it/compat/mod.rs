@@ -2,7 +2,7 @@
 //! opens.
 //!
 //! Each directory of `tests/fixtures` holds the output of one earlier build and is never changed. The ignored tests
-//! named `record` write a new one; `docs/internals/testing.md` has the command.
+//! named `record` write a new one; `docs/internals/compatibility-tests.md` has the command.
 
 mod archive;
 mod availability;
@@ -15,6 +15,8 @@ mod interface;
 mod job_files;
 mod jobs;
 mod power_loss;
+mod python;
+mod rest;
 mod secure_cluster;
 mod sharing;
 mod streams;
