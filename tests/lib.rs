@@ -10,6 +10,15 @@ pub mod harness;
 pub mod hosts;
 pub mod points;
 
+/// What this package's copies of `tepui` report as their build. It is fixed, so that a commit does not rebuild them.
+pub const BUILD_INFO: tepui::BuildInfo = tepui::BuildInfo {
+    git_sha: Some("0000000000000000000000000000000000000000"),
+    git_branch: Some("refs/heads/test"),
+    git_tag: None,
+    date: "2027-01-01 00:00:00",
+    unix_seconds: "1798761600",
+};
+
 /// The `tepui` subcommands with which the processes of a test cluster are started.
 const SUBCOMMANDS: [&str; 9] = [
     "master",

@@ -99,7 +99,7 @@ enum Form {
 
 fn main() -> ExitCode {
     if tepui_tests::acts_as_tepui() {
-        return tepui::main(tepui::BuildInfo::default());
+        return tepui::main(tepui_tests::BUILD_INFO);
     }
     let arguments = Arguments::parse();
     let done = match isolation::stage() {

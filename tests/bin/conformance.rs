@@ -36,7 +36,7 @@ struct Arguments {
 
 fn main() -> ExitCode {
     if tepui_tests::acts_as_tepui() {
-        return tepui::main(tepui::BuildInfo::default());
+        return tepui::main(tepui_tests::BUILD_INFO);
     }
     let arguments = Arguments::parse();
     if arguments.list {

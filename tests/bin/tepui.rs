@@ -7,5 +7,5 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     memory_allocator::configure();
-    tepui::main(tepui::build_info!())
+    tepui::main(tepui_tests::BUILD_INFO)
 }

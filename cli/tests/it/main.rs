@@ -4,6 +4,7 @@ mod commands;
 mod local_cluster;
 mod maintenance;
 mod stream;
+mod version;
 
 use tepui_testkit::{CommandOutput, run_command};
 
