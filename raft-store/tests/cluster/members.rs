@@ -32,6 +32,8 @@ async fn remove(cluster: &Cluster, id: u64) {
         match cluster.store(leader).remove_member(id, TIMEOUT).await {
             Ok(()) => return,
             Err(MembershipError::Busy(_) | MembershipError::NotLeading { .. }) => {}
+            // On a busy machine, the leader may not have heard from the running members recently.
+            Err(MembershipError::Refused(text)) if text.contains("no majority would remain") => {}
             // An interrupted removal was completed meanwhile.
             Err(MembershipError::Refused(text)) if text.contains("not a member any more") => return,
             Err(e) => panic!("{e}"),
