@@ -15,7 +15,6 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::scheduler::Event;
 use tepui_sdk::state_store::{Cas, RegisterClient};
 use tepui_sdk::v1;
-use tepui_testkit::run_command;
 use tepui_tests::harness::{self, TestFramework, task};
 
 use crate::TEPUI;

@@ -9,10 +9,8 @@ mod services;
 mod tasks;
 
 #[path = "../jobs/cluster.rs"]
-#[expect(dead_code, reason = "shared with the target `jobs`")]
 mod job_cluster;
 #[path = "../security/harness.rs"]
-#[expect(dead_code, reason = "shared with the target `security`")]
 mod secure_cluster;
 #[path = "../it/streams/fixture.rs"]
 #[expect(dead_code, reason = "shared with the target `it`")]

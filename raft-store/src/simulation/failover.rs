@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use tepui_testkit::{require_ci_tier, scale};
+
 use super::Settings;
 use super::replica::DISK_LIMITS;
 use super::world::World;
@@ -58,9 +60,13 @@ fn kill_leaders(seed: u64, count: usize, low_space_id: u64, free_bytes: u64) -> 
 
 #[test]
 fn a_nearly_full_disk_makes_no_failover_longer_than_its_timers() {
+    if !require_ci_tier() {
+        return;
+    }
+
     // A replica that still accepts commands may keep leadership for ten seconds, which makes this case slow.
     for (free_bytes, seeds, count) in
-        [(DISK_LIMITS.full_bytes - 1, 1..=2, 10), (DISK_LIMITS.low_bytes - 1, 3..=3, 4)]
+        [(DISK_LIMITS.full_bytes - 1, 1..=scale(1, 2), scale(3, 10)), (DISK_LIMITS.low_bytes - 1, 3..=3, 4)]
     {
         let mut all = Vec::new();
         for seed in seeds {
@@ -77,7 +83,7 @@ fn a_nearly_full_disk_makes_no_failover_longer_than_its_timers() {
 #[test]
 fn a_crashed_leader_is_replaced_before_a_heartbeat_is_overdue() {
     // There is no replica 0, so all disks are healthy.
-    let mut times = kill_leaders(1, 9, 0, 0).unwrap();
+    let mut times = kill_leaders(1, scale(3, 9), 0, 0).unwrap();
     times.sort_unstable();
     let median = Duration::from_millis(times[times.len() / 2]);
     assert!(median < crate::Timing::LAN.overdue_after(), "{times:?}");

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::EntryPayload;
 use openraft::async_runtime::watch::WatchReceiver;
+use tepui_testkit::{require_ci_tier, scale};
 
 use super::faults::Fault;
 use super::world::World;
@@ -15,13 +16,13 @@ fn seeds() -> std::ops::Range<u64> {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     match number("TEPUI_RAFT_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 1..number("TEPUI_RAFT_SEEDS").unwrap_or(8) + 1,
+        None => 1..number("TEPUI_RAFT_SEEDS").unwrap_or(scale(2, 8)) + 1,
     }
 }
 
 /// Shorter than the default run, because a simulated second takes a third of a second in an unoptimized build.
 fn short_settings() -> Settings {
-    Settings { fault_ms: 5_000, ..Settings::default() }
+    Settings { fault_ms: scale(2_000, 5_000), ..Settings::default() }
 }
 
 #[test]
@@ -125,6 +126,10 @@ fn the_same_seed_produces_the_same_run() {
 /// Asserts that the scenario passes without the mutant, and that with it some seed reports a violation containing
 /// `expected`.
 fn assert_detected(mutant: Mutant, expected: &str) {
+    if !require_ci_tier() {
+        return;
+    }
+
     let scenario = scenarios::scenario_for(mutant).unwrap();
     assert_eq!(scenarios::run_scenario(scenario, 4, None), Ok(()));
 

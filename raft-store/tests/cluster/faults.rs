@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tepui_raft_store::{Leadership, ProposeError};
+use tepui_testkit::scale;
 
 use crate::harness::{Cluster, commands, wait_until};
 
@@ -135,7 +136,7 @@ async fn commits_never_stall_after_a_change_of_leader() {
             tepui_raft_store::Timing { heartbeat_ms: 50, election_min_ms: 250, election_max_ms: 500 };
     })
     .await;
-    let expected = commands(0..60);
+    let expected = commands(0..scale(10, 60));
     for text in &expected {
         cluster.write(text).await;
         let (leader, _) = cluster.leader().await;

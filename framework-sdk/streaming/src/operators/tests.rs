@@ -4,6 +4,7 @@
 pub(crate) mod reference;
 
 use proptest::prelude::*;
+use tepui_testkit::scale;
 
 use self::reference::{Record, WindowSums, window_sums};
 use super::*;
@@ -152,7 +153,7 @@ fn batches() -> impl Strategy<Value = Vec<Batch>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2000))]
+    #![proptest_config(ProptestConfig::with_cases(scale(200, 2000)))]
     #[test]
     fn incremental_windows_match_the_reference_implementation(window in windows(), batches in batches()) {
         let records: Vec<Record> = batches.iter().flat_map(|(slots, _)| slots.iter().flatten()).copied().collect();

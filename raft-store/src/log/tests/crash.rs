@@ -8,6 +8,7 @@ use openraft::EntryPayload;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use redb::StorageBackend;
+use tepui_testkit::scale;
 
 use crate::codec::{LogIdRecord, VoteRecord};
 use crate::log::disk::{Commit, LogChange, LogDisk, LogTail};
@@ -247,6 +248,7 @@ fn crash_repeatedly(seed: u64, crashes: u32) -> u32 {
 
 #[test]
 fn no_acknowledged_entry_is_lost_in_a_crash() {
-    let interrupted: u32 = (0..8).map(|seed| crash_repeatedly(seed, 50)).sum();
-    assert!(interrupted > 100, "only {interrupted} of 400 crashes hit a commit");
+    let seeds = scale(1, 8);
+    let interrupted: u32 = (0..seeds).map(|seed| crash_repeatedly(seed, 50)).sum();
+    assert!(u64::from(interrupted) > seeds * 50 / 4, "only {interrupted} crashes hit a commit");
 }

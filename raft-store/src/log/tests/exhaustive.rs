@@ -7,6 +7,7 @@ use std::sync::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tepui_std_ext::sync::lock;
+use tepui_testkit::{require_ci_tier, scale};
 
 use super::crash::{CrashingDisk, DiskState, DiskWrite, LogModel, WriteLoss, recover_model};
 use crate::codec::LogIdRecord;
@@ -73,6 +74,10 @@ fn for_each_crash_state(state: &DiskState, mut visit: impl FnMut(Vec<u8>, String
 
 #[test]
 fn a_crash_at_every_operation_keeps_what_was_acknowledged() {
+    if !require_ci_tier() {
+        return;
+    }
+
     const COMMITS: usize = 5;
     let intact = CrashingDisk::new(Vec::new(), u64::MAX);
     run_commits(&intact, COMMITS);
@@ -149,7 +154,7 @@ fn without_panic_output<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Corrupts every header bit and every `step`th nonzero byte, then zeroes, overwrites and truncates by sector.
+/// Corrupts the header bits and every `step`th nonzero byte, then zeroes, overwrites and truncates by sector.
 fn check_corruptions(step: usize) {
     let (intact, model) = killed_log();
     assert!(is_intact_or_rejected(intact.clone(), &model, "intact"));
@@ -158,8 +163,9 @@ fn check_corruptions(step: usize) {
         if is_intact_or_rejected(bytes, &model, what) { opened += 1 } else { rejected += 1 }
     };
     without_panic_output(|| {
-        // Every bit of redb's header: its magic number, its flags and both commit slots.
-        for (byte, bit) in (0..320).flat_map(|byte| (0..8).map(move |bit| (byte, bit))) {
+        // At full scale, every bit of redb's header: its magic number, its flags and both commit slots.
+        for (byte, bit) in (0..320).flat_map(|byte| (0..8).map(move |bit| (byte, bit))).step_by(scale(13, 1))
+        {
             let mut bad = intact.clone();
             bad[byte] ^= 1 << bit;
             check(bad, &format!("byte {byte} bit {bit}"));
@@ -199,7 +205,7 @@ fn check_corruptions(step: usize) {
 
 #[test]
 fn corruption_is_rejected_or_harmless() {
-    check_corruptions(97);
+    check_corruptions(scale(997, 97));
 }
 
 #[test]

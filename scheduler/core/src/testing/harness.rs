@@ -6,6 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use tepui_proto::tepui::{agent_link, operator};
 use tepui_proto::v1;
+use tepui_testkit::scale;
 
 use super::display_state::DisplayTracker;
 use crate::authorization::AuditEvent;
@@ -51,6 +52,8 @@ pub struct Harness {
     wake_ms: Option<u64>,
     last_id: u64,
     leaderships: u8,
+    inputs: u64,
+    inputs_per_check: u64,
 }
 
 impl Default for Harness {
@@ -94,12 +97,20 @@ impl Harness {
             wake_ms: None,
             last_id: 0,
             leaderships: 0,
+            inputs: 0,
+            inputs_per_check: 1,
         };
         let operation = Some(Operation::RaiseLevel(RaiseLevel { level }));
         harness.queue.push_back((0, Envelope { operation, ..Envelope::default() }));
         harness.apply_all();
         harness.elect();
         harness
+    }
+
+    /// Checks the invariants only after a sample of the inputs, except at full scale. Each check visits the whole
+    /// cluster, which makes a test quadratic if it has to reach a limit of hundreds of agents.
+    pub fn with_sampled_checks(self) -> Self {
+        Self { inputs_per_check: scale(37, 1), ..self }
     }
 
     /// Returns a new unique number, for connections, requests and names.
@@ -152,7 +163,12 @@ impl Harness {
         while let Some(input) = inputs.pop_front() {
             let mut effects = Vec::new();
             self.master.handle(self.now, input, &mut effects);
-            self.master.check_invariants();
+
+            self.inputs += 1;
+            if self.inputs.is_multiple_of(self.inputs_per_check) {
+                self.master.check_invariants();
+            }
+
             for effect in effects {
                 self.perform(effect);
             }

@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use tepui_cluster_model::{self as sim, Plan, Scene, Settings};
-use tepui_testkit::{is_full_scale, scale};
+use tepui_testkit::{is_full_scale, require_ci_tier, scale};
 
 /// Faults and events that must each occur at least once in the campaign.
 const MUST_HAPPEN: [&str; 29] = [
@@ -62,7 +62,7 @@ fn run(seed: u64, settings: &Settings) -> sim::Report {
 #[test]
 fn a_cluster_survives_every_seed() {
     let settings = Settings::short();
-    let seeds = scale(8, 200);
+    let seeds = scale(4, 200);
     let plan = Plan { stop_at_failure: true, ..Plan::exactly(1, seeds) };
     let outcome = sim::campaign(&plan, &settings, &|_| {});
     if let Some(violation) = outcome.violations.first() {
@@ -108,7 +108,7 @@ fn a_cluster_survives_every_seed() {
 fn jobs_survive_every_seed() {
     let settings = Settings::minutes(2).with_jobs();
     let outcome =
-        sim::campaign(&Plan { stop_at_failure: true, ..Plan::exactly(1, scale(2, 16)) }, &settings, &|_| {});
+        sim::campaign(&Plan { stop_at_failure: true, ..Plan::exactly(1, scale(1, 16)) }, &settings, &|_| {});
     if let Some(violation) = outcome.violations.first() {
         panic!("{violation}\nreproduce with: {}", sim::repro_command(violation.seed, &settings));
     }
@@ -175,6 +175,10 @@ fn one_repeated_launch_of_a_job_with_retries_is_detected() {
 
 #[test]
 fn only_a_preemption_allows_a_run_beyond_the_retries() {
+    if !require_ci_tier() {
+        return;
+    }
+
     run_scene(Scene::PreemptedAttempt);
 
     let violation = sim::run_scene(Scene::ExcessAttempt).err().map(|violation| violation.what);
@@ -195,7 +199,7 @@ fn only_an_overtaken_operation_may_have_an_outcome_after_unknown() {
 #[test]
 fn the_same_seed_gives_the_same_run() {
     let settings = Settings::short();
-    for seed in [3, 77] {
+    for &seed in scale(&[3][..], &[3, 77]) {
         let (first, second) = (run(seed, &settings), run(seed, &settings));
         assert_eq!(first.trace, second.trace, "seed {seed}");
         assert_eq!(first.entries, second.entries, "seed {seed}");
@@ -214,6 +218,10 @@ fn the_same_seed_gives_the_same_run() {
 /// Runs `sim --stream` for half a simulated hour instead of eight.
 #[test]
 fn a_stream_counts_each_record_once_for_hours() -> anyhow::Result<()> {
+    if !require_ci_tier() {
+        return Ok(());
+    }
+
     let arguments = ["--stream", "--seed", "1", "--minutes", "30", "--json"];
     let output = Command::new(env!("CARGO_BIN_EXE_simulate")).args(arguments).output()?;
     assert!(output.status.success(), "{output:?}");

@@ -9,6 +9,7 @@ use parquet::data_type::{ByteArray, ByteArrayType, Int64Type, Int96};
 use parquet::file::properties::WriterProperties;
 use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::parser::parse_message_type;
+use tepui_testkit::scale;
 
 use super::render::PhysicalValue;
 use super::schema::Annotation;
@@ -245,7 +246,7 @@ fn count_digest_bytes(file: &File) -> io::Result<u64> {
 fn a_corrupt_byte_neither_panics_nor_changes_the_number_of_rows() {
     let content = write_all_types(3, SinkCompression::None);
     let file = store(&content);
-    for (offset, byte) in (0..).zip(&content[..content.len() - 4]) {
+    for (offset, byte) in (0..).zip(&content[..content.len() - 4]).step_by(scale(7, 1)) {
         for changed in [byte ^ 1, byte ^ 4, !byte] {
             file.write_all_at(&[changed], offset).unwrap();
             match read(&file, &NAMES) {

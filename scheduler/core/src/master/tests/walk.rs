@@ -30,6 +30,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use rng::Rng;
 use step::Step;
+use tepui_testkit::scale;
 use world::World;
 
 /// Maximum number of runs spent shrinking a failing walk.
@@ -96,7 +97,7 @@ fn invariants_hold_in_random_walks() {
     let count = env_number("TEPUI_WALK_STEPS").unwrap_or(150);
     let seeds = match env_number("TEPUI_WALK_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..env_number("TEPUI_WALK_SEEDS").unwrap_or(5),
+        None => 0..env_number("TEPUI_WALK_SEEDS").unwrap_or(scale(2, 5)),
     };
     let is_long_run = seeds.end - seeds.start >= 30 && count >= 200;
     let mut coverage = Coverage::new();

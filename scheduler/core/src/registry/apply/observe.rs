@@ -125,6 +125,7 @@ mod tests {
     use bytes::Bytes;
     use proptest::prelude::*;
     use prost::Message;
+    use tepui_testkit::scale;
 
     use super::*;
     use crate::registry::records::KillMarker;
@@ -172,6 +173,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(scale(32, 256)))]
+
         #[test]
         fn updating_a_row_matches_updating_its_record(
             updates in prop::collection::vec((status(), any::<bool>(), 0..8), 1..40),

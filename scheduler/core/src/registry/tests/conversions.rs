@@ -3,6 +3,7 @@
 
 use proptest::prelude::*;
 use tepui_proto::v1::{OperationState, OperationStatus, Resource, Uuid};
+use tepui_testkit::scale;
 
 use super::*;
 use crate::registry::{OperationRecord, RejectReason};
@@ -321,7 +322,7 @@ fn random_event() -> impl Strategy<Value = RandomEvent> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: scale(20, 200), ..ProptestConfig::default() })]
 
     /// After any conversions and launches, the total equals the agent's own resources and no task holds resources that
     /// do not exist. `Fixture` checks the other invariants after every step.

@@ -3,6 +3,7 @@
 
 use proptest::prelude::*;
 use tepui_proto::tepui::operator::DriverState;
+use tepui_testkit::scale;
 
 use super::*;
 use crate::ids::DRIVERS_FRAMEWORK;
@@ -393,7 +394,7 @@ fn keeps_capacity(operation: &Operation) -> bool {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: scale(10, 100), ..ProptestConfig::default() })]
 
     #[test]
     fn replicas_end_equal(

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use tepui_proto::resources::{Millis, Resources};
+use tepui_testkit::scale;
 
 use crate::allocator::tests::scenarios::{TestCluster, id};
 use crate::ids::AgentId;
@@ -253,7 +254,7 @@ fn filling() -> impl Strategy<Value = ProgressiveFilling> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 150, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: scale(30, 150), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn dominant_shares_grow_by_progressive_filling(filling in filling()) {

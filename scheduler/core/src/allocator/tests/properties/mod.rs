@@ -18,6 +18,7 @@ mod random_sorter;
 mod world;
 
 use proptest::prelude::*;
+use tepui_testkit::scale;
 
 use crate::allocator::{Allocation, Sorter};
 use events::Event;
@@ -43,7 +44,7 @@ fn sorters() -> impl Strategy<Value = [Sorter; 2]> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: scale(20, 200), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn plans_are_safe_complete_and_repeatable(

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use tepui_testkit::scale;
 
 use crate::allocator::tests::scenarios::{TestCluster, id};
 use crate::allocator::{Options, Sorter};
@@ -54,7 +55,7 @@ fn expected_fractions(weights: &BTreeMap<&str, f64>) -> [f64; 5] {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 12, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: scale(2, 12), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn roles_are_drawn_in_proportion_to_weights_that_change(

@@ -212,7 +212,7 @@ fn many_hosts_of_services_are_marked_only_if_the_leader_hears_most_other_agents(
     // Of 50 agents, the first 10 run instances and fall silent. The leader hears the last 3, or the last 40.
     for (heard, duration_ms, marks) in [(3, 15_000, 0), (40, 5_000, 10)] {
         let GuardedService { fixture, home, spare, peer, .. } = GuardedService::new(vec![guard_label()]);
-        let mut harness = fixture.harness;
+        let mut harness = fixture.harness.with_sampled_checks();
         let mut agents = vec![home];
         for number in 1..10 {
             let mut host = harness.agent("cpus:4;mem:1024");

@@ -2,6 +2,7 @@
 
 use tepui_proto::fencing;
 use tepui_proto::tepui::agent_link::event;
+use tepui_testkit::scale;
 
 use super::*;
 use crate::master::{Config, Input};
@@ -179,9 +180,9 @@ fn a_new_leader_counts_silence_once_an_agent_has_found_it_and_quotas_add_no_dela
 }
 
 #[test]
-fn a_hundred_host_losses_neither_fail_nor_delay_a_driver() {
+fn repeated_host_losses_neither_fail_nor_delay_a_driver() {
     let TwoHosts { mut fixture, home, spare, .. } = TwoHosts::new();
-    for survivor in [&spare, &home].into_iter().cycle().take(100) {
+    for survivor in [&spare, &home].into_iter().cycle().take(scale(12, 100)) {
         assert_eq!(run(&mut fixture, &[survivor], DETECTION_MS).len(), 1);
     }
     let record = fixture.harness.registry.driver("d").unwrap();

@@ -131,7 +131,7 @@ fn the_delay_remains_for_a_killed_task_and_for_a_framework_without_demands() {
 
 #[test]
 fn exits_in_a_larger_cluster_share_an_allocation() {
-    let mut cluster = Cluster::new(&[1; 100]);
+    let mut cluster = Cluster::with(Harness::new().with_sampled_checks(), &[1; 100]);
     cluster.start("a", batch("array", 100, 1));
     cluster.run(100);
     let runs = cluster.harness.master.allocation_metrics().runs;

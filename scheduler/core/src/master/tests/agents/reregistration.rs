@@ -190,7 +190,7 @@ fn a_failed_entry_makes_its_agents_reconnect() {
 
 #[test]
 fn a_reregistration_storm_takes_few_entries_and_bounded_work_per_turn() {
-    let mut harness = Harness::new();
+    let mut harness = Harness::new().with_sampled_checks();
     let mut agents: Vec<AgentPeer> = (0..800).map(|_| harness.agent("cpus:1;mem:64")).collect();
     harness.elect();
     let before = reregistration_entries(&harness).len();

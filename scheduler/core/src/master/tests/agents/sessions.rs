@@ -162,7 +162,7 @@ fn returned_tasks_are_reported_even_if_the_stream_breaks_before_the_commit() {
 #[test]
 fn a_framework_recovered_from_an_agent_is_eventually_removed() {
     let (_, mut agent, peer) = running();
-    let mut harness = Harness::new();
+    let mut harness = Harness::new().with_sampled_checks();
     harness.register(&mut agent);
     assert!(harness.registry.frameworks.contains_key(&peer.id));
     let timeout_ms = (peer.info.failover_timeout() * 1000.0) as u64;

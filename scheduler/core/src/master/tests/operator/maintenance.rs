@@ -108,7 +108,7 @@ fn scheduled_agents_are_offered_again_with_their_unavailability() {
 #[test]
 fn a_schedule_of_many_agents_takes_several_turns() {
     const AGENT_COUNT: usize = 600;
-    let mut harness = Harness::new();
+    let mut harness = Harness::new().with_sampled_checks();
     let agents: Vec<AgentPeer> = (0..AGENT_COUNT).map(|_| harness.agent("cpus:1;mem:64")).collect();
     let peer = harness.framework("f");
     let offered = |harness: &mut Harness| {

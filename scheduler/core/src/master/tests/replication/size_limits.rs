@@ -176,7 +176,7 @@ fn agent_with_tasks(harness: &mut Harness, tasks: usize, bytes: usize) -> AgentP
 
 #[test]
 fn an_agent_with_thousands_of_large_tasks_reregisters_in_several_entries() {
-    let mut harness = Harness::new();
+    let mut harness = Harness::new().with_sampled_checks();
     let mut agent = agent_with_tasks(&mut harness, 2500, 10 << 10);
     let before = harness.log.len();
     harness.break_stream(agent.connection);

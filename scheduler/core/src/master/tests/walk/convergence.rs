@@ -11,6 +11,7 @@ use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
 use tepui_proto::tepui::agent_link::{AgentTask, Event as AgentEvent, event};
 use tepui_proto::v1::scheduler::event::Type as EventType;
 use tepui_proto::v1::{self, TaskState};
+use tepui_testkit::scale;
 
 use crate::ids::AgentId;
 use crate::master::{FleetCall, OperatorCall};
@@ -556,7 +557,7 @@ fn key_of(task: &AgentTask) -> Key {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 60, max_shrink_iters: 20_000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: scale(6, 60), max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 
     #[test]
     fn invariants_hold_and_state_converges_after_faults(steps in prop::collection::vec(step(), 1..100)) {
