@@ -16,16 +16,10 @@ const RESERVE_FILE: &str = "reserve";
 /// Archives the regular files in these `parts` of a directory.
 pub(crate) fn pack(dir: &Path, parts: &[&str]) -> anyhow::Result<Vec<u8>> {
     let mut out = GzEncoder::new(Vec::new(), Compression::best());
-    let mut pending: Vec<PathBuf> = parts.iter().map(|part| dir.join(part)).collect();
-    while let Some(path) = pending.pop() {
-        let kind = fs::symlink_metadata(&path)?.file_type();
-        if kind.is_dir() {
-            let mut children: Vec<PathBuf> =
-                fs::read_dir(&path)?.map(|entry| Ok(entry?.path())).collect::<anyhow::Result<_>>()?;
-            children.sort();
-            pending.extend(children);
-        } else if kind.is_file() && path.file_name().is_some_and(|name| name != RESERVE_FILE) {
-            let (name, bytes) = (path.strip_prefix(dir)?.display().to_string(), fs::read(&path)?);
+    for part in parts {
+        for path in list_files(&dir.join(part))?.iter().filter(|path| !path.ends_with(RESERVE_FILE)) {
+            let name = path.strip_prefix(dir)?.display().to_string();
+            let bytes = fs::read(path)?;
             out.write_all(&(name.len() as u64).to_le_bytes())?;
             out.write_all(name.as_bytes())?;
             out.write_all(&(bytes.len() as u64).to_le_bytes())?;
@@ -33,6 +27,25 @@ pub(crate) fn pack(dir: &Path, parts: &[&str]) -> anyhow::Result<Vec<u8>> {
         }
     }
     Ok(out.finish()?)
+}
+
+/// Returns the regular files at or below a path, sorted.
+pub(crate) fn list_files(root: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    let mut pending = vec![root.to_owned()];
+    while let Some(path) = pending.pop() {
+        let kind = fs::symlink_metadata(&path)?.file_type();
+        if kind.is_dir() {
+            for entry in fs::read_dir(&path)? {
+                pending.push(entry?.path());
+            }
+        } else if kind.is_file() {
+            files.push(path);
+        }
+    }
+
+    files.sort();
+    Ok(files)
 }
 
 pub(crate) fn unpack(archive: &Path, dir: &Path) -> anyhow::Result<()> {

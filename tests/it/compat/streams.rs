@@ -8,6 +8,8 @@
 //! - `events` has acknowledged requests that are only in its receivers' write-ahead logs.
 
 mod deduplication;
+mod mirror;
+mod windows;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -36,6 +38,8 @@ const WINDOW_ROWS: u64 = 1_000;
 /// Number of requests that `events` has committed, and number that it has acknowledged.
 const COMMITTED_REQUESTS: u64 = 10;
 const ACKNOWLEDGED_REQUESTS: u64 = 20;
+/// Flags of a job that a recorder pauses. With a lease, its driver would be replaced meanwhile on a busy machine.
+const WITHOUT_LEASE: &[&str] = &["--lease", "0secs"];
 
 fn sums_job(name: &str) -> String {
     let data = data_path();
@@ -93,6 +97,22 @@ async fn submit(test: &TestCluster, job: &str, flags: &[&str]) -> anyhow::Result
     let file = test.cluster.dir().join("job.toml");
     fs::write(&file, job)?;
     run(test, &[&["submit", &file.display().to_string()], flags].concat()).await.map(drop)
+}
+
+/// Stops the cluster's stream drivers with SIGSTOP, and returns their process IDs.
+async fn pause_drivers(test: &TestCluster) -> anyhow::Result<Vec<i32>> {
+    let drivers = stream_processes(test.cluster.dir(), DRIVER);
+    signal(&drivers, Signal::SIGSTOP);
+
+    eventually("stopped drivers", || async {
+        drivers.iter().all(|pid| process_state(*pid) == Some('T')).then_some(())
+    })
+    .await?;
+    Ok(drivers)
+}
+
+async fn read_register(test: &TestCluster, job: &str) -> anyhow::Result<Value> {
+    Ok(serde_json::from_slice(test.operator()?.state_get(job, "stream").await?.value())?)
 }
 
 /// Waits until a job has committed at least this many records, and returns how many.
@@ -238,19 +258,14 @@ async fn record() -> anyhow::Result<()> {
     wait_for_records(&test, "saved", mid_run).await?;
     run(&test, &["stream", "stop", "saved", "--savepoint", &format!("{data}/savepoint")]).await?;
 
-    submit(&test, &events_job(&data), &[]).await?;
+    submit(&test, &events_job(&data), WITHOUT_LEASE).await?;
     for number in 1..=COMMITTED_REQUESTS {
         send(&test, number).await?;
     }
     wait_for_records(&test, "events", COMMITTED_REQUESTS).await?;
-    submit(&test, &sums_job("sums"), &[]).await?;
+    submit(&test, &sums_job("sums"), WITHOUT_LEASE).await?;
     wait_for_records(&test, "sums", mid_run).await?;
-    let drivers = stream_processes(&dir, DRIVER);
-    signal(&drivers, Signal::SIGSTOP);
-    eventually("stopped drivers", || async {
-        drivers.iter().all(|pid| process_state(*pid) == Some('T')).then_some(())
-    })
-    .await?;
+    pause_drivers(&test).await?;
     for number in COMMITTED_REQUESTS + 1..=ACKNOWLEDGED_REQUESTS {
         send(&test, number).await?;
     }
