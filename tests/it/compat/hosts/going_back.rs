@@ -1,4 +1,4 @@
-//! "Going back" on the upgrade page, after the feature level has risen.
+//! "Going back" on the upgrade page, from the backup and the savepoints.
 
 use tepui_tests::hosts::{HostCluster, Security, Server, flights, install_executable};
 

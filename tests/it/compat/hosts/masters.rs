@@ -44,11 +44,27 @@ impl Scenario {
         self.wait_for_progress().await?;
 
         self.lead_from(0).await?;
+        if self.release.feature_level == FEATURE_LEVEL {
+            return self.return_to_old_master().await;
+        }
         self.try_old_master(1, "the cluster is at feature level").await?;
 
         // The old build reads a snapshot's records before it checks the level.
         self.take_snapshot(1).await?;
         self.try_old_master(1, "unknown kind").await
+    }
+
+    /// Checks that a master can still go back, and lead, after an upgrade that has not raised the level.
+    async fn return_to_old_master(&mut self) -> anyhow::Result<()> {
+        use Build::{New, Old};
+
+        self.take_snapshot(1).await?;
+        self.replace_master(1, Old).await?;
+        self.observe([New, Old, New], 1).await?;
+
+        self.lead_from(0).await?;
+        self.replace_master(1, New).await?;
+        self.compare_state_hashes().await
     }
 
     /// Checks that the old build refuses a directory at the new feature level, and that the new build resumes from it.

@@ -56,7 +56,7 @@ check_result() {
     tepui raft backup --verify "$backup/after-upgrade"
 }
 
-# These use commands that both releases have.
+# These use commands that all releases have.
 old_steps=(read_with_old_commands run_with_old_commands stream_with_old_commands)
 
 list_old_commands() {
