@@ -28,7 +28,7 @@ struct ViewClient {
 impl MonitoredCluster {
     /// Starts three masters, and two agents with 2 CPUs each, in the racks `a` and `b`.
     async fn start() -> Result<Self> {
-        let mut options = harness::options(env!("CARGO_BIN_EXE_tepui-under-test"), 3, 2);
+        let mut options = harness::stable_options(env!("CARGO_BIN_EXE_tepui-under-test"), 3, 2);
         options.secure = true;
         options.master_args.extend(["--slow-sync=60secs", "--disk-low=256MB"].map(str::to_owned));
         options.agent_variants = ["a", "b"]
