@@ -74,7 +74,7 @@ pub async fn start(options: Options) -> anyhow::Result<TestCluster> {
 }
 
 /// A new cluster elects its leader at level 0, and raises the level once that leader has heard from every master.
-pub(crate) async fn wait_for_feature_level(cluster: &LocalCluster) -> anyhow::Result<()> {
+pub async fn wait_for_feature_level(cluster: &LocalCluster) -> anyhow::Result<()> {
     let operator = cluster.operator()?;
     let raised = eventually("the cluster's feature level", || async {
         let leader = cluster.leader().await?;

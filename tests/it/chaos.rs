@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
-use tepui_testkit::{Prerequisite, require};
+use tepui_testkit::{Prerequisite, require, scale};
 use tepui_tests::chaos::{self, Direction, Fault, Settings, isolation};
 use tepui_tests::harness;
 
@@ -66,7 +66,7 @@ async fn nothing_is_lost_when_masters_drivers_and_agents_are_killed() -> anyhow:
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_lost_when_the_network_and_the_hosts_fail() -> anyhow::Result<()> {
     let span = Duration::from_millis(1_500);
-    run_without_losses(vec![
+    let faults = [
         Fault::CutLeader(Direction::Both, span),
         Fault::CutLeader(Direction::Out, span),
         Fault::CutFollower(0, Direction::Both, span),
@@ -85,8 +85,8 @@ async fn nothing_is_lost_when_the_network_and_the_hosts_fail() -> anyhow::Result
         Fault::FewFiles(span),
         Fault::ClockJump(0, 1, span),
         Fault::ClockJump(3, -24, span),
-    ])
-    .await?;
+    ];
+    run_without_losses(faults.into_iter().step_by(scale(3, 1)).collect()).await?;
     Ok(())
 }
 
@@ -154,6 +154,7 @@ async fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
 
 /// Runs the `chaos` command in its own network namespaces.
 #[tokio::test]
+#[ignore = "a campaign of minutes; part of `.ci/full full-scale`"]
 async fn nothing_is_lost_with_a_network_namespace_for_each_server() -> anyhow::Result<()> {
     if !isolation::require_support() {
         return Ok(());

@@ -16,7 +16,7 @@ use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use tepui_streaming::Job;
 use tepui_streaming::testing::{Apache, Broker, Postgres, seeds};
-use tepui_testkit::{Prerequisite, recount_lines, require};
+use tepui_testkit::{Prerequisite, recount_lines, require, scale};
 use tepui_tests::harness::{TestCluster, WAIT_TIMEOUT};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -169,7 +169,7 @@ async fn topic_and_table_have_each_record_once_despite_kills() -> anyhow::Result
     let mut test = fixture::start_cluster().await?;
     let (Some(apache), Some(database)) = (Apache::start(), Postgres::start().await) else { return Ok(()) };
     let (broker, mut runs) = (Broker::Apache(apache), Vec::new());
-    for seed in seeds(2) {
+    for seed in seeds(scale(1, 2)) {
         // A single partition preserves the order, so that no record is late.
         broker.create_topic(&topic(seed), 1).await;
         let last = Box::pin(run(&mut test, seed, build_jobs(seed, &broker, &database, dir.path())?)).await;

@@ -29,11 +29,9 @@ fn overwrite_memory(pid: i32, from: &[u8], to: &[u8]) -> anyhow::Result<usize> {
         let mut bytes = vec![0; usize::try_from(end - start)?];
         // Unreadable mappings hold no application data.
         let Ok(read) = memory.read_at(&mut bytes, start) else { continue };
-        for (at, window) in bytes[..read].windows(from.len()).enumerate() {
-            if window == from {
-                memory.write_all_at(to, start + u64::try_from(at)?)?;
-                count += 1;
-            }
+        for at in memchr::memmem::find_iter(&bytes[..read], from) {
+            memory.write_all_at(to, start + u64::try_from(at)?)?;
+            count += 1;
         }
     }
     Ok(count)

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use prost::Message;
 use tepui_proto::tepui::{agent_link, operator};
 use tepui_proto::v1;
-use tepui_testkit::scale;
 
 use super::display_state::DisplayTracker;
 use crate::authorization::AuditEvent;
@@ -109,8 +108,9 @@ impl Harness {
 
     /// Checks the invariants only after a sample of the inputs, except at full scale. Each check visits the whole
     /// cluster, which makes a test quadratic if it has to reach a limit of hundreds of agents.
+    #[cfg(test)]
     pub fn with_sampled_checks(self) -> Self {
-        Self { inputs_per_check: scale(37, 1), ..self }
+        Self { inputs_per_check: tepui_testkit::scale(37, 1), ..self }
     }
 
     /// Returns a new unique number, for connections, requests and names.
