@@ -72,8 +72,8 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy
       - uses: Swatinem/rust-cache@v2
         with:
-          # The parts use different profiles, and a cache is written only once.
-          key: ${{ matrix.part }}
+          # A cache for each part would expire before its next turn, so all restore that of the part that runs daily.
+          save-if: ${{ matrix.part == 'full-scale' }}
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/full "$PART"
       # The cache is saved by the runner's user.
       - if: always()

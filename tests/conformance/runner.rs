@@ -116,6 +116,8 @@ pub async fn run(settings: &Settings, mut on_report: impl FnMut(&Report)) -> any
                 let timings = std::mem::take(&mut cluster.timings);
                 // A cluster that cannot be reset is replaced, and the scenario fails.
                 match cluster.reset().await {
+                    // What a failed scenario left behind must not fail the next one.
+                    Ok(()) if matches!(outcome, Outcome::Failed(_)) => {}
                     Ok(()) => context = Some(cluster),
                     Err(error) if outcome == Outcome::Passed => {
                         outcome = Outcome::Failed(format!(
@@ -159,7 +161,9 @@ pub async fn check_shard(
     anyhow::ensure!(!selectors.is_empty(), "the shard has no scenario");
 
     let settings = Settings { executable: executable.into(), selectors, default_timers: false };
-    let summary = Box::pin(run(&settings, |_| {})).await?;
+    let print_report =
+        |report: &Report| eprintln!("{} in {:.1?}: {:?}", report.name, report.elapsed, report.outcome);
+    let summary = Box::pin(run(&settings, print_report)).await?;
     anyhow::ensure!(summary.reports.len() >= settings.selectors.len(), "some scenarios did not run");
 
     let failures: Vec<String> =

@@ -43,7 +43,9 @@ pub fn scale<T>(small: T, full: T) -> T {
 /// Returns false in the first tier, and reports a skip that makes `.ci/run` run the current unit test afterwards.
 #[must_use]
 pub fn require_ci_tier() -> bool {
-    if Tier::current() != Tier::Quick {
+    // A run of ignored tests has asked for slow ones.
+    let runs_ignored = env::args_os().any(|flag| flag == "--ignored" || flag == "--include-ignored");
+    if runs_ignored || Tier::current() != Tier::Quick {
         return true;
     }
 

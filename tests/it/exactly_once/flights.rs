@@ -116,7 +116,7 @@ impl FlightsStream {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_resumes_after_all_masters_were_down_beyond_every_timeout() -> anyhow::Result<()> {
+async fn a_stream_resumes_after_all_masters_were_down_beyond_its_lease() -> anyhow::Result<()> {
     let short_timers =
         ["--agent-ping-timeout=2secs", "--agent-failover-grace=20secs", "--framework-failover-grace=20secs"];
     let mut streaming = FlightsStream::start_with_flags(scale(&short_timers[..], &[])).await?;

@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 use tepui_testkit::image::{Compression, Layer, TestImage};
-use tepui_testkit::{Prerequisite, require};
+use tepui_testkit::{Prerequisite, require, require_ci_tier};
 
 use super::*;
 
@@ -196,7 +196,7 @@ fn generate(rng: &mut StdRng, mut layer: Layer, dir: &str, linkable: &mut Vec<St
 
 #[test]
 fn generated_layers_unpack_as_with_umoci() {
-    if !require(Prerequisite::Containers(&["umoci"])) {
+    if !require_ci_tier() || !require(Prerequisite::Containers(&["umoci"])) {
         return;
     }
     for seed in 0..std::env::var("TEPUI_LAYER_SEEDS").map_or(25, |seeds| seeds.parse().unwrap()) {

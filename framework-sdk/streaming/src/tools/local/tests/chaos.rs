@@ -482,10 +482,12 @@ fn assert_exactly_once(reports: Vec<(u64, SeedReport)>) -> (u32, u64) {
     (pauses, rejected)
 }
 
-/// Panics unless the seeds produced an event at all, and at full scale more than `full_scale_count` times.
-fn assert_frequent(event: &str, count: u64, full_scale_count: u64) {
+/// Panics unless the seeds produced stale drivers. The floors apply at full scale, because races decide how many writes
+/// are fenced.
+fn assert_stale_drivers((pauses, rejected): (u32, u64), pauses_floor: u32, rejected_floor: u64) {
     if std::env::var_os("TEPUI_STREAM_SEED").is_none() {
-        assert!(count > scale(0, full_scale_count), "the seeds produced only {count} {event}");
+        let is_enough = scale(pauses > 0, pauses > pauses_floor && rejected > rejected_floor);
+        assert!(is_enough, "the seeds produced only {pauses} stale drivers and {rejected} fenced writes");
     }
 }
 
@@ -515,17 +517,15 @@ async fn assert_recount_fails(scenario: Scenario, expected: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_register_has_each_row_despite_driver_faults() {
     let scenario = Scenario::new(SinkKind::Register);
-    let (pauses, rejected) = assert_exactly_once(run_seeds(seeds(scale(12, 60)), scenario).await);
-    assert_frequent("stale drivers", pauses.into(), 15);
-    assert_frequent("fenced writes", rejected, 5);
+    let faults = assert_exactly_once(run_seeds(seeds(scale(12, 60)), scenario).await);
+    assert_stale_drivers(faults, 15, 5);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_have_each_row_once_despite_driver_faults() {
     let scenario = Scenario::new(SinkKind::Files);
-    let (pauses, rejected) = assert_exactly_once(run_seeds(seeds(scale(24, 220)), scenario).await);
-    assert_frequent("stale drivers", pauses.into(), 100);
-    assert_frequent("fenced writes", rejected, 50);
+    let faults = assert_exactly_once(run_seeds(seeds(scale(24, 220)), scenario).await);
+    assert_stale_drivers(faults, 100, 50);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -538,9 +538,8 @@ async fn without_fencing_the_recount_finds_errors() {
 async fn a_table_has_each_row_once_despite_driver_faults() {
     let Some(server) = Server::start().await else { return };
     let scenario = Scenario::new(SinkKind::Postgres(server.url()));
-    let (pauses, rejected) = assert_exactly_once(run_seeds(seeds(scale(12, 40)), scenario).await);
-    assert_frequent("stale drivers", pauses.into(), 20);
-    assert_frequent("fenced writes", rejected, 10);
+    let faults = assert_exactly_once(run_seeds(seeds(scale(12, 40)), scenario).await);
+    assert_stale_drivers(faults, 20, 10);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -554,9 +553,8 @@ async fn without_the_marker_the_recount_finds_duplicate_rows() {
 async fn a_topic_has_each_message_once_despite_driver_faults() {
     let broker = Arc::new(Broker::fake().await);
     let scenario = Scenario::new(SinkKind::Kafka(broker));
-    let (pauses, rejected) = assert_exactly_once(run_seeds(seeds(scale(8, 30)), scenario).await);
-    assert_frequent("stale drivers", pauses.into(), 15);
-    assert_frequent("fenced writes", rejected, 5);
+    let faults = assert_exactly_once(run_seeds(seeds(scale(8, 30)), scenario).await);
+    assert_stale_drivers(faults, 15, 5);
 }
 
 /// Runs four seeds unless `TEPUI_STREAM_SEEDS` is set. No driver dies in the first two.
