@@ -18,7 +18,6 @@ use parquet::schema::types::{ColumnDescriptor, SchemaDescriptor};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
-use tepui_testkit::scale;
 
 use super::*;
 use crate::connectors::sink::files::FileSink;
@@ -358,8 +357,7 @@ fn choose_columns(rng: &mut SmallRng, first_field: usize) -> (String, String) {
 
 #[test]
 fn typed_rows_give_the_results_errors_and_dead_letters_of_their_rendering() {
-    let seeds = std::env::var("TEPUI_PARQUET_SEEDS")
-        .map_or(scale(1, 4) * FIELDS.len(), |seeds| seeds.parse().unwrap());
+    let seeds = std::env::var("TEPUI_PARQUET_SEEDS").map_or(4 * FIELDS.len(), |seeds| seeds.parse().unwrap());
     let mut typed_tasks = 0;
     let mut tasks_with_letters = 0;
     for seed in 0..seeds {
