@@ -38,8 +38,10 @@ pub enum Security {
 pub struct Deployment {
     pub security: Security,
     pub agent_flags: &'static str,
-    /// An executable before 0.3.0, which every host gets in place of the site's.
+    /// A released executable, which every host gets in place of the site's.
     pub release: Option<PathBuf>,
+    /// Whether that release is older than 0.3.0.
+    pub needs_shared_directory: bool,
 }
 
 pub struct HostCluster {
@@ -253,7 +255,7 @@ impl HostCluster {
 
     /// Returns whether the cluster began before 0.3.0, so that streams need a shared directory and list no receivers.
     pub(super) fn is_older_release(&self) -> bool {
-        self.deployment.release.is_some() || std::env::var_os("TEPUI_HOSTS_SHARED").is_some()
+        self.deployment.needs_shared_directory || std::env::var_os("TEPUI_HOSTS_SHARED").is_some()
     }
 
     /// Returns the first successful response of a master that is on. Measurements thus do not include the time that a

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 # Snakemake looks these up by name, and makes flags of the settings.
-PLUGIN_NAMES = {"snakemake_executor_plugin_tepui": ["ExecutorSettings"]}
+PLUGIN_NAMES = {"snakemake_executor_plugin_tepui": ["Executor", "ExecutorSettings"]}
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -52,6 +52,10 @@ def is_public(name: str) -> bool:
 
 def list_decorators(node: Function | ast.ClassDef) -> set[str]:
     return {ast.unparse(decorator).partition("(")[0].rpartition(".")[2] for decorator in node.decorator_list}
+
+
+def has_option(call: ast.expr | None, name: str) -> bool:
+    return isinstance(call, ast.Call) and f"{name}=True" in map(ast.unparse, call.keywords)
 
 
 def split_union(annotation: ast.expr | None) -> list[str]:
@@ -107,7 +111,10 @@ def list_function(path: str, node: Function) -> Iterator[str]:
 def list_dataclass_constructor(path: str, node: ast.ClassDef) -> Iterator[str]:
     yield path
 
-    is_positional = True
+    if any(has_option(decorator, "frozen") for decorator in node.decorator_list):
+        yield f"{path} is frozen"
+
+    is_positional = not any(has_option(decorator, "kw_only") for decorator in node.decorator_list)
     for position, member in enumerate(it for it in node.body if isinstance(it, ast.AnnAssign)):
         if ast.unparse(member.annotation) == "KW_ONLY":
             is_positional = False
@@ -119,7 +126,7 @@ def list_dataclass_constructor(path: str, node: ast.ClassDef) -> Iterator[str]:
 
         name = ast.unparse(member.target)
         yield f"{path}({name} by name)"
-        if is_positional:
+        if is_positional and not has_option(member.value, "kw_only"):
             yield f"{path}({name} at {position})"
         yield from list_parameter(path, name, member.annotation, default)
 
@@ -158,6 +165,8 @@ def list_item(path: str, definition: Definition) -> Iterator[str]:
     yield path
     match definition.node:
         case ast.ClassDef() as node:
+            # Even an implicit constructor must not gain a required argument.
+            yield f"{path}.__init__"
             yield from list_class(path, definition.file, node, frozenset())
         case ast.FunctionDef() | ast.AsyncFunctionDef() as function:
             yield from list_function(path, function)
@@ -170,6 +179,8 @@ def list_item(path: str, definition: Definition) -> Iterator[str]:
 def list_packages(root: Path) -> Iterator[str]:
     for file in root.rglob("__init__.py"):
         package = ".".join(file.parent.relative_to(root).parts)
+        yield from (f"module {package}.{it.stem}" for it in file.parent.glob("[!_]*.py"))
+
         match find_definition(file, "__all__"):
             case Definition(node=ast.Assign(value=value)):
                 names = ast.literal_eval(value)

@@ -67,6 +67,7 @@ fn only_changes_that_break_a_caller_are_reported() -> anyhow::Result<()> {
         ("['Job']", "[]", false),
         ("(Base)", "", false),
         ("name: str", "name: str\n role: str", false),
+        ("@dataclass", "@dataclass(kw_only=True)", false),
         ("def", "async def", false),
         ("limit=1", "*, limit=1", false),
         ("limit=1", "limit=1, *, more", false),

@@ -62,6 +62,7 @@ impl<'a> OpenApiReader<'a> {
 
     fn add_responses(&mut self, route: &str, operation: &Value) {
         for (status, response) in list_members(&operation["responses"]) {
+            self.interface.add(format!("{route} {status}"));
             self.add_content(&format!("{route} {status}"), response, Direction::Response);
             for (name, _) in list_members(&response["headers"]) {
                 self.interface.add(format!("{route} {status} header {name}"));
@@ -87,7 +88,11 @@ impl<'a> OpenApiReader<'a> {
         for kind in list_values(&schema["type"]) {
             match direction {
                 Direction::Response if kind == "null" => self.interface.add_demand(path, "may be null"),
-                _ => self.interface.add(format!("{path}: {}", to_text(kind))),
+                Direction::Response => {
+                    self.interface.add(format!("{path}: {}", to_text(kind)));
+                    self.interface.add_demand(path, &format!("may be {}", to_text(kind)));
+                }
+                Direction::Request => self.interface.add(format!("{path}: {}", to_text(kind))),
             }
         }
         for choice in list_choices(schema) {

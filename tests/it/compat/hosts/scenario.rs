@@ -39,8 +39,12 @@ impl Scenario {
         new: PathBuf,
     ) -> anyhow::Result<Self> {
         let began_at = Instant::now();
-        let deployment =
-            Deployment { security: release.security, agent_flags: "", release: Some(old.clone()) };
+        let deployment = Deployment {
+            security: release.security,
+            agent_flags: "",
+            release: Some(old.clone()),
+            needs_shared_directory: release.feature_level < 9,
+        };
         let pipeline = Pipeline::start_with(site, deployment).await?;
 
         let steps = fixture_root().with_file_name("it/compat/hosts/steps");
