@@ -22,8 +22,9 @@ use super::supervision::{ReplaceDriver, SubmitDriver};
 /// 8   atomic batches of register writes; larger and retained scopes
 /// 9   terminated drivers that can resume are evicted last; typed outcomes of drivers
 /// 10  preemption; teams; policies and usage of roles; silent agents; containers of drivers; child drivers
+/// 11  state that protects stored data from maintenance and age
 /// ```
-pub const FEATURE_LEVEL: u32 = 10;
+pub const FEATURE_LEVEL: u32 = 11;
 
 /// The level from which masters run consistency checks.
 pub const CONSISTENCY_CHECK_LEVEL: u32 = 2;
@@ -62,6 +63,9 @@ pub const TYPED_OUTCOME_LEVEL: u32 = 9;
 pub const SHARING_LEVEL: u32 = 10;
 /// The level from which a driver can have a container.
 const DRIVER_CONTAINER_LEVEL: u32 = 10;
+
+/// The level from which the registry protects stored data from maintenance and age.
+pub const DURABILITY_LEVEL: u32 = 11;
 
 impl Operation {
     /// Returns the lowest feature level whose builds can apply this operation.
