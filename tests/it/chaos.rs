@@ -86,7 +86,15 @@ async fn nothing_is_lost_when_the_network_and_the_hosts_fail() -> anyhow::Result
         Fault::ClockJump(0, 1, span),
         Fault::ClockJump(3, -24, span),
     ];
-    run_without_losses(faults.into_iter().step_by(scale(3, 1)).collect()).await?;
+    let sample = vec![
+        Fault::CutLeader(Direction::Out, span),
+        Fault::CutFollower(0, Direction::Both, span),
+        Fault::CutAgent(1, Direction::In, span),
+        Fault::PauseAgent(1, span),
+        Fault::Lossy(span),
+        Fault::ClockJump(0, 1, span),
+    ];
+    run_without_losses(scale(sample, faults.into())).await?;
     Ok(())
 }
 

@@ -228,6 +228,7 @@ fn many_hosts_of_services_are_marked_only_if_the_leader_hears_most_other_agents(
         }
         run_with(&mut harness, &agents[50 - heard..], duration_ms);
         assert_eq!(harness.registry.agent_index.silent.len(), marks, "{heard} agents are heard");
+        harness.master.check_invariants();
     }
 }
 

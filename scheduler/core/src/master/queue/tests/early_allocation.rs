@@ -143,4 +143,5 @@ fn exits_in_a_larger_cluster_share_an_allocation() {
     }
     assert_eq!(cluster.harness.master.allocation_metrics().runs, runs + 1);
     assert_eq!(cluster.harness.master.allocation_metrics().waiting, 0);
+    cluster.harness.master.check_invariants();
 }

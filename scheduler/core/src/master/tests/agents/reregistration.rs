@@ -217,6 +217,7 @@ fn a_reregistration_storm_takes_few_entries_and_bounded_work_per_turn() {
         reregistration_entries(&harness)[before..].iter().map(|(count, _)| *count).collect();
     assert_eq!(counts.iter().filter(|count| **count == 256).count(), 3, "{counts:?}");
     assert!(counts.len() <= 5 && counts.iter().sum::<usize>() == agents.len(), "{counts:?}");
+    harness.master.check_invariants();
 }
 
 #[test]

@@ -171,6 +171,7 @@ fn a_framework_recovered_from_an_agent_is_eventually_removed() {
         harness.pong(&agent);
     }
     assert!(harness.registry.completed_framework(&peer.id).is_some());
+    harness.master.check_invariants();
 }
 
 #[test]

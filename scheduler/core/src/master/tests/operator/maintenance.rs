@@ -128,6 +128,7 @@ fn a_schedule_of_many_agents_takes_several_turns() {
     let offers = offered(&mut harness);
     assert_eq!(offers.len(), AGENT_COUNT);
     assert!(offers.iter().all(|offer| offer.unavailability == Some(unavailability_at(7))));
+    harness.master.check_invariants();
 }
 
 #[test]

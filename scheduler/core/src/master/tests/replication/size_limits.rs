@@ -196,6 +196,7 @@ fn an_agent_with_thousands_of_large_tasks_reregisters_in_several_entries() {
     let reconciled: Vec<_> = events.iter().filter_map(|event| event.reconcile.as_ref()).collect();
     assert!(events.len() == 1 && reconciled[0].task_id.as_ref().unwrap().value() == "t01234", "{events:?}");
     assert_eq!(harness.registry.tasks.len(), 2500);
+    harness.master.check_invariants();
 }
 
 #[test]
