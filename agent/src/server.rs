@@ -464,8 +464,10 @@ fn write_endpoint(
         .write(endpoint.as_bytes())
         .or_else(|error| {
             if is_disk_full(&error) {
-                // Overwriting the old file in place needs no free space.
-                std::fs::write(layout.endpoint(), &endpoint)
+                // Overwriting the old file in place needs no free space, unless it is truncated first.
+                let mut file = std::fs::File::options().write(true).open(layout.endpoint())?;
+                std::io::Write::write_all(&mut file, endpoint.as_bytes())?;
+                file.set_len(endpoint.len() as u64)
             } else {
                 Err(error)
             }

@@ -73,11 +73,17 @@ impl FetcherCache {
     /// # Errors
     /// The directory cannot be emptied or created.
     pub(crate) fn open(dir: PathBuf, max_bytes: u64) -> io::Result<Self> {
-        match fs::remove_dir_all(&dir) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            Ok(()) | Err(_) => {}
-        }
+        // The directory itself stays, because a full disk might not let it be created again.
         fs::create_dir_all(&dir)?;
+        for entry in fs::read_dir(&dir)? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                fs::remove_dir_all(entry.path())?;
+            } else {
+                fs::remove_file(entry.path())?;
+            }
+        }
+
         FETCHER_CACHE_TOTAL_BYTES.set(max_bytes);
         Ok(Self { dir, max_bytes, entries: Mutex::default() })
     }
