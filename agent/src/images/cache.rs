@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! <work_dir>/images/<key>/root, config, size    an image, renamed into place when complete
+//!                   <key>/checksum, corrupt     its checksum, and a marker if it no longer matches
 //!                   blobs/<key>                 a verified layer, for other images that contain it
 //!                   grants/<key>                the image and digest of a name, for one set of credentials
 //!                   draft-<uuid>/               being written or deleted
@@ -13,12 +14,13 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use sha2::{Digest, Sha256};
+use tepui_std_ext::fs::{AtomicWrite, sync_dir};
 use tepui_std_ext::sync::lock;
 
-use super::{Image, RuntimeConfig, format_size};
+use super::{Image, RuntimeConfig, checksum, format_size};
 use crate::layout::{Layout, reset_age};
 use crate::runtime_dir::nested::with_descendants;
 use crate::runtime_dir::records;
@@ -29,6 +31,9 @@ const FORMAT_VERSION: u8 = 2;
 const MIN_RETENTION: Duration = Duration::from_secs(10 * 60);
 const MAX_GRANTS: usize = 10_000;
 const DRAFT_PREFIX: &str = "draft-";
+const CORRUPT: &str = "corrupt";
+/// After an image was verified, forced pulls trust it for this many times as long as that took.
+const VERIFICATION_PAUSE_FACTOR: u32 = 10;
 const GRANTS: &str = "grants";
 /// Name of the directory of compressed layers, in the cache and in a draft.
 pub(super) const BLOBS: &str = "blobs";
@@ -49,6 +54,12 @@ pub(super) fn hash_key(parts: &[&str]) -> String {
 pub(super) fn finish_draft(draft: &Path, runtime: &RuntimeConfig, size_bytes: u64) -> io::Result<()> {
     fs::write(draft.join("config"), serde_json::to_vec(runtime)?)?;
     fs::write(draft.join("size"), size_bytes.to_string())?;
+    match checksum::record(draft) {
+        // A tree that is deeper than a path can be, or that an agent without root cannot read, is used unverified.
+        Err(error)
+            if matches!(error.kind(), io::ErrorKind::InvalidFilename | io::ErrorKind::PermissionDenied) => {}
+        recorded => recorded?,
+    }
     Ok(rustix::fs::syncfs(File::open(draft)?)?)
 }
 
@@ -57,8 +68,19 @@ pub(super) struct ImageCache {
     dir: PathBuf,
     max_bytes: u64,
     leases: Mutex<BTreeMap<PathBuf, Lease>>,
+    verifications: Mutex<BTreeMap<PathBuf, Arc<Mutex<Verification>>>>,
     /// Held while entries are added or evicted.
     updating: Mutex<()>,
+}
+
+/// What this process knows about the integrity of an image.
+#[derive(Clone, Copy, Default)]
+enum Verification {
+    #[default]
+    Unverified,
+    Intact {
+        repeat_at: Instant,
+    },
 }
 
 /// The image to which a name resolved at its last pull.
@@ -77,36 +99,86 @@ struct Entry {
 
 impl ImageCache {
     pub(super) fn new(layout: Layout, max_bytes: u64) -> Self {
-        Self { dir: layout.images(), layout, max_bytes, leases: Mutex::default(), updating: Mutex::default() }
+        Self {
+            dir: layout.images(),
+            layout,
+            max_bytes,
+            leases: Mutex::default(),
+            verifications: Mutex::default(),
+            updating: Mutex::default(),
+        }
     }
 
     pub(super) fn lease(&self, key: &str) -> Lease {
         lock(&self.leases).entry(self.dir.join(key)).or_default().clone()
     }
 
-    /// Returns an image and marks it as recently used.
-    pub(super) fn open(&self, key: &str) -> io::Result<Image> {
+    /// Returns an image and marks it as recently used. It is verified at its first use, and for a forced pull.
+    pub(super) fn open(&self, key: &str, is_forced: bool) -> io::Result<Image> {
         let lease = self.lease(key);
         let dir = self.dir.join(key);
+        fs::metadata(&dir)?;
+        self.verify(&dir, is_forced)?;
+
         let runtime = serde_json::from_slice(&fs::read(dir.join("config"))?)?;
         reset_age(&dir);
         Ok(Image { root: dir.join("root"), runtime, lease })
     }
 
+    /// Returns the key of a corrupt image's replacement. Containers may still use the corrupt tree, so it keeps its own.
+    pub(super) fn find_replacement(&self, key: &str) -> Option<String> {
+        self.dir.join(key).join(CORRUPT).exists().then(|| hash_key(&[key]))
+    }
+
+    fn verify(&self, dir: &Path, is_forced: bool) -> io::Result<()> {
+        let verification = self.verification(dir);
+        let mut verification = lock(&verification);
+        let corrupt = || io::Error::other(format!("{} does not match its checksum", dir.display()));
+        if dir.join(CORRUPT).exists() {
+            return Err(corrupt());
+        }
+
+        let started_at = Instant::now();
+        if let Verification::Intact { repeat_at } = *verification
+            && (!is_forced || started_at < repeat_at)
+        {
+            return Ok(());
+        }
+
+        if checksum::is_corrupt(dir)? {
+            tracing::warn!(path = %dir.display(), "an unpacked image is corrupt; replacing it");
+            File::create(dir.join(CORRUPT))?;
+            return Err(corrupt());
+        }
+
+        let pause = started_at.elapsed() * VERIFICATION_PAUSE_FACTOR;
+        *verification = Verification::Intact { repeat_at: Instant::now() + pause };
+        Ok(())
+    }
+
+    fn verification(&self, dir: &Path) -> Arc<Mutex<Verification>> {
+        lock(&self.verifications).entry(dir.to_owned()).or_default().clone()
+    }
+
     /// A torn grant names no image, so it only causes another request to the registry.
-    pub(super) fn open_granted(&self, grant: &str) -> Option<GrantedImage> {
+    pub(super) fn open_granted(&self, grant: &str, is_forced: bool) -> Option<GrantedImage> {
         let file = File::open(self.dir.join(GRANTS).join(grant)).ok()?;
         let _expires_early = file.set_modified(SystemTime::now());
 
         let text = io::read_to_string(file).ok()?;
         let mut lines = text.lines();
-        let image = self.open(lines.next()?).ok()?;
+        let image = self.open(lines.next()?, is_forced).ok()?;
         Some(GrantedImage { image, name_digest: lines.next().map(str::to_owned) })
     }
 
     pub(super) fn grant(&self, grant: &str, key: &str, name_digest: &str) -> io::Result<()> {
         fs::create_dir_all(self.dir.join(GRANTS))?;
-        fs::write(self.dir.join(GRANTS).join(grant), format!("{key}\n{name_digest}"))
+        // Without its grant and its own name, an image cannot start after a power cut while the registry is down.
+        sync_dir(&self.dir)?;
+
+        let (draft, _lease) = self.reserve_draft();
+        let path = self.dir.join(GRANTS).join(grant);
+        AtomicWrite::new(&path).temp_path(draft).write(format!("{key}\n{name_digest}").as_bytes())
     }
 
     pub(super) fn revoke(&self, grant: &str) -> io::Result<()> {
@@ -127,7 +199,7 @@ impl ImageCache {
     /// Moves a finished draft into the cache. With `must_fit`, fails if the images in use leave no room for it.
     pub(super) fn publish(&self, draft: &Path, key: &str, must_fit: bool) -> io::Result<()> {
         let _guard = lock(&self.updating);
-        if self.open(key).is_ok() {
+        if self.open(key, false).is_ok() {
             return Ok(());
         }
 
@@ -148,6 +220,7 @@ impl ImageCache {
         let _absent = fs::remove_dir_all(draft.join(BLOBS));
 
         fs::rename(draft, self.dir.join(key))?;
+        *lock(&self.verification(&self.dir.join(key))) = Verification::Intact { repeat_at: Instant::now() };
         self.evict(unused, used_bytes + size_bytes, Duration::MAX);
         Ok(())
     }
@@ -216,6 +289,7 @@ impl ImageCache {
         // Rename first, so that a partly deleted image is never mistaken for a complete one.
         fs::rename(path, &draft)?;
         drop(leases);
+        lock(&self.verifications).remove(path);
 
         tracing::info!(path = %path.display(), "removing an unused image");
         fs::remove_dir_all(draft)

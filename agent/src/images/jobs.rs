@@ -139,7 +139,7 @@ impl JobRunner {
         // Another job may have finished the image since the caller looked for it.
         let cache = self.cache.clone();
         let image = key.clone();
-        if run_blocking(move || cache.create_dir().map(|()| cache.open(&image).is_ok())).await? {
+        if run_blocking(move || cache.create_dir().map(|()| cache.open(&image, false).is_ok())).await? {
             return Ok(None);
         }
 

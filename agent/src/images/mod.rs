@@ -10,6 +10,7 @@
 //! by callers with the same credentials. The download is shared by all who resolved to the same manifest.
 
 mod cache;
+mod checksum;
 mod credentials;
 mod helper;
 mod image_dir;
@@ -209,7 +210,10 @@ impl ImageStore {
                 Ok((image_dir::cache_key(&source)?, Job::Unpack { path: source.path, tag: source.tag }))
             });
             match found.await {
-                Ok((key, job)) => return self.open_or_create(&key, job, None).await,
+                Ok((key, job)) => {
+                    let (_key, image) = self.open_or_create(key, request.image.force_pull, job, None).await?;
+                    return Ok(image);
+                }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => missing = error.to_string(),
                 Err(error) => return Err(error.into()),
             }
@@ -240,15 +244,16 @@ impl ImageStore {
         let reference = ImageReference::parse(&wanted.name, &self.options.default_host()?)?;
         let options = self.options.clone();
         let cache = self.cache.clone();
+        let is_forced = wanted.force_pull;
         let (mut remote, grant, cached) = run_blocking(move || {
             let remote = options.locate(reference, &credentials).map_err(io::Error::other)?;
             let grant = remote.grant_key();
-            let cached = cache.open_granted(&grant);
+            let cached = cache.open_granted(&grant, is_forced);
             Ok((remote, grant, cached))
         })
         .await?;
         let cached = match cached {
-            Some(cached) if !wanted.force_pull => return Ok(cached.image),
+            Some(cached) if !is_forced => return Ok(cached.image),
             cached => cached,
         };
 
@@ -274,31 +279,39 @@ impl ImageStore {
         let key = hash_key(&[&remote.reference.registry, &remote.reference.repository, &resolved.digest]);
         let name_digest = resolved.name_digest.clone();
         remote.endpoints.drain(..resolved.endpoint);
-        let image = self.open_or_create(&key, Job::Download(remote, resolved), progress).await?;
+        let (key, image) =
+            self.open_or_create(key, is_forced, Job::Download(remote, resolved), progress).await?;
         if let Err(error) = run_blocking(move || cache.grant(&grant, &key, &name_digest)).await {
             tracing::warn!(%error, "failed to record a pull; the next task will ask the registry again");
         }
         Ok(image)
     }
 
+    /// Returns the image with its key, which differs from `key` if it replaces a corrupt tree.
     async fn open_or_create(
         &self,
-        key: &str,
+        mut key: String,
+        is_forced: bool,
         job: Job,
         progress: ProgressTarget<'_>,
-    ) -> Result<Image, Failure> {
-        let _lease = self.cache.lease(key);
-        let open = || {
-            let cache = self.cache.clone();
-            let key = key.to_owned();
-            run_blocking(move || cache.open(&key))
+    ) -> Result<(String, Image), Failure> {
+        let cache = self.cache.clone();
+        let look_up = move || loop {
+            let lease = cache.lease(&key);
+            let image = cache.open(&key, is_forced).ok();
+            match cache.find_replacement(&key) {
+                Some(replacement) => key = replacement,
+                None => return Ok((key, lease, image)),
+            }
         };
-        if let Ok(image) = open().await {
-            return Ok(image);
+        let (key, _lease, image) = run_blocking(look_up).await?;
+        if let Some(image) = image {
+            return Ok((key, image));
         }
 
-        self.jobs.run(key, job, progress).await?;
-        Ok(open().await?)
+        self.jobs.run(&key, job, progress).await?;
+        let cache = self.cache.clone();
+        Ok(run_blocking(move || cache.open(&key, false).map(|image| (key, image))).await?)
     }
 }
 

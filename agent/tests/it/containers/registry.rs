@@ -167,6 +167,33 @@ async fn tags_digests_and_indexes_are_pulled_and_then_start_without_the_registry
 }
 
 #[tokio::test]
+async fn a_corrupt_image_is_replaced_by_a_forced_pull_and_after_a_restart() {
+    if !require(Prerequisite::Containers(&[BUSYBOX])) {
+        return;
+    }
+    let mock = MockRegistry::start("127.0.0.1").await;
+    let mut cluster = Cluster::start(&mock.address, &|_| {}).await;
+    let name = mock.push("app", &image("8000"));
+    assert_eq!(cluster.run(task(&name)).await, "8000");
+
+    let find_intact_file = |cluster: &Cluster| {
+        let mut files = cluster.cached().into_iter().map(|dir| dir.join("root/text"));
+        files.find(|file| fs::read(file).is_ok_and(|text| text == b"8000")).unwrap()
+    };
+    fs::write(find_intact_file(&cluster), "8100").unwrap();
+    assert_eq!(cluster.run(forced(task(&name))).await, "8000");
+
+    fs::remove_file(find_intact_file(&cluster)).unwrap();
+    cluster.restart(&mock.address, &|_| {}).await;
+    assert_eq!(cluster.run(task(&name)).await, "8000");
+
+    let requests = mock.count("");
+    cluster.restart(&mock.address, &|_| {}).await;
+    assert_eq!(cluster.run(task(&name)).await, "8000");
+    assert_eq!(mock.count(""), requests, "an intact image starts without the registry");
+}
+
+#[tokio::test]
 async fn a_private_image_needs_credentials_even_when_it_is_cached() {
     if !require(Prerequisite::Containers(&[PROGRAM, "curl", BUSYBOX])) {
         return;
