@@ -12,6 +12,7 @@ mod commands;
 mod compat;
 mod conformance;
 mod drivers;
+mod drives;
 mod exactly_once;
 mod hosts;
 mod kafka;

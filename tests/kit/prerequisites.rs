@@ -17,6 +17,8 @@ pub enum Prerequisite<'a> {
     /// The right to create namespaces, and these programs.
     Containers(&'a [&'a str]),
     SeparateHosts,
+    /// Separate hosts with file systems of their own.
+    Drives,
     Postgres,
     /// Spark and Flink, in `TEPUI_ENGINES_DIR`.
     Engines,
@@ -56,6 +58,7 @@ impl Prerequisite<'_> {
                 programs.iter().all(|name| find_program(name).is_some()) && can_create_namespaces()
             }
             Self::SeparateHosts => hosts::is_supported(),
+            Self::Drives => hosts::is_supported() && hosts::supports_drives(),
             Self::Postgres => find_postgres_dir().is_some(),
             Self::Engines => env::var_os("TEPUI_ENGINES_DIR").is_some(),
             Self::Probed { is_met, .. } => is_met,
@@ -73,6 +76,7 @@ impl Prerequisite<'_> {
                 format!("{missing} (.ci/containers)")
             }
             Self::SeparateHosts => "root, namespaces, util-linux and iproute2 (.ci/hosts)".to_owned(),
+            Self::Drives => "separate hosts, loop devices, ext4, XFS and Perl (.ci/hosts)".to_owned(),
             Self::Postgres => "PostgreSQL (.ci/postgres)".to_owned(),
             Self::Engines => "Spark and Flink in TEPUI_ENGINES_DIR (.ci/engines)".to_owned(),
         }

@@ -8,14 +8,14 @@ use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::Arc;
 
 use anyhow::Context;
 
 use super::namespaces::{Namespaces, clean_command};
-use super::{Site, cgroups};
+use super::{Drive, FileSystem, Site, cgroups};
 
 const MAX_HOSTS: u8 = 16;
 /// No interface has this address, so frames to it vanish.
@@ -27,6 +27,8 @@ const JOIN_CGROUPS: &str =
     r#"until [ "$1" = -- ]; do echo $$ >"$1/cgroup.procs"; shift; done; shift; exec "$@""#;
 
 pub struct Host {
+    /// Holds `/var/lib`. It is unmounted before the site deletes its directory.
+    drive: Option<Drive>,
     site: Arc<Site>,
     number: u8,
     boots: u32,
@@ -45,9 +47,21 @@ struct RunningSystem {
 impl Host {
     /// Boots a host with an empty disk and the address 192.0.2.`number`.
     pub fn boot(site: &Arc<Site>, number: u8) -> anyhow::Result<Self> {
+        Self::boot_with(site, number, None)
+    }
+
+    /// Like [`Self::boot`], optionally with `/var/lib` on a [`Drive`].
+    pub fn boot_with(site: &Arc<Site>, number: u8, drive: Option<FileSystem>) -> anyhow::Result<Self> {
         assert!((1..=MAX_HOSTS).contains(&number));
-        let mut host =
-            Self { site: Arc::clone(site), number, boots: 0, services: BTreeMap::new(), system: None };
+        let mut host = Self {
+            drive: None,
+            site: Arc::clone(site),
+            number,
+            boots: 0,
+            services: BTreeMap::new(),
+            system: None,
+        };
+        host.install_drive(drive)?;
         host.power_on()?;
         Ok(host)
     }
@@ -64,8 +78,17 @@ impl Host {
         self.system.is_some()
     }
 
+    pub fn drive(&mut self) -> anyhow::Result<&mut Drive> {
+        self.drive.as_mut().context("the host has no drive")
+    }
+
     /// Returns where the test finds a path of the host's disk, also while the host is off.
     pub fn path(&self, path: &str) -> PathBuf {
+        if let Some(root) = self.drive.as_ref().and_then(Drive::root)
+            && let Ok(relative) = Path::new(path).strip_prefix("/var/lib")
+        {
+            return root.join(relative);
+        }
         self.site.dir().join(self.name()).join(path.trim_start_matches('/'))
     }
 
@@ -80,7 +103,8 @@ impl Host {
 
         let flags = ["--net", "--mount", "--uts", "--ipc", "--pid", "--fork", "--kill-child"];
         let arguments = [self.site.dir().as_os_str(), OsStr::new(&name), self.site.executable.as_os_str()];
-        let namespaces = Namespaces::create(&flags, include_str!("init.sh"), &arguments)?;
+        let mounts = self.drive.as_ref().and_then(Drive::namespace);
+        let namespaces = Namespaces::create(mounts, &flags, include_str!("init.sh"), &arguments)?;
         self.boots += 1;
         self.plug_in(&namespaces)?;
 
@@ -98,7 +122,7 @@ impl Host {
 
     /// Cuts the power. No peer sees a connection close.
     pub fn power_off(&mut self) -> anyhow::Result<()> {
-        self.unplug()?;
+        self.stop_output()?;
         let system = self.system.take().context("the host is already off")?;
         drop(system.namespaces);
         for (_service, mut process) in system.processes {
@@ -110,15 +134,24 @@ impl Host {
         }
         // Unclosed sockets can keep the network namespace, and with it the port, for minutes.
         let _already_gone = self.site.switch.configure_network(&format!("link delete {}", self.port()));
-        Ok(())
+
+        self.attached_drive().map_or(Ok(()), Drive::recover)
+    }
+
+    /// Cuts the power of several hosts at once.
+    pub fn power_off_all(hosts: &mut [Self]) -> anyhow::Result<()> {
+        hosts.iter().try_for_each(Self::unplug)?;
+        hosts.iter_mut().try_for_each(Self::stop_output)?;
+        hosts.iter_mut().try_for_each(Self::power_off)
     }
 
     /// Replaces the disk with an empty one, without services. The old disk stays in the site's directory, for its logs.
     pub fn wipe(&mut self) -> anyhow::Result<()> {
         anyhow::ensure!(!self.is_on(), "power {} off before wiping it", self.name());
+        let file_system = self.drive.take().map(|drive| drive.file_system());
         fs::rename(self.path("/"), self.site.dir().join(format!("wiped-{}", self.port())))?;
         self.services.clear();
-        Ok(())
+        self.install_drive(file_system)
     }
 
     /// Silently drops all packets from and to this host.
@@ -188,6 +221,22 @@ impl Host {
         Ok(())
     }
 
+    fn install_drive(&mut self, file_system: Option<FileSystem>) -> anyhow::Result<()> {
+        self.drive = file_system.map(|kind| Drive::create(&self.path("/"), kind)).transpose()?;
+        Ok(())
+    }
+
+    fn attached_drive(&mut self) -> Option<&mut Drive> {
+        self.drive.as_mut().filter(|drive| drive.namespace().is_some())
+    }
+
+    /// Precedes the end of the processes, which would close their connections and could sync the drive.
+    fn stop_output(&mut self) -> anyhow::Result<()> {
+        self.system()?;
+        self.unplug()?;
+        self.attached_drive().map_or(Ok(()), Drive::fail)
+    }
+
     fn system(&self) -> anyhow::Result<&RunningSystem> {
         self.system.as_ref().with_context(|| format!("{} is off", self.name()))
     }
@@ -218,6 +267,8 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
+        // The logs on the drive are evidence if the test has failed, and a hang syncs them.
+        let _unsynced = self.attached_drive().map(Drive::hang);
         let _already_off = self.power_off();
     }
 }

@@ -4,13 +4,16 @@
 //! [`Host`] has its own network, mount, PID, UTS and IPC namespaces, cgroups and boot ID. All of it is held by
 //! processes that exit when a pipe from the test closes, so nothing remains even if the test is killed.
 //!
-//! A power cut keeps the page cache, so it does not reveal a missing fsync.
+//! A power cut reveals a missing fsync only on a host with a [`Drive`].
 
 mod cgroups;
+mod drive;
 mod host;
 mod namespaces;
 mod site;
 
+pub(crate) use drive::supports_drives;
+pub use drive::{Drive, DriveSnapshot, FileSystem};
 pub use host::Host;
 pub use site::Site;
 pub(crate) use site::is_supported;

@@ -23,9 +23,17 @@ pub(super) struct Namespaces {
 }
 
 impl Namespaces {
-    /// Runs a script under `unshare`, and waits until it prints its process ID.
-    pub(super) fn create(flags: &[&str], script: &str, arguments: &[&OsStr]) -> anyhow::Result<Self> {
-        let mut command = clean_command("unshare");
+    /// Runs a script under `unshare`, and waits until it prints its process ID. It sees the mounts of `parent`.
+    pub(super) fn create(
+        parent: Option<&Self>,
+        flags: &[&str],
+        script: &str,
+        arguments: &[&OsStr],
+    ) -> anyhow::Result<Self> {
+        let mut command = clean_command(if parent.is_some() { "nsenter" } else { "unshare" });
+        if let Some(parent) = parent {
+            command.arg(format!("--mount=/proc/{}/ns/mnt", parent.pid)).arg("unshare");
+        }
         command.args(flags).args(["bash", "-c", script, "tepui-hosts"]).args(arguments);
         // A signal to the test's process group must not prevent the cleanup.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -39,6 +47,10 @@ impl Namespaces {
 
     pub(super) fn network(&self) -> PathBuf {
         format!("/proc/{}/ns/net", self.pid).into()
+    }
+
+    pub(super) fn working_dir(&self) -> PathBuf {
+        format!("/proc/{}/cwd", self.pid).into()
     }
 
     /// Runs `ip` commands, one per line, in the network namespace.

@@ -32,7 +32,7 @@ impl Site {
         let parent_cgroups = cgroups::find_own();
         let mut arguments = vec![dir.path().as_os_str()];
         arguments.extend(parent_cgroups.iter().map(|cgroup| cgroup.as_os_str()));
-        let switch = Namespaces::create(&["--net"], include_str!("site.sh"), &arguments)?;
+        let switch = Namespaces::create(None, &["--net"], include_str!("site.sh"), &arguments)?;
 
         Ok(Self { dir: dir.keep(), switch, executable, parent_cgroups })
     }
