@@ -69,10 +69,10 @@ struct Arguments {
     /// all processes.
     #[arg(long, value_name = "MINUTES", conflicts_with_all = ["cycles", "minutes", "sum", "interruptions", "fail_points"])]
     stream: Option<f64>,
-    /// Instead of the campaign, inject this many power cuts, partitions and wiped disks into three separate hosts under
-    /// a stream. Needs root and PostgreSQL, and takes only --seed.
+    /// Instead of the campaign, inject this many power cuts, partitions and disk faults into three separate hosts under
+    /// a stream. Needs root and PostgreSQL, and takes only --seed and --only.
     #[arg(long, value_name = "FAULTS", conflicts_with_all = [
-        "cycles", "minutes", "masters", "agents", "launches", "no_stream", "only", "keep", "form", "sum", "record",
+        "cycles", "minutes", "masters", "agents", "launches", "no_stream", "keep", "form", "sum", "record",
         "interruptions", "fail_points", "stream", "json", "slow_timers",
     ])]
     hosts: Option<usize>,
@@ -202,11 +202,12 @@ fn run_campaign(arguments: &Arguments, full: bool) -> anyhow::Result<ExitCode> {
 
 /// Runs the campaign on separate hosts.
 fn run_on_hosts(arguments: &Arguments) -> anyhow::Result<ExitCode> {
-    anyhow::ensure!(require(Prerequisite::SeparateHosts), "the campaign did not run");
+    anyhow::ensure!(require(Prerequisite::Drives), "the campaign did not run");
     let executable = hosts::select_executable(std::env::current_exe()?);
     let faults = arguments.hosts.unwrap_or_default();
     let seed = arguments.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
-    hosts::campaign::run(&executable, faults, seed, &|line| print_text(arguments, line))?;
+    let only = arguments.only.as_deref().unwrap_or_default();
+    hosts::campaign::run(&executable, faults, only, seed, &|line| print_text(arguments, line))?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -14,7 +14,7 @@ use tepui_proto::v1::{AgentId, Task, master};
 use tepui_sdk::ClientConfig;
 use tepui_sdk::operator::Client;
 use tepui_streaming::register::{DriverAddress, REGISTER_KEY, Totals};
-use tepui_testkit::hosts::{Host, Site};
+use tepui_testkit::hosts::{FileSystem, Host, Site};
 
 use super::{Server, install_executable, wait_for};
 
@@ -42,6 +42,15 @@ pub struct Deployment {
     pub release: Option<PathBuf>,
     /// Whether that release is older than 0.3.0.
     pub needs_shared_directory: bool,
+    /// Whether the hosts have drives, with ext4 and XFS in turn.
+    pub has_drives: bool,
+}
+
+impl Deployment {
+    fn boot_host(&self, site: &Arc<Site>, number: u8) -> anyhow::Result<Host> {
+        let file_system = if number.is_multiple_of(2) { FileSystem::Xfs } else { FileSystem::Ext4 };
+        Host::boot_with(site, number, self.has_drives.then_some(file_system))
+    }
 }
 
 pub struct HostCluster {
@@ -74,7 +83,8 @@ impl HostCluster {
 
     /// Like [`Self::deploy`], with other choices.
     pub async fn deploy_with(site: &Arc<Site>, deployment: Deployment) -> anyhow::Result<Self> {
-        let hosts = vec![Host::boot(site, 1)?, Host::boot(site, 2)?, Host::boot(site, 3)?];
+        let hosts =
+            (1..=3).map(|number| deployment.boot_host(site, number)).collect::<anyhow::Result<Vec<_>>>()?;
         let workstation = Host::boot(site, 10)?;
         if let Some(release) = &deployment.release {
             for host in hosts.iter().chain([&workstation]) {
@@ -136,10 +146,7 @@ impl HostCluster {
 
     /// Replaces the master and the agent of a host that is off and has lost its disk.
     pub async fn replace_host(&mut self, index: usize) -> anyhow::Result<()> {
-        let address = api_address(&self.hosts[index]);
-        let members = self.raft_status().await?.members;
-        let member = members.iter().find(|member| member.api_addr() == address).context("find the master")?;
-        self.cli(&format!("raft remove {}", member.node_id()))?;
+        self.remove_master(index).await?;
         self.cli(&format!("agents gone {}", self.agent_ids[index].value()))?;
 
         self.hosts[index].power_on()?;
@@ -169,7 +176,7 @@ impl HostCluster {
 
     /// Waits until every master votes and has caught up, and every agent is active. Fails if a server has exited.
     pub async fn wait_until_healthy(&mut self) -> anyhow::Result<()> {
-        let voters = self.wait_for_voters(Self::HOSTS).await;
+        let voters = self.wait_for_voters(self.hosts.len()).await;
         for host in &mut self.hosts {
             host.check_services()?;
         }
@@ -247,7 +254,7 @@ impl HostCluster {
 
     /// Returns what an operator would look at first.
     pub fn describe(&self) -> String {
-        let commands = ["raft status", "agents", "tasks", "stream status"];
+        let commands = ["status", "raft status", "agents", "tasks", "stream status"];
         commands
             .map(|command| self.cli(&format!("{command} 2>&1")).unwrap_or_else(|error| error.to_string()))
             .join("\n")
@@ -266,6 +273,13 @@ impl HostCluster {
         let (response, _others) =
             tokio::time::timeout(READ_TIMEOUT, futures::future::select_ok(reads)).await??;
         Ok(response)
+    }
+
+    async fn remove_master(&self, index: usize) -> anyhow::Result<()> {
+        let address = api_address(&self.hosts[index]);
+        let members = self.raft_status().await?.members;
+        let member = members.iter().find(|member| member.api_addr() == address).context("find the master")?;
+        self.cli(&format!("raft remove {}", member.node_id())).map(drop)
     }
 
     async fn wait_for_voters(&self, count: usize) -> anyhow::Result<()> {

@@ -5,14 +5,17 @@
 pub mod campaign;
 mod cluster;
 mod database;
+mod faults;
 mod files;
 pub mod flights;
 pub mod full_cluster;
+pub mod oracles;
 mod pipeline;
 mod runner;
 mod sender;
 mod server;
 pub mod stack;
+mod vault;
 
 pub use cluster::{Deployment, HostCluster, Security, StreamProgress};
 pub use files::{copy, link_or_copy};

@@ -186,7 +186,7 @@ fn a_disk_is_private_and_survives_a_power_cut_but_not_a_wipe() -> anyhow::Result
 
 #[tokio::test]
 async fn a_killed_campaign_leaves_no_files_or_cgroups() -> anyhow::Result<()> {
-    if !require(Prerequisite::SeparateHosts) || !require(Prerequisite::Postgres) {
+    if !require(Prerequisite::Drives) || !require(Prerequisite::Postgres) {
         return Ok(());
     }
     let mut command = child_process::command(env!("CARGO_BIN_EXE_chaos"));

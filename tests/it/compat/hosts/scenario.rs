@@ -41,9 +41,9 @@ impl Scenario {
         let began_at = Instant::now();
         let deployment = Deployment {
             security: release.security,
-            agent_flags: "",
             release: Some(old.clone()),
             needs_shared_directory: release.feature_level < 9,
+            ..Deployment::default()
         };
         let pipeline = Pipeline::start_with(site, deployment).await?;
 

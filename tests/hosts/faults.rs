@@ -1,0 +1,130 @@
+//! The faults of the host campaign. A new fault needs an injection, a repair and a place in [`FAULT_MIX`]; the
+//! [oracles](super::oracles) are the same for all.
+
+use std::time::Duration;
+
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use tepui_testkit::hosts::Host;
+
+use super::{HostCluster, Pipeline};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    PowerCut,
+    /// The power returns whether or not the cluster has noticed.
+    Reboot,
+    Unplugged,
+    /// The host loses the other two, but still reaches the sender and the database.
+    Partition,
+    /// Packets from the host to one other are lost for some seconds.
+    OneWayLink,
+    WipedDisk,
+    /// All hosts lose power at once.
+    Blackout,
+    FullDisk,
+    HungDisk,
+    FailedDisk,
+    /// The host boots from a snapshot that lacks acknowledged writes.
+    OldSnapshot,
+}
+
+/// The campaign repeats these, each time in a seeded order.
+pub(super) const FAULT_MIX: &[Fault] = &[
+    Fault::PowerCut,
+    Fault::PowerCut,
+    Fault::Reboot,
+    Fault::Unplugged,
+    Fault::Partition,
+    Fault::Partition,
+    Fault::OneWayLink,
+    Fault::WipedDisk,
+    Fault::WipedDisk,
+    Fault::Blackout,
+    Fault::FullDisk,
+    Fault::HungDisk,
+    Fault::FailedDisk,
+    Fault::OldSnapshot,
+];
+
+impl Fault {
+    /// Returns whether the fault stays in place until [`Self::repair`], so that the status must report it.
+    pub(super) fn is_lasting(self) -> bool {
+        !matches!(self, Self::Reboot | Self::OneWayLink | Self::Blackout | Self::OldSnapshot)
+    }
+
+    pub(super) async fn inject(
+        self,
+        pipeline: &mut Pipeline,
+        victim: usize,
+        random: &mut StdRng,
+    ) -> anyhow::Result<()> {
+        let outage = Duration::from_millis(random.random_range(0..3_000));
+        let mut peers = [1, 2].map(|offset| (victim + offset) % HostCluster::HOSTS);
+        peers.shuffle(random);
+
+        let hosts = &mut pipeline.cluster.hosts;
+        match self {
+            Self::PowerCut => hosts[victim].power_off(),
+            Self::Reboot => {
+                hosts[victim].power_off()?;
+                tokio::time::sleep(outage).await;
+                hosts[victim].power_on()
+            }
+            Self::Unplugged => hosts[victim].unplug(),
+            Self::Partition => peers.into_iter().try_for_each(|peer| {
+                hosts[victim].drop_packets_to(&hosts[peer])?;
+                hosts[peer].drop_packets_to(&hosts[victim])
+            }),
+            Self::OneWayLink => {
+                hosts[victim].drop_packets_to(&hosts[peers[0]])?;
+                tokio::time::sleep(2 * outage).await;
+                hosts[victim].heal()
+            }
+            Self::WipedDisk => {
+                hosts[victim].power_off()?;
+                hosts[victim].wipe()
+            }
+            Self::Blackout => {
+                Host::power_off_all(hosts)?;
+                hosts[peers[0]].power_on()?;
+                hosts[peers[1]].power_on()?;
+                tokio::time::sleep(outage).await;
+                hosts[victim].power_on()
+            }
+            Self::FullDisk => hosts[victim].drive()?.fill(),
+            Self::HungDisk => hosts[victim].drive()?.hang(),
+            Self::FailedDisk => hosts[victim].drive()?.fail(),
+            Self::OldSnapshot => roll_back(pipeline, victim).await,
+        }
+    }
+
+    /// Does what an operator does to the hardware.
+    pub(super) async fn repair(self, cluster: &mut HostCluster, victim: usize) -> anyhow::Result<()> {
+        let host = &mut cluster.hosts[victim];
+        match self {
+            Self::PowerCut => host.power_on(),
+            Self::Unplugged | Self::Partition => cluster.hosts.iter().try_for_each(Host::heal),
+            Self::WipedDisk => cluster.replace_host(victim).await,
+            Self::FullDisk => host.drive()?.free_space(),
+            Self::HungDisk => host.drive()?.resume(),
+            Self::FailedDisk => {
+                host.power_off()?;
+                host.power_on()
+            }
+            Self::Reboot | Self::OneWayLink | Self::Blackout | Self::OldSnapshot => Ok(()),
+        }
+    }
+}
+
+async fn roll_back(pipeline: &mut Pipeline, victim: usize) -> anyhow::Result<()> {
+    let snapshot = pipeline.cluster.hosts[victim].drive()?.snapshot()?;
+    pipeline.wait_for_new_records().await?;
+    pipeline.wait_until_healthy().await?;
+
+    let host = &mut pipeline.cluster.hosts[victim];
+    host.power_off()?;
+    host.drive()?.restore(&snapshot)?;
+    host.power_on()
+}
