@@ -1,6 +1,8 @@
 //! A cluster with a master and an agent on each of three hosts, built with the commands of
 //! `docs/operations/deploy.md` and default timers.
 
+mod new_hosts;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;

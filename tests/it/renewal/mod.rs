@@ -1,0 +1,127 @@
+//! Every host of a secure cluster is replaced under load, and the cluster is then rebuilt from a backup.
+//!
+//! This module handles the hardware. The operator's commands and the recounts are in `steps/steps.sh`.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::Context;
+use tepui_testkit::hosts::Site;
+use tepui_testkit::{Prerequisite, find_postgres_dir, require};
+use tepui_tests::harness::MachineLock;
+use tepui_tests::hosts::{Deployment, HostCluster, copy, oracles, run_in_site, select_executable, wait_for};
+
+use crate::TEPUI;
+
+#[derive(Clone, Copy, Debug)]
+enum Disturbance {
+    PowerCutInMove,
+    SinkOutage,
+    None,
+}
+
+struct Scenario {
+    site: Arc<Site>,
+    cluster: HostCluster,
+}
+
+#[test]
+#[ignore = "needs idle cores for the default timers; part of `.ci/full durability`"]
+fn nothing_is_lost_when_every_host_is_replaced_and_a_backup_restored() -> anyhow::Result<()> {
+    if ![Prerequisite::Drives, Prerequisite::Postgres, Prerequisite::Program("curl")].into_iter().all(require)
+    {
+        return Ok(());
+    }
+    let _lock = MachineLock::shared()?;
+
+    run_in_site(&select_executable(TEPUI), async |site| {
+        let deployment = Deployment { has_drives: true, ..Deployment::default() };
+        let cluster = HostCluster::deploy_with(&site, deployment).await?;
+        let mut scenario = Scenario { site, cluster };
+        Box::pin(scenario.run()).await.with_context(|| scenario.cluster.describe())
+    })
+}
+
+impl Scenario {
+    async fn run(&mut self) -> anyhow::Result<()> {
+        self.start_work()?;
+
+        let first = self.cluster.find_host(&self.step("find_database")?)?;
+        let disturbances = [Disturbance::PowerCutInMove, Disturbance::SinkOutage, Disturbance::None];
+        for (turn, disturbance) in (0_u8..).zip(disturbances) {
+            let index = (first + usize::from(turn)) % HostCluster::HOSTS;
+            self.replace_host(index, 4 + turn, disturbance)
+                .await
+                .with_context(|| format!("{disturbance:?}"))?;
+        }
+        self.steps(&["wake_idle_streams", "check_schedule", "back_up", "continue_after_backup"])?;
+
+        self.cluster.hosts[0].run("cp /var/lib/tepui/master/security/sealing.key /run/shared")?;
+        let arguments = "/run/shared/backup --key-file /run/shared/sealing.key";
+        self.cluster.rebuild(&self.site, [7, 8, 9], arguments).await?;
+
+        self.steps(&["restore_database", "realign_rolled_files"])?;
+        oracles::follow_advice(&self.cluster).await?;
+        self.steps(&["check_input", "wake_idle_streams", "check_restored_schedule"])
+    }
+
+    fn start_work(&mut self) -> anyhow::Result<()> {
+        let workstation = &self.cluster.workstation;
+        let steps = Path::new(env!("CARGO_MANIFEST_DIR")).join("it/renewal/steps");
+        copy(&[], &steps, &workstation.path("/srv/steps"))?;
+
+        let server = find_postgres_dir().context("find PostgreSQL")?.join("postgres").canonicalize()?;
+        workstation.run(&format!("ln -s $(dirname '{}') /run/shared/postgres", server.display()))?;
+
+        self.step("start_work")?;
+        self.cluster.workstation.start("sender", "bash steps/steps.sh send_forever")?;
+        self.steps(&["check_input", "wake_idle_streams"])
+    }
+
+    async fn replace_host(
+        &mut self,
+        index: usize,
+        number: u8,
+        disturbance: Disturbance,
+    ) -> anyhow::Result<()> {
+        self.cluster.add_host(&self.site, number).await?;
+
+        let retire = format!("retire {}", self.cluster.agent_ids[index].value());
+        match disturbance {
+            Disturbance::PowerCutInMove => {
+                self.interrupt_move().await?;
+                self.steps(&[&retire])?;
+            }
+            Disturbance::SinkOutage => self.steps(&["stop_database", "wait_for_requests", &retire])?,
+            Disturbance::None => self.steps(&[&retire])?,
+        }
+
+        self.cluster.remove_host(index).await?;
+        self.steps(&["start_database", "check_input"])?;
+        oracles::follow_advice(&self.cluster).await
+    }
+
+    /// Moves the database to the new host, which loses power when it has a part of the data.
+    async fn interrupt_move(&mut self) -> anyhow::Result<()> {
+        let agent = self.cluster.agent_ids[HostCluster::HOSTS].value().to_owned();
+        self.step(&format!("begin_move {agent}"))?;
+
+        let target = &mut self.cluster.hosts[HostCluster::HOSTS];
+        wait_for("the copy", async || target.run("find /var/lib -name PG_VERSION | grep .")).await?;
+        target.power_off()?;
+        self.step("check_move_is_unfinished")?;
+
+        self.cluster.hosts[HostCluster::HOSTS].power_on()?;
+        self.cluster.wait_until_healthy().await?;
+        self.steps(&[&format!("finish_move {agent}")])
+    }
+
+    fn steps(&self, steps: &[&str]) -> anyhow::Result<()> {
+        steps.iter().try_for_each(|step| self.step(step).map(drop))
+    }
+
+    fn step(&self, step: &str) -> anyhow::Result<String> {
+        eprintln!("-- {step}");
+        self.cluster.shell(&format!("bash steps/steps.sh {step}")).inspect(|output| eprint!("{output}"))
+    }
+}
