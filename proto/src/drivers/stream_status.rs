@@ -25,10 +25,60 @@ pub const WAITING_KEY: &str = "waiting";
 /// Key of the register that holds the [`StreamDetails`]. It contains input data, so it is not a status register.
 pub const DETAILS_KEY: &str = "details";
 
+/// The variable that holds the job file, in the command of every driver and executor of a stream.
+pub const JOB_VARIABLE: &str = "TEPUI_JOB";
+/// The variable of a driver that stops its stream: it publishes the committed output, and finishes.
+pub const PUBLISH_ONLY_VARIABLE: &str = "TEPUI_RESTS";
+/// Maximum number of input files of a source.
+pub const MAX_SOURCE_FILES: usize = 1_000_000;
+
 /// Limits that keep [`StreamDetails`] within one register.
 const MAX_STEPS: usize = 48;
 const MAX_SAMPLES_PER_KIND: usize = 10;
 const MAX_TEXT_BYTES: usize = 300;
+
+/// How far a streaming job has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StreamProgress {
+    /// It has no position, and cannot have acknowledged a record.
+    NotStarted,
+    /// It has something to resume from.
+    Started,
+    /// Its input has ended.
+    Finished,
+}
+
+impl StreamProgress {
+    /// Reads the job's register, of any release. One that is not understood may hold a position.
+    ///
+    /// The masters' state machine depends on the result, so it must not change without a feature level.
+    #[must_use]
+    pub fn from_register(value: &[u8]) -> Self {
+        #[derive(Deserialize)]
+        struct Commit {
+            batch: u64,
+        }
+
+        #[derive(Deserialize)]
+        struct Fields {
+            finished: bool,
+            committed: Commit,
+            from: Option<String>,
+            source_kind: Option<String>,
+        }
+
+        let Ok(fields) = serde_json::from_slice::<Fields>(value) else { return Self::Started };
+        let may_have_wals = fields.source_kind.is_none_or(|kind| kind == "receivers");
+        if fields.finished {
+            Self::Finished
+        } else if fields.committed.batch > 0 || fields.from.is_some() || may_have_wals {
+            Self::Started
+        } else {
+            Self::NotStarted
+        }
+    }
+}
 
 /// Progress and health of a streaming job, as of the last write of its register.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

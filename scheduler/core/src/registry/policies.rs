@@ -10,8 +10,8 @@ use tepui_proto::role;
 use tepui_proto::tepui::operator::{DriverSpec, RolePolicy};
 
 use super::{
-    DriverRecord, MAX_DRIVERS, MAX_ROLE_BYTES, Preset, Registry, SHARING_LEVEL, ScopeRecord, SecurityMode,
-    UserRecord,
+    DURABILITY_LEVEL, DriverRecord, MAX_DRIVERS, MAX_ROLE_BYTES, Preset, Registry, SHARING_LEVEL,
+    ScopeRecord, SecurityMode, UserRecord,
 };
 
 /// Returns whether a role can have a policy.
@@ -96,9 +96,11 @@ impl Registry {
         drivers.filter_map(|driver| driver.scope.as_ref()).map(ScopeRecord::shared_bytes).sum()
     }
 
-    /// Returns whether a driver has not terminated, or retains its registers.
-    pub(super) fn is_driver_pinned(&self, driver: &DriverRecord) -> bool {
+    /// Returns whether a driver is never evicted: it has not terminated, retains its registers, or can resume.
+    pub fn is_driver_pinned(&self, driver: &DriverRecord) -> bool {
         let retains_registers = driver.spec.as_ref().is_some_and(DriverSpec::retain_registers);
-        !driver.has_ended() || (retains_registers && self.scope_registers(driver.name(), "").next().is_some())
+        !driver.has_ended()
+            || (retains_registers && self.scope_registers(driver.name(), "").next().is_some())
+            || (self.feature_level >= DURABILITY_LEVEL && self.is_driver_resumable(driver))
     }
 }

@@ -73,7 +73,7 @@ impl Registry {
     }
 
     /// Counts a driver's registers.
-    pub(super) fn measure_scope(&self, name: &str) -> ScopeRecord {
+    pub fn measure_scope(&self, name: &str) -> ScopeRecord {
         let mut scope = ScopeRecord::default();
         for record in self.scope_registers(name, "") {
             scope.count(&record.key, None, Some(&record.value));

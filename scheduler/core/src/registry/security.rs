@@ -23,6 +23,8 @@ pub const MAX_TOKENS: usize = 20_000;
 pub const MAX_USERS: usize = 10_000;
 /// Maximum number of hosts, including revoked ones.
 pub const MAX_HOSTS: usize = 100_000;
+/// Maximum number of hosts that can return with their key after their unreachable agent was pruned.
+pub const MAX_ABSENT_HOSTS: usize = 10_000;
 /// Maximum number of secrets.
 pub const MAX_SECRETS: usize = 10_000;
 /// Maximum length of a secret's role.
@@ -233,6 +235,9 @@ pub struct HostRecord {
     pub token_id: String,
     #[prost(bool, tag = "7")]
     pub revoked: bool,
+    /// The cluster time at which its agent was last pruned as unreachable.
+    #[prost(uint64, optional, tag = "18")]
+    pub pruned_ms: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

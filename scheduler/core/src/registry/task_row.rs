@@ -60,6 +60,7 @@ mod of_record {
     pub(super) const UNREACHABLE: u32 = 5;
     pub(super) const EXECUTOR: u32 = 6;
     pub(super) const LAST_STATUS: u32 = 7;
+    pub(super) const SECRETS: u32 = 70;
 }
 
 /// Field numbers of `Task`.
@@ -282,6 +283,11 @@ impl TaskRow {
             packed: parts.concat().into_boxed_slice(),
             ..*self
         }
+    }
+
+    /// Returns `TaskRecord::secrets`, without decoding the record.
+    pub fn secret_keys(&self) -> impl Iterator<Item = &str> {
+        messages(&self.packed, of_record::SECRETS).filter_map(|key| str::from_utf8(key).ok())
     }
 
     /// Decodes the record.

@@ -79,7 +79,8 @@ impl Supervisor {
                     cx,
                     request,
                     RejectionKind::LimitReached,
-                    "there are too many drivers that have not ended or that retain their registers",
+                    "there are too many drivers that have not ended or that retain their registers, as stopped \
+                     streams do; remove one with `tepui kill-driver NAME --remove`",
                 );
             }
             other => reject_outcome(cx, request, other),

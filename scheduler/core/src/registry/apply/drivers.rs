@@ -32,8 +32,8 @@ const LEASE_MARGIN_MS: u64 = 100;
 enum EvictionLoss {
     History,
     FinishedState,
-    /// The registers of a failed or killed driver, from which its next submission resumes.
-    ResumableState,
+    /// The registers of a failed or killed driver, which only an older feature level evicts if it can resume.
+    UnfinishedState,
 }
 
 impl ApplyContext<'_> {
@@ -307,7 +307,7 @@ impl ApplyContext<'_> {
         } else if driver.state() == DriverState::DriverFinished {
             EvictionLoss::FinishedState
         } else {
-            EvictionLoss::ResumableState
+            EvictionLoss::UnfinishedState
         }
     }
 
@@ -325,12 +325,8 @@ impl ApplyContext<'_> {
     /// Evicts a terminated driver with its registers: of those that lose the least, the one submitted first. Registers
     /// are first taken from the roles above their bound, so that one role's churn does not delete another's state.
     fn evict_terminated_driver(&mut self) -> Result<(), RejectReason> {
-        let ended = self.tables.drivers.values().filter(|driver| driver.has_ended());
+        let ended = self.tables.drivers.values().filter(|driver| !self.tables.is_driver_pinned(driver));
         let ended = ended.filter(|driver| !driver.holds_exclusive_lease(self.tables.cluster_ms));
-        let ended = ended.filter(|driver| {
-            !driver.spec.as_ref().is_some_and(DriverSpec::retain_registers)
-                || self.tables.scope_registers(driver.name(), "").next().is_none()
-        });
         let evicted = if self.tables.feature_level >= EVICTION_ORDER_LEVEL {
             let crowding = self.find_crowding_roles();
             ended.min_by_key(|driver| {

@@ -110,6 +110,7 @@ impl ApplyContext<'_> {
     }
 
     pub(super) fn prune_agents(&mut self, prune: &PruneAgents) -> Outcome {
+        let mut unreachable = Vec::new();
         for id in &prune.unreachable {
             let id = AgentId::from(id.as_str());
             let known = self.tables.agents.get(&id);
@@ -127,11 +128,17 @@ impl ApplyContext<'_> {
                 }
             }
             self.drop_agent(&id);
+            unreachable.push(id);
         }
 
+        let mut gone = Vec::new();
         for id in &prune.gone {
-            self.tables.gone_agents.remove(id.as_str());
+            if self.tables.gone_agents.remove(id.as_str()).is_some() {
+                gone.push(AgentId::from(id.as_str()));
+            }
         }
+
+        self.release_hosts(&gone, &unreachable);
         Outcome::Done
     }
 
@@ -221,8 +228,9 @@ impl ApplyContext<'_> {
         self.tables.gone_agents.insert(id.clone(), self.tables.cluster_ms);
         if self.tables.gone_agents.len() > MAX_GONE_AGENTS {
             let oldest = self.tables.gone_agents.iter().min_by_key(|(_, at_ms)| **at_ms);
-            let oldest = oldest.map(|(id, _)| id.clone());
-            self.tables.gone_agents.remove(&oldest.unwrap_or_else(|| id.clone()));
+            let oldest = oldest.map_or(id, |(id, _)| id).clone();
+            self.tables.gone_agents.remove(&oldest);
+            self.release_hosts(&[oldest], &[]);
         }
     }
 

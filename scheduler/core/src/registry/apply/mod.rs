@@ -18,6 +18,7 @@ mod executors;
 mod fast_reregistration;
 mod fleet;
 pub(super) mod frameworks;
+mod hosts;
 mod lineage;
 mod machines;
 mod observe;

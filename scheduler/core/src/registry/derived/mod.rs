@@ -6,3 +6,4 @@ pub(super) mod amounts;
 pub(super) mod charges;
 mod child_drivers;
 pub(super) mod held;
+mod resumable;
