@@ -297,6 +297,9 @@ impl Startup {
             config.masters.clone(),
             self.masters.subscribe(),
         );
+        let refresher = Box::pin(secrets.clone().refresh_periodically(layout.containers()));
+        tracker.spawn(self.stop_external.clone().run_until_cancelled_owned(refresher));
+
         let settings = containerizer_settings(
             config,
             layout.clone(),

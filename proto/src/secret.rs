@@ -12,6 +12,9 @@ pub const MAX_PER_CONTAINER: usize = 64;
 /// A secret variable whose name is this prefix and a path is delivered as a file at that path. Unlike a volume, it
 /// needs no `ContainerInfo`, which a driver cannot have.
 pub const FILE_PREFIX: &str = "TEPUI_SECRET_FILE:";
+/// The directory in which the processes of a stream have the secrets of its connectors, each under its name. The agent
+/// keeps these files current.
+pub const STREAM_SECRETS_DIR: &str = ".tepui-secrets";
 /// The variable with the credentials for pulling a task's image. The agent does not pass it to the container.
 pub const REGISTRY_AUTH_VARIABLE: &str = "TEPUI_REGISTRY_AUTH";
 const MAX_NAME_BYTES: usize = 128;

@@ -44,11 +44,15 @@ impl SecretResolver {
         Self(Some(Arc::new(Masters { tls, configured, reported, permits })))
     }
 
+    pub(super) fn is_secure(&self) -> bool {
+        self.0.as_ref().is_some_and(|masters| masters.tls.trusted_pem().is_some())
+    }
+
     pub(super) async fn fetch(&self, request: &ReleaseRequest) -> Result<Values, SecretError> {
         if request.names.is_empty() {
             return Ok(Values::new());
         }
-        let masters = self.0.as_deref().filter(|masters| masters.tls.trusted_pem().is_some());
+        let masters = self.0.as_deref().filter(|_| self.is_secure());
         let masters = masters.ok_or(SecretError::NotSecure)?;
 
         let deadline = Instant::now() + FETCH_TIMEOUT;

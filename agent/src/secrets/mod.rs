@@ -4,12 +4,14 @@
 //! resolve   the agent fetches the values from a master, and puts placeholders into the command
 //! store     the agent writes the values to a tmpfs directory, to which the runtime directory links
 //! expose    the shim replaces the placeholders, and links the files into the sandbox
+//! refresh   the agent replaces the files of a stream's connectors when their secrets change
 //! remove    the process that writes the exit record deletes the values
 //! ```
 //!
 //! So a fetched value is in no checkpoint, spec or sandbox, and running containers need neither the agent nor a master.
 
 mod client;
+mod refresher;
 pub(crate) mod store;
 
 use std::ffi::OsStr;

@@ -5,11 +5,12 @@
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
-use tepui_proto::secret::{FILE_PREFIX, is_file_path};
+use tepui_proto::secret::{FILE_PREFIX, STREAM_SECRETS_DIR, is_file_path};
+use tepui_proto::stream_status::JOB_VARIABLE;
 
 use crate::runtime_dir::records;
 use crate::runtime_dir::spec::{ContainerSpec, Mount, StdioMode};
@@ -99,6 +100,47 @@ pub(crate) fn remove(runtime_dir: &Path) {
 
 fn find_file(runtime_dir: &Path, id: &str) -> Option<PathBuf> {
     Some(find_dir(runtime_dir)?.join(id)).filter(|path| is_id(id) && path.exists())
+}
+
+/// A file that follows the changes of its secret.
+pub(super) struct RefreshableFile {
+    pub(super) secret: String,
+    path: PathBuf,
+}
+
+/// Returns the files of a stream's connectors. Other tasks keep the values that they started with.
+pub(super) fn list_refreshable(runtime_dir: &Path) -> Vec<RefreshableFile> {
+    let spec = find_dir(runtime_dir).and_then(|_| records::read_spec(runtime_dir).ok());
+    let environment = spec.map(|spec| spec.environment).unwrap_or_default();
+    if environment.iter().all(|(name, _)| name != JOB_VARIABLE) {
+        return Vec::new();
+    }
+
+    let prefix = format!("{FILE_PREFIX}{STREAM_SECRETS_DIR}/");
+    let files = environment.iter().filter_map(|(name, value)| {
+        let secret = name.strip_prefix(&prefix)?.to_owned();
+        Some(RefreshableFile { secret, path: find_file(runtime_dir, value.strip_prefix(PLACEHOLDER)?)? })
+    });
+    files.collect()
+}
+
+impl RefreshableFile {
+    /// Replaces the file atomically if it has another value, and returns whether it did.
+    pub(super) fn replace(&self, value: &[u8]) -> io::Result<bool> {
+        // The task owns the file, and may have made it any size.
+        let old = fs::metadata(&self.path)?;
+        if old.len() == value.len() as u64 && fs::read(&self.path)? == value {
+            return Ok(false);
+        }
+
+        let temporary = self.path.with_extension("new");
+        let _absent = fs::remove_file(&temporary);
+        let mut file = File::options().write(true).create_new(true).mode(0o400).open(&temporary)?;
+        file.write_all(value)?;
+        fchown(&file, Some(old.uid()), Some(old.gid()))?;
+        fs::rename(&temporary, &self.path)?;
+        Ok(true)
+    }
 }
 
 /// Returns the runtime directory of the container whose environment a session inherits.

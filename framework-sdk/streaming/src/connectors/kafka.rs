@@ -24,6 +24,7 @@ pub(crate) use self::fetch::{FetchError, PartitionCursor};
 use self::oauth::Token;
 pub use self::oauth::read_token_response;
 pub(crate) use self::runtime::ClientRuntime;
+use super::access::retries_denials;
 use crate::language::job::{KafkaCluster, KafkaMechanism, TokenSource, load_password};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,15 +37,26 @@ pub struct KafkaFault {
     pub(crate) message: String,
     /// Another attempt may succeed.
     pub(crate) transient: bool,
+    /// Credentials are unreadable or not accepted.
+    pub(crate) is_denial: bool,
 }
 
 impl KafkaFault {
     pub(crate) fn transient(message: impl Into<String>) -> Self {
-        Self { message: message.into(), transient: true }
+        Self { message: message.into(), transient: true, is_denial: false }
     }
 
     pub(crate) fn permanent(message: impl Into<String>) -> Self {
-        Self { message: message.into(), transient: false }
+        Self { message: message.into(), transient: false, is_denial: false }
+    }
+
+    pub(crate) fn denied(message: impl Into<String>) -> Self {
+        Self { message: message.into(), transient: retries_denials(), is_denial: true }
+    }
+
+    /// Returns whether the error may end without an operator's action.
+    pub(crate) fn is_outage(&self) -> bool {
+        self.transient && !self.is_denial
     }
 }
 
@@ -54,7 +66,14 @@ impl From<KrafkaError> for KafkaFault {
         if let Some((_, remedy)) = PERMANENT_ERRORS.iter().find(|(code, _)| has_code(&error, *code)) {
             message = format!("{message}; {remedy}");
         }
-        Self { transient: !is_permanent(&error), message }
+
+        if is_unauthorized(&error) {
+            Self::denied(message)
+        } else if is_permanent(&error) {
+            Self::permanent(message)
+        } else {
+            Self::transient(message)
+        }
     }
 }
 
@@ -110,7 +129,7 @@ pub(crate) async fn connect(cluster: &KafkaCluster, job: &str) -> Result<Connect
     };
 
     // The token may have been revoked, so only the failure of a new one is final.
-    if !fault.transient && token.is_reused {
+    if !fault.is_outage() && token.is_reused {
         oauth::discard_token(&settings.tokens, &token).await;
         fault.transient = true;
     }
@@ -161,13 +180,16 @@ async fn open_client(cluster: &KafkaCluster, job: &str, token: Option<&Token>) -
         Box::pin(tunnel::check_admission(cluster)).await?;
     }
 
-    // Authentication errors are permanent only here, for a new client. An older one may have a rotated password and is
+    // An authentication error is a denial only here, for a new client. An older one may have a rotated password and is
     // rebuilt.
-    let rejected = matches!(error, KrafkaError::Auth { .. }) || error.is_fatal();
-    Err(KafkaFault {
-        transient: !rejected && !is_permanent(&error),
-        message: explain_connect_error(cluster, &error),
-    })
+    let message = explain_connect_error(cluster, &error);
+    if matches!(error, KrafkaError::Auth { .. }) || is_unauthorized(&error) {
+        Err(KafkaFault::denied(message))
+    } else if error.is_fatal() || is_permanent(&error) {
+        Err(KafkaFault::permanent(message))
+    } else {
+        Err(KafkaFault::transient(message))
+    }
 }
 
 fn explain_connect_error(cluster: &KafkaCluster, error: &KrafkaError) -> String {
@@ -205,9 +227,8 @@ async fn add_tls(
 
     let tls = match &cluster.ca_file {
         Some(path) => {
-            let pem = tokio::fs::read(path).await.map_err(|error| KafkaFault {
-                message: format!("failed to read `ca_file` {}: {error}", path.display()),
-                transient: false,
+            let pem = tokio::fs::read(path).await.map_err(|error| {
+                KafkaFault::permanent(format!("failed to read `ca_file` {}: {error}", path.display()))
             })?;
             TlsConfig::new().with_ca_cert_pem(normalize_pem(&String::from_utf8_lossy(&pem)))
         }
@@ -237,9 +258,8 @@ async fn load_sasl(cluster: &KafkaCluster, token: Option<&Token>) -> Result<Opti
 
     let Some(login) = &cluster.login else { return Ok(None) };
 
-    let password = load_password(&login.password_file)
-        .await
-        .map_err(|error| KafkaFault { message: error.to_string(), transient: false })?;
+    let password =
+        load_password(&login.password_file).await.map_err(|error| KafkaFault::denied(error.to_string()))?;
     let password = password.as_str();
     let sasl = match login.mechanism {
         KafkaMechanism::Plain => AuthConfig::sasl_plain(&login.user, password),
@@ -274,6 +294,16 @@ fn has_code(error: &KrafkaError, wanted: ErrorCode) -> bool {
     }
 }
 
+fn is_unauthorized(error: &KrafkaError) -> bool {
+    let codes = [
+        ErrorCode::TopicAuthorizationFailed,
+        ErrorCode::GroupAuthorizationFailed,
+        ErrorCode::ClusterAuthorizationFailed,
+        ErrorCode::TransactionalIdAuthorizationFailed,
+    ];
+    codes.into_iter().any(|code| has_code(error, code))
+}
+
 /// Returns whether the error needs an operator's action. All others are retried, with a new client if necessary.
 fn is_permanent(error: &KrafkaError) -> bool {
     match error {
@@ -290,10 +320,8 @@ fn is_permanent(error: &KrafkaError) -> bool {
 /// Describes a topic, which must exist. It is not auto-created.
 pub(crate) async fn describe_topic(admin: &AdminClient, topic: &str) -> Result<TopicDescription, KafkaFault> {
     let mut described = admin.describe_topics([topic], DescribeTopicsOptions::default()).await?;
-    let unknown = || KafkaFault {
-        message: format!("topic `{topic}` does not exist; create it, or correct `topic`"),
-        transient: false,
-    };
+    let unknown =
+        || KafkaFault::permanent(format!("topic `{topic}` does not exist; create it, or correct `topic`"));
     match described.remove(topic).ok_or_else(unknown)? {
         Err(KrafkaError::Broker { code: ErrorCode::UnknownTopicOrPartition, .. }) => Err(unknown()),
         found => Ok(found?),
@@ -320,7 +348,7 @@ pub(crate) async fn list_offsets(
     // An unknown offset must not pass for an empty partition.
     if let Some(partition) = partitions.iter().find(|partition| !offsets.contains_key(*partition)) {
         let message = format!("the brokers returned no offset for partition {partition} of topic `{topic}`");
-        return Err(KafkaFault { message, transient: true });
+        return Err(KafkaFault::transient(message));
     }
     Ok(offsets)
 }

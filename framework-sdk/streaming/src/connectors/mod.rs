@@ -9,6 +9,7 @@
 //! registry/   messages with schemas, for Kafka's source and sink
 //! ```
 
+mod access;
 pub(crate) mod kafka;
 pub(crate) mod lookup;
 pub(crate) mod parquet;

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use anyhow::Context;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use tepui_proto::stream_status::{JOB_VARIABLE, PUBLISH_ONLY_VARIABLE};
 use tepui_sdk::environment::{CA_CERT, DriverEnvironment, MASTERS, REGISTER_TOKEN, parse_masters};
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
@@ -23,7 +24,7 @@ use crate::storage::backends::cluster::ClusterAccess;
 pub const DEFAULT_LOG_FILTER: &str = "info,krafka::producer=warn";
 
 /// Base64 of the job's TOML.
-pub(crate) const JOB: &str = "TEPUI_JOB";
+pub(crate) const JOB: &str = JOB_VARIABLE;
 /// Directory of the savepoint that the job starts from.
 pub(crate) const SAVEPOINT: &str = "TEPUI_SAVEPOINT";
 /// SHA-256 of that savepoint's manifest, if the savepoint was uploaded to the masters.
@@ -31,7 +32,7 @@ pub(crate) const SAVEPOINT_UPLOAD: &str = "TEPUI_SAVEPOINT_UPLOAD";
 /// The signature of the job that built the position, as JSON, if a release wrote the register.
 pub(crate) const PREVIOUS_SIGNATURE: &str = "TEPUI_PREVIOUS_SIGNATURE";
 /// If set, the driver only publishes committed output and runs no batch.
-pub(crate) const PUBLISH_ONLY: &str = "TEPUI_RESTS";
+pub(crate) const PUBLISH_ONLY: &str = PUBLISH_ONLY_VARIABLE;
 /// Set by a driver that requires TLS from its executors. An executor's own CA says nothing about its driver, which may
 /// have started before the cluster was secured.
 const STREAM_TLS: &str = "TEPUI_STREAM_TLS";

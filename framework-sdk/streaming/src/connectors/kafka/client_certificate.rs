@@ -25,8 +25,7 @@ pub(crate) struct ClientCertificate {
 impl ClientCertificate {
     pub(crate) async fn load(cert_file: &Path, key_file: &Path) -> Result<Self, KafkaFault> {
         const CONVERT: &str = "convert a PKCS #12 file with `openssl pkcs12 -nodes`";
-        let invalid =
-            |path: &Path, reason: &str| KafkaFault::permanent(format!("{}: {reason}", path.display()));
+        let invalid = |path: &Path, reason: &str| KafkaFault::denied(format!("{}: {reason}", path.display()));
 
         let chain_pem = read_pem(cert_file, CONVERT).await?;
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain_pem.as_bytes()).collect();
@@ -63,9 +62,9 @@ async fn read_pem(path: &Path, remedy_for_binary: &str) -> Result<String, KafkaF
     match load_password(path).await {
         Ok(text) => Ok(normalize_pem(&text)),
         Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-            Err(KafkaFault::permanent(format!("{} is not in PEM; {remedy_for_binary}", path.display())))
+            Err(KafkaFault::denied(format!("{} is not in PEM; {remedy_for_binary}", path.display())))
         }
-        Err(error) => Err(KafkaFault::permanent(error.to_string())),
+        Err(error) => Err(KafkaFault::denied(error.to_string())),
     }
 }
 

@@ -152,7 +152,7 @@ async fn request_token(endpoint: &TokenEndpoint) -> Result<(String, Duration), K
 async fn build_request(endpoint: &TokenEndpoint) -> Result<reqwest::RequestBuilder, KafkaFault> {
     let secret = load_password(&endpoint.client_secret_file)
         .await
-        .map_err(|error| KafkaFault::permanent(error.to_string()))?;
+        .map_err(|error| KafkaFault::denied(error.to_string()))?;
     let roots = load_roots(endpoint.ca_file.clone())
         .await
         .map_err(|error| KafkaFault::permanent(format!("failed to read `oauth.ca_file`: {error}")))?;
@@ -185,7 +185,7 @@ fn explain_http_error(error: reqwest::Error) -> KafkaFault {
     let cause = anyhow::Error::new(error.without_url());
     let message = format!("failed to get a token from `oauth.token_url`: {cause:#}");
     if is_untrusted {
-        KafkaFault::permanent(format!("{message}; set `oauth.ca_file` to the endpoint's CA"))
+        KafkaFault::denied(format!("{message}; set `oauth.ca_file` to the endpoint's CA"))
     } else {
         KafkaFault::transient(message)
     }
@@ -204,7 +204,7 @@ fn parse_response(status: StatusCode, body: &[u8], now_s: u64) -> Result<(String
         let code = ERROR_CODES.into_iter().find(|code| body["error"] == *code);
         let code = code.map(|code| format!(" ({code})")).unwrap_or_default();
         let remedy = "in `oauth`, check `token_url`, `client_id`, the client secret and `scope`";
-        return Err(KafkaFault::permanent(format!("{answer}{code}; {remedy}")));
+        return Err(KafkaFault::denied(format!("{answer}{code}; {remedy}")));
     }
 
     let Some(token) = body["access_token"].as_str().filter(|token| is_token(token)) else {
@@ -229,7 +229,7 @@ pub fn read_token_response(status: StatusCode, body: &[u8]) -> Result<(String, D
 
 /// Reads a token that another program writes. The job waits for that program if it is late.
 async fn read_token_file(path: &Path, now_s: u64) -> Result<Token, KafkaFault> {
-    let text = load_password(path).await.map_err(|error| KafkaFault::permanent(error.to_string()))?;
+    let text = load_password(path).await.map_err(|error| KafkaFault::denied(error.to_string()))?;
     let token = text.trim();
     let path = path.display();
 
@@ -237,7 +237,7 @@ async fn read_token_file(path: &Path, now_s: u64) -> Result<Token, KafkaFault> {
         return Err(KafkaFault::transient(format!("the token file {path} is empty")));
     }
     if token.len() > MAX_RESPONSE_BYTES || !is_token(token) {
-        return Err(KafkaFault::permanent(format!(
+        return Err(KafkaFault::denied(format!(
             "the token file {path} must hold one token and nothing else"
         )));
     }

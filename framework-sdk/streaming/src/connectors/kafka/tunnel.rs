@@ -118,15 +118,14 @@ pub(super) async fn open(cluster: &KafkaCluster) -> Result<ProxyConfig, KafkaFau
     }
 
     let tunnel = Tunnel { paths: paths.clone(), password: random_token() };
-    let proxy = tunnel.start().map_err(|error| KafkaFault {
-        message: format!("failed to start the TLS tunnel: {error}"),
-        transient: true,
-    })?;
+    let proxy = tunnel
+        .start()
+        .map_err(|error| KafkaFault::transient(format!("failed to start the TLS tunnel: {error}")))?;
     tunnels.insert(paths, proxy.clone());
     Ok(proxy)
 }
 
-/// Reports a rejected certificate as a permanent fault. Through the tunnel, it would look like a network error.
+/// Reports a rejected certificate as a denial. Through the tunnel, it would look like a network error.
 async fn verify_any_broker(cluster: &KafkaCluster) -> Result<(), KafkaFault> {
     const REMEDY: &str = "set `ca_file` to the brokers' CA or certificates, and use hosts that they name";
     let paths = TlsPaths::of(cluster);
@@ -136,7 +135,7 @@ async fn verify_any_broker(cluster: &KafkaCluster) -> Result<(), KafkaFault> {
             Ok(_) => return Ok(()),
             Err(error) if is_certificate_error(&error) => {
                 let message = format!("TLS handshake failed with {address}: {error}; {REMEDY}");
-                outcome = Err(KafkaFault { message, transient: false });
+                outcome = Err(KafkaFault::denied(message));
             }
             Err(_) => {}
         }
@@ -144,7 +143,7 @@ async fn verify_any_broker(cluster: &KafkaCluster) -> Result<(), KafkaFault> {
     outcome
 }
 
-/// Reports a permanent fault if the brokers that respond all refuse the client's certificate, or the lack of one. In
+/// Reports a denial if the brokers that respond all refuse the client's certificate, or the lack of one. In
 /// TLS 1.3 they do so only after the handshake, which looks like a network error to the client.
 pub(super) async fn check_admission(cluster: &KafkaCluster) -> Result<(), KafkaFault> {
     let remedy = match cluster.client_certificate {
@@ -164,7 +163,7 @@ pub(super) async fn check_admission(cluster: &KafkaCluster) -> Result<(), KafkaF
         let Err(error) = result else { return Ok(()) };
         if let Some(alert) = find_refusal(&error) {
             outcome =
-                Err(KafkaFault::permanent(format!("{address} refused the client with {alert:?}; {remedy}")));
+                Err(KafkaFault::denied(format!("{address} refused the client with {alert:?}; {remedy}")));
         }
     }
     outcome

@@ -6,6 +6,7 @@ use tepui_sdk::backoff::Backoff;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use crate::connectors::access::retries_denials;
 use crate::storage::FileFault;
 use crate::storage::stall::{StallReason, StallTracker};
 
@@ -33,6 +34,12 @@ pub(crate) enum PublishError {
 impl PublishError {
     pub(crate) fn permanent(key: &'static str, message: impl Into<String>) -> Self {
         Self::Permanent(Refused { key, message: message.into() })
+    }
+
+    /// Returns the error for credentials that are unreadable or not accepted.
+    pub(crate) fn denied(key: &'static str, message: String) -> Self {
+        let refusal = Refused { key, message };
+        if retries_denials() { Self::Transient(refusal.to_string()) } else { Self::Permanent(refusal) }
     }
 }
 

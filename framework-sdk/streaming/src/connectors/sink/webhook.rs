@@ -58,7 +58,7 @@ impl WebhookPublisher {
         if let Some(path) = &self.target.password_file {
             let password = load_password(path)
                 .await
-                .map_err(|error| PublishError::permanent(sink_password_key(path), error.to_string()))?;
+                .map_err(|error| PublishError::denied(sink_password_key(path), error.to_string()))?;
             // This fails only for a URL without a host. It escapes every special character except `%`.
             let _ = url.set_password(Some(&password.replace('%', "%25")));
         }
@@ -81,6 +81,11 @@ impl WebhookPublisher {
             _ if status.is_success() => {}
             StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => {
                 return Err(transient_error(status));
+            }
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::PROXY_AUTHENTICATION_REQUIRED => {
+                let message =
+                    format!("the webhook rejected part {key} with {status}; check the user and password");
+                return Err(PublishError::denied("sink.url", message));
             }
             _ if status.is_server_error() => return Err(transient_error(status)),
             _ => {

@@ -31,7 +31,7 @@ impl TopicConfig {
             Ok(entries) => Ok(Self(
                 entries.into_iter().flatten().filter_map(|entry| Some((entry.name, entry.value?))).collect(),
             )),
-            Err(error) if error.transient => Err(error),
+            Err(error) if error.is_outage() => Err(error),
             Err(error) => {
                 debug!(topic, %error, "the topic's configuration is not readable");
                 Ok(Self::default())

@@ -80,7 +80,7 @@ impl From<Error> for PublishError {
         }
         if let Some(cause @ rustls::Error::InvalidCertificate(_)) = find_tls_error(&error) {
             let remedy = "set this key to the CA of the server, and use a host that its certificate names";
-            return Self::permanent("sink.ca_file", format!("{cause}; {remedy}"));
+            return Self::denied("sink.ca_file", format!("{cause}; {remedy}"));
         }
 
         match error.source() {
@@ -94,9 +94,17 @@ impl From<Error> for PublishError {
 
 fn classify_db_error(db_error: &DbError) -> PublishError {
     match job_key_for(db_error.code().code(), db_error.table()) {
+        Some(key) if is_denial(db_error.code().code()) => {
+            PublishError::denied(key, explain(db_error, key).message)
+        }
         Some(key) => PublishError::Permanent(explain(db_error, key)),
         None => PublishError::Transient(describe(db_error)),
     }
+}
+
+/// Returns whether a SQLSTATE stands for a failed login or a missing privilege.
+fn is_denial(code: &str) -> bool {
+    code.starts_with("28") || code == "42501"
 }
 
 fn explain(db_error: &DbError, key: &'static str) -> Refused {

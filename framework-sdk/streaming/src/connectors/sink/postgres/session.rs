@@ -56,7 +56,7 @@ impl Session {
         if let Some(path) = &target.password_file {
             let password = load_password(path)
                 .await
-                .map_err(|error| PublishError::permanent(sink_password_key(path), error.to_string()))?;
+                .map_err(|error| PublishError::denied(sink_password_key(path), error.to_string()))?;
             server.password(password);
         }
 

@@ -1,11 +1,11 @@
 //! The Unix user and the secrets of a job's processes: the keys `user`, `secrets` and `password_secret`.
 //!
-//! A `password_secret` or `credentials_secret` is a file in the sandbox, which the agent provides.
+//! A `password_secret` or `credentials_secret` is a file in the sandbox, which the agent provides and keeps current.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use tepui_proto::secret::{MAX_PER_CONTAINER, parse_binding, validate_name};
+use tepui_proto::secret::{MAX_PER_CONTAINER, STREAM_SECRETS_DIR, parse_binding, validate_name};
 use tepui_sdk::v1;
 use toml::Value;
 
@@ -14,7 +14,7 @@ use crate::language::job::parse::validate::read_path;
 use crate::language::job::{Input, Job, JobError, SinkTarget, edit};
 
 /// The directory of password secrets, relative to the working directory.
-const SECRETS_DIR: &str = ".tepui-secrets";
+const SECRETS_DIR: &str = STREAM_SECRETS_DIR;
 
 pub(crate) fn read_secrets(root: &mut Section<'_>) -> Vec<String> {
     // The source and the sink may each need one more.

@@ -1,0 +1,69 @@
+//! Keeps the secret files of streams current, so that a corrected password reaches their connectors without a restart.
+//!
+//! It has no state: the runtime directories say which files exist, also for the containers of an earlier agent process.
+//! A file keeps its value if the secret is deleted, or while no master responds.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tepui_http::secrets::ReleaseRequest;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::store::{self, RefreshableFile};
+use super::{SecretResolver, read_owner};
+
+/// The pauses between two rounds and after each request. The second bounds the load on the masters.
+const ROUND_DELAY: Duration = Duration::from_secs(5);
+const REQUEST_DELAY: Duration = Duration::from_millis(250);
+
+impl SecretResolver {
+    /// Refreshes the containers whose runtime directories are in `containers`. Never completes.
+    pub(crate) async fn refresh_periodically(self, containers: PathBuf) {
+        loop {
+            sleep(ROUND_DELAY).await;
+            if !self.is_secure() {
+                continue;
+            }
+
+            let containers = containers.clone();
+            for (request, file) in spawn_blocking(move || list_files(&containers)).await.unwrap_or_default() {
+                if let Err(error) = self.refresh(&request, file).await {
+                    tracing::warn!(task = request.executor_id, %error, "failed to update a secret file");
+                }
+                sleep(REQUEST_DELAY).await;
+            }
+        }
+    }
+
+    async fn refresh(&self, request: &ReleaseRequest, file: RefreshableFile) -> io::Result<()> {
+        // The masters report a deleted secret, and the master link reports their absence.
+        let mut values = self.fetch(request).await.unwrap_or_default();
+        let Some(value) = values.remove(&file.secret) else { return Ok(()) };
+
+        let secret = file.secret.clone();
+        match spawn_blocking(move || file.replace(&value)).await? {
+            Ok(true) => tracing::info!(task = request.executor_id, secret, "updated a secret file"),
+            Ok(false) => {}
+            // The container has terminated.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+}
+
+/// Each file gets its own request, because one deleted secret fails a whole request. Blocking.
+fn list_files(containers: &Path) -> Vec<(ReleaseRequest, RefreshableFile)> {
+    let mut files = Vec::new();
+    for dir in fs::read_dir(containers).into_iter().flatten().flatten().map(|entry| entry.path()) {
+        for file in store::list_refreshable(&dir) {
+            let Ok([agent_id, framework_id, executor_id]) = read_owner(&dir) else { continue };
+            let names = vec![file.secret.clone()];
+            files.push((ReleaseRequest { agent_id, framework_id, executor_id, names }, file));
+        }
+    }
+    files
+}
