@@ -12,7 +12,9 @@ use tepui_sdk::operator::{Client, OperatorError};
 use tepui_sdk::tepui::operator::response::SubmitDriver;
 use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
 use tepui_streaming::Job;
-use tepui_streaming::submit::{apply_defaults, driver_spec, ensure_resumable};
+use tepui_streaming::submit::{
+    apply_defaults, driver_spec, ensure_resumable, is_stream, list_identity_changes,
+};
 
 use super::stream::savepoint;
 use super::stream::submit::submit_file;
@@ -93,6 +95,10 @@ pub(crate) struct SubmitFlags {
     /// Drop the files that earlier submissions of the stream uploaded.
     #[arg(long)]
     pub(crate) clear_files: bool,
+    /// Return to the defaults for the user, role, secrets and driver settings that this submission of a stream does not
+    /// name. Otherwise it keeps those of the previous one.
+    #[arg(long)]
+    pub(super) reset_settings: bool,
     /// Restart the driver when it fails. The same as --policy on-failure, which is the default.
     #[arg(long, conflicts_with = "policy")]
     supervise: bool,
@@ -197,7 +203,14 @@ pub(crate) async fn deliver(
     let check_fit =
         || fit::warn_if_unplaceable(client, "the driver", &resources, role.as_deref().unwrap_or("*"), &[]);
 
-    if replace && is_active(client, spec.name()).await? {
+    if replace && let Some(previous) = find_active(client, spec.name()).await? {
+        // A stream got these warnings when it was prepared.
+        if !is_stream(&spec) {
+            for warning in list_identity_changes(&previous, &spec) {
+                output::print_status(&format!("warning: {warning}"));
+            }
+        }
+
         let name = spec.name().to_owned();
         client.update_driver(spec, None).await.context("update the driver")?;
         let result = serde_json::json!({"name": name, "created": false});
@@ -210,7 +223,7 @@ pub(crate) async fn deliver(
     let name = spec.name().to_owned();
     let response = match client.submit_driver(spec).await {
         Err(error @ OperatorError::Call(CallError::Refused { status: 409, .. }))
-            if is_active(client, &name).await.unwrap_or(false) =>
+            if matches!(find_active(client, &name).await, Ok(Some(_))) =>
         {
             anyhow::bail!("submit the driver: {error}; add --replace, or use another name")
         }
@@ -227,9 +240,13 @@ pub(crate) async fn deliver(
     Ok(response.submitted_at_ms)
 }
 
-async fn is_active(client: &Client, name: &str) -> anyhow::Result<bool> {
-    let known = client.get_drivers(Some(name)).await.context("look up the driver")?;
-    Ok(known.first().is_some_and(|driver| !drivers::is_terminal(driver)))
+async fn find_active(client: &Client, name: &str) -> anyhow::Result<Option<Box<DriverSpec>>> {
+    let mut known = client.get_drivers(Some(name)).await.context("look up the driver")?;
+    Ok(known
+        .pop()
+        .filter(|driver| !drivers::is_terminal(driver))
+        .and_then(|driver| driver.spec)
+        .map(Box::new))
 }
 
 /// Submits a validated job, whose paths must be absolute, to the masters at `host:port`.
@@ -293,8 +310,9 @@ impl SubmitFlags {
         }
         spec.lease_ms = milliseconds(self.lease).or(spec.lease_ms);
 
-        if !self.final_exit.is_empty() {
-            spec.labels.push(final_exit::label(&self.final_exit));
+        let label = final_exit::label(&self.final_exit);
+        if !self.final_exit.is_empty() && !spec.labels.contains(&label) {
+            spec.labels.push(label);
         }
 
         let policy = self.policy.or(self.supervise.then_some(Policy::OnFailure)).map(Policy::to_proto);

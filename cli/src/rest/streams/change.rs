@@ -12,9 +12,7 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{Driver, DriverSpec, DriverState};
 use tepui_streaming::Job;
 use tepui_streaming::job::JobError;
-use tepui_streaming::submit::{
-    SubmitConflict, driver_spec, fetch_defaults, is_stream, list_relative_paths, set_defaults,
-};
+use tepui_streaming::submit::{SubmitConflict, driver_spec, fetch_defaults, is_stream, list_relative_paths};
 
 use super::{PATH, worker};
 use crate::commands::work::drivers::wait::fetch_driver;
@@ -145,8 +143,8 @@ async fn submit_file(client: Client, document: Document, flags: SubmitFlags) -> 
     }
 
     steps::warn_of_open_receiver(&job, client.caller().transport().config().is_tls());
-    set_defaults(&mut spec, fetch_defaults(&client).await?).map_err(convert)?;
-    Box::pin(steps::complete(&client, &mut spec, &flags, None)).await.map_err(convert)?;
+    let defaults = fetch_defaults(&client).await?;
+    Box::pin(steps::complete(&client, &mut spec, defaults, &flags, None)).await.map_err(convert)?;
     worker::ensure_within_budget(None)?;
 
     let change = if flags.replace {

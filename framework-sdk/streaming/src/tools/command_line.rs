@@ -22,9 +22,9 @@ use crate::runtime::executor::executor_main;
 use crate::runtime::program::{Program, binary};
 use crate::tools::infer::check_input;
 use crate::tools::submit::{
-    attach_files, attach_savepoint, check_savepoint, check_storage, driver_spec, find_previous,
-    inherit_default_resources, inherit_memory, inherit_savepoint, list_sharing_warnings, prepare_change,
-    upload_program,
+    PreviousSettings, attach_files, attach_savepoint, check_savepoint, check_storage, driver_spec,
+    find_defaults, find_previous, inherit_memory, inherit_savepoint, list_sharing_warnings, prepare_change,
+    prepare_update, upload_program,
 };
 
 /// How long to look for a leading master.
@@ -69,6 +69,10 @@ struct SubmitArgs {
     /// Drop the files that earlier submissions of the job uploaded.
     #[arg(long)]
     clear_files: bool,
+    /// Return to the defaults for the user, role, secrets and driver settings that this submission of a stream does not
+    /// name. Otherwise it keeps those of the previous one.
+    #[arg(long)]
+    reset_settings: bool,
     /// Validate the job against a sample of its input files and print its processing guarantee, without submitting it.
     #[arg(long)]
     check: bool,
@@ -176,7 +180,11 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
     }
 
     let client = client()?;
-    crate::tools::submit::apply_defaults(&client, &mut spec).await?;
+    let defaults = find_defaults(&client).await?;
+    let settings = if args.reset_settings { PreviousSettings::Reset } else { PreviousSettings::Keep };
+    for warning in Box::pin(prepare_update(&client, &mut spec, defaults, settings)).await? {
+        print_stderr(&format!("warning: {warning}"));
+    }
     for note in Box::pin(prepare_change(&client, &mut spec)).await? {
         print_stderr(&format!("note: {note}"));
     }
@@ -189,7 +197,6 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
         print_stderr(&message);
     }
 
-    inherit_default_resources(&client, &mut spec).await?;
     inherit_memory(&client, &mut spec).await?;
     for warning in Box::pin(check_storage(&client, &spec)).await? {
         print_stderr(&format!("warning: {warning}"));

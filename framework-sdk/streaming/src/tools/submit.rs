@@ -6,10 +6,12 @@ mod conflict;
 mod defaults;
 mod files;
 mod storage;
+mod update;
 
 use std::path::Path;
 
 use anyhow::Context;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use tepui_proto::final_exit;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
@@ -20,6 +22,7 @@ pub use self::defaults::{SubmitterDefaults, apply_defaults, fetch_defaults, find
 pub use self::files::{attach_files, attach_uploads};
 pub(crate) use self::files::{find_previous, upload_program};
 pub use self::storage::{attach_savepoint, check_savepoint, check_storage, list_sharing_warnings};
+pub use self::update::{PreviousSettings, list_identity_changes, prepare_update};
 use crate::language::job::{Job, JobError, Problem};
 use crate::runtime::driver::{EXIT_DATA, memory, scalars};
 use crate::runtime::environment;
@@ -185,7 +188,7 @@ async fn has_position(client: &Client, name: &str) -> anyhow::Result<bool> {
 pub fn publish_only(spec: &mut DriverSpec) {
     environment::set(spec.command.get_or_insert_default(), environment::PUBLISH_ONLY, "true".to_owned());
     // Override the job's restart policy, so that this driver is not relaunched after it finishes.
-    spec.supervise.get_or_insert_default().policy = Some(supervise::Policy::OnFailure as i32);
+    update::suspend_policy(spec);
 }
 
 /// Returns whether [`publish_only`] was applied to `spec`.
@@ -222,6 +225,12 @@ pub fn is_stream(spec: &DriverSpec) -> bool {
 pub fn job_of(spec: &DriverSpec) -> anyhow::Result<Option<Job>> {
     let text = spec.command.as_ref().and_then(|command| environment::get(command, environment::JOB));
     text.map(environment::decode).transpose()
+}
+
+/// Returns the job file of a streaming driver, without parsing it.
+pub fn job_text_of(spec: &DriverSpec) -> Option<String> {
+    let encoded = environment::get(spec.command.as_ref()?, environment::JOB)?;
+    String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()
 }
 
 // Names from release 0.1.0.

@@ -13,9 +13,9 @@ use tepui_streaming::infer::{check_input, escape_controls};
 use tepui_streaming::job::Input;
 use tepui_streaming::local::ensure_no_local_run;
 use tepui_streaming::submit::{
-    apply_defaults, attach_files, attach_savepoint, attach_uploads, check_savepoint, check_storage,
-    driver_spec, inherit_default_resources, inherit_memory, inherit_savepoint, list_sharing_warnings,
-    prepare_change,
+    PreviousSettings, SubmitterDefaults, attach_files, attach_savepoint, attach_uploads, check_savepoint,
+    check_storage, driver_spec, find_defaults, inherit_memory, inherit_savepoint, list_sharing_warnings,
+    prepare_change, prepare_update,
 };
 
 use super::savepoint;
@@ -111,9 +111,8 @@ pub(crate) async fn prepare(
     }
     warn_of_open_receiver(&job, cluster.config()?.is_tls());
 
-    flags.apply(&mut spec)?;
-    apply_defaults(&client, &mut spec).await?;
-    Box::pin(complete(&client, &mut spec, flags, Some(local_files))).await?;
+    let defaults = find_defaults(&client).await?;
+    Box::pin(complete(&client, &mut spec, defaults, flags, Some(local_files))).await?;
     Ok(spec)
 }
 
@@ -122,9 +121,16 @@ pub(crate) async fn prepare(
 pub(crate) async fn complete(
     client: &Client,
     spec: &mut DriverSpec,
+    defaults: SubmitterDefaults,
     flags: &SubmitFlags,
     local_files: Option<&[LocalFile]>,
 ) -> anyhow::Result<()> {
+    let settings = if flags.reset_settings { PreviousSettings::Reset } else { PreviousSettings::Keep };
+    for warning in Box::pin(prepare_update(client, spec, defaults, settings)).await? {
+        print_status(&format!("warning: {}", escape_controls(&warning)));
+    }
+    flags.apply(spec)?;
+
     for note in Box::pin(prepare_change(client, spec)).await? {
         print_status(&format!("note: {}", escape_controls(&note)));
     }
@@ -137,9 +143,6 @@ pub(crate) async fn complete(
         print_status(&message);
     }
 
-    if flags.resources.is_none() {
-        inherit_default_resources(client, spec).await?;
-    }
     inherit_memory(client, spec).await?;
 
     for warning in Box::pin(check_storage(client, spec)).await? {

@@ -159,6 +159,15 @@ pub(crate) fn initial_mem_mib(spec: &DriverSpec) -> u64 {
     submitted_mem_mib(spec).unwrap_or_else(|| mem_mib(&spec.resources))
 }
 
+/// Returns a driver as it was before any growth.
+pub(crate) fn without_growth(spec: &DriverSpec) -> DriverSpec {
+    let growth_mib = mem_mib(&spec.resources).saturating_sub(initial_mem_mib(spec));
+    let mut spec = spec.clone();
+    spec.labels.retain(|label| label.key() != SUBMITTED_MEM_LABEL);
+    add_memory(&mut spec, -(growth_mib as f64));
+    spec
+}
+
 fn submitted_mem_mib(spec: &DriverSpec) -> Option<u64> {
     spec.labels.iter().find(|label| label.key() == SUBMITTED_MEM_LABEL)?.value().parse().ok()
 }
@@ -170,10 +179,14 @@ fn raise(spec: &mut DriverSpec, to_mib: u64) {
             .push(v1::Label { key: Some(SUBMITTED_MEM_LABEL.to_owned()), value: Some(from_mib.to_string()) });
     }
 
+    add_memory(spec, (to_mib - from_mib) as f64);
+}
+
+fn add_memory(spec: &mut DriverSpec, mib: f64) {
     if let Some(scalar) =
         spec.resources.iter_mut().find(|r| r.name() == "mem").and_then(|r| r.scalar.as_mut())
     {
-        scalar.value = Some(scalar.value() + (to_mib - from_mib) as f64);
+        scalar.value = Some(scalar.value() + mib);
     }
 }
 

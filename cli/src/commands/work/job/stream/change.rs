@@ -42,10 +42,7 @@ pub(crate) async fn run(job: &Job, uploads: &UploadFlags, args: &ChangeArgs) -> 
         ensure_replaceable(previous, &find_owner(&args.driver).await?)?;
     }
 
-    let mut spec = Box::pin(submit::prepare(job, &flags, &files, &args.driver.client)).await?;
-    if let Some(previous) = previous_spec {
-        preserve_flags(&mut spec, previous)?;
-    }
+    let spec = Box::pin(submit::prepare(job, &flags, &files, &args.driver.client)).await?;
     let change = Box::pin(submit_or_update(&client, &spec)).await?;
 
     let resources = Resources::from_proto(&spec.resources)?;
@@ -83,48 +80,6 @@ fn ensure_replaceable(previous: &DriverSpec, user: &str) -> anyhow::Result<()> {
     ensure!(is_stream(previous), "driver {name} exists and is not a stream; {remedy}");
     ensure!(previous.principal() == user, "stream {name} belongs to {:?}; {remedy}", previous.principal());
     Ok(())
-}
-
-/// Keeps `job run` from silently undoing the flags of an earlier `stream submit`.
-fn preserve_flags(spec: &mut DriverSpec, previous: &DriverSpec) -> anyhow::Result<()> {
-    // These may also have been removed from the file on purpose, so they can be neither kept nor dropped.
-    let identity = list_identity(spec);
-    if let Some(lost) = list_identity(previous).iter().find(|item| !identity.contains(item)) {
-        bail!(
-            "stream {} was not changed, because it would lose {lost}; set that in the file, or use \
-             `tepui stream submit --replace`",
-            spec.name()
-        );
-    }
-
-    spec.supervise = previous.supervise;
-    spec.lease_ms = previous.lease_ms;
-
-    let before = Resources::from_proto(&previous.resources)?;
-    let after = Resources::from_proto(&spec.resources)?;
-    if before != after {
-        print_status(&format!(
-            "warning: the driver's resources change from {before} to {after}; to choose them, use \
-             `tepui stream submit --replace --resources`"
-        ));
-    }
-    Ok(())
-}
-
-/// Describes the parts of a driver that `--user` and `--secret` can set.
-fn list_identity(spec: &DriverSpec) -> Vec<String> {
-    let mut items = Vec::new();
-    let Some(command) = &spec.command else { return items };
-
-    if command.user.is_some() {
-        items.push("its `user`".to_owned());
-    }
-    for variable in command.environment.iter().flat_map(|environment| &environment.variables) {
-        if variable.secret.is_some() {
-            items.push(format!("the secret in {}", variable.name()));
-        }
-    }
-    items
 }
 
 /// Waits for the end of a finite stream, or for any other to commit a batch after `replaced_generation`.
@@ -179,29 +134,4 @@ async fn report(
     // A closed pipe must not hide the stream's failure.
     outcome.with_context(|| format!("stream {name}"))?;
     printed
-}
-
-#[cfg(test)]
-mod tests {
-    use tepui_streaming::submit::driver_spec;
-
-    use super::*;
-
-    fn build_spec(user: Option<&str>, secrets: &[String]) -> DriverSpec {
-        let text = "name = 'a'\nsource = { kind = 'files', path = '/in', columns = [{ name = 'n' }] }\n\
-                    sink = { kind = 'files', path = '/out' }";
-        driver_spec(&Job::from_toml_str(text).unwrap().with_identity(user, secrets).unwrap()).unwrap()
-    }
-
-    #[test]
-    fn a_user_or_a_secret_is_not_dropped() {
-        for (previous, lost) in [
-            (build_spec(Some("etl"), &[]), "lose its `user`"),
-            (build_spec(None, &["db".to_owned()]), "lose the secret in DB"),
-        ] {
-            let error = preserve_flags(&mut build_spec(None, &[]), &previous).unwrap_err();
-            assert!(error.to_string().contains(lost), "{error}");
-            preserve_flags(&mut previous.clone(), &previous).unwrap();
-        }
-    }
 }

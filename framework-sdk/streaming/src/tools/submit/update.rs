@@ -1,0 +1,237 @@
+//! What a submission keeps of the previous one. Every command and route that replaces or resumes a stream calls this.
+//!
+//! Flags and a submitter's defaults give a stream settings that its file lacks. Leaving one out keeps it, and naming it
+//! changes it.
+
+use anyhow::Context;
+use tepui_proto::resources::Resources;
+use tepui_sdk::operator::Client;
+use tepui_sdk::tepui::operator::DriverSpec;
+use tepui_sdk::tepui::operator::supervise::Policy;
+use tepui_sdk::v1;
+
+use super::files::set_key;
+use super::{
+    DRIVER_CPUS, DRIVER_MEM_MIB, SubmitterDefaults, default_mem_mib, is_stream, job_of, set_defaults,
+};
+use crate::language::job::Job;
+use crate::runtime::driver::{memory, scalars};
+
+/// Label of a stopped stream, with the restart policy that it resumes with.
+const POLICY_LABEL: &str = "tepui.resume_policy";
+
+/// What becomes of the settings that a submission does not name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PreviousSettings {
+    /// They stay as they are.
+    Keep,
+    /// They return to their defaults.
+    Reset,
+}
+
+/// Completes a result of [`super::driver_spec`] with the settings of the previous submission, if there is one, and then
+/// with `defaults`. Returns warnings. Change the driver's own settings afterwards.
+///
+/// # Errors
+/// If no leading master responds, or the job is not valid with these settings.
+pub async fn prepare_update(
+    client: &Client,
+    spec: &mut DriverSpec,
+    defaults: SubmitterDefaults,
+    settings: PreviousSettings,
+) -> anyhow::Result<Vec<String>> {
+    let mut drivers = client.get_drivers(Some(spec.name())).await.context("look up the driver")?;
+    match drivers.pop().and_then(|driver| driver.spec) {
+        Some(previous) => merge(spec, &previous, defaults, settings),
+        None => set_defaults(spec, defaults).map(|()| Vec::new()),
+    }
+}
+
+fn merge(
+    spec: &mut DriverSpec,
+    previous: &DriverSpec,
+    defaults: SubmitterDefaults,
+    settings: PreviousSettings,
+) -> anyhow::Result<Vec<String>> {
+    // A job that this release cannot parse must remain replaceable.
+    let previous_job = job_of(previous).ok().flatten();
+
+    let mut warnings = Vec::new();
+    if settings == PreviousSettings::Keep && is_stream(previous) {
+        warnings = keep_identity(spec, previous, previous_job.as_ref(), &defaults)?;
+        keep_driver_settings(spec, previous, previous_job.as_ref());
+    }
+    set_defaults(spec, defaults)?;
+    warnings.extend(list_identity_changes(previous, spec));
+
+    if let Some((before, after)) = previous_job.zip(job_of(spec)?)
+        && after.executors.count < before.executors.count
+    {
+        warnings.push(format!(
+            "{} goes from {} executors to {}; `executors.count` in the file overrides `tepui stream scale`",
+            after.name, before.executors.count, after.executors.count
+        ));
+    }
+    Ok(warnings)
+}
+
+/// Keeps `role`, `user` and `secrets`. Each gets a warning, because it may have been removed from the file on purpose.
+fn keep_identity(
+    spec: &mut DriverSpec,
+    previous: &DriverSpec,
+    previous_job: Option<&Job>,
+    defaults: &SubmitterDefaults,
+) -> anyhow::Result<Vec<String>> {
+    let job = job_of(spec)?.context("the driver does not run a streaming job")?;
+    let named: toml::Table = toml::from_str(job.as_toml())?;
+    let mut kept: Vec<(&str, toml::Value)> = Vec::new();
+
+    if !named.contains_key("role") && previous.role() != defaults.role.as_deref().unwrap_or(&job.role) {
+        spec.role.clone_from(&previous.role);
+        kept.push(("role", previous.role().into()));
+    }
+    if let Some(user) = find_user(previous)
+        && !named.contains_key("user")
+        && defaults.user.as_deref() != Some(user)
+    {
+        kept.push(("user", user.into()));
+    }
+    if let Some(before) = previous_job.filter(|before| !before.secrets.is_empty())
+        && !named.contains_key("secrets")
+    {
+        // They are added again in the order of the first submission, so that a repeated one changes nothing.
+        let environment = spec.command.get_or_insert_default().environment.get_or_insert_default();
+        environment.variables.retain(|variable| variable.secret.is_none());
+        kept.insert(0, ("secrets", before.secrets.clone().into()));
+    }
+
+    let mut warnings = Vec::new();
+    for (key, value) in kept {
+        let name = &job.name;
+        warnings.push(format!("{name} keeps `{key} = {value}`; to change that, set `{key}` in the file"));
+        set_key(spec, key, value)?;
+    }
+    Ok(warnings)
+}
+
+/// Keeps everything that the job file does not determine.
+fn keep_driver_settings(spec: &mut DriverSpec, previous: &DriverSpec, previous_job: Option<&Job>) {
+    let mut previous = memory::without_growth(previous);
+    resume_policy(&mut previous);
+
+    // Default resources follow the job, except those that release 0.1.0 gave to every job.
+    let default_mib = previous_job.map(default_mem_mib).filter(|mib| *mib != DRIVER_MEM_MIB);
+    let defaults = default_mib.and_then(|mib| Resources::from_proto(&scalars(DRIVER_CPUS, mib)).ok());
+    if Resources::from_proto(&previous.resources).ok() == defaults {
+        previous.resources.clone_from(&spec.resources);
+    }
+
+    let DriverSpec { name, role, command, principal, labels, .. } = std::mem::take(spec);
+    *spec = DriverSpec { name, role, command, principal, ..previous };
+    for label in labels {
+        if !spec.labels.contains(&label) {
+            spec.labels.push(label);
+        }
+    }
+}
+
+/// Lets a driver finish, whatever its restart policy. The next submission restores that.
+pub(super) fn suspend_policy(spec: &mut DriverSpec) {
+    let before = spec.supervise.get_or_insert_default().policy.replace(Policy::OnFailure as i32);
+    if let Some(policy) = before.filter(|policy| *policy != Policy::OnFailure as i32) {
+        spec.labels.push(v1::Label { key: Some(POLICY_LABEL.to_owned()), value: Some(policy.to_string()) });
+    }
+}
+
+fn resume_policy(spec: &mut DriverSpec) {
+    for label in spec.labels.extract_if(.., |label| label.key() == POLICY_LABEL) {
+        spec.supervise.get_or_insert_default().policy = label.value().parse().ok();
+    }
+}
+
+/// Returns warnings if the replacement of a driver, of any kind, lacks its Unix user or one of its secrets.
+pub fn list_identity_changes(previous: &DriverSpec, next: &DriverSpec) -> Vec<String> {
+    let name = next.name();
+    let mut warnings = Vec::new();
+    if let Some(user) = find_user(previous).filter(|user| find_user(next) != Some(user)) {
+        let successor = find_user(next).unwrap_or("the agent's user");
+        warnings.push(format!("{name} no longer runs as the Unix user {user}, but as {successor}"));
+    }
+
+    let kept = list_secrets(next);
+    for secret in list_secrets(previous).into_iter().filter(|secret| !kept.contains(secret)) {
+        warnings.push(format!("{name} no longer gets the secret {secret}"));
+    }
+    warnings
+}
+
+fn find_user(spec: &DriverSpec) -> Option<&str> {
+    spec.command.as_ref()?.user.as_deref()
+}
+
+fn list_secrets(spec: &DriverSpec) -> Vec<&str> {
+    let environments = spec.command.iter().flat_map(|command| &command.environment);
+    let variables = environments.flat_map(|environment| &environment.variables);
+    variables.filter_map(|variable| Some(variable.secret.as_ref()?.reference.as_ref()?.name())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::tools::submit::{driver_spec, publish_only};
+
+    fn build_spec(keys: &str) -> DriverSpec {
+        let text = format!(
+            "name = 'a'\nsource = {{ kind = 'files', path = '/in', columns = [{{ name = 'n' }}] }}\n\
+             sink = {{ kind = 'webhook', url = 'http://u@h/', password_secret = 'hook' }}\n{keys}"
+        );
+        driver_spec(&Job::from_toml_str(&text).unwrap().with_base(Path::new("/")).unwrap()).unwrap()
+    }
+
+    fn build_previous() -> DriverSpec {
+        let mut spec = build_spec("role = 'etl'\nuser = 'loader'\nsecrets = ['db']");
+        spec.lease_ms = Some(60_000);
+        spec.resources = scalars(2.0, 1024);
+        spec.supervise.get_or_insert_default().set_policy(Policy::Never);
+        spec
+    }
+
+    #[test]
+    fn a_user_a_secret_or_a_setting_is_not_dropped() {
+        let mut stopped = build_previous();
+        publish_only(&mut stopped);
+        publish_only(&mut stopped);
+
+        for previous in [build_previous(), stopped] {
+            let defaults =
+                SubmitterDefaults { role: Some("other".to_owned()), user: Some("other".to_owned()) };
+            let mut spec = build_spec("");
+            let warnings = merge(&mut spec, &previous, defaults, PreviousSettings::Keep).unwrap();
+            assert_eq!(spec, build_previous());
+            assert_eq!(warnings.len(), 3, "{warnings:?}");
+        }
+    }
+
+    #[test]
+    fn what_is_dropped_on_request_gets_a_warning() {
+        for (keys, settings, user, lease_ms) in [
+            ("role = '*'\nuser = 'web'\nsecrets = []", PreviousSettings::Keep, Some("web"), 60_000),
+            ("", PreviousSettings::Reset, None, 10_000),
+        ] {
+            let mut spec = build_spec(keys);
+            let warnings =
+                merge(&mut spec, &build_previous(), SubmitterDefaults::default(), settings).unwrap();
+            assert_eq!(
+                (find_user(&spec), spec.lease_ms(), list_secrets(&spec)),
+                (user, lease_ms, vec!["hook"])
+            );
+            assert!(
+                warnings[0].contains("user loader") && warnings[1].ends_with("secret db"),
+                "{warnings:?}"
+            );
+        }
+    }
+}
