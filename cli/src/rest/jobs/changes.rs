@@ -13,6 +13,7 @@ use tepui_sdk::transport::Request;
 
 use super::views::{JobChange, JobValidation};
 use super::{IF_EXISTS, lookup};
+use crate::commands::work::job::dependents::apply_and_warn;
 use crate::commands::work::job::file::list_next_runs;
 use crate::commands::work::job::submission::{self, IfExists, Submitted};
 use crate::commands::work::job::target::JobHandle;
@@ -85,7 +86,7 @@ pub(super) async fn stop(call: Call, purge: bool) -> Result<Reply, ApiError> {
 async fn apply(call: &Call, command: Command) -> Result<Reply, ApiError> {
     // A job that is gone is still asked for, because its driver recognizes the retry of a deletion.
     let (job, _) = lookup::find(call, Some(0)).await?;
-    let applied = Box::pin(submission::apply(&job, &command, &call.request_key())).await?;
+    let applied = Box::pin(apply_and_warn(&call.args, &job, &command, &call.request_key())).await?;
     Ok(Reply::ok(&describe(call, &job, applied)))
 }
 

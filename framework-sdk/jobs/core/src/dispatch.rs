@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
+use tepui_jobs_status::limits::{DEFINITION_LIMIT_PERCENT, MAX_JOBS, MAX_JOBS_WITH_EXPIRING};
+
 use crate::command::{Applied, Command, Rejection, Response};
 use crate::context::{Context, JobName};
 use crate::job::Job;
@@ -10,11 +12,7 @@ use crate::scheduler::JobScheduler;
 use crate::service::StartGate;
 use crate::spec::{JobKind, JobSpec, MAX_SERVICE_COUNT};
 use crate::storage::records::{RecordId, hash, push_bounded};
-use crate::storage::store::DEFINITION_LIMIT_PERCENT;
 
-/// Jobs that have ended and await their expiry count only against the second limit.
-const MAX_JOBS: usize = 4_000;
-const MAX_JOBS_WITH_EXPIRING: usize = 8_000;
 const JOBS_PER_PAGE: usize = 250;
 const MAX_REMEMBERED_REQUESTS: usize = 32;
 
@@ -42,7 +40,9 @@ impl JobScheduler {
             }
             Command::Status { name, index } => {
                 let job = self.jobs.get(name.as_str()).ok_or_else(|| not_found(&name))?;
-                Ok(Response::Status(Box::new(job.describe(&self.context, index))))
+                let mut status = job.describe(&self.context, index);
+                status.dependents = self.list_dependents(job);
+                Ok(Response::Status(Box::new(status)))
             }
             Command::Watch { name } => {
                 let job = self.jobs.get_mut(name.as_str()).ok_or_else(|| not_found(&name))?;

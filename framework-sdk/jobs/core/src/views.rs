@@ -53,11 +53,22 @@ impl Job {
             demand: self.describe_demand(),
             blocked: self.list_blocked(context),
             needs: self.find_needs(state),
+            needed_secrets: if self.may_launch() {
+                self.list_secret_names(self.record.version)
+            } else {
+                Vec::new()
+            },
             exit_code: exit.code,
             signal: exit.signal,
             expire_after_ms: self.spec().expire_after_ms,
             expires_at_ms: self.expiry.due_at_ms,
         }
+    }
+
+    /// Returns whether the job may start a task without another command.
+    pub(crate) fn may_launch(&self) -> bool {
+        !self.record.stopped
+            && (self.is_service() || self.spec().schedule.is_some() || self.active_runs().next().is_some())
     }
 
     /// Only a job that may have tasks needs names, but a driver must read every stored version of every job.
@@ -191,6 +202,7 @@ impl Job {
             runs: runs.collect(),
             tasks: terminated.chain(active.take(MAX_LISTED_ITEMS)).collect(),
             endpoints: endpoints.take(MAX_LISTED_ITEMS).collect(),
+            dependents: Vec::new(),
             events: self.record.events.iter().cloned().collect(),
             uploads: self.spec().list_uploads(),
             secrets: self.list_secret_names(self.record.version),

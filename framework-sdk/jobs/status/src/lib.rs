@@ -3,6 +3,7 @@
 //! Masters and the CLI read these reports. The scheduler that writes them is in `tepui-jobs-core`.
 
 pub mod constraint;
+pub mod limits;
 pub mod needs;
 mod views;
 

@@ -69,6 +69,9 @@ pub struct JobSummary {
     /// What not every agent may have. Absent from a driver of 0.2.0.
     #[serde(default, skip_serializing_if = "JobNeeds::is_empty")]
     pub needs: JobNeeds,
+    /// The names of the secrets that its next task needs. Absent from a driver before 0.4.0.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub needed_secrets: Vec<String>,
     /// Those of the latest run.
     pub exit_code: Option<u32>,
     pub signal: Option<u32>,
@@ -168,6 +171,9 @@ pub struct JobStatus {
     /// Recently terminated tasks, oldest first, then active ones. Both are bounded.
     pub tasks: Vec<TaskSummary>,
     pub endpoints: Vec<Endpoint>,
+    /// The first active jobs that have this one in `after`, or use its DNS name. A watch does not list them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dependents: Vec<String>,
     /// Recent events, oldest first.
     pub events: Vec<JobEvent>,
     /// Those of the current version.
@@ -289,6 +295,7 @@ mod tests {
                 demand: None,
                 blocked: Vec::new(),
                 needs: JobNeeds::default(),
+                needed_secrets: Vec::new(),
                 exit_code: None,
                 signal: None,
                 expire_after_ms: None,

@@ -13,7 +13,7 @@ use super::submission::{self, IfExists, Submitted};
 use super::target::{DriverArgs, JobHandle};
 use super::uploads::UploadFlags;
 use super::wait::{self, WaitGoal};
-use super::{file, secrets, stream};
+use super::{dependents, file, secrets, stream};
 use crate::args::parse_duration;
 use crate::commands::work::workload_file::WorkloadFile;
 use crate::output::{self, print_status};
@@ -74,7 +74,8 @@ impl ChangeArgs {
     }
 
     async fn apply(&self, job: &JobHandle, command: &Command) -> anyhow::Result<()> {
-        let applied = submission::apply(job, command, &generate_key()).await?;
+        let applied =
+            Box::pin(dependents::apply_and_warn(&self.driver.client, job, command, &generate_key())).await?;
         self.report(job, command, applied, false).await
     }
 

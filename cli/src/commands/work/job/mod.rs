@@ -2,6 +2,7 @@
 //! handle streams, in `stream/`.
 
 mod change;
+pub(crate) mod dependents;
 mod directory;
 pub(crate) mod file;
 mod log_merger;

@@ -11,11 +11,12 @@
 
 use std::collections::BTreeMap;
 
+use tepui_jobs_status::limits::DEFINITION_LIMIT_PERCENT;
+
 use crate::context::{Context, Deadlines};
 use crate::job::Job;
 use crate::spec::{JobKind, JobSpec};
 use crate::storage::records::{RunRecord, TaskRecord};
-use crate::storage::store::DEFINITION_LIMIT_PERCENT;
 use crate::tasks::Task;
 
 /// A write delays a longer task by only a few percent.

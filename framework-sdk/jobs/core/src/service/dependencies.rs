@@ -5,12 +5,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_jobs_status::JobState;
+use tepui_proto::dns::{DOMAIN_VARIABLE, service_name};
 
 use super::is_pinned;
 use crate::context::JobName;
 use crate::job::{Job, WaitingReason};
 use crate::scheduler::JobScheduler;
 use crate::storage::records::RecordId;
+
+const MAX_LISTED_DEPENDENTS: usize = 20;
 
 /// Whether a service may start. Only `Closed` is stored: otherwise, a service that has run is past the gate.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -71,6 +74,20 @@ impl Job {
 }
 
 impl JobScheduler {
+    /// Returns the first active jobs that start after a job, or that use its DNS name.
+    pub(crate) fn list_dependents(&self, job: &Job) -> Vec<String> {
+        let name: &str = &job.name;
+        let hosts =
+            if job.is_service() { spell_service_name(&self.context.config.role, name) } else { Vec::new() };
+
+        let dependents =
+            self.jobs.values().filter(|other| other.name != job.name && other.may_launch()).filter(|other| {
+                let spec = other.spec();
+                spec.after.iter().any(|after| after == name) || hosts.iter().any(|host| spec.uses_host(host))
+            });
+        dependents.take(MAX_LISTED_DEPENDENTS).map(|other| other.name.to_string()).collect()
+    }
+
     /// Notes which dependents a pinned service waits for on draining agents. Returns whether that has changed.
     pub(crate) fn update_drain_dependents(&mut self, name: &JobName) -> bool {
         let found = self.find_drain_dependents(name);
@@ -143,4 +160,13 @@ impl JobScheduler {
             self.changed.insert(name.clone());
         }
     }
+}
+
+/// Returns the ways in which a job of the same role can write the DNS name of a service.
+fn spell_service_name(role: &str, name: &str) -> Vec<String> {
+    vec![
+        service_name(role, name),
+        format!("{name}.${DOMAIN_VARIABLE}"),
+        format!("{name}.${{{DOMAIN_VARIABLE}}}"),
+    ]
 }

@@ -14,7 +14,7 @@ use tepui_proto::resources::Millis;
 use crate::schedule::Schedule;
 
 pub use files::ConfigFile;
-pub use needs::mentions_names;
+pub use needs::{mentions_host, mentions_names};
 pub use tepui_jobs_status::constraint::{Constraint, ConstraintError, attribute_value, offer_attributes};
 pub use validate::{MAX_BATCH_COUNT, MAX_SERVICE_COUNT, MAX_SPEC_BYTES, SpecError, is_name};
 

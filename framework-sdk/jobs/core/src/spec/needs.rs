@@ -48,14 +48,23 @@ impl JobSpec {
     }
 
     fn uses_names(&self) -> bool {
+        self.list_texts().any(|text| mentions_names(text))
+            || self.task.files.iter().any(|file| file.source_uses_names)
+    }
+
+    pub(crate) fn uses_host(&self, host: &str) -> bool {
+        self.list_texts().any(|text| mentions_host(text, host))
+    }
+
+    /// Returns the texts that may hold a host name.
+    fn list_texts(&self) -> impl Iterator<Item = &String> {
         let task = &self.task;
         let health = task.health.iter().flat_map(|check| &check.command);
         let readiness = task.readiness.iter().flat_map(|check| &check.command);
         let commands = task.command.iter().chain(&task.args).chain(&task.init).chain(health).chain(readiness);
         let contents = task.files.iter().flat_map(|file| &file.content);
 
-        let mut texts = commands.chain(task.env.values()).chain(contents);
-        texts.any(|text| mentions_names(text)) || task.files.iter().any(|file| file.source_uses_names)
+        commands.chain(task.env.values()).chain(contents)
     }
 }
 
@@ -66,11 +75,19 @@ pub fn mentions_names(text: &str) -> bool {
     }
 
     // Neither `~/.tepui` nor `org.tepui.Main` is a name, but `db.${ROLE}.tepui.` is.
-    let is_in_label = |character: char| character.is_ascii_alphanumeric() || "-_".contains(character);
     text.match_indices(TOP_LEVEL_DOMAIN).any(|(start, label)| {
         let Some(before) = text[..start].strip_suffix('.') else { return false };
         let after = &text[start + label.len()..];
         let follows_label = before.ends_with(is_in_label) || before.ends_with('}');
         follows_label && !after.strip_prefix('.').unwrap_or(after).starts_with(is_in_label)
     })
+}
+
+/// Returns whether a text has this host name, or a name below it.
+pub fn mentions_host(text: &str, host: &str) -> bool {
+    text.match_indices(host).any(|(start, _)| !text[..start].ends_with(is_in_label))
+}
+
+fn is_in_label(character: char) -> bool {
+    character.is_ascii_alphanumeric() || "-_".contains(character)
 }

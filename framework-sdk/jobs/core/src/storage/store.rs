@@ -9,9 +9,8 @@ use tepui_proto::registers::{
 
 use crate::io::Write;
 
-/// Usage at which new definitions are rejected, histories are dropped, and launches and scheduled runs wait. The rest
-/// is headroom for results, so that a write never fails for lack of space.
-pub(crate) const DEFINITION_LIMIT_PERCENT: usize = 60;
+/// Usage at which histories are dropped, and at which launches and scheduled runs wait. The rest is headroom for
+/// results, so that a write never fails for lack of space.
 pub(crate) const HISTORY_LIMIT_PERCENT: usize = 70;
 pub(crate) const LAUNCH_LIMIT_PERCENT: usize = 80;
 
