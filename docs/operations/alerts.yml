@@ -119,6 +119,27 @@ groups:
         annotations:
           summary: "A framework with tasks is disconnected"
           runbook: docs/operations/troubleshooting.md#a-framework-gets-no-offers
+      - alert: TepuiLimitNear
+        expr: max without (instance) (tepui_master_problems{kind="limit_near"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A store is near its limit"
+          runbook: docs/operations/troubleshooting.md#a-limit-is-near
+      - alert: TepuiCredentialExpiring
+        expr: max without (instance) (tepui_master_problems{kind="credential_expiring"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A CA, a certificate or a token expires soon"
+          runbook: docs/operations/troubleshooting.md#a-credential-expires
+      - alert: TepuiSecretMissing
+        expr: max without (instance) (tepui_master_problems{kind="secret_missing"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Work needs a secret that does not exist"
+          runbook: docs/operations/troubleshooting.md#a-secret-is-missing
       - alert: TepuiWorkWaiting
         expr: max without (instance) (tepui_master_problems{kind=~"job_waiting|driver_waiting|schedule_suspended"}) > 0
         for: 15m

@@ -2,6 +2,7 @@
 //! ignored tests.
 
 mod agent_access;
+mod aging;
 mod any_master;
 mod authorization;
 mod clients;

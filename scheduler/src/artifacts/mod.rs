@@ -117,6 +117,19 @@ impl ArtifactStore {
         })
     }
 
+    pub(crate) fn limits(&self) -> ArtifactLimits {
+        self.disk.limits
+    }
+
+    /// Returns the artifacts of terminated drivers that can resume, as far as this master has them.
+    pub(crate) fn list_resumable(&self, registry: &Registry) -> Vec<ArtifactId> {
+        let stored = self.disk.list();
+        retention::find_resumable_references(registry)
+            .into_iter()
+            .filter(|id| stored.contains_key(id))
+            .collect()
+    }
+
     /// Returns the bounds of a top-level role on this master.
     pub(crate) fn find_role_bounds(&self, registry: &Registry, role: &str) -> RoleBounds {
         RoleBounds::new(registry, &self.disk.limits, role)
@@ -125,6 +138,11 @@ impl ArtifactStore {
     /// Returns the number and size of a top-level role's files on this master.
     pub(crate) fn measure_role(&self, role: &str) -> (u64, u64) {
         self.disk.owners.measure(role, &self.disk.list())
+    }
+
+    /// Returns the number and size of the files of each role that has any.
+    pub(crate) fn measure_roles(&self) -> BTreeMap<String, (u64, u64)> {
+        self.disk.owners.measure_all(&self.disk.list())
     }
 
     /// Makes a role the owner of an artifact.

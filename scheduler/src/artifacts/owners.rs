@@ -120,6 +120,18 @@ impl ArtifactOwners {
         lock(&self.state).measure(role, stored)
     }
 
+    /// Returns the number and size of each role's stored files.
+    pub(super) fn measure_all(&self, stored: &StoredCopies) -> BTreeMap<String, (u64, u64)> {
+        let mut roles = BTreeMap::new();
+        for (id, owner) in &lock(&self.state).owners {
+            let Some(copy) = stored.get(id) else { continue };
+            let (count, bytes) = roles.entry(owner.role.clone()).or_insert((0, 0));
+            *count += 1;
+            *bytes += copy.bytes;
+        }
+        roles
+    }
+
     /// Counts an upload against its role until the result is dropped.
     pub(super) fn admit(
         &self,

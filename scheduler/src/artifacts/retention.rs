@@ -68,6 +68,14 @@ pub(crate) fn find_references(registry: &Registry) -> BTreeSet<ArtifactId> {
     ids
 }
 
+/// Returns the artifacts of terminated drivers that can resume. They are kept and copied, but nothing waits for one
+/// that is missing, because releases before 0.4.0 deleted them.
+pub(super) fn find_resumable_references(registry: &Registry) -> BTreeSet<ArtifactId> {
+    let drivers = registry.drivers.values().filter(|driver| registry.is_driver_resumable(driver));
+    let commands = drivers.filter_map(|driver| driver.spec.as_ref()?.command.as_ref());
+    commands.flat_map(|command| &command.uris).filter_map(|uri| ArtifactId::from_uri(uri.value())).collect()
+}
+
 /// Adds the artifacts of every stored version of a job, and of every queued command, whatever the state of its driver.
 ///
 /// Both formats hold a URI as a quoted string. Searching for that needs no record that an older driver would omit, or

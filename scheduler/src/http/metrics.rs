@@ -29,7 +29,9 @@ pub(crate) fn render(app: &App, view: &ReadView) -> Bytes {
     let mut text = String::new();
     let written = encode_registry(&mut text, &app.metrics.registry).and_then(|()| {
         if let Some(viewer) = &view.viewer {
-            Report::new(app, viewer).write_metric(&mut text);
+            let report = Report::new(app, viewer);
+            report.write_metric(&mut text);
+            report.write_limit_metrics(&mut text);
         }
         text.push_str(&sharing::render(view, unix_time_ms()));
         text.push_str(&streams::render(&view.visible_registry(), to_gauge(unix_time_ms())));

@@ -17,6 +17,7 @@ use super::detect::tasks::TaskWatcher;
 use super::detect::{self, Inputs};
 use super::history::{self, Event, History};
 use super::jobs::{self, JobLists};
+use super::limits::{self, LimitWatcher};
 use super::problem::{KINDS, Problem, Severity};
 use super::{events, masters};
 use crate::http::App;
@@ -41,6 +42,7 @@ pub(crate) async fn run(app: Arc<App>, work_dir: PathBuf) {
         }
         () = masters::watch_leader(&app) => {}
         () = jobs::poll_drivers(&app) => {}
+        () = limits::poll_certificates(&app) => {}
     }
 }
 
@@ -73,6 +75,7 @@ struct Analyzer {
     jobs: JobLists,
     tasks: TaskWatcher,
     offers: OfferWatcher,
+    limits: LimitWatcher,
     tracker: ProblemTracker,
     pause: Duration,
     next_save: Instant,
@@ -89,6 +92,7 @@ impl Analyzer {
             jobs: JobLists::new(),
             tasks: TaskWatcher::default(),
             offers: OfferWatcher::default(),
+            limits: LimitWatcher::default(),
             tracker: ProblemTracker::default(),
             pause: Duration::ZERO,
             next_save: Instant::now(),
@@ -124,6 +128,7 @@ impl Analyzer {
         found.extend(detect::dns::find_problems(registry, &app.dns.list_omitted()));
         found.extend(self.tasks.find_problems(inputs));
         found.extend(self.offers.find_problems(inputs));
+        found.extend(self.limits.find_problems(app, inputs));
 
         let has_stepped_down = self.view.local.is_some() && view.local.is_none();
         let problem_events = self.tracker.update(found, now_ms, has_stepped_down);

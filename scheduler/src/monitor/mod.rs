@@ -13,6 +13,7 @@ mod detect;
 mod events;
 mod history;
 mod jobs;
+mod limits;
 mod masters;
 mod object;
 mod problem;
@@ -29,6 +30,7 @@ use arc_swap::ArcSwap;
 pub(crate) use analyzer::run;
 pub(crate) use detect::tasks::task_health;
 pub(crate) use history::EventQuery;
+pub(crate) use limits::CERTIFICATE_QUERY;
 pub(crate) use masters::DISK_QUERY;
 pub(crate) use object::ObjectFilter;
 pub(crate) use queue::{DEMAND_STATES, QueueReport, QueuedDemand, get_state_name};
@@ -42,6 +44,8 @@ pub(crate) struct Monitor {
     problems: ArcSwap<Vec<problem::Problem>>,
     history: Mutex<history::History>,
     jobs: Mutex<jobs::JobLists>,
+    limits: ArcSwap<limits::LimitReport>,
+    certificates: Mutex<limits::CertificateValidities>,
     contact: Mutex<masters::LeaderContact>,
 }
 

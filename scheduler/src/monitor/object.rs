@@ -6,7 +6,7 @@ use tepui_proto::text::truncate;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::{Action, Object};
 use tepui_scheduler_core::ids::{DRIVER_FRAMEWORK_PREFIX, FrameworkId};
-use tepui_scheduler_core::registry::{AgentRecord, DriverRecord, FrameworkRecord, TaskRow};
+use tepui_scheduler_core::registry::{AgentRecord, DriverRecord, FrameworkRecord, Preset, TaskRow};
 
 use super::is_stream;
 use crate::view::viewer::{Viewer, framework_object, task_object};
@@ -69,6 +69,8 @@ pub(super) enum Right {
     Registers,
     Quotas,
     Roles,
+    /// That of the owner of a token, and of the administrators and readers who watch the whole cluster.
+    Token,
     /// Every right on every object, for a count of events that had different audiences.
     All,
 }
@@ -173,6 +175,7 @@ impl Subject {
                 Right::Registers => Action::ReadRegisters,
                 Right::Quotas => Action::GetQuotas,
                 Right::Roles => Action::ViewRoles,
+                Right::Token => return sees_token(registry, viewer, owner.as_deref()),
                 Right::All => return viewer.is_unrestricted(registry),
             };
             let role = role.as_deref();
@@ -186,10 +189,19 @@ impl Subject {
     /// Returns the start of a sentence, such as `Job web`.
     pub(super) fn title(&self) -> String {
         let ObjectRef { kind, name, .. } = &self.object;
+        if kind == "cluster" {
+            return "The cluster".to_owned();
+        }
+
         // A name like `clicks executor` would read as part of the sentence.
         let mark = if kind == "task" && name.contains(' ') { "'" } else { "" };
         capitalize(&format!("{kind} {mark}{name}{mark}"))
     }
+}
+
+fn sees_token(registry: &Registry, viewer: &Viewer, owner: Option<&str>) -> bool {
+    let watches_cluster = matches!(viewer.preset(registry), Some(Preset::Admin | Preset::Reader));
+    viewer.driver().is_none() && (watches_cluster || viewer.acting_principal(registry) == owner)
 }
 
 pub(super) fn task_ref(row: &TaskRow) -> ObjectRef {

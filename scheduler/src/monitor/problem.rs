@@ -47,11 +47,14 @@ kinds! {
     VOLUME_SPACE_SHORT: "volume_space_short", Warning, 0, "a-volume-lacks-space";
     VOLUME_OVER_SIZE: "volume_over_size", Warning, 0, "a-volume-lacks-space";
     DISK_WRITER_KILLED: "disk_writer_killed", Warning, 0, "a-volume-lacks-space";
+    SECRET_MISSING: "secret_missing", Warning, 0, "a-secret-is-missing";
     TASK_CRASH_LOOP: "task_crash_loop", Warning, 0, "a-task-or-driver-fails";
     TASK_UNHEALTHY: "task_unhealthy", Warning, 0, "a-task-is-unhealthy";
     DRIVER_FAILED: "driver_failed", Warning, 0, "a-task-or-driver-fails";
     DRIVER_UNRESPONSIVE: "driver_unresponsive", Warning, 15_000, "a-task-or-driver-fails";
     STREAM_WARNING: "stream_warning", Warning, 0, "a-stream-is-stalled-or-has-failed";
+    LIMIT_NEAR: "limit_near", Warning, 0, "a-limit-is-near";
+    CREDENTIAL_EXPIRING: "credential_expiring", Warning, 0, "a-credential-expires";
     ROUTE_REFUSED: "route_refused", Warning, 0, "a-route-is-not-served";
     DNS_NAME_REFUSED: "dns_name_refused", Warning, 0, "a-service-has-no-dns-name";
     DNS_UNAVAILABLE: "dns_unavailable", Warning, 0, "a-service-has-no-dns-name";

@@ -10,7 +10,9 @@ use tepui_scheduler_core::authorization::{Action, Object};
 use tepui_scheduler_core::registry::DriverRecord;
 use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::sync::lock;
+use tepui_std_ext::text::format_count;
 
+use super::detect::secrets;
 use super::history::{EventQuery, MAX_RELATED_OBJECTS};
 use super::jobs::{role_of, with_drivers};
 use super::object::{ObjectFilter, Subject, abridge};
@@ -22,6 +24,7 @@ use crate::view::viewer::Viewer;
 
 /// Further problems of one kind are only counted.
 const MAX_LISTED_PROBLEMS: usize = 20;
+const MAX_NAMED_USERS: usize = 10;
 
 /// The monitor's latest results, filtered by a viewer's rights.
 pub(crate) struct Report<'a> {
@@ -141,6 +144,25 @@ impl<'a> Report<'a> {
                 && self.sees(&problem.subject)
         })?;
         Some(self.visible_cause(problem).why)
+    }
+
+    /// Returns the work that needs a secret, as part of a sentence. What the viewer may not see is only counted.
+    pub(crate) fn describe_secret_users(&self, key: &str) -> Option<String> {
+        let jobs = lock(&self.app.stats.monitor.jobs).clone();
+        let uses = secrets::list_uses(&self.registry, &jobs, &|other| other == key);
+
+        let visible = uses.iter().filter(|used| self.sees(&used.subject)).take(MAX_NAMED_USERS);
+        let objects = visible.map(|used| &used.subject.object);
+        let mut names: Vec<_> = objects.map(|object| format!("{} {}", object.kind, object.name)).collect();
+        if uses.len() > names.len() {
+            names.push(format_count(uses.len() - names.len(), "other workload"));
+        }
+        (!names.is_empty()).then(|| names.join(", "))
+    }
+
+    /// Appends the use of the bounds and the expiries of credentials.
+    pub(crate) fn write_limit_metrics(&self, text: &mut String) {
+        self.app.stats.monitor.limits.load().write_metrics(text, &|subject| self.sees(subject));
     }
 
     /// Appends the number of problems of each kind. Standbys know only some, and leave the metric to the leader.

@@ -24,11 +24,12 @@ const LAG_COLUMNS: [&str; 5] = ["batch", "watermark_lag_ms", "ahead", "ahead_byt
 const RATE_BATCHES: usize = 10;
 const MAX_LISTED_POSITIONS: usize = 4;
 
-/// The part of a [`StreamStatus`] that is checked in every analysis.
+/// The part of a stream's register that is checked in every analysis.
 #[derive(Default, Deserialize)]
 pub(super) struct StreamAlarms {
     pub(super) trouble: Option<String>,
     pub(super) warning: Option<String>,
+    pub(super) source_files: Option<u64>,
 }
 
 /// Returns whether a driver has written the registers of a streaming job.

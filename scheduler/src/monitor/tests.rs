@@ -20,7 +20,7 @@ use super::masters;
 use super::object::{Subject, quote};
 use super::problem::{KINDS, Severity};
 
-fn inputs(registry: &Registry, now_ms: u64) -> Inputs<'_> {
+pub(super) fn inputs(registry: &Registry, now_ms: u64) -> Inputs<'_> {
     static NO_JOBS: JobLists = JobLists::new();
     Inputs { registry, local: None, jobs: &NO_JOBS, now_ms }
 }

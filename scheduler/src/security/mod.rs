@@ -35,7 +35,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 pub use ipnet::IpNet;
 use tepui_http::join::Policy;
 use tepui_proto::basic::Credentials;
@@ -43,7 +43,7 @@ use tepui_scheduler_core::Registry;
 pub use tepui_scheduler_core::authorization::Acls;
 use tepui_scheduler_core::registry::SecurityMode;
 use tepui_std_ext::sync::lock;
-use tepui_tls::{Mode, SealingKey, Tls, TlsError, unix_now};
+use tepui_tls::{CertificateInfo, Mode, SealingKey, Tls, TlsError, unix_now};
 use tokio::sync::watch;
 
 pub use self::client::{enable, recover_admin};
@@ -131,6 +131,7 @@ pub(crate) struct Security {
     tls: Tls,
     active: ArcSwap<ActiveState>,
     credentials: ArcSwap<Credentials>,
+    operator_certificate: ArcSwapOption<CertificateInfo>,
     /// The principals that have authenticated with a password since the start.
     password_users: ArcSwap<BTreeSet<String>>,
     acls: Option<reload::AclVersions>,
@@ -150,6 +151,7 @@ impl Security {
             tls: Tls::new(),
             active: ArcSwap::default(),
             password_users: ArcSwap::default(),
+            operator_certificate: ArcSwapOption::empty(),
             credentials: ArcSwap::from_pointee(config.authentication.credentials.clone()),
             acls: config.security.acls.clone().map(reload::AclVersions::new),
             refresh_lock: Mutex::default(),
@@ -192,6 +194,11 @@ impl Security {
 
     pub(crate) fn tls(&self) -> &Tls {
         &self.tls
+    }
+
+    /// Returns the `--tls-cert` that is being served.
+    pub(crate) fn operator_certificate(&self) -> Option<Arc<CertificateInfo>> {
+        self.operator_certificate.load_full()
     }
 
     pub(crate) fn policy_version(&self) -> String {
@@ -260,9 +267,12 @@ impl Security {
 
     fn load_operator_certificate(&self) -> Result<(), SecurityError> {
         let Some((chain, key)) = &self.config.security.operator_certificate else { return Ok(()) };
-        let loaded =
-            self.tls.set_operator_certificate(&tepui_tls::read_text(chain)?, &tepui_tls::read_text(key)?);
-        loaded.map_err(|error| SecurityError::File { path: chain.clone(), reason: error.to_string() })
+        let pem = tepui_tls::read_text(chain)?;
+        let loaded = self.tls.set_operator_certificate(&pem, &tepui_tls::read_text(key)?);
+        loaded.map_err(|error| SecurityError::File { path: chain.clone(), reason: error.to_string() })?;
+
+        self.operator_certificate.store(CertificateInfo::from_pem(&pem).ok().map(Arc::new));
+        Ok(())
     }
 }
 

@@ -20,6 +20,9 @@ tests:
       - { series: 'tepui_master_problems{kind="task_crash_loop",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="driver_failed",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="framework_disconnected",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="limit_near",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="credential_expiring",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="secret_missing",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="job_waiting",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_stream_waiting{stream="s",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="stream_failed",instance="a"}', values: 0x29 1x29 0x29 }
@@ -55,6 +58,9 @@ tests:
           - { labels: '{alertname="TepuiCrashLoop"}', value: 1 }
           - { labels: '{alertname="TepuiDriverFailed"}', value: 1 }
           - { labels: '{alertname="TepuiFrameworkDisconnected"}', value: 1 }
+          - { labels: '{alertname="TepuiLimitNear"}', value: 1 }
+          - { labels: '{alertname="TepuiCredentialExpiring"}', value: 1 }
+          - { labels: '{alertname="TepuiSecretMissing"}', value: 1 }
           - { labels: '{alertname="TepuiWorkWaiting"}', value: 1 }
           - { labels: '{alertname="TepuiStreamStalled"}', value: 1 }
           - { labels: '{alertname="TepuiStreamFailed"}', value: 1 }

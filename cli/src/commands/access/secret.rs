@@ -124,7 +124,12 @@ async fn change(
     let changed = serde_json::json!({ "role": role, "name": name });
     let message: String =
         post(&client, SECRETS_PATH, &SecretChange { role, name, delete: value.is_none(), value }).await?;
-    output::print(client.output, &changed, || message + "\n")
+
+    // Any further lines are warnings.
+    let mut lines = message.lines();
+    let confirmation = lines.next().unwrap_or_default();
+    lines.for_each(output::print_status);
+    output::print(client.output, &changed, || format!("{confirmation}\n"))
 }
 
 fn render(secrets: &[SecretInfo]) -> String {

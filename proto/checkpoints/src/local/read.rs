@@ -1,12 +1,13 @@
 //! Verified reads and listings of copies. A failed read marks the copy for repair, and never deletes it.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use tepui_std_ext::sync::lock;
 
-use super::index::{CopyState, StoredCopy};
-use super::{Catalog, Disk, LocalStore, StoreStatus};
+use super::index::{CopyState, MIN_FILE_BYTES, StoredCopy};
+use super::{Catalog, CheckpointLimits, Disk, LocalStore, StoreStatus};
 use crate::format::{CopyDecoder, HEADER_BYTES};
 use crate::protocol::DirectoryListing;
 use crate::{Checksum, DirectoryId, FileId, Refusal, StoreRecord};
@@ -43,6 +44,28 @@ impl<D: Disk> LocalStore<D> {
     /// Returns the number and size of all files, as they count against the bounds.
     pub fn measure(&self) -> (u64, u64) {
         lock(&self.index).measure(|_| true)
+    }
+
+    /// Returns the number and size of each driver's files, without the garbage that a write at a bound deletes.
+    pub fn measure_drivers(&self) -> BTreeMap<String, (u64, u64)> {
+        let directories: Vec<_> = lock(&self.index).directories.keys().cloned().collect();
+        let mut drivers = BTreeMap::new();
+        for directory in directories {
+            // Writes get the lock between two directories.
+            let index = lock(&self.index);
+            let Some(stored) = index.directories.get(&directory) else { continue };
+
+            let (files, bytes) = drivers.entry(directory.store.driver).or_insert((0, 0));
+            for copy in stored.copies.values().filter(|copy| copy.garbage.is_none()) {
+                *files += 1;
+                *bytes += copy.bytes.max(MIN_FILE_BYTES);
+            }
+        }
+        drivers
+    }
+
+    pub fn limits(&self) -> CheckpointLimits {
+        self.limits
     }
 
     pub fn has_intact(&self, file: &FileId) -> bool {

@@ -23,6 +23,7 @@ use crate::http::App;
 use crate::http::access::Caller;
 use crate::http::middleware::{admission, redirect};
 use crate::http::response::error;
+use crate::monitor::Report;
 use crate::security::api::AuditDetail;
 use crate::security::{agent_host, speaks_for};
 
@@ -59,7 +60,16 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
 
     let verb = if change.delete { "deleted" } else { "set" };
     let detail = format!("{verb} secret '{}' of role '{}'", change.name, change.role);
-    let mut response = to_response(&detail)?;
+    let mut message = detail.clone();
+    if change.delete
+        && let Some(users) =
+            Report::new(app, &caller.viewer).describe_secret_users(&secret_key(&change.role, &change.name))
+    {
+        message +=
+            &format!("\nwarning: no task of {users} can start until `tepui secret set` restores this secret");
+    }
+
+    let mut response = to_response(&message)?;
     response.extensions_mut().insert(AuditDetail(detail));
     Ok(response)
 }

@@ -7,6 +7,7 @@ pub(super) mod offers;
 mod placement;
 mod queue;
 mod routes;
+pub(super) mod secrets;
 pub(super) mod tasks;
 mod volumes;
 mod workloads;
@@ -40,6 +41,7 @@ pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
     problems.extend(volumes::find_problems(inputs));
     problems.extend(workloads::find_problems(inputs));
     problems.extend(needs::find_problems(inputs));
+    problems.extend(secrets::find_problems(inputs));
     problems.extend(queue::find_problems(inputs));
     problems
 }

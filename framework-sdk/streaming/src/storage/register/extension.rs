@@ -50,6 +50,9 @@ pub(crate) struct RegisterExtension {
     pub(crate) drift: Vec<DriftFinding>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) skipped_files: Option<u64>,
+    /// The approximate size of a large source directory, which the masters compare with its limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) source_files: Option<u64>,
     /// Where the checkpoint and the shared directories were at the last commit, by job file key. Empty if an older
     /// release wrote the register.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

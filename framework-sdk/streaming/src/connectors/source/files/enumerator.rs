@@ -73,6 +73,7 @@ pub(crate) struct FileEnumerator {
     renames: RenameDetector,
     backlog: Backlog,
     skipped: SkippedFiles,
+    listed_files: u64,
     /// The prefix in S3 has never had an object, so it may be misspelled.
     is_prefix_unused: bool,
     /// A file that the last listing could not classify yet.
@@ -109,6 +110,7 @@ impl FileEnumerator {
                 BacklogMode::Untracked
             }),
             skipped: SkippedFiles::default(),
+            listed_files: 0,
             is_prefix_unused: false,
             postponed: None,
             next_listing_at: None,
@@ -164,6 +166,11 @@ impl FileEnumerator {
     /// Returns the number of files and subdirectories that the last listing skipped.
     pub(crate) fn skipped_files(&self) -> u64 {
         self.skipped.count
+    }
+
+    /// Returns the number of input files in whole thousands, so that a change is rarely worth a write.
+    pub(crate) fn estimate_files(&self) -> Option<u64> {
+        Some(self.listed_files / 1000 * 1000).filter(|files| *files > 0)
     }
 
     /// Returns what an operator should know about the files.
@@ -291,6 +298,7 @@ impl FileEnumerator {
 
         self.waits.retain(|name, _| listing.stamp(name).is_some());
         self.skipped = listing.skipped.clone();
+        self.listed_files = listing.files.len() as u64;
         self.is_prefix_unused = listing.is_prefix_unused && self.index.is_empty();
         if self.source.finite && self.index.is_empty() && position.is_empty() {
             listing.ensure_readable(&self.dir)?;

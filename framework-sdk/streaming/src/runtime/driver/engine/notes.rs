@@ -49,6 +49,7 @@ impl<S, X, P> Engine<S, X, P> {
         }
 
         extension.notes = notes;
+        extension.source_files = files.as_ref().and_then(|files| files.estimate_files());
         extension.skipped_files = files.map(|files| files.skipped_files());
         if let Ok(disks) = receiver::snapshot_disks(job) {
             extension.wal_disks = disks;
