@@ -13,6 +13,7 @@ mod disk;
 mod env;
 mod error;
 mod fatal;
+mod history;
 mod leadership;
 mod log;
 mod machine;
@@ -40,7 +41,9 @@ pub use error::{
     AskError, BootstrapError, HandOverError, JoinError, MembershipError, OpenError, ProposeError, ReadError,
     SnapshotError,
 };
+pub use history::fence::FenceReason;
 pub use machine::{Entry, StateMachine};
+pub use membership::rejoin::RejoinOptions;
 pub use membership::view::{Expelled, Member, Members};
 pub use network::cluster_detector::wait_for_cluster_member;
 pub use recovery::{NewCluster, OfflineReplica, bootstrap_from_state, read_offline};

@@ -11,6 +11,7 @@ pub(crate) mod node_identity;
 pub(crate) mod readdress;
 pub(crate) mod reconciler;
 pub(crate) mod record;
+pub(crate) mod rejoin;
 pub(crate) mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -166,6 +167,54 @@ impl MembershipChanger {
         }
         self.commit_change(&latest, ChangeMembers::SetNodes(records), timeout).await?;
         Ok(id)
+    }
+
+    /// Replaces the member at `peer`'s address with a new learner, in one entry. Returns the learner's node ID, or
+    /// `None` if no member has that address. Idempotent for the same incarnation.
+    pub(crate) async fn replace(
+        &self,
+        peer: Peer,
+        incarnation: Incarnation,
+        timeout: Duration,
+    ) -> Result<Option<NodeId>, MembershipError> {
+        let _guard = self.lock().await?;
+        let latest = self.latest_membership()?;
+        // The caller discards its files, so a repeated request must not be confirmed from an uncommitted entry.
+        if self.view.watch().borrow().index != latest.log_id.map(|id| id.index) {
+            return Err(MembershipError::Busy("another membership change is in progress".to_owned()));
+        }
+
+        let mut records = latest.records();
+        let former = match records.iter().find(|(_, record)| record.peer.peer_addr == peer.peer_addr) {
+            None => return Ok(None),
+            Some((id, record)) if record.incarnation == Some(incarnation) => return Ok(Some(*id)),
+            Some((id, _)) => *id,
+        };
+        if latest.reachable.contains(&former) {
+            return Err(MembershipError::Busy(format!("replica {former} still runs at {}", peer.peer_addr)));
+        }
+        if record::all_legacy(records.values()) {
+            return Err(MembershipError::Busy(self.describe_unbound(&records)));
+        }
+
+        let mut voters = latest.voters();
+        let removal = if voters.remove(&former) {
+            ChangeMembers::RemoveVoters(BTreeSet::from([former]))
+        } else {
+            ChangeMembers::RemoveNodes(BTreeSet::from([former]))
+        };
+        latest.check_majority(&voters).map_err(|error| MembershipError::Busy(error.to_string()))?;
+
+        let id = record::max_node_id(&latest.membership) + 1;
+        records.insert(id, MemberRecord { peer, incarnation: Some(incarnation), max_node_id: id });
+        for record in records.values_mut() {
+            record.max_node_id = id;
+        }
+
+        let change = ChangeMembers::Batch(vec![ChangeMembers::SetNodes(records), removal]);
+        self.commit_change(&latest, change, timeout).await?;
+        tracing::warn!(former, id, "replaced a member that had lost its state");
+        Ok(Some(id))
     }
 
     /// Explains why the membership is still in the legacy format.

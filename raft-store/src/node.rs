@@ -25,6 +25,9 @@ use crate::env::environment::{Environment, RealEnvironment, ServeFn};
 use crate::env::priority;
 use crate::error::OpenError;
 use crate::fatal::FatalReporter;
+use crate::history::fence;
+use crate::history::guard::HistoryGuard;
+use crate::history::survey::StartupSurvey;
 use crate::leadership::{self, LeadershipGate};
 use crate::log::LogStore;
 use crate::log::faults::FaultInjector;
@@ -35,6 +38,7 @@ use crate::membership::MembershipChanger;
 use crate::membership::cluster_identity::ClusterIdentity;
 use crate::membership::join::{self, JoinHandler};
 use crate::membership::reconciler::MembershipReconciler;
+use crate::membership::rejoin;
 use crate::membership::view::MembershipView;
 use crate::network::join::JoinClient;
 use crate::network::{Network, PeerServer, QueryClient, QueryHandler};
@@ -60,6 +64,7 @@ pub(crate) struct Node {
     pub(crate) view: MembershipView,
     pub(crate) changer: MembershipChanger,
     pub(crate) gate: Arc<LeadershipGate>,
+    pub(crate) history: Arc<HistoryGuard>,
     pub(crate) proposer: Proposer,
     pub(crate) query_client: QueryClient,
     pub(crate) fatal: FatalReporter,
@@ -217,7 +222,7 @@ impl Node {
             self.cluster.clone(),
             join_handler,
             self.snapshots.clone(),
-            Arc::clone(&self.gate),
+            Arc::clone(&self.history),
             Arc::clone(&self.staleness),
             &self.config,
             query_handler,
@@ -228,6 +233,17 @@ impl Node {
             Arc::clone(&self.gate),
             self.fatal.clone(),
         )));
+    }
+
+    fn spawn_survey(&self) {
+        let survey = StartupSurvey {
+            raft: self.raft.clone(),
+            log: self.log.clone(),
+            history: Arc::clone(&self.history),
+            network: self.network.clone(),
+            request_timeout: self.config.liveness_timeout(),
+        };
+        self.spawn_until_cancelled(Box::pin(survey.run()));
     }
 
     /// Spawns the storage monitor and the task that takes snapshots.
@@ -301,6 +317,9 @@ async fn start(
     machine: Box<dyn DynStateMachine>,
     env: &dyn Environment,
 ) -> Result<Node, OpenError> {
+    rejoin::ensure_not_replaced(&config.dir)?;
+    fence::ensure_unfenced(&config.dir)?;
+
     let fatal = FatalReporter::new();
     let (log, incarnation) = env.open_log(&config, fatal.clone()).await?;
     let view = MembershipView::new(config.node_id, incarnation, fatal.clone());
@@ -341,7 +360,15 @@ async fn start_with_log(
     let query_client = QueryClient::new(cluster.clone(), view.clone(), env.tls());
     let gate = LeadershipGate::new(config.contact_timeout());
     let transport = env.transport(&config)?;
-    let network = Network::new(&config, cluster.clone(), view.clone(), Arc::clone(&gate), transport);
+    let history = HistoryGuard::new(&config, log.clone(), view.clone(), fatal.clone());
+    let network = Network::new(
+        &config,
+        cluster.clone(),
+        view.clone(),
+        Arc::clone(&gate),
+        Arc::clone(&history),
+        transport,
+    );
     let (listen, serving) = env.listen(&config).await?;
 
     let raft =
@@ -363,6 +390,7 @@ async fn start_with_log(
         view,
         changer,
         gate,
+        history,
         proposer,
         query_client,
         fatal,
@@ -380,6 +408,7 @@ async fn start_with_log(
     node.spawn_leadership_watcher();
     node.spawn_until_cancelled(Box::pin(batching));
     node.spawn_peer_server(serving, query_handler);
+    node.spawn_survey();
     node.spawn_storage_tasks(snapshot_trigger);
     node.spawn_membership_tasks();
     Ok(node)
@@ -476,6 +505,9 @@ fn raft_config(config: &Config) -> Result<openraft::Config, OpenError> {
         election_timeout_max: config.timing.election_max_ms,
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(false),
+        // For a follower whose rollback the history guard cannot see, such as one of an older release. Otherwise
+        // openraft would retry the same entries for ever.
+        allow_log_reversion: Some(true),
         backoff: Some("20ms 40ms 80ms ...200ms".to_owned()),
         max_payload_entries: 2048,
         snapshot_policy: SnapshotPolicy::Never,

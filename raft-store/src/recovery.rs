@@ -271,7 +271,7 @@ async fn write_initial_files(
     written.map_err(|source| OpenError::Io { what: dir.display().to_string(), source })
 }
 
-async fn run_blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, OpenError> + Send + 'static,
 ) -> Result<T, OpenError> {
     crate::env::blocking::run(work).await.unwrap_or_else(|e| Err(OpenError::Raft(e.to_string())))

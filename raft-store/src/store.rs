@@ -56,7 +56,7 @@ impl RaftStore {
     ///
     /// # Errors
     /// Fails if a file is corrupt, belongs to another replica or is in use, or if the listener cannot be bound. Files
-    /// are never repaired.
+    /// are never repaired; see [`rejoin`](Self::rejoin).
     pub async fn open<S: StateMachine>(config: Config, state_machine: S) -> Result<RaftStore, OpenError> {
         Self::open_with_tls(config, state_machine, Tls::new()).await
     }
@@ -76,6 +76,12 @@ impl RaftStore {
     #[cfg(any(test, feature = "simulation"))]
     pub(crate) fn raft(&self) -> crate::types::Raft {
         self.node.raft.clone()
+    }
+
+    /// Returns the membership changer, because a simulated replica has no join client.
+    #[cfg(test)]
+    pub(crate) fn changer(&self) -> MembershipChanger {
+        self.node.changer.clone()
     }
 
     /// Bootstraps the cluster and returns its newly generated ID. Call it exactly once, on exactly one replica. Returns
@@ -462,6 +468,11 @@ impl RaftStore {
     /// details.
     pub fn expelled(&self) -> Option<Expelled> {
         self.node.view.expelled()
+    }
+
+    /// Returns the members that this process has found to have other committed entries than this replica.
+    pub fn diverged_members(&self) -> Vec<NodeId> {
+        self.node.history.diverged_members().into_iter().collect()
     }
 
     /// Watches for a fatal error, such as a disk failure or a corrupt entry. Once it is `Some`, the process must report

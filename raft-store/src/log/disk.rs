@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::latency::LatencyTracker;
 use crate::codec::{LogIdRecord, VoteRecord};
+use crate::history::serials::SerialVector;
 use crate::types::RaftEntry;
 
 /// Node and cluster that a log belongs to.
@@ -32,6 +33,7 @@ pub(crate) enum LogChange {
     Vote(VoteRecord),
     Committed(LogIdRecord),
     Identity(LogIdentity),
+    PeerSerials(SerialVector),
 }
 
 /// End of the log after a commit. It is written with the commit, so that a lost tail is detected.
@@ -58,6 +60,7 @@ pub(crate) struct RecoveredLog {
     pub(crate) committed: Option<LogIdRecord>,
     pub(crate) purged: Option<LogIdRecord>,
     pub(crate) tail: LogTail,
+    pub(crate) peer_serials: SerialVector,
     /// The latest entries, up to the requested number of bytes.
     pub(crate) recent: Vec<RaftEntry>,
 }

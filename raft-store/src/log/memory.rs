@@ -9,6 +9,7 @@ use std::ops::Range;
 
 use super::disk::{LogIdentity, RecoveredLog};
 use crate::codec::{LogIdRecord, VoteRecord, entry_weight};
+use crate::history::serials::SerialVector;
 use crate::types::RaftEntry;
 
 struct CachedEntry {
@@ -25,6 +26,9 @@ pub(super) struct LogMemory {
     pub(super) committed: Option<LogIdRecord>,
     pub(super) purged: Option<LogIdRecord>,
     pub(super) last: Option<LogIdRecord>,
+    /// Serial of the latest durable commit. Unlike those of writes, it continues across restarts.
+    pub(super) commit_serial: u64,
+    pub(super) peer_serials: SerialVector,
     /// Index of the oldest entry, or of the next entry if the log is empty.
     start: u64,
     committed_unwritten: bool,
@@ -53,6 +57,8 @@ impl LogMemory {
             purged: recovered.purged,
             last: recovered.tail.last,
             start: recovered.purged.map_or(0, |id| id.index + 1),
+            commit_serial: recovered.tail.serial,
+            peer_serials: recovered.peer_serials,
             committed_unwritten: false,
             weight: cache.iter().map(|c| c.weight).sum(),
             cache,

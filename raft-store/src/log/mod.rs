@@ -35,8 +35,10 @@ use self::latency::LatencyTracker;
 use self::memory::LogMemory;
 pub(crate) use self::open::{open, open_existing};
 use self::writer::{Completion, WriteRequest, WriterJob};
-use crate::codec::LogIdRecord;
+use crate::codec::{LogIdRecord, VoteRecord};
 use crate::fatal::FatalReporter;
+use crate::history::serials::SerialVector;
+use crate::membership::record::Incarnation;
 use crate::mutants::{self, Mutant};
 use crate::types::{LogId, RaftEntry, TypeConfig, Vote};
 
@@ -95,6 +97,27 @@ impl LogStore {
     /// Returns the ID of the last purged entry.
     pub(crate) fn purged(&self) -> Option<LogId> {
         self.memory().purged.map(LogId::from)
+    }
+
+    /// Returns the vote and the last entry that is known to be committed, as of one moment.
+    pub(crate) fn vote_and_committed(&self) -> (Option<VoteRecord>, Option<LogIdRecord>) {
+        let memory = self.memory();
+        (memory.vote, memory.committed.max(memory.purged))
+    }
+
+    /// Returns the number of commits that this log has ever made durable.
+    pub(crate) fn commit_serial(&self) -> u64 {
+        self.memory().commit_serial
+    }
+
+    pub(crate) fn peer_serials(&self) -> SerialVector {
+        self.memory().peer_serials.clone()
+    }
+
+    /// Raises the serials of `peers`. They become durable with the next commit.
+    pub(crate) fn merge_peer_serials(&self, reported: &SerialVector, peers: &[Incarnation]) {
+        let mut memory = self.memory();
+        memory.peer_serials = memory.peer_serials.merge(reported, peers);
     }
 
     /// Returns whether no entry and no vote was ever stored.

@@ -1,4 +1,4 @@
-//! Log backend on redb: one table of entries, one of metadata, and one transaction per commit. Also measures commit
+//! Log backend on redb: one table of entries, two of metadata, and one transaction per commit. Also measures commit
 //! latency.
 //!
 //! If the newer of redb's two commit slots fails verification, redb falls back to the older one. That is correct for a
@@ -27,14 +27,17 @@ use crate::types::RaftEntry;
 
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
 const META: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("meta");
+/// Metadata that releases before 0.4.0 must ignore. They reject unknown keys in [`META`].
+const PEERS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("peers");
 
-/// Keys of [`META`]. Each record's checksum covers its key. Never renumber them.
+/// Keys of [`META`] and [`PEERS`]. Each record's checksum covers its key. Never renumber them.
 mod key {
     pub(super) const TAIL: u64 = 1;
     pub(super) const IDENTITY: u64 = 2;
     pub(super) const VOTE: u64 = 3;
     pub(super) const COMMITTED: u64 = 4;
     pub(super) const PURGED: u64 = 5;
+    pub(super) const PEER_SERIALS: u64 = 6;
 }
 
 /// Size of redb's page cache. Recent entries have a separate cache in the log store.
@@ -128,12 +131,15 @@ impl RedbDisk {
     fn read_meta(&self) -> io::Result<Vec<(u64, Vec<u8>)>> {
         self.run(|db| {
             let txn = db.begin_read()?;
-            let Some(table) = if_exists(txn.open_table(META))? else { return Ok(Vec::new()) };
-            table
-                .iter()?
-                .map(|item| item.map(|(k, v)| (k.value(), v.value().to_vec())))
-                .collect::<Result<_, _>>()
-                .map_err(redb::Error::from)
+            let mut records = Vec::new();
+            for definition in [META, PEERS] {
+                let Some(table) = if_exists(txn.open_table(definition))? else { continue };
+                for item in table.iter()? {
+                    let (key, value) = item?;
+                    records.push((key.value(), value.value().to_vec()));
+                }
+            }
+            Ok(records)
         })
     }
 
@@ -227,6 +233,7 @@ impl LogDisk for RedbDisk {
                 key::VOTE => codec::from_bytes(body).map(|v| recovered.vote = Some(v)),
                 key::COMMITTED => codec::from_bytes(body).map(|v| recovered.committed = Some(v)),
                 key::PURGED => codec::from_bytes(body).map(|v| recovered.purged = Some(v)),
+                key::PEER_SERIALS => codec::from_bytes(body).map(|v| recovered.peer_serials = v),
                 other => return Err(Corruption(format!("unknown record {other}"))),
             };
             parsed.map_err(|e| Corruption(format!("record {key}: {e}")))?;
@@ -280,6 +287,10 @@ impl LogDisk for RedbDisk {
                         LogChange::Vote(vote) => put(key::VOTE, codec::to_bytes(vote))?,
                         LogChange::Committed(id) => put(key::COMMITTED, codec::to_bytes(id))?,
                         LogChange::Identity(identity) => put(key::IDENTITY, codec::to_bytes(identity))?,
+                        LogChange::PeerSerials(serials) => {
+                            let record = codec::seal(key::PEER_SERIALS, &codec::to_bytes(serials));
+                            txn.open_table(PEERS)?.insert(key::PEER_SERIALS, record.as_slice())?;
+                        }
                     }
                 }
                 put(key::TAIL, codec::to_bytes::<LogTail>(&commit.tail))?;

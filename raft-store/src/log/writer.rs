@@ -17,6 +17,7 @@ use super::memory::LogMemory;
 use crate::codec::{LogIdRecord, entry_weight};
 use crate::env::priority;
 use crate::fatal::FatalReporter;
+use crate::history::serials::SerialVector;
 use crate::types::TypeConfig;
 
 /// Maximum number of changes in one commit.
@@ -98,6 +99,7 @@ pub(super) struct LogWriter {
     tail: LogTail,
     fatal: FatalReporter,
     failure: Option<CommitError>,
+    written_serials: SerialVector,
 }
 
 impl LogWriter {
@@ -107,7 +109,7 @@ impl LogWriter {
         tail: LogTail,
         fatal: FatalReporter,
     ) -> LogWriter {
-        LogWriter { disk, memory, tail, fatal, failure: None }
+        LogWriter { disk, memory, tail, fatal, failure: None, written_serials: SerialVector::default() }
     }
 
     fn run(&mut self, jobs: &Receiver<WriterJob>) {
@@ -169,12 +171,20 @@ impl LogWriter {
         }
         changes.extend(committed.map(LogChange::Committed));
 
+        // The serials never cause a commit, or idle replicas would keep raising each other's.
+        let peer_serials = lock(&self.memory).peer_serials.clone();
+        if peer_serials != self.written_serials {
+            self.written_serials = peer_serials.clone();
+            changes.push(LogChange::PeerSerials(peer_serials));
+        }
+
         let result = self.commit(Commit { changes, tail: LogTail { serial: self.tail.serial + 1, last } });
         Some(CommitOutcome { serial, completions, result })
     }
 
     pub(super) fn acknowledge(&self, done: CommitOutcome) {
         let CommitOutcome { serial, completions, result } = done;
+        lock(&self.memory).commit_serial = self.tail.serial;
         if let (Ok(()), Some(serial)) = (&result, serial) {
             lock(&self.memory).mark_durable(serial);
         }

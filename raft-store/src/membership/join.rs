@@ -16,7 +16,9 @@ use crate::membership::MembershipChanger;
 use crate::membership::cluster_identity::ClusterIdentity;
 use crate::membership::node_identity::NodeIdentity;
 use crate::membership::view::MembershipView;
-use crate::network::join::{JoinClient, JoinClientError, JoinRequest, JoinResponse};
+use crate::network::join::{
+    AdmissionRequest, JoinClient, JoinClientError, JoinRequest, JoinResponse, RejoinRequest,
+};
 
 /// Time the leader spends on one request before it asks the client to retry.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -35,7 +37,15 @@ pub(crate) struct JoinHandler {
 
 impl JoinHandler {
     pub(crate) async fn handle(&self, request: JoinRequest) -> JoinResponse {
-        match self.try_handle(request).await {
+        self.to_response(self.try_handle(request).await)
+    }
+
+    pub(crate) async fn handle_rejoin(&self, request: RejoinRequest) -> JoinResponse {
+        self.to_response(self.try_rejoin(request).await)
+    }
+
+    fn to_response(&self, result: Result<JoinResponse, MembershipError>) -> JoinResponse {
+        match result {
             Ok(response) => response,
             Err(MembershipError::NotLeading { leader }) => {
                 let known = leader.or_else(|| self.gate.other_leader());
@@ -46,6 +56,25 @@ impl JoinHandler {
                 JoinResponse::RetryLater(text)
             }
         }
+    }
+
+    async fn try_rejoin(&self, request: RejoinRequest) -> Result<JoinResponse, MembershipError> {
+        let RejoinRequest { peer, incarnation, member_of } = request;
+        let is_expected = |id: &String| member_of.as_ref().is_none_or(|expected| expected == id);
+        let Some(cluster_id) = self.cluster.id().filter(is_expected) else {
+            // Another contact may be in the right cluster.
+            return Err(MembershipError::Busy("the contact is not in this replica's cluster".to_owned()));
+        };
+
+        let node_id = match self.changer.replace(peer.clone(), incarnation, HANDLER_TIMEOUT).await? {
+            Some(id) => id,
+            None if member_of.is_some() => {
+                let text = format!("the member at {} was removed or has moved", peer.peer_addr);
+                return Err(MembershipError::Refused(text));
+            }
+            None => self.changer.add_learner(None, peer, Some(incarnation), HANDLER_TIMEOUT).await?,
+        };
+        Ok(JoinResponse::Member { node_id, cluster_id, voter: false, lag: u64::MAX })
     }
 
     async fn try_handle(&self, request: JoinRequest) -> Result<JoinResponse, MembershipError> {
@@ -86,6 +115,7 @@ pub(crate) async fn claim_node_id(
     timeout: Duration,
     tls: tepui_tls::Tls,
 ) -> Result<NodeId, JoinError> {
+    super::rejoin::ensure_not_replaced(dir)?;
     let owned_dir = dir.to_owned();
     let identity = crate::env::blocking::run(move || NodeIdentity::read_or_create(&owned_dir)).await;
     let identity = identity.map_err(|e| JoinError::Refused(e.to_string()))??;
@@ -95,12 +125,22 @@ pub(crate) async fn claim_node_id(
 
     let client = JoinClient::new(secret, tls);
     let request = JoinRequest { peer: me, incarnation: identity.incarnation, node_id: None, vote: false };
+    request_node_id(&client, contacts, &request, timeout).await
+}
+
+/// Repeats a request until the leader assigns a node ID.
+pub(super) async fn request_node_id(
+    client: &JoinClient,
+    contacts: &[String],
+    request: &impl AdmissionRequest,
+    timeout: Duration,
+) -> Result<NodeId, JoinError> {
     let mut last = ContactError::NoneContacted.to_string();
     tracing::info!(?contacts, within_s = timeout.as_secs(), "requesting a node ID");
 
     let requesting = async {
         loop {
-            match try_contacts(&client, contacts, &request).await {
+            match try_contacts(client, contacts, request).await {
                 Ok(JoinResponse::Member { node_id, cluster_id, .. }) => {
                     tracing::info!(node_id, cluster_id, "received a node ID");
                     return Ok(node_id);
@@ -178,7 +218,7 @@ enum ContactError {
 async fn try_contacts(
     client: &JoinClient,
     contacts: &[String],
-    request: &JoinRequest,
+    request: &impl AdmissionRequest,
 ) -> Result<JoinResponse, ContactError> {
     let mut last = Err(ContactError::NoneContacted);
     for contact in contacts {

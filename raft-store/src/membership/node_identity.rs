@@ -91,7 +91,7 @@ impl NodeIdentity {
     }
 
     /// Writes the file atomically and durably.
-    fn write(&self, dir: &Path) -> Result<(), OpenError> {
+    pub(super) fn write(&self, dir: &Path) -> Result<(), OpenError> {
         let path = dir.join(IDENTITY_FILE);
         let bytes = codec::seal(CHECKSUM_SEED, &codec::to_bytes(self));
         let written = AtomicWrite::new(&path).mode(0o600).write(&bytes);

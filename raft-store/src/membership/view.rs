@@ -171,6 +171,13 @@ impl MembershipView {
         logged.or(from_record).or_else(|| state.reported.get(&id).copied())
     }
 
+    /// Returns the incarnations of the other members, as far as the log records them.
+    pub(crate) fn peer_incarnations(&self) -> Vec<Incarnation> {
+        let state = self.state();
+        let bound = state.effective.values().filter_map(|record| record.incarnation);
+        bound.filter(|incarnation| *incarnation != self.shared.incarnation).collect()
+    }
+
     /// Records the incarnation in a peer's request or response. Returns false if the node ID is bound to another one.
     pub(crate) fn record_incarnation(&self, id: NodeId, incarnation: Incarnation) -> bool {
         let known = self.bound_incarnation(id, None);

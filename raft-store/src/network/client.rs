@@ -25,12 +25,16 @@ use tepui_std_ext::sync::lock;
 
 use super::commit_notice::delay_commit_notices;
 use super::join::{self, HelloResponse};
+use super::server::DIVERGED_STATUS;
 use super::transport::{Lane, PeerRequest, RequestBody, Transport, TransportError};
 use super::wire::{
     AppendResponse, Message, SnapshotHead, SnapshotId, SnapshotProgress, SnapshotProgressRequest, VoteMessage,
 };
 use super::{header, path};
 use crate::config::{Config, NodeId};
+use crate::history::guard::HistoryGuard;
+use crate::history::serials::SerialVector;
+use crate::history::survey::{CommitPoint, SurveyResponse};
 use crate::leadership::LeadershipGate;
 use crate::membership::cluster_identity::{ClusterIdentity, PeerHeaders};
 use crate::membership::record::{Incarnation, MemberRecord};
@@ -71,6 +75,7 @@ struct Shared {
     cluster: ClusterIdentity,
     view: MembershipView,
     gate: Arc<LeadershipGate>,
+    history: Arc<HistoryGuard>,
     transport: Arc<dyn Transport>,
     /// Minimum timeout of an append request. Openraft allows one heartbeat interval, but an fsync on a busy disk can
     /// take longer.
@@ -87,6 +92,7 @@ impl Network {
         cluster: ClusterIdentity,
         view: MembershipView,
         gate: Arc<LeadershipGate>,
+        history: Arc<HistoryGuard>,
         transport: Arc<dyn Transport>,
     ) -> Network {
         Network {
@@ -95,6 +101,7 @@ impl Network {
                 cluster,
                 view,
                 gate,
+                history,
                 transport,
                 append_timeout: Duration::from_millis(config.timing.election_max_ms * 4),
                 commit_notice_delay: Duration::from_millis(config.timing.heartbeat_ms) / 2,
@@ -145,6 +152,26 @@ impl Network {
         matches!(self.shared.transport.send(request).await, Err(TransportError::Refused(_)))
     }
 
+    /// Compares histories with a voter. Returns `None` if it does not respond.
+    pub(crate) async fn send_survey(
+        &self,
+        target: NodeId,
+        record: &MemberRecord,
+        point: CommitPoint,
+        timeout: Duration,
+    ) -> Option<SurveyResponse> {
+        let client = self.peer_client(target, record, Lane::Control);
+        let body = RequestBody::Buffered(point.encode());
+        let request = client.build_request(Lane::Control, path::SURVEY, body, Some(timeout)).ok()?;
+        let response = self.shared.transport.send(request).await.ok()?;
+
+        // An older release has nothing to compare.
+        if response.status() == StatusCode::NOT_FOUND {
+            return Some(SurveyResponse::default());
+        }
+        client.decode_response(&ResponseHead::from_response(&response), response.body()).ok()
+    }
+
     /// Sends a hello request outside of Raft, from which each side learns whether it is still a member.
     pub(crate) async fn send_hello(&self, target: NodeId, record: &MemberRecord, timeout: Duration) {
         let client = self.peer_client(target, record, Lane::Control);
@@ -190,6 +217,7 @@ struct ResponseHead {
     incarnation: Option<Incarnation>,
     expelled: Option<Expelled>,
     level: Option<u32>,
+    serials: SerialVector,
 }
 
 impl ResponseHead {
@@ -200,6 +228,7 @@ impl ResponseHead {
             incarnation: text(header::INCARNATION).and_then(|text| text.parse().ok()),
             expelled: text(header::EXPELLED).and_then(join::parse_expelled),
             level: text(header::LEVEL).and_then(|level| level.parse().ok()),
+            serials: SerialVector::from_header(text(header::SERIALS).unwrap_or_default()),
         }
     }
 }
@@ -213,6 +242,19 @@ impl PeerClient {
         timeout: Duration,
         action: RPCTypes,
     ) -> Result<A, RpcError> {
+        let (message, _) = self.exchange(lane, path, body, timeout, action).await?;
+        Ok(message)
+    }
+
+    /// Like `call`, and also returns the peer's serials.
+    async fn exchange<A: Message>(
+        &self,
+        lane: Lane,
+        path: &'static str,
+        body: Vec<u8>,
+        timeout: Duration,
+        action: RPCTypes,
+    ) -> Result<(A, SerialVector), RpcError> {
         let request = self.build_request(lane, path, RequestBody::Buffered(body), Some(timeout))?;
         let result = self.shared.transport.send(request).await;
         let response = result.map_err(|e| self.to_rpc_error(&e, action, timeout))?;
@@ -228,7 +270,7 @@ impl PeerClient {
             self.shared.gate.health().set_peer_unfit(self.target, head.status == StatusCode::ACCEPTED);
         }
 
-        self.decode_response(&head, response.body())
+        Ok((self.decode_response(&head, response.body())?, head.serials))
     }
 
     fn build_request(
@@ -238,13 +280,15 @@ impl PeerClient {
         body: RequestBody,
         timeout: Option<Duration>,
     ) -> Result<PeerRequest, RpcError> {
-        let Shared { cluster, view, .. } = &*self.shared;
+        let Shared { cluster, view, history, .. } = &*self.shared;
+        history.ensure_unfenced().map_err(|e| Unreachable::new(&e))?;
+
         let expected = view.bound_incarnation(self.target, self.record.incarnation);
         let Some(peer_headers) = cluster.build_headers(self.target, view.incarnation(), expected) else {
             return Err(Unreachable::from_string("this replica has not joined a cluster yet").into());
         };
 
-        let headers = to_header_map(peer_headers).map_err(|e| Unreachable::new(&e))?;
+        let headers = to_header_map(peer_headers, &history.serials()).map_err(|e| Unreachable::new(&e))?;
         let peer = view.address(self.target).unwrap_or_else(|| self.record.peer.clone());
         Ok(PeerRequest { lane, to: peer.peer_addr, path, headers, body, timeout })
     }
@@ -256,10 +300,18 @@ impl PeerClient {
 
         match head.status {
             StatusCode::OK | StatusCode::ACCEPTED if known => {
+                self.shared
+                    .history
+                    .admit_message(self.target, &head.serials)
+                    .map_err(|e| Unreachable::new(&e))?;
                 A::decode(bytes).map_err(|e| NetworkError::new(&e).into())
             }
             StatusCode::OK | StatusCode::ACCEPTED => {
                 Err(Unreachable::from_string("the peer responded from another data directory").into())
+            }
+            DIVERGED_STATUS if known => {
+                self.shared.history.record_conflict(self.target);
+                Err(Unreachable::from_string(text()).into())
             }
             StatusCode::FORBIDDEN => {
                 if let Some(reason) = head.expelled {
@@ -326,12 +378,13 @@ impl PeerClient {
 }
 
 /// Builds the identifying headers of a peer request.
-fn to_header_map(peer_headers: PeerHeaders) -> Result<HeaderMap, InvalidHeaderValue> {
+fn to_header_map(peer_headers: PeerHeaders, serials: &SerialVector) -> Result<HeaderMap, InvalidHeaderValue> {
     let PeerHeaders { cluster_id, from, to, secret, level, incarnation, expected_incarnation } = peer_headers;
     let mut headers = HeaderMap::new();
     headers.insert(header::CLUSTER, cluster_id.try_into()?);
     headers.insert(header::FROM, from.into());
     headers.insert(header::TO, to.into());
+    headers.insert(header::SERIALS, serials.to_header().try_into()?);
     headers.insert(header::LEVEL, level.unwrap_or_default().into());
 
     for (name, value) in
@@ -418,8 +471,15 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                     + transfer_time(body.len() as u64, MIN_ENTRIES_RATE)
             }
         };
-        let response: AppendResponse =
-            self.call(self.lane, path::APPEND, body, timeout, RPCTypes::AppendEntries).await?;
+        let (response, serials): (AppendResponse, _) =
+            self.exchange(self.lane, path::APPEND, body, timeout, RPCTypes::AppendEntries).await?;
+
+        if !matches!(response, AppendResponse::HigherVote(_)) {
+            self.shared
+                .history
+                .record_replication(self.target, &serials)
+                .map_err(|e| Unreachable::new(&e))?;
+        }
         response.into_result(&rpc).map_err(|e| NetworkError::new(&e).into())
     }
 
@@ -440,6 +500,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        self.shared.history.admit_election(self.target).map_err(|e| Unreachable::new(&e))?;
         let body = VoteMessage::from(rpc).encode();
         self.call(Lane::Control, path::VOTE, body, option.soft_ttl(), RPCTypes::Vote).await
     }
@@ -449,6 +510,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        self.shared.history.admit_election(self.target).map_err(|e| Unreachable::new(&e))?;
         let body = VoteMessage::from(rpc).encode();
         self.call(Lane::Control, path::PRE_VOTE, body, option.soft_ttl(), RPCTypes::PreVote).await
     }

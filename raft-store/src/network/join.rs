@@ -13,6 +13,7 @@ use super::wire::{Message, decode_versioned, encode_versioned};
 use super::{header, path};
 use crate::codec::CodecError;
 use crate::config::{NodeId, Peer};
+use crate::history::survey::{CommitPoint, SurveyResponse};
 use crate::membership::record::Incarnation;
 use crate::membership::view::Expelled;
 
@@ -35,6 +36,28 @@ pub(crate) struct JoinRequest {
     pub(crate) node_id: Option<NodeId>,
     /// Whether to promote the sender to voter once it has caught up.
     pub(crate) vote: bool,
+}
+
+/// Request to replace the member at the sender's address, which has lost its state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RejoinRequest {
+    pub(crate) peer: Peer,
+    pub(crate) incarnation: Incarnation,
+    /// See [`RejoinOptions::member_of`](crate::RejoinOptions::member_of).
+    pub(crate) member_of: Option<String>,
+}
+
+/// A request that gets a [`JoinResponse`].
+pub(crate) trait AdmissionRequest: Message + Sync {
+    const PATH: &'static str;
+}
+
+impl AdmissionRequest for JoinRequest {
+    const PATH: &'static str = path::JOIN;
+}
+
+impl AdmissionRequest for RejoinRequest {
+    const PATH: &'static str = path::REJOIN;
 }
 
 /// Response to a join request.
@@ -64,7 +87,7 @@ macro_rules! message {
     )*};
 }
 
-message!(HelloResponse, JoinRequest, JoinResponse);
+message!(HelloResponse, JoinRequest, RejoinRequest, JoinResponse, CommitPoint, SurveyResponse);
 
 /// Returns the value of the `tepui-expelled` header for `reason`.
 pub(super) fn format_expelled(reason: Expelled) -> &'static str {
@@ -85,6 +108,8 @@ pub(crate) enum JoinClientError {
     Http(reqwest::Error),
     #[error("responded with {status}: {body}")]
     Status { status: reqwest::StatusCode, body: String },
+    #[error("its release cannot replace a member; upgrade it, or remove this replica and add a new one")]
+    NoRejoin,
     #[error(transparent)]
     Decode(CodecError),
 }
@@ -108,13 +133,13 @@ impl JoinClient {
         self.post(addr, path::HELLO, Vec::new(), timeout).await
     }
 
-    pub(crate) async fn join(
+    pub(crate) async fn join<R: AdmissionRequest>(
         &self,
         addr: &str,
-        request: &JoinRequest,
+        request: &R,
         timeout: Duration,
     ) -> Result<JoinResponse, JoinClientError> {
-        self.post(addr, path::JOIN, request.encode(), timeout).await
+        self.post(addr, R::PATH, request.encode(), timeout).await
     }
 
     async fn post<A: Message>(
@@ -132,9 +157,13 @@ impl JoinClient {
 
         let response = self.dialer.send(request).await.map_err(JoinClientError::Http)?;
         let status = response.status();
+        let is_replica = response.headers().contains_key(header::LEVEL);
         let bytes = response.bytes().await.map_err(JoinClientError::Http)?;
         let bytes = &bytes[..bytes.len().min(MAX_RESPONSE_BYTES)];
 
+        if status == reqwest::StatusCode::NOT_FOUND && is_replica && path == path::REJOIN {
+            return Err(JoinClientError::NoRejoin);
+        }
         if !status.is_success() {
             return Err(JoinClientError::Status {
                 status,

@@ -35,6 +35,8 @@ mod path {
     pub(super) const QUERY: &str = "/raft/v1/ask";
     pub(super) const HELLO: &str = "/raft/v1/hello";
     pub(super) const JOIN: &str = "/raft/v1/join";
+    pub(super) const REJOIN: &str = "/raft/v1/rejoin";
+    pub(super) const SURVEY: &str = "/raft/v1/survey";
 }
 
 /// Header names.
@@ -51,6 +53,8 @@ mod header {
     pub(super) const EXPECTED_INCARNATION: &str = "tepui-expects";
     /// In a 403 response: why the requester is no longer a member.
     pub(super) const EXPELLED: &str = "tepui-expelled";
+    /// The commit serials that the sender knows, in requests and responses.
+    pub(super) const SERIALS: &str = "tepui-serials";
 }
 
 /// Maximum request body size. A batch of entries is limited to 4 MiB, but a single entry can have 16 MiB.

@@ -22,7 +22,7 @@ use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
 
 use super::client::MIN_ENTRIES_RATE;
-use super::join::{self, HelloResponse, JoinRequest};
+use super::join::{self, HelloResponse, JoinRequest, RejoinRequest};
 use super::query::{MAX_QUERY_BYTES, QueryHandler};
 use super::snapshot_receiver::SnapshotReceiver;
 use super::wire::{
@@ -31,6 +31,10 @@ use super::wire::{
 use super::{MAX_BODY_BYTES, MAX_JOIN_BYTES, header, path};
 use crate::config::{Config, NodeId};
 use crate::disk::space::{DiskLevel, is_full};
+use crate::history::fence::FenceReason;
+use crate::history::guard::{HistoryGuard, HistoryRefusal};
+use crate::history::serials::SerialVector;
+use crate::history::survey::CommitPoint;
 use crate::leadership::LeadershipGate;
 use crate::membership::cluster_identity::{ClusterIdentity, PeerHeaders, PeerRejection};
 use crate::membership::join::JoinHandler;
@@ -51,6 +55,7 @@ struct Shared {
     view: MembershipView,
     join_handler: JoinHandler,
     gate: Arc<LeadershipGate>,
+    history: Arc<HistoryGuard>,
     staleness: Arc<StalenessTracker>,
     /// Timeout for confirming leadership in a read index request.
     read_timeout: Duration,
@@ -64,6 +69,8 @@ struct Shared {
     receiver: SnapshotReceiver,
 }
 
+/// The response of a replica that is fenced because its log has forked.
+pub(super) const DIVERGED_STATUS: StatusCode = StatusCode::GONE;
 /// Maximum number of distinct rejections that are logged.
 const MAX_LOGGED_REJECTIONS: usize = 64;
 /// Timeout for a small body. A large one gets more time, as it does from its sender.
@@ -75,12 +82,13 @@ impl PeerServer {
         cluster: ClusterIdentity,
         join_handler: JoinHandler,
         snapshots: SnapshotStore,
-        gate: Arc<LeadershipGate>,
+        history: Arc<HistoryGuard>,
         staleness: Arc<StalenessTracker>,
         config: &Config,
         query_handler: QueryHandler,
     ) -> PeerServer {
         let view = join_handler.view.clone();
+        let gate = Arc::clone(&join_handler.gate);
         let rejected = Mutex::new(BTreeSet::new());
         let shared = Shared {
             raft,
@@ -88,6 +96,7 @@ impl PeerServer {
             view,
             join_handler,
             gate,
+            history,
             staleness,
             read_timeout: config.contact_timeout(),
             lease: Duration::from_millis(config.timing.election_max_ms),
@@ -118,11 +127,13 @@ impl PeerServer {
             .route(path::QUERY, post(query))
             .route(path::HELLO, post(hello))
             .route(path::JOIN, post(join))
+            .route(path::REJOIN, post(rejoin))
+            .route(path::SURVEY, post(survey))
             .fallback(async || {
                 (StatusCode::NOT_FOUND, "this is a master's peer port; clients and agents need its API port")
             })
             .layer(axum::middleware::map_response(add_level_header))
-            .layer(axum::middleware::map_response_with_state(self.clone(), add_incarnation_header))
+            .layer(axum::middleware::map_response_with_state(self.clone(), add_directory_headers))
             .with_state(self)
     }
 
@@ -149,7 +160,7 @@ impl PeerServer {
             Err(rejection) => Err(rejection),
         };
 
-        checked.map_err(|rejection| {
+        let from = checked.map_err(|rejection| {
             let from = header_value(headers, header::FROM).unwrap_or("unknown");
             let line = format!("{}: {rejection}", from.get(..20).unwrap_or(from));
             let mut rejected = lock(&self.shared.rejected);
@@ -163,7 +174,10 @@ impl PeerServer {
                 _ => None,
             };
             ErrorResponse { expelled, ..ErrorResponse::new(StatusCode::FORBIDDEN, rejection) }
-        })
+        })?;
+
+        self.shared.history.admit_message(from, &parse_serials(headers))?;
+        Ok(from)
     }
 
     /// Authenticates a request and decodes its body.
@@ -184,6 +198,7 @@ impl PeerServer {
     /// Authenticates and decodes a request for a vote or a pre-vote.
     async fn receive_vote(&self, request: Request) -> Result<VoteRequest<TypeConfig>, ErrorResponse> {
         let message: VoteMessage = self.receive(request).await?;
+        self.shared.history.admit_election(message.sender())?;
         let current = read_vote(&self.shared.raft).await.ok_or_else(|| unavailable("Raft has stopped"))?;
         Ok(message.into_request(current))
     }
@@ -224,6 +239,15 @@ impl ErrorResponse {
     }
 }
 
+impl From<HistoryRefusal> for ErrorResponse {
+    fn from(refusal: HistoryRefusal) -> Self {
+        match refusal {
+            HistoryRefusal::Fenced(FenceReason::Diverged) => ErrorResponse::new(DIVERGED_STATUS, refusal),
+            _ => unavailable(refusal),
+        }
+    }
+}
+
 impl IntoResponse for ErrorResponse {
     fn into_response(self) -> Response {
         let mut response = (self.status, self.text).into_response();
@@ -243,16 +267,25 @@ pub(super) fn unavailable(e: impl std::fmt::Display) -> ErrorResponse {
     ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, e)
 }
 
-/// Adds this replica's incarnation to a response.
-async fn add_incarnation_header(State(server): State<PeerServer>, mut response: Response) -> Response {
+/// Adds this replica's incarnation to a response, and its serials to a successful one.
+async fn add_directory_headers(State(server): State<PeerServer>, mut response: Response) -> Response {
     if let Ok(value) = HeaderValue::from_str(&server.shared.view.incarnation().to_string()) {
         response.headers_mut().insert(header::INCARNATION, value);
+    }
+    if response.status().is_success()
+        && let Ok(value) = HeaderValue::try_from(server.shared.history.serials().to_header())
+    {
+        response.headers_mut().insert(header::SERIALS, value);
     }
     response
 }
 
 fn header_value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).and_then(|value| value.to_str().ok())
+}
+
+fn parse_serials(headers: &HeaderMap) -> SerialVector {
+    SerialVector::from_header(header_value(headers, header::SERIALS).unwrap_or_default())
 }
 
 fn parse_peer_headers(headers: &HeaderMap) -> Result<PeerHeaders, PeerRejection> {
@@ -283,7 +316,16 @@ async fn append(
     request: Request,
 ) -> Result<(StatusCode, Bytes), ErrorResponse> {
     let received = Instant::now();
+    let serials = parse_serials(request.headers());
     let message: AppendEntriesRequest<TypeConfig> = server.receive(request).await?;
+
+    let ids = message
+        .entries
+        .iter()
+        .map(|entry| entry.log_id)
+        .chain(message.prev_log_id)
+        .chain(message.leader_commit);
+    server.shared.history.admit_leader(message.vote, ids, &serials)?;
 
     let health = server.shared.gate.health();
     if !message.entries.is_empty() && health.level() == DiskLevel::Exhausted {
@@ -367,20 +409,39 @@ async fn hello(State(server): State<PeerServer>, request: Request) -> HandlerRes
     Ok(hello.encode().into())
 }
 
+async fn survey(State(server): State<PeerServer>, request: Request) -> HandlerResult {
+    let from = server.authenticate(request.headers()).await?;
+    let point = CommitPoint::decode(&read_body(request, MAX_JOIN_BYTES).await?).map_err(bad_request)?;
+    let response = server.shared.history.respond_to_survey(from, point).await.map_err(unavailable)?;
+    Ok(response.encode().into())
+}
+
 async fn join(State(server): State<PeerServer>, request: Request) -> HandlerResult {
+    let message: JoinRequest = receive_from_non_member(&server, request).await?;
+    Ok(server.shared.join_handler.handle(message).await.encode().into())
+}
+
+async fn rejoin(State(server): State<PeerServer>, request: Request) -> HandlerResult {
+    let message: RejoinRequest = receive_from_non_member(&server, request).await?;
+    Ok(server.shared.join_handler.handle_rejoin(message).await.encode().into())
+}
+
+async fn receive_from_non_member<M: Message>(
+    server: &PeerServer,
+    request: Request,
+) -> Result<M, ErrorResponse> {
     if !server.shared.cluster.is_valid_secret(header_value(request.headers(), header::SECRET)) {
         return Err(ErrorResponse::new(StatusCode::FORBIDDEN, PeerRejection::WrongSecret));
     }
-    let body = read_body(request, MAX_JOIN_BYTES).await?;
-    let join_request = JoinRequest::decode(&body).map_err(bad_request)?;
-    Ok(server.shared.join_handler.handle(join_request).await.encode().into())
+    M::decode(&read_body(request, MAX_JOIN_BYTES).await?).map_err(bad_request)
 }
 
 async fn snapshot(State(server): State<PeerServer>, request: Request) -> HandlerResult {
     let from = server.authenticate(request.headers()).await?;
+    let serials = parse_serials(request.headers());
     let (vote, file) = server.shared.receiver.receive(from, request.into_body()).await?;
     let path = file.path.clone();
-    let response = install_snapshot(&server, vote, file).await;
+    let response = install_snapshot(&server, vote, file, &serials).await;
     // An installed snapshot has been renamed; otherwise the file is no longer needed.
     drop(run_disk_io(move || std::fs::remove_file(path)).await);
     response
@@ -397,7 +458,12 @@ pub(super) async fn run_disk_io<T: Send + 'static>(
     })
 }
 
-async fn install_snapshot(server: &PeerServer, vote: Vote, file: SnapshotFile) -> HandlerResult {
+async fn install_snapshot(
+    server: &PeerServer,
+    vote: Vote,
+    file: SnapshotFile,
+    serials: &SerialVector,
+) -> HandlerResult {
     let here = server.shared.cluster.id().unwrap_or_default();
     if file.header.cluster_id != here {
         return Err(bad_request(format!("the snapshot belongs to cluster {}", file.header.cluster_id)));
@@ -409,6 +475,8 @@ async fn install_snapshot(server: &PeerServer, vote: Vote, file: SnapshotFile) -
         // A leader cannot have a snapshot from a later term, and openraft assumes this without checking.
         return Err(bad_request("the snapshot is newer than the sender's vote"));
     }
+
+    server.shared.history.admit_leader(vote, std::iter::once(last.into()), serials)?;
 
     let meta = file.meta().map_err(bad_request)?;
     let snapshot = Snapshot { meta, snapshot: file };

@@ -15,6 +15,7 @@ use tepui_std_ext::sync::lock;
 use super::machine::Command;
 use crate::codec::{self, LogIdRecord, VoteRecord};
 use crate::env::seeded_rng::Rng;
+use crate::history::serials::SerialVector;
 use crate::log::simulated::{
     Commit, Corruption, LogChange, LogDisk, LogIdentity, LogTail, RecoveredLog, SimulatedDisk,
 };
@@ -29,6 +30,7 @@ struct DiskContents {
     committed: Option<LogIdRecord>,
     purged: Option<LogIdRecord>,
     tail: LogTail,
+    peer_serials: SerialVector,
 }
 
 impl DiskContents {
@@ -77,6 +79,7 @@ impl DiskContents {
                 LogChange::Vote(vote) => self.vote = Some(*vote),
                 LogChange::Committed(id) => self.committed = Some(*id),
                 LogChange::Identity(identity) => self.identity = Some(identity.clone()),
+                LogChange::PeerSerials(serials) => self.peer_serials = serials.clone(),
             }
         }
         self.tail = commit.tail;
@@ -165,6 +168,16 @@ impl SimDisk {
         state.faults.error || state.faults.full || state.faults.slow_ms > 0
     }
 
+    /// Returns another disk with the durable contents of this one.
+    #[cfg(test)]
+    pub(super) fn copy(&self) -> SimDisk {
+        let mut state = self.state();
+        let copy = SimDisk::new(state.rng.next_u64());
+        copy.state().visible = state.durable.clone();
+        copy.state().durable = state.durable.clone();
+        copy
+    }
+
     /// Silently corrupts the disk.
     pub(super) fn corrupt(&self) {
         self.state().corrupt = true;
@@ -222,6 +235,7 @@ impl LogDisk for SimDisk {
             committed: contents.committed,
             purged: contents.purged,
             tail: contents.tail,
+            peer_serials: contents.peer_serials.clone(),
             recent,
         })
     }

@@ -22,6 +22,8 @@ mod machine;
 mod network;
 mod operator;
 mod replica;
+#[cfg(test)]
+mod rollback;
 mod scenarios;
 #[cfg(test)]
 mod tests;

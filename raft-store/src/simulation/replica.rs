@@ -18,6 +18,7 @@ use crate::config::{Config, DiskLimits, Peer, Timing};
 use crate::env::environment::{Environment, ServeFn};
 use crate::error::OpenError;
 use crate::fatal::FatalReporter;
+use crate::history::fence::FenceReason;
 use crate::log::LogStore;
 use crate::log::simulated::{self, LogDisk};
 use crate::membership::node_identity::{self, NodeIdentity};
@@ -120,7 +121,7 @@ impl Process {
 pub(super) struct Replica {
     pub(super) id: u64,
     pub(super) disk: SimDisk,
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
     retention: LogRetention,
     /// Free disk space in bytes.
     pub(super) free_bytes: u64,
@@ -133,6 +134,8 @@ pub(super) struct Replica {
     pub(super) down_until: Option<u64>,
     /// Why it can no longer start.
     pub(super) start_error: Option<String>,
+    /// The fence that an injected rollback justifies.
+    pub(super) expected_fence: Option<FenceReason>,
     /// Serial of the leadership that it reports.
     pub(super) lead: Option<u64>,
     /// Since when it has reported leadership without quorum contact.
@@ -158,9 +161,14 @@ impl Replica {
             paused: false,
             down_until: None,
             start_error: None,
+            expected_fence: None,
             lead: None,
             no_quorum_since: None,
         }
+    }
+
+    pub(super) fn is_fenced_as_expected(&self) -> bool {
+        self.expected_fence.is_some() && FenceReason::read(&self.dir) == self.expected_fence
     }
 
     /// Allocates the number of the next process.

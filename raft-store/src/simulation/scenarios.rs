@@ -56,7 +56,7 @@ pub(super) fn run_scenario(scenario: Scenario, seed: u64, mutant: Option<Mutant>
     scenario(&mut world, leader)
 }
 
-fn run_for(world: &mut World, ms: u64) -> Result<(), String> {
+pub(super) fn run_for(world: &mut World, ms: u64) -> Result<(), String> {
     (0..ms).try_for_each(|_| world.step())
 }
 

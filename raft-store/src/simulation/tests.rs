@@ -35,7 +35,11 @@ fn seeds_pass() {
 }
 
 /// Steps until `is_reached`, for at most ten simulated seconds.
-fn wait_until(world: &mut World, what: &str, is_reached: impl Fn(&World) -> bool) -> Result<(), String> {
+pub(super) fn wait_until(
+    world: &mut World,
+    what: &str,
+    is_reached: impl Fn(&World) -> bool,
+) -> Result<(), String> {
     for _ in 0..10_000 {
         if is_reached(world) {
             return Ok(());

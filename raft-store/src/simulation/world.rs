@@ -371,8 +371,8 @@ impl World {
     /// Stops the replicas that reported a fatal error. Fails unless a removal or an injected fault explains it.
     fn handle_fatal_errors(&mut self, ended: Vec<(u64, String)>) -> Result<(), String> {
         for (id, text) in ended {
-            if self.may_be_expelled(id) && text.contains("was removed from its cluster") {
-                // Expected: its peers reported the removal.
+            let is_removed = self.may_be_expelled(id) && text.contains("was removed from its cluster");
+            if is_removed || self.replicas.get(&id).is_some_and(Replica::is_fenced_as_expected) {
                 self.crash(id, 0);
                 if let Some(replica) = self.replicas.get_mut(&id) {
                     replica.down_until = None;

@@ -3,9 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use tepui_raft_store::OpenError;
+use tepui_raft_store::{JoinError, OpenError, RaftStore, RejoinOptions};
 
-use crate::harness::{Cluster, commands};
+use crate::harness::{Cluster, TIMEOUT, commands};
 
 fn flip_bit(path: &Path, at: usize) {
     let mut bytes = std::fs::read(path).unwrap();
@@ -66,4 +66,29 @@ async fn a_replica_with_corrupt_files_fails_to_start_and_the_cluster_continues()
     std::fs::write(&newest, &intact).unwrap();
     cluster.start(victim).await;
     cluster.await_all_applied(&expected).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_replica_keeps_its_files_and_rejoins_only_on_request() {
+    let mut cluster = Cluster::started(3, |_| {}).await;
+    let expected = commands(0..1);
+    cluster.write(&expected[0]).await;
+    let (leader, _) = cluster.leader().await;
+    let victim = cluster.others(leader)[0];
+    cluster.await_voters(&[1, 2, 3]).await;
+    cluster.await_all_applied(&expected).await;
+    cluster.shutdown(victim).await;
+    cluster.store(leader).remove_member(victim, TIMEOUT).await.unwrap();
+
+    let peers = cluster.peers();
+    let mut options =
+        RejoinOptions::new(peers[&victim].clone(), vec![peers[&leader].peer_addr.clone()], TIMEOUT);
+    options.member_of = cluster.store(leader).cluster_id();
+    let refused = RaftStore::rejoin(&cluster.data_dir(victim), options).await;
+    assert!(matches!(refused, Err(JoinError::Refused(_))), "{refused:?}");
+    assert!(cluster.data_dir(victim).join("log.redb").exists());
+
+    assert_eq!(cluster.rejoin(victim).await, 4);
+    cluster.await_all_applied(&expected).await;
+    assert!(cluster.data_dir(4).join("discarded/log.redb").exists());
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use tempfile::TempDir;
 use tepui_raft_store::{
     Applied, Config, Entry, Join, Lead, Leadership, NodeId, OpenError, Peer, ProposeError, RaftStore,
-    StateMachine, Timing,
+    RejoinOptions, StateMachine, Timing,
 };
 use tepui_testkit::Wait;
 
@@ -178,6 +178,20 @@ impl Cluster {
         std::fs::rename(&dir, self.data_dir(id)).unwrap();
         self.peers.insert(id, peer);
         self.joins.insert(id, Join { contacts: contacts.to_vec(), vote });
+        self.start(id).await;
+        id
+    }
+
+    /// Lets a stopped replica rejoin at its address, and returns its new node ID.
+    pub(crate) async fn rejoin(&mut self, former: NodeId) -> NodeId {
+        let peer = self.peers.remove(&former).unwrap();
+        let contacts: Vec<_> = self.peers.values().map(|peer| peer.peer_addr.clone()).collect();
+        let options = RejoinOptions::new(peer.clone(), contacts.clone(), TIMEOUT);
+        let id = RaftStore::rejoin(&self.data_dir(former), options).await.unwrap();
+
+        std::fs::rename(self.data_dir(former), self.data_dir(id)).unwrap();
+        self.peers.insert(id, peer);
+        self.joins.insert(id, Join { contacts, vote: true });
         self.start(id).await;
         id
     }
