@@ -66,6 +66,17 @@ impl DriverEnvironment {
         Self::from_lookup(|name| std::env::var(name).ok())
     }
 
+    /// Returns the masters that this process's clients know by now, followed by those of the launch. Give these to a
+    /// task that calls the masters.
+    pub fn current_masters(&self) -> Vec<String> {
+        let mut masters = crate::MasterDetector::new(self.masters.clone()).masters();
+        // While nothing has changed, the caller's order is kept.
+        if masters.len() == self.masters.len() {
+            masters.clone_from(&self.masters);
+        }
+        masters
+    }
+
     /// Reads the variables through `lookup`, so that tests need not change the process environment.
     pub fn from_lookup(lookup: impl Fn(&str) -> Option<String>) -> Result<Self, EnvironmentError> {
         let get =

@@ -30,6 +30,7 @@ pub mod leader_call;
 mod leader_watch;
 pub mod lease;
 pub mod master_detector;
+mod master_list;
 pub mod operator;
 mod polling;
 pub mod relay;

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use crate::leader_watch::{LeaderWatcher, WatchEvent};
+use crate::master_list::MasterList;
 use crate::transport::{Request, SendError, Transport, TransportError};
 
 /// Delay after which the next master is queried in parallel to one that has not responded.
@@ -29,8 +30,6 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial and maximum interval at which another master is asked about the leader while a response is outstanding.
 const INITIAL_CHECK_INTERVAL: Duration = Duration::from_millis(150);
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum length of a learned master list; more than any real cluster has.
-const MAX_LEARNED_MASTERS: usize = 64;
 
 /// No master could name a leader.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -52,11 +51,13 @@ pub(crate) enum LookupError {
     Transient(NoLeader),
 }
 
-/// Cheaply cloneable leader detector. Clones share the cached state.
+/// Cheaply cloneable leader detector. Clones share the cached leader, and all detectors of a process with the same
+/// addresses share the list of masters.
 #[derive(Debug, Clone)]
 pub struct MasterDetector {
     /// The configured masters.
     masters: Arc<[String]>,
+    list: Arc<MasterList>,
     state: Arc<Mutex<DetectorState>>,
     /// How long a request is outstanding before another master is asked about the leader.
     first_check_delay: Duration,
@@ -66,8 +67,6 @@ pub struct MasterDetector {
 struct DetectorState {
     leader: Option<String>,
     failed: Option<(String, Instant)>,
-    /// The master list most recently reported by a leader.
-    learned: Vec<String>,
     /// Index of the master to query first. Advances with every failure.
     first: usize,
     /// Number of leader checks so far.
@@ -78,8 +77,10 @@ impl MasterDetector {
     /// Creates a detector from the `host:port` of masters, in any order. The list may be incomplete and may include
     /// dead masters.
     pub fn new<S: Into<String>>(masters: impl IntoIterator<Item = S>) -> Self {
-        let masters = masters.into_iter().map(|master| authority(&master.into()).to_owned()).collect();
-        MasterDetector { masters, state: Arc::default(), first_check_delay: INITIAL_CHECK_INTERVAL }
+        let masters: Arc<[String]> =
+            masters.into_iter().map(|master| authority(&master.into()).to_owned()).collect();
+        let list = MasterList::shared(&masters);
+        MasterDetector { masters, list, state: Arc::default(), first_check_delay: INITIAL_CHECK_INTERVAL }
     }
 
     /// Returns a clone that leaves a request to the leader alone for `delay`.
@@ -89,24 +90,16 @@ impl MasterDetector {
 
     /// Returns all known masters: those last reported by a leader, then the configured ones.
     pub fn masters(&self) -> Vec<String> {
-        let mut all = self.state(|state| state.learned.clone());
-        for master in self.masters.iter() {
-            if !all.contains(master) {
-                all.push(master.clone());
-            }
-        }
-        all
+        self.list.with_fallback(&self.masters)
     }
 
     /// Stores the master list that a leader reported. An empty list is ignored.
     pub fn learn(&self, masters: &[String]) {
-        if !masters.is_empty() && masters.len() <= MAX_LEARNED_MASTERS {
-            self.state(|state| {
-                if state.learned != masters {
-                    state.learned = masters.to_vec();
-                }
-            });
-        }
+        self.list.learn(masters);
+    }
+
+    pub(crate) fn list(&self) -> &Arc<MasterList> {
+        &self.list
     }
 
     /// Returns the cached leader without querying any master.
@@ -142,6 +135,7 @@ impl MasterDetector {
 
     /// Like [`Self::locate`], but says whether a failure is final.
     pub(crate) async fn look_up(&self, transport: &Transport) -> Result<String, LookupError> {
+        self.list.keep_current(transport);
         if let Some(leader) = self.leader() {
             return Ok(leader);
         }
@@ -163,7 +157,7 @@ impl MasterDetector {
             match event {
                 WatchEvent::Update(update) if update.serving() => {
                     debug!(%master, epoch = update.epoch(), "a master reports being the leader");
-                    self.learn(&update.masters);
+                    self.list.learn_through(transport, &update.masters);
                     self.state(|state| state.leader = Some(master.clone()));
                     return Ok(master);
                 }
@@ -273,9 +267,8 @@ impl MasterDetector {
             interval = (interval + interval / 4).min(MAX_CHECK_INTERVAL);
 
             // If the masters know the leader by another address, they would seem to name a successor.
-            let is_alias = self.state(|state| {
-                !state.learned.is_empty() && state.learned.iter().all(|known| known != leader)
-            });
+            let learned = self.list.learned();
+            let is_alias = !learned.is_empty() && learned.iter().all(|known| known != leader);
             if !is_alias && let Some(successor) = Box::pin(self.replaced(transport, leader)).await {
                 return successor;
             }
@@ -312,7 +305,7 @@ impl MasterDetector {
                 continue;
             }
 
-            self.learn(&update.masters);
+            self.list.learn_through(transport, &update.masters);
             if master == leader {
                 epoch = epoch.max(Some(update.epoch()));
                 if let Some(max_batch_calls) = max_batch_calls {

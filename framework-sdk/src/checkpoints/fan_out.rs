@@ -124,6 +124,8 @@ impl<'a> FanOut<'a> {
         } else {
             members
         });
+        // The members are those of this client's last call, and a replaced one may be silent instead of failing.
+        fan_out.add_targets(pool.client.caller().detector().list().learned());
         fan_out
     }
 

@@ -3,6 +3,7 @@
 //! A token always comes with a CA or the pin of one, so it is sent only over TLS and only to that CA's masters.
 
 mod file;
+mod refresh;
 mod selector;
 #[cfg(test)]
 mod tests;
@@ -15,6 +16,7 @@ use tepui_std_ext::sync::lock;
 use tepui_tls::{JoinToken, Tls};
 
 pub use self::file::{ClientContext, ClientFile};
+use self::refresh::ContextSource;
 pub use self::selector::ContextSelector;
 
 static PROCESS_DEFAULT: Mutex<Option<ClientConfig>> = Mutex::new(None);
@@ -54,6 +56,7 @@ pub struct ClientConfig {
     pub(crate) workload_token: Option<(&'static str, String)>,
     /// The context or variable that switched TLS on, for error messages.
     pub(crate) origin: Option<String>,
+    source: Option<Box<ContextSource>>,
 }
 
 impl ClientConfig {
@@ -76,9 +79,12 @@ impl ClientConfig {
         Ok(self)
     }
 
-    /// Reads the current context of a client file.
+    /// Reads the current context of a client file. Clients add new masters to the file, unless it is read-only.
     pub fn from_file(path: &Path) -> Result<Self> {
-        ClientFile::read(path)?.context(None)?.config()
+        let file = ClientFile::read(path)?;
+        let config = file.context(None)?.config()?;
+        let source = file.current.map(|name| Box::new(ContextSource { path: path.to_owned(), name }));
+        Ok(Self { source, ..config })
     }
 
     /// Returns the configuration of clients that are given none: the process default, or else that of the environment.

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use super::refresh::ContextSource;
 use super::{ClientConfig, ClientConfigError, ClientFile, Result, read_variable};
 use crate::environment::{
     CA_CERT, CLIENT_FILE, CONTEXT, DRIVER_TOKEN, MASTERS, REGISTER_TOKEN, TOKEN, parse_masters,
@@ -61,11 +62,14 @@ impl ContextSelector<'_> {
 
         let context = self.find_context(variable, masters.as_deref(), use_default_file)?;
         let masters = masters.or_else(|| context.as_ref().map(ClientConfig::masters));
-        let config = match context {
+        let mut config = match context {
             Some(config) if has_flag || variable(TOKEN).is_none() => config,
             _ => from_variables(variable)?,
         };
 
+        if masters.as_ref() != Some(&config.masters) {
+            config.source = None;
+        }
         if requires_tls && !config.is_tls() {
             let reason = "no context lists this https address; see `tepui context add --help`";
             return Err(ClientConfigError::NoContext(reason.to_owned()));
@@ -127,10 +131,11 @@ impl ContextSelector<'_> {
         }
 
         let config = file.context(name.as_deref())?.config();
+        let source = name.clone().map(|name| Box::new(ContextSource { path: path.clone(), name }));
         let context = format!("context {:?}", name.unwrap_or_default());
         let origin = Some(format!("{context} of {}", path.display()));
         match config {
-            Ok(config) => Ok(Some(ClientConfig { origin, ..config })),
+            Ok(config) => Ok(Some(ClientConfig { origin, source, ..config })),
             Err(error) => Err(ClientConfigError::File { path, reason: format!("{context}: {error}") }),
         }
     }

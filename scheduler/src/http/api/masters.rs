@@ -68,7 +68,13 @@ fn records(
 /// Adds the list of masters to the leader's responses, for clients that cache it. A header keeps the bodies identical
 /// to those of Mesos.
 pub(crate) fn add_header(app: &App, route: Option<Route>, response: &mut Response) {
-    if matches!(route, Some(Route::Scheduler | Route::Operator | Route::TepuiOperator | Route::Redirect))
+    let is_api =
+        matches!(route, Some(Route::Scheduler | Route::Operator | Route::TepuiOperator | Route::Redirect));
+    let is_for_commands = matches!(
+        route,
+        Some(Route::View | Route::Actions | Route::Secrets | Route::Security(_) | Route::Auth(_))
+    );
+    if (is_api || (is_for_commands && response.status().is_success()))
         && let Some(list) = app.masters.borrow().header()
     {
         response.headers_mut().insert(MASTERS_HEADER, list.clone());

@@ -478,7 +478,7 @@ impl FrameworkScheduler {
 
     fn task_info(&self, task: &str, offer: &v1::Offer, resources: &Resources) -> v1::TaskInfo {
         let variables = [
-            (MASTERS, self.environment.masters.join(",")),
+            (MASTERS, self.environment.current_masters().join(",")),
             (DRIVER_NAME, self.environment.name.clone()),
             (environment::JOB, environment::encode(&self.job)),
         ];

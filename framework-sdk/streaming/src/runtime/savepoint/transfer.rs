@@ -60,7 +60,7 @@ async fn download(driver: DriverEnvironment, id: ArtifactId, bytes: u64) -> io::
     let request = Request::get(id.to_path()).header(DRIVER_TOKEN, &driver.token).answer_within(timeout);
 
     let mut failures = Vec::new();
-    for master in &driver.masters {
+    for master in &driver.current_masters() {
         match transport.send(master, &request).await {
             Ok(response) if response.status == 200 => {
                 if ArtifactId::from_content(&response.body) == id {
