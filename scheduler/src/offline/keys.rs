@@ -9,6 +9,7 @@ use tepui_std_ext::clock::unix_time_ms;
 use tepui_tls::SealingKey;
 
 use super::{OfflineError, StateError};
+use crate::security::KeyRing;
 use crate::security::state::{CachedState, Signer};
 
 /// Where the sealing key comes from, if the cluster is secure.
@@ -20,12 +21,12 @@ pub enum KeySource {
     Generate,
 }
 
-/// Returns a key that opens the registry's CA, or `None` in mode `off`.
+/// Returns a key ring that opens the registry's CA, or `None` in mode `off`.
 pub(super) fn prepare(
     registry: &mut Registry,
     source: KeySource,
     work_dir: &Path,
-) -> Result<Option<Arc<SealingKey>>, OfflineError> {
+) -> Result<Option<Arc<KeyRing>>, OfflineError> {
     let state = &registry.security;
     if state.mode() == SecurityMode::Off {
         return Ok(None);
@@ -34,7 +35,7 @@ pub(super) fn prepare(
     let signer = match source {
         KeySource::None => return Err(OfflineError::MissingKey),
         KeySource::File(path) => {
-            CachedState::from_settings(&state.settings).unseal(Arc::new(SealingKey::read(&path)?))?
+            CachedState::from_settings(&state.settings).unseal(Arc::new(KeyRing::read(&path)?))?
         }
         KeySource::Generate => {
             let signer = Signer::generate(SealingKey::generate())?;
@@ -62,5 +63,5 @@ pub(super) fn prepare(
             signer
         }
     };
-    Ok(Some(signer.sealing_key))
+    Ok(Some(signer.key_ring))
 }

@@ -1,4 +1,4 @@
-//! Security endpoints, `/tepui/v1/security/…`. Any master serves the policy, and the leader serves the rest.
+//! Security endpoints, `/tepui/v1/security/…`. The leader serves all but the policy and the key exchange.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use tepui_std_ext::sync::lock;
 use tepui_tls::{ConnectionInfo, Mode, TlsError};
 
 use super::messages::{
-    ADMIN_PATH, ClientAccess, HANDOVER_PATH, KEY_ID_HEADER, REVOKE_PATH, ROTATE_PATH, STATUS_PATH,
-    STRICT_PATH, TOKENS_PATH,
+    ADMIN_PATH, ClientAccess, HANDOVER_PATH, KEY_ID_HEADER, KEYS_PATH, REVOKE_PATH, ROTATE_KEY_PATH,
+    ROTATE_PATH, STATUS_PATH, STRICT_PATH, TOKENS_PATH,
 };
 use super::state::{self, Signer};
-use super::{handover, hosts, to_json, tokens, transitions};
+use super::{handover, hosts, key_rotation, to_json, tokens, transitions};
 use crate::http::App;
 use crate::http::middleware::{admission, redirect};
 use crate::http::response::error;
@@ -40,9 +40,11 @@ pub(crate) enum Endpoint {
     Status,
     Strict,
     Rotate,
+    RotateKey,
+    Keys,
 }
 
-pub(crate) const ENDPOINTS: [(&str, Endpoint); 10] = [
+pub(crate) const ENDPOINTS: [(&str, Endpoint); 12] = [
     (POLICY_PATH, Endpoint::Policy),
     (JOIN_PATH, Endpoint::Join),
     (RENEW_PATH, Endpoint::Renew),
@@ -53,12 +55,14 @@ pub(crate) const ENDPOINTS: [(&str, Endpoint); 10] = [
     (STATUS_PATH, Endpoint::Status),
     (STRICT_PATH, Endpoint::Strict),
     (ROTATE_PATH, Endpoint::Rotate),
+    (ROTATE_KEY_PATH, Endpoint::RotateKey),
+    (KEYS_PATH, Endpoint::Keys),
 ];
 
 impl Endpoint {
     /// Returns whether the endpoint needs no user's credentials, because it is public or checks others itself.
     pub(crate) fn is_open(self) -> bool {
-        matches!(self, Self::Policy | Self::Join | Self::Renew | Self::Admin)
+        matches!(self, Self::Policy | Self::Join | Self::Renew | Self::Admin | Self::Keys)
     }
 }
 
@@ -77,6 +81,7 @@ pub(crate) async fn handle(
         (Endpoint::Policy, &Method::GET) => return Ok(get_policy(app)),
         (Endpoint::Status | Endpoint::Tokens, &Method::GET) => {}
         (Endpoint::Policy | Endpoint::Status, other) => return Err(error::method_not_allowed("GET", other)),
+        (Endpoint::Keys, &Method::POST) => return key_rotation::exchange(app, request).await,
         (_, &Method::POST) => {}
         (_, other) => return Err(error::method_not_allowed("POST", other)),
     }
@@ -97,9 +102,10 @@ pub(crate) async fn handle(
         return Err(forbidden("this endpoint requires TLS"));
     }
 
-    let body = admission::read_body(body, MAX_BODY_BYTES).await?;
+    let limit = if endpoint == Endpoint::RotateKey { key_rotation::MAX_RING_BYTES } else { MAX_BODY_BYTES };
+    let body = admission::read_body(body, limit).await?;
     let result = match endpoint {
-        Endpoint::Policy => Ok(get_policy(app)),
+        Endpoint::Policy | Endpoint::Keys => unreachable!("any master has served it above"),
         Endpoint::Join => hosts::join(app, &head.headers, decode::json(&body).await?).await,
         Endpoint::Renew => hosts::renew(app, &decode::json(&body).await?),
         Endpoint::Admin => transitions::create_admin(app, connection, &body).await,
@@ -109,6 +115,7 @@ pub(crate) async fn handle(
         Endpoint::Handover => handover::hand_over(app, decode::json(&body).await?).await,
         Endpoint::Status => Ok(json(&transitions::get_status(app).await)),
         Endpoint::Strict => transitions::enter_strict(app, decode::json(&body).await?).await,
+        Endpoint::RotateKey => key_rotation::rotate(app, decode::json(&body).await?).await,
         Endpoint::Rotate => transitions::rotate(app, decode::json(&body).await?).await,
     };
 

@@ -15,8 +15,10 @@ use tepui_proto::text::escape_control;
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tepui_tls::{CertificateInfo, JoinToken, PrivateKey, SealingKey, Tls};
 
+use super::key_ring::KeyRing;
 use super::messages::{
-    ADMIN_PATH, ADMIN_REQUEST_CONTEXT, ADMIN_RESPONSE_CONTEXT, ClientAccess, KEY_ID_HEADER, MasterGrant,
+    ADMIN_PATH, ADMIN_REQUEST_CONTEXT, ADMIN_RESPONSE_CONTEXT, ClientAccess, KEY_ID_HEADER, KEYS_PATH,
+    MasterGrant,
 };
 use super::state::{self, CachedState, SECURITY_DIR};
 use super::{SecurityError, to_json};
@@ -30,7 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
 
 /// Exchanges a token for the sealing key and the CAs, and stores them.
-pub(super) async fn join(config: &Config, token_file: &Path) -> Result<CachedState, SecurityError> {
+pub(crate) async fn join(config: &Config, token_file: &Path) -> Result<CachedState, SecurityError> {
     let token = JoinToken::read(token_file)?;
     // The leader recognizes a repeated request by this key, after the token's only use is spent.
     let key = PrivateKey::load_or_create(&config.work_dir.join(SECURITY_DIR).join("join.key"))?;
@@ -52,7 +54,7 @@ pub(super) async fn join(config: &Config, token_file: &Path) -> Result<CachedSta
             "until the cluster is in mode strict, a master also needs --secret-file",
         ));
     }
-    grant.state.install(&config.work_dir, &SealingKey::parse(&grant.sealing_key)?)?;
+    grant.state.install(&config.work_dir, &KeyRing::parse(&grant.sealing_key)?)?;
     Ok(grant.state)
 }
 
@@ -76,7 +78,7 @@ pub fn recover_admin(work_dir: &Path) -> BoxFuture<'_, Result<ClientAccess, Secu
     Box::pin(async move {
         let cached = CachedState::read(work_dir)?
             .ok_or(SecurityError::Usage("--work-dir is not the directory of a master of a secure cluster"))?;
-        let signer = cached.unseal(Arc::new(state::read_sealing_key(work_dir)?))?;
+        let signer = cached.unseal(Arc::new(state::read_key_ring(work_dir)?))?;
         let tls = Tls::trusting(&cached.ca_certs().concat())?;
         signer.certify_master(&tls, &[], Duration::from_hours(1))?;
 
@@ -113,6 +115,20 @@ pub(super) async fn get_policy(tls: Option<&Tls>, address: &str) -> anyhow::Resu
     anyhow::ensure!(status != StatusCode::NOT_FOUND, "its release has no TLS; upgrade it");
     let policy = serde_json::from_slice(&body).ok().context(status)?;
     Ok((policy, join_header(&headers, KEY_ID_HEADER)))
+}
+
+/// Gives a master the keys of `ring`, and returns those that it has stored.
+pub(super) async fn exchange_keys(tls: &Tls, address: &str, ring: &KeyRing) -> anyhow::Result<KeyRing> {
+    let request = to_json(&ring.encode());
+    let exchange = send(Some(tls), address, KEYS_PATH, Some(&request));
+    let (status, _, body) = tokio::time::timeout(POLICY_TIMEOUT, exchange).await??;
+
+    anyhow::ensure!(
+        status == StatusCode::OK,
+        "{status}: {}",
+        escape_control(&String::from_utf8_lossy(&body))
+    );
+    Ok(KeyRing::parse(&serde_json::from_slice::<String>(&body)?)?)
 }
 
 /// Sends an idempotent request to the leader, until it is served or rejected.

@@ -131,7 +131,7 @@ pub(super) async fn join(
         let mut state = CachedState::from_settings(&app.applied_state.latest().registry.security.settings);
         state.peers = app.replica.status().members.into_values().map(|(peer, _)| peer.peer_addr).collect();
         let needs_secret = state.mode == Mode::Mixed && app.secret.is_some();
-        json(&MasterGrant { sealing_key: get_signer(app)?.sealing_key.encode(), state, needs_secret })
+        json(&MasterGrant { sealing_key: get_signer(app)?.key_ring.encode(), state, needs_secret })
     } else {
         grant(app, &key)?
     };

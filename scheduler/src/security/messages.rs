@@ -20,6 +20,9 @@ pub const STATUS_PATH: &str = "/tepui/v1/security/status";
 pub const STRICT_PATH: &str = "/tepui/v1/security/strict";
 /// Like [`STRICT_PATH`], for a CA rotation.
 pub const ROTATE_PATH: &str = "/tepui/v1/security/rotate";
+/// Like [`STRICT_PATH`], with a [`KeyRotation`].
+pub const ROTATE_KEY_PATH: &str = "/tepui/v1/security/rotate-key";
+pub(super) const KEYS_PATH: &str = "/tepui/v1/security/keys";
 pub(super) const ADMIN_PATH: &str = "/tepui/v1/security/admin";
 /// Header of the policy in mode `off`: the fingerprint of the master's sealing key.
 pub(super) const KEY_ID_HEADER: &str = "tepui-sealing-key-id";
@@ -130,6 +133,17 @@ pub struct Transition {
     pub old_ca_cert: String,
 }
 
+/// One step of a rotation of the sealing key. The client repeats it until nothing remains.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KeyRotation {
+    /// The key, as a line of a key file.
+    pub new_key: String,
+    /// Fingerprints of the caller's older keys. They must include the current one, so that the caller's file opens the
+    /// latest backups, and a repeated request cannot undo a later rotation.
+    pub old_key_ids: Vec<String>,
+}
+
 /// The security state of a cluster, as its leader sees it.
 #[derive(Serialize, Deserialize)]
 pub struct SecurityStatus {
@@ -170,6 +184,7 @@ pub struct HostInfo {
 /// The response to a joining master.
 #[derive(Serialize, Deserialize)]
 pub(super) struct MasterGrant {
+    /// The key ring.
     pub(super) sealing_key: String,
     pub(super) state: CachedState,
     /// Whether plain connections are still accepted, and guarded by a cluster secret.

@@ -10,6 +10,7 @@
 //! transitions  enable, strict, CA rotation           activity    who still uses plain HTTP or an old CA
 //! users        the rights of users and teams         handover    drivers change their owner
 //! separation   who shares a Unix user
+//! key_ring     the file of sealing keys              key_rotation   replaces the sealing key
 //! client       calls to other masters                reload      replaceable passwords and ACLs
 //! ```
 
@@ -18,6 +19,8 @@ pub(crate) mod api;
 mod client;
 mod handover;
 pub(crate) mod hosts;
+mod key_ring;
+mod key_rotation;
 pub mod messages;
 mod reload;
 mod separation;
@@ -33,7 +36,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 pub use ipnet::IpNet;
@@ -46,8 +49,10 @@ use tepui_std_ext::sync::lock;
 use tepui_tls::{CertificateInfo, Mode, SealingKey, Tls, TlsError, unix_now};
 use tokio::sync::watch;
 
+pub(crate) use self::client::join as join_with_token;
 pub use self::client::{enable, recover_admin};
 pub(crate) use self::hosts::{agent_host, speaks_for};
+pub use self::key_ring::KeyRing;
 pub use self::reload::Reloader;
 use self::state::{CachedState, Signer};
 use crate::config::Config;
@@ -58,6 +63,9 @@ use crate::runtime::role::Role;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between reads of the operator's certificate.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long after a rotation the tokens of downloads under the previous key stay valid.
+const PREVIOUS_KEY_GRACE: Duration = Duration::from_mins(5);
 
 /// Security settings of one master.
 #[derive(Clone, Debug)]
@@ -103,7 +111,8 @@ pub enum SecurityError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     #[error(
-        "cannot use the sealing key ({0}); copy security/sealing.key from another master, or join with --token-file"
+        "cannot use the sealing key ({0}); copy security/sealing.key from another master, or run \
+         `tepui raft rejoin --token-file`"
     )]
     SealingKey(TlsError),
     #[error("{}: {reason}", path.display())]
@@ -115,11 +124,13 @@ pub enum SecurityError {
 }
 
 /// The security state that is in effect.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct ActiveState {
     cached: CachedState,
     /// `None` in mode `off`.
     signer: Option<Signer>,
+    /// The sealing key before the last rotation, and when it was replaced.
+    previous_key: Option<(Arc<SealingKey>, Instant)>,
     policy: Policy,
     /// When this master renews its certificate, in Unix seconds.
     renew_at_s: u64,
@@ -184,6 +195,30 @@ impl Security {
         self.active.load().signer.as_ref().map(|signer| signer.sealing_key.clone())
     }
 
+    /// Returns the keys for the registry's secrets, unless one is still to be fetched.
+    pub(crate) fn decryption_keys(&self, registry: &Registry) -> Option<Arc<KeyRing>> {
+        if self.lacks_key(registry) { None } else { self.key_ring() }
+    }
+
+    fn key_ring(&self) -> Option<Arc<KeyRing>> {
+        self.active.load().signer.as_ref().map(|signer| signer.key_ring.clone())
+    }
+
+    /// Returns the sealing key and, for a while after a rotation, the previous one.
+    pub(crate) fn recent_keys(&self) -> Vec<Arc<SealingKey>> {
+        let previous =
+            self.active.load().previous_key.clone().filter(|(_, at)| at.elapsed() < PREVIOUS_KEY_GRACE);
+        self.sealing_key().into_iter().chain(previous.map(|(key, _)| key)).collect()
+    }
+
+    /// Returns whether the registry has moved to a sealing key that this master must fetch first.
+    fn lacks_key(&self, registry: &Registry) -> bool {
+        let settings = &registry.security.settings;
+        let Some((ring, newest)) = self.key_ring().zip(settings.authorities.last()) else { return false };
+        self.active.load().cached.is_superseded_by(settings)
+            && ring.find(state::CA_KEY_CONTEXT, &newest.sealed_key).is_err()
+    }
+
     pub(crate) fn allows_plain_client(&self, ip: IpAddr) -> bool {
         self.config.security.plain_clients_from.iter().any(|network| network.contains(&ip.to_canonical()))
     }
@@ -207,7 +242,11 @@ impl Security {
 
     fn is_stale(&self, registry: &Registry) -> bool {
         let active = self.active.load();
-        active.cached.is_superseded_by(&registry.security.settings) || unix_now() >= active.renew_at_s
+        self.can_adopt(registry) || unix_now() >= active.renew_at_s
+    }
+
+    fn can_adopt(&self, registry: &Registry) -> bool {
+        self.active.load().cached.is_superseded_by(&registry.security.settings) && !self.lacks_key(registry)
     }
 
     /// Adopts a newer state from the registry, and renews this master's certificate if it is due. Blocks.
@@ -218,7 +257,7 @@ impl Security {
         }
 
         let active = self.active.load_full();
-        if !active.cached.is_superseded_by(&registry.security.settings) {
+        if !self.can_adopt(registry) {
             return self.activate(active.cached.clone());
         }
 
@@ -237,12 +276,12 @@ impl Security {
         let config = &self.config;
         let mut signer = None;
         if cached.mode != Mode::Off {
-            let key = match self.sealing_key() {
-                Some(key) => key,
-                None => Arc::new(state::read_sealing_key(&config.work_dir)?),
+            let ring = match self.key_ring() {
+                Some(ring) => ring,
+                None => Arc::new(state::read_key_ring(&config.work_dir)?),
             };
             let addresses = [config.advertised_host(), config.ip.to_string()];
-            let signer = signer.insert(cached.unseal(key).map_err(SecurityError::SealingKey)?);
+            let signer = signer.insert(cached.unseal(ring).map_err(SecurityError::SealingKey)?);
             self.tls.set_trusted(&cached.ca_certs().concat())?;
             signer.certify_master(&self.tls, &addresses, config.security.certificate_lifetime)?;
         }
@@ -259,9 +298,14 @@ impl Security {
         };
         policy.version = hex::encode(&tepui_tls::digest(&to_json(&policy))[..8]);
 
+        let previous_key = match (self.sealing_key(), &signer) {
+            (Some(old), Some(new)) if old.id() != new.sealing_key.id() => Some((old, Instant::now())),
+            _ => self.active.load().previous_key.clone(),
+        };
+
         let renew_at_s = self.tls.certificate().map_or(u64::MAX, |certificate| certificate.renew_at());
         self.tls.set_mode(cached.mode);
-        self.active.store(Arc::new(ActiveState { cached, signer, policy, renew_at_s }));
+        self.active.store(Arc::new(ActiveState { cached, signer, previous_key, policy, renew_at_s }));
         Ok(())
     }
 
@@ -285,6 +329,7 @@ pub(crate) async fn maintain(app: Arc<App>) {
     let mut known = app.applied_state.latest().registry.security.clone();
 
     loop {
+        app.stop.run_until_cancelled(Box::pin(key_rotation::fetch_missing_key(&app))).await;
         refresh(&app).await;
         let before = std::mem::replace(&mut known, app.applied_state.latest().registry.security.clone());
         api::evict_revoked(&app, &before, &known);

@@ -66,8 +66,8 @@ impl Security {
 fn bootstrap(config: &Config, has_log: bool) -> Result<CachedState, SecurityError> {
     if has_log {
         return Err(SecurityError::Usage(
-            "--secure: --work-dir holds a cluster without security/state.json. If the cluster is secure, copy \
-             security/ from another master. Otherwise start without --secure and run `tepui security enable`",
+            "--secure: --work-dir holds a cluster without security/state.json. If the cluster is secure, run \
+             `tepui raft rejoin --token-file`. Otherwise start without --secure and run `tepui security enable`",
         ));
     }
     if !config.bootstrap || config.masters.len() > 1 {
@@ -89,7 +89,7 @@ fn bootstrap(config: &Config, has_log: bool) -> Result<CachedState, SecurityErro
         version: 1,
     });
     cached.admin_token = Some(JoinToken::generate(signer.ca.pin()).encode());
-    cached.install(&config.work_dir, &signer.sealing_key)?;
+    cached.install(&config.work_dir, &signer.key_ring)?;
     Ok(cached)
 }
 

@@ -12,12 +12,14 @@ use tepui_tls::{
     CA_LIFETIME, Ca, HostKind, Identity, Mode, PrivateKey, PublicKey, SealingKey, Tls, TlsError, unix_now,
 };
 
+use super::key_ring::KeyRing;
 use super::{SecurityError, to_json};
 
 pub(super) const SECURITY_DIR: &str = "security";
 const STATE_FILE: &str = "security/state.json";
+const REPAIR_ADVICE: &str = "copy it from another master, or run `tepui raft rejoin --token-file`";
 const FORMAT_VERSION: u32 = 1;
-const CA_KEY_CONTEXT: &str = "ca key";
+pub(super) const CA_KEY_CONTEXT: &str = "ca key";
 
 /// What a master needs before it can replicate.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -33,6 +35,9 @@ pub(crate) struct CachedState {
     pub(super) peers: Vec<String>,
     /// The administrator's token, until the bootstrap is committed.
     pub(super) admin_token: Option<String>,
+    /// SHA-256 of the file without this key. Releases before 0.4.0 neither write nor check it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) checksum: Option<String>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -57,6 +62,7 @@ impl CachedState {
             authorities: authorities.collect(),
             peers: Vec::new(),
             admin_token: None,
+            checksum: None,
         }
     }
 
@@ -67,30 +73,43 @@ impl CachedState {
         }
 
         let reason = match serde_json::from_slice::<Self>(tepui_tls::read_text(&path)?.as_bytes()) {
+            Ok(state) if state.format == FORMAT_VERSION && !state.is_intact() => {
+                format!("its checksum does not match; {REPAIR_ADVICE}")
+            }
             Ok(state) if state.format == FORMAT_VERSION => return Ok(Some(state)),
             Ok(state) => format!("format {} needs a newer build", state.format),
-            Err(error) => format!("corrupt at column {}; copy it from another master", error.column()),
+            Err(error) => format!("corrupt at column {}; {REPAIR_ADVICE}", error.column()),
         };
         Err(SecurityError::File { path, reason })
     }
 
     pub(super) fn write(&self, work_dir: &Path) -> Result<(), TlsError> {
-        tepui_tls::write_private(&work_dir.join(STATE_FILE), &to_json(self))
+        let stored = Self { checksum: Some(self.compute_checksum()), ..self.clone() };
+        tepui_tls::write_private(&work_dir.join(STATE_FILE), &to_json(&stored))
+    }
+
+    fn compute_checksum(&self) -> String {
+        hex::encode(tepui_tls::digest(&to_json(&Self { checksum: None, ..self.clone() })))
+    }
+
+    fn is_intact(&self) -> bool {
+        self.checksum.as_ref().is_none_or(|checksum| *checksum == self.compute_checksum())
     }
 
     /// Writes the sealing key, then this state.
-    pub(crate) fn install(&self, work_dir: &Path, key: &SealingKey) -> Result<(), TlsError> {
-        tepui_tls::write_private(&sealing_key_path(work_dir), (key.encode() + "\n").as_bytes())?;
+    pub(crate) fn install(&self, work_dir: &Path, keys: &KeyRing) -> Result<(), TlsError> {
+        keys.write(&sealing_key_path(work_dir))?;
         self.write(work_dir)
     }
 
     /// Returns whether the settings differ, and are not those of a registry that is still catching up.
     pub(super) fn is_superseded_by(&self, settings: &SecuritySettings) -> bool {
-        let cached = self.authorities.iter().map(|authority| &authority.certificate);
+        let cached = self.authorities.iter().map(|authority| (&authority.certificate, &authority.sealed_key));
         settings.version >= self.version
             && (self.admin_token.is_some()
                 || to_mode(settings.mode()) > self.mode
-                || cached.ne(settings.authorities.iter().map(|record| &record.certificate)))
+                || cached
+                    .ne(settings.authorities.iter().map(|record| (&record.certificate, &record.sealed_key))))
     }
 
     pub(super) fn ca_certs(&self) -> Vec<String> {
@@ -98,12 +117,13 @@ impl CachedState {
     }
 
     /// Decrypts the newest CA.
-    pub(crate) fn unseal(&self, sealing_key: Arc<SealingKey>) -> Result<Signer, TlsError> {
+    pub(crate) fn unseal(&self, key_ring: Arc<KeyRing>) -> Result<Signer, TlsError> {
         let newest = self.authorities.last().ok_or(TlsError::Unseal)?;
+        let sealing_key = Arc::new(key_ring.find(CA_KEY_CONTEXT, &newest.sealed_key)?.clone());
         let pem = sealing_key.open(CA_KEY_CONTEXT, &newest.sealed_key)?;
         let key = PrivateKey::from_pem(&String::from_utf8_lossy(&pem))?;
         let ca = Ca::from_parts(&newest.certificate, &newest.chain, key)?;
-        Ok(Signer { ca, sealing_key, trust_domain: self.trust_domain.clone() })
+        Ok(Signer { ca, sealing_key, key_ring, trust_domain: self.trust_domain.clone() })
     }
 }
 
@@ -112,6 +132,8 @@ impl CachedState {
 pub(crate) struct Signer {
     pub(super) ca: Ca,
     pub(crate) sealing_key: Arc<SealingKey>,
+    /// That key, and those before and after a rotation.
+    pub(crate) key_ring: Arc<KeyRing>,
     pub(super) trust_domain: String,
 }
 
@@ -119,7 +141,8 @@ impl Signer {
     /// Creates a CA without a predecessor.
     pub(crate) fn generate(sealing_key: SealingKey) -> Result<Self, TlsError> {
         let ca = Ca::generate(unix_now(), CA_LIFETIME)?;
-        Ok(Self { ca, sealing_key: Arc::new(sealing_key), trust_domain: tepui_tls::random_id() })
+        let key_ring = Arc::new(sealing_key.clone().into());
+        Ok(Self { ca, key_ring, sealing_key: Arc::new(sealing_key), trust_domain: tepui_tls::random_id() })
     }
 
     pub(crate) fn to_record(&self) -> AuthorityRecord {
@@ -163,6 +186,11 @@ pub(crate) fn sealing_key_path(work_dir: &Path) -> PathBuf {
     work_dir.join(SECURITY_DIR).join("sealing.key")
 }
 
+pub(super) fn read_key_ring(work_dir: &Path) -> Result<KeyRing, SecurityError> {
+    KeyRing::read(&sealing_key_path(work_dir)).map_err(SecurityError::SealingKey)
+}
+
+/// Reads the single key with which security is to be enabled.
 pub(super) fn read_sealing_key(work_dir: &Path) -> Result<SealingKey, SecurityError> {
     SealingKey::read(&sealing_key_path(work_dir)).map_err(SecurityError::SealingKey)
 }
@@ -193,10 +221,32 @@ mod tests {
         let cached = read(FORMAT_1).unwrap().unwrap();
         assert!(!cached.is_superseded_by(&SecuritySettings::default()));
         for (version, certificate, expected) in [(4, "old", false), (9, "new", false), (6, "newer", true)] {
-            let authorities = vec![AuthorityRecord { certificate: certificate.into(), ..Default::default() }];
+            let authorities = vec![AuthorityRecord {
+                certificate: certificate.into(),
+                sealed_key: vec![1, 2],
+                ..Default::default()
+            }];
             let mode = SecurityMode::Strict as i32;
             let settings = SecuritySettings { mode, version, authorities, ..Default::default() };
             assert_eq!(cached.is_superseded_by(&settings), expected, "{certificate}");
+        }
+    }
+
+    #[test]
+    fn damage_sweep_of_the_cache_finds_no_wrong_value() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(STATE_FILE);
+        let original = read(FORMAT_1).unwrap().unwrap();
+        original.write(dir.path()).unwrap();
+        let intact = std::fs::read(&path).unwrap();
+
+        for bit in 0..8 * intact.len() {
+            let mut bytes = intact.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            std::fs::write(&path, bytes).unwrap();
+            if let Ok(found) = CachedState::read(dir.path()) {
+                assert_eq!(found.unwrap().compute_checksum(), original.compute_checksum(), "bit {bit}");
+            }
         }
     }
 

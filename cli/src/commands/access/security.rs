@@ -6,9 +6,10 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use tepui_proto::text::escape_control;
+use tepui_scheduler::security::KeyRing;
 use tepui_scheduler::security::messages::{
-    ClientAccess, HANDOVER_PATH, Handover, HandoverResult, STATUS_PATH, STRICT_PATH, SecurityStatus,
-    Transition,
+    ClientAccess, HANDOVER_PATH, Handover, HandoverResult, KeyRotation, ROTATE_KEY_PATH, STATUS_PATH,
+    STRICT_PATH, SecurityStatus, Transition,
 };
 use tepui_tls::{Mode, SealingKey};
 
@@ -55,6 +56,22 @@ enum SecurityCommand {
     CreateKey {
         /// File to create.
         file: PathBuf,
+    },
+    /// Replace the sealing key on all masters, and seal the CA and the secrets with the new one.
+    #[command(after_help = "Example:
+  tepui security rotate-key --key-file sealing.key --write-key-file sealing-2.key
+
+The new file also has the old keys, so it restores every backup. Repeat an interrupted command unchanged.")]
+    #[command(mut_arg("timeout", |arg| arg.default_value("2mins").help("Stop waiting after this long")))]
+    RotateKey {
+        /// A copy of the masters' security/sealing.key.
+        #[arg(long, value_name = "FILE")]
+        key_file: PathBuf,
+        /// Key file to create.
+        #[arg(long, value_name = "FILE")]
+        write_key_file: PathBuf,
+        #[command(flatten)]
+        client: ClientArgs,
     },
     /// Create a CA for a running cluster and switch it to mixed, which accepts both TLS and plain HTTP.
     #[command(after_help = "Example:
@@ -106,29 +123,32 @@ pub(super) struct TransitionArgs {
 }
 
 impl TransitionArgs {
-    /// Repeats a request until nothing blocks it, and reports each new blocker.
     pub(super) async fn complete(&self, path: &str, request: Transition) -> anyhow::Result<()> {
-        let request = Transition { force: self.force, ..request };
-        let start = Instant::now();
-        let mut reported = Vec::new();
+        complete(&self.client, path, &Transition { force: self.force, ..request }).await
+    }
+}
 
-        loop {
-            let blockers: Vec<String> = post(&self.client, path, &request).await?;
-            if blockers.is_empty() {
-                return Ok(());
-            }
-            anyhow::ensure!(
-                start.elapsed() < self.client.timeout,
-                "timed out; repeat the command when this is resolved: {}",
-                escape_control(&blockers.join("; "))
-            );
+/// Repeats a request until nothing blocks it, and reports each new blocker.
+async fn complete(client: &ClientArgs, path: &str, request: &impl serde::Serialize) -> anyhow::Result<()> {
+    let start = Instant::now();
+    let mut reported = Vec::new();
 
-            for blocker in blockers.iter().filter(|blocker| !reported.contains(*blocker)) {
-                output::print_status(&format!("waiting: {}", escape_control(blocker)));
-            }
-            reported = blockers;
-            tokio::time::sleep(POLL_INTERVAL).await;
+    loop {
+        let blockers: Vec<String> = post(client, path, request).await?;
+        if blockers.is_empty() {
+            return Ok(());
         }
+        anyhow::ensure!(
+            start.elapsed() < client.timeout,
+            "timed out; repeat the command when this is resolved: {}",
+            escape_control(&blockers.join("; "))
+        );
+
+        for blocker in blockers.iter().filter(|blocker| !reported.contains(*blocker)) {
+            output::print_status(&format!("waiting: {}", escape_control(blocker)));
+        }
+        reported = blockers;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -157,6 +177,16 @@ pub async fn run(args: Args) -> anyhow::Result<ExitCode> {
                 "Copy the key to security/sealing.key in the work directory of every master.",
             );
         }
+        SecurityCommand::RotateKey { key_file, write_key_file: path, client } => {
+            if path.exists() {
+                output::print_status(&format!("{} exists, so no further key is created.", path.display()));
+            }
+            complete(&client, ROTATE_KEY_PATH, &prepare_rotation(&key_file, &path)?).await?;
+            output::print_status(&format!(
+                "The sealing key is rotated. Keep {} apart from the backups: new ones need it.",
+                path.display()
+            ));
+        }
         SecurityCommand::Enable { key_file, write_client_file: path, client } => {
             check_new_file(&path)?;
             let access = tepui_scheduler::security::enable(
@@ -182,6 +212,21 @@ pub async fn run(args: Args) -> anyhow::Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Stores the new key before the cluster depends on it, or takes it from an interrupted attempt.
+fn prepare_rotation(old_file: &Path, new_file: &Path) -> anyhow::Result<KeyRotation> {
+    let old = KeyRing::read(old_file)?;
+    if new_file.symlink_metadata().is_err() {
+        old.clone().merge(&SealingKey::generate().into()).write(new_file)?;
+    }
+
+    let old_key_ids = old.ids();
+    let new = KeyRing::read(new_file).ok().filter(|new| new.ids().starts_with(&old_key_ids));
+    match new.as_ref().map(|new| &new.keys()[old_key_ids.len()..]) {
+        Some([key]) => Ok(KeyRotation { new_key: key.encode(), old_key_ids }),
+        _ => anyhow::bail!("{} already exists; choose another name", new_file.display()),
+    }
 }
 
 fn render(status: &SecurityStatus) -> String {

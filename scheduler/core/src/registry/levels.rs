@@ -99,6 +99,7 @@ impl Operation {
             {
                 EXCLUSIVE_LEVEL
             }
+            Operation::ChangeSecurity(change) if !change.resealed_secrets.is_empty() => DURABILITY_LEVEL,
             Operation::ChangeSecurity(change) if change.involves_teams() => SHARING_LEVEL,
             Operation::LaunchDriver(launch) if launch.exclusive_lease_ms > 0 => EXCLUSIVE_LEVEL,
             Operation::LaunchDriver(launch) if !launch.register_token.is_empty() => REGISTER_ACCESS_LEVEL,

@@ -280,6 +280,8 @@ pub struct ChangeSecurity {
     /// Deletes all secrets. They are unreadable once the sealing key is lost.
     #[prost(bool, tag = "11")]
     pub delete_secrets: bool,
+    #[prost(message, repeated, tag = "119")]
+    pub resealed_secrets: Vec<ResealedSecret>,
     #[prost(message, repeated, tag = "110")]
     pub handovers: Vec<DriverHandover>,
 }
@@ -291,6 +293,19 @@ impl ChangeSecurity {
             || self.put_tokens.iter().any(|token| !token.member.is_empty())
             || self.put_users.iter().any(|user| user.is_team || !user.predecessors.is_empty())
     }
+}
+
+/// A secret's value under another sealing key. Has no effect if the secret was set or deleted meanwhile.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct ResealedSecret {
+    /// See [`secret_key`].
+    #[prost(string, tag = "1")]
+    pub key: String,
+    #[prost(bytes = "vec", tag = "2")]
+    pub before: Vec<u8>,
+    /// As long as `before`.
+    #[prost(bytes = "vec", tag = "3")]
+    pub after: Vec<u8>,
 }
 
 /// Changes the owner of a driver, without interrupting it.

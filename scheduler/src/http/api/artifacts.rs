@@ -115,8 +115,8 @@ pub(crate) fn is_from_server(app: &App, registry: &Registry, request: &Request) 
     }
 
     let token = request.headers().get(TOKEN_HEADER).and_then(|token| token.to_str().ok()).unwrap_or_default();
-    let key = app.security.sealing_key();
-    if key.is_some_and(|key| signed::verify(&key, Audience::Artifact(id), token, unix_time_ms()).is_some()) {
+    let keys = app.security.recent_keys();
+    if keys.iter().any(|key| signed::verify(key, Audience::Artifact(id), token, unix_time_ms()).is_some()) {
         return is_download;
     }
 

@@ -142,7 +142,8 @@ pub(crate) async fn release(app: &App, request: Request) -> Result<Response, Htt
         &request.framework_id.into(),
         &request.executor_id,
     );
-    let key = sealing_key(app)?;
+    let key = app.security.decryption_keys(registry);
+    let key = key.ok_or_else(|| HttpError::unavailable("this master lacks the current sealing key"))?;
     let mut released = ReleasedSecrets::new();
     for name in request.names {
         validate_name(&name).map_err(|error| HttpError::bad_request(error.to_string()))?;
@@ -169,7 +170,7 @@ fn find<'a>(registry: &'a Registry, role: &str, name: &str) -> Result<&'a Arc<Se
 }
 
 /// Returns the associated data of a sealed value. Stored secrets depend on this text.
-fn context(role: &str, name: &str) -> String {
+pub(crate) fn context(role: &str, name: &str) -> String {
     format!("secret {role} {name}")
 }
 

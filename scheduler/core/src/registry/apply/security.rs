@@ -38,6 +38,17 @@ impl ApplyContext<'_> {
         if change.delete_secrets {
             next.secrets.clear();
         }
+        for resealed in &change.resealed_secrets {
+            if resealed.after.len() != resealed.before.len() {
+                return Err(RejectReason::Malformed);
+            }
+            if let Some(secret) = next.secrets.get_mut(resealed.key.as_str())
+                && secret.sealed_value == resealed.before
+            {
+                Arc::make_mut(secret).sealed_value.clone_from(&resealed.after);
+            }
+        }
+
         update(&mut next.tokens, &change.delete_tokens, &change.put_tokens, |token| &token.id)?;
         update(&mut next.users, &change.delete_users, &change.put_users, |user| &user.name)?;
         update(&mut next.hosts, &change.delete_hosts, &change.put_hosts, |host| &host.id)?;
