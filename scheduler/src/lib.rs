@@ -41,6 +41,7 @@ pub use http::gateway::{Gateway, GatewayRequest, GatewayResponse};
 pub use http::route_paths;
 pub use rate_limits::{RateLimitsError, parse_rate_limits};
 pub use secret::Secret;
+pub use server::rejoin::{RejoinError, RejoinRequest};
 pub use server::{Addresses, Server, ServerError};
 pub use tepui_scheduler_core::allocator::Sorter;
 pub use tepui_scheduler_core::authorization::Action;

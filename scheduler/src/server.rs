@@ -2,11 +2,14 @@
 //!
 //! ```text
 //!   start   bootstrap guard → listen → security → open the log → bootstrap if requested → endpoint.json → tasks
+//!           (a master that lost its Raft state rejoins, and starts again)
 //!   stop    reject new work (503) → transfer leadership → close streams, drain connections → shut down Raft
 //! ```
 
 mod bootstrap_guard;
 mod endpoint_file;
+mod members_file;
+pub(crate) mod rejoin;
 mod zookeeper;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +22,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tepui_proto::{address, connections};
 use tepui_raft_store::{
-    BootstrapError, Expelled, HandOverError, JoinError, NodeId, OpenError, Peer, RaftStore,
+    BootstrapError, Expelled, FenceReason, HandOverError, JoinError, NodeId, OpenError, Peer, RaftStore,
 };
 use tepui_scheduler_core::{Master, MasterIdentity};
 use tepui_std_ext::clock::unix_time_ms;
@@ -31,12 +34,14 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::endpoint_file::{prepare_work_dir, write_endpoint};
+use self::rejoin::RejoinError;
 use crate::artifacts::{ArtifactDisk, ArtifactStore};
 use crate::checkpoints::CheckpointStore;
 use crate::config::{Config, ConfigError, ProcessInfo};
 use crate::http::access::AuditLog;
 use crate::http::response::chunked_body::ChunkedBodies;
 use crate::http::{self, App};
+use crate::offline::RAFT_DIR;
 use crate::runtime::applied_state::{AppliedState, ChangeFeed};
 use crate::runtime::background::announcer::{EncodedLeaderUpdate, LeaderAnnouncer};
 use crate::runtime::background::consistency_check;
@@ -63,6 +68,9 @@ const JOIN_TIMEOUT: Duration = Duration::from_mins(2);
 /// Timeout for shutting down Raft.
 const RAFT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
+const LOST_STATE_ADVICE: &str = "If the other masters have a majority, run `tepui raft rejoin` on this host. \
+    Otherwise start them, or run `tepui raft recover` on another master's directory, or `tepui raft restore`";
+
 /// Error that prevented a master from starting or made it stop.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -75,14 +83,29 @@ pub enum ServerError {
     Listen { address: SocketAddr, source: std::io::Error },
     #[error("failed to open the Raft store: {0}")]
     Open(OpenError),
-    /// The Raft store is corrupt; a restart does not help.
     #[error(
-        "{0}. This cannot be repaired in place. If a majority of the masters is healthy, remove this one \
-         with `tepui raft remove`, move its --work-dir away, and start it with --join instead of \
-         --node-id and --masters. Otherwise run `tepui raft recover` on another master's directory, \
-         or `tepui raft restore`"
+        "failed to open the Raft store: {0}. Correct the flags or the release, or run `tepui raft rejoin`"
     )]
+    Foreign(OpenError),
+    /// The Raft store is corrupt, and the master knows no cluster to rejoin.
+    #[error("{0}. {LOST_STATE_ADVICE}")]
     Corrupt(OpenError),
+    #[error("{cause}. This master could not rejoin its cluster unaided: {error}. {LOST_STATE_ADVICE}")]
+    UnaidedRejoin { cause: OpenError, error: Box<RejoinError> },
+    #[error(
+        "this master could not rejoin its cluster: {0}. Run `tepui raft rejoin` with other flags, or --cancel"
+    )]
+    RequestedRejoin(RejoinError),
+    /// The master is fenced, and rejoins at its next start.
+    #[error("{0}; start this master again, and it rejoins under a new node ID")]
+    RolledBack(String),
+    #[error(
+        "this master holds acknowledged writes that the other masters have lost, because one of them was started \
+         from an older copy of its disk. To give these writes up, run `tepui raft rejoin --work-dir {dir}`. To keep \
+         them and give up what the others have written since, stop all masters and run `tepui raft recover {dir}`",
+        dir = work_dir.display()
+    )]
+    Diverged { work_dir: PathBuf },
     #[error(transparent)]
     Security(#[from] SecurityError),
     #[error("{0}")]
@@ -93,9 +116,8 @@ pub enum ServerError {
     Bootstrap(#[from] BootstrapError),
     #[error(
         "--bootstrap would create a second cluster: an existing one has a master at this address. To replace that \
-         master, remove it with `tepui raft remove`, and start this one with --join instead of --bootstrap, \
-         --node-id and --masters (in a secure cluster, also with --token-file). To create a new cluster, stop the \
-         old masters and delete {}",
+         master, run `tepui raft rejoin` on this host with --join (in a secure cluster, also with --token-file). To \
+         create a new cluster, stop the old masters and delete {}",
         refusal_file.display()
     )]
     ClusterExists { refusal_file: PathBuf },
@@ -108,6 +130,7 @@ impl From<OpenError> for ServerError {
     fn from(error: OpenError) -> ServerError {
         match error {
             OpenError::Damaged { .. } => ServerError::Corrupt(error),
+            OpenError::Foreign { .. } => ServerError::Foreign(error),
             _ => ServerError::Open(error),
         }
     }
@@ -146,15 +169,26 @@ impl Server {
     // Not an `async fn`, because its body would then be compiled in every crate that awaits it.
     #[inline(never)]
     pub fn start(config: Config) -> BoxFuture<'static, Result<Self, ServerError>> {
-        Box::pin(Self::open(config))
+        Box::pin(Self::open_or_rejoin(config))
     }
 
-    async fn open(mut config: Config) -> Result<Self, ServerError> {
+    async fn open_or_rejoin(config: Config) -> Result<Self, ServerError> {
         config.validate()?;
         for finding in config.diagnose_addresses() {
             tracing::warn!("{finding}");
         }
         prepare_work_dir(&config)?;
+        Box::pin(rejoin::rejoin_if_requested(&config)).await?;
+
+        match Box::pin(Self::open(config.clone())).await {
+            Err(ServerError::Corrupt(cause)) => Box::pin(rejoin::rejoin_unaided(&config, cause)).await?,
+            result => return result,
+        }
+        Box::pin(Self::open(config)).await
+    }
+
+    async fn open(mut config: Config) -> Result<Self, ServerError> {
+        rejoin::check_store(&config)?;
         bootstrap_guard::ensure_no_existing_cluster(&config).await?;
 
         let listener = listen(SocketAddr::new(config.ip, config.port))?;
@@ -171,6 +205,9 @@ impl Server {
         if !config.join.is_empty() && !security.peers().is_empty() {
             config.join = security.peers();
         }
+        if rejoin::has_rejoined(&config) {
+            rejoin::configure_join(&mut config);
+        }
 
         let event_feed = Arc::new(ChangeFeed::default());
         let operator_feed = Arc::new(ChangeFeed::default());
@@ -180,7 +217,7 @@ impl Server {
 
         let me = Peer { peer_addr: peer_address(&config, config.peer_port), api_addr: advertised.clone() };
         if !config.join.is_empty() {
-            config.node_id = claim_node_id(&config, me.clone(), tls.clone()).await?;
+            claim_node_id(&mut config, me.clone(), tls.clone()).await?;
         }
 
         let registrar = Registrar::new(
@@ -239,6 +276,12 @@ impl Server {
         };
         let server = assemble(config, addresses, store, artifact_disk, checkpoints, listener, parts);
         server.tracker.spawn(server.stop.clone().run_until_cancelled_owned(comparison));
+        let recording = members_file::maintain(
+            server.config.work_dir.clone(),
+            server.config.node_id,
+            server.store.clone(),
+        );
+        server.tracker.spawn(server.stop.clone().run_until_cancelled_owned(recording));
         if let Some(listener) = zookeeper {
             zookeeper::start(listener, &server);
         }
@@ -272,7 +315,7 @@ impl Server {
         let mut state_fatal = self.applied_state.fatal();
         let result = tokio::select! {
             () = signal => Ok(()),
-            reason = wait_for_fatal(&mut store_fatal) => Err(ServerError::Fatal(self.add_recovery_advice(reason))),
+            reason = wait_for_fatal(&mut store_fatal) => Err(self.explain_store_failure(reason)),
             reason = wait_for_fatal(&mut state_fatal) => Err(ServerError::Fatal(reason)),
             _ = &mut self.event_loop => Err(ServerError::Fatal("the event loop exited unexpectedly".to_owned())),
         };
@@ -287,16 +330,24 @@ impl Server {
     }
 
     /// Appends recovery instructions to the store's fatal error, where any are known.
-    fn add_recovery_advice(&self, reason: String) -> String {
+    fn explain_store_failure(&self, reason: String) -> ServerError {
+        let work_dir = self.config.work_dir.clone();
         let id = self.config.node_id;
-        let rejoin = "empty its --work-dir and start it with --join instead of --node-id, --masters and \
-                     --bootstrap, and in a secure cluster with --token-file; it will get a new node ID";
-        match self.store.expelled() {
-            Some(Expelled::Removed) => format!("{reason}; to use this host for a master again, {rejoin}"),
-            Some(_) => format!(
-                "{reason}; run `tepui raft remove {id}` if it is still in `tepui raft status`, then {rejoin}"
-            ),
-            None => reason,
+        let rejoin = format!(
+            "run `tepui raft rejoin --work-dir {}` and start it again. Add --join if it knows no other master",
+            work_dir.display()
+        );
+
+        match (FenceReason::read(&work_dir.join(RAFT_DIR)), self.store.expelled()) {
+            (Some(FenceReason::RolledBack), _) => ServerError::RolledBack(reason),
+            (Some(_), _) => ServerError::Diverged { work_dir },
+            (None, Some(Expelled::Removed)) => {
+                ServerError::Fatal(format!("{reason}; to use this host for a master again, {rejoin}"))
+            }
+            (None, Some(_)) => {
+                ServerError::Fatal(format!("{reason}; retire it with `tepui raft remove {id}`, or {rejoin}"))
+            }
+            (None, None) => ServerError::Fatal(reason),
         }
     }
 
@@ -579,11 +630,21 @@ fn members(config: &Config, addresses: &Addresses) -> BTreeMap<NodeId, Peer> {
     members
 }
 
-/// Returns a joining master's node ID, from its working directory or else from the cluster.
-async fn claim_node_id(config: &Config, me: Peer, tls: Tls) -> Result<NodeId, ServerError> {
-    let dir = config.work_dir.join("raft");
+/// Sets a joining master's node ID, from its working directory or else from the cluster.
+async fn claim_node_id(config: &mut Config, me: Peer, tls: Tls) -> Result<(), ServerError> {
+    let dir = config.work_dir.join(RAFT_DIR);
     let secret = config.secret.as_ref().map(|secret| secret.expose().to_owned());
-    Ok(RaftStore::claim_with_tls(&dir, me, &config.join, secret, JOIN_TIMEOUT, tls).await?)
+    let node_id = match RaftStore::claim_with_tls(&dir, me, &config.join, secret, JOIN_TIMEOUT, tls).await {
+        Err(JoinError::Folder(error)) => return Err(error.into()), // released
+        claimed => claimed?,
+    };
+
+    // After a rejoin, the entry in --masters still gives the advertised addresses.
+    let former = std::mem::replace(&mut config.node_id, node_id);
+    if let Some(own) = config.masters.iter_mut().find(|master| master.node_id == former) {
+        own.node_id = node_id;
+    }
+    Ok(())
 }
 
 /// Bootstraps the cluster if that was requested and has not been done yet.

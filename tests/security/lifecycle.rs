@@ -22,7 +22,7 @@ async fn start(masters: usize, agents: usize, flags: &[&str]) -> Result<TestClus
 }
 
 /// Runs a command line in the cluster's directory, and returns whether it succeeded and what it printed.
-async fn execute(test: &TestCluster, line: &str) -> Result<(bool, String)> {
+pub(crate) async fn execute(test: &TestCluster, line: &str) -> Result<(bool, String)> {
     let mut command = test.cluster.command();
     command.args(line.split_whitespace()).current_dir(test.cluster.dir()).kill_on_drop(true);
     let output = run_command(&mut command).await?;
@@ -30,13 +30,13 @@ async fn execute(test: &TestCluster, line: &str) -> Result<(bool, String)> {
     Ok((output.status.success(), text))
 }
 
-async fn run(test: &TestCluster, line: &str) -> Result<String> {
+pub(crate) async fn run(test: &TestCluster, line: &str) -> Result<String> {
     let (succeeded, text) = execute(test, line).await?;
     anyhow::ensure!(succeeded, "{line}: {text}\n{}", test.cluster.log_tails());
     Ok(text.trim().to_owned())
 }
 
-async fn expect_error(test: &TestCluster, line: &str, expected: &str) -> Result<()> {
+pub(crate) async fn expect_error(test: &TestCluster, line: &str, expected: &str) -> Result<()> {
     let (succeeded, text) = execute(test, line).await?;
     anyhow::ensure!(!succeeded && text.contains(expected), "{line}: {text}");
     Ok(())
@@ -196,7 +196,7 @@ async fn certificates_renew_while_running_and_after_the_whole_cluster_was_off_pa
 }
 
 /// Starts the only master on the directory `name`, with the administrator's file of the directory that it replaces.
-async fn restart_from(test: &mut TestCluster, name: &str) -> Result<()> {
+pub(crate) async fn restart_from(test: &mut TestCluster, name: &str) -> Result<()> {
     let (dir, admin) = (test.cluster.master_dir(0), std::fs::read(test.cluster.client_file())?);
     std::fs::remove_dir_all(dir)?;
     std::fs::rename(test.cluster.dir().join(name), dir)?;

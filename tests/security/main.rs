@@ -11,6 +11,7 @@ mod job_routes;
 mod lifecycle;
 mod limits;
 mod master_access;
+mod master_repair;
 mod migration;
 mod outsider;
 mod registry_secrets;

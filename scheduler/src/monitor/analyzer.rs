@@ -119,6 +119,7 @@ impl Analyzer {
 
         let inputs = Inputs { registry, local: view.local.as_deref(), jobs: &jobs, now_ms };
         found.extend(masters::check_leader(app, &status));
+        found.extend(masters::check_forks(app));
         found.extend(masters::check_copies(app.checkpoints.list_missing()));
         found.extend(masters::check_members(
             &masters::list(&status, masters::find_leader(app, &status)),

@@ -148,7 +148,7 @@ pub(super) fn check_members(rows: &[MasterRow], now_ms: u64) -> Vec<Problem> {
                 (
                     problem::MASTER_DOWN,
                     why,
-                    "Read its log and start it again. If its disk is lost, replace it.",
+                    "Read its log and start it again. If its disk is lost, run `tepui raft rejoin` there.",
                 )
             }
             "lagging" => {
@@ -167,6 +167,19 @@ pub(super) fn check_members(rows: &[MasterRow], now_ms: u64) -> Vec<Problem> {
         let silence_ms = if row.state == "down" { row.heard_ms_ago } else { None };
         let since_ms = silence_ms.map(|ms| now_ms.saturating_sub(ms));
         Some(Problem { since_ms, ..Problem::new(kind, Subject::master(row.node_id), &predicate, cause) })
+    });
+    problems.collect()
+}
+
+/// Reports the masters that have committed other entries than this one.
+pub(super) fn check_forks(app: &App) -> Vec<Problem> {
+    let diverged = app.replica.store().map(|store| store.diverged_members()).unwrap_or_default();
+    let problems = diverged.into_iter().map(|node_id| {
+        let why = "a master was started from an older copy of its disk, and formed a majority without these writes";
+        let remedy = "On its host, give them up with `tepui raft rejoin`, or return to them with `tepui raft recover`.";
+        let cause = Cause::new(why, remedy, "tepui raft status");
+        let predicate = "holds acknowledged writes that the cluster has lost";
+        Problem::new(problem::MASTER_DIVERGED, Subject::master(node_id), predicate, cause)
     });
     problems.collect()
 }

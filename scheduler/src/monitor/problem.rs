@@ -32,6 +32,7 @@ macro_rules! kinds {
 
 kinds! {
     NO_LEADER: "no_leader", Critical, 2_000, "there-is-no-leader";
+    MASTER_DIVERGED: "master_diverged", Critical, 0, "the-masters-logs-have-forked";
     MASTER_DOWN: "master_down", Critical, 1_000, "a-master-is-down-or-lagging";
     MASTER_DISK_FULL: "master_disk_full", Critical, 0, "a-masters-disk-is-full-or-slow";
     AGENT_DISK: "agent_disk", Critical, 0, "an-agents-disk-is-full-or-failing";

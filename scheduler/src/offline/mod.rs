@@ -300,7 +300,10 @@ pub async fn recover(
         files: FileSource::Survivors(survivors),
         registry,
     };
-    bootstrap(work_dir, replica.node_id, peer_info, state).await
+    let report = bootstrap(work_dir, replica.node_id, peer_info, state).await?;
+    crate::server::rejoin::inherit_node_id(source_dir, work_dir)
+        .map_err(|source| OfflineError::File { path: work_dir.to_owned(), source })?;
+    Ok(report)
 }
 
 /// The initial state of a new cluster.

@@ -1,14 +1,13 @@
-//! Disk corruption on one master: it reports the corrupt file and exits, the others continue, and it is replaced as
-//! described in `docs/operations/masters.md`.
+//! Disk corruption on one master: it reports the corrupt file and rejoins unaided, while the others continue.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use tepui_sdk::v1::TaskState::TaskFinished;
-use tepui_tests::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT, task};
+use tepui_tests::harness::{self, TestFramework, WAIT_TIMEOUT, task};
 
 use crate::TEPUI;
-use crate::masters::membership::{raft_succeeds, wait_for_voters};
+use crate::masters::membership::wait_for_voters;
 
 /// Returns the largest file under a directory whose path contains `pattern`.
 fn largest_file(dir: &Path, pattern: &str) -> Option<PathBuf> {
@@ -37,9 +36,9 @@ fn latest_snapshot(dir: &Path) -> Option<PathBuf> {
     paths.filter(|path| path.extension().is_some_and(|extension| extension == "snap")).max()
 }
 
-/// Kills a follower, corrupts the file that `find` picks in its directory, and restarts it. Expects it to exit with an
-/// error that names the file while the others keep working.
-async fn check_startup_fails(
+/// Kills a follower, corrupts the file that `find` picks in its directory, and restarts it. Expects it to name the file
+/// and return under a new node ID, while the others keep working.
+async fn check_rejoin(
     find: impl Fn(&Path) -> Option<PathBuf>,
     corrupt: impl Fn(&Path) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
@@ -56,44 +55,36 @@ async fn check_startup_fails(
     let victim = (leader + 1) % 3;
     let dir = test.cluster.master_dir(victim).to_path_buf();
     harness::eventually("the file to corrupt", || async { find(&dir) }).await?;
+    harness::wait_for_text(&dir.join("members.json"), "others").await?;
     test.cluster.kill_master(victim);
     // The master may have written a newer file before it was killed.
     let path = find(&dir).ok_or_else(|| anyhow::anyhow!("the file to corrupt is gone"))?;
     corrupt(&path)?;
     test.cluster.start_master(victim)?;
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default().to_owned();
-    let log = wait_for_exit_log(&test, victim).await?;
-    assert!(log.contains(&name), "the message names {name}:\n{log}");
-    assert!(log.contains("`tepui raft remove`"), "the message names the next step:\n{log}");
     framework.launch(vec![task("after", "true")]).await?;
     framework.wait_state("after", TaskFinished).await?;
 
-    // The master is not repaired: it is removed and rejoins empty with the next node ID.
     let id = u64::try_from(victim)? + 1;
-    raft_succeeds(&test, &["remove", &id.to_string()]).await?;
-    test.cluster.replace_master(victim)?;
-    test.cluster.start_master(victim)?;
     let remaining: Vec<u64> = (1..=4).filter(|other| *other != id).collect();
-    wait_for_voters(&test, &remaining).await
-}
+    wait_for_voters(&test, &remaining).await?;
+    let log = test.cluster.log(&format!("master-{id}"));
+    assert!(log.contains(&format!("{name} is corrupt")), "the message names {name}:\n{log}");
 
-/// Waits until the victim has exited, and returns what it logged since its last start.
-async fn wait_for_exit_log(test: &TestCluster, victim: usize) -> anyhow::Result<String> {
-    let pid = test.cluster.master_pid(victim).unwrap_or_default();
-    harness::eventually("the corrupt master to exit", || async {
-        let state = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        let gone = state.is_empty() || state.contains(") Z ");
-        gone.then_some(())
+    // Its flags still name the former node ID.
+    test.cluster.kill_master(victim);
+    test.cluster.start_master(victim)?;
+    harness::eventually("the restarted master", || async {
+        let status = test.operator().ok()?.get_raft(&test.cluster.masters()[victim]).await.ok()?;
+        (status.node_id() == 4 && status.leader.is_some()).then_some(())
     })
-    .await?;
-    let log = test.cluster.log(&format!("master-{}", victim + 1));
-    Ok(log.rsplit("--- start of").next().unwrap_or_default().to_owned())
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_master_with_a_truncated_log_does_not_start() -> anyhow::Result<()> {
+async fn a_master_with_a_truncated_log_rejoins() -> anyhow::Result<()> {
     let find_log = |dir: &Path| largest_file(dir, "log");
-    check_startup_fails(find_log, |path| {
+    check_rejoin(find_log, |path| {
         let file = fs::OpenOptions::new().write(true).open(path)?;
         let length = file.metadata()?.len();
         file.set_len(length / 2)?;
@@ -103,8 +94,8 @@ async fn a_master_with_a_truncated_log_does_not_start() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_master_with_a_corrupt_snapshot_does_not_start() -> anyhow::Result<()> {
-    check_startup_fails(latest_snapshot, |path| {
+async fn a_master_with_a_corrupt_snapshot_rejoins() -> anyhow::Result<()> {
+    check_rejoin(latest_snapshot, |path| {
         let mut bytes = fs::read(path)?;
         let middle = bytes.len() / 2;
         bytes[middle] ^= 0x40;

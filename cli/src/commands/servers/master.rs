@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tepui_raft_store::Timing;
-use tepui_scheduler::{Config, LogConfig, MasterAddress, Secret, Server, SetVerbosity};
+use tepui_scheduler::{Config, LogConfig, MasterAddress, Secret, Server, ServerError, SetVerbosity};
 
 use self::artifact_flags::ArtifactArgs;
 use self::checkpoint_flags::CheckpointArgs;
@@ -227,11 +227,35 @@ async fn serve(args: &MasterArgs, verbosity: SetVerbosity) -> anyhow::Result<Exi
     config.gateway = Some(std::sync::Arc::new(crate::rest::RestGateway::start()?));
 
     let admin_file = (config.bootstrap && config.security.secure).then(|| config.admin_file());
-    let server = Server::start(config).await.context("start the master")?;
+    let mut server = Server::start(config.clone()).await.context("start the master")?;
     if let Some(admin_file) = admin_file.filter(|path| path.exists() && !args.log.is_json()) {
         security_flags::print_next_steps(&admin_file, &server.addresses().advertised);
     }
 
+    loop {
+        match Box::pin(run_server(server, args, secret.as_deref(), &mut signals)).await {
+            // The next start rejoins, which must not depend on a service manager.
+            Err(ServerError::RolledBack(_)) => {}
+            result => return result.map(|()| ExitCode::SUCCESS).context("run the master"),
+        }
+
+        // The credentials and ACLs may have been reloaded since the first start.
+        let config =
+            Config { log: config.log.clone(), gateway: config.gateway.clone(), ..build_config(args)? };
+        let terminated = async { while signals.next_reload(&args.log).await.is_some() {} };
+        server = tokio::select! {
+            started = Server::start(config) => started.context("start the master")?,
+            () = terminated => return Ok(ExitCode::SUCCESS),
+        };
+    }
+}
+
+async fn run_server(
+    server: Server,
+    args: &MasterArgs,
+    secret: Option<&str>,
+    signals: &mut ServerSignals,
+) -> Result<(), ServerError> {
     let reloader = server.reloader();
     let reload_until_terminated = async {
         while let Some(mut reload) = signals.next_reload(&args.log).await {
@@ -243,13 +267,12 @@ async fn serve(args: &MasterArgs, verbosity: SetVerbosity) -> anyhow::Result<Exi
                 _ => Ok(()),
             });
             reload.check("the settings file", settings);
-            reload.check_secret(args.secret_file.as_deref(), secret.as_deref());
+            reload.check_secret(args.secret_file.as_deref(), secret);
             reload.finish();
         }
     };
 
-    server.run_until(reload_until_terminated).await.context("run the master")?;
-    Ok(ExitCode::SUCCESS)
+    server.run_until(reload_until_terminated).await
 }
 
 fn build_config(args: &MasterArgs) -> anyhow::Result<Config> {

@@ -4,6 +4,7 @@ mod backup;
 mod members;
 mod readdress;
 mod recover;
+mod rejoin;
 mod restore;
 mod status;
 mod view;
@@ -25,6 +26,8 @@ enum RaftCommand {
     Add(members::AddArgs),
     /// Permanently remove a master from the cluster.
     Remove(members::RemoveArgs),
+    /// Make a stopped master that lost its state return under a new node ID.
+    Rejoin(rejoin::RejoinArgs),
     /// Change the address of a master.
     Move(members::MoveArgs),
     /// Give a stopped master new addresses for the members, after a majority of them has moved.
@@ -50,6 +53,7 @@ pub async fn run(args: RaftArgs) -> anyhow::Result<ExitCode> {
         RaftCommand::Status(args) => status::run(args).await,
         RaftCommand::Add(args) => members::add(args).await,
         RaftCommand::Remove(args) => members::remove(args).await,
+        RaftCommand::Rejoin(args) => rejoin::run(args).await,
         RaftCommand::Move(args) => members::relocate(args).await,
         RaftCommand::Readdress(args) => readdress::run(args).await,
         RaftCommand::Transfer(args) => members::transfer(args).await,
