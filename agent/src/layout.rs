@@ -14,6 +14,7 @@
 //!     <container>/                    a sandbox: stdout, stderr and the task's files
 //!     latest                          symlink to the newest sandbox
 //!   cache/<user>/                     fetcher cache; emptied when the agent starts
+//!   wal/<uid>/                        write-ahead logs of one user's streams
 //!   images/<key>/                     unpacked container images
 //!   volumes/
 //!     roles/<role>/<id>/              a persistent volume; slashes in the role become spaces
@@ -140,6 +141,10 @@ impl Layout {
 
     pub(crate) fn images(&self) -> PathBuf {
         self.work_dir.join("images")
+    }
+
+    pub(crate) fn wal(&self) -> PathBuf {
+        self.work_dir.join("wal")
     }
 
     pub(crate) fn cache(&self) -> PathBuf {

@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 
 use super::environment::{inherited, marker_variables, variables};
 use super::request::{ContainerOwner, LaunchRequest};
-use super::{docker, executable};
+use super::{docker, executable, wal_dir};
 use crate::containerizer::ContainerizerSettings;
 use crate::containerizer::isolators::Isolator;
 use crate::containerizer::network::TaskDns;
@@ -109,6 +109,7 @@ pub(crate) fn prepare(
         spec.environment.extend(marker_variables(settings, &request.container_id));
     }
 
+    wal_dir::provide(&settings.layout, request, &mut spec)?;
     if let Some(dns) = TaskDns::for_launch(settings, request) {
         dns.add_to_spec(request, &mut spec);
     }

@@ -6,5 +6,6 @@ pub(super) mod error;
 mod executable;
 pub(super) mod launcher;
 pub(super) mod request;
+mod wal_dir;
 pub(super) mod warm_pool;
 pub(super) mod zygote;
