@@ -15,7 +15,6 @@ import tepui
 PACKAGE = Path(__file__).parents[1]
 ROOT = PACKAGE.parents[1]
 GUIDES = ("README", "jobs", "streams", "frameworks")
-WAL = "/var/lib/tepui/received"
 
 
 def read_guide(name):
@@ -71,8 +70,8 @@ def test_the_guide_shows_the_example_as_it_is():
     assert read_guide("frameworks")[2]["steps.py"] == (ROOT / "examples/python/steps.py").read_text()
 
 
-def test_the_guide_names_a_wal_that_does_not_depend_on_the_client():
-    assert f'wal = "{WAL}/{{agent}}"' in read_guide("streams")[2]["doors.toml"]
+def test_the_guide_leaves_the_wal_to_the_agents():
+    assert "wal =" not in read_guide("streams")[2]["doors.toml"]
 
 
 @pytest.mark.parametrize("package", [build_wheel, commit_to_git])
@@ -91,7 +90,7 @@ def test_the_installed_package_runs_the_guides_through_a_leader_kill(cluster, cl
             program, _, files = read_guide(name)
             check = f"import tepui; assert tepui.__file__.startswith({str(site)!r})\n"
             for file, text in {**files, f"{name}_guide.py": check + program}.items():
-                (directory / file).write_text(text.replace(WAL, str(directory / "wal")))
+                (directory / file).write_text(text)
             command = [sys.executable, "-u", f"{name}_guide.py"]
             processes[name] = subprocess.Popen(
                 command, cwd=directory, env=environment, stdout=subprocess.PIPE, text=True

@@ -4,6 +4,7 @@ mod cluster_checkpoints;
 mod driver_memory;
 pub(super) mod fixture;
 mod programs;
+mod receivers;
 mod routes;
 mod s3_files;
 mod savepoints;

@@ -36,6 +36,12 @@ pub(crate) const PUBLISH_ONLY: &str = PUBLISH_ONLY_VARIABLE;
 /// Set by a driver that requires TLS from its executors. An executor's own CA says nothing about its driver, which may
 /// have started before the cluster was secured.
 const STREAM_TLS: &str = "TEPUI_STREAM_TLS";
+/// The fault domain of an executor's agent, if it has one.
+pub(crate) const ZONE: &str = "TEPUI_STREAM_ZONE";
+/// If set, the agent provides [`WAL_DIR`].
+pub(crate) const NEEDS_WAL_DIR: &str = "TEPUI_NEEDS_WAL_DIR";
+/// A durable directory that is private to the executor's Unix user.
+pub(crate) const WAL_DIR: &str = "TEPUI_WAL_DIR";
 
 /// Returns the cluster's CA if this process was launched in a secure cluster.
 pub(crate) fn cluster_ca() -> Option<String> {

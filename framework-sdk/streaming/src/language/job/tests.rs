@@ -152,10 +152,14 @@ fn receivers_are_validated_and_report_their_guarantee() {
     let job = Job::from_toml_str(events).unwrap();
     assert_eq!(job.guarantee(), Guarantee::ExactlyOnce);
     let Input::Received(receiver) = &job.source.input else { panic!("unexpected input kind") };
-    assert_eq!(receiver.wal_dir("a1").display().to_string(), "/var/lib/tepui/received/a1");
+    assert_eq!(receiver.wal_dir("a1"), None);
+    let mut with_path = receiver.clone();
+    with_path.wal = "/received/{agent}".into();
+    assert_eq!(with_path.wal_dir("a1"), Some("/received/a1".into()));
     assert_eq!((receiver.copies, receiver.restarts.max_restarts), (2, 10));
     let text = |v: &str| Value::String(v.to_owned());
     for (key, value, expected) in [
+        ("source.wal", text(""), "source.wal: must not be empty"),
         ("source.listen", text("8088"), "source.listen: expected an IP address and a port"),
         ("source.finite", Value::Boolean(true), "source.finite: not supported for http and tcp"),
         ("source.copies", Value::Integer(3), "source.copies: must be between 1 and 2"),

@@ -300,6 +300,18 @@ impl Fleet {
         targets
     }
 
+    /// Returns the executors on `agent` to kill. Their end is awaited by a drain, so a lost kill must be repeated.
+    pub(super) fn take_on_agent(&mut self, agent: &str) -> Vec<KillTarget> {
+        let mut targets = Vec::new();
+        for (task, executor) in &mut self.tasks {
+            if executor.agent.as_deref() == Some(agent) {
+                executor.killed = true;
+                targets.push((task.clone(), executor.agent.clone()));
+            }
+        }
+        targets
+    }
+
     /// Records the launch of an executor on `agent` and returns its task ID.
     pub(super) fn launch(&mut self, now_ms: u64, agent: Option<String>) -> String {
         self.launched += 1;

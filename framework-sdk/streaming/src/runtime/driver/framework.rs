@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
-use tepui_proto::fencing;
 use tepui_proto::outcome::TaskOutcome;
 use tepui_proto::resources::Resources;
+use tepui_proto::{drain, fencing};
 use tepui_sdk::environment::{DRIVER_NAME, DriverEnvironment, MASTERS};
 use tepui_sdk::scheduler::{DriverError, DriverGone, Event, Events, Handle, Outcome};
 use tepui_sdk::v1;
+use tepui_std_ext::clock::unix_time_ms;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -16,13 +17,16 @@ use tracing::{debug, info, warn};
 
 use super::fleet::Fleet;
 use super::pool::{ConnectedExecutors, PoolEvent, PoolHealth};
+use super::receivers::ReceiverAgents;
 use super::{demands, resources};
 use crate::language::job::{Input, Job};
 use crate::runtime::batch::SlotFailure;
 use crate::runtime::environment;
 use crate::runtime::fail_point;
 use crate::runtime::program::attach_program;
-use crate::runtime::receiver::{DiskPlacement, is_agent_probe, list_agent_probes, on_agent_probe};
+use crate::runtime::receiver::{
+    DiskPlacement, WalDirFault, is_agent_probe, list_agent_probes, on_agent_probe,
+};
 use crate::storage::shared_dirs::{self, SharedDir};
 use crate::storage::stall::{StallReason, StallTracker};
 
@@ -51,6 +55,11 @@ const MAX_LISTED_AGENTS: usize = 3;
 pub(super) fn framework_info(job: &Job, environment: &DriverEnvironment) -> v1::FrameworkInfo {
     use v1::framework_info::capability::Type;
     let capability = |kind: Type| v1::framework_info::Capability { r#type: Some(kind as i32) };
+    let mut labels = vec![fencing::label()];
+    if let Input::Received(_) = &job.source.input {
+        labels.push(drain::guard_label());
+    }
+
     v1::FrameworkInfo {
         id: Some(environment.framework_id()),
         name: Some(environment.name.clone()),
@@ -59,7 +68,7 @@ pub(super) fn framework_info(job: &Job, environment: &DriverEnvironment) -> v1::
         checkpoint: Some(true),
         failover_timeout: Some(FAILOVER_TIMEOUT_SECONDS),
         capabilities: vec![capability(Type::MultiRole), capability(Type::PartitionAware)],
-        labels: Some(v1::Labels { labels: vec![fencing::label()] }),
+        labels: Some(v1::Labels { labels }),
         ..v1::FrameworkInfo::default()
     }
 }
@@ -115,6 +124,7 @@ pub(crate) struct FrameworkScheduler {
     revived: bool,
     /// Whether the last demands that were stated asked for any executor.
     has_demands: bool,
+    receivers: Option<ReceiverAgents>,
     /// The receivers' disks, as they were last counted.
     placement: Option<DiskPlacement>,
     /// When the receivers' disks were last counted.
@@ -151,6 +161,7 @@ impl FrameworkScheduler {
             shortage_since: None,
             revived: false,
             has_demands: false,
+            receivers: ReceiverAgents::of(job),
             placement: None,
             disks_counted_at: None,
             agents_probed_at: Instant::now(),
@@ -212,6 +223,14 @@ impl FrameworkScheduler {
                 info!(again, "subscribed");
             }
             Event::Offers(offers) => self.on_offers(offers).await?,
+            Event::InverseOffers(offers) => {
+                if let Some(receivers) = &self.receivers {
+                    self.handle
+                        .call(receivers.on_inverse_offers(offers, unix_time_ms(), Instant::now()))
+                        .await?;
+                    self.disks_counted_at = None;
+                }
+            }
             Event::Update(status) if is_agent_probe(&status) => on_agent_probe(&self.job, &status),
             Event::Update(status) => {
                 let task = status.task_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
@@ -223,10 +242,8 @@ impl FrameworkScheduler {
                     "executor status update"
                 );
 
-                if let Some((dir, agent)) =
-                    SharedDir::from_outcome(&TaskOutcome::of_status(&status)).zip(agent.as_deref())
-                {
-                    self.on_missing_dir(agent, dir).await;
+                if let Some(agent) = &agent {
+                    self.on_outcome(agent, &TaskOutcome::of_status(&status)).await;
                 }
                 self.fleet.on_status(self.now_ms(), &task, agent, status.state());
 
@@ -252,6 +269,17 @@ impl FrameworkScheduler {
         Ok(())
     }
 
+    /// Handles the exit codes with which an executor reports that it cannot work on its agent.
+    async fn on_outcome(&mut self, agent: &str, outcome: &TaskOutcome) {
+        if let Some(dir) = SharedDir::from_outcome(outcome) {
+            self.on_missing_dir(agent, dir).await;
+        }
+        if let Some((receivers, fault)) = self.receivers.as_mut().zip(WalDirFault::from_outcome(outcome)) {
+            receivers.on_fault(agent, fault, Instant::now());
+            warn!(agent, reason = receivers.describe_fault(), "a receiver has failed");
+        }
+    }
+
     /// Handles an executor that missed a shared directory. The agent is not at fault if the driver's sentinel file is
     /// gone here too.
     async fn on_missing_dir(&mut self, agent: &str, dir: SharedDir) {
@@ -275,7 +303,8 @@ impl FrameworkScheduler {
         let count = unshared.len();
         if count == 0 {
             let has_executors = !self.connected.executors().is_empty();
-            return Ok(if has_executors { self.shortage() } else { None });
+            let fault = self.receivers.as_ref().and_then(ReceiverAgents::describe_fault);
+            return Ok(fault.or(if has_executors { self.shortage() } else { None }));
         }
 
         let named: Vec<String> = unshared
@@ -335,12 +364,8 @@ impl FrameworkScheduler {
 
     async fn tick(&mut self) -> Result<(), DriverGone> {
         let now_ms = self.now_ms();
-        if self.disks_counted_at.is_none_or(|at| at.elapsed() >= DISK_COUNT_INTERVAL)
-            && let Some(placement) = DiskPlacement::of(&self.job)
-        {
-            self.disks_counted_at = Some(Instant::now());
-            self.fleet.set_desired(placement.desired_executors());
-            self.placement = Some(placement);
+        if self.disks_counted_at.is_none_or(|at| at.elapsed() >= DISK_COUNT_INTERVAL) {
+            self.update_placement().await?;
         }
         self.update_fleet(now_ms);
 
@@ -350,6 +375,7 @@ impl FrameworkScheduler {
             // With too few receivers, senders are rejected, so no batch exists that would report the stall.
             let too_few = (self.connected.executors().len() as u64) < receiver.copies;
             let reason = if too_few { self.describe_missing_receivers(now_ms) } else { None };
+            let reason = self.receivers.as_ref().and_then(ReceiverAgents::describe_outage).or(reason);
             self.stalls.set(StallReason::Receivers, reason.as_deref());
         }
 
@@ -379,6 +405,47 @@ impl FrameworkScheduler {
 
         self.state_demands(now_ms).await?;
         self.probe_agents().await
+    }
+
+    /// Counts the receivers' disks, and kills the executors that have handed theirs over.
+    async fn update_placement(&mut self) -> Result<(), DriverGone> {
+        let Some((receivers, mut placement)) = self.receivers.as_mut().zip(DiskPlacement::of(&self.job))
+        else {
+            return Ok(());
+        };
+
+        let now = Instant::now();
+        let released = receivers.list_released(&placement, now);
+        let targets = Vec::from_iter(released.iter().flat_map(|agent| self.fleet.take_on_agent(agent)));
+        receivers.adjust(&mut placement, &self.fleet, now);
+
+        self.disks_counted_at = Some(now);
+        self.fleet.set_desired(placement.desired_executors());
+        self.placement = Some(placement);
+        for (task, agent) in targets {
+            info!(task, "killing executor that has handed over its WALs");
+            self.kill(&task, agent).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the offer's agent may get a receiver. While the job `spreads`, the last one needs a second zone.
+    fn suits_receiver(&self, offer: &v1::Offer, spreads: bool, now_ms: u64) -> bool {
+        let Some((receivers, placement)) = self.receivers.as_ref().zip(self.placement.as_ref()) else {
+            return true;
+        };
+        let missing = self.fleet.missing(now_ms);
+        let running = self.fleet.desired() - missing;
+        if !placement.accepts(offer, running) {
+            return false;
+        }
+        if placement.has_disk(offer) {
+            return true;
+        }
+
+        let is_last = missing.min(placement.count_unbound(running)) == 1;
+        let awaits_zone = spreads && is_last && receivers.is_in_only_zone(offer, placement, &self.fleet);
+        !awaits_zone && !receivers.is_unavailable(offer, running, unix_time_ms())
     }
 
     /// Tells the masters which executors are missing. That is not known before reconciliation, and a guess could cost
@@ -427,8 +494,8 @@ impl FrameworkScheduler {
         // Spread over at least two agents if possible.
         let preferred_per_agent = if spread { self.fleet.desired().div_ceil(2) } else { u32::MAX };
 
-        let placement = DiskPlacement::of(&self.job);
-        if let Some(placement) = &placement {
+        self.update_placement().await?;
+        if let Some(placement) = &self.placement {
             offers.sort_by_key(|offer| !placement.has_disk(offer));
         }
         // The masters may have evicted tasks for a directed offer, so it goes first and is used in full.
@@ -452,17 +519,17 @@ impl FrameworkScheduler {
                 && self.fleet.missing(now_ms) > 0
                 && self.fleet.may_launch_on(now_ms, &agent)
                 && self.fleet.count_on_agent(&agent) < per_agent
+                && self.suits_receiver(&offer, spread, now_ms)
             {
-                let running = self.fleet.desired() - self.fleet.missing(now_ms);
-                if placement.as_ref().is_some_and(|placement| !placement.accepts(&offer, running)) {
-                    break;
-                }
-
                 let Some(taken) = resources::take(&remaining, &self.job.executors) else { break };
                 let Some(rest) = remaining.checked_sub(&taken) else { break };
                 remaining = rest;
                 let task = self.fleet.launch(now_ms, Some(agent.clone()));
-                tasks.push(self.task_info(&task, &offer, &taken));
+                let mut info = self.task_info(&task, &offer, &taken);
+                if let Some(receivers) = &mut self.receivers {
+                    receivers.on_launch(&agent, &offer, &mut info);
+                }
+                tasks.push(info);
             }
 
             if tasks.is_empty() {
@@ -508,6 +575,7 @@ impl FrameworkScheduler {
     // masters tear down when its driver has finished.
     async fn shut_down(&mut self, events: &mut Events) {
         self.fleet.retire();
+        self.receivers = None;
         if self.state_demands(self.now_ms()).await.is_err() {
             debug!("the demands ended with the subscription");
         }

@@ -9,6 +9,7 @@
 //! masters_register.rs  the register in the masters' log
 //! pool/                executor connections and slot scheduling
 //! framework.rs         offers, launches, reconciliation; fleet.rs: executor accounting
+//! receivers.rs         zones, drains and unusable directories of the agents with receivers
 //! demands.rs           what the driver tells the masters about the executors that it waits for
 //! resources.rs         the resources of drivers and executors
 //! memory.rs            relaunches a driver that ran out of memory with more
@@ -32,6 +33,7 @@ pub(crate) mod memory;
 mod merge;
 pub(crate) mod pool;
 mod publisher;
+mod receivers;
 mod requests;
 mod resources;
 #[cfg(test)]

@@ -82,7 +82,11 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
 
     let exit = tokio::select! {
         exit = serve_driver(&job, &name, &locator, &mut highest, Disk::DURABLE, ORPHAN_TIMEOUT) => exit,
-        reason = receiving => anyhow::bail!("the receiver of this agent has failed: {reason}"),
+        reason = receiving => {
+            let Some(fault) = reason.fault else { return Err(reason.into()) };
+            error!("{reason}");
+            return Ok(fault as u8);
+        }
     };
 
     info!(?exit, "executor exiting");

@@ -10,7 +10,7 @@ use tepui_sdk::state_store::RegisterReader;
 use super::{DriverLocation, DriverLocator};
 use crate::language::job::{Job, Receiver};
 use crate::runtime::environment;
-use crate::runtime::receiver::{RECEIVERS_KEY, ReceiverHost, run_receiver};
+use crate::runtime::receiver::{RECEIVERS_KEY, ReceiverExit, ReceiverHost, run_receiver};
 use crate::storage::register::{REGISTER_KEY, StoreError, StoredJob};
 use crate::storage::{Disk, shared_dirs};
 
@@ -27,7 +27,7 @@ pub(super) async fn run(
     task: &str,
     client: Client,
     locator: &impl DriverLocator,
-) -> String {
+) -> ReceiverExit {
     // An executor without the driver's directories exits soon, and then no process would serve its WALs.
     while !shares_directories(job, locator).await {
         tokio::time::sleep(RETRY_DELAY).await;
@@ -67,6 +67,8 @@ pub(super) async fn run(
         own_ip: environment::own_address().await,
         uses_tls: environment::executor_uses_tls(),
         disk: Disk::DURABLE,
+        zone: std::env::var(environment::ZONE).ok(),
+        provided_dir: std::env::var_os(environment::WAL_DIR).map(Into::into),
     };
     run_receiver(job, receiver, host, read_roster, wait_for_roster).await
 }

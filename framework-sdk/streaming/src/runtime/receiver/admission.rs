@@ -3,16 +3,19 @@
 //! Admission does not expire, so a receiver keeps accepting while the driver or the masters are down.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{debug, info};
 
+use super::wal_server::CurrentWal;
 use crate::storage::register::StoreError;
 use crate::storage::wal::client::{Announcement, WalClient};
 use crate::storage::wal::endpoint::WalEndpoint;
 use crate::storage::wal::roster::Roster;
+use crate::storage::wal::store::WalStore;
 use crate::storage::{Disk, FileFault};
 
 /// Delay after a read that has returned no roster.
@@ -72,6 +75,8 @@ pub(super) struct Announcer {
     pub(super) client: WalClient,
     pub(super) work_hash: String,
     pub(super) endpoint: watch::Receiver<WalEndpoint>,
+    pub(super) store: Arc<WalStore>,
+    pub(super) current: CurrentWal,
     pub(super) admission: watch::Sender<Admission>,
     pub(super) disk: Disk,
 }
@@ -83,11 +88,15 @@ impl Announcer {
 
         loop {
             let endpoint = self.endpoint.borrow_and_update().clone();
-            let admission = if self.client.files().is_some() {
-                self.announce_in_file(endpoint).await
-            } else {
-                self.announce_to_driver(endpoint).await
+            let departure = rosters.borrow_and_update().find_departure(&endpoint.id);
+            let admission = match departure {
+                Some(token) => self.depart(WalEndpoint { sealed: Some(token), ..endpoint }).await,
+                None => self.announce(endpoint).await,
             };
+            if admission == Admission::Admitted {
+                self.set_sealed(false).await;
+            }
+
             let interval = match admission {
                 Admission::Admitted => ADMITTED_ANNOUNCE_INTERVAL,
                 Admission::Pending { .. } => ANNOUNCE_INTERVAL,
@@ -102,6 +111,37 @@ impl Announcer {
         }
     }
 
+    async fn announce(&self, endpoint: WalEndpoint) -> Admission {
+        if self.client.files().is_some() {
+            self.announce_in_file(endpoint).await
+        } else {
+            Box::pin(self.announce_to_driver(endpoint)).await
+        }
+    }
+
+    /// Seals the disk, and confirms that unless the disk has already left the list.
+    async fn depart(&self, sealed: WalEndpoint) -> Admission {
+        self.set_sealed(true).await;
+
+        let known = self.client.load_endpoints().await.unwrap_or_default();
+        let listed = known.iter().find(|disk| disk.id == sealed.id);
+        if listed.is_some_and(|disk| disk.address != sealed.address || disk.sealed != sealed.sealed) {
+            self.announce(sealed).await;
+        }
+        Admission::Pending { reason: "its agent is being drained; use another receiver".to_owned() }
+    }
+
+    async fn set_sealed(&self, is_sealed: bool) {
+        if self.store.is_sealed() == is_sealed {
+            return;
+        }
+
+        let _writing = self.current.writing.lock().await;
+        let store = Arc::clone(&self.store);
+        // This fails only while the process exits.
+        drop(tokio::task::spawn_blocking(move || store.set_sealed(is_sealed)).await);
+    }
+
     fn set_admission(&self, admission: Admission) {
         if self.admission.send_replace(admission.clone()) != admission {
             info!(?admission, "the receiver's admission has changed");
@@ -110,7 +150,7 @@ impl Announcer {
 
     async fn announce_to_driver(&self, endpoint: WalEndpoint) -> Admission {
         let roster = self.client.roster().borrow().clone();
-        if roster.disks.contains(&endpoint) {
+        if roster.lists(&endpoint) {
             return Admission::Admitted;
         }
 

@@ -10,7 +10,7 @@ use crate::language::job::{Input, Job};
 use crate::runtime::driver::EngineError;
 use crate::storage::register::RegisterStore;
 use crate::storage::wal::client::WalClient;
-use crate::storage::wal::endpoint::{EndpointFiles, WalEndpoint};
+use crate::storage::wal::endpoint::{EndpointFiles, REVISION, WalEndpoint};
 use crate::storage::wal::roster::{FORMAT, MAX_DISKS, RECEIVERS_KEY, Roster};
 use crate::storage::{Disk, FileFault};
 
@@ -29,11 +29,18 @@ pub(crate) async fn load_disks(
     let stored = Roster::decode(&store.read_note(RECEIVERS_KEY).await?)?;
     let mut roster = stored.unwrap_or_else(|| Roster { disks: saved.to_vec(), ..Roster::default() });
     roster.format = FORMAT;
+    roster.revision = REVISION;
     roster.generation = generation;
     roster.registrar = None;
     roster.scheme = receiver.scheme().to_owned();
     roster.disks.retain(|endpoint| !is_retired(endpoint));
     roster.gone_agents.retain(|agent| !receiver.retired_agents.contains(agent));
+
+    // An absent disk can be given up by its own ID, so that its agent keeps a receiver.
+    let is_given_up = |disk: &WalEndpoint| is_retired(disk) || receiver.retired_agents.contains(&disk.id);
+    for absent in roster.absent.extract_if(.., |absent| is_given_up(&absent.disk)) {
+        roster.gone_agents.retain(|agent| *agent != absent.disk.agent);
+    }
 
     let mirrored = roster.mirror_of.take();
     if let Some(files) = client.files() {
@@ -51,7 +58,9 @@ pub(crate) async fn load_disks(
         }
 
         // A driver that only stops the job runs no registrar, and the next one may have another checkpoint.
-        roster.disks = files.read()?.unwrap_or(roster.disks);
+        if let Some(disks) = files.read()? {
+            roster.set_disks(disks);
+        }
         roster.disks.truncate(MAX_DISKS);
         store.note(RECEIVERS_KEY, roster.encode()).await?;
     }
@@ -84,7 +93,7 @@ pub(crate) fn read_disk_files(job: &Job) -> Result<Vec<WalEndpoint>, FileFault> 
 fn strip_processes(job: &Job, endpoints: Vec<WalEndpoint>) -> Vec<WalEndpoint> {
     let Input::Received(receiver) = &job.source.input else { return Vec::new() };
     let strip = |endpoint: WalEndpoint| WalEndpoint {
-        dir: endpoint.dir.or_else(|| Some(receiver.wal_dir(&endpoint.agent).join(&job.name))),
+        dir: endpoint.dir.or_else(|| Some(receiver.wal_dir(&endpoint.agent)?.join(&job.name))),
         id: endpoint.id,
         agent: endpoint.agent,
         agent_address: endpoint.agent_address,
@@ -104,11 +113,19 @@ pub(crate) fn describe_stopped_receiver(job: &Job) -> Option<String> {
     })
 }
 
+/// Returns the warnings about records that are missing or lack a replica.
+pub(crate) fn list_wal_warnings(job: &Job) -> Vec<String> {
+    let Input::Received(_) = &job.source.input else { return Vec::new() };
+    WalClient::of(job).custody().warnings.borrow().clone()
+}
+
 /// Where a job needs executors: on every agent with WALs, because no other process can read its disk.
 pub(crate) struct DiskPlacement {
     disks: Vec<WalEndpoint>,
     retired_agents: Vec<String>,
     count: u32,
+    /// Number of executors that run only until they have handed over their WALs.
+    leaving: u32,
 }
 
 impl DiskPlacement {
@@ -122,11 +139,28 @@ impl DiskPlacement {
     }
 
     pub(crate) fn new(disks: Vec<WalEndpoint>, retired_agents: Vec<String>, count: u32) -> Self {
-        Self { disks, retired_agents, count }
+        Self { disks, retired_agents, count, leaving: 0 }
+    }
+
+    /// Launches no executor on the agent.
+    pub(crate) fn exclude(&mut self, agent: &str) {
+        self.retired_agents.push(agent.to_owned());
+    }
+
+    /// Starts replacements for the agent's `executors` while these still run.
+    pub(crate) fn replace(&mut self, agent: &str, executors: u32) {
+        self.disks.retain(|disk| disk.agent != agent);
+        self.leaving += executors;
+        self.exclude(agent);
+    }
+
+    /// Returns the zone of the agent's disk.
+    pub(crate) fn find_zone(&self, agent: &str) -> Option<&String> {
+        self.disks.iter().find(|disk| disk.agent == agent)?.zone.as_ref()
     }
 
     pub(crate) fn desired_executors(&self) -> u32 {
-        self.count.max(u32::try_from(self.disks.len()).unwrap_or(u32::MAX))
+        self.count.max(u32::try_from(self.disks.len()).unwrap_or(u32::MAX)).saturating_add(self.leaving)
     }
 
     /// Returns whether the offer's agent may get an executor, beside `running` others. Beyond `executors.count` it must
@@ -144,7 +178,7 @@ impl DiskPlacement {
         // The disk of an older release, or of an unreadable file, may be on an agent with any ID.
         let has_unlocated = self.disks.iter().any(|disk| disk.agent_address.is_none());
 
-        if has_unlocated { u32::MAX } else { self.count.saturating_sub(running) }
+        if has_unlocated { u32::MAX } else { (self.count + self.leaving).saturating_sub(running) }
     }
 
     /// Returns the agents that had the disks when these were last seen.
@@ -186,7 +220,7 @@ mod tests {
         };
         let agent_address = "192.0.2.1:1".parse().ok();
         let disks = vec![WalEndpoint { agent: "holder".into(), agent_address, ..WalEndpoint::default() }];
-        let placement = DiskPlacement { disks, retired_agents: vec!["retired".into()], count: 2 };
+        let placement = DiskPlacement::new(disks, vec!["retired".into()], 2);
 
         assert!(placement.accepts(&offer("other", 2), 1));
         assert!(!placement.accepts(&offer("other", 2), 2));

@@ -9,7 +9,7 @@ use tracing::warn;
 use crate::language::job::{Input, Job};
 use crate::storage::FileFault;
 use crate::storage::wal::client::WalClient;
-use crate::storage::wal::roster::Roster;
+use crate::storage::wal::roster::{Absence, Roster};
 
 /// Maximum number of gone agents that the roster remembers and the status names.
 const MAX_GONE_AGENTS: usize = 5;
@@ -58,7 +58,13 @@ pub(crate) fn on_agent_probe(job: &Job, status: &v1::TaskStatus) {
         roster.gone_agents.retain(|known| known != agent);
         roster.gone_agents.insert(0, agent.to_owned());
         roster.gone_agents.truncate(MAX_GONE_AGENTS);
-        roster.disks = roster.disks.iter().filter(|disk| !roster.is_gone(disk)).cloned().collect();
+        for disk in std::mem::take(&mut roster.disks) {
+            if roster.is_gone(&disk) {
+                roster.record_absence(disk, Absence::Gone);
+            } else {
+                roster.disks.push(disk);
+            }
+        }
     });
 }
 
@@ -77,7 +83,7 @@ pub(super) fn remove_gone_files(client: &WalClient, stored: &Roster) -> Result<(
     Ok(())
 }
 
-/// Returns a note for the job's status if disks were retired, since the driver cannot know all that they held.
+/// Returns a note for the job's status if disks were retired, until all that they held is known to be on others.
 pub(crate) fn describe_gone_agents(job: &Job) -> Option<String> {
     let Input::Received(_) = &job.source.input else { return None };
     let agents = WalClient::of(job).roster().borrow().gone_agents.join(", ");

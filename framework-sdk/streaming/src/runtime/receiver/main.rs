@@ -2,6 +2,7 @@
 //! and the ingestion endpoint.
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,16 +15,16 @@ use tracing::{debug, info, warn};
 use super::admission::{Admission, Announcer, follow_roster};
 use super::check::RecordChecker;
 use super::supervision::{Component, ComponentError, supervise};
-use super::takeover::{OpenStoreError, open_store, take_over};
+use super::takeover::{OpenStoreError, open_store, take_over_all};
 use super::wal_server::{self, CurrentWal};
 use super::wal_writer::WalWriter;
-use super::{http, tcp};
+use super::{WalDirFault, http, scrubber, tcp, wal_dir};
 use crate::language::job::{Job, Protocol, Receiver};
 use crate::storage::Disk;
 use crate::storage::job_key::JobKey;
 use crate::storage::register::StoreError;
 use crate::storage::wal::client::WalClient;
-use crate::storage::wal::endpoint::WalEndpoint;
+use crate::storage::wal::endpoint::{REVISION, WalEndpoint};
 use crate::storage::wal::store::WalStore;
 
 /// Retry interval while another process holds the port, or the job key is unreadable.
@@ -39,6 +40,17 @@ pub(crate) struct ReceiverHost {
     /// Whether the job's other processes must use TLS.
     pub(crate) uses_tls: bool,
     pub(crate) disk: Disk,
+    pub(crate) zone: Option<String>,
+    /// Where the agent keeps the WALs of jobs without `source.wal`.
+    pub(crate) provided_dir: Option<PathBuf>,
+}
+
+/// Why a receiver's executor must exit.
+#[derive(Debug, thiserror::Error)]
+#[error("the receiver of this agent has failed: {reason}")]
+pub(crate) struct ReceiverExit {
+    reason: String,
+    pub(crate) fault: Option<WalDirFault>,
 }
 
 /// State shared by the receiver's components.
@@ -65,7 +77,7 @@ pub(crate) async fn run_receiver<F, W>(
     host: ReceiverHost,
     read_roster: impl Fn() -> F,
     wait_for_roster: impl Fn() -> W,
-) -> String
+) -> ReceiverExit
 where
     F: Future<Output = Result<Vec<u8>, StoreError>>,
     W: Future<Output = ()>,
@@ -79,10 +91,14 @@ where
         tokio::time::sleep(RETRY_INTERVAL).await;
     };
 
-    tokio::select! {
+    let result = tokio::select! {
         never = follow_roster(&client, read_roster, wait_for_roster) => match never {},
-        () = wait_for_new_key(job, &client, key) => "the job key has changed".to_owned(),
-        result = Box::pin(serve(job, receiver, &client, host)) => result.unwrap_or_else(|error| error.to_string()),
+        () = wait_for_new_key(job, &client, key) => Ok("the job key has changed".to_owned()),
+        result = Box::pin(serve(job, receiver, &client, host, key)) => result,
+    };
+    match result {
+        Ok(reason) => ReceiverExit { reason, fault: None },
+        Err(error) => ReceiverExit { reason: error.to_string(), fault: error.to_fault() },
     }
 }
 
@@ -107,36 +123,39 @@ async fn serve(
     receiver: &Receiver,
     client: &WalClient,
     host: ReceiverHost,
+    key: &JobKey,
 ) -> Result<String, OpenStoreError> {
-    let ReceiverHost { agent, agent_address, task, own_ip, uses_tls, disk } = host;
+    let dir = wal_dir::locate(job, receiver, &host, key).ok_or(OpenStoreError::NotProvided)?;
+    let ReceiverHost { agent, agent_address, task, own_ip, uses_tls, disk, zone, .. } = host;
     client.refresh().await;
 
-    let dir = receiver.wal_dir(&agent).join(&job.name);
     let store = Arc::new(open_store(&dir, disk).await?);
     info!(disk = store.id(), dir = %dir.display(), bytes = store.bytes(), "receiver started");
 
-    let endpoint = WalEndpoint {
+    let mut endpoint = WalEndpoint {
         id: store.id().to_owned(),
-        address: String::new(),
         agent,
-        listens: None,
         tls: uses_tls,
         agent_address,
         dir: Some(dir),
         task: Some(task),
-        error: None,
+        revision: REVISION,
+        zone,
+        ..WalEndpoint::default()
     };
 
     // The WALs move before the announcement, which removes their old disks from the roster.
-    for predecessor in endpoint.find_predecessors(&client.endpoints()?) {
-        take_over(&store, &predecessor, disk).await?;
-    }
+    let known = client.endpoints().map_err(OpenStoreError::Endpoints)?;
+    endpoint.lacks = take_over_all(&store, &endpoint, &known, disk).await?;
 
     let endpoint = watch::Sender::new(endpoint);
+    let current = CurrentWal::default();
     let announcer = Announcer {
         client: client.clone(),
         work_hash: job.work_hash(),
         endpoint: endpoint.subscribe(),
+        store: Arc::clone(&store),
+        current: current.clone(),
         admission: watch::Sender::default(),
         disk,
     };
@@ -146,7 +165,7 @@ async fn serve(
         checker: RecordChecker::new(job, disk),
         store,
         client: client.clone(),
-        current: CurrentWal::default(),
+        current,
         endpoint,
         admission: announcer.admission.subscribe(),
         own_ip,
@@ -155,6 +174,7 @@ async fn serve(
 
     tokio::select! {
         never = announcer.run() => match never {},
+        never = scrubber::run(&context.store) => match never {},
         reason = supervise_components(&context) => Ok(reason),
     }
 }
@@ -249,6 +269,7 @@ async fn serve_senders(context: ReceiverContext) -> ComponentError {
         &context.client,
         &context.current,
         context.admission.clone(),
+        context.endpoint.clone(),
         receiver.copies,
         receiver.max_backlog,
     );

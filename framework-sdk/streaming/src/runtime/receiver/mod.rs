@@ -12,6 +12,8 @@
 //! main.rs        entry point: opens the WAL store and starts the components
 //! wal_writer.rs  WAL writer: many requests share one replica write and one fsync
 //! wal_server.rs  WAL server, for the job's other processes
+//! wal_dir.rs     the WAL directory, and the report of one that is unusable
+//! scrubber.rs    verifies the WALs in the background
 //! takeover.rs    moves in the WALs of the agent's previous directory
 //! admission.rs   a receiver announces its disk; registrar.rs is the driver's side
 //! disks.rs       the list in the driver's claim, in savepoints and in placement
@@ -35,21 +37,24 @@ mod gone;
 mod http;
 mod main;
 mod registrar;
+mod scrubber;
 mod supervision;
 mod takeover;
 mod tcp;
 #[cfg(test)]
 mod tests;
+mod wal_dir;
 mod wal_server;
 mod wal_writer;
 
 pub use crate::storage::wal::roster::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
 pub(crate) use disks::{
-    DiskPlacement, describe_stopped_receiver, load_disks, read_disk_files, snapshot_disks,
+    DiskPlacement, describe_stopped_receiver, list_wal_warnings, load_disks, read_disk_files, snapshot_disks,
 };
 pub(crate) use gone::{describe_gone_agents, is_agent_probe, list_agent_probes, on_agent_probe};
-pub(crate) use main::{ReceiverHost, run_receiver};
+pub(crate) use main::{ReceiverExit, ReceiverHost, run_receiver};
 pub(crate) use registrar::run_registrar;
 pub(crate) use supervision::{ComponentError, RestartDecision, RestartTracker};
+pub(crate) use wal_dir::WalDirFault;
 
 pub use crate::language::job::{OnExhausted, RestartPolicy, Strategy};

@@ -17,14 +17,16 @@ use futures::future::join_all;
 use tepui_proto::discovery::KEY_PREFIX;
 use tepui_tls::{ConnectionInfo, server};
 use tokio::net::TcpListener;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::gone::remove_gone_files;
 use super::wal_server;
+use crate::connectors::source::received::ReplicaKeeper;
 use crate::language::job::{Input, Job};
 use crate::storage::register::RegisterStore;
 use crate::storage::wal::client::{ANNOUNCE_PATH, Announcement, WalClient};
+use crate::storage::wal::custody::VacateReason;
 use crate::storage::wal::roster::{MAX_DISKS, RECEIVERS_KEY};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,18 +35,19 @@ const STEADY_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const MAX_ANNOUNCEMENT_BYTES: usize = 8 << 10;
 
-/// Runs the registrar of a claimed job while polled. Does nothing for a job without receivers.
+/// Runs the registrar and the replica keeper of a claimed job while polled. Does nothing for a job without receivers.
 pub(crate) async fn run_registrar(
     job: &Job,
     store: &impl RegisterStore,
     own_ip: IpAddr,
 ) -> anyhow::Result<Infallible> {
-    let Input::Received(_) = &job.source.input else { return std::future::pending().await };
+    let Input::Received(receiver) = &job.source.input else { return std::future::pending().await };
     let client = WalClient::of(job);
 
     tokio::select! {
         result = serve_announcements(job, &client, own_ip), if client.files().is_none() => result,
         never = probe_disks(&client) => Ok(never),
+        never = ReplicaKeeper::new(&client, receiver.copies).run() => Ok(never),
         never = publish(&job.name, &client, store) => Ok(never),
     }
 }
@@ -97,6 +100,14 @@ async fn on_announcement(
         }
     }
 
+    let is_new =
+        predecessors.is_empty() && client.roster().borrow().disks.iter().all(|disk| disk.id != endpoint.id);
+    let is_drained =
+        client.custody().list_vacated(Instant::now()).get(&endpoint.agent) == Some(&VacateReason::Drain);
+    if is_new && (is_drained || endpoint.sealed.is_some()) {
+        return refuse("the receiver's agent is being drained".to_owned());
+    }
+
     if !client.roster().send_if_modified(|roster| roster.admit(&endpoint)) {
         return refuse(format!(
             "the job has {MAX_DISKS} WAL disks; add unused agents to `source.retired_agents`"
@@ -118,7 +129,7 @@ async fn probe_disks(client: &WalClient) -> Infallible {
             client.roster().send_modify(|roster| {
                 roster.live = live;
                 if roster.mirror_of.is_some() {
-                    roster.disks = disks;
+                    roster.set_disks(disks);
                 }
             });
         }
@@ -145,6 +156,8 @@ async fn publish(job: &str, client: &WalClient, store: &impl RegisterStore) -> I
 
         match write.await {
             Ok(()) => {
+                let agents = roster.disks.iter().map(|disk| disk.agent.clone()).collect();
+                client.custody().stored_agents.send_replace(Some(agents));
                 if let Err(error) = remove_gone_files(client, &roster) {
                     warn!(%error, "failed to remove the endpoint file of a gone agent");
                 }

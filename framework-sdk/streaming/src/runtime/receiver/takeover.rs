@@ -9,13 +9,15 @@ use std::time::Duration;
 
 use tracing::{debug, info};
 
-use crate::storage::wal::MAX_APPEND_BYTES;
+use super::WalDirFault;
 use crate::storage::wal::endpoint::WalEndpoint;
 use crate::storage::wal::store::{WalStore, WalStoreError, read_id};
 use crate::storage::{Disk, FileFault};
 
 /// Retry interval while another process holds a WAL directory.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum number of missing predecessors that an endpoint names.
+const MAX_LACKING_DISKS: usize = 3;
 
 /// Why the WAL store cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -26,6 +28,21 @@ pub(super) enum OpenStoreError {
     Copy(#[from] WalStoreError),
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
+    #[error("the job has no `source.wal`, and this agent provides no WAL directory")]
+    NotProvided,
+    #[error(transparent)]
+    Endpoints(FileFault),
+}
+
+impl OpenStoreError {
+    pub(super) fn to_fault(&self) -> Option<WalDirFault> {
+        match self {
+            Self::File(error) | Self::Copy(WalStoreError::File(error)) => Some(WalDirFault::of(error)),
+            Self::Copy(_) => Some(WalDirFault::Other),
+            Self::NotProvided => Some(WalDirFault::NotProvided),
+            Self::Task(_) | Self::Endpoints(_) => None,
+        }
+    }
 }
 
 /// Opens a WAL store, waiting while another executor on this agent holds its lock.
@@ -40,15 +57,37 @@ pub(super) async fn open_store(dir: &Path, disk: Disk) -> Result<WalStore, OpenS
     }
 }
 
-/// Moves the WALs of `predecessor` into `store`, unless its directory was wiped. Safe to repeat after a crash.
-pub(super) async fn take_over(
+/// Moves the WALs of the endpoint's predecessors into `store`. Returns the IDs of those whose directories are missing.
+pub(super) async fn take_over_all(
+    store: &Arc<WalStore>,
+    endpoint: &WalEndpoint,
+    known: &[WalEndpoint],
+    disk: Disk,
+) -> Result<Vec<String>, OpenStoreError> {
+    let mut lacks = Vec::new();
+    for predecessor in endpoint.find_predecessors(known) {
+        if !take_over(store, &predecessor, disk).await? {
+            lacks.push(predecessor.id);
+        }
+        lacks.extend(predecessor.lacks);
+    }
+
+    // No driver may have read the earlier reports yet.
+    lacks.extend(known.iter().filter(|own| own.id == endpoint.id).flat_map(|own| own.lacks.clone()));
+    lacks.retain(|id| *id != endpoint.id);
+    lacks.truncate(MAX_LACKING_DISKS);
+    Ok(lacks)
+}
+
+/// Moves the WALs of `predecessor` into `store`, and returns whether its directory exists. Safe to repeat.
+async fn take_over(
     store: &Arc<WalStore>,
     predecessor: &WalEndpoint,
     disk: Disk,
-) -> Result<(), OpenStoreError> {
-    let Some(dir) = &predecessor.dir else { return Ok(()) };
+) -> Result<bool, OpenStoreError> {
+    let Some(dir) = &predecessor.dir else { return Ok(false) };
     if read_id(dir)?.as_ref() != Some(&predecessor.id) {
-        return Ok(());
+        return Ok(false);
     }
 
     let old = open_store(dir, disk).await?;
@@ -56,13 +95,11 @@ pub(super) async fn take_over(
 
     let store = Arc::clone(store);
     let copy = move || {
-        for (name, size, _) in old.list() {
-            for at in (0..size).step_by(MAX_APPEND_BYTES as usize) {
-                store.copy(&name, at, size, &old.read(&name, at, at + MAX_APPEND_BYTES)?)?;
-            }
-            old.delete(&name)?;
+        for log in old.list() {
+            store.adopt(&old, &log.name)?;
+            old.delete(&log.name)?;
         }
-        Ok(())
+        Ok(true)
     };
     tokio::task::spawn_blocking(copy).await?
 }

@@ -3,8 +3,10 @@
 
 mod admission;
 mod backlog;
+mod damage;
 mod gaps;
 mod gone;
+mod keeper;
 mod rejections;
 mod silence;
 mod tls;
@@ -48,6 +50,8 @@ struct Fixture {
     register: MemoryRegister,
     /// If not, the disks are only in the roster, as with a checkpoint in the cluster.
     has_endpoint_files: bool,
+    /// If so, the letter of an agent's name is its zone.
+    has_zones: bool,
     http: reqwest::Client,
     /// One runtime per agent, standing in for a process.
     agents: BTreeMap<&'static str, Runtime>,
@@ -79,6 +83,7 @@ impl Fixture {
             job,
             register: MemoryRegister::default(),
             has_endpoint_files: true,
+            has_zones: false,
             http,
             agents: BTreeMap::new(),
         }
@@ -100,6 +105,7 @@ impl Fixture {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let job = self.load_job();
         let store = self.register.writer(0);
+        let zone = self.has_zones.then(|| agent[..1].to_owned());
         runtime.spawn(async move {
             let Input::Received(receiver) = &job.source.input else {
                 unreachable!("the job has a receiver source")
@@ -111,6 +117,8 @@ impl Fixture {
                 own_ip: Ipv4Addr::LOCALHOST.into(),
                 // As during a migration, receivers with and without TLS replicate to each other.
                 uses_tls: agent == "a3",
+                zone,
+                provided_dir: None,
                 disk: Disk::VOLATILE,
             };
             panic!(
@@ -158,6 +166,29 @@ impl Fixture {
             result = Box::pin(run_registrar(&job, &store, Ipv4Addr::LOCALHOST.into())) => panic!("{result:?}"),
             output = Box::pin(work) => Ok(output),
         }
+    }
+
+    /// Starts a driver that runs no batch, as if its sink were down. It stops when the returned tasks are dropped.
+    async fn start_stalled_driver(&self) -> (WalClient, JoinSet<()>) {
+        let job = self.load_job();
+        let generation = self.register.next_generation();
+        let store = self.register.writer(generation);
+        super::load_disks(&job, &store, generation, &[], Disk::VOLATILE).await.unwrap();
+
+        let client = WalClient::of(&job);
+        let registrar = async move {
+            panic!("{:?}", Box::pin(run_registrar(&job, &store, Ipv4Addr::LOCALHOST.into())).await);
+        };
+        (client, JoinSet::from_iter([registrar]))
+    }
+
+    /// Returns the content of an agent's WALs by file name.
+    fn read_wals(&self, agent: &str) -> BTreeMap<String, Vec<u8>> {
+        let files = std::fs::read_dir(self.wal_dir(agent)).into_iter().flatten().flatten();
+        let files = files.filter_map(|file| {
+            Some((file.file_name().into_string().ok()?, std::fs::read(file.path()).ok()?))
+        });
+        files.filter(|(name, _)| name.ends_with(".log")).collect()
     }
 
     /// Runs one driver generation until it has processed `records` records or `limit` has elapsed.

@@ -20,7 +20,7 @@ use tepui_tls::server::ServerLimits;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::language::digest::hex_sha256;
-use crate::storage::wal::client::{WalClient, WalInfo, WalProgress};
+use crate::storage::wal::client::{WalClient, WalProgress};
 use crate::storage::wal::store::{WalStore, WalStoreError};
 use crate::storage::wal::{MAX_APPEND_BYTES, MAX_READ_BYTES};
 
@@ -33,6 +33,10 @@ pub(super) const LIMITS: ServerLimits = ServerLimits {
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a request for progress is held. Shorter than the client's timeout.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the closing of a WAL waits for the write in progress.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Copies may exceed `source.max_backlog`, so that a disk can take over from a lost one, but only by this factor.
+const COPY_BACKLOG_FACTOR: u64 = 2;
 /// Total size of the reads that are not yet sent. Further reads wait.
 const READ_BUDGET_BYTES: usize = 32 << 20;
 /// Total size of the appends in progress. They have their own budget, so that slow readers do not delay senders.
@@ -45,6 +49,8 @@ pub(super) struct CurrentWal {
     pub(super) name: Arc<Mutex<Option<String>>>,
     /// Advances once a write is on all of its disks.
     pub(super) progress: watch::Sender<WalProgress>,
+    /// Held during a write. One that is interrupted between its two disks is repeated, and so may be read twice.
+    pub(super) writing: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Clone)]
@@ -142,16 +148,15 @@ async fn authenticate(State(server): State<WalServer>, request: Request, next: N
 
 async fn list(State(server): State<WalServer>) -> Response {
     // The store is locked during an fsync, which must not keep this process from responding to pings.
-    let Ok(logs) = tokio::task::spawn_blocking(move || server.store.list()).await else {
+    let Ok(mut logs) = tokio::task::spawn_blocking(move || server.store.list()).await else {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     };
 
     let current = lock(&server.current.name).clone();
-    let logs = logs.into_iter().map(|(name, size, closed)| {
-        let writing = !closed && current.as_ref() == Some(&name);
-        WalInfo { name, size, closed, writing }
-    });
-    json_response(&logs.collect::<Vec<_>>())
+    for log in &mut logs {
+        log.writing = !log.closed && current.as_ref() == Some(&log.name);
+    }
+    json_response(&logs)
 }
 
 async fn wait_for_progress(State(server): State<WalServer>, Query(seen): Query<WalProgress>) -> Response {
@@ -207,6 +212,9 @@ async fn append(
     blocking(move || {
         let AppendQuery { at, complete, size } = query;
         let added = match size {
+            Some(_) if at == 0 && server.store.bytes() >= server.max_backlog * COPY_BACKLOG_FACTOR => {
+                Err(WalStoreError::BacklogFull)
+            }
             Some(size) => server.store.copy(&log, at, size, &blocks),
             None if complete => server.store.complete(&log, at, &blocks),
             None if server.store.bytes() >= server.max_backlog => Err(WalStoreError::BacklogFull),
@@ -218,6 +226,11 @@ async fn append(
 }
 
 async fn close(State(server): State<WalServer>, Path((_, log)): Path<(String, String)>) -> Response {
+    let is_current = lock(&server.current.name).as_ref() == Some(&log);
+    let writing = Arc::clone(&server.current.writing);
+    let _writing =
+        if is_current { tokio::time::timeout(WRITE_TIMEOUT, writing.lock()).await.ok() } else { None };
+
     blocking(move || server.store.close(&log).map(|size| size.to_string().into())).await
 }
 
@@ -227,8 +240,11 @@ async fn delete(State(server): State<WalServer>, Path((_, log)): Path<(String, S
 
 async fn blocking(work: impl FnOnce() -> Result<Bytes, WalStoreError> + Send + 'static) -> Response {
     let status = |error: &WalStoreError| match error {
-        WalStoreError::NotFound(_) => StatusCode::NOT_FOUND,
-        WalStoreError::Closed(_) | WalStoreError::SizeMismatch { .. } => StatusCode::CONFLICT,
+        WalStoreError::NotFound(_) | WalStoreError::Corrupt { .. } => StatusCode::NOT_FOUND,
+        WalStoreError::InvalidBlocks(_) => StatusCode::BAD_REQUEST,
+        WalStoreError::Closed(_) | WalStoreError::Sealed | WalStoreError::SizeMismatch { .. } => {
+            StatusCode::CONFLICT
+        }
         WalStoreError::BacklogFull | WalStoreError::File(_) => StatusCode::INSUFFICIENT_STORAGE,
     };
     match tokio::task::spawn_blocking(work).await {

@@ -20,8 +20,9 @@ use tracing::{info, warn};
 use super::admission::Admission;
 use super::wal_server::CurrentWal;
 use crate::storage::wal::MAX_REQUEST_BYTES;
-use crate::storage::wal::client::{WalClient, WalProgress};
+use crate::storage::wal::client::{WalClient, WalClientError, WalProgress};
 use crate::storage::wal::endpoint::WalEndpoint;
+use crate::storage::wal::roster::Roster;
 use crate::storage::wal::store::WalStore;
 
 /// Capacity of the queue of requests waiting to be written.
@@ -32,6 +33,10 @@ const QUEUE_BYTES: u32 = 4 << 20;
 const MAX_WAL_BYTES: u64 = 64 << 20;
 /// How long a request waits for the receiver's admission, which is usually about to arrive.
 const ADMISSION_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a request waits for the driver's consent to a replica in the receiver's own zone.
+const OWN_ZONE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an idle receiver keeps that consent, during which the loss of its zone would hold the job's windows.
+const OWN_ZONE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How much earlier a preferred replica is asked than the next one.
 const PREFERENCE_DELAY: Duration = Duration::from_millis(50);
 
@@ -92,6 +97,7 @@ pub(super) struct WalWriter {
     client: WalClient,
     current: CurrentWal,
     admission: watch::Receiver<Admission>,
+    endpoint: watch::Sender<WalEndpoint>,
     /// Number of replicas, including the local disk.
     copies: u64,
     max_backlog: u64,
@@ -106,6 +112,7 @@ impl WalWriter {
         client: &WalClient,
         current: &CurrentWal,
         admission: watch::Receiver<Admission>,
+        endpoint: watch::Sender<WalEndpoint>,
         copies: u64,
         max_backlog: u64,
     ) -> (Self, WalHandle) {
@@ -115,6 +122,7 @@ impl WalWriter {
             client: client.clone(),
             current: current.clone(),
             admission,
+            endpoint,
             copies,
             max_backlog,
             entries,
@@ -126,7 +134,7 @@ impl WalWriter {
 
     /// Writes requests until every handle has been dropped.
     pub(super) async fn run(mut self) {
-        while let Some(first) = self.entries.recv().await {
+        while let Some(first) = self.wait_for_request().await {
             // Queued requests share one write.
             let mut blocks = first.block;
             let mut waiting = vec![first.written];
@@ -146,6 +154,17 @@ impl WalWriter {
         self.end_wal();
     }
 
+    async fn wait_for_request(&mut self) -> Option<PendingWrite> {
+        if self.endpoint.borrow().needs_own_zone {
+            if let Ok(request) = timeout(OWN_ZONE_IDLE_TIMEOUT, self.entries.recv()).await {
+                return request;
+            }
+            self.end_wal();
+            self.set_needs_own_zone(false);
+        }
+        self.entries.recv().await
+    }
+
     async fn write(&mut self, blocks: Bytes) -> Result<(), WriteError> {
         drop(
             timeout(ADMISSION_TIMEOUT, self.admission.wait_for(|state| *state == Admission::Admitted)).await,
@@ -154,10 +173,20 @@ impl WalWriter {
             return Err(WriteError::NotAdmitted(reason.clone()));
         }
 
+        let _writing = Arc::clone(&self.current.writing).lock_owned().await;
+        if self.store.is_sealed() {
+            return Err(WriteError::ShuttingDown);
+        }
+
         // The store is locked during the fsync of another writer's replica.
         let store = Arc::clone(&self.store);
-        let backlog = tokio::task::spawn_blocking(move || store.bytes()).await;
-        let backlog = backlog.map_err(|_| WriteError::ShuttingDown)?;
+        let name = self.log.as_ref().map(|log| log.name.clone());
+        let inspect = move || (store.bytes(), name.is_some_and(|name| store.is_closed(&name)));
+        let (backlog, is_closed) =
+            tokio::task::spawn_blocking(inspect).await.map_err(|_| WriteError::ShuttingDown)?;
+        if is_closed {
+            self.end_wal();
+        }
         if backlog >= self.max_backlog {
             // End the WAL, because only ended WALs can be deleted.
             self.end_wal();
@@ -167,7 +196,7 @@ impl WalWriter {
         let mut failed_replicas = BTreeSet::new();
         loop {
             if self.log.is_none() {
-                self.start_wal(&failed_replicas).await?;
+                Box::pin(self.start_wal(&failed_replicas)).await?;
             }
             let Some(log) = &mut self.log else { continue };
 
@@ -183,8 +212,12 @@ impl WalWriter {
                 Err(error) => {
                     warn!(log = log.name, %error, "WAL write failed; ending this WAL");
                     let replica = log.replica.as_ref().map(|replica| replica.address.clone());
+                    let was_new = log.size == 0;
                     self.end_wal();
                     match error {
+                        // Only this replica is closed or lost. Its disk can take a new one.
+                        AppendError::Replica(WalClientError::Rejected { status: 404 | 409, .. })
+                            if !was_new => {}
                         // Try the other replicas, each once.
                         AppendError::Replica(_) => failed_replicas.extend(replica),
                         // Another replica would not help, and would add a duplicate.
@@ -195,7 +228,7 @@ impl WalWriter {
         }
     }
 
-    /// Starts a WAL, replicated to the first other WAL server that responds.
+    /// Starts a WAL, replicated to the first other WAL server that responds, in another zone if possible.
     async fn start_wal(&mut self, failed_replicas: &BTreeSet<String>) -> Result<(), WriteError> {
         let mut replica = None;
         if self.copies > 1 {
@@ -217,7 +250,41 @@ impl WalWriter {
     async fn find_replica(&self, failed_replicas: &BTreeSet<String>) -> Result<WalEndpoint, WriteError> {
         let endpoints = self.client.load_endpoints().await;
         let mut others = endpoints.map_err(|error| WriteError::NoReplica(error.to_string()))?;
-        others.retain(|other| other.id != self.store.id() && !failed_replicas.contains(&other.address));
+        let own = self.endpoint.borrow().clone();
+        let has_other_zones = others.iter().any(|other| other.is_in_other_zone(&own));
+        others.retain(|other| {
+            other.id != own.id && other.sealed.is_none() && !failed_replicas.contains(&other.address)
+        });
+
+        let (distant, near): (Vec<_>, Vec<_>) =
+            others.into_iter().partition(|other| other.is_in_other_zone(&own));
+        let found = self.find_responding(distant).await;
+        if found.is_ok() || near.is_empty() {
+            self.set_needs_own_zone(false);
+            return found;
+        }
+
+        let replica = self.find_responding(near).await?;
+        self.set_needs_own_zone(has_other_zones);
+
+        // If this zone is cut off, the driver closes windows without it, and records that only it holds would be late.
+        let is_allowed =
+            |roster: &Roster| !roster.disks.iter().any(|disk| disk.id == own.id && roster.is_spread(disk));
+        let mut rosters = self.client.roster().subscribe();
+        let has_consent = timeout(OWN_ZONE_TIMEOUT, rosters.wait_for(is_allowed)).await.is_ok();
+        if has_consent {
+            Ok(replica)
+        } else {
+            Err(WriteError::NoReplica("neither another zone nor the driver responds".to_owned()))
+        }
+    }
+
+    fn set_needs_own_zone(&self, is_needed: bool) {
+        self.endpoint
+            .send_if_modified(|own| std::mem::replace(&mut own.needs_own_zone, is_needed) != is_needed);
+    }
+
+    async fn find_responding(&self, mut others: Vec<WalEndpoint>) -> Result<WalEndpoint, WriteError> {
         if others.is_empty() {
             return Err(WriteError::NoReplica("no other receiver is running".to_owned()));
         }
@@ -249,7 +316,7 @@ impl WalWriter {
 #[derive(Debug, thiserror::Error)]
 enum AppendError {
     #[error("replica: {0}")]
-    Replica(String),
+    Replica(WalClientError),
     #[error("local disk: {0}")]
     Local(String),
 }
@@ -262,7 +329,7 @@ async fn append_replicated(
 ) -> Result<(), AppendError> {
     if let Some(replica) = &log.replica {
         let added = client.append(replica, &log.name, log.size, blocks.clone()).await;
-        added.map_err(|error| AppendError::Replica(error.to_string()))?;
+        added.map_err(AppendError::Replica)?;
     }
 
     let store = Arc::clone(store);

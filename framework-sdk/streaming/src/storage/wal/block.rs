@@ -3,13 +3,16 @@
 //! A range of a WAL may start and end at any record. Records before the first header of a range belong to the preceding
 //! block.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 /// First byte of a header line. No record may start with it.
 const HEADER_MARKER: u8 = 1;
 
-/// The header line of a block.
+/// The header line of a block. An unknown field is a corrupt name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct BlockHeader {
     /// Sender name and the request's sequence number, from 1. `None` if the sender does not number its requests.
     #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
@@ -22,6 +25,23 @@ pub(crate) struct BlockHeader {
     /// CRC-32 of those bytes.
     #[serde(rename = "c")]
     pub(crate) crc: u32,
+    /// CRC-32 of the other fields. Releases up to 0.3.0 neither write nor check it.
+    #[serde(rename = "h", default, skip_serializing_if = "Option::is_none")]
+    header_crc: Option<u32>,
+}
+
+impl BlockHeader {
+    fn compute_crc(&self) -> u32 {
+        let mut crc = crc32fast::Hasher::new();
+        if let Some((sender, number)) = &self.sender {
+            crc.update(sender.as_bytes());
+            crc.update(&number.to_le_bytes());
+        }
+        crc.update(&self.records.to_le_bytes());
+        crc.update(&self.bytes.to_le_bytes());
+        crc.update(&self.crc.to_le_bytes());
+        crc.finalize()
+    }
 }
 
 /// Returns the records of a request body: its non-empty lines.
@@ -51,9 +71,9 @@ pub(crate) fn encode(sender: Option<(String, u64)>, body: &[u8]) -> Result<(Vec<
         records += 1;
     }
 
-    let mut crc = flate2::Crc::new();
-    crc.update(&lines);
-    let header = BlockHeader { sender, records, bytes: lines.len() as u64, crc: crc.sum() };
+    let crc = crc32fast::hash(&lines);
+    let mut header = BlockHeader { sender, records, bytes: lines.len() as u64, crc, header_crc: None };
+    header.header_crc = Some(header.compute_crc());
 
     let mut block = vec![HEADER_MARKER];
     block.extend(serde_json::to_vec(&header).expect("plain data always serializes to JSON"));
@@ -95,30 +115,83 @@ pub(crate) fn parse_lines(bytes: &[u8]) -> impl Iterator<Item = Result<WalLine<'
     })
 }
 
-/// Returns whether a complete block with a valid checksum starts after any newline in `bytes`.
-pub(crate) fn contains_valid_block(bytes: &[u8]) -> bool {
-    memchr::memchr_iter(b'\n', bytes).any(|end| valid_prefix_len(&bytes[end + 1..]) > 0)
+/// What a slice of a WAL begins with.
+#[derive(Debug, PartialEq, Eq)]
+enum BlockCheck {
+    Valid {
+        length: usize,
+    },
+    /// The slice ends within the block.
+    Incomplete,
+    Corrupt,
 }
 
-/// Returns the length of the prefix that consists of complete blocks with valid checksums. The rest is a torn write.
-pub(crate) fn valid_prefix_len(bytes: &[u8]) -> usize {
-    let mut at = 0;
-    while let Some(length) = bytes[at..].iter().position(|byte| *byte == b'\n') {
-        let Some(Ok(WalLine::Block(header, first))) = parse_lines(&bytes[at..=at + length]).next() else {
-            break;
-        };
-
-        let end = usize::try_from(header.bytes).ok().and_then(|records| (at + first).checked_add(records));
-        let Some(records) = end.and_then(|end| bytes.get(at + first..end)) else { break };
-
-        let mut crc = flate2::Crc::new();
-        crc.update(records);
-        if crc.sum() != header.crc {
-            break;
-        }
-        at += first + records.len();
+fn check_block(bytes: &[u8]) -> BlockCheck {
+    let (header, header_len) = match parse_lines(bytes).next() {
+        None => return BlockCheck::Incomplete,
+        Some(Ok(WalLine::Block(header, length))) => (header, length),
+        Some(_) => return BlockCheck::Corrupt,
+    };
+    if header.header_crc.is_some_and(|crc| crc != header.compute_crc()) {
+        return BlockCheck::Corrupt;
     }
-    at
+
+    let length = header_len.saturating_add(usize::try_from(header.bytes).unwrap_or(usize::MAX));
+    match bytes.get(header_len..length) {
+        None => BlockCheck::Incomplete,
+        Some(records) if crc32fast::hash(records) == header.crc => BlockCheck::Valid { length },
+        Some(_) => BlockCheck::Corrupt,
+    }
+}
+
+/// Iterates over the ends of the valid blocks with which `bytes` begin.
+pub(crate) fn valid_block_ends(bytes: &[u8]) -> impl Iterator<Item = usize> {
+    let mut at = 0;
+    std::iter::from_fn(move || {
+        let BlockCheck::Valid { length } = check_block(&bytes[at..]) else { return None };
+        at += length;
+        Some(at)
+    })
+}
+
+/// Returns the length of the prefix that consists of complete blocks with valid checksums.
+pub(crate) fn valid_prefix_len(bytes: &[u8]) -> usize {
+    valid_block_ends(bytes).last().unwrap_or(0)
+}
+
+/// Iterates over the starts of the header lines, except one at the very start.
+fn later_headers(bytes: &[u8]) -> impl Iterator<Item = usize> {
+    memchr::memmem::find_iter(bytes, &[b'\n', HEADER_MARKER]).map(|newline| newline + 1)
+}
+
+/// Returns the start of the next valid block after a corrupt one.
+pub(crate) fn find_next_valid_block(bytes: &[u8]) -> Option<usize> {
+    later_headers(bytes).find(|start| matches!(check_block(&bytes[*start..]), BlockCheck::Valid { .. }))
+}
+
+/// Returns the ranges that are not valid blocks, in a slice that begins and ends at block boundaries.
+pub(crate) fn find_corrupt_ranges(bytes: &[u8]) -> Vec<Range<usize>> {
+    let mut ranges = Vec::new();
+    let mut at = valid_prefix_len(bytes);
+    while at < bytes.len() {
+        let end = find_next_valid_block(&bytes[at..]).map_or(bytes.len(), |next| at + next);
+        ranges.push(at..end);
+        at = end + valid_prefix_len(&bytes[end..]);
+    }
+    ranges
+}
+
+/// Returns the start of the first corrupt block in any slice. Blocks that it has only in part cannot be checked.
+pub(crate) fn find_corrupt_block(bytes: &[u8]) -> Option<usize> {
+    let first = if bytes.first() == Some(&HEADER_MARKER) { 0 } else { later_headers(bytes).next()? };
+    let end = first + valid_prefix_len(&bytes[first..]);
+    (check_block(&bytes[end..]) == BlockCheck::Corrupt).then_some(end)
+}
+
+/// Returns whether what follows the last valid block is an interrupted write: it ends early, or has unwritten bytes.
+pub(crate) fn is_torn_write(tail: &[u8]) -> bool {
+    let has_unwritten = tail.ends_with(&[0]) || memchr::memmem::find(tail, &[0, 0]).is_some();
+    has_unwritten || check_block(tail) == BlockCheck::Incomplete
 }
 
 #[cfg(test)]
@@ -135,6 +208,36 @@ mod tests {
         assert_eq!(found[1..], [WalLine::Record(b"a"), WalLine::Record(b"{\"b\":1}"), WalLine::Record(b"c")]);
         assert!(encode(None, b"a\n\x01b").is_err());
         assert_eq!(encode(None, b"\r\n\n").unwrap().1, 0);
+    }
+
+    #[test]
+    fn every_flipped_bit_is_corruption_and_no_torn_write() {
+        let block = encode(Some(("till".into(), 18)), b"{\"amount\": 8000}\nx").unwrap().0;
+        for bit in 0..block.len() * 8 {
+            let mut flipped = block.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(valid_prefix_len(&flipped), 0, "bit {bit}");
+            assert!(!is_torn_write(&flipped), "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn stored_blocks_with_and_without_a_header_checksum_are_valid() {
+        let released = b"\x01{\"p\":[\"p\",7],\"n\":1,\"b\":2,\"c\":3723141383}\na\n";
+        let current = b"\x01{\"p\":[\"p\",7],\"n\":1,\"b\":2,\"c\":3723141383,\"h\":3490610780}\na\n";
+        assert_eq!(valid_prefix_len(released), released.len());
+        assert_eq!(encode(Some(("p".into(), 7)), b"a").unwrap().0, current);
+    }
+
+    #[test]
+    fn a_slice_is_checked_between_its_partial_blocks() {
+        let block = encode(None, b"one\ntwo").unwrap().0;
+        let mut log = block.repeat(3);
+        let slice = block.len() - 4..log.len() - 4;
+        assert_eq!(find_corrupt_block(&log[slice.clone()]), None);
+
+        log[2 * block.len() - 2] ^= 1;
+        assert_eq!(find_corrupt_block(&log[slice]), Some(4));
     }
 
     #[test]

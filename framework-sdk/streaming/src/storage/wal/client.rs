@@ -3,6 +3,7 @@
 //! A process has one client for a job, so its writer, slots and scans share the roster and the suspect servers.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,8 @@ use tepui_tls::{Alpn, Expect, Tls};
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::block::find_corrupt_block;
+use super::custody::WalCustody;
 use super::endpoint::{EndpointFiles, WalEndpoint};
 use super::failure_detector::{CHECK_INTERVAL, RecentListings, Suspects, wait_for_silence};
 use super::roster::Roster;
@@ -37,13 +40,16 @@ pub(crate) struct Announcement {
 }
 
 /// Status of one WAL, as listed by a WAL server.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WalInfo {
     pub(crate) name: String,
     pub(crate) size: u64,
     pub(crate) closed: bool,
     /// The responding process is appending to it.
     pub(crate) writing: bool,
+    /// The ranges that are known to be corrupt, in order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) corrupt: Vec<Range<u64>>,
 }
 
 /// The end of the last write of a receiver. The names of its WALs sort by age, so later progress is greater.
@@ -81,6 +87,7 @@ struct ClientState {
     refresh: Notify,
     suspects: Suspects,
     listings: RecentListings,
+    custody: WalCustody,
 }
 
 impl WalClient {
@@ -109,6 +116,7 @@ impl WalClient {
             refresh: Notify::new(),
             suspects: Suspects::default(),
             listings: RecentListings::default(),
+            custody: WalCustody::default(),
         };
         Self { http, state: Arc::new(state) }
     }
@@ -140,6 +148,10 @@ impl WalClient {
 
     pub(crate) fn roster(&self) -> &watch::Sender<Roster> {
         &self.state.roster
+    }
+
+    pub(crate) fn custody(&self) -> &WalCustody {
+        &self.state.custody
     }
 
     /// Makes an executor read the roster early.
@@ -244,7 +256,7 @@ impl WalClient {
         serde_json::from_slice(&body).map_err(|error| unreachable_error(endpoint, &error))
     }
 
-    /// Returns bytes `from` to `to` of a WAL, or fewer if this replica is shorter.
+    /// Returns bytes `from` to `to` of a WAL, or fewer if this replica is shorter or corrupt.
     pub(crate) async fn read(
         &self,
         endpoint: &WalEndpoint,
@@ -253,7 +265,14 @@ impl WalClient {
         to: u64,
     ) -> Result<Bytes, WalClientError> {
         let url = format!("{}?from={from}&to={to}", self.url(endpoint, log));
-        self.send(endpoint, self.http.get(url)).await
+        let mut bytes = self.send(endpoint, self.http.get(url)).await?;
+
+        if endpoint.is_legacy()
+            && let Some(corrupt) = find_corrupt_block(&bytes)
+        {
+            bytes.truncate(corrupt);
+        }
+        Ok(bytes)
     }
 
     pub(crate) async fn append(
@@ -266,7 +285,7 @@ impl WalClient {
         self.post(endpoint, format!("{}?at={at}", self.url(endpoint, log)), blocks).await
     }
 
-    /// Completes a replica that has `at` bytes with the rest, read from another replica.
+    /// Gives a replica the blocks of another one from `at` on, where it ends or is corrupt.
     pub(crate) async fn complete(
         &self,
         endpoint: &WalEndpoint,

@@ -11,6 +11,9 @@ use tepui_std_ext::fs::{AtomicWrite, Durability};
 use crate::language::job::Job;
 use crate::storage::{Disk, FileFault, remove_if_present};
 
+/// Revision of this build's receivers and drivers. Releases up to 0.3.0 have 0.
+pub(crate) const REVISION: u32 = 1;
+
 /// A WAL disk, and the process that served it last.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WalEndpoint {
@@ -38,9 +41,46 @@ pub(crate) struct WalEndpoint {
     /// Why the receiver has stopped for good.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) error: Option<String>,
+    /// The receiver's [`REVISION`]. With revision 0, a process drops this and the following fields.
+    #[serde(default)]
+    pub(crate) revision: u32,
+    /// The agent's fault domain, as `region/zone`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) zone: Option<String>,
+    /// No disk in another zone has accepted the receiver's last replica.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) needs_own_zone: bool,
+    /// The token of the departure for which the disk has stopped accepting records.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) sealed: Option<u32>,
+    /// The latest predecessors whose directories the receiver did not find.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) lacks: Vec<String>,
 }
 
 impl WalEndpoint {
+    /// Returns whether the receiver may be of a release that neither verifies reads nor seals its disk.
+    pub(crate) fn is_legacy(&self) -> bool {
+        self.revision == 0
+    }
+
+    /// Returns the record as a driver of revision 0 stores it.
+    pub(crate) fn to_legacy(&self) -> Self {
+        Self {
+            revision: 0,
+            zone: None,
+            needs_own_zone: false,
+            sealed: None,
+            lacks: Vec::new(),
+            ..self.clone()
+        }
+    }
+
+    /// Returns whether both disks are known to be in different zones.
+    pub(crate) fn is_in_other_zone(&self, other: &Self) -> bool {
+        self.zone.is_some() && other.zone.is_some() && self.zone != other.zone
+    }
+
     /// Returns the disks that this one replaces: the earlier ones of its agent, which may have had another ID.
     pub(crate) fn find_predecessors(&self, known: &[Self]) -> Vec<Self> {
         // A known disk at the address of another one has only been given that address.

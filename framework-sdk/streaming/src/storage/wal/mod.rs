@@ -2,15 +2,18 @@
 //!
 //! ```text
 //! block.rs      WAL block format: one block per request
-//! store.rs      WAL store: the WALs on one disk
+//! store.rs      WAL store: the WALs on one disk; file.rs is one of them, with verified reads
 //! client.rs     client of all WAL servers; failure_detector.rs keeps it from waiting for dead ones
 //! endpoint.rs   the record of a disk; roster.rs is the register that lists them
+//! custody.rs    what the parts of a driver share about its WALs
 //! ```
 
 pub(crate) mod block;
 pub(crate) mod client;
+pub(crate) mod custody;
 pub(crate) mod endpoint;
 mod failure_detector;
+mod file;
 pub(crate) mod roster;
 pub(crate) mod store;
 

@@ -18,6 +18,8 @@ pub const RECEIVERS_KEY: &str = "receivers";
 /// Maximum number of disks, so that the roster fits in a register.
 pub(crate) const MAX_DISKS: usize = 100;
 pub(crate) const FORMAT: u32 = 1;
+/// Maximum number of absent disks that the roster remembers.
+const MAX_ABSENT_DISKS: usize = 16;
 
 /// The value of the register.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +39,45 @@ pub(crate) struct Roster {
     /// The latest agents whose disks were retired because an operator marked them gone, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) gone_agents: Vec<String>,
+    /// The revision of the driver that wrote it. With revision 0, a driver drops this and the following fields.
+    #[serde(default)]
+    pub(crate) revision: u32,
+    /// IDs of the disks whose WALs all had a replica in another zone when they were last listed.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) spread: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) departures: Vec<Departure>,
+    /// Oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) absent: Vec<AbsentDisk>,
+}
+
+/// The order to seal a disk, so that its WALs can move. It outlasts the disk's entry, to keep the receiver from
+/// announcing itself again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Departure {
+    pub(crate) disk: String,
+    pub(crate) agent: String,
+    /// Tells the receiver's confirmation from that of an earlier, canceled departure.
+    pub(crate) token: u32,
+}
+
+/// A disk that left without handing over its WALs. It is remembered until those are known to be on other disks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AbsentDisk {
+    pub(crate) disk: WalEndpoint,
+    pub(crate) cause: Absence,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Absence {
+    /// Its agent has a new directory instead, in which the driver has seen no WAL.
+    Missing,
+    /// That new directory has been used.
+    Replaced,
+    /// An operator has marked its agent gone.
+    Gone,
 }
 
 /// Where senders reach one receiver.
@@ -88,14 +129,84 @@ impl Roster {
     /// Adds or updates a disk, and drops its predecessors. Returns `false` if the roster is full.
     pub(crate) fn admit(&mut self, endpoint: &WalEndpoint) -> bool {
         let predecessors = endpoint.find_predecessors(&self.disks);
-        self.disks.retain(|disk| disk.id != endpoint.id && !predecessors.contains(disk));
-        if self.disks.len() >= MAX_DISKS {
+        let mut disks = self.disks.clone();
+        disks.retain(|disk| disk.id != endpoint.id && !predecessors.contains(disk));
+        if disks.len() >= MAX_DISKS {
             return false;
         }
 
-        self.disks.push(endpoint.clone());
-        self.disks.sort_by(|left, right| left.id.cmp(&right.id));
+        disks.push(endpoint.clone());
+        disks.sort_by(|left, right| left.id.cmp(&right.id));
+        self.set_disks(disks);
         true
+    }
+
+    /// Replaces the disks. Remembers those whose successors did not find them, and forgets those that are back.
+    pub(crate) fn set_disks(&mut self, disks: Vec<WalEndpoint>) {
+        for old in std::mem::take(&mut self.disks) {
+            let Some(successor) = disks.iter().find(|disk| disk.lacks.contains(&old.id)) else { continue };
+            // A mount that returns hides the empty directory that stood in for it.
+            let was_stand_in = self
+                .absent
+                .iter()
+                .any(|absent| absent.disk.id == successor.id && absent.cause == Absence::Missing);
+            if !was_stand_in && disks.iter().all(|disk| disk.id != old.id) {
+                self.record_absence(old, Absence::Missing);
+            }
+        }
+
+        self.absent.retain(|absent| {
+            let Some(listed) = disks.iter().find(|disk| disk.id == absent.disk.id) else { return true };
+            // Endpoint files are removed only after the roster or the successor's file is written.
+            match absent.cause {
+                Absence::Gone => listed.agent == absent.disk.agent,
+                Absence::Missing | Absence::Replaced => {
+                    disks.iter().any(|disk| listed.lacks.contains(&disk.id))
+                }
+            }
+        });
+        self.disks = disks;
+    }
+
+    pub(crate) fn record_absence(&mut self, disk: WalEndpoint, cause: Absence) {
+        self.absent.retain(|absent| absent.disk.id != disk.id);
+        self.absent.truncate(MAX_ABSENT_DISKS - 1);
+        self.absent.push(AbsentDisk { disk, cause });
+    }
+
+    /// Returns the absent disks that no operator has given up.
+    pub(crate) fn missing_disks(&self) -> impl Iterator<Item = &WalEndpoint> {
+        self.absent.iter().filter(|absent| absent.cause != Absence::Gone).map(|absent| &absent.disk)
+    }
+
+    /// Returns whether all `copies` of some WAL may be on these disks.
+    pub(crate) fn may_hold_all_copies<'a>(
+        &self,
+        disks: impl IntoIterator<Item = &'a WalEndpoint>,
+        copies: u64,
+    ) -> bool {
+        let disks = Vec::from_iter(disks);
+        // Successive disks of one agent are never replicas of each other.
+        let agents = BTreeSet::from_iter(disks.iter().map(|disk| &disk.agent));
+        let is_one_zone = disks.iter().all(|disk| self.is_spread(disk) && disk.zone == disks[0].zone);
+
+        agents.len() as u64 >= copies && (copies == 1 || !is_one_zone)
+    }
+
+    /// Returns whether the job relies on finding the disk's WALs in other zones. If so, its receiver must not
+    /// replicate within its own zone.
+    pub(crate) fn is_spread(&self, disk: &WalEndpoint) -> bool {
+        self.spread.contains(&disk.id) && disk.zone.is_some() && !disk.needs_own_zone
+    }
+
+    /// Returns the token of the disk's departure, if it is leaving.
+    pub(crate) fn find_departure(&self, disk: &str) -> Option<u32> {
+        self.departures.iter().find(|departure| departure.disk == disk).map(|departure| departure.token)
+    }
+
+    /// Returns whether the roster has this record, as far as its driver can store it.
+    pub(crate) fn lists(&self, endpoint: &WalEndpoint) -> bool {
+        self.disks.contains(endpoint) || (self.revision == 0 && self.disks.contains(&endpoint.to_legacy()))
     }
 
     /// Returns whether the disk's agent is marked gone. A receiver that still responds is read until it exits.
@@ -113,7 +224,8 @@ impl Roster {
 
     fn live_receivers(&self) -> impl Iterator<Item = (&WalEndpoint, SocketAddr)> {
         let live = self.disks.iter().filter(|disk| self.live.contains(&disk.address));
-        live.filter_map(|disk| Some((disk, disk.sender_address()?)))
+        let staying = live.filter(|disk| self.find_departure(&disk.id).is_none());
+        staying.filter_map(|disk| Some((disk, disk.sender_address()?)))
     }
 }
 
@@ -144,6 +256,41 @@ mod tests {
         assert!((3..MAX_DISKS).all(|host| roster.admit(&disk(host, host))));
         assert!(!roster.admit(&disk(200, 200)));
         assert!(roster.admit(&disk(201, 5)));
+    }
+
+    #[test]
+    fn one_zone_holds_all_copies_only_if_a_receiver_may_replicate_within_it() {
+        let in_zone = |number, zone: &str| WalEndpoint { zone: Some(zone.into()), ..disk(number, number) };
+        let mut disks = [in_zone(0, "a"), in_zone(1, "a"), in_zone(2, "b")];
+        let mut roster = Roster::default();
+        assert!(roster.may_hold_all_copies(&disks[..2], 2));
+
+        roster.spread = disks.iter().map(|disk| disk.id.clone()).collect();
+        assert!(!roster.may_hold_all_copies(&disks[..2], 2));
+        assert!(roster.may_hold_all_copies(&disks[1..], 2));
+        assert!(roster.may_hold_all_copies(&disks[..1], 1));
+
+        disks[0].needs_own_zone = true;
+        assert!(roster.may_hold_all_copies(&disks[..2], 2));
+    }
+
+    #[test]
+    fn a_returning_mount_makes_its_stand_in_missing_only_if_that_was_used() {
+        let lacking = |number, other: &str| WalEndpoint {
+            agent: "agent0".into(),
+            lacks: vec![other.into()],
+            ..disk(number, 0)
+        };
+        for (cause, expected) in [(Absence::Missing, None), (Absence::Replaced, Some("disk1"))] {
+            let mut roster = Roster::default();
+            roster.admit(&disk(0, 0));
+            roster.admit(&lacking(1, "disk0"));
+            assert_eq!(Vec::from_iter(roster.missing_disks()), [&disk(0, 0)]);
+
+            roster.absent[0].cause = cause;
+            roster.admit(&lacking(0, "disk1"));
+            assert_eq!(roster.missing_disks().next().map(|disk| disk.id.as_str()), expected);
+        }
     }
 
     #[test]

@@ -6,21 +6,25 @@
 //!             <log>.log     blocks
 //!             <log>.closed  marks a WAL that accepts no more appends
 //!             <log>.part    copy from another disk in progress; ignored until complete
-//!             <log>.corrupt what followed a corrupt block, kept for the operator
 //! ```
+//!
+//! Every read and every copy verifies the checksums of its blocks.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
-use std::io;
-use std::os::unix::fs::FileExt;
+use std::io::{self, Seek};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use tepui_std_ext::sync::lock;
 
 use super::block;
+use super::client::WalInfo;
+use super::file::{WalFile, read_window};
 use crate::storage::{Disk, FileFault, is_plain_name, remove_if_present};
 
 /// A failed WAL operation.
@@ -32,17 +36,16 @@ pub(crate) enum WalStoreError {
     Closed(String),
     #[error("WAL {log} has {actual} bytes, expected {expected}")]
     SizeMismatch { log: String, actual: u64, expected: u64 },
+    #[error("WAL {log} is corrupt at byte {at} on this disk")]
+    Corrupt { log: String, at: u64 },
+    #[error("the blocks sent for WAL {0} do not match their checksums")]
+    InvalidBlocks(String),
+    #[error("this disk is leaving the job")]
+    Sealed,
     #[error("the backlog on this disk has reached `source.max_backlog`")]
     BacklogFull,
     #[error(transparent)]
     File(#[from] FileFault),
-}
-
-#[derive(Debug)]
-struct WalFile {
-    file: File,
-    size: u64,
-    closed: bool,
 }
 
 /// All WALs of one job on one disk.
@@ -52,6 +55,10 @@ pub(crate) struct WalStore {
     id: String,
     disk: Disk,
     logs: Mutex<BTreeMap<String, WalFile>>,
+    /// Held while a `.part` file is written, which must not delay appends. It is taken before `logs`.
+    copying: Mutex<()>,
+    /// Changes only while `logs` is locked.
+    is_sealed: AtomicBool,
     /// Dropping it releases the lock.
     _lock: Flock<File>,
 }
@@ -84,7 +91,15 @@ impl WalStore {
             logs.insert(name.to_owned(), open_log(dir, name, disk)?);
         }
 
-        Ok(Some(Self { dir: dir.to_owned(), id, disk, logs: Mutex::new(logs), _lock: lock }))
+        Ok(Some(Self {
+            dir: dir.to_owned(),
+            id,
+            disk,
+            logs: Mutex::new(logs),
+            copying: Mutex::default(),
+            is_sealed: AtomicBool::default(),
+            _lock: lock,
+        }))
     }
 
     /// Returns the disk ID.
@@ -92,9 +107,30 @@ impl WalStore {
         &self.id
     }
 
-    /// Returns the name, size and closed flag of each WAL.
-    pub(crate) fn list(&self) -> Vec<(String, u64, bool)> {
-        lock(&self.logs).iter().map(|(name, log)| (name.clone(), log.size, log.closed)).collect()
+    /// Returns the status of each WAL. The store does not know which one is being written.
+    pub(crate) fn list(&self) -> Vec<WalInfo> {
+        let describe = |(name, log): (&String, &WalFile)| WalInfo {
+            name: name.clone(),
+            size: log.size,
+            closed: log.closed,
+            writing: false,
+            corrupt: log.corrupt.clone(),
+        };
+        lock(&self.logs).iter().map(describe).collect()
+    }
+
+    /// Makes the store refuse appends and copies, or accept them again. Waits for an append in progress.
+    pub(crate) fn set_sealed(&self, is_sealed: bool) {
+        let _logs = lock(&self.logs);
+        self.is_sealed.store(is_sealed, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.is_sealed.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_closed(&self, name: &str) -> bool {
+        lock(&self.logs).get(name).is_some_and(|log| log.closed)
     }
 
     /// Returns the total size of all WALs in bytes.
@@ -107,102 +143,186 @@ impl WalStore {
     /// # Errors
     /// If the WAL is closed or its size is not `at`. Nothing is appended in that case.
     pub(crate) fn append(&self, name: &str, at: u64, blocks: &[u8]) -> Result<(), WalStoreError> {
-        self.write_at(name, at, blocks, false)
-    }
-
-    /// Writes one piece of a full copy of a closed WAL of `size` bytes. The copy replaces any local replica only with
-    /// its last piece, because a partial copy would be mistaken for the whole WAL.
-    ///
-    /// # Errors
-    /// If earlier pieces are missing, or on an I/O error.
-    pub(crate) fn copy(&self, name: &str, at: u64, size: u64, bytes: &[u8]) -> Result<(), WalStoreError> {
         let mut logs = lock(&self.logs);
-        // A stale driver's copy must not shorten a replica.
-        if logs.get(name).is_some_and(|log| log.size > size) {
-            drop(logs);
-            return self.close(name).map(drop);
+        if self.is_sealed() {
+            return Err(WalStoreError::Sealed);
         }
 
-        let path = self.path(name)?;
-        let part = self.dir.join(format!("{name}.part"));
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(at == 0).open(&part);
-        let file = file.map_err(FileFault::io("create", &part))?;
-        let actual = file.metadata().map_err(FileFault::io("read", &part))?.len();
-        if actual != at {
-            return Err(WalStoreError::SizeMismatch { log: name.to_owned(), actual, expected: at });
-        }
-
-        file.write_all_at(bytes, at).map_err(FileFault::io("write", &part))?;
-        if at + (bytes.len() as u64) < size {
-            return Ok(());
-        }
-
-        // The copy is synced and marked closed before it gets its name, so a crash leaves no torn or writable
-        // replica.
-        self.disk.sync_file(&file).map_err(FileFault::io("fsync", &part))?;
-        self.mark_closed(name)?;
-        fs::rename(&part, &path).map_err(FileFault::io("rename", &part))?;
-        self.disk.sync_dir(&self.dir)?;
-
-        logs.insert(name.to_owned(), WalFile { file, size, closed: true });
-        Ok(())
-    }
-
-    /// Appends the tail that another replica has, even if this one is closed, and then closes it.
-    ///
-    /// # Errors
-    /// If its size is not `at`, or on an I/O error.
-    pub(crate) fn complete(&self, name: &str, at: u64, bytes: &[u8]) -> Result<(), WalStoreError> {
-        self.write_at(name, at, bytes, true)?;
-        self.close(name).map(drop)
-    }
-
-    fn write_at(&self, name: &str, at: u64, blocks: &[u8], allow_closed: bool) -> Result<(), WalStoreError> {
-        let mut logs = lock(&self.logs);
         let path = self.path(name)?;
         if at == 0 && !logs.contains_key(name) {
             let mut options = OpenOptions::new();
             let file = options.read(true).write(true).create_new(true).open(&path);
             let file = file.map_err(FileFault::io("create", &path))?;
             self.disk.sync_dir(&self.dir)?;
-            logs.insert(name.to_owned(), WalFile { file, size: 0, closed: false });
+            logs.insert(name.to_owned(), WalFile::empty(file));
         }
 
         let log = logs.get_mut(name).ok_or_else(|| WalStoreError::NotFound(name.to_owned()))?;
-        if log.closed && !allow_closed {
+        if log.closed {
             return Err(WalStoreError::Closed(name.to_owned()));
         }
         if log.size != at {
             return Err(WalStoreError::SizeMismatch { log: name.to_owned(), actual: log.size, expected: at });
         }
+        Ok(self.write_blocks(log, at, blocks).map_err(FileFault::io("write", &path))?)
+    }
 
-        let written = log.file.write_all_at(blocks, at).and_then(|()| self.disk.sync_file(&log.file));
-        if let Err(error) = written {
-            // It is unknown how much reached the disk, so end the WAL before this write.
-            log.closed = true;
-            drop(log.file.set_len(at));
-            return Err(FileFault::io("write", &path)(error).into());
+    /// Writes one piece of a full copy of a closed WAL of `size` bytes. The copy replaces any local replica only with
+    /// its last piece, because a partial copy would be mistaken for the whole WAL.
+    ///
+    /// # Errors
+    /// If earlier pieces are missing, a block is corrupt, or on an I/O error.
+    pub(crate) fn copy(&self, name: &str, at: u64, size: u64, bytes: &[u8]) -> Result<(), WalStoreError> {
+        let _copying = lock(&self.copying);
+        let (part, file) = self.open_part(name, at)?;
+
+        let write = || {
+            file.write_all_at(bytes, at).map_err(FileFault::io("write", &part))?;
+            if at + (bytes.len() as u64) < size {
+                return Ok(());
+            }
+
+            let copy = self.load_part(&part, file)?;
+            if copy.size != size || !copy.corrupt.is_empty() {
+                return Err(WalStoreError::InvalidBlocks(name.to_owned()));
+            }
+            self.install(name, &part, copy)
+        };
+        // The rest of a failed copy may be what fills the disk.
+        write().inspect_err(|_| drop(remove_if_present(&part)))
+    }
+
+    /// Copies a WAL from a store on this host, with any corrupt blocks, which another replica may still repair.
+    pub(crate) fn adopt(&self, source: &Self, name: &str) -> Result<(), WalStoreError> {
+        let _copying = lock(&self.copying);
+        let Some(original) = lock(&source.logs).get(name).map(|log| Arc::clone(&log.file)) else {
+            return Ok(());
+        };
+
+        let (part, mut file) = self.open_part(name, 0)?;
+        let mut original = &*original;
+        let copied = original.rewind().and_then(|()| io::copy(&mut original, &mut file));
+        copied.map_err(FileFault::io("write", &part))?;
+        self.install(name, &part, self.load_part(&part, file)?)
+    }
+
+    /// Writes a WAL again from its open descriptor if its file has been removed.
+    pub(crate) fn restore_if_removed(&self, name: &str) -> Result<(), WalStoreError> {
+        let is_removed = |log: &WalFile| log.file.metadata().is_ok_and(|metadata| metadata.nlink() == 0);
+        if !lock(&self.logs).get(name).is_some_and(is_removed) {
+            return Ok(());
         }
 
-        // The size grows only after the fsync, because the driver takes it for durable.
-        log.size += blocks.len() as u64;
+        tracing::warn!(log = name, "the file of a WAL has been removed; writing it again");
+        self.close(name)?;
+        self.adopt(self, name)
+    }
+
+    fn open_part(&self, name: &str, at: u64) -> Result<(PathBuf, File), WalStoreError> {
+        let part = self.path(name)?.with_extension("part");
+        let file = OpenOptions::new().read(true).write(true).create(true).truncate(at == 0).open(&part);
+        let file = file.map_err(FileFault::io("create", &part))?;
+
+        let actual = file.metadata().map_err(FileFault::io("read", &part))?.len();
+        if actual != at {
+            return Err(WalStoreError::SizeMismatch { log: name.to_owned(), actual, expected: at });
+        }
+        Ok((part, file))
+    }
+
+    fn load_part(&self, part: &Path, file: File) -> Result<WalFile, FileFault> {
+        self.disk.sync_file(&file).map_err(FileFault::io("fsync", part))?;
+        WalFile::load(file).map_err(FileFault::io("read", part))
+    }
+
+    /// Makes a synced copy the replica of its WAL.
+    fn install(&self, name: &str, part: &Path, mut copy: WalFile) -> Result<(), WalStoreError> {
+        let mut logs = lock(&self.logs);
+        if self.is_sealed() {
+            return Err(WalStoreError::Sealed);
+        }
+
+        // The copy is marked closed before it gets its name, so a crash leaves no writable replica.
+        self.mark_closed(name)?;
+        copy.closed = true;
+
+        // A stale driver's copy must not shorten a replica.
+        if let Some(longer) = logs.get_mut(name).filter(|log| log.size > copy.size) {
+            longer.closed = true;
+            return Ok(remove_if_present(part)?);
+        }
+
+        fs::rename(part, self.path(name)?).map_err(FileFault::io("rename", part))?;
+        self.disk.sync_dir(&self.dir)?;
+        logs.insert(name.to_owned(), copy);
         Ok(())
     }
 
-    /// Returns bytes `from` to `to` of a WAL, or fewer if it is shorter.
+    /// Closes a replica, and writes blocks of another one at its end or over its corrupt blocks.
     ///
     /// # Errors
-    /// If the WAL does not exist here, or cannot be read.
+    /// If neither is at `at`, a block is corrupt, or on an I/O error.
+    pub(crate) fn complete(&self, name: &str, at: u64, blocks: &[u8]) -> Result<(), WalStoreError> {
+        if block::valid_prefix_len(blocks) != blocks.len() {
+            return Err(WalStoreError::InvalidBlocks(name.to_owned()));
+        }
+        self.close(name)?;
+
+        let mut logs = lock(&self.logs);
+        let log = logs.get_mut(name).ok_or_else(|| WalStoreError::NotFound(name.to_owned()))?;
+        if log.size != at && !log.corrupt.iter().any(|range| range.contains(&at)) {
+            return Err(WalStoreError::SizeMismatch { log: name.to_owned(), actual: log.size, expected: at });
+        }
+
+        self.write_blocks(log, at, blocks).map_err(FileFault::io("write", &self.path(name)?))?;
+        log.record_verification(&(at..at + blocks.len() as u64), &[]);
+        Ok(())
+    }
+
+    fn write_blocks(&self, log: &mut WalFile, at: u64, blocks: &[u8]) -> io::Result<()> {
+        let written = log.file.write_all_at(blocks, at).and_then(|()| self.disk.sync_file(&log.file));
+        if written.is_ok() {
+            // The size grows only after the fsync, because the driver takes it for durable.
+            log.add_boundary(at + blocks.len() as u64);
+        } else {
+            // It is unknown how much reached the disk, so end the WAL before this write.
+            log.closed = true;
+            drop(log.file.set_len(log.size));
+        }
+        written
+    }
+
+    /// Returns bytes `from` to `to` of a WAL, or fewer if it is shorter or a corrupt block follows.
+    ///
+    /// # Errors
+    /// If the WAL does not exist here, or the block at `from` is corrupt.
     pub(crate) fn read(&self, name: &str, from: u64, to: u64) -> Result<Vec<u8>, WalStoreError> {
-        let (file, size) = {
+        let (file, window, was_intact) = {
             let logs = lock(&self.logs);
             let log = logs.get(name).ok_or_else(|| WalStoreError::NotFound(name.to_owned()))?;
-            (log.file.try_clone().map_err(FileFault::io("read", &self.dir))?, log.size)
+            if from >= to.min(log.size) {
+                return Ok(Vec::new());
+            }
+            (Arc::clone(&log.file), log.find_window(&(from..to)), log.corrupt.is_empty())
         };
 
-        let length = usize::try_from(to.min(size).saturating_sub(from)).unwrap_or(0);
-        let mut bytes = vec![0; length];
-        file.read_exact_at(&mut bytes, from).map_err(FileFault::io("read", &self.path(name)?))?;
+        let (mut bytes, corrupt) = read_window(&file, &window);
+        if was_intact && let Some(range) = corrupt.first() {
+            tracing::warn!(log = name, at = range.start, "a WAL is corrupt and needs another replica");
+        }
+        if (!was_intact || !corrupt.is_empty())
+            && let Some(log) = lock(&self.logs).get_mut(name)
+        {
+            log.record_verification(&window, &corrupt);
+        }
+
+        let intact_end =
+            corrupt.iter().find(|range| range.end > from).map_or(window.end, |range| range.start);
+        if intact_end <= from {
+            return Err(WalStoreError::Corrupt { log: name.to_owned(), at: from });
+        }
+        bytes.truncate((to.min(intact_end) - window.start) as usize);
+        bytes.drain(..(from - window.start) as usize);
         Ok(bytes)
     }
 
@@ -233,6 +353,8 @@ impl WalStore {
     /// If its files cannot be removed.
     pub(crate) fn delete(&self, name: &str) -> Result<(), WalStoreError> {
         let path = self.path(name)?;
+        // A WAL that is being written again must not return after its deletion.
+        let _copying = lock(&self.copying);
         let mut logs = lock(&self.logs);
         if logs.remove(name).is_some() {
             // Remove the `.closed` file last. Otherwise a crash could leave the WAL writable again.
@@ -253,10 +375,12 @@ impl WalStore {
 /// Returns the disk ID of a WAL directory, if it has one.
 pub(crate) fn read_id(dir: &Path) -> Result<Option<String>, FileFault> {
     let path = dir.join("id");
-    match fs::read_to_string(&path) {
-        Ok(id) if id.len() == 12 => Ok(Some(id)),
+    match fs::read(&path) {
+        Ok(id) if id.len() == 12 && id.iter().all(u8::is_ascii_alphanumeric) => {
+            Ok(String::from_utf8(id).ok())
+        }
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(FileFault::io("read", &path)(error)),
-        // A power loss interrupted the write, so this ID was never published.
+        // The file is torn or corrupt. The WALs are found under a new ID too.
         _ => Ok(None),
     }
 }
@@ -281,26 +405,18 @@ fn load_or_create_id(dir: &Path, disk: Disk) -> Result<String, FileFault> {
 fn open_log(dir: &Path, name: &str, disk: Disk) -> Result<WalFile, FileFault> {
     let path = dir.join(format!("{name}.log"));
     let file = OpenOptions::new().read(true).write(true).open(&path).map_err(FileFault::io("open", &path))?;
-    let bytes = fs::read(&path).map_err(FileFault::io("read", &path))?;
-    let size = block::valid_prefix_len(&bytes) as u64;
-
-    let tail = &bytes[size as usize..];
-    if block::contains_valid_block(tail) {
-        let kept = dir.join(format!("{name}.corrupt"));
-        let written = fs::write(&kept, tail).and_then(|()| disk.sync_file(&File::open(&kept)?));
-        written.map_err(FileFault::io("write", &kept))?;
-        disk.sync_dir(dir)?;
-        tracing::error!(at = size, kept = %kept.display(), "a WAL is corrupt; the rest needs another replica");
+    let mut log = WalFile::load(file).map_err(FileFault::io("read", &path))?;
+    if let Some(range) = log.corrupt.first() {
+        tracing::warn!(log = name, at = range.start, "a WAL is corrupt and needs another replica");
     }
-    if !tail.is_empty() {
-        file.set_len(size).map_err(FileFault::io("truncate", &path))?;
-    }
+    log.file.set_len(log.size).map_err(FileFault::io("truncate", &path))?;
 
     // A killed process may have left blocks in the page cache only. From now on they count as a replica.
-    disk.sync_file(&file).map_err(FileFault::io("fsync", &path))?;
+    disk.sync_file(&log.file).map_err(FileFault::io("fsync", &path))?;
 
     let marker = dir.join(format!("{name}.closed"));
-    Ok(WalFile { file, size, closed: marker.try_exists().map_err(FileFault::io("stat", &marker))? })
+    log.closed |= marker.try_exists().map_err(FileFault::io("stat", &marker))?;
+    Ok(log)
 }
 
 #[cfg(test)]
@@ -342,8 +458,20 @@ mod tests {
 
         blocks[2 * block.len() - 2] = b'b';
         fs::write(dir.path().join("x.log"), &blocks).unwrap();
-        assert_eq!(open(dir.path()).bytes(), block.len() as u64);
-        assert_eq!(fs::read(dir.path().join("x.corrupt")).unwrap(), blocks[block.len()..]);
+        let store = open(dir.path());
+        let length = block.len() as u64;
+        assert_eq!(store.read("x", 0, u64::MAX).unwrap(), block);
+        assert!(matches!(store.read("x", length, u64::MAX), Err(WalStoreError::Corrupt { .. })));
+        assert_eq!(store.read("x", 2 * length, u64::MAX).unwrap(), block);
+
+        assert!(matches!(store.copy("y", 0, 3 * length, &blocks), Err(WalStoreError::InvalidBlocks(_))));
+        assert!(matches!(store.complete("x", length, &blocks), Err(WalStoreError::InvalidBlocks(_))));
+        store.complete("x", length, &block).unwrap();
+        assert!(store.list()[0].corrupt.is_empty());
+
+        fs::remove_file(dir.path().join("x.log")).unwrap();
+        store.restore_if_removed("x").unwrap();
+        assert_eq!(fs::read(dir.path().join("x.log")).unwrap(), block.repeat(3));
     }
 
     #[test]
@@ -379,7 +507,8 @@ mod tests {
         assert!(matches!(store.copy("y", 6, size, &block[6..]), Err(WalStoreError::SizeMismatch { .. })));
         store.copy("y", 5, size, &block[5..]).unwrap();
         assert!(matches!(store.append("y", size, &block), Err(WalStoreError::Closed(_))));
-        assert_eq!(store.list(), [("x".to_owned(), 2 * size, true), ("y".to_owned(), size, true)]);
+        let listed = Vec::from_iter(store.list().into_iter().map(|log| (log.name, log.size, log.closed)));
+        assert_eq!(listed, [("x".to_owned(), 2 * size, true), ("y".to_owned(), size, true)]);
         store.delete("y").unwrap();
         store.delete("x").unwrap();
         store.delete("x").unwrap();

@@ -23,7 +23,10 @@ pub(super) struct WalListing {
 /// # Errors
 /// If the endpoint files cannot be read.
 pub(super) async fn list_wals(client: &WalClient) -> Result<WalListing, FileFault> {
-    let endpoints = client.endpoints()?;
+    Ok(list_wals_on(client, client.endpoints()?).await)
+}
+
+pub(super) async fn list_wals_on(client: &WalClient, endpoints: Vec<WalEndpoint>) -> WalListing {
     let lists = join_all(endpoints.iter().map(|endpoint| client.list(endpoint))).await;
 
     let mut listing = WalListing::default();
@@ -42,5 +45,7 @@ pub(super) async fn list_wals(client: &WalClient) -> Result<WalListing, FileFaul
             }
         }
     }
-    Ok(listing)
+
+    listing.wals.values_mut().for_each(WalReplicas::ignore_torn_tail);
+    listing
 }

@@ -8,9 +8,10 @@ use tepui_std_ext::clock::unix_time_ms;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
+use super::coverage::describe_absent;
 use super::dedup::{
-    SenderSequences, SequenceGap, WalCursor, ended_updates, lost_updates, removal_update, unread_update,
-    unseen_update,
+    SenderSequences, SequenceGap, WalCursor, ended_updates, lost_updates, removal_update, reopened_updates,
+    unread_update, unseen_update,
 };
 use super::discovery::{WalListing, list_wals};
 use super::gaps::{BlockedWals, Diagnosis, GapSurvey, KnownGaps};
@@ -84,23 +85,19 @@ impl WalEnumerator {
     ) -> Result<Scan, SourceError> {
         let wal_error = |error: String| SourceError::io("the receiver WALs")(std::io::Error::other(error));
         let client = self.client.clone();
+        let _scanning = client.custody().scanning.lock().await;
         let mut listing = list_wals(&client).await.map_err(|error| wal_error(error.to_string()))?;
         self.watcher.record_listing(&listing);
         self.watcher.poll_ahead(&client);
         let mut updates = expire_entries(position, &listing);
 
-        let mut deletions = Vec::new();
-        for log in position.keys().filter_map(|name| name.strip_prefix(ENDED_PREFIX)) {
-            if let Some(replicas) = listing.wals.remove(log) {
-                deletions.push(delete_replicas(&client, log, replicas));
-            }
-        }
-        run_concurrently(deletions).await;
+        let reopened = delete_ended(&client, position, &mut listing).await;
+        let mut hidden = !reopened.is_empty();
+        updates.extend(reopened);
 
-        let mut hidden = self.check_missing(position, &mut listing, &mut updates)?;
+        hidden |= self.check_missing(position, &mut listing, &mut updates)?;
         let WalListing { wals, reachable, unreachable } = listing;
-        // With this many servers unreachable, all replicas of an unknown WAL may be on them.
-        hidden |= unreachable.len() as u64 >= self.copies;
+        hidden |= self.may_hide_wal(&unreachable);
 
         let mut senders = SenderSequences::new(position, unix_time_ms().cast_signed());
         let mut logs = Vec::new();
@@ -110,7 +107,9 @@ impl WalEnumerator {
             let end = replicas.replicated_size();
             logs.push((WalCursor { name, offset, records, end }, replicas));
         }
-        self.repair_wals(&mut logs, &reachable, &unreachable).await;
+        Box::pin(self.repair_wals(&mut logs, &reachable, &unreachable)).await;
+        let corruption = self.check_holes(&mut logs, unreachable.is_empty())?;
+        hidden |= corruption.is_some();
 
         order::align(&self.job, position, &mut logs);
 
@@ -120,12 +119,19 @@ impl WalEnumerator {
         let all_listed = unreachable.is_empty() && !hidden;
         let gap = self.read(&client, &mut logs, &mut senders, &mut left, &mut chunks, all_listed).await?;
         hidden |= !logs.iter().all(is_fully_readable);
+        let awaits_dirs = self.awaits_missing_dirs(&unreachable);
 
         // An unreachable server holds nothing up while the others have all of its data.
         let unreadable = self.report_unreadable(&unreachable, gap.as_ref());
         self.is_stalled = hidden || gap.is_some();
-        let stall_reason = if self.is_stalled { unreadable } else { None };
-        updates.extend(unseen_update(position, hidden && self.job.uses_watermark()));
+        let stall_reason = if awaits_dirs {
+            describe_absent(&client.roster().borrow(), self.copies).or(unreadable)
+        } else if self.is_stalled {
+            unreadable.or(corruption)
+        } else {
+            None
+        };
+        updates.extend(unseen_update(position, awaits_dirs || (hidden && self.job.uses_watermark())));
 
         let first_times = Box::pin(order::peek(&self.job, &client, position, &logs, &before)).await;
         let mut closings = Vec::new();
@@ -198,6 +204,43 @@ impl WalEnumerator {
         Ok(is_waiting)
     }
 
+    /// Handles the WALs whose next block is corrupt in every replica. Describes one that may still turn up intact.
+    fn check_holes(
+        &mut self,
+        logs: &mut [(WalCursor, WalReplicas)],
+        all_respond: bool,
+    ) -> Result<Option<String>, SourceError> {
+        let mut waiting = None;
+        for (log, replicas) in logs.iter_mut().filter(|(_, replicas)| replicas.is_corrupt()) {
+            let Some(hole) = replicas.find_holes().into_iter().find(|hole| hole.contains(&log.offset)) else {
+                continue;
+            };
+
+            let problem = format!("WAL {} is corrupt at byte {} on every disk", log.name, log.offset);
+            if all_respond && self.missing.observe(&problem) >= MISSING_DATA_TIMEOUT {
+                self.on_wal_lost(&log.name, log.offset, hole.end)?;
+                log.offset = hole.end;
+            } else {
+                waiting = Some(problem);
+            }
+        }
+        Ok(waiting)
+    }
+
+    /// Returns whether all replicas of an unknown WAL may be on the unreachable servers.
+    fn may_hide_wal(&self, unreachable: &[WalEndpoint]) -> bool {
+        self.client.roster().borrow().may_hold_all_copies(unreachable, self.copies)
+    }
+
+    /// Returns whether windows stay open for records in directories that their agents no longer have.
+    fn awaits_missing_dirs(&self, unreachable: &[WalEndpoint]) -> bool {
+        let roster = self.client.roster().borrow();
+        self.on_gap == OnGap::Fail
+            && self.job.uses_watermark()
+            && roster.missing_disks().next().is_some()
+            && roster.may_hold_all_copies(roster.missing_disks().chain(unreachable), self.copies)
+    }
+
     /// Returns a message that names the unreachable agents, if they may hold up the job. Changes no disk.
     pub(crate) async fn check_availability(&mut self) -> Option<String> {
         let listing = list_wals(&self.client).await.ok()?;
@@ -205,7 +248,7 @@ impl WalEnumerator {
     }
 
     fn describe_outage(&mut self, listing: &WalListing) -> Option<String> {
-        let may_hide_wal = listing.unreachable.len() as u64 >= self.copies || listing.reachable.is_empty();
+        let may_hide_wal = self.may_hide_wal(&listing.unreachable) || listing.reachable.is_empty();
         let unreadable = self.report_unreadable(&listing.unreachable, None);
         if may_hide_wal || self.is_stalled { unreadable } else { None }
     }
@@ -358,7 +401,7 @@ impl WalEnumerator {
         gap: Option<&SequenceGap>,
     ) -> Option<String> {
         let agents: Vec<&str> = unreachable.iter().map(|endpoint| endpoint.agent.as_str()).collect();
-        let holds_watermark = self.job.uses_watermark() && unreachable.len() as u64 >= self.copies;
+        let holds_watermark = self.job.uses_watermark() && self.may_hide_wal(unreachable);
         let stall_reason = if agents.is_empty() {
             gap.map(|gap| format!("request {} of sender {} has not been found yet", gap.missing, gap.sender))
         } else {
@@ -447,9 +490,14 @@ async fn repair_wal(
     reachable: &[WalEndpoint],
     waited: Duration,
 ) {
-    if replicas.repair(client, reachable).await {
-        log.end = replicas.replicated_size();
-    } else if waited >= MISSING_DATA_TIMEOUT {
+    if let Some(_claim) = client.custody().claim(&log.name)
+        && let Err(error) = Box::pin(replicas.repair(client, reachable)).await
+    {
+        debug!(%error, log = log.name, "failed to re-replicate WAL; will retry");
+    }
+
+    log.end = replicas.replicated_size();
+    if waited >= MISSING_DATA_TIMEOUT {
         // If no agent can take a replica, waiting longer does not make the data safer.
         log.end = replicas.max_size();
     }
@@ -464,7 +512,28 @@ async fn end_wal(client: &WalClient, log: &WalCursor, replicas: &WalReplicas) ->
     }
 }
 
+/// Takes the ended WALs out of the listing and deletes them. Returns the updates that reopen those with further blocks:
+/// they were ended at a truncated replica while this one was unreachable.
+async fn delete_ended(client: &WalClient, position: &Position, listing: &mut WalListing) -> Vec<Chunk> {
+    let mut deletions = Vec::new();
+    let mut updates = Vec::new();
+    for (entry, end) in position {
+        let Some(log) = entry.strip_prefix(ENDED_PREFIX) else { continue };
+        let Some(replicas) = listing.wals.remove(log) else { continue };
+
+        if replicas.max_size() > end.offset && !replicas.is_corrupt() {
+            updates.extend(reopened_updates(log, end.offset));
+        } else {
+            deletions.push(delete_replicas(client, log, replicas));
+        }
+    }
+
+    run_concurrently(deletions).await;
+    updates
+}
+
 async fn delete_replicas(client: &WalClient, log: &str, replicas: WalReplicas) {
+    let Some(_claim) = client.custody().claim(log) else { return };
     for endpoint in replicas.endpoints() {
         if let Err(error) = client.delete(endpoint, log).await {
             debug!(%error, log, "failed to delete WAL; will retry");
@@ -497,9 +566,10 @@ mod tests {
     }
 
     fn list_servers(reachable: usize, unreachable: usize) -> WalListing {
+        let on_agent = |number: usize| WalEndpoint { agent: number.to_string(), ..WalEndpoint::default() };
         WalListing {
             reachable: vec![WalEndpoint::default(); reachable],
-            unreachable: vec![WalEndpoint::default(); unreachable],
+            unreachable: (0..unreachable).map(on_agent).collect(),
             ..WalListing::default()
         }
     }

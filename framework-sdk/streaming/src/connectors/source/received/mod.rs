@@ -13,6 +13,8 @@
 //! enumerator.rs   split enumerator: queries all WAL servers and reads ahead (driver)
 //! discovery.rs    which server has which WALs
 //! replication.rs  the replicas of a WAL, and re-replication
+//! keeper.rs       restores replicas and empties leaving disks, whatever the batches do (driver)
+//! coverage.rs     what a listing proves about zones and absent disks (pure)
 //! watcher.rs      waits for records
 //! grace.rs        grace periods for unreachable WAL servers
 //! order.rs        which WAL is read first, and the time at which an unread one begins
@@ -21,11 +23,13 @@
 //! reader.rs       reads exactly one range from any replica (executors)
 //! ```
 
+mod coverage;
 mod dedup;
 mod discovery;
 mod enumerator;
 mod gaps;
 mod grace;
+mod keeper;
 mod order;
 mod reader;
 mod replication;
@@ -34,6 +38,7 @@ mod watcher;
 pub(crate) use enumerator::WalEnumerator;
 #[cfg(test)]
 pub(crate) use enumerator::sequence_numbers;
+pub(crate) use keeper::ReplicaKeeper;
 pub(crate) use reader::WalRangeReader;
 
 const ENDED_PREFIX: &str = "ended/";

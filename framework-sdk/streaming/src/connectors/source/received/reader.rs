@@ -98,7 +98,7 @@ impl WalRangeReader {
 
             let Ok(result) = timeout(HEDGE_DELAY, reads.next()).await else { continue };
             match result {
-                None => return Err(missing),
+                None => return Box::pin(read_in_pieces(client, &endpoints, range)).await.ok_or(missing),
                 Some(Ok(bytes)) => return Ok(bytes),
                 Some(Err((reason, responded))) => {
                     debug!(reason, log = range.file, "failed to read range; trying another replica");
@@ -145,6 +145,27 @@ async fn read_replica(
         ));
     }
     Ok(bytes.into())
+}
+
+/// Reads a range whose replicas are corrupt in different blocks.
+async fn read_in_pieces(client: &WalClient, endpoints: &[WalEndpoint], range: &Range) -> Option<Bytes> {
+    let mut bytes = Vec::new();
+    loop {
+        let before = bytes.len();
+        for endpoint in endpoints {
+            let at = range.start + bytes.len() as u64;
+            if at >= range.end {
+                return (crc32fast::hash(&bytes) == range.crc).then(|| bytes.into());
+            }
+            bytes.extend_from_slice(
+                &client.read(endpoint, &range.file, at, range.end).await.unwrap_or_default(),
+            );
+        }
+
+        if bytes.len() == before {
+            return None;
+        }
+    }
 }
 
 fn parse_records(range: &Range, bytes: &Bytes) -> Result<Vec<Message>, SourceError> {

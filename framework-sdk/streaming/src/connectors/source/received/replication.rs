@@ -3,12 +3,16 @@
 //! A batch is planned only from data that is on the required number of disks. Data that only one disk has is
 //! re-replicated first; otherwise it could be lost with that disk after being planned.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use tracing::{debug, info};
 
 use super::dedup::WalCursor;
+use crate::language::digest::hex_sha256;
 use crate::storage::wal::MAX_APPEND_BYTES;
+use crate::storage::wal::block::valid_prefix_len;
 use crate::storage::wal::client::{WalClient, WalClientError, WalInfo};
 use crate::storage::wal::endpoint::WalEndpoint;
 
@@ -27,6 +31,17 @@ pub(super) fn original_disks(log: &str) -> impl Iterator<Item = &str> {
     log.trim_end_matches(UNREPLICATED_SUFFIX).split('-').skip(1)
 }
 
+/// Why a replica was not written.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RepairError {
+    #[error(transparent)]
+    Request(#[from] WalClientError),
+    #[error("no replica has an intact block at byte {0}")]
+    Unreadable(u64),
+    #[error("no other receiver is running")]
+    NoTarget,
+}
+
 /// The reachable replicas of one WAL.
 #[derive(Debug)]
 pub(super) struct WalReplicas {
@@ -40,7 +55,9 @@ impl WalReplicas {
     }
 
     pub(super) fn add(&mut self, endpoint: &WalEndpoint, info: WalInfo) {
-        self.holders.push((endpoint.clone(), info));
+        // Servers that verify their reads are asked first.
+        let index = if endpoint.is_legacy() { self.holders.len() } else { 0 };
+        self.holders.insert(index, (endpoint.clone(), info));
     }
 
     pub(super) fn endpoints(&self) -> impl Iterator<Item = &WalEndpoint> {
@@ -74,57 +91,181 @@ impl WalReplicas {
         self.is_replicated() && self.holders.iter().any(|(_, info)| info.writing)
     }
 
-    /// Re-replicates data that only one disk has. `reachable` lists the reachable servers. Returns whether it
-    /// succeeded.
-    pub(super) async fn repair(&mut self, client: &WalClient, reachable: &[WalEndpoint]) -> bool {
-        self.holders.sort_by_key(|(_, info)| std::cmp::Reverse(info.size));
-        let Some((source, _)) = self.holders.first().cloned() else { return false };
-        let (target, target_size) = match self.holders.get(1) {
-            Some((endpoint, info)) => (endpoint.clone(), info.size),
-            // Any other server can take the replica.
-            None => match reachable.iter().find(|endpoint| endpoint.id != source.id) {
-                Some(endpoint) => (endpoint.clone(), 0),
-                None => return false,
-            },
-        };
+    /// Returns the ranges that are corrupt in every replica that reaches them.
+    pub(super) fn find_holes(&self) -> Vec<Range<u64>> {
+        let size = self.max_size();
+        let mut holes = Vec::from_iter(std::iter::once(0..size));
+        for (_, info) in &self.holders {
+            let lacking = info.corrupt.iter().cloned().chain(std::iter::once(info.size..size));
+            let common = lacking.flat_map(|range| {
+                holes.iter().map(move |hole| hole.start.max(range.start)..hole.end.min(range.end))
+            });
+            holes = common.filter(|range| !range.is_empty()).collect();
+        }
+        holes
+    }
 
-        let copied = async {
-            // Close the source first, so that its size is final.
-            let size = client.close(&source, &self.name).await?;
-            if target_size > 0 && size - target_size.min(size) <= MAX_APPEND_BYTES {
-                let bytes = client.read(&source, &self.name, target_size, size).await?;
-                client.complete(&target, &self.name, target_size, bytes).await?;
-                return Ok(Some(size));
-            }
+    /// Ends the WAL at corrupt data that another replica never received, and that was therefore not acknowledged.
+    pub(super) fn ignore_torn_tail(&mut self) {
+        if self.holders.len() < 2 || !self.is_corrupt() {
+            return;
+        }
 
-            let mut at = 0;
-            while at < size {
-                let bytes = client.read(&source, &self.name, at, size.min(at + MAX_APPEND_BYTES)).await?;
-                let length = bytes.len() as u64;
-                if length == 0 {
-                    // A host that lost power may have less data than it reported.
-                    return Ok(None);
-                }
-                client.copy(&target, &self.name, at, size, bytes).await?;
-                at += length;
-            }
-            Ok::<Option<u64>, WalClientError>(Some(size))
-        };
+        let replicated = self.replicated_size();
+        let Some(tail) = self.find_holes().into_iter().find(|hole| hole.start >= replicated) else { return };
+        for (_, info) in &mut self.holders {
+            info.size = info.size.min(tail.start);
+            info.corrupt.retain(|range| range.start < tail.start);
+        }
+    }
 
-        match copied.await {
-            Ok(None) => false,
-            Ok(Some(size)) => {
-                info!(log = self.name, agent = target.agent, "WAL re-replicated");
-                let info = WalInfo { name: self.name.clone(), size, closed: true, writing: false };
-                self.holders.retain(|(endpoint, _)| endpoint.id != source.id && endpoint.id != target.id);
-                self.holders.extend([(source, info.clone()), (target, info)]);
-                true
+    /// Returns whether any replica is known to have a corrupt block.
+    pub(super) fn is_corrupt(&self) -> bool {
+        self.holders.iter().any(|(_, info)| !info.corrupt.is_empty())
+    }
+
+    /// Returns those of `disks` that have the whole WAL intact.
+    pub(super) fn find_complete<'a>(&self, disks: &'a [WalEndpoint]) -> Vec<&'a WalEndpoint> {
+        let size = self.max_size();
+        let complete = self.holders.iter().filter(|(_, info)| info.size == size && info.corrupt.is_empty());
+        complete.filter_map(|(holder, _)| disks.iter().find(|disk| disk.id == holder.id)).collect()
+    }
+
+    /// Returns whether `disks` have the required number of complete replicas.
+    pub(super) fn is_safe_on(&self, disks: &[WalEndpoint]) -> bool {
+        let required = if self.name.ends_with(UNREPLICATED_SUFFIX) { 1 } else { 2 };
+        self.max_size() == 0 || self.find_complete(disks).len() >= required
+    }
+
+    /// Returns the disks on which one more replica would help, best first.
+    pub(super) fn rank_targets<'a>(&self, disks: &'a [WalEndpoint]) -> Vec<&'a WalEndpoint> {
+        let complete = self.find_complete(disks);
+        let adds_zone = |disk: &WalEndpoint| complete.iter().all(|holder| holder.is_in_other_zone(disk));
+
+        let mut targets = Vec::from_iter(disks);
+        targets.retain(|disk| self.endpoints().all(|holder| holder.id != disk.id));
+        if self.is_safe_on(disks) {
+            let is_in_one_zone =
+                complete.len() > 1 && complete.iter().all(|disk| disk.zone == complete[0].zone);
+            targets.retain(|disk| is_in_one_zone && self.max_size() > 0 && adds_zone(disk));
+        }
+
+        // The hash spreads the WALs of a lost disk over the others.
+        targets.sort_by_cached_key(|disk| {
+            (!adds_zone(disk), hex_sha256(format!("{}{}", self.name, disk.id).as_bytes()))
+        });
+        targets
+    }
+
+    /// Closes the WAL, repairs its replicas on `disks`, and adds those that it lacks. The caller must hold its claim.
+    ///
+    /// # Errors
+    /// If `disks` still lack a required replica.
+    pub(super) async fn repair(
+        &mut self,
+        client: &WalClient,
+        disks: &[WalEndpoint],
+    ) -> Result<(), RepairError> {
+        self.fence(client).await?;
+        let size = self.max_size();
+        let complete = WalInfo { name: self.name.clone(), size, closed: true, ..WalInfo::default() };
+
+        let mut last_error = RepairError::NoTarget;
+        for (index, (holder, info)) in self.holders.clone().into_iter().enumerate() {
+            if disks.iter().all(|disk| disk.id != holder.id) {
+                continue;
             }
-            Err(error) => {
-                debug!(%error, log = self.name, "failed to re-replicate WAL; will retry");
-                false
+            match self.complete_replica(client, &holder, &info).await {
+                Ok(()) => self.holders[index].1 = complete.clone(),
+                Err(error) => last_error = error,
             }
         }
+        if let Some(hole) = self.find_holes().first() {
+            return Err(RepairError::Unreadable(hole.start));
+        }
+
+        let mut failed = Vec::new();
+        while let Some(target) = self.rank_targets(disks).into_iter().find(|disk| !failed.contains(disk)) {
+            match self.copy_to(client, target).await {
+                Ok(()) => self.add(target, complete.clone()),
+                Err(error) => {
+                    failed.push(target);
+                    last_error = error;
+                }
+            }
+        }
+        if self.is_safe_on(disks) { Ok(()) } else { Err(last_error) }
+    }
+
+    /// Closes the replicas, so that the size is final. One is enough.
+    async fn fence(&mut self, client: &WalClient) -> Result<(), WalClientError> {
+        // The writer's server goes first. It waits for the write in progress, so no sender sees an error.
+        self.holders.sort_by_key(|(_, info)| !info.writing);
+
+        let mut result = Ok(());
+        for (endpoint, info) in self.holders.iter_mut().filter(|(_, info)| !info.closed) {
+            match client.close(endpoint, &info.name).await {
+                Ok(size) => *info = WalInfo { size, closed: true, writing: false, ..info.clone() },
+                Err(error) => result = Err(error),
+            }
+        }
+
+        // A full disk cannot close a WAL, but it can be sealed.
+        let is_fenced = self.holders.iter().any(|(disk, info)| info.closed || disk.sealed.is_some());
+        if is_fenced { Ok(()) } else { result }
+    }
+
+    /// Gives a replica the blocks that are corrupt or missing in it.
+    async fn complete_replica(
+        &self,
+        client: &WalClient,
+        target: &WalEndpoint,
+        info: &WalInfo,
+    ) -> Result<(), RepairError> {
+        let mut lacking = info.corrupt.clone();
+        match lacking.last_mut() {
+            Some(last) if last.end >= info.size => last.end = self.max_size(),
+            _ => lacking.push(info.size..self.max_size()),
+        }
+
+        for range in lacking.into_iter().filter(|range| !range.is_empty()) {
+            let mut at = range.start;
+            while at < range.end {
+                let blocks = self.read_blocks(client, at..range.end).await?;
+                let length = blocks.len() as u64;
+                client.complete(target, &self.name, at, blocks).await?;
+                at += length;
+            }
+            info!(log = self.name, agent = target.agent, ?range, "WAL replica repaired");
+        }
+        Ok(())
+    }
+
+    async fn copy_to(&self, client: &WalClient, target: &WalEndpoint) -> Result<(), RepairError> {
+        let size = self.max_size();
+        let mut at = 0;
+        while at < size {
+            let blocks = self.read_blocks(client, at..size).await?;
+            let length = blocks.len() as u64;
+            client.copy(target, &self.name, at, size, blocks).await?;
+            at += length;
+        }
+
+        info!(log = self.name, agent = target.agent, "WAL re-replicated");
+        Ok(())
+    }
+
+    /// Reads whole, verified blocks at the start of `range`, as many as one request can carry.
+    async fn read_blocks(&self, client: &WalClient, range: Range<u64>) -> Result<Bytes, RepairError> {
+        let to = range.end.min(range.start + MAX_APPEND_BYTES);
+        for (endpoint, _) in self.holders.iter().filter(|(_, info)| info.size > range.start) {
+            let mut bytes = client.read(endpoint, &self.name, range.start, to).await.unwrap_or_default();
+            bytes.truncate(valid_prefix_len(&bytes));
+            if !bytes.is_empty() {
+                return Ok(bytes);
+            }
+        }
+        Err(RepairError::Unreadable(range.start))
     }
 
     /// Reads up to `max_bytes` bytes at the WAL's position from any replica that responds.
@@ -169,6 +310,26 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
+
+    fn replicas_with(holders: &[(u64, Range<u64>)]) -> WalReplicas {
+        let mut replicas = WalReplicas::new("1-a-b");
+        for (size, corrupt) in holders.iter().cloned() {
+            let corrupt = Vec::from_iter((!corrupt.is_empty()).then_some(corrupt));
+            replicas.add(&WalEndpoint::default(), WalInfo { size, corrupt, ..WalInfo::default() });
+        }
+        replicas.ignore_torn_tail();
+        replicas
+    }
+
+    #[test]
+    fn a_hole_is_acknowledged_data_that_no_replica_has_intact() {
+        assert_eq!(replicas_with(&[(90, 10..20), (90, 20..30)]).find_holes().pop(), None);
+        assert_eq!(replicas_with(&[(90, 10..30), (90, 20..40)]).find_holes().pop(), Some(20..30));
+        assert_eq!(replicas_with(&[(90, 80..90)]).find_holes().pop(), Some(80..90));
+
+        let torn = replicas_with(&[(90, 80..90), (80, 0..0)]);
+        assert_eq!((torn.max_size(), torn.is_corrupt()), (80, false));
+    }
 
     #[test]
     fn a_bounded_number_of_operations_run_at_once() {

@@ -7,7 +7,7 @@ use super::kafka::{MessageFormat, OnGap, Taken};
 use super::restart::{RestartPolicy, read_restart_policy};
 use super::secrets::read_secret_path;
 use crate::language::job::parse::section::Section;
-use crate::language::job::parse::validate::read_path;
+use crate::language::job::parse::validate::parse_local_path;
 
 /// Placeholder for the agent ID in `source.wal`, so that agents on one host do not share a directory.
 const AGENT_PLACEHOLDER: &str = "{agent}";
@@ -18,7 +18,7 @@ const MAX_RETIRED_AGENTS: usize = 1000;
 pub struct Receiver {
     pub protocol: Protocol,
     pub listen: SocketAddr,
-    /// WAL directory on each agent's local disk.
+    /// WAL directory on each agent's local disk. Empty if the agents provide it.
     pub wal: PathBuf,
     /// Number of agents that must persist a request before it is acknowledged.
     pub copies: u64,
@@ -63,7 +63,14 @@ impl Receiver {
             SocketAddr::from(([127, 0, 0, 1], 0))
         });
 
-        let wal = read_path(section, "wal");
+        let wal = match section.optional_text("wal") {
+            Some(text) if text.is_empty() => {
+                section.report("wal", "must not be empty; without this key, the agents provide a directory");
+                PathBuf::new()
+            }
+            Some(text) => parse_local_path(section, "wal", &text, "local paths and file:// URIs"),
+            None => PathBuf::new(),
+        };
         let formats = [("json", MessageFormat::Json), ("csv", MessageFormat::Csv)];
         let gaps = [("fail", OnGap::Fail), ("skip", OnGap::Skip)];
         let (numbered, token_file) = match protocol {
@@ -121,9 +128,14 @@ impl Receiver {
         paths
     }
 
-    /// Returns the WAL directory of one agent.
-    pub(crate) fn wal_dir(&self, agent: &str) -> PathBuf {
-        PathBuf::from(self.wal.to_string_lossy().replace(AGENT_PLACEHOLDER, agent))
+    /// Returns `source.wal`, if it is set.
+    pub(crate) fn wal_path(&self) -> Option<&Path> {
+        (!self.wal.as_os_str().is_empty()).then_some(self.wal.as_path())
+    }
+
+    /// Returns the WAL directory of one agent, unless the agent provides it.
+    pub(crate) fn wal_dir(&self, agent: &str) -> Option<PathBuf> {
+        Some(PathBuf::from(self.wal_path()?.to_string_lossy().replace(AGENT_PLACEHOLDER, agent)))
     }
 }
 

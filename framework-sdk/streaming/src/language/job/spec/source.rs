@@ -132,7 +132,7 @@ impl Source {
             Input::Generator(_) => Vec::new(),
             Input::Kafka(topic) => topic.paths(),
             Input::Received(receiver) => {
-                let mut paths = vec![("source.wal", receiver.wal.as_path())];
+                let mut paths = Vec::from_iter(receiver.wal_path().map(|path| ("source.wal", path)));
                 paths.extend(receiver.credential_paths());
                 paths.retain(|(_, path)| super::secrets::secret_name(path).is_none());
                 paths

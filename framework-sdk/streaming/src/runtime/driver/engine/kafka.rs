@@ -5,6 +5,7 @@ use super::{Engine, MAX_ERROR_CHARS, SlotExecutor};
 use crate::connectors::source::SplitEnumerator;
 use crate::runtime::driver::EngineError;
 use crate::runtime::probe::Probe;
+use crate::runtime::receiver::list_wal_warnings;
 use crate::storage::register::{EndOffsets, Register, RegisterStore};
 
 impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
@@ -33,9 +34,11 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.combine_warnings(of_mirror)
     }
 
-    /// Keeps the mirror's warning in the status current while no batch is committed.
-    pub(super) async fn report_mirror(&mut self) -> Result<(), EngineError> {
-        if !matches!(&self.enumerator, SplitEnumerator::Kafka(kafka) if kafka.mirror().is_some()) {
+    /// Keeps the warnings of the mirror and of receivers current while no batch is committed.
+    pub(super) async fn report_warnings(&mut self) -> Result<(), EngineError> {
+        let has_mirror =
+            matches!(&self.enumerator, SplitEnumerator::Kafka(kafka) if kafka.mirror().is_some());
+        if !has_mirror && !matches!(self.enumerator, SplitEnumerator::Received(_)) {
             return Ok(());
         }
         self.store_warning(self.find_warning()).await
@@ -50,7 +53,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     }
 
     fn combine_warnings(&self, of_mirror: Option<String>) -> Option<String> {
-        let all = self.setup.slots.warning().into_iter().chain(of_mirror);
+        let all =
+            list_wal_warnings(&self.setup.job).into_iter().chain(self.setup.slots.warning()).chain(of_mirror);
         let text = all.reduce(|first, second| format!("{first}; {second}"))?;
         Some(text.chars().take(MAX_ERROR_CHARS).collect())
     }

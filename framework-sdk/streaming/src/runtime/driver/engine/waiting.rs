@@ -24,7 +24,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             let started = Instant::now();
             self.take_turn(&mut schedule, started).await?;
             Box::pin(self.details.flush(&self.setup.store, self.register.finished)).await;
-            self.report_mirror().await?;
+            self.report_warnings().await?;
 
             let ended = Instant::now();
             match &self.register.plan {

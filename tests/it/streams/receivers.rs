@@ -1,0 +1,88 @@
+//! Receivers and their agents: the WAL directory that an agent provides, drains, and an unusable `source.wal`.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use axum::Router;
+use axum::http::StatusCode;
+use axum::routing::post;
+use tepui_streaming::Job;
+use tepui_tests::harness::{self, eventually, receiver_addresses};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+use crate::TEPUI;
+use crate::streams::fixture::{SubmittedJob, run_tepui};
+
+const SOURCE: &str =
+    "[source]\nkind = 'http'\nlisten = '127.0.0.1:0'\ncolumns = [{ name = 'n', type = 'int' }]";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retiring_every_receivers_agent_while_the_sink_is_down_loses_nothing() -> anyhow::Result<()> {
+    let rows = Arc::new(Mutex::new(Vec::new()));
+    let is_up = Arc::new(AtomicBool::new(false));
+    let received = Arc::clone(&rows);
+    let accepts = Arc::clone(&is_up);
+    let accept = move |body: String| {
+        if !accepts.load(Ordering::Relaxed) {
+            return std::future::ready(StatusCode::SERVICE_UNAVAILABLE);
+        }
+        received.lock().unwrap().extend(body.lines().map(str::to_owned));
+        std::future::ready(StatusCode::OK)
+    };
+    let router: Router = Router::new().route("/", post(accept));
+
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?;
+    let mut server = JoinSet::new();
+    server.spawn(async move { axum::serve(listener, router).await });
+
+    let dir = tempfile::tempdir()?;
+    let job = Job::from_toml_str(&format!(
+        "name = 'events'\ncheckpoint.path = '{}/state'\n\
+         sink = {{ kind = 'webhook', url = 'http://{address}/' }}\n{SOURCE}",
+        dir.path().display()
+    ))?;
+    let test = harness::start(harness::stable_options(TEPUI, 1, 4)).await?;
+    let stream = SubmittedJob::new(&test, job, &[]).await?;
+
+    let sent = Vec::from_iter((1..10).map(|number| format!("{{\"n\":{number}}}")));
+    for (number, record) in (1..).zip(&sent) {
+        stream.send(Some(number), record).await?;
+        // The first batch blocks at the sink, so the other records stay in the WALs.
+        stream.wait_until("a commit", |register| register.totals.records > 0).await?;
+    }
+
+    let provided = (0..4).flat_map(|agent| fs::read_dir(test.cluster.agent_dir(agent).join("wal")));
+    let modes = provided.flatten().map(|user| user.unwrap().metadata().unwrap().permissions().mode() & 0o777);
+    assert_eq!(Vec::from_iter(modes), [0o700, 0o700]);
+
+    for (agent, _) in receiver_addresses(&stream.job) {
+        run_tepui(&test.cluster.masters(), &["agents", "drain", &agent, "--mark-gone", "--wait"]).await?;
+        assert!(receiver_addresses(&stream.job).iter().all(|(listed, _)| *listed != agent));
+    }
+
+    is_up.store(true, Ordering::Relaxed);
+    eventually("all rows", || async { (rows.lock().unwrap().len() >= sent.len()).then_some(()) }).await?;
+    rows.lock().unwrap().sort();
+    assert_eq!(*rows.lock().unwrap(), sent);
+
+    let status = stream.status(&[]).await?;
+    assert!(!status.contains("gone"), "{status}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unusable_wal_directory_is_a_stall_that_names_it() -> anyhow::Result<()> {
+    let file = tempfile::NamedTempFile::new()?;
+    let path = file.path().display();
+    let job = Job::from_toml_str(&format!(
+        "name = 'events'\nsink.kind = 'stdout'\nexecutors.count = 1\n{SOURCE}\ncopies = 1\nwal = '{path}'"
+    ))?;
+
+    let test = harness::start(harness::stable_options(TEPUI, 1, 1)).await?;
+    let stream = SubmittedJob::new(&test, job, &[]).await?;
+    stream.wait_for_stall(Some(&format!("cannot use its WAL directory in {path}"))).await
+}
