@@ -13,6 +13,9 @@ use crate::Error;
 /// Path in the work directory. A master's file has the same path and the same `mode` key.
 pub(crate) const STATE_FILE: &str = "security/state.json";
 const FORMAT_VERSION: u32 = 1;
+/// Starts the last member of the object: the checksum of all before it. Earlier releases ignore it and write none.
+const CHECKSUM_KEY: &str = r#","crc32c":"#;
+const REMEDY: &str = "remove it and join again with --token-file";
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct StoredState {
@@ -54,19 +57,23 @@ impl StoredState {
 
         let path = path.to_owned();
         match serde_json::from_slice::<Self>(&bytes) {
+            Ok(state) if state.format == FORMAT_VERSION && !matches_checksum(&bytes) => {
+                Err(Error::Corrupt { path, offset: 0, reason: format!("checksum mismatch; {REMEDY}") })
+            }
             Ok(state) if state.format == FORMAT_VERSION => Ok(state),
             Ok(state) => Err(Error::UnknownFormat { path, found: state.format, supported: FORMAT_VERSION }),
             // The parser's message may quote a key.
             Err(error) => {
-                let reason =
-                    "not an agent's security state; remove it and join again with --token-file".to_owned();
+                let reason = format!("not an agent's security state; {REMEDY}");
                 Err(Error::Corrupt { path, offset: error.column() as u64, reason })
             }
         }
     }
 
     pub(super) fn write(&self, path: &Path) -> Result<(), SecurityError> {
-        tepui_tls::write_private(path, &serde_json::to_vec(self)?).map_err(SecurityError::Store)
+        let object = serde_json::to_string(self)?;
+        let text = close_with_checksum(&object[..object.len() - 1]);
+        tepui_tls::write_private(path, text.as_bytes()).map_err(SecurityError::Store)
     }
 
     /// Returns the state under a new policy, and with a new identity if one is given.
@@ -100,6 +107,16 @@ impl StoredState {
     }
 }
 
+/// Completes a JSON object that lacks its closing brace.
+fn close_with_checksum(members: &str) -> String {
+    format!("{members}{CHECKSUM_KEY}{}}}", crc32c::crc32c(members.as_bytes()))
+}
+
+fn matches_checksum(bytes: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(bytes);
+    text.rsplit_once(CHECKSUM_KEY).is_none_or(|(members, _)| close_with_checksum(members) == text.trim_end())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -119,5 +136,31 @@ mod tests {
         assert_eq!((state.mode, state.identity.unwrap().renew_at_ms), (Mode::Strict, 7));
         assert!(matches!(read(&FORMAT_1[..40]), Err(Error::Corrupt { .. })));
         assert!(matches!(read(&FORMAT_1.replace(":1,", ":2,")), Err(Error::UnknownFormat { found: 2, .. })));
+    }
+
+    #[test]
+    fn damage_sweep_of_the_security_state_never_changes_a_value() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state");
+        let state: StoredState = serde_json::from_str(FORMAT_1).unwrap();
+        state.write(&path).unwrap();
+        let intact = fs::read(&path).unwrap();
+        assert!(StoredState::read(&path).is_ok());
+
+        for bit in (0..intact.len() * 8).step_by(tepui_testkit::scale(7, 1)) {
+            let mut flipped = intact.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            for corrupt in [&flipped[..], &intact[..bit / 8]] {
+                fs::remove_file(&path).unwrap();
+                fs::write(&path, corrupt).unwrap();
+                if let Ok(read) = StoredState::read(&path) {
+                    assert_eq!(
+                        serde_json::to_value(read).unwrap(),
+                        serde_json::to_value(&state).unwrap(),
+                        "{bit}"
+                    );
+                }
+            }
+        }
     }
 }
