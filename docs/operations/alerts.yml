@@ -84,8 +84,15 @@ groups:
         annotations:
           summary: "An agent's disk is full or failing"
           runbook: docs/operations/troubleshooting.md#an-agents-disk-is-full-or-failing
+      - alert: TepuiVolumeMissing
+        expr: max without (instance) (tepui_master_problems{kind="volume_missing"}) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "A persistent volume is gone or not mounted"
+          runbook: docs/operations/troubleshooting.md#a-volume-is-missing-or-unclaimed
       - alert: TepuiDrainBlocked
-        expr: max without (instance) (tepui_master_problems{kind="drain_blocked"}) > 0
+        expr: max without (instance) (tepui_master_problems{kind=~"drain_blocked|retirement_blocked"}) > 0
         for: 15m
         labels: { severity: warning }
         annotations:

@@ -12,6 +12,8 @@ pub const FIXED_PORTS_LABEL: &str = "tepui.fixed_ports";
 pub const OWNER_LABEL: &str = "tepui.job_volume";
 /// The reconciliation of an unknown task with this prefix returns an `AgentReport`.
 pub const PROBE_PREFIX: &str = "tepui:probe:";
+/// Follows [`PROBE_PREFIX`] and the name of a job in a probe for the agents that have unclaimed volumes of that job.
+pub const VOLUME_PROBE_SUFFIX: &str = ":volumes";
 
 /// Returns the label with which a task claims these ports.
 pub fn format_fixed_ports(ports: impl Iterator<Item = u16>) -> v1::Label {
@@ -37,6 +39,20 @@ pub fn parse_stand_in_ports(identity: &Identity) -> Vec<u16> {
 #[must_use]
 pub fn find_owner(identity: &Identity) -> Option<&str> {
     find_label(identity, OWNER_LABEL)
+}
+
+/// Returns the same as [`find_owner`] for a message with a stack of reservations.
+#[must_use]
+pub fn find_resource_owner(resource: &v1::Resource) -> Option<&str> {
+    let labels = &resource.reservations.last()?.labels.as_ref()?.labels;
+    labels.iter().find(|label| label.key() == OWNER_LABEL)?.value.as_deref()
+}
+
+/// Returns the job and the index for which the volumes with this ID were created.
+#[must_use]
+pub fn parse_volume_id(id: &str) -> Option<(&str, u32)> {
+    let mut parts = id.split('.');
+    Some((parts.next()?, parts.next()?.parse().ok()?))
 }
 
 fn find_label<'a>(identity: &'a Identity, name: &str) -> Option<&'a str> {

@@ -114,6 +114,9 @@ pub struct AccessCheck {
     pub role: Option<String>,
     /// The Unix user.
     pub user: Option<String>,
+    /// The principal that created a volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
     /// A host path or an endpoint.
     pub path: Option<String>,
     /// Whether a denial only hides the object from a view, so that it is not audited.

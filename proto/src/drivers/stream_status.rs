@@ -342,6 +342,36 @@ fn abridge(text: &str) -> String {
     truncate(&escape_control(&redact_text(text)), MAX_TEXT_BYTES).into_owned()
 }
 
+/// The part of a job's register of receivers that says where their WALs are.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct WalLocations {
+    disks: Vec<WalLocation>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct WalLocation {
+    agent: String,
+}
+
+impl WalLocations {
+    /// Key of the register.
+    pub const KEY: &str = "receivers";
+
+    /// Reads the register. One that another kind of driver has written names no agent.
+    #[must_use]
+    pub fn parse(value: &[u8]) -> Self {
+        serde_json::from_slice(value).unwrap_or_default()
+    }
+
+    /// Returns whether an agent has a WAL of the job.
+    #[must_use]
+    pub fn includes(&self, agent_id: &str) -> bool {
+        self.disks.iter().any(|disk| disk.agent == agent_id)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -37,6 +37,7 @@ kinds! {
     MASTER_DISK_FULL: "master_disk_full", Critical, 0, "a-masters-disk-is-full-or-slow";
     AGENT_DISK: "agent_disk", Critical, 0, "an-agents-disk-is-full-or-failing";
     AGENT_UNREACHABLE: "agent_unreachable", Critical, 0, "an-agent-is-lost";
+    VOLUME_MISSING: "volume_missing", Critical, 1_000, "a-volume-is-missing-or-unclaimed";
     STREAM_FAILED: "stream_failed", Critical, 0, "a-stream-is-stalled-or-has-failed";
     STREAM_STALLED: "stream_stalled", Critical, 0, "a-stream-is-stalled-or-has-failed";
     DRIVER_CRASH_LOOP: "driver_crash_loop", Critical, 0, "a-task-or-driver-fails";
@@ -45,6 +46,7 @@ kinds! {
     CHECKPOINT_COPIES: "checkpoint_copies", Warning, 10_000, "a-master-lacks-checkpoint-files";
     AGENT_DUPLICATE: "agent_duplicate", Warning, 0, "two-agents-have-one-id";
     AGENT_DISCONNECTED: "agent_disconnected", Warning, 3_000, "an-agent-is-lost";
+    VOLUME_UNCLAIMED: "volume_unclaimed", Warning, 0, "a-volume-is-missing-or-unclaimed";
     VOLUME_SPACE_SHORT: "volume_space_short", Warning, 0, "a-volume-lacks-space";
     VOLUME_OVER_SIZE: "volume_over_size", Warning, 0, "a-volume-lacks-space";
     DISK_WRITER_KILLED: "disk_writer_killed", Warning, 0, "a-volume-lacks-space";
@@ -60,6 +62,7 @@ kinds! {
     DNS_NAME_REFUSED: "dns_name_refused", Warning, 0, "a-service-has-no-dns-name";
     DNS_UNAVAILABLE: "dns_unavailable", Warning, 0, "a-service-has-no-dns-name";
     AGENT_OUTDATED: "agent_outdated", Warning, 0, "a-job-needs-newer-agents";
+    RETIREMENT_BLOCKED: "retirement_blocked", Warning, 0, "a-drain-does-not-finish";
     DRAIN_BLOCKED: "drain_blocked", Warning, 30_000, "a-drain-does-not-finish";
     FRAMEWORK_DISCONNECTED: "framework_disconnected", Warning, 30_000, "a-framework-gets-no-offers";
     GUARANTEE_UNMET: "guarantee_unmet", Warning, 0, "a-guarantee-is-not-met";

@@ -15,6 +15,7 @@ tests:
       - { series: 'tepui_master_states_undecided{instance="a"}', values: 0x49 1x39 }
       - { series: 'tepui_master_problems{kind="agent_unreachable",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="agent_disk",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="volume_missing",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="drain_blocked",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="task_unhealthy",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="task_crash_loop",instance="a"}', values: 0x29 1x29 0x29 }
@@ -53,6 +54,7 @@ tests:
           - { labels: '{alertname="TepuiStateDiverged"}', value: 1 }
           - { labels: '{alertname="TepuiAgentLost"}', value: 1 }
           - { labels: '{alertname="TepuiAgentDiskFault"}', value: 1 }
+          - { labels: '{alertname="TepuiVolumeMissing"}', value: 1 }
           - { labels: '{alertname="TepuiDrainBlocked"}', value: 1 }
           - { labels: '{alertname="TepuiTaskUnhealthy"}', value: 1 }
           - { labels: '{alertname="TepuiCrashLoop"}', value: 1 }

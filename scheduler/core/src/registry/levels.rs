@@ -75,6 +75,7 @@ impl Operation {
             // in descending order of level.
             Operation::MarkKill(mark) if mark.preemption.is_some() => SHARING_LEVEL,
             Operation::ActivateAgent(activate) if activate.cancels_drain => SHARING_LEVEL,
+            Operation::ReregisterAgent(report) if report.follows_restore => DURABILITY_LEVEL,
             Operation::SubmitDriver(SubmitDriver { spec: Some(spec) })
             | Operation::ReplaceDriver(ReplaceDriver { spec: Some(spec), .. })
                 if spec.container.is_some() =>

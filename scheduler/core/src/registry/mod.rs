@@ -4,6 +4,7 @@
 //! [`Registry::apply`] of committed envelopes, which is total and deterministic: any decodable envelope gives the same
 //! result on every replica. Connections, offers and timers are not part of the registry.
 
+mod agent_data;
 mod apply;
 mod consistency_check;
 mod derived;

@@ -288,6 +288,9 @@ pub struct ReregisterAgent {
     pub resources_version: u64,
     #[prost(message, repeated, tag = "32")]
     pub orphaned_volumes: Vec<v1::Resource>,
+    /// The agent comes from a cluster from whose state this one was bootstrapped.
+    #[prost(bool, tag = "33")]
+    pub follows_restore: bool,
     /// All live executors.
     #[prost(message, repeated, tag = "60")]
     pub executors: Vec<agent_link::AgentExecutor>,

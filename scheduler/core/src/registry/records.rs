@@ -89,6 +89,12 @@ pub struct AgentRecord {
     /// Destroyed volumes whose deletion the agent has not confirmed yet.
     #[prost(message, repeated, tag = "33")]
     pub destroyed: Vec<agent_link::DestroyedVolume>,
+    /// Volumes whose creation the agent has confirmed, so that it never creates them again.
+    #[prost(message, repeated, tag = "34")]
+    pub confirmed_volumes: Vec<agent_link::ConfirmedVolume>,
+    /// IDs of jobs' volumes that are newer than the restored state, and on which no task has been launched since.
+    #[prost(string, repeated, tag = "35")]
+    pub unclaimed_volumes: Vec<String>,
     /// Set while the agent is draining or drained.
     #[prost(message, optional, tag = "50")]
     pub drain: Option<DrainRecord>,

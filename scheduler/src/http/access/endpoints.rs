@@ -139,16 +139,19 @@ fn decide(app: &App, caller: &Caller, query: &PermissionQuery) -> Result<Permiss
         ..named
     };
 
-    let is_barred = action == Action::RunTasks
-        && object.user.is_none_or(is_root)
-        && app.info.flags.iter().any(|(name, value)| name == "root_submissions" && value == "false");
-    let decision = if is_barred {
+    let decision = if is_root_barred(app, action, &object) {
         Decision::NO_ROOT_SUBMISSIONS
     } else {
         viewer.authorizer(registry).decide(action, &object)
     };
     let would_deny = decision.verdict == Verdict::WouldDeny;
     Ok(Permission { allowed: decision.is_allowed(), would_deny, rule: decision.to_string() })
+}
+
+fn is_root_barred(app: &App, action: Action, object: &Object<'_>) -> bool {
+    action == Action::RunTasks
+        && object.user.is_none_or(is_root)
+        && app.info.flags.iter().any(|(name, value)| name == "root_submissions" && value == "false")
 }
 
 /// Issues a ticket. It proves who the caller is; the agent has each request reviewed.
@@ -229,7 +232,9 @@ fn review_access(app: &App, review: &AccessReview, uri: &Uri) -> Result<ReviewRe
     for check in &review.checks {
         let action = parse_action(&check.action)?;
         let object = resolve_object(registry, check);
-        denials.push(if check.filter {
+        denials.push(if is_root_barred(app, action, &object) {
+            Some(Decision::NO_ROOT_SUBMISSIONS.to_string())
+        } else if check.filter {
             (!client.viewer.allows(registry, action, &object)).then(|| format!("hidden by {}", action.name()))
         } else {
             let detail = format!("{} on {agent}", check.workload.as_deref().unwrap_or("a request"));
@@ -253,7 +258,7 @@ fn resolve_object<'a>(registry: &'a Registry, check: &'a AccessCheck) -> Object<
             // Without an owner, it would pass for the framework of all drivers.
             None => Object { owner: Some(""), ..reported },
         },
-        (None, _) => reported,
+        (None, _) => Object { owner: check.owner.as_deref(), ..reported },
     };
     Object { path, ..object }
 }

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 
 use tepui_proto::drain::parse_notice_ms;
 use tepui_proto::tepui::agent_link::disk_fault;
+use tepui_scheduler_core::authorization::Object;
 use tepui_scheduler_core::registry::AgentRecord;
 use tepui_scheduler_core::{LocalView, Registry};
 use tepui_std_ext::text::format_count;
 
 use super::Inputs;
-use crate::monitor::object::{ObjectRef, Subject, quote};
+use crate::monitor::object::{ObjectRef, Right, Subject, quote};
 use crate::monitor::problem::{self, Cause, Problem};
+use crate::monitor::streams::is_stream;
 
 /// More lost agents than this probably have a common cause, and make one problem.
 const MAX_SEPARATE_AGENTS: usize = 5;
@@ -55,7 +57,15 @@ pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<P
     }
 
     let draining = registry.agent_index.draining.iter().filter_map(|id| registry.agents.get(id));
-    problems.extend(draining.map(|agent| describe_drain(registry, agent)));
+    for agent in draining {
+        let is_held = registry.is_retirement_held(&agent.id());
+        if is_held {
+            problems.push(describe_retirement(registry, agent));
+        }
+        if !is_held || registry.rows_on(&agent.id()).next().is_some() {
+            problems.push(describe_drain(registry, agent));
+        }
+    }
     problems
 }
 
@@ -104,7 +114,8 @@ fn describe_lost(registry: &Registry, group: &[&AgentRecord]) -> Problem {
     };
 
     let why = format!("{why}. This affects {}", format_count(tasks.sum::<usize>(), "task"));
-    let remedy = "Check the host, the agent's service and the network. If it will not return, use `tepui agents gone`.";
+    let remedy = "Check the host, the agent's service and the network, and that its work directory is mounted. \
+                  If it will not return, use `tepui agents gone`.";
     let cause = Cause::new(&why, remedy, "tepui agents");
 
     if group.len() == 1 {
@@ -117,6 +128,26 @@ fn describe_lost(registry: &Registry, group: &[&AgentRecord]) -> Problem {
     let mut problem = Problem::new(kind, Subject::cluster(), "", cause);
     problem.subject.related.extend(group.iter().map(|agent| ObjectRef::agent(agent)));
     Problem { what: format!("{} agents are {state}", group.len()), ..problem }
+}
+
+/// Explains which data keeps a drain from marking its agent gone.
+fn describe_retirement(registry: &Registry, agent: &AgentRecord) -> Problem {
+    let id = agent.id();
+    let mut subject = Subject::agent(agent);
+    let cause = if let Some(stream) = registry.find_ended_stream_on(&id) {
+        subject = subject.requiring(Right::All, Object::ANY);
+        let why = format!("it has a WAL of stream {stream}, which is not running and cannot hand it over");
+        let remedy = "Reactivate the agent, resume the stream and repeat the drain. \
+                      `tepui agents gone` gives the records up instead.";
+        Cause::new(&why, remedy, &format!("tepui agents reactivate {}", quote(id.as_str())))
+    } else {
+        let why =
+            format!("it still has {}", format_count(agent.list_job_volumes().count(), "persistent volume"));
+        let remedy = "Repeat the drain with --wait, which moves them; `tepui volume list` names them. \
+                      Reactivating the agent cancels the drain.";
+        Cause::new(&why, remedy, &format!("tepui agents drain {} --mark-gone --wait", quote(id.as_str())))
+    };
+    Problem::new(problem::RETIREMENT_BLOCKED, subject, "cannot be retired yet", cause)
 }
 
 /// Names no task, because every viewer sees the problems of agents.
@@ -133,10 +164,20 @@ fn describe_drain(registry: &Registry, agent: &AgentRecord) -> Problem {
             .is_some_and(|record| !registry.is_framework_connected(record))
     });
 
+    let is_receiver = registry.drivers.values().any(|driver| {
+        holders.iter().any(|row| row.key.framework.as_str() == driver.framework_id)
+            && is_stream(registry, driver.name())
+    });
+
     let (why, remedy) = if !registry.is_agent_connected(agent) {
         ("it is not connected, so it cannot stop them", "Start the agent, or mark it gone.")
     } else if live().next().is_none() {
         ("a framework has not acknowledged its last updates", "Start that framework, or tear it down.")
+    } else if is_receiver {
+        (
+            "a receiver of a stream is handing over its records",
+            "See what it waits for with `tepui stream status`. Reactivating the agent cancels the drain.",
+        )
     } else if is_unmanaged {
         (
             "a service waits for its job driver, which is not running",

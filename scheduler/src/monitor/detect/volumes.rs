@@ -1,9 +1,10 @@
-//! Problems of persistent volumes, from the alerts of their agents.
+//! Problems of persistent volumes: the alerts of their agents, and volumes that are newer than a restored backup.
 
 use tepui_proto::tepui::agent_link::VolumeAlert;
 use tepui_proto::tepui::agent_link::volume_alert::Kind;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::Object;
+use tepui_scheduler_core::conversion::volume_name;
 use tepui_scheduler_core::ids::FrameworkId;
 use tepui_scheduler_core::registry::AgentRecord;
 
@@ -20,6 +21,7 @@ pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<P
                 Kind::OverSize => describe_oversized(agent, alert),
                 Kind::WriterKilled => describe_kill(registry, agent, alert),
                 Kind::SpaceShort => describe_shortage(agent, alert),
+                Kind::Missing => describe_missing(agent, alert),
                 Kind::Unknown => continue,
             };
             problems.push(
@@ -27,7 +29,37 @@ pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<P
             );
         }
     }
+
+    for agent in registry.agents.values() {
+        problems.extend(agent.unclaimed_volumes.iter().filter_map(|id| describe_unclaimed(agent, id)));
+    }
     problems
+}
+
+fn describe_missing(agent: &AgentRecord, alert: &VolumeAlert) -> Problem {
+    let why = format!("the directory {} is gone or not mounted, so no task can start on it", alert.path());
+    let remedy = "Mount its disk, or restore an export with `tepui volume import`. To start without the data, \
+                  create the directory with any file in it.";
+    let cause =
+        Cause::new(&why, remedy, &format!("tepui volume list --agent {}", quote(agent.id().as_str())));
+
+    let subject = Subject::agent(agent).requiring(Right::Roles, Object::role(alert.role()));
+    Problem::new(problem::VOLUME_MISSING, subject, "is missing a volume", cause)
+}
+
+fn describe_unclaimed(agent: &AgentRecord, id: &str) -> Option<Problem> {
+    let (_, volume) = agent.list_job_volumes().find(|(other, _)| *other == id)?;
+    let (role, _) = volume_name(volume)?;
+    let why = format!("volume {id} of role {role} is newer than the restored backup");
+    let remedy = "Run its job's file again. If the instance has other volumes, replace them with \
+                  `tepui volume adopt`, or give these up with `tepui volume delete`.";
+    let cause =
+        Cause::new(&why, remedy, &format!("tepui volume list --agent {}", quote(agent.id().as_str())));
+
+    let subject = Subject::agent(agent).requiring(Right::Roles, Object::role(&role));
+    let problem =
+        Problem::new(problem::VOLUME_UNCLAIMED, subject, "has a volume that no job has claimed", cause);
+    Some(Problem { key: id.to_owned(), ..problem })
 }
 
 fn describe_oversized(agent: &AgentRecord, alert: &VolumeAlert) -> Problem {

@@ -28,7 +28,7 @@ const MAX_WAITING_JOBS: usize = 200;
 const MAX_BLOCKED_PER_JOB: usize = 20;
 const MAX_RESOURCE_KINDS: usize = 16;
 const LOST_VOLUME_REMEDY: &str = "Bring that agent back. If it will not return, \
-     `tepui agents gone` starts the instance with empty volumes.";
+     use `tepui agents gone`, and then `tepui volume import` or `tepui job abandon-volumes`.";
 
 struct Detector<'a> {
     inputs: Inputs<'a>,
@@ -304,7 +304,8 @@ impl Detector<'_> {
         let registry = self.inputs.registry;
         let id = job.demand.as_ref()?.agent_id.as_deref()?;
         let Some(agent) = registry.agents.get(id) else {
-            let remedy = "Bring that agent back. If it will not return, use `tepui job abandon-volumes`.";
+            let remedy = "Bring that agent back. If it will not return, use `tepui volume import`, or \
+                          `tepui job abandon-volumes` to start without the data.";
             return Some(Cause::new(
                 job.waiting_reason.as_deref()?,
                 remedy,
@@ -316,7 +317,11 @@ impl Detector<'_> {
             ("is not connected", LOST_VOLUME_REMEDY, "tepui agents".to_owned())
         } else if agent.deactivated {
             let command = format!("tepui agents reactivate {}", quote(id));
-            ("is drained or deactivated", "Reactivate that agent when it is ready.", command)
+            (
+                "is drained or deactivated",
+                "Reactivate that agent when it is ready, or use `tepui volume move`.",
+                command,
+            )
         } else {
             return None;
         };

@@ -32,6 +32,8 @@ pub(crate) struct GroundTruth {
     pub(crate) written: BTreeSet<(VolumeKey, u64)>,
     /// Volume incarnations whose contents an agent destroyed at the master's request.
     pub(crate) destroyed: BTreeSet<(VolumeKey, u64)>,
+    /// Volumes that an agent has destroyed at the master's request, and not created since.
+    pub(crate) removed_dirs: BTreeSet<VolumeKey>,
     /// Call numbers of the operator's successful reservations.
     pub(crate) by_operator: BTreeSet<u64>,
     pub(crate) fleet: FleetTruth,

@@ -47,14 +47,22 @@ impl World {
                 ));
             }
             self.agents[agent].volumes.remove(&name);
+            self.truth.removed_dirs.insert(volume.clone());
             self.truth
                 .destroyed
                 .extend(contents.into_iter().map(|incarnation| (volume.clone(), incarnation)));
         }
         for name in create {
+            self.truth.removed_dirs.remove(&volume_key(&agent_id, &name));
             self.agents[agent].volumes.entry(name).or_default();
         }
         Ok(())
+    }
+
+    /// Returns whether a destroyed volume may be in the registry again, because its agent has lost the record of that
+    /// and was removed in the meantime.
+    fn is_resurrected(&self, volume: &VolumeKey) -> bool {
+        self.truth.fleet.dropped.contains(&volume.0) && self.truth.removed_dirs.contains(volume)
     }
 
     /// Checks that a starting task's volumes match the log, and writes to them.
@@ -73,6 +81,10 @@ impl World {
                 return Err(format!("task {task:?} has volume {name:?}, which the log did not give it"));
             };
             let Some(contents) = self.agents[agent].volumes.get_mut(name) else {
+                // A real launch fails on such a volume.
+                if self.is_resurrected(&volume) {
+                    continue;
+                }
                 return Err(format!("task {task:?} starts without its volume {name:?}"));
             };
             // Creating a volume adopts an orphaned volume of the same name.
@@ -120,6 +132,7 @@ impl World {
         let mut expected: BTreeSet<VolumeName> =
             state.resources.dynamic.iter().filter_map(volume_of).collect();
         expected.extend(orphaned);
+        expected.retain(|name| !self.is_resurrected(&volume_key(&state.agent_id, name)));
         let actual: BTreeSet<VolumeName> = self.agents[agent].volumes.keys().cloned().collect();
         if expected != actual {
             return Err(format!("agent {agent} has volumes {actual:?}, the registry {expected:?}"));

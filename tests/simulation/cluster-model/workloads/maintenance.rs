@@ -199,6 +199,15 @@ impl World {
             return true;
         }
 
+        // No client moves the volumes of an agent that is to be retired.
+        let registry = &self.nodes[node].registry;
+        let retiring = registry.agents.keys().find(|id| registry.is_retirement_held(id)).cloned();
+        if let Some(agent) = retiring {
+            self.report.count("held retirement canceled");
+            self.call_fleet(node, FleetCall::Reactivate(agent));
+            return true;
+        }
+
         let registry = &self.nodes[node].registry;
         let down = registry.maintenance.down.clone();
         let is_idle = |record: &core::registry::AgentRecord| {

@@ -15,7 +15,8 @@ use crate::master::input::ConnectionId;
 use crate::master::proposals::Pending;
 use crate::master::timers::Timer;
 use crate::registry::{
-    AdmitAgent, AgentRecord, Operation, Outcome, ReregisterAgent, Reregistered, TaskRecord, TaskRow,
+    AdmitAgent, AgentRecord, DURABILITY_LEVEL, Operation, Outcome, ReregisterAgent, Reregistered, TaskRecord,
+    TaskRow,
 };
 use crate::validation::{self, Rejection};
 
@@ -251,6 +252,9 @@ impl Master {
         accepted: u64,
         request: Register,
     ) -> Result<Vec<Operation>, SplitError> {
+        let follows_restore = self.registry.feature_level >= DURABILITY_LEVEL
+            && self.registry.former_clusters.iter().any(|former| former.cluster_id == request.cluster_id());
+
         let mut info = request.agent_info.unwrap_or_default();
         info.id = Some(id.to_proto());
         let info = Some(info);
@@ -288,6 +292,7 @@ impl Master {
             resources: request.resources,
             resources_version: request.resources_version.unwrap_or_default(),
             orphaned_volumes: request.orphaned_volumes,
+            follows_restore,
             ..Default::default()
         })
     }
@@ -569,6 +574,7 @@ impl Master {
                     framework_id: Some(key.framework.to_proto()),
                     task_id: Some(key.task.to_proto()),
                     launch_seq: Some(record.launch_seq),
+                    was_accepted: Some(record.launch_seq <= accepted),
                 };
                 self.send_to_agent(
                     id,

@@ -66,9 +66,10 @@ impl Master {
         }
     }
 
-    /// As in Mesos, a drain cannot be canceled, unless a task holds it so that it might never finish.
+    /// As in Mesos, a drain cannot be canceled, unless a task or data holds it so that it might never finish.
     fn can_cancel_drain(&self, id: &AgentId) -> bool {
-        self.registry.feature_level >= SHARING_LEVEL && self.registry.is_drain_held(id)
+        self.registry.feature_level >= SHARING_LEVEL
+            && (self.registry.is_drain_held(id) || self.registry.is_retirement_held(id))
     }
 
     fn propose_activation(&mut self, request: RequestId, id: &AgentId, active: bool) {
@@ -233,6 +234,7 @@ impl Master {
                 && !self.registry.tasks_by_agent.contains_key(*id)
                 && self.proposals.launches_on(id).next().is_none()
                 && !self.is_drain_pending(id)
+                && !self.registry.is_retirement_held(id)
         });
         let empty: Vec<AgentId> = empty.cloned().collect();
 

@@ -237,6 +237,7 @@ impl Master {
             version: Some(record.resources_version),
             resources: conversion::converted_part(&unallocated(record.total())).to_proto(),
             destroyed: record.destroyed.clone(),
+            confirmed: record.confirmed_volumes.clone(),
         };
         self.send_to_agent(
             agent,
@@ -249,9 +250,9 @@ impl Master {
     }
 
     pub(crate) fn on_resources_accepted(&mut self, agent: &AgentId, version: u64) {
-        let has_destroyed =
-            self.registry.agents.get(agent).is_some_and(|record| !record.destroyed.is_empty());
-        if has_destroyed {
+        let Some(record) = self.registry.agents.get(agent) else { return };
+        let may_confirm = self.registry.feature_level >= registry::DURABILITY_LEVEL;
+        if !record.destroyed.is_empty() || (may_confirm && record.has_unconfirmed_volumes()) {
             let agent_id = agent.as_str().to_owned();
             self.report(Observation::Resources(ObservedResources { agent_id, version }));
         }

@@ -62,6 +62,7 @@ impl Master {
                 framework_id: Some(key.framework.to_proto()),
                 task_id: Some(key.task.to_proto()),
                 launch_seq: Some(launch_seq),
+                was_accepted: None,
             };
             self.send_to_agent(
                 agent,

@@ -4,12 +4,14 @@
 //! its successor in the same place, must tell them apart.
 
 use tepui_jobs_status::constraint::attributes_with_domain;
-use tepui_proto::placement::PROBE_PREFIX;
+use tepui_proto::placement::{PROBE_PREFIX, VOLUME_PROBE_SUFFIX, parse_volume_id};
 use tepui_proto::resources::Ranges;
 use tepui_proto::tepui::sharing::{AgentReport, agent_report};
+use tepui_proto::v1::TaskState;
 use tepui_proto::v1::scheduler::call;
 use tepui_proto::v1::task_status::Reason;
 
+use crate::conversion::volume_name;
 use crate::ids::{self, AgentId, FrameworkId, TaskKey};
 use crate::master::core::Master;
 use crate::registry::{AgentRecord, unallocated};
@@ -27,13 +29,21 @@ impl Master {
             return false;
         }
 
-        // The framework asks again while agents are re-registering.
         let agent = task.agent_id.as_ref().map(AgentId::from);
-        let Some(state) = self.state_of_unknown_task(agent.as_ref()) else { return true };
+        let volumes_of = key.task.as_str()[PROBE_PREFIX.len()..].strip_suffix(VOLUME_PROBE_SUFFIX);
+        let state = match self.state_of_unknown_task(agent.as_ref()) {
+            Some(state) => state,
+            None if volumes_of.is_some() && self.registry.former_clusters.is_empty() => {
+                TaskState::TaskUnknown
+            }
+            // The framework asks again while agents are re-registering.
+            None => return true,
+        };
 
-        let agents = match &agent {
-            Some(agent) => Vec::from_iter(self.report_agent(agent)),
-            None => self.report_closed_agents(),
+        let agents = match (volumes_of, &agent) {
+            (Some(job), _) => self.report_unclaimed_volumes(id, job),
+            (None, Some(agent)) => Vec::from_iter(self.report_agent(agent)),
+            (None, None) => self.report_closed_agents(),
         };
         let message = "reconciliation: the task is unknown";
         let mut status =
@@ -56,6 +66,28 @@ impl Master {
         })
     }
 
+    /// Returns the agents with unclaimed volumes of a job in one of the framework's roles.
+    fn report_unclaimed_volumes(&self, framework: &FrameworkId, job: &str) -> Vec<agent_report::Agent> {
+        let roles = self.registry.frameworks.get(framework).map(|record| record.roles()).unwrap_or_default();
+        let mut agents = Vec::new();
+        for (id, record) in
+            self.registry.agents.iter().filter(|(_, record)| !record.unclaimed_volumes.is_empty())
+        {
+            let is_in_role = |wanted: &str| {
+                let volumes = record.list_job_volumes().filter(|(id, _)| *id == wanted);
+                volumes.filter_map(|(_, volume)| volume_name(volume)).any(|(role, _)| roles.contains(&role))
+            };
+
+            let mut unclaimed_volumes = record.unclaimed_volumes.clone();
+            unclaimed_volumes
+                .retain(|id| parse_volume_id(id).is_some_and(|(name, _)| name == job) && is_in_role(id));
+            if !unclaimed_volumes.is_empty() {
+                agents.push(agent_report::Agent { unclaimed_volumes, ..self.describe_for_probe(id, record) });
+            }
+        }
+        agents
+    }
+
     fn report_closed_agents(&self) -> Vec<agent_report::Agent> {
         let closed = self.registry.agents.iter().filter(|(id, _)| !self.allocator.is_offerable(id));
         closed.take(MAX_REPORTED_AGENTS).map(|(id, record)| self.describe_for_probe(id, record)).collect()
@@ -69,6 +101,7 @@ impl Master {
             hostname: info.and_then(|info| info.hostname.clone()),
             attributes: attributes.unwrap_or_default(),
             offerable: Some(self.allocator.is_offerable(id)),
+            unclaimed_volumes: Vec::new(),
             taken_ports: None,
         }
     }

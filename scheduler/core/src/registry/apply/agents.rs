@@ -67,6 +67,7 @@ impl ApplyContext<'_> {
             version: report.resources_version,
             resources: &report.resources,
             orphaned: &report.orphaned_volumes,
+            follows_restore: report.follows_restore,
         };
         let mut record = AgentRecord {
             info: report.info.clone().map(Into::into),

@@ -6,15 +6,18 @@
 //!                                                          no conversion changes the sum of the agent's own resources
 //! ```
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tepui_proto::resources::Resources;
 use tepui_proto::tepui::agent_link::DestroyedVolume;
-use tepui_proto::v1::OperationState;
+use tepui_proto::v1::{OperationState, Resource};
 
 use super::ApplyContext;
 use crate::conversion;
 use crate::ids::{AgentId, FrameworkId};
+use crate::registry::DURABILITY_LEVEL;
+use crate::registry::agent_data::find_job_volume;
 use crate::registry::derived::amounts;
 use crate::registry::operation::{
     Convert, ObservedOperationAcknowledgement, ObservedResources, Operate, operate_step,
@@ -103,6 +106,7 @@ impl ApplyContext<'_> {
         let mut record = AgentRecord::clone(&agent);
         record.resources_version += 1;
         record.converted = total.to_proto();
+        record.prune_volume_notes();
         record.orphaned.retain(|volume| {
             conversion::volume_name(volume).is_some_and(|name| !volumes.contains_key(&name))
         });
@@ -179,7 +183,11 @@ impl ApplyContext<'_> {
     /// Records that the agent has applied all conversions up to this version.
     pub(super) fn observe_resources(&mut self, report: &ObservedResources) {
         let id = AgentId::from(report.agent_id.as_str());
+        let may_confirm = self.tables.feature_level >= DURABILITY_LEVEL;
         let Some(agent) = self.tables.agents.get_mut(&id) else { return };
+        if may_confirm && report.version == agent.resources_version {
+            Arc::make_mut(agent).confirm_volumes();
+        }
         if agent.destroyed.iter().any(|volume| volume.version() <= report.version) {
             // Not externally visible, so no change is reported.
             Arc::make_mut(agent).destroyed.retain(|volume| volume.version() > report.version);
@@ -213,6 +221,7 @@ impl ApplyContext<'_> {
     ///
     /// The registry is authoritative, and any other volumes on the agent are kept as orphaned. If the registry has
     /// forgotten the agent, the agent's report is used instead, because its tasks may be using the converted resources.
+    /// After a restore, the newer volumes of jobs are taken over, so that their jobs can adopt them.
     pub(super) fn reconcile_resources(
         &self,
         old: Option<&AgentRecord>,
@@ -225,11 +234,21 @@ impl ApplyContext<'_> {
             resources_version: report.version,
             ..AgentRecord::default()
         };
+        let newer = if report.follows_restore { find_newer_volumes(old, &reported) } else { Vec::new() };
+        let is_known = old.is_some();
         let old = old.unwrap_or(&fallback);
 
         // Apply the recorded conversions to the agent's own resources, which may have changed. Those that no longer
         // fit are lost.
-        let made = conversion::converted_part(&amounts::unallocated(old.total())).to_proto();
+        let mut made = conversion::converted_part(&amounts::unallocated(old.total())).to_proto();
+        if is_known && !newer.is_empty() {
+            // A volume that was destroyed after the backup must not take the room of one that exists.
+            let existing = conversion::volumes(&reported);
+            made.extend(newer.iter().cloned());
+            made.sort_by_key(|item| {
+                conversion::volume_name(item).is_none_or(|name| !existing.contains_key(&name))
+            });
+        }
         let own =
             amounts::unallocated(new.info.as_ref().map(|info| info.resources.as_slice()).unwrap_or_default());
         let own = conversion::bases(&own).unwrap_or(own);
@@ -248,7 +267,7 @@ impl ApplyContext<'_> {
             })
         };
         let held = [old.orphaned.as_slice(), report.orphaned, &reported.to_proto(), &lost].concat();
-        let mut seen = std::collections::BTreeSet::new();
+        let mut seen = BTreeSet::new();
         for volume in held {
             let Some(name) = conversion::volume_name(&volume) else { continue };
             if !known.contains_key(&name) && !destroyed(&name) && seen.insert(name) {
@@ -267,7 +286,31 @@ impl ApplyContext<'_> {
         if new.resources_version == 0 {
             new.converted.clear();
         }
+
+        let mut unclaimed: BTreeSet<&str> = newer.iter().filter_map(find_job_volume).collect();
+        unclaimed.extend(old.unclaimed_volumes.iter().map(String::as_str));
+        new.unclaimed_volumes = unclaimed.into_iter().map(str::to_owned).collect();
+        new.confirmed_volumes.clone_from(&old.confirmed_volumes);
+        new.prune_volume_notes();
     }
+}
+
+/// Returns the volumes of jobs that an agent reports, and that its record has neither created nor destroyed.
+fn find_newer_volumes(old: Option<&AgentRecord>, reported: &Resources) -> Vec<Resource> {
+    let mut known: BTreeSet<conversion::VolumeName> = BTreeSet::new();
+    if let Some(old) = old {
+        known.extend(old.total().iter().filter_map(conversion::volume_name));
+        known.extend(
+            old.destroyed.iter().map(|item| (item.role().to_owned(), item.persistence_id().to_owned())),
+        );
+    }
+
+    let mut volumes = if is_plausible(reported) { reported.to_proto() } else { Vec::new() };
+    volumes.retain(|item| {
+        find_job_volume(item).is_some()
+            && conversion::volume_name(item).is_some_and(|name| !known.contains(&name))
+    });
+    volumes
 }
 
 /// Returns whether these are plausible converted resources of one agent: no duplicate volume, and within the size
@@ -280,11 +323,12 @@ fn is_plausible(made: &Resources) -> bool {
 /// The reservations and volumes that an agent reports.
 pub(super) struct AgentResources<'a> {
     pub(super) version: u64,
-    pub(super) resources: &'a [tepui_proto::v1::Resource],
-    pub(super) orphaned: &'a [tepui_proto::v1::Resource],
+    pub(super) resources: &'a [Resource],
+    pub(super) orphaned: &'a [Resource],
+    pub(super) follows_restore: bool,
 }
 
-fn parse_resources(list: &[tepui_proto::v1::Resource]) -> Result<Resources, RejectReason> {
+fn parse_resources(list: &[Resource]) -> Result<Resources, RejectReason> {
     let parsed = Resources::from_proto(list).map_err(|_| RejectReason::Malformed)?;
     let plain = parsed.iter().all(|(identity, _)| identity.allocation_role().is_none());
     if plain { Ok(parsed) } else { Err(RejectReason::Malformed) }

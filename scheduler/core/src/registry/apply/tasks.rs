@@ -96,8 +96,10 @@ impl ApplyContext<'_> {
         let client = (key.framework.clone(), role_of(&task.resources));
         let row = Arc::new(TaskRow::launched(key, agent_id, launch_seq, &task, item));
         if let Some(agent) = self.tables.agents.get_mut(&row.agent) {
-            // Not reported as an agent change, because this field is not externally visible.
-            Arc::make_mut(agent).launch_seq = launch_seq;
+            // Not reported as an agent change, because these fields are not externally visible.
+            let agent = Arc::make_mut(agent);
+            agent.launch_seq = launch_seq;
+            agent.claim_volumes(&task.resources);
         }
 
         self.add_executor(&row, item.executor.as_ref());

@@ -285,6 +285,49 @@ fn the_registry_is_authoritative_for_resources_on_reregistration() {
     assert_eq!(crate::conversion::volume_name(&fixture.registry.agents["a"].orphaned[0]).unwrap().1, "one");
 }
 
+#[test]
+fn a_volume_stays_confirmed_for_an_agent_that_has_forgotten_it_until_it_is_destroyed() {
+    let mut fixture = setup();
+    fixture.registry.feature_level = crate::registry::DURABILITY_LEVEL;
+    let data = || vec![volume(40, "web", "one")];
+    let confirm = |version| Observation::Resources(ObservedResources { agent_id: "a".to_owned(), version });
+    fixture.apply(operate("f", "a", vec![step(resources("disk:40"), data())]));
+    fixture.observe(confirm(1));
+    fixture.apply(reregister("cpus:4;disk:100;ports:[1-5]", 0, Vec::new(), Vec::new()));
+    assert_eq!(fixture.registry.agents["a"].confirmed_volumes.len(), 1);
+
+    fixture.apply(operate(
+        "f",
+        "a",
+        vec![step(data(), resources("disk:40")), step(resources("disk:40"), data())],
+    ));
+    fixture.observe(confirm(2));
+    assert_eq!(fixture.registry.agents["a"].confirmed_volumes, []);
+}
+
+#[test]
+fn a_jobs_volume_that_is_newer_than_a_restore_is_unclaimed_until_a_task_uses_it() {
+    let mut fixture = setup();
+    fixture.registry.feature_level = crate::registry::DURABILITY_LEVEL;
+    fixture.apply(operate("f", "a", vec![step(resources("disk:80"), vec![volume(80, "web", "destroyed")])]));
+
+    let mut newer = volume(80, "web", "db.0.7.0");
+    let key = Some(tepui_proto::placement::OWNER_LABEL.to_owned());
+    let label = v1::Label { key, value: Some("db.0.7".to_owned()) };
+    newer.reservations[0].labels = Some(v1::Labels { labels: vec![label] });
+    let mut operation = reregister("cpus:4;disk:100;ports:[1-5]", 5, vec![newer.clone()], Vec::new());
+    if let Operation::ReregisterAgent(report) = &mut operation {
+        report.follows_restore = true;
+    }
+    for _ in 0..2 {
+        fixture.apply(operation.clone());
+        assert_eq!(fixture.registry.agents["a"].unclaimed_volumes, ["db.0.7"]);
+    }
+
+    fixture.apply(operate("f", "a", vec![launch_step("f", "a", "t", vec![newer])]));
+    assert!(fixture.registry.agents["a"].unclaimed_volumes.is_empty());
+}
+
 /// A random event on the agent under test.
 #[derive(Clone, Debug)]
 enum RandomEvent {

@@ -1,0 +1,71 @@
+//! What the registry knows of the data on an agent: its volumes, and the WALs of streams.
+
+use std::collections::BTreeSet;
+
+use tepui_proto::placement::find_resource_owner;
+use tepui_proto::stream_status::WalLocations;
+use tepui_proto::tepui::agent_link::ConfirmedVolume;
+use tepui_proto::v1::Resource;
+
+use super::{AgentRecord, Registry};
+use crate::conversion::{VolumeName, volume_name};
+use crate::ids::AgentId;
+
+/// Returns the ID that the volumes of a service's instance share, if the resource is one of them.
+pub(super) fn find_job_volume(resource: &Resource) -> Option<&str> {
+    resource.disk.as_ref()?.persistence.as_ref()?;
+    find_resource_owner(resource)
+}
+
+impl AgentRecord {
+    /// Returns the volumes of services, each with the ID that it shares with the others of its instance.
+    pub fn list_job_volumes(&self) -> impl Iterator<Item = (&str, &Resource)> {
+        self.total().iter().filter_map(|resource| Some((find_job_volume(resource)?, resource)))
+    }
+
+    /// Returns whether the agent has yet to confirm the creation of a volume.
+    pub fn has_unconfirmed_volumes(&self) -> bool {
+        self.total().iter().filter_map(volume_name).count() > self.confirmed_volumes.len()
+    }
+
+    pub(super) fn confirm_volumes(&mut self) {
+        let names = self.total().iter().filter_map(volume_name);
+        self.confirmed_volumes =
+            names.map(|(role, id)| ConfirmedVolume { role: Some(role), persistence_id: Some(id) }).collect();
+    }
+
+    /// Drops what is noted about volumes that are no longer among the resources.
+    pub(super) fn prune_volume_notes(&mut self) {
+        let names: BTreeSet<VolumeName> = self.total().iter().filter_map(volume_name).collect();
+        self.confirmed_volumes
+            .retain(|volume| names.contains(&(volume.role().to_owned(), volume.persistence_id().to_owned())));
+
+        let ids: BTreeSet<String> = self.list_job_volumes().map(|(id, _)| id.to_owned()).collect();
+        self.unclaimed_volumes.retain(|id| ids.contains(id));
+    }
+
+    /// Notes that a task is launched with these resources.
+    pub(super) fn claim_volumes(&mut self, resources: &[Resource]) {
+        for id in resources.iter().filter_map(find_job_volume) {
+            self.unclaimed_volumes.retain(|unclaimed| unclaimed != id);
+        }
+    }
+}
+
+impl Registry {
+    /// Returns a stream that has ended with a WAL on this agent. It has no task that could hand the records over.
+    pub fn find_ended_stream_on(&self, agent: &AgentId) -> Option<&str> {
+        let mut ended = self.drivers.iter().filter(|(_, driver)| driver.has_ended()).map(|(name, _)| &**name);
+        ended.find(|name| {
+            let register = self.register(name, WalLocations::KEY);
+            register.is_some_and(|register| WalLocations::parse(&register.value).includes(agent.as_str()))
+        })
+    }
+
+    /// Returns whether a drain must not mark its agent gone yet, because data would be lost with it.
+    pub fn is_retirement_held(&self, id: &AgentId) -> bool {
+        let Some(agent) = self.agents.get(id) else { return false };
+        agent.drain.as_ref().is_some_and(|drain| drain.mark_gone)
+            && (agent.list_job_volumes().next().is_some() || self.find_ended_stream_on(id).is_some())
+    }
+}
