@@ -6,7 +6,8 @@
 //!   meta/
 //!     format  lock  boot_id           format version of meta/; lock against a second agent; the host's boot ID
 //!     foreign_disk                    MiB of the file system that were in use at the first start
-//!     journal                         the checkpoint
+//!     journal  journal.copy           the checkpoint, and the copy from which it is repaired
+//!     mounted_volumes/<role>/<id>     marks a volume that has been seen on a file system of its own
 //!     dns_zone  dns_address           the last known DNS names; the DNS server's address
 //!     containers/<container>/         runtime directory shared with the shim: spec, lock, started, kill, exit, next
 //!   security/state.json               the masters' policy, the agent's keys and its certificate
@@ -18,9 +19,11 @@
 //!   images/<key>/                     unpacked container images
 //!   volumes/
 //!     roles/<role>/<id>/              a persistent volume; slashes in the role become spaces
+//!     incoming/<role>/<id>/           the content of a volume while it is imported
 //!     trash/                          destroyed volumes that await deletion
 //! ```
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -56,6 +59,7 @@ pub(crate) struct Layout {
     parents_lock: Arc<RwLock<()>>,
     /// The same for executor directories, sharded so that garbage collection does not block all launches.
     runs: Arc<[Mutex<()>; 32]>,
+    uncreated_volumes: Arc<Mutex<BTreeSet<VolumeName>>>,
 }
 
 impl Layout {
@@ -72,7 +76,12 @@ impl Layout {
         fs::create_dir_all(meta.join("containers")).map_err(Error::file("create directory", &meta))?;
 
         let work_dir = fs::canonicalize(work_dir).map_err(Error::file("resolve directory", work_dir))?;
-        let layout = Self { work_dir, parents_lock: Arc::default(), runs: Arc::default() };
+        let layout = Self {
+            work_dir,
+            parents_lock: Arc::default(),
+            runs: Arc::default(),
+            uncreated_volumes: Arc::default(),
+        };
         let lock = layout.lock()?;
         layout.check_format()?;
 
@@ -127,11 +136,26 @@ impl Layout {
         path
     }
 
-    /// Returns the directory of a persistent volume. Role names contain no spaces, so two roles cannot collide.
+    /// Returns the directory of a persistent volume.
     pub(crate) fn volume(&self, name: &VolumeName) -> PathBuf {
-        let mut path = self.volumes();
-        path.extend(["roles", &name.role.replace('/', " "), &name.id]);
-        path
+        join_volume_name(self.volumes().join("roles"), name)
+    }
+
+    pub(crate) fn mount_marker(&self, name: &VolumeName) -> PathBuf {
+        join_volume_name(self.meta().join("mounted_volumes"), name)
+    }
+
+    pub(crate) fn incoming_volumes(&self) -> PathBuf {
+        self.volumes().join("incoming")
+    }
+
+    pub(crate) fn incoming_volume(&self, name: &VolumeName) -> PathBuf {
+        join_volume_name(self.incoming_volumes(), name)
+    }
+
+    /// Returns the new volumes whose directories this process has failed to create.
+    pub(crate) fn uncreated_volumes(&self) -> MutexGuard<'_, BTreeSet<VolumeName>> {
+        lock(&self.uncreated_volumes)
     }
 
     /// Returns the directory that contains all persistent volumes.
@@ -208,6 +232,12 @@ impl Layout {
             Err(error) => Err(Error::file("read", &path)(error)),
         }
     }
+}
+
+/// Role names contain no spaces, so two roles cannot collide.
+fn join_volume_name(mut dir: PathBuf, name: &VolumeName) -> PathBuf {
+    dir.extend([&name.role.replace('/', " "), &name.id]);
+    dir
 }
 
 /// Exclusive lock on the work directory, held while the agent uses it.

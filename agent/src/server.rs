@@ -77,7 +77,7 @@ impl Server {
         check_isolation(&config, &layout)?;
         // Before the journal exists, which would make this look like the directory of an earlier release.
         resources::record_foreign_disk_mb(&layout, foreign_disk_mb)?;
-        let file = JournalFile::open(&layout.journal())?;
+        let file = JournalFile::open_mirrored(&layout.journal())?;
 
         addresses::check_masters(&config.masters, &file.state().masters)?;
         let host = addresses::advertised_ip(&config);
@@ -275,6 +275,7 @@ impl Startup {
             let recovered = containerizer::recover(&layout, &state);
             // Do this before a master can request a volume with the same name.
             volumes::remove_unrecorded(&layout, &state.volumes());
+            volumes::discard_imports(&layout);
             recovered
         });
         let recovered = recovery.await.map_err(|_| Error::ComponentStopped("recovery"))??;

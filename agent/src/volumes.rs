@@ -5,12 +5,14 @@
 //!
 //! A task can create arbitrary symlinks in its sandbox, so no path inside a sandbox is resolved through one.
 
+pub(crate) mod archive;
+
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
 use nix::errno::Errno;
@@ -19,16 +21,145 @@ use nix::sys::stat::{Mode, mkdirat};
 use nix::unistd::symlinkat;
 use tepui_agent_core::{VolumeName, volume_of};
 use tepui_proto::v1::Resource;
+use tepui_std_ext::fs::{parent_dir, sync_dir, sync_parent_dir};
 
+use self::archive::{Destination, OwnerCheck};
 use crate::layout::Layout;
-use crate::security::parent_dirs;
+use crate::security::{parent_dirs, sandboxes};
 
-/// Creates a volume's directory if it does not exist.
+/// Creates a volume's directory durably, if it does not exist.
 ///
 /// # Errors
 /// Any I/O error.
 pub(crate) fn create(layout: &Layout, name: &VolumeName) -> io::Result<()> {
-    fs::create_dir_all(layout.volume(name))
+    layout.uncreated_volumes().insert(name.clone());
+    create_durably(layout, &layout.volume(name))?;
+    layout.uncreated_volumes().remove(name);
+    Ok(())
+}
+
+fn create_durably(layout: &Layout, dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(dir)?;
+    dir.ancestors().take_while(|dir| dir.starts_with(layout.work_dir())).try_for_each(sync_dir)
+}
+
+/// Checks that a volume is there, and remembers whether it is a mount point. Blocking.
+///
+/// # Errors
+/// `NotFound` if its directory is gone or its file system is not mounted, or any I/O error.
+pub(crate) fn check_present(layout: &Layout, name: &VolumeName) -> io::Result<()> {
+    let is_uncreated = layout.uncreated_volumes().contains(name);
+    if is_uncreated {
+        return create(layout, name);
+    }
+
+    let volume = layout.volume(name);
+    let missing = |problem: &str| {
+        let message = format!("persistent volume {} {problem}; see `tepui status`", volume.display());
+        Err(io::Error::new(io::ErrorKind::NotFound, message))
+    };
+    if parent_dirs::find_enclosed_path(&volume)?.is_dir() {
+        return Ok(());
+    }
+    if !volume.try_exists()? {
+        return missing("is missing");
+    }
+
+    // A mount point stays behind as an empty directory.
+    let marker = layout.mount_marker(name);
+    let is_mounted = fs::metadata(&volume)?.dev() != fs::metadata(parent_dir(&volume))?.dev();
+    match (is_mounted, marker.exists()) {
+        (true, false) => create_durably(layout, &marker),
+        (false, true) if is_empty(&volume)? => missing("is not mounted"),
+        (false, true) => remove_marker(&marker),
+        (true, true) | (false, false) => Ok(()),
+    }
+}
+
+fn remove_marker(marker: &Path) -> io::Result<()> {
+    match fs::remove_dir(marker) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+fn is_empty(dir: &Path) -> io::Result<bool> {
+    Ok(fs::read_dir(dir)?.next().is_none())
+}
+
+/// Returns the directory that has all the files of an unused volume. Blocking.
+pub(crate) fn find_content(layout: &Layout, name: &VolumeName) -> io::Result<PathBuf> {
+    check_present(layout, name)?;
+    let volume = layout.volume(name);
+    if !parent_dirs::is_enclosed(&volume) {
+        // A crash may have left the files in two directories.
+        parent_dirs::restore_volume(&volume)?;
+    }
+    fs::canonicalize(volume)
+}
+
+/// Fills empty volumes, each given with its size in bytes, from an archive. They stay empty until all of it is verified
+/// and synced. Blocking.
+pub(crate) fn import(
+    layout: &Layout,
+    volumes: &[(VolumeName, u64)],
+    source: &mut dyn io::Read,
+    check_owner: OwnerCheck<'_>,
+    is_private: bool,
+) -> io::Result<()> {
+    let mut staged = Vec::new();
+    let mut fill = || {
+        for (name, size_bytes) in volumes {
+            staged.push(Destination { dir: stage(layout, name)?, size_bytes: *size_bytes });
+        }
+
+        // It reports the write errors that have occurred since it was opened.
+        let file_system = fs::File::open(layout.incoming_volumes())?;
+        archive::unpack(source, &staged, check_owner)?;
+        if is_private {
+            staged.iter().try_for_each(|destination| sandboxes::make_private(&destination.dir))?;
+        }
+        rustix::fs::syncfs(&file_system)?;
+
+        for (name, _) in volumes {
+            check_present(layout, name)?;
+            // This replaces only an empty directory.
+            fs::rename(layout.incoming_volume(name), layout.volume(name))?;
+            sync_parent_dir(&layout.volume(name))?;
+        }
+        io::Result::Ok(())
+    };
+
+    let result = fill();
+    if result.is_err() {
+        for destination in &staged {
+            let _retried_at_startup = move_to_trash(layout, &destination.dir);
+        }
+        empty_trash(layout);
+    }
+    result
+}
+
+/// Creates the directory into which a volume is unpacked. No task can reach it, and a second import fails on it.
+fn stage(layout: &Layout, name: &VolumeName) -> io::Result<PathBuf> {
+    if !is_empty(&find_content(layout, name)?)? {
+        return Err(invalid_input(format!("volume '{}' is not empty", name.id)));
+    }
+
+    let dir = layout.incoming_volume(name);
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(parent_dir(&dir))?;
+    fs::DirBuilder::new().mode(0o700).create(&dir)?;
+    Ok(dir)
+}
+
+/// Discards the imports that a crash has interrupted. Blocking.
+pub(crate) fn discard_imports(layout: &Layout) {
+    let dir = layout.incoming_volumes();
+    if dir.exists()
+        && let Err(error) = move_to_trash(layout, &dir)
+    {
+        tracing::warn!(path = %dir.display(), %error, "failed to discard interrupted imports");
+    }
 }
 
 /// Moves a volume to the trash, if it exists.
@@ -36,11 +167,17 @@ pub(crate) fn create(layout: &Layout, name: &VolumeName) -> io::Result<()> {
 /// # Errors
 /// Any I/O error.
 pub(crate) fn destroy(layout: &Layout, name: &VolumeName) -> io::Result<()> {
+    layout.uncreated_volumes().remove(name);
+    parent_dirs::restore_volume(&layout.volume(name))?;
+    move_to_trash(layout, &layout.volume(name))?;
+    remove_marker(&layout.mount_marker(name))
+}
+
+fn move_to_trash(layout: &Layout, dir: &Path) -> io::Result<()> {
     let trash = layout.trash();
     fs::create_dir_all(&trash)?;
 
-    parent_dirs::restore_volume(&layout.volume(name))?;
-    match fs::rename(layout.volume(name), trash.join(uuid::Uuid::new_v4().to_string())) {
+    match fs::rename(dir, trash.join(uuid::Uuid::new_v4().to_string())) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
     }
@@ -137,7 +274,7 @@ pub(crate) fn mount_of(resource: &Resource) -> io::Result<Option<VolumeMount>> {
 /// Links the volumes among `requested` into a sandbox. Replaces a link to a volume that is no longer in `in_use`.
 ///
 /// # Errors
-/// A volume cannot be linked at its container path. Others may have been linked already.
+/// A volume is missing, or cannot be linked at its container path. Others may have been linked already.
 pub(crate) fn expose(
     layout: &Layout,
     requested: &[Resource],
@@ -152,7 +289,7 @@ pub(crate) fn expose(
 
     for resource in requested {
         if let Some(mount) = mount_of(resource)? {
-            create(layout, &mount.name)?;
+            check_present(layout, &mount.name)?;
             // The user of a running executor, who owns its sandbox, needs the path on the host. Where the path is no
             // symlink, a crash may have interrupted a move.
             let volume = layout.volume(&mount.name);
@@ -314,6 +451,9 @@ mod tests {
         in_use: &[Resource],
         sandbox: &Path,
     ) -> io::Result<()> {
+        if let Some(name) = volume_of(&resource(id, path)) {
+            create(layout, &name)?;
+        }
         expose(layout, &[resource(id, path)], in_use, sandbox)
     }
 
@@ -375,5 +515,35 @@ mod tests {
         symlink(&outside, &replaced).unwrap();
         assert!(expose_one(&layout, "v", "data", &[], &replaced).is_err());
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_missing_or_unmounted_volume_fails_the_launch_until_it_returns() {
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
+        let name = name("web/api", "v");
+        let volume = layout.volume(&name);
+        let launch = || expose(&layout, &[resource("v", "data")], &[], &layout.sandboxes());
+
+        assert!(launch().unwrap_err().to_string().contains(&format!("{} is missing", volume.display())));
+        assert!(!volume.exists());
+
+        create(&layout, &name).unwrap();
+        fs::create_dir_all(layout.mount_marker(&name)).unwrap();
+        assert!(launch().unwrap_err().to_string().contains("is not mounted"));
+
+        fs::write(volume.join("file"), "").unwrap();
+        launch().unwrap();
+    }
+
+    #[test]
+    fn a_failed_creation_is_repeated_at_the_launch() {
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
+        fs::write(layout.volumes(), "in the way").unwrap();
+        assert!(create(&layout, &name("web/api", "v")).is_err());
+
+        fs::remove_file(layout.volumes()).unwrap();
+        expose(&layout, &[resource("v", "data")], &[], &layout.sandboxes()).unwrap();
     }
 }

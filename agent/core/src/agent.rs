@@ -20,7 +20,7 @@ use crate::tasks::task::{Phase, Task};
 use crate::timers::{Timer, Timers};
 use crate::updates::outbox::Outbox;
 use crate::updates::status::ContainerNetworks;
-use crate::{Config, Effect, ExecutorKey, Input, LogEvent, Now, TaskKey, VolumeName};
+use crate::{Config, Effect, ExecutorKey, Input, LogEvent, Now, TaskKey};
 
 /// The agent's state and decision logic.
 pub struct Agent {
@@ -53,8 +53,8 @@ pub struct Agent {
     pub(crate) history: History,
     /// Reservations and volumes, as set by the cluster.
     pub(crate) resources: Resources,
-    /// Volumes recovered from the checkpoint whose directories have not yet been ensured to exist.
-    pub(crate) unverified_volumes: Vec<VolumeName>,
+    /// The checkpoint record of `resources`, or 0 if they were recovered.
+    pub(crate) resources_record: u64,
     /// Drain state as reported by the master. For display only.
     pub(crate) drain: Drain,
     /// Master addresses, as last reported by a master.
@@ -186,7 +186,7 @@ impl Agent {
             networks: BTreeMap::new(),
             reconciliations: BTreeMap::new(),
             history,
-            unverified_volumes: recovered.resources.volumes(),
+            resources_record: 0,
             resources: recovered.resources,
             drain: recovered.drain,
             masters: recovered.masters,

@@ -75,7 +75,6 @@ impl Agent {
             return;
         }
 
-        self.ensure_volumes_exist(turn);
         self.link.state = LinkState::Registering;
         self.timers.set(Timer::Link, turn.now.mono_ms.saturating_add(self.config.register_timeout_ms));
 

@@ -3,6 +3,8 @@
 //!
 //! A volume is destroyed only if the cluster names it explicitly. A volume that is merely missing from the cluster's
 //! state (for example after an old backup is restored) is kept as an orphan.
+//!
+//! A volume is created only once. One that the agent or the cluster has known before stays missing if it is gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,22 +39,14 @@ impl State {
 }
 
 impl Agent {
-    /// Recreates the missing directories of recovered volumes. After a power loss, a volume may have been destroyed
-    /// while the record of that was lost. A cluster that knows this repeats the order. A cluster that has forgotten the
-    /// agent trusts its report, so the volume must exist, even if empty.
-    pub(crate) fn ensure_volumes_exist(&mut self, turn: &mut Turn<'_>) {
-        let create = std::mem::take(&mut self.unverified_volumes);
-        if !create.is_empty() {
-            turn.push(Effect::Volumes { destroy: Vec::new(), create });
-        }
-    }
-
     pub(crate) fn on_update_resources(&mut self, turn: &mut Turn<'_>, update: event::UpdateResources) {
         let version = update.version();
         let current = self.resources.version;
         if version <= current {
-            // A duplicate. Its volumes are already destroyed, whether or not its record is durable.
-            self.send_resources_accepted(turn, current);
+            // A duplicate. A record that is not durable yet is confirmed when it is.
+            if self.resources_record <= self.durable_record {
+                self.send_resources_accepted(turn, current);
+            }
             return;
         }
 
@@ -69,7 +63,12 @@ impl Agent {
         orphaned.retain(|name, _| !after.contains_key(name) && !destroyed.contains(name));
 
         let new = |name: &&VolumeName| !before.contains_key(*name) || destroyed.contains(*name);
-        let create: Vec<VolumeName> = after.keys().filter(new).cloned().collect();
+        let confirmed = update.confirmed.iter();
+        let confirmed: BTreeSet<VolumeName> = confirmed
+            .filter_map(|volume| valid_volume_name(volume.role(), volume.persistence_id()))
+            .collect();
+        let create: Vec<VolumeName> =
+            after.keys().filter(new).filter(|name| !confirmed.contains(*name)).cloned().collect();
 
         if !orphaned.is_empty() {
             let names: Vec<String> =
@@ -77,7 +76,7 @@ impl Agent {
             turn.log(LogEvent::VolumesOrphaned { names: names.join(", ") });
         }
 
-        if !destroyed.is_empty() || !create.is_empty() {
+        if !destroyed.is_empty() || after.keys().any(|name| !before.contains_key(name)) {
             // This precedes the record: if the agent stops in between, the master resends the update and the agent
             // repeats the work. A new volume has no data by then, because a launch starts only once its own, later
             // record is durable. If the cluster has forgotten the agent in the meantime, an empty directory remains,
@@ -89,6 +88,7 @@ impl Agent {
         self.resources =
             Resources { version, dynamic: update.resources, orphaned: orphaned.into_values().collect() };
         let record = self.checkpoint(turn, Kind::Resources(self.resources.clone()));
+        self.resources_record = record;
         self.defer_until_durable(record, DeferredAction::Resources { version });
     }
 

@@ -9,6 +9,7 @@
 //! | `POST /api/v1` | the agent operator API |
 //! | `POST /api/v1/executor` | the executor API |
 //! | `/tepui/v1/sandbox` | a byte range of a task's file |
+//! | `/tepui/v1/volumes` | export and import of persistent volumes |
 //!
 //! This module dispatches requests, rejects most of them during recovery, and applies compression. It makes no
 //! decisions about tasks.
@@ -26,6 +27,7 @@ mod process;
 mod query;
 mod route;
 mod snapshot;
+mod volumes;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -87,6 +89,7 @@ struct AppState {
     logging: LogLevelControl,
     body_reader: BodyReader,
     review_permits: Semaphore,
+    transfer_permits: Arc<Semaphore>,
     /// Held while `/proc` is searched for the owner of a connection.
     peer_lookup: Arc<Mutex<()>>,
     /// Set once recovery has finished.
@@ -116,6 +119,7 @@ impl App {
             logging,
             body_reader,
             review_permits: Semaphore::new(access::MAX_CONCURRENT_REVIEWS),
+            transfer_permits: Arc::new(Semaphore::new(volumes::MAX_CONCURRENT_TRANSFERS)),
             peer_lookup: Arc::default(),
             nested: OnceLock::new(),
             started_at: SystemTime::now(),
@@ -192,6 +196,7 @@ async fn handle(app: &Arc<AppState>, request: Request) -> Result<Response, HttpE
         Route::Download => files::download(app, &caller, &query).await,
         Route::Debug => files::debug(app, &caller, &query).await,
         Route::Sandbox => files::sandbox_api::read(app, &caller, &query).await,
+        Route::Volumes => Box::pin(volumes::handle(app, caller, &query, request)).await,
         Route::System => Ok(process::system(&query)),
         Route::Toggle => process::toggle(app, &caller, &query).await,
         Route::Help => process::help(&path),

@@ -30,6 +30,7 @@ const PAGES: &[Page] = &[
     ("slave(1)", "state", "returns the state of this agent and its frameworks, executors and tasks"),
     ("system", "stats.json", "returns the host's load, CPU count and memory"),
     ("tepui", "v1/sandbox", "reads a byte range of a task's file"),
+    ("tepui", "v1/volumes", "GET exports the persistent volumes of an instance, and PUT imports them"),
     ("version", "", "returns version information"),
 ];
 

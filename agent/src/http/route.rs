@@ -23,6 +23,7 @@ pub(crate) enum Route {
     Download,
     Debug,
     Sandbox,
+    Volumes,
     System,
     Toggle,
     Help,
@@ -46,6 +47,7 @@ const TABLE: &Table<Route> = &[
     ("stats", Tail::Any, Route::Snapshot),
     ("system/stats", Tail::Any, Route::System),
     ("tepui/v1/sandbox", Tail::None, Route::Sandbox),
+    ("tepui/v1/volumes", Tail::None, Route::Volumes),
     ("version", Tail::Any, Route::Version),
 ];
 

@@ -111,7 +111,7 @@ fn to_link_target(volume: &Path) -> PathBuf {
     Path::new(ENCLOSURE).join(volume.file_name().unwrap_or_default())
 }
 
-fn find_enclosed_path(volume: &Path) -> io::Result<PathBuf> {
+pub(crate) fn find_enclosed_path(volume: &Path) -> io::Result<PathBuf> {
     Ok(parent_of(volume)?.join(to_link_target(volume)))
 }
 

@@ -28,7 +28,8 @@ impl Agent {
             return;
         }
 
-        let details = if reconcile.launch_seq.is_some_and(|seq| seq > self.highest_launch_seq) {
+        let is_unseen = reconcile.launch_seq.is_some_and(|seq| seq > self.highest_launch_seq);
+        let details = if is_unseen && !reconcile.was_accepted() {
             StatusDetails::agent(
                 v1::TaskState::TaskDropped,
                 Reason::Reconciliation,

@@ -1,7 +1,7 @@
 //! Tests of reservations and volumes: versioned checkpointing, and destruction only on explicit request.
 
 use tepui_agent_core::{Effect, VolumeName};
-use tepui_proto::tepui::agent_link::{DestroyedVolume, call, event};
+use tepui_proto::tepui::agent_link::{ConfirmedVolume, DestroyedVolume, call, event};
 use tepui_proto::v1;
 use tepui_proto::v1::resource::disk_info::Persistence;
 use tepui_proto::v1::resource::{DiskInfo, ReservationInfo};
@@ -37,6 +37,7 @@ fn update(rig: &mut Rig, version: u64, volumes: &[&str], destroyed: &[(u64, &str
                 persistence_id: Some((*id).to_owned()),
             })
             .collect(),
+        confirmed: Vec::new(),
     };
     rig.event(event::Type::UpdateResources, |event| event.update_resources = Some(update));
 }
@@ -95,11 +96,7 @@ fn a_volume_unknown_to_the_cluster_is_kept_and_reported_as_orphaned() {
     assert_eq!(rig.agent.orphaned_volumes(), [volume("one")]);
     rig.restart(vec![]);
     rig.register();
-    assert_eq!(
-        take_volume_effects(&mut rig),
-        [(vec![], vec![name("one"), name("two")])],
-        "both may be missing after a power loss"
-    );
+    assert_eq!(take_volume_effects(&mut rig), [], "a volume that is missing must stay so");
     let register = rig.last_register();
     assert_eq!(register.orphaned_volumes, [volume("one")]);
     assert_eq!((register.resources, register.resources_version), (vec![volume("two")], Some(5)));
@@ -122,4 +119,19 @@ fn unsafe_volume_names_are_ignored() {
     let mut rig = Rig::registered();
     update(&mut rig, 1, &["..", "a/b", "fine"], &[(1, "../../etc")]);
     assert_eq!(take_volume_effects(&mut rig), [(vec![], vec![name("fine")])]);
+}
+
+#[test]
+fn an_agent_from_an_old_snapshot_does_not_create_a_confirmed_volume_again() {
+    let mut rig = Rig::registered();
+    let confirmed =
+        ConfirmedVolume { role: Some("web/api".to_owned()), persistence_id: Some("old".to_owned()) };
+    let update = event::UpdateResources {
+        version: Some(2),
+        resources: vec![volume("old"), volume("new")],
+        confirmed: vec![confirmed],
+        ..Default::default()
+    };
+    rig.event(event::Type::UpdateResources, |event| event.update_resources = Some(update));
+    assert_eq!(take_volume_effects(&mut rig), [(vec![], vec![name("new")])]);
 }

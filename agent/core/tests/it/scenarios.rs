@@ -304,8 +304,12 @@ fn reconciliation_distinguishes_dropped_from_gone_tasks() {
     let mut rig = Rig::registered();
     rig.running("known", 5);
     for (task, seq) in [("known", 5), ("gone", 3), ("never", 9)] {
-        let reconcile =
-            event::Reconcile { framework_id: framework_id(), task_id: task_id(task), launch_seq: Some(seq) };
+        let reconcile = event::Reconcile {
+            framework_id: framework_id(),
+            task_id: task_id(task),
+            launch_seq: Some(seq),
+            was_accepted: None,
+        };
         rig.event(event::Type::Reconcile, |event| event.reconcile = Some(reconcile));
     }
     let expected = [("gone".to_owned(), State::TaskGone), ("never".to_owned(), State::TaskDropped)];

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -49,6 +50,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_GROWTH_BYTES: u64 = 1 << 20;
 const KILL_ALERT_TTL: Duration = Duration::from_secs(600);
 const MAX_ALERTS_PER_KIND: usize = 8;
+const PRESENCE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What the core has allocated.
 #[derive(Default)]
@@ -122,6 +124,7 @@ pub(super) struct VolumeGuard {
     shared: Arc<Shared>,
     health: Arc<DiskHealth>,
     volumes: BTreeMap<VolumeName, VolumeUsage>,
+    missing: Vec<VolumeName>,
     shortage: Shortage,
     kills: VecDeque<(Instant, VolumeAlert)>,
 }
@@ -132,6 +135,7 @@ impl VolumeGuard {
             shared,
             health,
             volumes: BTreeMap::new(),
+            missing: Vec::new(),
             shortage: Shortage::default(),
             kills: VecDeque::new(),
         }
@@ -165,11 +169,32 @@ impl VolumeGuard {
                 continue;
             }
 
+            self.missing = self.find_missing().await?;
             self.publish_alerts(space);
             tokio::select! {
                 _ = self.poll_until_shorter(space) => {}
+                _ = self.poll_presence(), if !self.volumes.is_empty() => {}
                 () = shared.volumes_changed.notified() => {}
                 () = tokio::time::sleep(pause) => {}
+            }
+        }
+    }
+
+    async fn find_missing(&self) -> Option<Vec<VolumeName>> {
+        let layout = self.shared.settings.layout.clone();
+        let names: Vec<VolumeName> = self.volumes.keys().cloned().collect();
+        let is_missing = move |name: &VolumeName| {
+            volumes::check_present(&layout, name).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        };
+        self.shared.run_blocking(move || names.into_iter().filter(is_missing).collect()).await
+    }
+
+    /// Returns when a volume has disappeared or returned.
+    async fn poll_presence(&self) -> Option<()> {
+        loop {
+            tokio::time::sleep(PRESENCE_INTERVAL).await;
+            if self.find_missing().await? != self.missing {
+                return Some(());
             }
         }
     }
@@ -226,7 +251,8 @@ impl VolumeGuard {
                 // The path of an enclosed volume is a symlink.
                 let path = layout.volume(&name);
                 let dir = fs::canonicalize(&path).unwrap_or(path);
-                let used_bytes = disk::used_bytes(&dir);
+                let used_bytes =
+                    disk::used_bytes(&dir).saturating_add(disk::used_bytes(&layout.incoming_volume(&name)));
                 let grown_bytes =
                     previous.get(&name).map_or(0, |before| used_bytes.saturating_sub(before.used_bytes));
                 let shares_disk = find_device(&dir) == device;
@@ -399,6 +425,14 @@ impl VolumeGuard {
         let layout = &self.shared.settings.layout;
         self.kills.retain(|(killed_at, _)| killed_at.elapsed() < KILL_ALERT_TTL);
         let mut alerts: Vec<VolumeAlert> = self.kills.iter().map(|(_, alert)| alert.clone()).collect();
+
+        for name in self.missing.iter().take(MAX_ALERTS_PER_KIND) {
+            alerts.push(VolumeAlert {
+                role: Some(name.role.clone()),
+                persistence_id: Some(name.id.clone()),
+                ..build_alert(Kind::Missing, &layout.volume(name), 0, 0)
+            });
+        }
 
         let oversized = self.volumes.iter().filter(|(_, volume)| volume.used_bytes > volume.size_bytes);
         for (name, volume) in oversized.take(MAX_ALERTS_PER_KIND) {

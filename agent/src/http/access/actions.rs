@@ -50,9 +50,13 @@ pub(super) fn route_access(route: Route) -> RouteAccess {
         Route::Health | Route::Version | Route::Help => RouteAccess::Open,
         Route::Executor => RouteAccess::Executor,
         Route::Operator => RouteAccess::PerCall,
-        Route::State | Route::System | Route::Browse | Route::Read | Route::Download | Route::Sandbox => {
-            RouteAccess::Action(VIEW_CLUSTER)
-        }
+        Route::State
+        | Route::System
+        | Route::Browse
+        | Route::Read
+        | Route::Download
+        | Route::Sandbox
+        | Route::Volumes => RouteAccess::Action(VIEW_CLUSTER),
         Route::Flags => RouteAccess::Action("view_flags"),
         Route::Containers => RouteAccess::Endpoint("/containers"),
         Route::Statistics => RouteAccess::Endpoint("/monitor/statistics"),

@@ -77,7 +77,9 @@ pub(super) async fn admit(app: &Arc<AppState>, route: Route, head: &Parts) -> Re
     }
 
     let policy = security.policy();
-    let readwrite = matches!(route, Route::Operator | Route::Toggle);
+    let readwrite = matches!(route, Route::Operator | Route::Toggle)
+        // Where only reads need credentials, an export needs them too.
+        || (route == Route::Volumes && (policy.readwrite || !policy.readonly));
     let requires_credentials = if readwrite { policy.readwrite } else { policy.readonly };
     let is_enforced = mode == Mode::Strict || policy.acls || requires_credentials;
     if !is_enforced && mode == Mode::Off && !security.is_joining() {
@@ -150,6 +152,12 @@ impl Caller {
             .flatten()
             .next()
             .map_or(Ok(result.unrestricted), |reason| Err(forbidden(reason)))
+    }
+
+    /// Returns whether an action is allowed, which an unrestricted view does not imply. A denial is not audited.
+    pub(super) async fn is_allowed(&self, app: &AppState, check: AccessCheck) -> Result<bool, HttpError> {
+        let result = self.review(app, vec![AccessCheck { filter: true, ..check }]).await?;
+        Ok(result.denials.iter().all(Option::is_none))
     }
 
     /// Returns for each check whether it passes. Denials are not audited.

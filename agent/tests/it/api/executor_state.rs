@@ -64,8 +64,8 @@ fn with_volume(id: &str, executor: &str, volume_id: &str, path: &str) -> v1::Tas
     v1::TaskInfo { resources: vec![volume(volume_id, path)], ..task(id, executor, WAIT_SCRIPT) }
 }
 
-async fn send_resources(master: &Master, version: u64, resources: Vec<v1::Resource>) {
-    let update = link_event::UpdateResources { version: Some(version), resources, destroyed: Vec::new() };
+pub(crate) async fn send_resources(master: &Master, version: u64, resources: Vec<v1::Resource>) {
+    let update = link_event::UpdateResources { version: Some(version), resources, ..Default::default() };
     master.send(link_event::Type::UpdateResources, |event| event.update_resources = Some(update)).await;
 }
 

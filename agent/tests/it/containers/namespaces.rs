@@ -261,6 +261,8 @@ async fn a_command_cannot_write_to_a_read_only_persistent_volume() {
     let master = Master::start().await;
     let _agent = TestAgent::start_with(vec![master.address.clone()], |_| {}).await;
     master.registration(1).await;
+    let data = crate::api::executor_state::volume("v", "data");
+    crate::api::executor_state::send_resources(&master, 1, vec![data]).await;
     let lines = [(Mode::Rw, "echo word > data/file"), (Mode::Ro, "grep word data/file && ! touch data/file")];
     for ((mode, line), number) in lines.into_iter().zip(1..) {
         let mut resource = crate::api::executor_state::volume("v", "data");

@@ -1,0 +1,20 @@
+//! Volume archives: GNU tar streams with the volumes of one instance, between a manifest and a checksum.
+//!
+//! ```text
+//! TEPUI-VOLUMES     {"format":1,"volumes":2}
+//! 0, 0/…, 1, 1/…    each volume, depth first; extended attributes are in PAX records, as hexadecimal
+//! TEPUI-CHECKSUM    CRC-32C of all bytes before its content; or TEPUI-ERROR, which says why the export failed
+//! ```
+//!
+//! The agent usually runs as root, so it trusts neither a volume nor an archive. All functions block.
+
+mod format;
+mod pack;
+#[cfg(test)]
+mod tests;
+mod unpack;
+
+pub(crate) use self::format::OwnerCheck;
+pub use self::format::verify_volume_archive;
+pub(crate) use self::pack::pack;
+pub(crate) use self::unpack::{Destination, unpack};

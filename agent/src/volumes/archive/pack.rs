@@ -1,0 +1,242 @@
+//! Writes volumes as an archive.
+//!
+//! Another task of the same user can change a volume meanwhile. So each file is opened relative to its directory,
+//! without following a symlink, and is then inspected and read only through that descriptor.
+
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::fs::{File, Metadata};
+use std::io::{self, BufWriter, Read, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Dir, Mode, OFlags, SeekFrom, fgetxattr, flistxattr, openat, readlinkat, seek};
+use rustix::io::Errno;
+use tar::{Builder, EntryType, Header};
+
+use super::format::{
+    BUFFER_BYTES, CHECKSUM_NAME, ERROR_NAME, FORMAT, MANIFEST_NAME, MAX_DEPTH, MAX_XATTR_BYTES, Manifest,
+    OwnerCheck, XATTR_PREFIX, foreign_owner, format_checksum, invalid, is_portable_xattr, locate,
+};
+
+const BLOCK_BYTES: usize = 512;
+/// Bounds the memory for the files whose further hard links have not been seen yet.
+const MAX_LINK_TABLE_BYTES: usize = 128 << 20;
+const LINK_OVERHEAD_BYTES: usize = 64;
+
+struct ChecksumWriter<'a> {
+    sink: &'a mut dyn Write,
+    checksum: u32,
+}
+
+impl Write for ChecksumWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let length = self.sink.write(bytes)?;
+        self.checksum = crc32c::crc32c_append(self.checksum, &bytes[..length]);
+        Ok(length)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.sink.flush()
+    }
+}
+
+struct Packer<'a> {
+    builder: Builder<BufWriter<ChecksumWriter<'a>>>,
+    check_owner: OwnerCheck<'a>,
+    /// The first name of a file and the number of its other links, by device and inode.
+    links: HashMap<(u64, u64), (PathBuf, u64)>,
+    link_bytes: usize,
+    scratch: Vec<u8>,
+}
+
+/// Writes an archive of these directories. After an error, it ends with the message instead of a checksum.
+pub(crate) fn pack(volumes: &[PathBuf], sink: &mut dyn Write, check_owner: OwnerCheck<'_>) -> io::Result<()> {
+    let builder = Builder::new(BufWriter::with_capacity(BUFFER_BYTES, ChecksumWriter { sink, checksum: 0 }));
+    let scratch = vec![0; MAX_XATTR_BYTES];
+    let mut packer = Packer { builder, check_owner, links: HashMap::new(), link_bytes: 0, scratch };
+    packer.add_note(
+        MANIFEST_NAME,
+        &serde_json::to_vec(&Manifest { format: FORMAT, volumes: volumes.len() })?,
+    )?;
+
+    let result = volumes.iter().enumerate().try_for_each(|(number, dir)| packer.add_volume(number, dir));
+    match &result {
+        Ok(()) => packer.add_checksum()?,
+        Err(error) => packer.add_note(ERROR_NAME, error.to_string().as_bytes())?,
+    }
+    packer.builder.into_inner()?.flush()?;
+    result
+}
+
+impl Packer<'_> {
+    fn add_note(&mut self, name: &str, content: &[u8]) -> io::Result<()> {
+        self.builder.append(&build_note_header(name, content.len())?, content)
+    }
+
+    fn add_checksum(&mut self) -> io::Result<()> {
+        let writer = self.builder.get_mut();
+        writer.write_all(build_note_header(CHECKSUM_NAME, format_checksum(0).len())?.as_bytes())?;
+        writer.flush()?;
+
+        let mut block = format_checksum(writer.get_ref().checksum).into_bytes();
+        block.resize(BLOCK_BYTES, 0);
+        writer.write_all(&block)
+    }
+
+    fn add_volume(&mut self, number: usize, dir: &Path) -> io::Result<()> {
+        self.links.clear();
+        self.link_bytes = 0;
+        self.add_tree(&File::open(dir)?, Path::new(&number.to_string()), 0)
+    }
+
+    fn add_tree(&mut self, handle: &File, path: &Path, depth: usize) -> io::Result<()> {
+        let Some(dir) = self.add_entry(handle, path, depth).map_err(|error| locate(path, &error))? else {
+            return Ok(());
+        };
+
+        for entry in dir {
+            let entry = entry.map_err(|error| locate(path, &error.into()))?;
+            let name = OsStr::from_bytes(entry.file_name().to_bytes());
+            if name == "." || name == ".." {
+                continue;
+            }
+
+            let path = path.join(name);
+            let child =
+                openat(handle, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
+            let child = child.map_err(|error| locate(&path, &error.into()))?;
+            self.add_tree(&File::from(child), &path, depth + 1)?;
+        }
+        Ok(())
+    }
+
+    /// Adds one file, and returns its entries if it is a directory.
+    fn add_entry(&mut self, handle: &File, path: &Path, depth: usize) -> io::Result<Option<Dir>> {
+        let metadata = handle.metadata()?;
+        let kind = metadata.file_type();
+        // A socket is useless without the process that has bound it.
+        if kind.is_socket() {
+            return Ok(None);
+        }
+        if kind.is_block_device() || kind.is_char_device() {
+            return Err(invalid("a device file cannot be copied; delete it"));
+        }
+        if depth >= MAX_DEPTH {
+            return Err(invalid("the directories are nested too deeply"));
+        }
+
+        // A volume belongs to root until its first task starts.
+        let is_unassigned = depth == 0 && metadata.uid() == 0;
+        if !is_unassigned && !(self.check_owner)(metadata.uid(), metadata.gid())? {
+            return Err(foreign_owner(metadata.uid(), metadata.gid()));
+        }
+
+        let mut header = Header::new_gnu();
+        header.set_metadata(&metadata);
+        header.set_size(0);
+        if let Some(first) = self.find_first_link(&metadata, path)? {
+            header.set_entry_type(EntryType::Link);
+            self.add_link(&mut header, path, first.as_os_str().as_bytes())?;
+        } else if kind.is_symlink() {
+            self.add_link(&mut header, path, readlinkat(handle, "", Vec::new())?.as_bytes())?;
+        } else if kind.is_fifo() {
+            self.builder.append_data(&mut header, path, io::empty())?;
+        } else {
+            let file = File::open(format!("/proc/self/fd/{}", handle.as_raw_fd()))?;
+            self.add_xattrs(&file)?;
+            if kind.is_dir() {
+                self.builder.append_data(&mut header, path, io::empty())?;
+                return Ok(Some(Dir::new(file)?));
+            }
+            self.add_file(&mut header, path, file, metadata.len())?;
+        }
+        Ok(None)
+    }
+
+    fn add_file(&mut self, header: &mut Header, path: &Path, mut file: File, length: u64) -> io::Result<()> {
+        let has_holes = seek(&file, SeekFrom::Hole(0)).is_ok_and(|hole| hole < length);
+        seek(&file, SeekFrom::Start(0))?;
+        if has_holes {
+            return self.builder.append_file(path, &mut file);
+        }
+
+        // The library would copy the content in small pieces, and not notice a change of its length.
+        header.set_size(length);
+        self.builder.append_data(header, path, io::empty())?;
+        let writer = self.builder.get_mut();
+        if io::copy(&mut file.take(length), writer)? != length {
+            return Err(invalid("the file has changed while it was read"));
+        }
+
+        let padding = length.next_multiple_of(BLOCK_BYTES as u64) - length;
+        writer.write_all(&[0; BLOCK_BYTES][..padding as usize])
+    }
+
+    fn add_link(&mut self, header: &mut Header, path: &Path, target: &[u8]) -> io::Result<()> {
+        // `append_link` takes a target of any length, but normalizes a short one.
+        match header.set_link_name_literal(target) {
+            Ok(()) => self.builder.append_data(header, path, io::empty()),
+            Err(_) => self.builder.append_link(header, path, OsStr::from_bytes(target)),
+        }
+    }
+
+    /// Returns the name under which the archive has this file already.
+    fn find_first_link(&mut self, metadata: &Metadata, path: &Path) -> io::Result<Option<PathBuf>> {
+        if metadata.is_dir() || metadata.nlink() < 2 {
+            return Ok(None);
+        }
+
+        let key = (metadata.dev(), metadata.ino());
+        let measure = |path: &Path| path.as_os_str().len() + LINK_OVERHEAD_BYTES;
+        if let Some((first, unseen)) = self.links.remove(&key) {
+            if unseen > 1 {
+                self.links.insert(key, (first.clone(), unseen - 1));
+            } else {
+                self.link_bytes -= measure(&first);
+            }
+            return Ok(Some(first));
+        }
+
+        self.link_bytes += measure(path);
+        if self.link_bytes > MAX_LINK_TABLE_BYTES {
+            return Err(invalid("the volume has too many files with several hard links"));
+        }
+        self.links.insert(key, (path.to_owned(), metadata.nlink() - 1));
+        Ok(None)
+    }
+
+    fn add_xattrs(&mut self, file: &File) -> io::Result<()> {
+        let names = match flistxattr(file, &mut self.scratch[..]) {
+            Ok(0) | Err(Errno::NOTSUP) => return Ok(()),
+            listed => self.scratch[..listed?].to_vec(),
+        };
+
+        let mut records = Vec::new();
+        let mut total_bytes = 0;
+        for name in names.split(|byte| *byte == 0).filter(|name| is_portable_xattr(name)) {
+            let length = fgetxattr(file, name, &mut self.scratch[..])?;
+            total_bytes += name.len() + length;
+            if total_bytes > MAX_XATTR_BYTES {
+                return Err(invalid("its extended attributes are too large"));
+            }
+            records
+                .push((format!("{XATTR_PREFIX}{}", hex::encode(name)), hex::encode(&self.scratch[..length])));
+        }
+        self.builder
+            .append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_bytes())))
+    }
+}
+
+fn build_note_header(name: &str, length: usize) -> io::Result<Header> {
+    let mut header = Header::new_gnu();
+    header.set_path(name)?;
+    header.set_mode(0o644);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_size(length as u64);
+    header.set_cksum();
+    Ok(header)
+}
