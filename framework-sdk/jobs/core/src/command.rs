@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use tepui_jobs_status::{JobStatus, JobSummary, Plan};
 
 use crate::spec::JobSpec;
+use crate::volumes::messages::{InstanceVolumes, TransferStatus, TransferStep};
 
 /// A request to the job scheduler.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -35,6 +36,10 @@ pub enum Command {
     Rerun { name: String, indexes: Vec<u32> },
     /// Gives up the volumes of an instance whose agent the masters no longer know, so that it starts with empty ones.
     AbandonVolumes { name: String, index: u32 },
+    /// Lists a page of the volumes whose IDs sort after `after`. An empty page ends the list.
+    Volumes { after: Option<String> },
+    /// Takes a step in the export or replacement of an instance's volumes. The client chooses the transfer's `id`.
+    Transfer { name: String, index: u32, id: String, step: TransferStep },
     /// Stops a job's tasks and schedule. `purge` then deletes the job and its persistent volumes.
     Stop { name: String, purge: bool },
 }
@@ -42,7 +47,14 @@ pub enum Command {
 impl Command {
     /// Returns whether the command changes nothing.
     pub fn is_read_only(&self) -> bool {
-        matches!(self, Self::Plan { .. } | Self::List { .. } | Self::Status { .. } | Self::Watch { .. })
+        matches!(
+            self,
+            Self::Plan { .. }
+                | Self::List { .. }
+                | Self::Status { .. }
+                | Self::Watch { .. }
+                | Self::Volumes { .. }
+        )
     }
 
     /// Returns the command with which a client that waits for a job gets the status that follows `last`.
@@ -67,6 +79,10 @@ pub enum Response {
     Jobs(Vec<JobSummary>),
     /// The result of [`Command::Status`].
     Status(Box<JobStatus>),
+    /// The result of [`Command::Volumes`].
+    Volumes(Vec<InstanceVolumes>),
+    /// The result of a [`Command::Transfer`] that does not end the transfer.
+    Transfer(Box<TransferStatus>),
 }
 
 /// A committed change.

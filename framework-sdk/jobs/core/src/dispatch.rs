@@ -12,8 +12,10 @@ use crate::scheduler::JobScheduler;
 use crate::service::StartGate;
 use crate::spec::{JobKind, JobSpec, MAX_SERVICE_COUNT};
 use crate::storage::records::{RecordId, hash, push_bounded};
+use crate::volumes::messages::{InstanceVolumes, TransferStep};
 
 const JOBS_PER_PAGE: usize = 250;
+const VOLUMES_PER_PAGE: usize = 500;
 const MAX_REMEMBERED_REQUESTS: usize = 32;
 
 type JobChange<'a> = dyn Fn(&mut Job, &mut Context) -> Result<bool, Rejection> + 'a;
@@ -83,6 +85,10 @@ impl JobScheduler {
             Command::AbandonVolumes { name, index } => {
                 self.apply(&name, key, &|job, context| job.abandon_volumes(context, index))
             }
+            Command::Volumes { after } => {
+                Ok(Response::Volumes(self.list_volumes(after.as_deref().unwrap_or(""))))
+            }
+            Command::Transfer { name, index, id, step } => self.on_transfer(&name, index, &id, step, key),
             Command::Rollback { name } => {
                 self.apply(&name, key, &|job, context| job.roll_back(context.now_ms))
             }
@@ -97,6 +103,44 @@ impl JobScheduler {
                 })
             }
         }
+    }
+
+    fn list_volumes(&self, after: &str) -> Vec<InstanceVolumes> {
+        let all = self.jobs.values().flat_map(|job| job.list_volumes());
+        let mut page: Vec<_> = all.filter(|volumes| volumes.location.id.as_str() > after).collect();
+        page.sort_by(|left, right| left.location.id.cmp(&right.location.id));
+        page.truncate(VOLUMES_PER_PAGE);
+        page
+    }
+
+    fn on_transfer(
+        &mut self,
+        name: &str,
+        index: u32,
+        id: &str,
+        step: TransferStep,
+        key: Option<u64>,
+    ) -> Result<Response, Rejection> {
+        let job = self.jobs.get_mut(name).ok_or_else(|| not_found(name))?;
+        self.changed.insert(job.name.clone());
+
+        let context = &mut self.context;
+        let status = match step {
+            TransferStep::Begin(_) if job.record.purge => Err(being_purged(name)),
+            TransferStep::Begin(kind) => job.begin_transfer(context, index, id, kind),
+            TransferStep::Renew => job.renew_transfer(context, index, id),
+            TransferStep::Retry { target } => job.retry_transfer(context, index, id, &target),
+            TransferStep::Commit(seen) => {
+                return self.apply(name, key, &|job, context| job.commit_transfer(context, index, id, &seen));
+            }
+            TransferStep::Cancel => {
+                return self.apply(name, None, &|job, context| Ok(job.cancel_transfer(context, index, id)));
+            }
+            TransferStep::Forget { volumes } => {
+                return self.apply(name, None, &|job, _| Ok(job.forget_obsolete(&volumes)));
+            }
+        };
+        Ok(Response::Transfer(Box::new(status?)))
     }
 
     fn find_request(&self, name: &str, key: Option<u64>) -> Option<Applied> {
@@ -134,7 +178,7 @@ impl JobScheduler {
 
         let job = self.jobs.get(spec.name.as_str());
         let volume_conflict = job
-            .filter(|job| job.has_run())
+            .filter(|job| job.has_run() || !job.transfers.is_empty())
             .and_then(|job| job.find_volume_conflict(&self.context.config, spec));
 
         let problem = match job.map(|job| (job, job.spec())) {

@@ -20,6 +20,7 @@ use crate::storage::records::{
 };
 use crate::storage::store::{Change, HISTORY_LIMIT_PERCENT, RecordStore};
 use crate::tasks::{Task, format_task_id};
+use crate::volumes::transfers::Transfers;
 
 pub(crate) const MAX_MESSAGE_BYTES: usize = 400;
 const MAX_EVENTS: usize = 12;
@@ -40,6 +41,7 @@ pub(crate) struct Job {
     pub(crate) index_tables: BTreeMap<u64, IndexTable>,
     /// By index.
     pub(crate) pins: BTreeMap<u32, PinRecord>,
+    pub(crate) transfers: Transfers,
     /// While a service restarts, the launch number up to which its tasks are replaced.
     pub(crate) restart_through: Option<u64>,
     pub(crate) service: ServiceState,
@@ -82,7 +84,7 @@ impl Job {
     }
 
     pub(crate) fn is_purged(&self) -> bool {
-        self.record.purge && self.tasks.is_empty() && self.pins.is_empty()
+        self.record.purge && self.tasks.is_empty() && self.pins.is_empty() && self.transfers.is_empty()
     }
 
     /// Returns the job's record for a change that must be saved.
@@ -179,6 +181,7 @@ impl Job {
                 (!pins.is_empty()).then(|| encode(&pins))
             }
             RecordId::Reservation { index } => Some(encode(&self.placement.owners.get(&index)?.record)),
+            RecordId::Transfers => (!self.transfers.is_empty()).then(|| encode(&self.transfers)),
             RecordId::Tasks { page } => {
                 let launches = page * TASKS_PER_PAGE..(page + 1) * TASKS_PER_PAGE;
                 let launched = self.tasks.range(launches.clone()).map(|(_, task)| &task.record);

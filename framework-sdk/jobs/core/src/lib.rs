@@ -43,3 +43,6 @@ pub use tepui_jobs_status::{
     Blocked, BlockedAction, Counts, Endpoint, JobDemand, JobEvent, JobState, JobStatus, JobSummary, Plan,
     RunStatus, TaskSummary, UploadedFile, WaitingCause, needs,
 };
+pub use volumes::messages::{
+    InstanceVolumes, TransferKind, TransferStatus, TransferStep, VolumeLocation, VolumeUse,
+};

@@ -1,7 +1,12 @@
 //! Pins and persistent volumes.
 //!
 //! A pin is committed before its volumes are created, and removed after an offer has shown them destroyed, so a lost
-//! call leaks nothing. Only a purge destroys volumes that a task may have written to.
+//! call leaks nothing. Only a purge or a completed [transfer](transfers) destroys volumes that a task
+//! may have written to.
+
+pub(crate) mod messages;
+mod obsolete;
+pub(crate) mod transfers;
 
 use std::collections::BTreeSet;
 
@@ -28,6 +33,12 @@ pub(crate) const PROBE_LAUNCH: u64 = 0;
 /// Returns the end of the IDs of new volumes. IDs are unique within a role, which principals share.
 pub(crate) fn format_creator(config: &Config) -> String {
     format!("{:016x}", hash(config.principal.as_deref().unwrap_or_default()))
+}
+
+/// Returns the ID for new volumes. After a handover, the former owner's next driver has the same principal and counts
+/// launches from 0, so it includes the time.
+pub(crate) fn format_volume_id(context: &Context, job: &str, index: u32, launch: u64) -> String {
+    format!("{job}.{index}.{launch}.{}.{}", context.now_ms, format_creator(&context.config))
 }
 
 /// Returns the reservation of the instance that has the volumes with this ID.
@@ -256,7 +267,7 @@ impl Job {
         let Some(pin) = self.pins.get_mut(&index).filter(|pin| is_vacant && pin.agent == agent) else {
             return;
         };
-        pin.agent_unknown = status.state() == TaskState::TaskUnknown;
+        pin.agent_unknown = matches!(status.state(), TaskState::TaskUnknown | TaskState::TaskGoneByOperator);
         if status.state() == TaskState::TaskUnreachable {
             self.service.evicted.insert(index);
         }
@@ -264,14 +275,17 @@ impl Job {
         let pin = &self.pins[&index];
         // An agent that is down for maintenance is unknown, and returns with its volumes.
         let is_lost = match status.state() {
-            TaskState::TaskGoneByOperator => true,
+            // Any other instance would start elsewhere with empty volumes, which only its user may decide.
+            TaskState::TaskGoneByOperator => {
+                self.spec().per_agent || self.record.purge || pin.volume_id.is_none()
+            }
             TaskState::TaskUnknown => pin.volume_id.is_none() || self.record.purge,
             TaskState::TaskUnreachable => pin.volume_id.is_none(),
             _ => false,
         };
 
         if is_lost {
-            if pin.agent_unknown {
+            if status.state() == TaskState::TaskUnknown {
                 context.abandoned.insert(pin);
             }
             if pin.volume_id.is_some() {
@@ -285,7 +299,7 @@ impl Job {
         }
     }
 
-    /// An agent that is not in the registry cannot be marked gone, so only the user can end the wait for it.
+    /// Ends the wait for an agent that is gone, or not in the registry.
     pub(crate) fn abandon_volumes(&mut self, context: &mut Context, index: u32) -> Result<bool, Rejection> {
         let Some(pin) = self.pins.get(&index).filter(|pin| pin.agent_unknown) else {
             return Err(Rejection::Conflict(format!(

@@ -55,6 +55,13 @@ impl AbandonedVolumes {
         self.is_unsaved = true;
     }
 
+    /// Keeps the reservation of volumes that an instance has adopted again.
+    pub(crate) fn remove(&mut self, volume_id: &str) {
+        let before = self.pins.len();
+        self.pins.retain(|pin| pin.volume_id != volume_id);
+        self.is_unsaved |= self.pins.len() < before;
+    }
+
     pub(crate) fn take_change(&mut self) -> Option<Change> {
         let value = || (!self.pins.is_empty()).then(|| encode(&self.pins));
         let change = self.is_unsaved.then(|| (ABANDONED_KEY.to_owned(), value()));

@@ -206,7 +206,8 @@ impl Job {
         if let Some((index, PinRecord { agent, host, .. })) = pinned.filter(|(_, pin)| pin.agent_unknown) {
             let text = format!(
                 "instance {index} has its volumes on {host}, whose agent {agent} was removed; \
-                 if it will not return, run `tepui job abandon-volumes {} {index}`",
+                 if it will not return, restore them with `tepui volume import`, \
+                 or start empty with `tepui job abandon-volumes {} {index}`",
                 self.name
             );
             return Some(WaitingReason::other(text));

@@ -6,8 +6,10 @@
 //! ```
 
 mod abandoned;
+mod adoption;
 mod claims;
 mod demand;
+mod destination;
 mod failures;
 mod fixed_ports;
 mod freed_slots;
@@ -28,6 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tepui_proto::sharing::MAX_DEMANDS;
 
 pub(crate) use self::abandoned::AbandonedVolumes;
+use self::adoption::VolumeSearch;
 pub(crate) use self::claims::Claim;
 pub(crate) use self::demand::Demand;
 use self::failures::RecentFailures;
@@ -65,8 +68,8 @@ pub(crate) struct PlacementState {
     inquiries: BTreeMap<u32, Inquiry>,
     /// The newest generation of offers that the chores and inquiries have seen.
     seen_generation: u64,
-    /// Offers that were declined may now be of use to an inquiry.
-    needs_offers: bool,
+    /// Offers that were declined may now be of use to an inquiry or a transfer.
+    pub(crate) needs_offers: bool,
     /// When an owner looks at a new offer even if its agent has not changed.
     next_look_ms: Option<u64>,
     port_claims: BTreeSet<PortClaim>,
@@ -74,6 +77,7 @@ pub(crate) struct PlacementState {
     refusals: BTreeMap<String, Refusal>,
     failures: RecentFailures,
     spread: Option<SpreadWait>,
+    volume_search: VolumeSearch,
 }
 
 impl Job {

@@ -194,7 +194,7 @@ impl Job {
     }
 
     /// Returns the task of each index. An instance that is pinned has at most one.
-    pub(super) fn index_tasks(&self) -> BTreeMap<u32, &TaskRecord> {
+    pub(crate) fn index_tasks(&self) -> BTreeMap<u32, &TaskRecord> {
         self.tasks.values().map(|task| (task.record.index, &task.record)).collect()
     }
 

@@ -15,7 +15,7 @@ use crate::job::Job;
 use crate::offers::{AgentOffer, OfferPool, select_resources};
 use crate::spec::JobSpec;
 use crate::storage::records::ReservationRecord;
-use crate::volumes::format_creator;
+use crate::volumes::format_volume_id;
 
 pub(super) struct Assignment {
     pub(super) agent: String,
@@ -81,8 +81,9 @@ impl<'a> Planner<'a> {
         let mut tasks_by_domain = BTreeMap::new();
         if !spec.task.persistent_volumes.is_empty() {
             // Volumes stay where they are, whatever becomes of their tasks.
-            for pin in job.pins.values() {
-                *tasks_by_agent.entry(pin.agent.as_str()).or_default() += 1;
+            for agent in job.pins.values().map(|pin| pin.agent.as_str()).chain(job.transfers.target_agents())
+            {
+                *tasks_by_agent.entry(agent).or_default() += 1;
             }
             for domain in job.placement.owners.values().flat_map(|owner| &owner.record.domains) {
                 *tasks_by_domain.entry(*domain).or_default() += 1;
@@ -225,6 +226,10 @@ impl<'a> Planner<'a> {
     }
 
     fn assign(&mut self, agent: &'a str, index: Option<u32>) -> bool {
+        if index.is_some_and(|index| self.job.may_adopt_volumes(index)) {
+            return false;
+        }
+
         let Some(offer) = self.pool.agents.get(agent) else { return false };
         let Err(reason) = self.try_assign(agent, offer, index) else { return true };
         self.rejections.insert(reason, &offer.host);
@@ -359,10 +364,7 @@ impl<'a> Planner<'a> {
             Some(owner) => owner.record.clone(),
             None => {
                 let launch = self.context.record.last_launch + self.assignments.len() as u64;
-                // After a handover, the former owner's next driver has the same principal and counts launches from 0.
-                let now_ms = self.context.now_ms;
-                let volume_id =
-                    format!("{}.{index}.{launch}.{now_ms}.{}", self.job.name, format_creator(config));
+                let volume_id = format_volume_id(self.context, &self.job.name, index, launch);
                 ReservationRecord { volume_id, ..Default::default() }
             }
         };

@@ -1,7 +1,7 @@
 //! Probes: questions to the masters about agents, in the form of a reconciliation of a task that does not exist.
 
 use tepui_proto::outcome::{Cause, TaskOutcome};
-use tepui_proto::placement::PROBE_PREFIX;
+use tepui_proto::placement::{PROBE_PREFIX, VOLUME_PROBE_SUFFIX};
 use tepui_proto::tepui::sharing::agent_report;
 use tepui_proto::v1::scheduler::call::reconcile;
 use tepui_proto::v1::{self, TaskState};
@@ -91,6 +91,9 @@ impl JobScheduler {
             Ok(index) => {
                 job.on_vacancy_report(index, agents.first());
                 job.on_agent_report(&self.context, index, agents.first());
+            }
+            Err(_) if subject.ends_with(VOLUME_PROBE_SUFFIX) => {
+                job.on_unclaimed_volumes(&self.context, agents)
             }
             Err(_) => job.on_closed_agents(self.context.now_ms, agents),
         }

@@ -27,7 +27,7 @@ impl Job {
         let state = &mut self.placement;
         let needs_offers = std::mem::take(&mut state.needs_offers) || has_new_chore || self.demand.renewed;
         context.watch.are_demands_stale |= had_inquiries;
-        if state.chores.is_empty() && state.inquiries.is_empty() {
+        if state.chores.is_empty() && state.inquiries.is_empty() && !self.transfers.wants_offers() {
             context.watch.jobs.remove(&self.name);
             return;
         }
@@ -49,12 +49,19 @@ impl Job {
             OfferScope::Ordinary => std::mem::replace(&mut self.placement.seen_generation, pool.generation),
             OfferScope::Directed(_) => 0,
         };
+        let has_transfers =
+            scope == OfferScope::Ordinary && seen != pool.generation && self.transfers.wants_offers();
+        if has_transfers {
+            self.destroy_obsolete(context.now_ms, pool);
+            self.prepare_targets(context, pool);
+        }
+
         let is_new = |agent: &String| pool.agents.get(agent).is_some_and(|offer| offer.generation > seen);
         let pins = self.pins.values().map(|pin| &pin.agent);
         if seen == pool.generation
             || !pins.chain(self.tasks.values().map(|task| &task.record.agent)).any(is_new)
         {
-            return false;
+            return has_transfers;
         }
 
         self.do_chores(context, pool, scope);

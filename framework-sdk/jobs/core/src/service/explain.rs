@@ -53,7 +53,9 @@ impl Job {
             }
         }
 
-        let reason = reason.or_else(|| Some(format!("a drain waits: {}", blocked.first()?.reason)));
+        let is_transfer = step.held_drains.first().is_some_and(|held| self.transfers.holds(held.index));
+        let waiter = if is_transfer { "a copy of volumes" } else { "a drain" };
+        let reason = reason.or_else(|| Some(format!("{waiter} waits: {}", blocked.first()?.reason)));
         let checked = step.held_updates.iter().find(|held| held.hold == Hold::Checking);
         let checking =
             checked.map(|held| WaitingReason::new(WaitingCause::Checking, explainer.describe(held)));

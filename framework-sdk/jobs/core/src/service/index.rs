@@ -33,7 +33,7 @@ pub(super) struct Instance {
     pub(super) health: Health,
     /// It has another version, or was launched before a restart.
     pub(super) is_outdated: bool,
-    /// Its agent is draining or near its maintenance.
+    /// Its agent is draining or near its maintenance, or its volumes are to be copied.
     pub(super) is_draining: bool,
     /// A service that starts after this one has yet to leave the draining agent.
     pub(super) has_dependent: bool,

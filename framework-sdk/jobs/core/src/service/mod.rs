@@ -62,7 +62,7 @@ pub(crate) struct ServiceState {
     /// The event that reported the failure of the latest rollout.
     pub(crate) rollout_failure: Option<String>,
     pub(crate) restart: RestartState,
-    blocked: Vec<Blocked>,
+    pub(crate) blocked: Vec<Blocked>,
     /// Every agent whose drain is held, although `blocked` names only some.
     held_agents: BTreeSet<String>,
     /// The draining agents whose instances only wait for their successors.
@@ -99,6 +99,8 @@ impl Job {
 
     /// Returns how many tasks can start now.
     pub(crate) fn advance_service(&mut self, context: &mut Context, deadlines: &mut Deadlines) -> u32 {
+        self.check_transfers(context, deadlines);
+        self.look_for_unclaimed_volumes(context, deadlines);
         self.check_pins(context, deadlines);
         self.open_obsolete_gate();
 
@@ -125,6 +127,12 @@ impl Job {
         if self.awaits_dependencies() {
             step.start.clear();
         }
+
+        if let Some(index) = step.start.iter().find(|index| self.transfers.holds(**index)) {
+            let text = format!("the volumes of instance {index} are being copied");
+            self.blocked_reason = Some(WaitingReason::other(text));
+        }
+        step.start.retain(|index| !self.transfers.holds(*index));
 
         let missing = step.start.len();
         step.start.retain(|index| {

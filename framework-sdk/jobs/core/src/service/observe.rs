@@ -97,7 +97,8 @@ impl Job {
                 if deadlines.has_elapsed(since_ms, STRANDED_AFTER_MS) {
                     stranded.push(index);
                 }
-                if self.pins.get(&index).is_some_and(|pin| context.is_closed(&pin.agent)) {
+                let is_closed = self.pins.get(&index).is_some_and(|pin| context.is_closed(&pin.agent));
+                if is_closed || self.transfers.holds(index) {
                     self.service.evicted.insert(index);
                 }
             } else if state.health() == Some(Health::Silent) {
@@ -151,7 +152,7 @@ impl Job {
             launch: record.launch,
             health,
             is_outdated: !self.is_current(record),
-            is_draining,
+            is_draining: is_draining || self.transfers.holds(record.index),
             has_dependent: self.service.drain_dependents.contains_key(&record.agent),
             drain_order,
         }

@@ -21,6 +21,7 @@ const EXITS_PREFIX: &str = "exits.";
 const GATE_PREFIX: &str = "gate.";
 const REPAIR_PREFIX: &str = "repair.";
 const RESERVATION_PREFIX: &str = "reservation.";
+const TRANSFERS_PREFIX: &str = "transfers.";
 pub(crate) const ABANDONED_KEY: &str = "abandoned.volumes";
 pub(crate) const SCHEDULER_KEY: &str = "job.scheduler";
 pub(crate) const TASKS_PER_PAGE: u64 = 32;
@@ -47,6 +48,7 @@ pub(crate) enum RecordId {
     Indexes { run: u64, page: u32 },
     Pins { page: u32 },
     Reservation { index: u32 },
+    Transfers,
     Tasks { page: u64 },
 }
 
@@ -62,6 +64,7 @@ impl RecordId {
             Self::Indexes { run, page } => format!("{RECORD_PREFIX}{job}.indexes.{run}.{page}"),
             Self::Pins { page } => format!("{RECORD_PREFIX}{job}.pins.{page}"),
             Self::Reservation { index } => format!("{RESERVATION_PREFIX}{job}.{index}"),
+            Self::Transfers => format!("{TRANSFERS_PREFIX}{job}"),
             Self::Tasks { page } => format!("{RECORD_PREFIX}{job}.tasks.{page}"),
         }
     }
@@ -72,6 +75,7 @@ impl RecordId {
             (GATE_PREFIX, Self::Gate),
             (RESTART_PREFIX, Self::Restart),
             (REPAIR_PREFIX, Self::Repair),
+            (TRANSFERS_PREFIX, Self::Transfers),
         ] {
             if let Some(job) = key.strip_prefix(prefix) {
                 return Some((job, id));

@@ -61,8 +61,13 @@ pub(crate) fn load_jobs(
             jobs.insert(name, job);
         } else {
             let orphans = job.placement.owners.keys().map(|&index| RecordId::Reservation { index });
-            let orphans =
-                orphans.chain([RecordId::Gate, RecordId::Exits, RecordId::Restart, RecordId::Repair]);
+            let orphans = orphans.chain([
+                RecordId::Gate,
+                RecordId::Exits,
+                RecordId::Restart,
+                RecordId::Repair,
+                RecordId::Transfers,
+            ]);
             context.store.enqueue(orphans.map(|id| (id.key(&name), None)).collect());
         }
     }
@@ -85,6 +90,7 @@ impl Job {
             RecordId::Reservation { index } => {
                 _ = self.placement.owners.insert(index, Owner::new(decode(value)?))
             }
+            RecordId::Transfers => self.transfers = decode(value)?,
             RecordId::Exits => self.exits = decode(value)?,
             RecordId::Gate => self.service.gate = StartGate::Closed,
             RecordId::Repair => self.service.is_repair = true,

@@ -93,6 +93,7 @@ impl TestCluster {
     pub(super) fn respond_to_probe(&mut self, probe: call::reconcile::Task) {
         let ids = match &probe.agent_id {
             Some(agent) => vec![agent.value()],
+            None if !self.unclaimed.is_empty() => self.free.keys().map(String::as_str).collect(),
             None => self.closed.iter().map(String::as_str).collect(),
         };
         let describe = |id: &str| {
@@ -103,6 +104,12 @@ impl TestCluster {
                 attributes: build_offer("", id, &Resources::new()).attributes,
                 offerable: Some(!self.closed.contains(id)),
                 taken_ports: Some(to_ranges(taken).to_proto()),
+                unclaimed_volumes: self
+                    .unclaimed
+                    .iter()
+                    .filter(|(agent, _)| agent == id)
+                    .map(|(_, id)| id.clone())
+                    .collect(),
             }
         };
 

@@ -16,6 +16,7 @@ mod sharing;
 mod spark;
 mod storage;
 mod successors;
+mod transfers;
 mod trials;
 mod volumes;
 
@@ -23,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use tepui_proto::outcome::{Cause, TaskOutcome};
-use tepui_proto::placement::PROBE_PREFIX;
+use tepui_proto::placement::{PROBE_PREFIX, VOLUME_PROBE_SUFFIX};
 use tepui_proto::registers::MAX_BATCH_WRITES;
 use tepui_proto::resources::{Resources, parse_attributes};
 use tepui_proto::v1::scheduler::{Call, call};
@@ -58,6 +59,8 @@ struct TestCluster {
     /// The masters are of an earlier release, which does not know probes.
     lacks_reports: bool,
     ignores_probes: bool,
+    /// The agents and IDs of volumes that are newer than a restore.
+    unclaimed: Vec<(String, String)>,
     suppressed: bool,
     loses_accepts: bool,
     loses_kills: bool,
@@ -197,7 +200,7 @@ impl TestCluster {
         }
         for task in call.reconcile.unwrap_or_default().tasks {
             let id = task.task_id.clone().unwrap().value.unwrap();
-            if id.starts_with(PROBE_PREFIX) && self.ignores_probes {
+            if id.starts_with(PROBE_PREFIX) && self.ignores_probes && !id.ends_with(VOLUME_PROBE_SUFFIX) {
                 continue;
             }
             if id.starts_with(PROBE_PREFIX) && !self.lacks_reports {

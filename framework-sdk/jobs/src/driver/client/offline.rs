@@ -37,6 +37,11 @@ impl JobClient {
         body: &CommandRequest,
         request: &call::SendRequest,
     ) -> Result<Offline, JobClientError> {
+        // Its client acts on the response, so only the driver may give it.
+        if matches!(body.command, Command::Transfer { .. }) {
+            return Ok(Offline::Unsupported);
+        }
+
         let Some(driver) = self.await_launch().await else { return Ok(Offline::NotWaiting) };
         // The last run of an unreachable driver may still write, so nothing can be queued for it.
         let can_serve = driver.state() == DriverState::DriverQueued || body.command.is_read_only();
