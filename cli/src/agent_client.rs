@@ -39,6 +39,15 @@ impl AgentClient {
 
     /// Starts a request to `/api/v1`, on a connection of its own.
     pub(crate) async fn post(&self) -> anyhow::Result<reqwest::RequestBuilder> {
+        self.request(reqwest::Method::POST, "/api/v1").await
+    }
+
+    /// Starts a request, on a connection of its own.
+    pub(crate) async fn request(
+        &self,
+        method: reqwest::Method,
+        path: &str,
+    ) -> anyhow::Result<reqwest::RequestBuilder> {
         let tls = self.masters.transport().config().tls();
         let (ticket, host_id) = match tls {
             Some(_) => {
@@ -61,7 +70,7 @@ impl AgentClient {
             .tcp_nodelay(true)
             .build()
             .context("set up the HTTP client")?;
-        let request = client.post(format!("{scheme}://{}/api/v1", self.address));
+        let request = client.request(method, format!("{scheme}://{}{path}", self.address));
         let principal = std::env::var(PRINCIPAL).ok().filter(|name| !name.is_empty() && tls.is_none());
         Ok(match (ticket, principal) {
             (Some(ticket), _) => request.bearer_auth(ticket),

@@ -63,6 +63,8 @@ pub(crate) enum Command {
     Run(Box<commands::work::run::RunArgs>),
     /// Run and manage services, batch jobs, schedules and streams.
     Job(Box<commands::work::job::JobArgs>),
+    /// List, export, import and move the persistent volumes of services.
+    Volume(Box<commands::work::volume::VolumeArgs>),
     /// Submit any command, or a stream, as a supervised driver.
     Submit(Box<commands::work::submit::SubmitArgs>),
     /// Write and try streams, and manage their savepoints, executors and dead letters.
@@ -341,6 +343,7 @@ async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Resul
         Command::Demo(args) => Box::pin(crate::demo::run(args)).await,
         Command::Run(args) => Box::pin(commands::work::run::run(*args)).await,
         Command::Job(args) => Box::pin(commands::work::job::run(*args)).await,
+        Command::Volume(args) => Box::pin(commands::work::volume::run(*args)).await,
         Command::JobDriver(_) => Box::pin(tepui_jobs::driver::run()).await.map(|()| ExitCode::SUCCESS),
         Command::Submit(args) => Box::pin(commands::work::submit::run(*args)).await,
         Command::Drivers(args) => Box::pin(commands::work::drivers::run(args)).await,

@@ -7,7 +7,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 /// The headings with their commands. Every visible command is in exactly one group.
 const GROUPS: [(&str, &[&str]); 9] = [
     ("Try it", &["demo", "local"]),
-    ("Run work", &["job", "run", "stream", "spark", "flink"]),
+    ("Run work", &["job", "run", "stream", "volume", "spark", "flink"]),
     ("Supervise drivers", &["submit", "drivers", "wait", "restart-driver", "kill-driver"]),
     ("Inspect the cluster", &["status", "events", "queue", "top", "usage", "state", "frameworks", "explain"]),
     ("Debug tasks", &["tasks", "describe", "logs", "exec", "attach", "kill"]),

@@ -12,3 +12,4 @@ mod streams;
 mod teams;
 mod tenants;
 mod traffic;
+mod volumes;

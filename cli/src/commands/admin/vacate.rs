@@ -54,12 +54,13 @@ impl AgentProgress {
     /// Returns why a drain or maintenance waits.
     fn list_obstacles(&self) -> impl Iterator<Item = String> {
         let all = items(&self.0["problems"]).iter();
-        all.filter(|problem| problem["kind"] == "job_waiting" || problem["kind"] == "drain_blocked").map(
-            |problem| {
-                let [what, why, remedy] = ["what", "why", "remedy"].map(|key| to_text(&problem[key]));
-                format!("{what}. {why} {remedy}")
-            },
-        )
+        all.filter(|problem| {
+            matches!(problem["kind"].as_str(), Some("job_waiting" | "drain_blocked" | "retirement_blocked"))
+        })
+        .map(|problem| {
+            let [what, why, remedy] = ["what", "why", "remedy"].map(|key| to_text(&problem[key]));
+            format!("{what}. {why} {remedy}")
+        })
     }
 }
 

@@ -7,4 +7,5 @@ pub mod run;
 pub mod spark;
 pub mod stream;
 pub mod submit;
+pub mod volume;
 mod workload_file;

@@ -13,7 +13,8 @@ use tokio::time::Instant;
 
 use crate::args::{ClientArgs, parse_duration};
 use crate::commands::admin::vacate::{self, AgentProgress};
-use crate::{output, resolve};
+use crate::commands::work::volume;
+use crate::{output, resolve, signals};
 
 /// How long a drain without `--wait` watches services, so that it can say why they hold it up.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,9 +31,13 @@ pub enum Action {
         /// own grace period].
         #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
         max_grace: Option<Duration>,
-        /// Mark the agent as permanently gone once it is drained.
+        /// Mark the agent as permanently gone once it is drained and has no volumes of services. With --wait, this
+        /// command moves them.
         #[arg(long)]
         mark_gone: bool,
+        /// Give up the volumes of other frameworks, which cannot be moved, without asking.
+        #[arg(long, short, requires = "mark_gone")]
+        yes: bool,
         /// Kill the instances of services now, even if that makes them unavailable.
         #[arg(long)]
         force: bool,
@@ -50,7 +55,13 @@ pub enum Action {
     /// Resume offering the resources of a deactivated or drained agent, or cancel a drain that a service holds up.
     Reactivate(AgentArgs),
     /// Mark an agent as permanently gone. It cannot re-register under this ID.
-    Gone(AgentArgs),
+    Gone {
+        #[command(flatten)]
+        args: AgentArgs,
+        /// Do not ask on a terminal before the agent's volumes are given up.
+        #[arg(long, short)]
+        yes: bool,
+    },
 }
 
 /// Arguments of the subcommands that take only an agent ID.
@@ -71,13 +82,23 @@ pub async fn run(action: Action) -> anyhow::Result<ExitCode> {
         Action::Drain { agent, client, .. } => ("drain", agent, client),
         Action::Deactivate(args) => ("deactivate", &args.agent, &args.client),
         Action::Reactivate(args) => ("reactivate", &args.agent, &args.client),
-        Action::Gone(args) => ("mark gone", &args.agent, &args.client),
+        Action::Gone { args, .. } => ("mark gone", &args.agent, &args.client),
     };
 
     let client = args.client()?;
-    let is_irreversible = matches!(action, Action::Gone(_) | Action::Drain { mark_gone: true, .. });
+    let is_irreversible = matches!(action, Action::Gone { .. } | Action::Drain { mark_gone: true, .. });
     let agent = resolve::find_agent(&client, agent, is_irreversible).await?;
     let id = AgentId { value: Some(agent.clone()) };
+
+    let deadline = match action {
+        Action::Drain { wait_timeout: Some(timeout), .. } => Instant::now().checked_add(timeout),
+        _ => None,
+    };
+    if Box::pin(protect_volumes(&action, args, &agent, deadline)).await? == AgentState::Retired {
+        let result = json!({"action": verb, "agent_id": agent});
+        return output::confirm(args.output, &result, &format!("agent {agent} is drained"))
+            .map(|()| ExitCode::SUCCESS);
+    }
 
     let mut message = format!("{verb}: agent {agent}: done");
     let result = match action {
@@ -93,16 +114,24 @@ pub async fn run(action: Action) -> anyhow::Result<ExitCode> {
         }
         Action::Deactivate(_) => client.deactivate_agent(id).await,
         Action::Reactivate(_) => client.reactivate_agent(id).await,
-        Action::Gone(_) => client.mark_agent_gone(id).await,
+        Action::Gone { .. } => client.mark_agent_gone(id).await,
     };
     result.with_context(|| format!("{verb} agent {agent}"))?;
 
-    if let Action::Drain { force, wait, wait_timeout, .. } = action {
+    if let Action::Drain { force, wait, mark_gone, .. } = action {
         if force {
             vacate::kill_services(&client, &agent).await?;
         }
         if wait {
-            wait_until_drained(&client, &agent, wait_timeout).await?;
+            if mark_gone {
+                Box::pin(volume::evacuate(args, &agent, deadline)).await?;
+            }
+            let waiting = wait_until_drained(&client, &agent, deadline);
+            tokio::select! {
+                result = waiting => result?,
+                // A move has replaced the default handling of signals.
+                () = signals::interrupted(), if mark_gone => anyhow::bail!("interrupted; the drain continues"),
+            }
             message = format!("agent {agent} is drained");
         } else if !force {
             // The drain has begun, so a failure to watch it is no error.
@@ -115,8 +144,45 @@ pub async fn run(action: Action) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn wait_until_drained(client: &Client, agent: &str, timeout: Option<Duration>) -> anyhow::Result<()> {
-    let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+#[derive(PartialEq)]
+enum AgentState {
+    Registered,
+    /// An earlier drain has marked it gone, once its last volume had moved.
+    Retired,
+}
+
+/// Moves the volumes that an action would give up, or asks about them.
+async fn protect_volumes(
+    action: &Action,
+    args: &ClientArgs,
+    agent: &str,
+    deadline: Option<Instant>,
+) -> anyhow::Result<AgentState> {
+    let client = args.client()?;
+    match *action {
+        Action::Gone { yes: false, .. } => volume::confirm_gone(&client, agent).await?,
+        Action::Drain { mark_gone: true, yes, wait, force, max_grace, .. } => {
+            let has_volumes = volume::confirm_retirement(&client, agent, yes).await?;
+            if has_volumes && !wait {
+                output::print_status(
+                    "warning: the agent is not marked gone until its volumes have moved; repeat this with --wait",
+                );
+            } else if has_volumes && !force && max_grace.is_none() {
+                // Before the drain, each instance runs until its copy begins, and can start again if that fails.
+                volume::evacuate(args, agent, deadline).await?;
+                if AgentProgress::read(&client, agent).await?.is_none()
+                    && !vacate::is_listed(&client, agent).await?
+                {
+                    return Ok(AgentState::Retired);
+                }
+            }
+        }
+        _ => {}
+    }
+    Ok(AgentState::Registered)
+}
+
+async fn wait_until_drained(client: &Client, agent: &str, deadline: Option<Instant>) -> anyhow::Result<()> {
     // The first response may be older than the drain.
     let mut has_begun = false;
     let mut is_canceled = false;

@@ -15,6 +15,7 @@ use super::uploads::UploadFlags;
 use super::wait::{self, WaitGoal};
 use super::{dependents, file, secrets, stream};
 use crate::args::parse_duration;
+use crate::commands::work::volume::confirm_purge;
 use crate::commands::work::workload_file::WorkloadFile;
 use crate::output::{self, print_status};
 
@@ -50,7 +51,13 @@ impl ChangeArgs {
         self.report(&job, &Command::Run { spec: Box::new(file.spec) }, applied, attached).await
     }
 
-    pub(super) async fn stop(&self, name: &str, only_streams: bool, purge: bool) -> anyhow::Result<()> {
+    pub(super) async fn stop(
+        &self,
+        name: &str,
+        only_streams: bool,
+        purge: bool,
+        is_confirmed: bool,
+    ) -> anyhow::Result<()> {
         if stream::select::is_selected(&self.driver, name, only_streams).await? {
             anyhow::ensure!(
                 !purge,
@@ -60,6 +67,9 @@ impl ChangeArgs {
         }
 
         let job = self.driver.find_job(name).await?;
+        if purge && !is_confirmed {
+            Box::pin(confirm_purge(&self.driver.client.client()?, &job)).await?;
+        }
         self.apply(&job, &Command::Stop { name: name.to_owned(), purge }).await
     }
 

@@ -135,6 +135,9 @@ enum JobCommand {
         /// Also delete the job, and its persistent volumes with their data.
         #[arg(long)]
         purge: bool,
+        /// Do not ask on a terminal before volumes are deleted.
+        #[arg(long, short)]
+        yes: bool,
         #[command(flatten)]
         args: ChangeArgs,
     },
@@ -190,7 +193,9 @@ pub async fn run(args: JobArgs) -> anyhow::Result<ExitCode> {
         JobCommand::AbandonVolumes { name, index, args } => {
             args.change(&name.clone(), Command::AbandonVolumes { name, index }).await
         }
-        JobCommand::Stop { name, stream, purge, args } => Box::pin(args.stop(&name, stream, purge)).await,
+        JobCommand::Stop { name, stream, purge, yes, args } => {
+            Box::pin(args.stop(&name, stream, purge, yes)).await
+        }
     }?;
     Ok(ExitCode::SUCCESS)
 }

@@ -21,7 +21,7 @@ use crate::output::print_status;
 use crate::refusal::Refusal;
 use crate::{api, fit};
 
-pub(super) const UNEXPECTED_RESPONSE: &str = "the job driver sent an unexpected response";
+pub(crate) const UNEXPECTED_RESPONSE: &str = "the job driver sent an unexpected response";
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct DriverArgs {
@@ -32,7 +32,7 @@ pub(crate) struct DriverArgs {
     #[arg(long, value_name = "PRINCIPAL")]
     pub(super) owner: Option<String>,
     #[command(flatten)]
-    pub(super) client: ClientArgs,
+    pub(crate) client: ClientArgs,
     /// Lookups that several requests share. Without it, each one is made again.
     #[arg(skip)]
     directory: Option<Arc<JobDirectory>>,

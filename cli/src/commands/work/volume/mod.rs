@@ -1,0 +1,17 @@
+//! `tepui volume`: the persistent volumes of services.
+//!
+//! ```text
+//! commands ──► inventory    what the masters and the job drivers know
+//!          ──► transfer     has the job driver stop an instance ──► copy: agent or file ──► agent or file
+//!          ──► removal      questions before volumes are deleted or given up, and their deletion
+//! ```
+
+mod commands;
+mod copy;
+mod inventory;
+mod removal;
+mod transfer;
+
+pub(crate) use self::commands::evacuate;
+pub use self::commands::{VolumeArgs, run};
+pub(crate) use self::removal::{confirm_gone, confirm_purge, confirm_retirement};

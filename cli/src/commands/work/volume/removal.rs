@@ -1,0 +1,133 @@
+//! Removal of volumes: the questions before a command deletes them or gives them up, and their deletion.
+
+use std::io::{self, IsTerminal, Write};
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use serde_json::json;
+use tepui_jobs_core::VolumeLocation;
+use tepui_proto::placement::find_owner;
+use tepui_proto::resources::Resources;
+use tepui_sdk::operator::Client;
+use tokio::time::Instant;
+
+use super::inventory::{self, VolumeSet, VolumeState};
+use crate::api;
+use crate::commands::work::job::target::JobHandle;
+use crate::output::print_status;
+
+const MAX_NAMED_SETS: usize = 10;
+const DESTROY_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Asks on a terminal whether a job's volumes may be deleted.
+pub(crate) async fn confirm_purge(client: &Client, job: &JobHandle) -> anyhow::Result<()> {
+    if !can_ask() {
+        return Ok(());
+    }
+
+    // A driver of an earlier release does not list them.
+    let mut sets = Vec::new();
+    if inventory::ask_driver(&job.driver, &mut sets).await.is_err() {
+        sets = inventory::list_stored(client).await?;
+    }
+    sets.retain(|set| set.job.as_ref() == Some(&job.name) && set.role == job.driver.role());
+    require_consent("The purge deletes", &sets)
+}
+
+/// Asks on a terminal whether an agent's volumes may be given up with it. Elsewhere it warns.
+pub(crate) async fn confirm_gone(client: &Client, agent: &str) -> anyhow::Result<()> {
+    let sets = list_on(client, agent).await?;
+    let action = "Unlike `tepui agents drain --mark-gone --wait`, this gives up";
+    if can_ask() || sets.is_empty() {
+        return require_consent(action, &sets);
+    }
+
+    print_status(&format!("warning: {}", describe(action, &sets)));
+    Ok(())
+}
+
+/// Gets consent for the volumes that a drain cannot move. Returns whether the agent has others.
+pub(crate) async fn confirm_retirement(
+    client: &Client,
+    agent: &str,
+    is_confirmed: bool,
+) -> anyhow::Result<bool> {
+    let (foreign, movable): (Vec<_>, Vec<_>) =
+        list_on(client, agent).await?.into_iter().partition(|set| set.state == VolumeState::Foreign);
+    if !is_confirmed {
+        require_consent("Only their frameworks can move them, so this gives up", &foreign)?;
+    }
+    Ok(!movable.is_empty())
+}
+
+async fn list_on(client: &Client, agent: &str) -> anyhow::Result<Vec<VolumeSet>> {
+    let mut sets = inventory::list_stored(client).await?;
+    sets.retain(|set| set.location.agent_id == agent);
+    Ok(sets)
+}
+
+fn can_ask() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Fails unless there are no volumes, or the user agrees on a terminal.
+pub(super) fn require_consent(action: &str, sets: &[VolumeSet]) -> anyhow::Result<()> {
+    if sets.is_empty() {
+        return Ok(());
+    }
+    print_status(&describe(action, sets));
+    ensure!(can_ask(), "cannot confirm without a terminal; pass --yes to proceed");
+
+    write!(io::stderr(), "Continue? [y/N] ")?;
+    let mut line = String::new();
+    io::stdin().read_line(&mut line)?;
+    ensure!(matches!(line.trim().to_lowercase().as_str(), "y" | "yes"), "not confirmed: nothing was changed");
+    Ok(())
+}
+
+fn describe(action: &str, sets: &[VolumeSet]) -> String {
+    let mut lines = vec![format!("{action} these volumes and their data:")];
+    for set in sets.iter().take(MAX_NAMED_SETS) {
+        lines.push(format!("  {} of role {} on {}", set.location.id, set.role, set.location.host));
+    }
+    if sets.len() > MAX_NAMED_SETS {
+        lines.push(format!("  and {} more", sets.len() - MAX_NAMED_SETS));
+    }
+    lines.join("\n")
+}
+
+/// Destroys an instance's volumes and releases their reservation. Unlike a job driver, this needs no offer.
+pub(super) async fn destroy(client: &Client, role: &str, location: &VolumeLocation) -> anyhow::Result<()> {
+    let agent_id = json!({"value": location.agent_id});
+    let deadline = Instant::now() + DESTROY_TIMEOUT;
+    loop {
+        let agents = Box::pin(client.get_agents()).await.context("get the agents")?.agents;
+        let agent = agents.iter().find(|agent| {
+            agent.agent_info.iter().flat_map(|info| &info.id).any(|id| id.value() == location.agent_id)
+        });
+        let Some(agent) = agent else { return Ok(()) };
+
+        let total = Resources::from_proto(&agent.total_resources)?;
+        let owned = total.filter(|identity| {
+            identity.reservation_role() == Some(role) && find_owner(identity) == Some(location.id.as_str())
+        });
+        let volumes = owned.filter(|identity| identity.persistence_id().is_some()).to_proto();
+        let call = if !volumes.is_empty() {
+            json!({"type": "DESTROY_VOLUMES", "destroy_volumes": {"agent_id": agent_id, "volumes": volumes}})
+        } else if !owned.is_empty() {
+            let unreserve = json!({"agent_id": agent_id, "resources": owned.to_proto()});
+            json!({"type": "UNRESERVE_RESOURCES", "unreserve_resources": unreserve})
+        } else {
+            return Ok(());
+        };
+
+        // The job driver may be doing the same.
+        if let Err(error) = api::post_once(client, "/api/v1", call.to_string().into()).await {
+            if Instant::now() >= deadline || api::rejection_status(&error) == Some(403) {
+                bail!("delete {} on {}: {error:#}", location.id, location.host);
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}

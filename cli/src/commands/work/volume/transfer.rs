@@ -1,0 +1,154 @@
+//! The client's side of a transfer: has the job driver stop an instance, copies while it renews the lease, and commits.
+
+use std::fmt;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail};
+use futures::future::LocalBoxFuture;
+use tepui_jobs_core::{Command, Response, TransferKind, TransferStatus, TransferStep, VolumeLocation};
+use tepui_sdk::operator::Client;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::copy::{CopyAttempt, CopyError, Route};
+use super::{inventory, removal};
+use crate::commands::work::job::target::{JobHandle, UNEXPECTED_RESPONSE, describe_missing};
+use crate::output::print_status;
+use crate::signals::ShutdownSignals;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A wait is explained once it has lasted this long.
+const QUIET_TIME: Duration = Duration::from_secs(1);
+const RENEW_INTERVAL: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(3);
+const MAX_ATTEMPTS: u32 = 20;
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// One transfer of an instance's volumes.
+pub(super) struct Transfer {
+    pub(super) client: Client,
+    pub(super) job: JobHandle,
+    pub(super) index: u32,
+    id: String,
+}
+
+impl fmt::Display for Transfer {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "instance {} of job {}", self.index, self.job.name)
+    }
+}
+
+impl Transfer {
+    pub(super) fn new(client: Client, job: JobHandle, index: u32) -> Self {
+        Self { client, job, index, id: uuid::Uuid::new_v4().simple().to_string() }
+    }
+
+    /// Completes the transfer, or cancels it after an error, a signal or the deadline.
+    pub(super) fn run<'a>(
+        &'a self,
+        kind: TransferKind,
+        route: Option<Route<'a>>,
+        deadline: Option<Instant>,
+    ) -> LocalBoxFuture<'a, anyhow::Result<TransferStatus>> {
+        Box::pin(async move {
+            let mut signals = ShutdownSignals::listen()?;
+            let time_left = deadline.map_or(Duration::MAX, |deadline| deadline - Instant::now());
+            let result = tokio::select! {
+                result = Box::pin(self.copy_and_commit(&kind, route)) => result,
+                () = signals.next() => Err(anyhow!("interrupted")),
+                () = sleep(time_left) => Err(anyhow!("--wait-timeout expired")),
+            };
+            if result.is_err() {
+                let _lease_expires = timeout(CANCEL_TIMEOUT, self.send(TransferStep::Cancel)).await;
+            }
+
+            let status = result?;
+            let replaces =
+                matches!(kind, TransferKind::Move { .. } | TransferKind::Import { keeps_old: false, .. });
+            if let Some(source) = status.source.as_ref().filter(|_| replaces)
+                && let Err(error) = self.destroy_obsolete(source).await
+            {
+                print_status(&format!("warning: the old volumes remain for now: {error:#}"));
+            }
+            Ok(status)
+        })
+    }
+
+    pub(super) async fn destroy_obsolete(&self, location: &VolumeLocation) -> anyhow::Result<()> {
+        // If the masters do not list them, the driver has destroyed them, or will when their agent returns.
+        let stored = inventory::list_stored(&self.client).await?;
+        if stored.iter().any(|set| set.location.id == location.id && set.role == self.job.driver.role()) {
+            Box::pin(removal::destroy(&self.client, self.job.driver.role(), location)).await?;
+            self.send(TransferStep::Forget { volumes: location.id.clone() }).await?;
+        }
+        Ok(())
+    }
+
+    async fn copy_and_commit(
+        &self,
+        kind: &TransferKind,
+        route: Option<Route<'_>>,
+    ) -> anyhow::Result<TransferStatus> {
+        let mut attempts = 0;
+        let status = loop {
+            let status = self.wait_until_stopped(kind).await?;
+            let Some(route) = route else { break status };
+
+            attempts += 1;
+            let attempt = CopyAttempt::new(&self.client, self.job.driver.role(), &status);
+            let result = tokio::select! {
+                result = Box::pin(attempt.run(route)) => result,
+                error = self.renew_lease() => return Err(error),
+            };
+            let error = match result {
+                Ok(()) => break status,
+                Err(CopyError::Transient(error)) if attempts < MAX_ATTEMPTS => error,
+                Err(CopyError::Transient(error) | CopyError::Final(error)) => {
+                    return Err(
+                        error.context(format!("the copy failed, and {self} keeps the volumes that it had"))
+                    );
+                }
+            };
+
+            print_status(&format!("warning: the copy failed, and starts again: {error:#}"));
+            if let Some(target) = status.target.as_ref().filter(|_| attempt.has_used_target()) {
+                self.send(TransferStep::Retry { target: target.id.clone() }).await?;
+            }
+            sleep(RETRY_DELAY).await;
+        };
+
+        self.send(TransferStep::Commit(Box::new(status.clone()))).await?;
+        Ok(status)
+    }
+
+    async fn wait_until_stopped(&self, kind: &TransferKind) -> anyhow::Result<TransferStatus> {
+        let started = Instant::now();
+        let mut printed = String::new();
+        loop {
+            let Response::Transfer(status) = self.send(TransferStep::Begin(kind.clone())).await? else {
+                bail!(UNEXPECTED_RESPONSE);
+            };
+            let Some(reason) = &status.waiting_reason else { return Ok(*status) };
+            if *reason != printed && started.elapsed() >= QUIET_TIME {
+                print_status(&format!("waiting: {reason}"));
+                printed.clone_from(reason);
+            }
+            sleep((started.elapsed() / 10).clamp(POLL_INTERVAL, RENEW_INTERVAL)).await;
+        }
+    }
+
+    /// Returns only if the lease is lost.
+    async fn renew_lease(&self) -> anyhow::Error {
+        loop {
+            sleep(RENEW_INTERVAL).await;
+            if let Err(error) = self.send(TransferStep::Renew).await {
+                return error;
+            }
+        }
+    }
+
+    async fn send(&self, step: TransferStep) -> anyhow::Result<Response> {
+        let command =
+            Command::Transfer { name: self.job.name.clone(), index: self.index, id: self.id.clone(), step };
+        Box::pin(self.job.driver.send(&command)).await?.with_context(|| describe_missing(&self.job.name))
+    }
+}

@@ -1,0 +1,75 @@
+//! Volumes of a secure cluster: a move, an export, an import in place of a missing one, and a retired agent.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use serde_json::Value;
+use tepui::cluster::Options;
+use tepui_testkit::{Prerequisite, require};
+use tepui_tests::harness::{self, TestCluster, eventually};
+
+use crate::cluster::TEPUI;
+use crate::streams::{assert_contains, run_as};
+
+const SERVICE: &str = "name = 'db'\nkind = 'service'\npersistent_volumes = [{ path = 'data', size = '1MiB' }]\n\
+                       command = 'printf x >> data/starts; exec sleep 1000'\n";
+
+/// Waits until the only volume has seen this many starts. Returns its agent and its directory.
+async fn wait_for_starts(test: &TestCluster, starts: usize) -> Result<(String, PathBuf)> {
+    eventually(&format!("start {starts} on the only volume"), || async {
+        let listed = run_as(test, None, "volume list db -o json", 0).await.ok()?;
+        let [set]: [Value; 1] = serde_json::from_str(&listed).ok()?;
+        let name = format!("volumes/roles/web/{}.0", set["id"].as_str()?);
+        let dir = (0..2).map(|agent| test.cluster.agent_dir(agent).join(&name)).find(|dir| dir.exists())?;
+        (fs::read(dir.join("starts")).ok()?.len() == starts)
+            .then_some((set["agent_id"].as_str()?.to_owned(), dir))
+    })
+    .await
+}
+
+async fn wait_for_problem(test: &TestCluster, kind: &str) -> Result<()> {
+    eventually(kind, || async {
+        run_as(test, None, "status -o json", 0).await.ok()?.contains(kind).then_some(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_volume_moves_returns_from_an_export_and_leaves_a_retired_agent() -> Result<()> {
+    let test = harness::start(Options { secure: true, ..harness::stable_options(TEPUI, 1, 2) }).await?;
+    fs::write(test.cluster.dir().join("db.toml"), SERVICE)?;
+    let ann = test.cluster.create_token(&["--user", "ann", "--preset", "submitter", "--role", "web"]).await?;
+    let ann = Some(ann.as_str());
+    run_as(&test, ann, "job run db.toml", 0).await?;
+    let (first_agent, _) = wait_for_starts(&test, 1).await?;
+
+    run_as(&test, ann, "volume move db 0", 0).await?;
+    let (second_agent, dir) = wait_for_starts(&test, 2).await?;
+    assert_ne!(second_agent, first_agent);
+
+    run_as(&test, ann, "job stop db --wait", 0).await?;
+    run_as(&test, ann, "volume export db 0 db.tar", 0).await?;
+    if require(Prerequisite::Root) {
+        fs::write(dir.join("of-root"), "")?;
+        assert_contains(&run_as(&test, ann, "volume export db 0 root.tar", 1).await?, "may not run tasks");
+        run_as(&test, None, "volume export db 0 root.tar --owner ann", 0).await?;
+        assert_contains(
+            &run_as(&test, ann, "volume import db 0 root.tar --yes", 1).await?,
+            "may not run tasks",
+        );
+    }
+
+    fs::remove_dir_all(&dir).context("lose the volume")?;
+    run_as(&test, ann, "job run db.toml", 0).await?;
+    wait_for_problem(&test, "volume_missing").await?;
+    assert_contains(&run_as(&test, ann, "volume import db 0 db.tar", 1).await?, "--yes");
+    run_as(&test, ann, "volume import db 0 db.tar --yes", 0).await?;
+    let (agent, _) = wait_for_starts(&test, 3).await?;
+
+    run_as(&test, None, &format!("agents drain {agent} --mark-gone"), 0).await?;
+    wait_for_problem(&test, "retirement_blocked").await?;
+    run_as(&test, None, &format!("agents drain {agent} --mark-gone --wait"), 0).await?;
+    assert_ne!(wait_for_starts(&test, 4).await?.0, agent);
+    Ok(())
+}
