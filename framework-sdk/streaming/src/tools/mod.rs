@@ -6,9 +6,11 @@
 //! submit.rs         job → driver specification
 //! change.rs         what a changed job file keeps of a position
 //! checkpoint.rs     an operator's access to dead letters and stored files
+//! backup_bucket.rs  S3 for the masters' backups
 //! command_line.rs   the command line of a program with user-defined functions
 //! ```
 
+pub mod backup_bucket;
 pub mod change;
 pub mod checkpoint;
 mod command_line;

@@ -62,7 +62,7 @@ pub use signature::Conflict;
 pub(crate) use signature::Signature;
 pub(crate) use spec::artifact::JobArtifact;
 pub use spec::bucket::BucketAccess;
-pub(crate) use spec::bucket::{BucketConfig, BucketUse, is_valid_segment};
+pub(crate) use spec::bucket::{BucketConfig, BucketUse, is_valid_segment, read_bucket_access};
 pub use spec::call::Call;
 pub use spec::checkpoint::Checkpoint;
 pub(crate) use spec::checkpoint::{CLUSTER_SCHEME, CheckpointBackend};

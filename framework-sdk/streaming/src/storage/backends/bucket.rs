@@ -9,6 +9,7 @@ mod error;
 mod listing;
 mod object_reader;
 mod request;
+mod upload;
 
 use std::io::{self, Cursor, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -94,7 +95,7 @@ impl Bucket {
             Some(StatusCode::FORBIDDEN) => self.config.credentials_file.is_some(),
             _ => false,
         };
-        Err(AccessFailure { message: error.explain(self.config.used_as.section()), is_rejected })
+        Err(AccessFailure { message: error.explain(self.config.used_as), is_rejected })
     }
 
     /// Writes an object, replacing any existing one.
@@ -179,7 +180,7 @@ impl Bucket {
 
         let stalls = self.stalls.get();
         let (stall_reason, subject) = match self.config.used_as {
-            BucketUse::Checkpoint => (StallReason::Bucket, String::new()),
+            BucketUse::Checkpoint | BucketUse::Backup => (StallReason::Bucket, String::new()),
             BucketUse::Source => (StallReason::Source, format!("{}: ", path.display())),
             // Files are published concurrently, so their names would make the status change all the time.
             BucketUse::Sink => (StallReason::Sink, format!("s3://{}: ", self.config.bucket)),
@@ -197,7 +198,7 @@ impl Bucket {
                     }
                     return Ok(response);
                 }
-                Err(error) => error.explain(self.config.used_as.section()),
+                Err(error) => error.explain(self.config.used_as),
             };
 
             *lock(&self.client) = None;
@@ -265,8 +266,12 @@ fn object_key(path: &Path) -> io::Result<Key> {
 }
 
 /// The client does not report the progress of an upload, so the timeout depends on its size.
+fn find_write_timeout(content: &[u8]) -> Duration {
+    RESPONSE_TIMEOUT + Duration::from_secs(content.len() as u64 / MIN_BYTES_PER_SECOND)
+}
+
 async fn write(client: &S3Client, key: &Key, content: Bytes, mode: PutMode) -> Result<(), BucketError> {
-    let timeout = RESPONSE_TIMEOUT + Duration::from_secs(content.len() as u64 / MIN_BYTES_PER_SECOND);
+    let timeout = find_write_timeout(&content);
     let written =
         tokio::time::timeout(timeout, client.store.put_opts(key, content.into(), mode.into())).await;
     written.map_err(|_| BucketError::SlowWrite)??;

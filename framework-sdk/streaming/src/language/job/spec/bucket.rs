@@ -27,6 +27,8 @@ pub(crate) enum BucketUse {
     Checkpoint,
     Source,
     Sink,
+    /// Not a section: the masters' flags `--backup-*`.
+    Backup,
 }
 
 impl BucketUse {
@@ -35,6 +37,15 @@ impl BucketUse {
             Self::Checkpoint => "checkpoint",
             Self::Source => "source",
             Self::Sink => "sink",
+            Self::Backup => "backup",
+        }
+    }
+
+    /// Returns how a user writes a setting, given its key in a section.
+    pub(crate) fn name_setting(self, key: &str) -> String {
+        match self {
+            Self::Backup => format!("--backup-{}", key.replace('_', "-")),
+            _ => format!("`{}.{key}`", self.section()),
         }
     }
 
@@ -43,6 +54,7 @@ impl BucketUse {
             Self::Checkpoint => "checkpoint.credentials_file",
             Self::Source => "source.credentials_file",
             Self::Sink => "sink.credentials_file",
+            Self::Backup => "--backup-credentials-file",
         }
     }
 
@@ -51,6 +63,7 @@ impl BucketUse {
             Self::Checkpoint => "checkpoint.ca_file",
             Self::Source => "source.ca_file",
             Self::Sink => "sink.ca_file",
+            Self::Backup => "--backup-ca-file",
         }
     }
 }
@@ -85,7 +98,7 @@ pub(super) fn read_files_path(
 }
 
 /// Reads the S3 settings. `rest` is the path after `s3://`.
-pub(super) fn read_bucket_access(section: &mut Section<'_>, rest: &str, used_as: BucketUse) -> BucketAccess {
+pub(crate) fn read_bucket_access(section: &mut Section<'_>, rest: &str, used_as: BucketUse) -> BucketAccess {
     let mut segments = rest.strip_suffix('/').unwrap_or(rest).split('/');
     let bucket = segments.next().unwrap_or_default().to_owned();
     if !is_name(&bucket) {

@@ -9,6 +9,7 @@ use tepui_proto::text::escape_control;
 
 use super::RESPONSE_TIMEOUT;
 use super::config::ConfigError;
+use crate::language::job::BucketUse;
 
 /// Why one attempt of a request failed.
 #[derive(Debug, thiserror::Error)]
@@ -49,16 +50,24 @@ impl BucketError {
         matches!(self, Self::Status { body, .. } if body.contains("<Code>NoSuchKey</Code>"))
     }
 
-    /// Returns the message, with the keys of the job file's `section` that may be wrong.
-    pub(super) fn explain(&self, section: &str) -> String {
+    /// Returns the message, with the settings that may be wrong.
+    pub(super) fn explain(&self, used_as: BucketUse) -> String {
         let message = escape_control(&self.to_string()).into_owned();
+        let name = |key| used_as.name_setting(key);
+        let is_backup = matches!(used_as, BucketUse::Backup);
         let settings = match self.status() {
-            Some(StatusCode::FORBIDDEN) => format!("the credentials of [{section}] and their permissions"),
-            Some(StatusCode::NOT_FOUND) => format!("`{section}.path` and `{section}.endpoint`"),
-            Some(StatusCode::MOVED_PERMANENTLY) => format!("`{section}.region`"),
-            _ if matches!(self, Self::Protocol(_)) => format!("`{section}.endpoint`"),
+            _ if is_backup && matches!(self, Self::Config(ConfigError::NoCredentials(..))) => {
+                return "no S3 credentials: set --backup-credentials-file, or the AWS_* variables".to_owned();
+            }
+            Some(StatusCode::FORBIDDEN) if is_backup => "the credentials and their permissions".to_owned(),
+            Some(StatusCode::FORBIDDEN) => {
+                format!("the credentials of [{}] and their permissions", used_as.section())
+            }
+            Some(StatusCode::NOT_FOUND) => format!("{} and {}", name("path"), name("endpoint")),
+            Some(StatusCode::MOVED_PERMANENTLY) => name("region"),
+            _ if matches!(self, Self::Protocol(_)) => name("endpoint"),
             _ if tepui_tls::is_certificate_error(self) => {
-                format!("that `{section}.ca_file` has the server's CA or certificate, valid for this host")
+                format!("that {} has the server's CA or certificate, valid for this host", name("ca_file"))
             }
             _ => return message,
         };

@@ -129,7 +129,8 @@ async fn an_endpoint_must_be_trusted_and_named_by_its_certificate() {
         assert_eq!(error.is_none(), is_accepted, "{presented}, {trusted:?}: {error:?}");
         if let Some(error) = error {
             assert!(tepui_tls::is_certificate_error(&error));
-            let message = crate::storage::backends::bucket::error::BucketError::Store(error).explain("sink");
+            let message =
+                crate::storage::backends::bucket::error::BucketError::Store(error).explain(BucketUse::Sink);
             assert!(message.contains("`sink.ca_file`"), "{message}");
         }
     }
