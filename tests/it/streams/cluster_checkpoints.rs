@@ -4,6 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
+use tepui_streaming::Job;
+use tepui_streaming::checkpoint::DeadLetterFiles;
 use tepui_streaming::local::published_files;
 use tepui_tests::harness::{self, TestCluster};
 
@@ -105,6 +107,41 @@ async fn a_job_waits_at_the_size_bound_until_its_dead_letters_are_purged() -> an
     assert_eq!(letter["file"], "2.csv");
     assert_eq!(fixture.read_status().await?["generation"], 1);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_are_merged_without_disturbing_a_purge_and_expire() -> anyhow::Result<()> {
+    let fixture = Fixture::start().await?;
+    let text = JOB.replace("slots = 2", "slots = 8\nbatch.max_records = 8");
+    fs::write(fixture.dir.join("cluster.toml"), &text)?;
+    fixture.add_input(1, "first")?;
+    fixture.run("submit ./cluster.toml").await?;
+    fixture.wait_for_sums(&["1"]).await?;
+
+    let client = fixture.test.operator()?;
+    let job = Job::from_toml_str(&text)?;
+    let before_merge = DeadLetterFiles::list(&client, &job).await?;
+    let records: Vec<_> = (0..44).map(|number| format!("x{number}")).collect();
+    fixture.add_input(2, &records.join("\n"))?;
+    fixture.wait_for_sums(&["1", "3"]).await?;
+    harness::eventually("a merge", || async {
+        (DeadLetterFiles::list(&client, &job).await.ok()?.names().len() < 16).then_some(())
+    })
+    .await?;
+
+    before_merge.purge().await?;
+    let printed = fixture.run("stream dead-letters sums").await?;
+    let letters = printed.lines().map(serde_json::from_str).collect::<Result<Vec<Value>, _>>()?;
+    assert_eq!(Vec::from_iter(letters.iter().map(|letter| letter["record"].clone())), records);
+    assert!(letters.iter().all(|letter| letter.get("part").is_none()), "{printed}");
+
+    fs::write(fixture.dir.join("cluster.toml"), format!("{text}[checkpoint]\ndead_letter_retention = '1s'"))?;
+    fixture.run("submit --replace ./cluster.toml").await?;
+    let store = tepui_sdk::checkpoints::CheckpointClient::open(client.clone(), "sums", None).await?;
+    harness::eventually("the expiry", || async {
+        store.list("dead-letters").await.ok()?.files.is_empty().then_some(())
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -33,6 +33,8 @@ pub(crate) const SAVEPOINT_UPLOAD: &str = "TEPUI_SAVEPOINT_UPLOAD";
 pub(crate) const PREVIOUS_SIGNATURE: &str = "TEPUI_PREVIOUS_SIGNATURE";
 /// If set, the driver only publishes committed output and runs no batch.
 pub(crate) const PUBLISH_ONLY: &str = PUBLISH_ONLY_VARIABLE;
+/// A request to realign the sink: the generation of the driver that had failed when an operator made it.
+pub(crate) const REALIGNMENT: &str = "TEPUI_REALIGNMENT";
 /// Set by a driver that requires TLS from its executors. An executor's own CA says nothing about its driver, which may
 /// have started before the cluster was secured.
 const STREAM_TLS: &str = "TEPUI_STREAM_TLS";
@@ -76,6 +78,8 @@ pub(crate) struct DriverOptions {
     pub(crate) previous_signature: Option<Signature>,
     /// Publish-only mode: publish committed output, then exit.
     pub(crate) publish_only: bool,
+    /// See [`REALIGNMENT`].
+    pub(crate) realignment: Option<u64>,
     /// A note about this driver, for the job's status.
     pub(crate) note: Option<String>,
     /// An error that stops the job before it runs.
@@ -92,6 +96,7 @@ pub(crate) fn driver_options() -> DriverOptions {
             .ok()
             .and_then(|text| serde_json::from_str(&text).ok()),
         publish_only: std::env::var_os(PUBLISH_ONLY).is_some(),
+        realignment: std::env::var(REALIGNMENT).ok().and_then(|text| text.parse().ok()),
         ..DriverOptions::default()
     }
 }

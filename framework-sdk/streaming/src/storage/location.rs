@@ -1,5 +1,6 @@
 //! Storage location: a path and the backend that serves it. Calls block. Writes are in `disk.rs`.
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -67,6 +68,13 @@ impl StorageLocation {
     /// Opens a file. A remote one is downloaded in full.
     pub(crate) fn open(&self, name: &str) -> Result<StoredFile, FileFault> {
         self.backend().open(&self.path.join(name))
+    }
+
+    /// Reads a file that has no reference.
+    pub(crate) fn read(&self, name: &str) -> Result<Vec<u8>, FileFault> {
+        let mut content = Vec::new();
+        self.open(name)?.read_to_end(&mut content).map_err(FileFault::io("read", &self.path.join(name)))?;
+        Ok(content)
     }
 
     /// Returns the size of a file in bytes.

@@ -13,12 +13,14 @@
 //! register/          the job's document in the masters' log
 //! position.rs        how far the source has been read; file_index.rs has the details for files
 //! state/             the files of the keyed state
+//! dead_letters/      merging and expiry of dead letters
 //! wal/               the write-ahead logs of receivers
 //! job_key.rs         the secret that the job's processes share
 //! stall.rs           what the stream is waiting for
 //! ```
 
 pub(crate) mod backends;
+pub(crate) mod dead_letters;
 mod disk;
 mod error;
 pub(crate) mod file_index;

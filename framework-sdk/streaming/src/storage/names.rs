@@ -12,7 +12,12 @@ const MAX_REMOVED_PER_SWEEP: usize = 1000;
 
 /// Returns a unique file name. `purpose` describes the file's purpose.
 pub(crate) fn unique(batch: u64, generation: u64, purpose: &str) -> String {
-    format!("b{batch:010}-g{generation:06}-{purpose}-{}", uuid::Uuid::new_v4().simple())
+    format(batch, generation, &format!("{purpose}-{}", uuid::Uuid::new_v4().simple()))
+}
+
+/// Returns a file name that is as unique as `suffix`.
+pub(crate) fn format(batch: u64, generation: u64, suffix: &str) -> String {
+    format!("b{batch:010}-g{generation:06}-{suffix}")
 }
 
 /// Returns the prefix of the names of a batch.

@@ -1,7 +1,7 @@
 //! An operator's access to the checkpoint of a submitted job, wherever it is: dead letters, and deletion.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Read;
+use std::ops::Range;
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -10,25 +10,35 @@ use tepui_sdk::operator::Client;
 
 use crate::language::job::{Job, SinkTarget};
 use crate::runtime::batch::FIRST_REJECTION_SLOT;
-use crate::storage::backends::cluster::{OUTPUT_DIR, STATE_DIR};
+use crate::storage::backends::cluster::{OUTPUT_DIR, PURGE_MARKERS, STATE_DIR};
+use crate::storage::dead_letters::{
+    DeadLetterIndex, INDEX_KEY, batch_prefix, extract_lines, find_purge_bound, parse_batch,
+};
 use crate::storage::register::{REGISTER_KEY, RegisterSummary};
-use crate::storage::{FileFault, StorageLocation, names};
+use crate::storage::{StorageLocation, names};
 
 /// Sorts after every name of a state or output file.
 const ABOVE_ALL_BATCHES: &str = "z";
-/// The store's directory that has a file `<directory>.<bound>` for each purge.
-const PURGE_MARKERS: &str = "purged";
 
 /// The dead letter files of a job's committed batches, at the time of the listing.
 pub struct DeadLetterFiles {
     /// A job that has moved out of the cluster has both.
     store: Option<CheckpointClient>,
     dir: StorageLocation,
-    in_store: BTreeMap<String, u64>,
+    client: Client,
+    job: String,
+    in_store: BTreeMap<String, StoredLetters>,
     in_dir: BTreeSet<String>,
     /// The names of later batches start here.
     end: String,
     unreachable: Vec<String>,
+}
+
+/// The dead letters to read from a file in the cluster, wherever they are by then.
+struct StoredLetters {
+    last_batch: u64,
+    /// The names of the slots' files that had them.
+    names: Range<String>,
 }
 
 impl DeadLetterFiles {
@@ -40,7 +50,6 @@ impl DeadLetterFiles {
         let register =
             client.state_get(&job.name, REGISTER_KEY).await.context("look up the job's position")?;
         let register = RegisterSummary::parse(register.value()).unwrap_or_default();
-        let start = format!("{}-{}", job.name, names::batch_prefix(0));
         let batch = register.committed.batch;
         // The rows that PostgreSQL rejects are stored after their commit. A purge must not cover them before that.
         let end = if matches!(job.sink.target, SinkTarget::Postgres(_)) && !register.rejections_counted {
@@ -48,21 +57,27 @@ impl DeadLetterFiles {
         } else {
             format!("{}-{}", job.name, names::batch_prefix(batch + 1))
         };
-        let committed = start..end.clone();
 
         let mut files = Self {
             store: open_store(client, &job.name).await?,
             dir: job.checkpoint.dead_letter_dir(),
+            client: client.clone(),
+            job: job.name.clone(),
             in_store: BTreeMap::new(),
             in_dir: BTreeSet::new(),
             end,
             unreachable: Vec::new(),
         };
+        let mut listed = BTreeMap::new();
+        let mut purged_below = String::new();
         if let Some(store) = &files.store {
             let listing = store.list(DEAD_LETTERS).await?;
-            files.in_store = listing.files;
+            listed = listing.files;
             files.unreachable = listing.unreachable;
+            purged_below = find_purge_bound(store.list(PURGE_MARKERS).await?.files.keys());
         }
+        // It follows the listing, so it has every merge whose files the listing lacks.
+        let index = files.read_index().await?;
 
         if !job.checkpoint.is_in_cluster() {
             match files.dir.run_blocking(StorageLocation::list).await {
@@ -75,15 +90,33 @@ impl DeadLetterFiles {
             }
         }
 
-        for batch in register.moved_batches {
-            let prefix = format!("{}-{}", job.name, names::batch_prefix(batch));
-            files.in_store.retain(|name, _| !name.starts_with(&prefix));
-        }
-        let counts =
-            |name: &String| committed.contains(name) && !register.revisions.supersedes(&job.name, name);
-        files.in_store.retain(|name, _| counts(name));
+        let live = batch_prefix(&job.name, index.expired_below)..files.end.clone();
+        let counts = |name: &String| live.contains(name) && !register.revisions.supersedes(&job.name, name);
         files.in_dir.retain(counts);
+        for name in listed.into_keys().filter(counts) {
+            let Some(batch) = parse_batch(&job.name, &name) else { continue };
+            if index.keeps_slot_files(batch) && !register.moved_batches.contains(&batch) {
+                let names = name.clone()..format!("{name}\0");
+                files.in_store.insert(name, StoredLetters { last_batch: batch, names });
+            }
+        }
+        files.add_merged_files(&index, &purged_below.max(live.start));
         Ok(files)
+    }
+
+    async fn read_index(&self) -> anyhow::Result<DeadLetterIndex> {
+        let stored = self.client.state_get(&self.job, INDEX_KEY).await.context("look up the merged files")?;
+        DeadLetterIndex::decode(stored.value()).with_context(|| format!("read the register {INDEX_KEY}"))
+    }
+
+    fn add_merged_files(&mut self, index: &DeadLetterIndex, start: &str) {
+        for segment in &index.segments {
+            let first = batch_prefix(&self.job, segment.first).max(start.to_owned());
+            let end = batch_prefix(&self.job, segment.last + 1).min(self.end.clone());
+            if let Some(name) = segment.name(&self.job).filter(|_| first < end) {
+                self.in_store.insert(name, StoredLetters { last_batch: segment.last, names: first..end });
+            }
+        }
     }
 
     /// Returns the file names, in the order of the input.
@@ -102,20 +135,42 @@ impl DeadLetterFiles {
     /// If it cannot be read.
     pub async fn read(&self, name: &str) -> anyhow::Result<Bytes> {
         if let Some(store) = &self.store
+            && let Some(letters) = self.in_store.get(name)
             && !self.in_dir.contains(name)
         {
-            return Ok(store.get(DEAD_LETTERS, name).await?);
+            return Box::pin(self.read_stored(store, name.to_owned(), letters)).await;
         }
 
         let name = name.to_owned();
-        let read = self.dir.run_blocking(move |dir| {
-            let mut content = Vec::new();
-            dir.open(&name)?
-                .read_to_end(&mut content)
-                .map_err(FileFault::io("read", &dir.path.join(&name)))?;
-            Ok(content)
-        });
-        Ok(read.await?.into())
+        Ok(self.dir.run_blocking(move |dir| dir.read(&name)).await?.into())
+    }
+
+    /// Follows the letters through the merges since the listing, each of which makes their file larger.
+    async fn read_stored(
+        &self,
+        store: &CheckpointClient,
+        mut name: String,
+        letters: &StoredLetters,
+    ) -> anyhow::Result<Bytes> {
+        let content = loop {
+            let missing = match store.get(DEAD_LETTERS, &name).await {
+                Err(error @ CheckpointError::NotFound(_)) => error,
+                content => break content?,
+            };
+
+            let index = self.read_index().await?;
+            if letters.last_batch < index.expired_below {
+                return Ok(Bytes::new());
+            }
+            let merged = index.find_segment(letters.last_batch).and_then(|segment| segment.name(&self.job));
+            name = merged.filter(|merged| *merged != name).ok_or(missing)?;
+        };
+
+        if parse_batch(&self.job, &name).is_some() {
+            return Ok(content);
+        }
+        let lines = extract_lines(&self.job, &content, &letters.names);
+        Ok(lines.with_context(|| format!("{name} is not a merged file of dead letters"))?.into())
     }
 
     /// Deletes the listed files, and no later ones.

@@ -132,6 +132,11 @@ pub async fn inherit_savepoint(client: &Client, spec: &mut DriverSpec) -> anyhow
     let name = spec.name().to_owned();
     let drivers = client.get_drivers(Some(&name)).await.context("look up the driver")?;
     let before = drivers.first().and_then(|driver| driver.spec.as_ref()?.command.as_ref());
+    // This has no further effect, but without it an unchanged job would count as changed.
+    if let Some(request) = before.and_then(|command| environment::get(command, environment::REALIGNMENT)) {
+        environment::set(spec.command.get_or_insert_default(), environment::REALIGNMENT, request.to_owned());
+    }
+
     let Some(dir) = before.and_then(|command| environment::get(command, environment::SAVEPOINT)) else {
         return Ok(None);
     };
@@ -189,6 +194,11 @@ pub fn publish_only(spec: &mut DriverSpec) {
     environment::set(spec.command.get_or_insert_default(), environment::PUBLISH_ONLY, "true".to_owned());
     // Override the job's restart policy, so that this driver is not relaunched after it finishes.
     update::suspend_policy(spec);
+}
+
+/// Makes the next driver realign the job's sink with its position, once. `generation` is that of the failed driver.
+pub fn request_realignment(spec: &mut DriverSpec, generation: u64) {
+    environment::set(spec.command.get_or_insert_default(), environment::REALIGNMENT, generation.to_string());
 }
 
 /// Returns whether [`publish_only`] was applied to `spec`.

@@ -7,6 +7,7 @@ mod init;
 mod plan;
 pub(crate) mod process;
 mod purge;
+mod realign;
 mod run;
 mod run_view;
 pub(crate) mod savepoint;
@@ -44,6 +45,8 @@ enum StreamCommand {
     Scale(scale::ScaleArgs),
     /// Stop a stream after all its committed output has been published to the sink.
     Stop(stop::StopArgs),
+    /// Resume a stream that has failed because it, or its sink, was restored from a backup.
+    Realign(realign::RealignArgs),
     /// Print the bad and late records that a stream has set aside.
     DeadLetters(dead_letters::DeadLettersArgs),
     /// Delete the checkpoint that the masters keep for a stopped stream.
@@ -66,6 +69,7 @@ pub async fn run(args: StreamArgs) -> anyhow::Result<ExitCode> {
         StreamCommand::Savepoint(args) => savepoint::run(args).await,
         StreamCommand::Scale(args) => scale::run(args).await,
         StreamCommand::Stop(args) => stop::run(args).await,
+        StreamCommand::Realign(args) => Box::pin(realign::run(args)).await,
         StreamCommand::DeadLetters(args) => Box::pin(dead_letters::run(args)).await,
         StreamCommand::Purge(args) => Box::pin(purge::run(args)).await,
         StreamCommand::Schema => crate::output::print_text(crate::schema::STREAM).map(|()| ExitCode::SUCCESS),

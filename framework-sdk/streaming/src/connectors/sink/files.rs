@@ -288,6 +288,19 @@ impl FileSink {
         self.staging.remove(std::slice::from_ref(&file.staged))
     }
 
+    /// Fails if a file is still staged in a directory, and corrupt. An object is verified when it is copied.
+    pub(crate) fn verify_staged(&self, file: &OutputFile) -> Result<(), FileFault> {
+        if !self.staging.is_directory() || !is_plain_name(&file.staged) {
+            return Ok(());
+        }
+
+        let _guard = lock(&MEMORY_LOCK);
+        match read_verified(&self.staging, &file.reference()) {
+            Err(error) if !error.is_absent() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     fn verify(&self, file: &OutputFile) -> Result<(), FileFault> {
         let _guard = lock(&MEMORY_LOCK);
         let reference =

@@ -171,11 +171,7 @@ impl KafkaPublisher {
             sent?;
         }
 
-        let marker = CommitMarker { run: register.run().to_owned(), batch: register.committed.batch };
-        let marker =
-            serde_json::to_vec(&marker).map_err(|error| PublishError::Transient(error.to_string()))?;
-        let marker = Record::new(&self.marker_topic, marker).key(self.job.clone()).partition(0);
-        let _written = producer.send(marker).await.map_err(KafkaFault::from)?;
+        self.send_marker(&producer, register).await?;
 
         // Keep the producer only on success. After a failure a new one is built, which aborts the transaction.
         self.producer = Some(producer);
@@ -190,14 +186,35 @@ impl KafkaPublisher {
         Ok(self.published_batch)
     }
 
-    /// Tells an operator how to set the marker back to the last committed batch.
-    pub(crate) fn describe_rewind(&self, register: &Register) -> String {
+    /// Sets a marker that is ahead back to the last committed batch, unless it has changed since `first_read`.
+    pub(crate) async fn realign(
+        &mut self,
+        register: &Register,
+        first_read: &mut Option<u64>,
+    ) -> Result<(), PublishError> {
+        let producer = self.open(register).await?;
+        let marked = self.published_batch;
+        if marked <= register.committed.batch || *first_read.get_or_insert(marked) != marked {
+            return Ok(());
+        }
+
+        producer.begin().map_err(KafkaFault::from)?;
+        self.send_marker(&producer, register).await?;
+        self.producer = Some(producer);
+        self.commit(register).await
+    }
+
+    async fn send_marker(
+        &self,
+        producer: &TransactionalProducer,
+        register: &Register,
+    ) -> Result<(), PublishError> {
         let marker = CommitMarker { run: register.run().to_owned(), batch: register.committed.batch };
-        let marker = serde_json::to_string(&marker).unwrap_or_default();
-        format!(
-            "write the message {marker} with the key `{}` to partition 0 of {}",
-            self.job, self.marker_topic
-        )
+        let marker =
+            serde_json::to_vec(&marker).map_err(|error| PublishError::Transient(error.to_string()))?;
+        let marker = Record::new(&self.marker_topic, marker).key(self.job.clone()).partition(0);
+        let _written = producer.send(marker).await.map_err(KafkaFault::from)?;
+        Ok(())
     }
 
     /// Commits the open transaction.

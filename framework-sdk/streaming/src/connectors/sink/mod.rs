@@ -8,6 +8,7 @@
 //! format.rs    rows → bytes of a staged file
 //! files.rs     staging for all sinks; publishing without replacing a file
 //! rolling/     files partitioned by columns, and rolled by size or age
+//! superseded.rs  setting aside the files that a restored job does not know
 //! staged.rs    streaming, verified reads of staged files
 //! postgres/    publishing in one statement that also advances the commit marker
 //! kafka.rs     publishing in transactions that include the commit marker
@@ -25,6 +26,7 @@ pub(crate) mod postgres;
 pub(crate) mod rolling;
 mod staged;
 pub(crate) mod stdout;
+pub(crate) mod superseded;
 pub(crate) mod table;
 pub(crate) mod webhook;
 

@@ -21,6 +21,7 @@ const OVERLONG_FILE: &str = "sink.partition_by";
 const EXCERPT_CHARS: usize = 100;
 
 /// What a commit is to do with the waiting rows.
+#[derive(Clone)]
 pub(crate) struct RollRequest {
     pub(crate) batch: u64,
     pub(crate) generation: u64,

@@ -12,12 +12,14 @@
 
 mod change;
 mod cut_digits;
+mod dead_letters;
 mod drift;
 mod early_merge;
 mod kafka;
 mod notes;
 mod output;
 mod planning;
+mod restore;
 mod small_batches;
 mod storage;
 mod sweep;
@@ -35,6 +37,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use self::dead_letters::DeadLetterKeeper;
 use self::early_merge::EarlyMerge;
 pub(crate) use self::early_merge::EarlyResults;
 use self::planning::ScanSummary;
@@ -124,6 +127,7 @@ pub(crate) struct Engine<S, X, P> {
     /// Files that the register's last encoding refers to.
     spilled: Vec<FileRef>,
     release_pace: ReleasePace,
+    dead_letters: DeadLetterKeeper,
     history: BatchHistory,
     details: DetailsWriter,
     pacer: Pacer,
@@ -161,6 +165,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             has_unstored_plan: false,
             spilled: Vec::new(),
             release_pace: ReleasePace::default(),
+            dead_letters: DeadLetterKeeper::new(Instant::now()),
             history: BatchHistory::default(),
             details: DetailsWriter::new(job),
             pacer: Pacer::default(),
@@ -259,6 +264,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             }
         }
 
+        Box::pin(self.realign_sink()).await?;
         Box::pin(self.apply_change()).await?;
         for batch in [self.register.committed.batch, self.register.committed.batch + 1] {
             self.remove_superseded_letters(batch).await;
@@ -275,6 +281,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     }
 
     async fn run_publish_only(&mut self) -> Result<(), EngineError> {
+        Box::pin(self.realign_sink()).await?;
         Box::pin(self.apply_change()).await?;
         self.publish().await?;
         Box::pin(self.close_files()).await?;

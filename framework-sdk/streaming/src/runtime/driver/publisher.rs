@@ -9,15 +9,16 @@ use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::kafka::KafkaPublisher;
 use crate::connectors::sink::postgres::PostgresPublisher;
 use crate::connectors::sink::stdout::StdoutPublisher;
+use crate::connectors::sink::superseded::{SUPERSEDED, supersede_later_files};
 use crate::connectors::sink::table::TablePublisher;
 use crate::connectors::sink::webhook::{GENERATIONS_PER_RESTORE, WebhookPublisher};
 use crate::connectors::sink::{PublishRetry, Refused};
 use crate::language::job::{Job, SinkTarget};
 use crate::runtime::batch::screen::screen_for_topic;
 use crate::runtime::probe::{Point, Probe};
-use crate::storage::Disk;
 use crate::storage::register::{OutputFile, Register, RegisterStore};
 use crate::storage::stall::{StallReason, StallTracker};
+use crate::storage::{Disk, names};
 
 /// Number of files published concurrently. Each waits for an fsync.
 const MAX_CONCURRENT_FILES: usize = 8;
@@ -103,23 +104,55 @@ impl Publisher {
             }
             // Listing a large sink would delay every failover.
             Self::Files(sink) if register.generation >= GENERATIONS_PER_RESTORE && sink.has_batch_dirs() => {
-                return check_newest_batch(sink.clone(), register.committed.batch).await;
+                return check_newest_batch(sink.clone(), register).await;
             }
             _ => return Ok(()),
         };
 
         let batch = register.committed.batch;
         if marked > batch {
-            let remedy = match self {
-                Self::Kafka(sink) => sink.describe_rewind(register),
-                _ => format!("set `batch` to {batch} in the job's row of tepui_stream_commit"),
-            };
             let message = format!(
                 "it already has batch {marked}, but the job is at batch {batch}, so the job was restored from older \
-                 state; {remedy} and submit the job again, which repeats the output after batch {batch}"
+                 state; run `tepui stream realign {}`, which keeps the later rows, and repeats those whose input the \
+                 job gets again",
+                register.job
             );
             return Err(Refused { key: "sink", message }.into());
         }
+        Ok(())
+    }
+
+    /// Makes a sink that is ahead of the register, or behind it, accept the job's next batch. A marker changes only
+    /// while it has the value that was read first, so a late retry does not undo a successor's work.
+    pub(super) async fn realign(
+        &mut self,
+        job: &Job,
+        disk: Disk,
+        register: &Register,
+        stalls: &StallTracker,
+    ) -> Result<(), EngineError> {
+        let mut retry = PublishRetry::new(stalls);
+        let mut first_read = None;
+        match self {
+            Self::Files(_) => {
+                let root = job.output_dir();
+                let register = register.clone();
+                blocking(move || supersede_later_files(&root, disk, &register)).await??;
+            }
+            Self::Postgres(sink) => {
+                while let Err(error) = Box::pin(sink.realign(register, &mut first_read)).await {
+                    retry.back_off(error).await?;
+                }
+            }
+            Self::Kafka(sink) => {
+                while let Err(error) = Box::pin(sink.realign(register, &mut first_read)).await {
+                    retry.back_off(error).await?;
+                }
+            }
+            Self::Webhook(_) | Self::Table(_) | Self::Stdout(_) => {}
+        }
+
+        retry.finish();
         Ok(())
     }
 
@@ -147,7 +180,7 @@ impl Publisher {
                 }
 
                 let files = register.committed.outputs.iter().filter(|file| !file.is_spool());
-                publish_files(sink, &Vec::from_iter(files.cloned()), probe, batch).await?;
+                publish_files(sink, &Vec::from_iter(files.cloned()), probe, register).await?;
             }
             Self::Postgres(sink) => loop {
                 let loaded = match sink.load(register).await {
@@ -208,27 +241,46 @@ impl Publisher {
     }
 }
 
-/// Fails if a file sink has output after `batch`, which the job would publish again under other names.
-async fn check_newest_batch(sink: FileSink, batch: u64) -> Result<(), EngineError> {
+/// Fails if a file sink has output after the last commit, which the job would publish again under other names.
+async fn check_newest_batch(sink: FileSink, register: &Register) -> Result<(), EngineError> {
+    let batch = register.committed.batch;
     let newest = blocking(move || sink.find_newest_batch()).await??.unwrap_or(0);
     if newest <= batch {
         return Ok(());
     }
 
     let message = format!(
-        "it already has batch {newest}, but the job is at batch {batch}, so the job was restored from older state; \
-         move the directories after batch={batch:010} away and submit the job again, which rewrites their rows"
+        "it already has batch {newest}, but the job is at batch {batch}, {}",
+        describe_later_files(&register.job)
     );
     Err(Refused { key: "sink.path", message }.into())
 }
 
-/// Publishes files that `batch` has committed.
+/// Returns the cause and the remedy for a file sink that is ahead of its job.
+pub(super) fn describe_later_files(job: &str) -> String {
+    format!(
+        "so the job was restored from older state; run `tepui stream realign {job}`, which moves the later files to \
+         {SUPERSEDED} and rewrites the rows whose input the job gets again"
+    )
+}
+
+/// Publishes files that `register` has committed.
 pub(super) async fn publish_files(
     sink: &FileSink,
     files: &[OutputFile],
     probe: &impl Probe,
-    batch: u64,
+    register: &Register,
 ) -> Result<(), EngineError> {
+    // A link does not read its file, and those of earlier drivers may have been on the disk for long.
+    let is_inherited = |file: &&OutputFile| {
+        names::parse_name(&file.staged).is_some_and(|(_, generation)| generation < register.generation)
+    };
+    for file in files.iter().filter(is_inherited).cloned().collect::<Vec<_>>() {
+        let sink = sink.clone();
+        blocking(move || sink.verify_staged(&file)).await??;
+    }
+
+    let batch = register.committed.batch;
     let (first, others) = files.split_at(files.len().min(1));
     publish_concurrently(sink, first).await?;
     if !others.is_empty() {

@@ -135,6 +135,7 @@ fn copy_state(job: &Job, register: &[u8], pending: &Path) -> Result<Manifest, Sa
 
     if let Some(waiting) = &mut extension.waiting_output {
         waiting.closed = None;
+        waiting.forget_copies();
     }
     let to = StorageLocation::local(pending).join(STATE_DIR);
     let state: Vec<_> = register.committed.state.files().chain(extension.state_files()).collect();

@@ -70,6 +70,9 @@ pub(crate) struct RegisterExtension {
     /// PostgreSQL has rejected rows of the last batch. They are counted, and their dead letters are stored.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) rejections_counted: bool,
+    /// The last request to realign the sink that a driver has accepted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) realignment: Option<u64>,
     /// The columns of which any batch has cut digits.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) cut_columns: CutColumns,
@@ -97,6 +100,12 @@ impl RegisterExtension {
         self.planned_files.take_if(|_| register.plan.is_none());
         self.legacy &= !is_new;
         self.holds_watermark = can_hold && (is_new || self.holds_watermark);
+
+        if let Some(waiting) = &mut self.waiting_output
+            && (job.checkpoint.max_waiting_bytes == 0 || !job.checkpoint.is_in_cluster())
+        {
+            waiting.forget_copies();
+        }
     }
 
     /// Returns the files of waiting rows, which are in the sink's staging directory.

@@ -20,6 +20,12 @@ pub(crate) struct WaitingOutput {
     pub(crate) layout_crc: u32,
     /// Lists the closed files, from their commit until they are known to be published.
     pub(crate) closed: Option<FileRef>,
+    /// The copies of these files in the state directory. Each name ends with the start of its file's SHA-256.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) copies: Vec<String>,
+    /// Every file has a copy. The masters read this when they take a backup.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_copied: bool,
     /// The sink's partition columns at the last commit. `None` if it had returned to a directory for each batch.
     pub(crate) partition_by: Option<Vec<String>>,
     /// The sink's directory has files from before a change of `partition_by`.
@@ -34,6 +40,11 @@ impl WaitingOutput {
     /// Returns the files that hold the waiting rows.
     pub(crate) fn files(&self) -> impl Iterator<Item = &FileRef> {
         self.spools.iter().chain(&self.index)
+    }
+
+    pub(crate) fn forget_copies(&mut self) {
+        self.copies.clear();
+        self.is_copied = false;
     }
 
     pub(crate) fn files_mut(&mut self) -> impl Iterator<Item = &mut FileRef> {

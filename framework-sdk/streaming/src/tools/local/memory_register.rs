@@ -14,7 +14,7 @@ pub struct MemoryRegister {
     inner: Arc<Mutex<Inner>>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Inner {
     version: u64,
     generation: u64,
@@ -61,6 +61,13 @@ impl MemoryRegister {
     /// Overwrites the value without changing the version.
     pub(crate) fn replace(&self, register: &serde_json::Value) {
         lock(&self.inner).value = register.to_string().into_bytes();
+    }
+
+    /// Returns the register of a cluster that is restored from a backup taken now.
+    pub(crate) fn back_up(&self) -> Self {
+        let mut inner = lock(&self.inner).clone();
+        inner.generation += crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
+        Self { inner: Arc::new(Mutex::new(inner)) }
     }
 
     pub(crate) fn rejected_writes(&self) -> u64 {

@@ -152,6 +152,24 @@ impl PostgresPublisher {
         Ok(())
     }
 
+    /// Moves the marker next to the last committed batch, unless it has changed since `first_read`.
+    pub(crate) async fn realign(
+        &mut self,
+        register: &Register,
+        first_read: &mut Option<u64>,
+    ) -> Result<(), PublishError> {
+        let session = self.take_session().await?;
+        let row = session.run_transaction(&sql::select_marker(register)).await?;
+        let marked = row.as_ref().and_then(|row| row.get(1)?.parse().ok()).unwrap_or(0);
+        let has_rejections = row.as_ref().is_some_and(|row| row.get(2) == Some("t"));
+
+        if *first_read.get_or_insert(marked) == marked {
+            session.run_transaction(&sql::realign_marker(register, marked, has_rejections)).await?;
+        }
+        self.session = Some(session);
+        Ok(())
+    }
+
     fn explain(&self, error: BatchError) -> PublishError {
         match error {
             // The script has found that the table is at fault.
@@ -328,14 +346,21 @@ fn check_marker(marker: Option<(&str, u64)>, register: &Register) -> Result<u64,
         ))
     };
 
+    let behind = |detail: String| {
+        inconsistent(format!(
+            "{detail}; restore a newer copy of the database, or run `tepui stream realign {job}` to continue without \
+             the rows that it lacks"
+        ))
+    };
+
     let Some((run, marked)) = marker else {
-        return inconsistent(format!("has no row for job `{job}`, which is about to publish batch {batch}"));
+        return behind(format!("has no row for job `{job}`, which is about to publish batch {batch}"));
     };
     if run != register.run() {
         return inconsistent(format!("has a row of a different job named `{job}`"));
     }
     if marked + 1 < batch {
-        return inconsistent(format!(
+        return behind(format!(
             "is at batch {marked} of job `{job}`, but the next batch to publish is {batch}"
         ));
     }

@@ -222,6 +222,25 @@ pub(super) fn select_marker(register: &Register) -> String {
     )
 }
 
+/// Moves a marker that is at `marked`, or missing, to the last committed batch if it is ahead, and else just before it.
+pub(super) fn realign_marker(register: &Register, marked: u64, has_rejections: bool) -> String {
+    let job = literal(&register.job);
+    let run = literal(register.run());
+    let batch = marked.clamp(register.committed.batch.saturating_sub(1), register.committed.batch);
+
+    let mut text = format!(
+        "INSERT INTO {MARKER_TABLE} AS marker (job, run, batch) VALUES ({job}, {run}, {batch}) \
+         ON CONFLICT (job) DO UPDATE SET batch = {batch} WHERE marker.run = {run} AND marker.batch = {marked}"
+    );
+    if has_rejections {
+        // The later batch numbers recur with other rows.
+        text.push_str(&format!(
+            "; DELETE FROM {REJECTION_TABLE} WHERE job = {job} AND run = {run} AND batch > {batch}"
+        ));
+    }
+    text
+}
+
 /// Returns a string constant whose meaning does not depend on `standard_conforming_strings`.
 pub(super) fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))

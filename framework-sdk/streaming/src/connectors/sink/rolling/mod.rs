@@ -14,9 +14,11 @@
 //! index.rs      which rows wait, and which partitions and spools are due (pure)
 //! writer.rs     rows → one file of a given size
 //! roller.rs     one commit's work: adds spools, closes files, merges spools
+//! copies.rs     copies of the waiting rows in the cluster, for backups and repairs
 //! listing.rs    the names of published files
 //! ```
 
+mod copies;
 mod index;
 mod listing;
 mod partition;
@@ -26,6 +28,7 @@ mod spool;
 mod tests;
 mod writer;
 
+pub(crate) use copies::{repair_from_copies, update_copies};
 pub(crate) use listing::list_rolled_files;
 pub(crate) use partition::Partitioner;
 pub(crate) use roller::{RollTime, Roller, has_due_files, read_closed_files};

@@ -2,15 +2,18 @@
 //! bucket.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use super::bucket::{BucketAccess, BucketUse, read_bucket_access};
+use super::bucket::{BucketAccess, BucketUse, read_files_path};
 use super::shared_client::SharedClient;
 use crate::language::job::parse::section::Section;
-use crate::language::job::parse::validate::parse_local_path;
 
 pub(crate) const CLUSTER_SCHEME: &str = "cluster://";
 /// Hidden, so that a job that reads its own directory does not take it for input.
 const LOCAL_DIR: &str = ".checkpoint";
+/// A sixteenth of the masters' default bound for one job.
+const DEFAULT_MAX_WAITING_BYTES: u64 = 256 << 20;
+const MAX_RETENTION: Duration = Duration::from_hours(3650 * 24);
 
 /// Where state is stored: in the cluster, an S3 bucket, or a directory that every agent mounts at the same path.
 #[derive(Clone, Debug)]
@@ -22,6 +25,9 @@ pub struct Checkpoint {
     pub(crate) backend: CheckpointBackend,
     /// What replaces the cluster in a local run.
     pub(crate) local_dir: PathBuf,
+    /// Up to this size, the rows that wait for a rolled file have a copy in the cluster.
+    pub(crate) max_waiting_bytes: u64,
+    pub(crate) dead_letter_retention: Option<Duration>,
 }
 
 /// The kind of storage that `checkpoint.path` names.
@@ -35,24 +41,12 @@ pub(crate) enum CheckpointBackend {
 impl Checkpoint {
     pub(crate) fn read(section: &mut Section<'_>, job: &str) -> Self {
         let shards = usize::try_from(section.integer("shards", 8, 1, 32)).unwrap_or(1);
+        let max_waiting_bytes = section.bytes("max_waiting_size", DEFAULT_MAX_WAITING_BYTES, 0, 4 << 30);
+        let dead_letter_retention =
+            section.duration("dead_letter_retention", Duration::from_secs(1), MAX_RETENTION);
         let local_dir = Path::new(LOCAL_DIR).join(job);
-        if !section.has("path") {
-            let path = Path::new(CLUSTER_SCHEME).join(job);
-            return Self {
-                path,
-                shards,
-                backend: CheckpointBackend::Cluster(SharedClient::default()),
-                local_dir,
-            };
-        }
-
-        let text = section.text("path");
-        let Some(rest) = text.strip_prefix("s3://") else {
-            let path = parse_local_path(section, "path", &text, "local paths, file:// URIs and s3:// URIs");
-            return Self { path, shards, backend: CheckpointBackend::Directory, local_dir };
-        };
-        let backend = CheckpointBackend::Bucket(read_bucket_access(section, rest, BucketUse::Checkpoint));
-        Self { path: text.into(), shards, backend, local_dir }
+        let (path, backend) = read_backend(section, job);
+        Self { path, shards, backend, local_dir, max_waiting_bytes, dead_letter_retention }
     }
 
     /// Returns the local paths in this section, each with its job file key.
@@ -70,4 +64,13 @@ impl Checkpoint {
     pub fn is_in_cluster(&self) -> bool {
         matches!(self.backend, CheckpointBackend::Cluster(_))
     }
+}
+
+fn read_backend(section: &mut Section<'_>, job: &str) -> (PathBuf, CheckpointBackend) {
+    if !section.has("path") {
+        return (Path::new(CLUSTER_SCHEME).join(job), CheckpointBackend::Cluster(SharedClient::default()));
+    }
+
+    let (path, bucket) = read_files_path(section, BucketUse::Checkpoint);
+    (path, bucket.map_or(CheckpointBackend::Directory, CheckpointBackend::Bucket))
 }

@@ -8,16 +8,18 @@ use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::text::format_count;
 
 use super::{Engine, SlotExecutor, blocking, millis};
-use crate::connectors::sink::rolling::{has_due_files, list_rolled_files, read_closed_files};
+use crate::connectors::sink::rolling::{
+    has_due_files, list_rolled_files, read_closed_files, repair_from_copies, update_copies,
+};
 use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
 use crate::connectors::sink::{PublishRetry, Refused};
 use crate::language::job::{Input, Job, SinkTarget};
 use crate::runtime::batch::{RollRequest, collect_rejected_rows};
 use crate::runtime::driver::EngineError;
-use crate::runtime::driver::publisher::{Publisher, publish_files};
+use crate::runtime::driver::publisher::{Publisher, describe_later_files, publish_files};
 use crate::runtime::probe::Probe;
 use crate::storage::register::{Register, RegisterExtension, RegisterStore, Totals, WaitingOutput};
-use crate::storage::shared_dirs;
+use crate::storage::{Disk, shared_dirs};
 
 /// A job with this many files, and on average fewer rows in each, is told that it can roll them.
 const SMALL_FILES_THRESHOLD: u64 = 1000;
@@ -115,6 +117,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             return Ok(());
         }
 
+        if self.register.generation >= GENERATIONS_PER_RESTORE {
+            self.check_rolled_output().await?;
+        }
+
         let mut register = Register { published: false, ..self.register.clone() };
         let mut extension = self.extension.clone();
         let old_note = describe_waiting_rows(&waiting);
@@ -141,7 +147,13 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
         let job = self.setup.job.clone();
         let disk = self.setup.disk;
-        let outcome = blocking(move || request.run(&job, disk)).await??;
+        let outcome = blocking(move || {
+            let mut outcome =
+                run_with_repair(&job, disk, &request.waiting, || request.clone().run(&job, disk))?;
+            update_copies(&job, &mut outcome.waiting, request.batch, request.generation);
+            Ok::<_, EngineError>(outcome)
+        })
+        .await??;
         self.details.add_samples(register.committed.batch, &outcome.samples);
         register.totals = outcome.totals;
         extension.waiting_output = Some(outcome.waiting);
@@ -159,9 +171,14 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let Some(list) = waiting.closed.clone() else { return Ok(()) };
         let waiting_output = Some(WaitingOutput { closed: None, ..waiting.clone() });
 
-        let staging = self.sink.staging().clone();
-        let files = blocking(move || read_closed_files(&staging, &list)).await??;
-        publish_files(&self.sink, &files, &self.setup.probe, self.register.committed.batch).await?;
+        let job = self.setup.job.clone();
+        let disk = self.setup.disk;
+        let waiting = waiting.clone();
+        let read = move || {
+            run_with_repair(&job, disk, &waiting, || Ok(read_closed_files(&job.staging_dir(), &list)?))
+        };
+        let files = blocking(read).await??;
+        publish_files(&self.sink, &files, &self.setup.probe, &self.register).await?;
 
         // No later driver looks for these files, so their readers may move them.
         let extension = RegisterExtension { waiting_output, ..self.extension.clone() };
@@ -192,6 +209,21 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     }
 }
 
+/// Runs `step`, and once more if it has failed for a file of waiting rows that could be repaired.
+fn run_with_repair<T>(
+    job: &Job,
+    disk: Disk,
+    waiting: &WaitingOutput,
+    step: impl Fn() -> Result<T, EngineError>,
+) -> Result<T, EngineError> {
+    match step() {
+        Err(EngineError::File(fault)) if fault.is_final() && repair_from_copies(job, disk, waiting)? => {
+            step()
+        }
+        result => result,
+    }
+}
+
 /// The source recognizes the job's own output only by its `batch=` directories.
 fn check_source_is_elsewhere(job: &Job) -> Result<(), Refused> {
     let Input::Files(source) = &job.source.input else { return Ok(()) };
@@ -211,10 +243,8 @@ fn check_newest_file(job: &Job, next_number: u64) -> Result<(), EngineError> {
         return Ok(());
     }
 
-    let message = format!(
-        "it already has files from part-{next_number:010} on, so the job was restored from older state; move them \
-         away and submit the job again, which rewrites their rows if it still has those that were waiting"
-    );
+    let message =
+        format!("it already has files from part-{next_number:010} on, {}", describe_later_files(&job.name));
     Err(Refused { key: "sink.path", message }.into())
 }
 

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use tokio::time::Instant;
 use tracing::{debug, info};
 
+use super::restore::adopt_restored;
 use super::{Engine, SlotExecutor, blocking, millis};
 use crate::language::digest::hex_sha256;
 use crate::language::job::Job;
@@ -64,6 +65,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
             extension.resume(&self.setup.job, &register);
             let resumption = self.check_job(&mut register, &mut extension)?;
+            Box::pin(adopt_restored(&self.setup.job, disk, own_generation, &mut register, &mut extension))
+                .await?;
             register.generation = own_generation;
             register.trouble = extension.pinned_error.clone();
             register.warning = None;

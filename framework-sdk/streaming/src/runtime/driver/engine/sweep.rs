@@ -100,7 +100,8 @@ impl<S, X, P> Engine<S, X, P> {
     fn list_state_files(&self) -> BTreeSet<String> {
         let files =
             self.register.committed.state.files().chain(self.extension.state_files()).chain(&self.spilled);
-        files.map(|file| file.name.clone()).collect()
+        let copies = self.extension.waiting_output.iter().flat_map(|waiting| &waiting.copies);
+        files.map(|file| &file.name).chain(copies).cloned().collect()
     }
 }
 

@@ -18,7 +18,7 @@ const PUTS_PER_LOST_RESPONSE: u64 = 29;
 #[derive(Clone, Default)]
 pub(crate) struct MemoryStore(Arc<Mutex<Content>>);
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Content {
     files: BTreeMap<(String, String), Bytes>,
     rules: Vec<RetentionRule>,
@@ -35,6 +35,11 @@ impl MemoryStore {
             Job::from_toml_str(&edit(job.as_toml(), &[("checkpoint", section.into())]).unwrap()).unwrap();
         job.checkpoint.cluster().unwrap().connect_to(Arc::new(self.clone()), Duration::ZERO);
         job
+    }
+
+    /// Returns an independent copy, as a backup has it.
+    pub(crate) fn back_up(&self) -> Self {
+        Self(Arc::new(Mutex::new(lock(&self.0).clone())))
     }
 
     pub(crate) fn set_full(&self, is_full: bool) {

@@ -24,3 +24,5 @@ pub(crate) use storage::{ClusterStorage, StoreDelay};
 /// The store's directories of state and of staged output.
 pub(crate) const STATE_DIR: &str = "state";
 pub(crate) const OUTPUT_DIR: &str = "output";
+/// The store's directory that has a file `<directory>.<bound>` for each purge.
+pub(crate) const PURGE_MARKERS: &str = "purged";

@@ -33,6 +33,11 @@ impl RetentionRule {
             (batch..batch + OPEN_BATCHES).flat_map(|batch| names::older_prefixes(batch, generation));
         Self { dir, floor: names::batch_prefix(batch), discard: discard.collect(), keep }
     }
+
+    /// Gives up the names below `floor`, except those with a prefix in `keep`.
+    pub(crate) fn below(dir: &'static str, floor: String, keep: BTreeSet<String>) -> Self {
+        Self { dir, floor, discard: Vec::new(), keep }
+    }
 }
 
 /// Writes the latest rules to the masters, each after a delay. Its thread exists only while there are any.

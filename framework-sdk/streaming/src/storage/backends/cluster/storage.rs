@@ -134,6 +134,14 @@ impl ClusterStorage {
         Ok(SealingKey::derive(self.read_secret(path)?.as_bytes(), &purpose))
     }
 
+    /// Writes a file that the job can do without, so it fails if the store is full or unavailable.
+    pub(crate) fn try_write(&self, path: &Path, content: Vec<u8>) -> Result<(), FileFault> {
+        let content = Bytes::from(content);
+        self.request("write", path, OnOutage::Fail, |store| {
+            store.put(dir_of(path), name_of(path), content.clone())
+        })
+    }
+
     /// Lets the masters delete the garbage of `rules` soon. Does not block.
     pub(crate) fn retain_later(&self, rules: Vec<RetentionRule>) {
         if let Some(connection) = self.connection.get() {

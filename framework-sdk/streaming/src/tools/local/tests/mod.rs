@@ -12,6 +12,7 @@ mod nexmark;
 mod parquet;
 mod pipelines;
 mod postgres;
+mod restores;
 mod s3;
 mod savepoints;
 mod schemas;

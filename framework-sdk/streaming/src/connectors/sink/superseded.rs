@@ -1,0 +1,65 @@
+//! Superseded output: the files that a sink got after the backup from which its job was restored.
+//!
+//! They move to `.superseded/<generation>/<path>.superseded`, where neither a table's reader nor a pattern such as
+//! `**/*.parquet` finds them. Nothing deletes them, because their input may be gone.
+
+use std::fs;
+
+use tracing::warn;
+
+use super::rolling::list_rolled_files;
+use crate::storage::register::Register;
+use crate::storage::{Disk, FileFault, StorageLocation};
+
+pub(crate) const SUPERSEDED: &str = ".superseded";
+
+/// Moves the files of both layouts that `register` has not committed.
+pub(crate) fn supersede_later_files(
+    root: &StorageLocation,
+    disk: Disk,
+    register: &Register,
+) -> Result<(), FileFault> {
+    let mut batch_dirs = root.list()?;
+    batch_dirs.retain(|name| {
+        let digits = name.strip_prefix("batch=").filter(|digits| digits.len() >= 10);
+        digits.and_then(|digits| digits.parse::<u64>().ok()) > Some(register.committed.batch)
+    });
+
+    let rolled = list_rolled_files(root)?;
+    // A partition column may be called `batch`.
+    batch_dirs.retain(|dir| !rolled.iter().any(|(path, _)| path.starts_with(dir)));
+
+    let later = rolled.into_iter().filter(|(_, number)| *number >= register.totals.output_files);
+    let mut paths: Vec<String> = later.map(|(path, _)| path).collect();
+    for dir in &batch_dirs {
+        paths.extend(root.join(dir).list()?.iter().map(|name| format!("{dir}/{name}")));
+    }
+
+    for path in &paths {
+        move_file(root, disk, path, &format!("{SUPERSEDED}/{}/{path}{SUPERSEDED}", register.generation))?;
+    }
+    if root.is_directory() {
+        for dir in batch_dirs.iter().map(|dir| root.path.join(dir)) {
+            fs::remove_dir(&dir).map_err(FileFault::io("remove", &dir))?;
+        }
+        disk.sync_dir(&root.path)?;
+    }
+
+    warn!(files = paths.len(), "moved the sink's later files to {SUPERSEDED}");
+    Ok(())
+}
+
+fn move_file(root: &StorageLocation, disk: Disk, from: &str, to: &str) -> Result<(), FileFault> {
+    if !root.is_directory() {
+        disk.write_new(root, to, &root.read(from)?)?;
+        return root.remove(&[from.to_owned()]);
+    }
+
+    let source = root.path.join(from);
+    let target = root.path.join(to);
+    disk.create_dir(target.parent().unwrap_or(&root.path))?;
+    fs::rename(&source, &target).map_err(FileFault::io("move", &source))?;
+
+    let levels = target.ancestors().skip(1).take(to.split('/').count());
+    levels.chain(source.parent()).try_for_each(|dir| disk.sync_dir(dir))
+}

@@ -1,0 +1,137 @@
+//! The engine's upkeep of dead letters. A thread merges and deletes files, and the engine stores its results between
+//! batches. A failed pass changes nothing, and is repeated.
+
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::Engine;
+use crate::language::job::{Job, OnBadRecord, OnLate};
+use crate::storage::FileFault;
+use crate::storage::dead_letters::{Compaction, DeadLetterIndex, INDEX_KEY};
+use crate::storage::register::{RegisterStore, StoreError};
+
+/// The time between passes while dead letters arrive, and while they only age.
+const BUSY_INTERVAL: Duration = Duration::from_secs(5);
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The state of the upkeep in one driver.
+pub(super) struct DeadLetterKeeper {
+    running: Option<JoinHandle<PassOutcome>>,
+    started_at: Instant,
+    /// The job's bad and late records at the start of the last pass. `None` if that has failed.
+    seen_records: Option<u64>,
+    /// The stored index may have given up files that still exist.
+    must_release: bool,
+    /// The last pass has changed the files, so the next one follows at once.
+    has_progressed: bool,
+}
+
+struct PassOutcome {
+    stored: DeadLetterIndex,
+    next: DeadLetterIndex,
+    result: Result<(), FileFault>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum UpkeepError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("register `{INDEX_KEY}`: {0}")]
+    Index(#[from] serde_json::Error),
+    #[error(transparent)]
+    File(#[from] FileFault),
+    #[error("its thread has failed")]
+    Thread,
+}
+
+impl DeadLetterKeeper {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            running: None,
+            started_at: now,
+            seen_records: Some(0),
+            must_release: true,
+            has_progressed: false,
+        }
+    }
+
+    fn is_due(&self, job: &Job, records: u64, now: Instant) -> bool {
+        let keeps_records = job.source.on_bad_record == OnBadRecord::DeadLetter
+            || job.source.event_time.as_ref().is_some_and(|time| time.on_late == OnLate::DeadLetter);
+        let may_merge = keeps_records && job.checkpoint.is_in_cluster() && self.seen_records != Some(records);
+
+        let interval = match job.checkpoint.dead_letter_retention {
+            _ if self.has_progressed => Duration::ZERO,
+            _ if may_merge => BUSY_INTERVAL,
+            Some(retention) if records > 0 => IDLE_INTERVAL.min(retention / 2),
+            _ => return false,
+        };
+        self.running.is_none() && now >= self.started_at + interval
+    }
+}
+
+impl<S: RegisterStore, X, P> Engine<S, X, P> {
+    /// Call it only when the last commit is published, because that may add dead letters.
+    pub(super) async fn maintain_dead_letters(&mut self) {
+        let records = self.register.totals.bad_records + self.register.totals.dropped_late;
+        let result = match self.dead_letters.running.take_if(|pass| pass.is_finished()) {
+            Some(pass) => self.finish_pass(pass).await,
+            None if self.dead_letters.is_due(&self.setup.job, records, Instant::now()) => {
+                self.start_pass(records).await
+            }
+            None => Ok(()),
+        };
+
+        if let Err(error) = result {
+            warn!(%error, "failed to merge or expire dead letters; will retry");
+            self.dead_letters.seen_records = None;
+            self.dead_letters.must_release = true;
+        }
+    }
+
+    async fn start_pass(&mut self, records: u64) -> Result<(), UpkeepError> {
+        let keeper = &mut self.dead_letters;
+        let elapsed = keeper.started_at.elapsed();
+        let must_release = keeper.must_release;
+        keeper.started_at += elapsed;
+        keeper.seen_records = Some(records);
+        keeper.has_progressed = false;
+
+        // It is read each time, because a write that has failed may still have been applied.
+        let stored = DeadLetterIndex::decode(&self.setup.store.read_note(INDEX_KEY).await?)?;
+        let committed = self.register.committed.batch;
+        let mut next = stored.clone();
+        if let Some(retention) = self.setup.job.checkpoint.dead_letter_retention {
+            next.advance_time(elapsed, retention, committed);
+        }
+
+        let compaction = Compaction {
+            job: self.setup.job.clone(),
+            generation: self.setup.generation,
+            committed,
+            moved_batches: self.extension.moved_batches.clone(),
+        };
+        let pass = thread::Builder::new().name("dead-letters".to_owned()).spawn(move || {
+            let released = if must_release { compaction.release(&stored) } else { Ok(()) };
+            let result = released.and_then(|()| compaction.merge(&mut next));
+            PassOutcome { stored, next, result }
+        });
+        keeper.running = Some(pass.map_err(|_| UpkeepError::Thread)?);
+        Ok(())
+    }
+
+    async fn finish_pass(&mut self, pass: JoinHandle<PassOutcome>) -> Result<(), UpkeepError> {
+        let PassOutcome { stored, next, result } = pass.join().map_err(|_| UpkeepError::Thread)?;
+        if next != stored {
+            self.setup.store.note(INDEX_KEY, next.encode()).await?;
+        }
+
+        let has_progressed = next.segments != stored.segments || next.expired_below != stored.expired_below;
+        self.dead_letters.has_progressed = has_progressed;
+        self.dead_letters.must_release = has_progressed;
+        Ok(result?)
+    }
+}
