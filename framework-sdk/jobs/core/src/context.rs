@@ -32,6 +32,8 @@ pub(crate) struct DrainNotice {
 pub(crate) struct Context {
     pub(crate) config: Config,
     pub(crate) now_ms: u64,
+    /// When the masters were last restored from a backup, or 0.
+    pub(crate) restored_at_ms: u64,
     /// Start of the current subscription.
     pub(crate) subscribed_at_ms: Option<u64>,
     pub(crate) record: SchedulerRecord,

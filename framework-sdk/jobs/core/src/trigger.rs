@@ -13,13 +13,14 @@ use crate::context::{Context, Deadlines};
 use crate::job::{Job, WaitingReason};
 use crate::schedule::{MissedPolicy, OverlapPolicy, Schedule};
 use crate::storage::store::LAUNCH_LIMIT_PERCENT;
-use crate::tasks::RETRY_INTERVAL_MS;
+use crate::tasks::{RETRY_INTERVAL_MS, TaskEnd};
 
 /// A run that is later than this was missed. An election or a restart of the driver takes less.
 const MISSED_AFTER_MS: u64 = 10_000;
 const MAX_ACTIVE_RUNS: usize = MAX_RUNS / 2;
 /// The clocks of hosts may differ by this much. A schedule waits for so long without a report.
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
+const RESTORE_REASON: &str = "the masters were restored from a backup, and this work may be done already";
 
 impl Job {
     /// Starts a new or changed schedule at the current time. That of a stopped job also leaves a cursor behind that a
@@ -44,6 +45,47 @@ impl Job {
     pub(crate) fn resume_schedule(&mut self, now_ms: u64) {
         self.explain_days(now_ms);
         self.schedule_after(0);
+    }
+
+    /// Skips what the former cluster may have run between the backup and the restore.
+    pub(crate) fn skip_restored_runs(&mut self, context: &Context) {
+        let Some(schedule) = self.spec().schedule.clone() else { return };
+        if self.record.scheduled_until_ms >= context.restored_at_ms {
+            return;
+        }
+
+        if let Some(due_ms) = self.next_run_at_ms.filter(|due_ms| *due_ms <= context.restored_at_ms) {
+            let runs = describe_runs(&schedule, due_ms, context.restored_at_ms);
+            self.log(context.now_ms, &format!("skipped the {runs}: {RESTORE_REASON}"));
+        }
+        self.edit().queued = false;
+        self.schedule_after(context.restored_at_ms);
+
+        for number in Vec::from_iter(self.active_runs().map(|run| run.status.run)) {
+            self.abort_restored_run(context, number, TaskEnd::NotStarted);
+        }
+    }
+
+    /// Starts no further task of a scheduled run from before a restore, once a task's `outcome` shows that the run may
+    /// have continued in the former cluster. Its running tasks may finish.
+    pub(crate) fn abort_restored_run(&mut self, context: &Context, number: u64, outcome: TaskEnd) {
+        let Some(position) = self.record.runs.iter().position(|run| run.status.run == number) else { return };
+        let run = &self.record.runs[position];
+        let is_restored =
+            run.status.scheduled_at_ms.is_some() && run.status.started_at_ms < context.restored_at_ms;
+        if !is_restored || run.aborted {
+            return;
+        }
+
+        let may_have_continued = match outcome {
+            TaskEnd::Lost => true,
+            TaskEnd::NotStarted => self.tasks.values().all(|task| task.record.run != number),
+            TaskEnd::Succeeded | TaskEnd::Failed | TaskEnd::Preempted => false,
+        };
+        if may_have_continued {
+            self.edit().runs[position].aborted = true;
+            self.log(context.now_ms, &format!("run {number} starts no more tasks: {RESTORE_REASON}"));
+        }
     }
 
     /// Returns why the schedule passes over its next times, if its cursor is ahead of the clock.
@@ -140,11 +182,7 @@ impl Job {
             _ => return self.start_due_run(context, schedule.overlap, due_ms, catches_up),
         };
 
-        let first = schedule.format_time(due_ms);
-        let runs = match schedule.latest_until(until_ms).filter(|last_ms| *last_ms > due_ms) {
-            Some(last_ms) => format!("runs from {first} to {}", schedule.format_time(last_ms)),
-            None => format!("run of {first}"),
-        };
+        let runs = describe_runs(schedule, due_ms, until_ms);
         self.log(now_ms, &format!("skipped the {runs}: {reason}"));
         self.schedule_after(until_ms);
         true
@@ -180,5 +218,13 @@ impl Job {
         self.start_run(context.now_ms, Some(due_ms));
         self.schedule_after(due_ms);
         true
+    }
+}
+
+fn describe_runs(schedule: &Schedule, due_ms: u64, until_ms: u64) -> String {
+    let first = schedule.format_time(due_ms);
+    match schedule.latest_until(until_ms).filter(|last_ms| *last_ms > due_ms) {
+        Some(last_ms) => format!("runs from {first} to {}", schedule.format_time(last_ms)),
+        None => format!("run of {first}"),
     }
 }

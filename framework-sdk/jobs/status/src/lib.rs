@@ -11,3 +11,7 @@ pub use views::{
     Blocked, BlockedAction, Counts, Endpoint, JobDemand, JobEvent, JobState, JobStatus, JobSummary, Plan,
     RunStatus, TaskSummary, UploadedFile, WaitingCause,
 };
+
+/// The register in which a restore of the masters leaves its time for a job driver, as decimal Unix milliseconds. The
+/// former cluster may have run the schedules until then.
+pub const RESTORED_AT_KEY: &str = "tepui.restored-at";

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sha2::{Digest, Sha256};
 use tepui_proto::registers::{
     GUARANTEED_SCOPE_BYTES, MAX_SCOPE_BYTES, REGISTER_OVERHEAD_BYTES, SHARED_SCOPE_BYTES,
 };
@@ -70,6 +71,28 @@ impl Registry {
             .range(first..)
             .take_while(move |(key, _)| *key.scope == *scope)
             .map(|(_, record)| record)
+    }
+
+    /// Writes a driver's register without an operation and without limits. Only for the initial state of a cluster.
+    pub fn seed_register(&mut self, name: &str, key: &str, value: Bytes) {
+        let Some(mut driver) = self.driver(name).cloned() else { return };
+        let old = self.register(name, key);
+        if let Some(scope) = &mut Arc::make_mut(&mut driver).scope {
+            scope.count(key, old.map(|old| &old.value), Some(&value));
+        }
+
+        let record = RegisterRecord {
+            scope: name.to_owned(),
+            key: key.to_owned(),
+            version: self.register_version(name, key) + 1,
+            expected_version: None,
+            generation: driver.generation,
+            value_sha256: Bytes::copy_from_slice(&Sha256::digest(&value)),
+            value,
+            written_wall_ms: self.wall_ms,
+        };
+        self.registers.insert(RegisterKey { scope: name.into(), key: key.into() }, Arc::new(record));
+        self.drivers.insert(name.into(), driver);
     }
 
     /// Counts a driver's registers.

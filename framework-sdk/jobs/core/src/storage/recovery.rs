@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use tepui_jobs_status::JobState;
+use tepui_jobs_status::{JobState, RESTORED_AT_KEY};
 
 use crate::context::{Context, JobName};
 use crate::indexes::IndexTable;
@@ -33,6 +33,10 @@ pub(crate) fn load_jobs(
         } else if key == ABANDONED_KEY {
             context.abandoned =
                 AbandonedVolumes::load(&value).map_err(|reason| RecordError { key, reason })?;
+        } else if key == RESTORED_AT_KEY {
+            let parsed = String::from_utf8_lossy(&value).parse::<u64>();
+            let time_ms = parsed.map_err(|error| RecordError { key, reason: error.to_string() })?;
+            context.restored_at_ms = time_ms.min(context.now_ms);
         } else if let Some(page) = ExpiredKeys::parse_key(&key) {
             let loaded = context.expired_keys.load_page(page, &value, context.now_ms);
             loaded.map_err(|reason| RecordError { key, reason })?;
@@ -57,6 +61,7 @@ pub(crate) fn load_jobs(
         // Specs alone are the rest of a purge.
         if job.specs.contains_key(&job.record.version) {
             job.resume_schedule(context.now_ms);
+            job.skip_restored_runs(context);
             job.adopt_pins();
             jobs.insert(name, job);
         } else {

@@ -145,6 +145,47 @@ fn missed_runs_follow_their_policy_and_a_clock_that_goes_back_repeats_none() {
     }
 }
 
+fn restore_at(cluster: &mut TestCluster, seconds: u64) {
+    cluster.now_ms = START_MS + seconds * 1_000;
+    cluster
+        .registers
+        .insert(tepui_jobs_status::RESTORED_AT_KEY.to_owned(), cluster.now_ms.to_string().into());
+    cluster.restart();
+}
+
+#[test]
+fn a_restore_skips_the_times_before_it_and_no_later_ones() {
+    for (missed, minutes) in [(MissedPolicy::Latest, &[5][..]), (MissedPolicy::All, &[4, 5])] {
+        let mut cluster = every_minute(OverlapPolicy::Skip, missed, None);
+        restore_at(&mut cluster, 210);
+        assert_eq!(finish_runs(&mut cluster), [0_u64; 0]);
+
+        cluster.now_ms = START_MS + 330_000;
+        cluster.restart();
+        assert_eq!(finish_runs(&mut cluster), minutes);
+        let events = cluster.status("a").events;
+        assert_eq!(events.iter().filter(|event| event.message.contains("restored")).count(), 1, "{events:?}");
+    }
+}
+
+#[test]
+fn a_scheduled_run_in_a_backup_may_finish_but_is_not_repeated() {
+    for (end, state) in [(TaskFinished, JobState::Succeeded), (TaskGone, JobState::Failed)] {
+        let mut cluster = TestCluster::new(1, 8);
+        cluster.run(&JobSpec {
+            schedule: Some(Schedule::new("* * * * *")),
+            retries: 3,
+            ..batch("a", 1, 1.0)
+        });
+        cluster.advance(61_000);
+        restore_at(&mut cluster, 70);
+
+        cluster.end("a", end);
+        cluster.advance(30_000);
+        assert_eq!((cluster.tasks.len(), cluster.status("a").runs[0].state), (0, state));
+    }
+}
+
 #[test]
 fn a_clock_that_was_ahead_is_reported_until_the_user_resets_the_schedule() {
     let mut cluster = every_minute(OverlapPolicy::Skip, MissedPolicy::Latest, None);
