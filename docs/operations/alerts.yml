@@ -70,6 +70,13 @@ groups:
         annotations:
           summary: "The masters' states differ"
           runbook: docs/operations/troubleshooting.md#a-masters-state-differs-from-the-majority
+      - alert: TepuiBackupFailed
+        expr: max without (instance) (tepui_master_problems{kind="backup_failed"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Scheduled backups fail"
+          runbook: docs/operations/troubleshooting.md#a-backup-has-failed-or-is-incomplete
       - alert: TepuiAgentLost
         expr: max without (instance) (tepui_master_problems{kind=~"agent_unreachable|agent_disconnected"}) > 0
         for: 5m

@@ -285,6 +285,8 @@ pub struct Config {
     pub artifacts: ArtifactLimits,
     /// Bounds on the checkpoints of streams.
     pub checkpoints: CheckpointLimits,
+    /// Scheduled backups, if any.
+    pub backups: Option<crate::BackupSchedule>,
     /// The handlers of the resource routes. Without them, those routes return 404.
     pub gateway: Option<Arc<dyn crate::Gateway>>,
     /// For tests: once set, this master's state diverges when it applies the next entry.
@@ -369,6 +371,7 @@ impl Config {
             limits: Limits::default(),
             artifacts: ArtifactLimits::default(),
             checkpoints: CheckpointLimits::default(),
+            backups: None,
             gateway: None,
             inject_divergence: Arc::default(),
         }

@@ -34,6 +34,7 @@ mod view;
 
 pub use acls::parse_acls;
 pub use artifacts::ArtifactLimits;
+pub use backup::{BackupContent, BackupDirectory, BackupSchedule, BackupTarget};
 pub use config::{
     Authentication, Config, ConfigError, Limits, LogConfig, MasterAddress, OfferConfig, SetVerbosity, Timers,
 };

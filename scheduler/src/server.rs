@@ -541,6 +541,10 @@ fn assemble(
 
     tracker.spawn(Box::pin(crate::monitor::run(app.clone(), config.work_dir.clone())));
     tracker.spawn(announcer.run(stop.clone()));
+    if let Some(schedule) = config.backups.clone() {
+        let backups = Box::pin(crate::backup::follow_schedule(app.clone(), schedule));
+        tracker.spawn(stop.clone().run_until_cancelled_owned(backups));
+    }
     let zone_feed = app.dns.clone().run(applied_state.clone(), role.clone());
     tracker.spawn(stop.clone().run_until_cancelled_owned(zone_feed));
     tracker.spawn(operator_events.run(stop.clone()));

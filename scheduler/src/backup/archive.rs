@@ -1,7 +1,7 @@
 //! Backup archive format: a tar file, written and read as a stream.
 //!
 //! ```text
-//! tepui-backup.json   format version, warnings, and a SHA-256 over the names of the files
+//! tepui-backup.json   format version, warnings, and SHA-256s over them and over the names of the files
 //! snapshot            the Raft snapshot
 //! checkpoints/…       as in a master's work directory
 //! artifacts/…
@@ -31,6 +31,8 @@ struct Manifest {
     names_sha256: String,
     #[serde(default)]
     warnings: Vec<String>,
+    /// Release 0.3.0 writes none.
+    warnings_sha256: Option<String>,
 }
 
 /// Writes an archive. The caller appends exactly the files that it has announced, in that order.
@@ -38,7 +40,9 @@ pub(super) struct ArchiveWriter<W: Write>(tar::Builder<W>);
 
 impl<W: Write> ArchiveWriter<W> {
     pub(super) fn new(out: W, files: &[StoredFile], warnings: Vec<String>) -> io::Result<Self> {
-        let manifest = Manifest { format: FORMAT_VERSION, names_sha256: hash_names(files), warnings };
+        let warnings_sha256 = Some(hash_lines(&warnings));
+        let manifest =
+            Manifest { format: FORMAT_VERSION, names_sha256: hash_lines(files), warnings, warnings_sha256 };
         let manifest = serde_json::to_vec(&manifest)?;
         let mut writer = Self(tar::Builder::new(out));
         writer.append(MANIFEST, manifest.len() as u64, &mut manifest.as_slice())?;
@@ -103,6 +107,10 @@ pub(crate) fn read<S>(
         )));
     }
 
+    if manifest.warnings_sha256.as_ref().is_some_and(|sha256| *sha256 != hash_lines(&manifest.warnings)) {
+        return Err(io::Error::other(format!("the backup is corrupt: {MANIFEST} fails its checksum")));
+    }
+
     let mut entry = expect_entry(SNAPSHOT)?;
     let bytes = entry.size();
     let snapshot = read_snapshot(&mut entry, bytes).map_err(|error| name_entry(SNAPSHOT, &error))?;
@@ -117,7 +125,7 @@ pub(crate) fn read<S>(
         read_file(&file, &mut entry).map_err(|error| name_entry(&name, &error))?;
         files.push(file);
     }
-    if hash_names(&files) != manifest.names_sha256 {
+    if hash_lines(&files) != manifest.names_sha256 {
         return Err(io::Error::other(
             "the backup is truncated or corrupt: its files do not match its manifest",
         ));
@@ -125,10 +133,10 @@ pub(crate) fn read<S>(
     Ok(ArchiveContents { snapshot, files, warnings: manifest.warnings })
 }
 
-fn hash_names(files: &[StoredFile]) -> String {
+fn hash_lines(lines: &[impl std::fmt::Display]) -> String {
     let mut hash = Sha256::new();
-    for file in files {
-        hash.update(format!("{file}\n"));
+    for line in lines {
+        hash.update(format!("{line}\n"));
     }
     hex::encode(hash.finalize())
 }

@@ -71,7 +71,11 @@ impl CapturedBackup {
             io::copy(&mut self.snapshot.reader(), &mut out)?;
             return out.flush();
         }
+        self.write_archive(out)
+    }
 
+    /// Writes the backup as an archive, even if it has no files. Blocks.
+    pub(super) fn write_archive(self, out: impl Write) -> io::Result<()> {
         let files: Vec<_> =
             self.checkpoint_files.iter().chain(&self.artifacts).map(|(file, _)| file.clone()).collect();
         let mut archive = ArchiveWriter::new(out, &files, self.warnings)?;

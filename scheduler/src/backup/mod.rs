@@ -4,13 +4,27 @@
 //! stored_file   the files that masters keep outside the log: their names and checksums
 //! archive       the format
 //! capture       a running master selects a snapshot and files that belong together
+//! coverage      what a backup cannot cover
+//! schedule      the leader takes backups at an interval
+//! series        the scheduled backups of one cluster: names, verification and retention
+//! target        where they go
 //! ```
 //!
 //! `offline` restores them.
 
 pub(crate) mod archive;
 mod capture;
+mod coverage;
+mod schedule;
+mod series;
 mod stored_file;
+mod target;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use capture::{CapturedBackup, capture};
+pub(crate) use coverage::Coverage;
+pub use schedule::BackupSchedule;
+pub(crate) use schedule::{ScheduleStatus, follow_schedule};
 pub(crate) use stored_file::{StoredFile, find_checkpoint_owners};
+pub use target::{BackupContent, BackupDirectory, BackupTarget};

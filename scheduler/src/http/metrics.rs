@@ -13,6 +13,7 @@ use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use tepui_std_ext::clock::unix_time_ms;
+use tepui_std_ext::sync::lock;
 
 use crate::http::{App, legacy};
 use crate::monitor::Report;
@@ -33,6 +34,7 @@ pub(crate) fn render(app: &App, view: &ReadView) -> Bytes {
             report.write_metric(&mut text);
             report.write_limit_metrics(&mut text);
         }
+        lock(&app.stats.backups).write_metric(&mut text, unix_time_ms());
         text.push_str(&sharing::render(view, unix_time_ms()));
         text.push_str(&streams::render(&view.visible_registry(), to_gauge(unix_time_ms())));
         text.push_str(&exposition::render(&legacy::metrics_snapshot(app, view)));

@@ -19,7 +19,7 @@ use super::history::{self, Event, History};
 use super::jobs::{self, JobLists};
 use super::limits::{self, LimitWatcher};
 use super::problem::{KINDS, Problem, Severity};
-use super::{events, masters};
+use super::{backups, events, masters};
 use crate::http::App;
 use crate::runtime::read_view::ReadView;
 
@@ -125,6 +125,7 @@ impl Analyzer {
             &masters::list(&status, masters::find_leader(app, &status)),
             now_ms,
         ));
+        found.extend(backups::check(&lock(&app.stats.backups), started));
         found.extend(detect::find_problems(inputs));
         found.extend(detect::dns::find_problems(registry, &app.dns.list_omitted()));
         found.extend(self.tasks.find_problems(inputs));

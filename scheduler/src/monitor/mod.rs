@@ -9,6 +9,7 @@
 //! decision depends on it.
 
 mod analyzer;
+mod backups;
 mod detect;
 mod events;
 mod history;

@@ -10,7 +10,7 @@ use tepui_scheduler_core::Registry;
 
 use super::OfflineError;
 use crate::artifacts::find_references;
-use crate::backup::{StoredFile, archive};
+use crate::backup::{Coverage, StoredFile, archive};
 
 /// The files in a backup or in a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
@@ -20,6 +20,8 @@ pub struct FileSummary {
     pub artifacts: usize,
     /// What jobs need, and what is or may be missing.
     pub warnings: Vec<String>,
+    /// What jobs need, and no backup of the masters includes.
+    pub not_covered: Vec<String>,
 }
 
 impl FileSummary {
@@ -36,7 +38,14 @@ impl FileSummary {
         warnings.extend(
             missing.iter().map(|id| format!("artifact {id} is in use but not included; upload it again")),
         );
-        Self { checkpoint_files: files.len() - artifacts, artifacts, warnings }
+        Self { checkpoint_files: files.len() - artifacts, artifacts, warnings, not_covered: Vec::new() }
+    }
+
+    /// Adds what a backup of `registry` cannot cover.
+    pub(super) fn with_coverage(mut self, registry: &Registry) -> Self {
+        let coverage = Coverage::assess(registry);
+        self.warnings.extend(coverage.warnings);
+        Self { not_covered: coverage.not_covered, ..self }
     }
 }
 

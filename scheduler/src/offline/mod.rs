@@ -16,6 +16,8 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use sha2::{Digest, Sha256};
+use tepui_jobs_status::RESTORED_AT_KEY;
+use tepui_proto::job_driver;
 use tepui_raft_store::{BackupInfo, NewCluster, NodeId, OfflineReplica, Peer, Position};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{Bootstrap, Envelope, FEATURE_LEVEL, Operation, Outcome};
@@ -103,20 +105,26 @@ fn read_backup(path: &Path) -> Result<(BackupInfo, Registry, FileSummary), Offli
         let describe =
             |job: &String| format!("the checkpoint of {job} is not included, so that job cannot resume");
         let warnings = find_checkpoint_owners(&registry).iter().map(describe).collect();
-        let files = FileSummary::new(&registry, &[], warnings);
+        let files = FileSummary::new(&registry, &[], warnings).with_coverage(&registry);
         return Ok((info, registry, files));
     }
 
+    read_archive(&mut BufReader::new(fs::File::open(path).map_err(file_error)?)).map_err(file_error)
+}
+
+/// Reads and verifies an archive.
+pub(crate) fn read_archive(input: &mut dyn Read) -> io::Result<(BackupInfo, Registry, FileSummary)> {
+    let read_registry = |input: &mut dyn Read| replay::read_registry(input, FEATURE_LEVEL);
     let contents = archive::read(
-        &mut BufReader::new(fs::File::open(path).map_err(file_error)?),
+        input,
         |input, bytes| {
             tepui_raft_store::read_backup_from(input, bytes, read_registry).map_err(io::Error::other)
         },
         |file, content| file.verify(content),
-    );
-    let contents = contents.map_err(file_error)?;
+    )?;
+
     let (info, registry) = contents.snapshot;
-    let files = FileSummary::new(&registry, &contents.files, contents.warnings);
+    let files = FileSummary::new(&registry, &contents.files, contents.warnings).with_coverage(&registry);
     Ok((info, registry, files))
 }
 
@@ -223,6 +231,15 @@ pub struct BootstrapReport {
     pub files: FileSummary,
 }
 
+/// What a restore does with the scheduled runs since the backup, which the former cluster may have completed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ScheduledRuns {
+    Skip,
+    /// Treats them as missed during an outage.
+    Repeat,
+}
+
 /// Bootstraps a cluster from a backup. `work_dir` becomes the working directory of its first master, which has ID
 /// `node_id` and addresses `peer_info`. `successors` lists the IDs of all clusters bootstrapped after the backup was
 /// taken, whose agents should switch over too.
@@ -236,6 +253,7 @@ pub async fn restore(
     peer_info: Peer,
     successors: &[String],
     key: KeySource,
+    scheduled_runs: ScheduledRuns,
 ) -> Result<BootstrapReport, OfflineError> {
     if let Some(id) = successors.iter().find(|id| !is_cluster_id(id)) {
         return Err(OfflineError::ClusterId(id.clone()));
@@ -246,7 +264,7 @@ pub async fn restore(
         let (info, registry, summary) = read_backup(&path)?;
         Ok::<_, OfflineError>((last_position(&path, &info)?, info, registry, summary))
     });
-    let (last, info, registry, summary) = match read.await {
+    let (last, info, mut registry, summary) = match read.await {
         Ok(read) => read?,
         Err(error) => {
             return Err(OfflineError::InitialState {
@@ -255,6 +273,10 @@ pub async fn restore(
             });
         }
     };
+
+    if scheduled_runs == ScheduledRuns::Skip {
+        skip_scheduled_runs(&mut registry, unix_time_ms());
+    }
 
     let state = InitialState {
         former_cluster_id: info.cluster_id,
@@ -266,6 +288,17 @@ pub async fn restore(
         registry,
     };
     bootstrap(work_dir, node_id, peer_info, state).await
+}
+
+fn skip_scheduled_runs(registry: &mut Registry, now_ms: u64) {
+    for name in Vec::from_iter(registry.drivers.keys().map(ToString::to_string)) {
+        let has_jobs = registry
+            .scope_registers(&name, "")
+            .any(|record| job_driver::parse_job_name(&record.key).is_some());
+        if has_jobs && job_driver::is_reserved(&name) {
+            registry.seed_register(&name, RESTORED_AT_KEY, now_ms.to_string().into());
+        }
+    }
 }
 
 /// Accepts only the canonical UUID form: IDs are compared as strings, so another spelling would match no cluster.

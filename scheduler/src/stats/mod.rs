@@ -33,6 +33,7 @@ pub(crate) use principals::PrincipalStats;
 pub(crate) use prometheus::{Metrics, StateLabel};
 use registry_size::RegistrySize;
 
+use crate::backup::ScheduleStatus;
 use crate::monitor::Monitor;
 
 /// A task's new state, with the source and reason of the transition.
@@ -45,6 +46,7 @@ pub(crate) struct Stats {
     transitions: Mutex<BTreeMap<Transition, u64>>,
     pub(crate) frameworks: FrameworkStats,
     pub(crate) monitor: Monitor,
+    pub(crate) backups: Mutex<ScheduleStatus>,
     pub(crate) principals: PrincipalStats,
     /// Time from an election until the master is serving, in milliseconds.
     fetch: SampleWindow,
@@ -63,6 +65,7 @@ impl Stats {
             frameworks: FrameworkStats::new(per_framework),
             principals: PrincipalStats::default(),
             monitor: Monitor::default(),
+            backups: Mutex::default(),
             fetch: SampleWindow::default(),
             store: SampleWindow::default(),
             allocation: SampleWindow::default(),

@@ -14,7 +14,7 @@ use super::StreamCluster;
 use crate::masters::membership::join_master;
 
 /// Returns `ID=HOST:PEER_PORT/API_PORT` of the first master.
-fn first_master(cluster: &StreamCluster) -> String {
+pub(super) fn first_master(cluster: &StreamCluster) -> String {
     let servers = &cluster.test.cluster;
     format!("1={}", servers.masters()[0].replace(':', &format!(":{}/", servers.peer_ports()[0])))
 }

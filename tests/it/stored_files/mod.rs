@@ -2,6 +2,7 @@
 
 mod backup;
 mod membership;
+mod scheduled;
 
 use std::fs;
 use std::path::PathBuf;
@@ -31,8 +32,12 @@ struct StreamCluster {
 
 impl StreamCluster {
     async fn start(masters: usize) -> anyhow::Result<Self> {
-        let cluster = Self { test: harness::start(harness::options(TEPUI, masters, 1)).await? };
-        fs::write(cluster.path("job.toml"), JOB)?;
+        Self::submit(harness::start(harness::options(TEPUI, masters, 1)).await?, JOB).await
+    }
+
+    async fn submit(test: TestCluster, job: &str) -> anyhow::Result<Self> {
+        let cluster = Self { test };
+        fs::write(cluster.path("job.toml"), job)?;
         fs::write(cluster.path("table"), "content")?;
         cluster.run("submit job.toml --file table").await?;
         // So that no later submission can upload it again.
@@ -83,11 +88,15 @@ impl StreamCluster {
         self.wait_for_window().await?;
         self.run("stream stop numbers").await?;
 
+        // The recount knows only the layout by batch.
+        let copies = self.path("recount/batch=all");
+        fs::create_dir_all(&copies)?;
         let mut rows = 0;
-        for file in published_files(&self.path("out"))? {
+        for (number, file) in published_files(&self.path("out"))?.into_iter().enumerate() {
+            fs::copy(&file, copies.join(format!("{number:06}.csv")))?;
             rows += fs::read_to_string(file)?.lines().skip(1).count() as u64;
         }
         assert!(rows >= records, "{rows} rows were published of at least {records}");
-        ensure_exactly_once(recount("sums", &self.path("out"), 1, rows))
+        ensure_exactly_once(recount("sums", &self.path("recount"), 1, rows))
     }
 }

@@ -13,6 +13,7 @@ tests:
       - { series: 'tepui_master_disk_level{instance="b"}', values: 0x29 2x29 0x29 }
       - { series: 'tepui_master_disk_slow{instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_states_undecided{instance="a"}', values: 0x49 1x39 }
+      - { series: 'tepui_master_problems{kind="backup_failed",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="agent_unreachable",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="agent_disk",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="volume_missing",instance="a"}', values: 0x29 1x29 0x29 }
@@ -52,6 +53,7 @@ tests:
           - { labels: '{alertname="TepuiMasterDiskFull"}', value: 1 }
           - { labels: '{alertname="TepuiMasterDiskSlow"}', value: 1 }
           - { labels: '{alertname="TepuiStateDiverged"}', value: 1 }
+          - { labels: '{alertname="TepuiBackupFailed"}', value: 1 }
           - { labels: '{alertname="TepuiAgentLost"}', value: 1 }
           - { labels: '{alertname="TepuiAgentDiskFault"}', value: 1 }
           - { labels: '{alertname="TepuiVolumeMissing"}', value: 1 }

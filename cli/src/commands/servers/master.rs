@@ -1,6 +1,7 @@
 //! `tepui master`: builds the master's configuration from its flags and runs it.
 
 mod artifact_flags;
+mod backup_flags;
 mod checkpoint_flags;
 pub(super) mod disk_flags;
 pub(super) mod http_flags;
@@ -18,6 +19,7 @@ use tepui_raft_store::Timing;
 use tepui_scheduler::{Config, LogConfig, MasterAddress, Secret, Server, ServerError, SetVerbosity};
 
 use self::artifact_flags::ArtifactArgs;
+use self::backup_flags::BackupScheduleArgs;
 use self::checkpoint_flags::CheckpointArgs;
 use self::disk_flags::DiskArgs;
 use self::http_flags::HttpArgs;
@@ -105,6 +107,8 @@ pub struct MasterArgs {
     artifacts: ArtifactArgs,
     #[command(flatten)]
     checkpoints: CheckpointArgs,
+    #[command(flatten)]
+    backups: BackupScheduleArgs,
     #[command(flatten)]
     pub(crate) log: LogArgs,
 }
@@ -310,6 +314,7 @@ fn build_config(args: &MasterArgs) -> anyhow::Result<Config> {
     args.disk.apply(&mut config);
     args.artifacts.apply(&mut config);
     args.checkpoints.apply(&mut config);
+    config.backups = args.backups.build_schedule()?;
     Ok(config)
 }
 

@@ -12,10 +12,12 @@ use std::process::ExitCode;
 use anyhow::Context;
 use reqwest::Response;
 use serde::Serialize;
+use tempfile::{NamedTempFile, TempPath};
 use tepui_scheduler::offline::{BackupReport, FileSummary, verify_backup};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::response::GetRaft;
 use tepui_std_ext::fs::{parent_dir, sync_dir};
+use tepui_streaming::backup_bucket::BackupBucket;
 
 use super::status::{MasterReport, query_all};
 use crate::args::ClientArgs;
@@ -31,7 +33,7 @@ use crate::output::{self, Table};
 A backup contains everything submitted to the cluster, including environment variables, driver tokens,
 uploaded files and the checkpoints that the masters keep, so the file is readable only by its owner.")]
 pub(crate) struct BackupArgs {
-    /// Backup file to write, or to check with --verify.
+    /// Backup file to write, or to check with --verify, which also takes an s3:// URI.
     file: PathBuf,
     /// Check that an existing backup is intact and readable by this build. Contacts no master.
     #[arg(long, conflicts_with_all = ["force", "from", "no_files"])]
@@ -65,8 +67,14 @@ struct BackupResult {
 /// Fails if no master returns a backup, the file cannot be written, or it is corrupt.
 pub(crate) async fn run(args: BackupArgs) -> anyhow::Result<ExitCode> {
     let result = if args.verify {
-        BackupResult { report: verify_file(&args.file).await?, file: args.file, from: None }
+        let download = fetch_from_s3(&args.file).await?;
+        let report = verify_file(download.as_deref().unwrap_or(&args.file)).await?;
+        BackupResult { report, file: args.file, from: None }
     } else {
+        anyhow::ensure!(
+            !args.file.starts_with("s3://"),
+            "only the masters write backups to S3; see `tepui master --backup-path`"
+        );
         anyhow::ensure!(
             args.force || !args.file.exists(),
             "{} already exists; use --force to overwrite it",
@@ -95,6 +103,26 @@ pub(super) fn print_warnings(files: &FileSummary) {
     for warning in &files.warnings {
         output::print_status(&format!("warning: {warning}"));
     }
+    for data in &files.not_covered {
+        output::print_status(&format!("not in the backup: {data}"));
+    }
+}
+
+/// If `file` is an S3 URI, downloads it to a temporary file. The `AWS_*` variables give the settings.
+pub(super) async fn fetch_from_s3(file: &Path) -> anyhow::Result<Option<TempPath>> {
+    let Some(key) = file.to_str().and_then(|text| text.strip_prefix("s3://")) else { return Ok(None) };
+    let (prefix, name) = key.rsplit_once('/').context("expected s3://bucket/prefix/name")?;
+    let bucket = BackupBucket::new(prefix, toml::Table::new())?;
+
+    let name = name.to_owned();
+    let download = tokio::task::spawn_blocking(move || {
+        let mut copy = NamedTempFile::new()?;
+        std::io::copy(&mut bucket.open(&name)?, &mut copy)?;
+        std::io::Result::Ok(Some(copy.into_temp_path()))
+    });
+    download
+        .await?
+        .with_context(|| format!("download {} with the settings in the AWS_* variables", file.display()))
 }
 
 /// Returns the follower with the highest applied index, or the leader if no follower responds.

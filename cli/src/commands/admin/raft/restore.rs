@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use tepui_scheduler::MasterAddress;
-use tepui_scheduler::offline::{self, BootstrapReport, KeySource};
+use tepui_scheduler::offline::{self, BootstrapReport, KeySource, ScheduledRuns};
 
 use crate::output::{self, Format, Table};
 
@@ -18,7 +18,7 @@ use crate::output::{self, Format, Table};
 Writes acknowledged after the backup are lost. The new cluster has a new cluster ID: it rejects masters of
 the former cluster, and agents that register with it never return to the former one.")]
 pub(crate) struct RestoreArgs {
-    /// Backup file written by `tepui raft backup`.
+    /// Backup file, or the s3:// URI of a scheduled backup.
     file: PathBuf,
     /// Work directory for the new cluster's first master; must be empty or not exist.
     #[arg(long, value_name = "DIR")]
@@ -36,6 +36,10 @@ pub(crate) struct RestoreArgs {
     /// Restore a secure cluster whose sealing key is lost. Creates a new CA and deletes all tokens, hosts and secrets.
     #[arg(long, conflicts_with = "key_file")]
     new_ca: bool,
+    /// Treat the scheduled runs since the backup as missed, although the former cluster may have completed them. By
+    /// default they are skipped.
+    #[arg(long)]
+    repeat_scheduled_runs: bool,
     /// Output format.
     #[arg(long, short, value_enum, default_value_t = Format::Table)]
     output: Format,
@@ -52,8 +56,12 @@ pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<ExitCode> {
         None if args.new_ca => KeySource::Generate,
         None => KeySource::None,
     };
+    let runs = if args.repeat_scheduled_runs { ScheduledRuns::Repeat } else { ScheduledRuns::Skip };
+
+    let download = super::backup::fetch_from_s3(&args.file).await?;
+    let file = download.as_deref().unwrap_or(&args.file);
     let cluster =
-        offline::restore(&args.file, &args.work_dir, args.master.node_id, peer, &args.after, key).await?;
+        offline::restore(file, &args.work_dir, args.master.node_id, peer, &args.after, key, runs).await?;
 
     print_summary(args.output, &cluster)?;
     if args.new_ca {

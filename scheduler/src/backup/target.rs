@@ -1,0 +1,77 @@
+//! Backup targets: where scheduled backups are stored. The program that runs the master supplies the one for S3.
+
+use std::fmt;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::PathBuf;
+
+use tepui_std_ext::fs::{parent_dir, sync_dir};
+
+/// The suffix of a file that is being written, or that a crash has left.
+pub(super) const PARTIAL_SUFFIX: &str = ".partial";
+
+/// Writes the bytes of a backup.
+pub type BackupContent = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
+
+/// A flat store of files. Calls block.
+pub trait BackupTarget: fmt::Debug + Send + Sync {
+    /// Returns its path or URI.
+    fn location(&self) -> String;
+
+    fn list(&self) -> io::Result<Vec<String>>;
+
+    /// Durably writes a file, which gets its name only when it is complete.
+    fn write(&self, name: &str, content: BackupContent) -> io::Result<()>;
+
+    fn open(&self, name: &str) -> io::Result<Box<dyn Read>>;
+
+    fn remove(&self, name: &str) -> io::Result<()>;
+}
+
+/// A directory. Its parent is never created, because that may be on a file system that is not mounted.
+#[derive(Debug)]
+pub struct BackupDirectory(pub PathBuf);
+
+impl BackupTarget for BackupDirectory {
+    fn location(&self) -> String {
+        self.0.display().to_string()
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        match fs::read_dir(&self.0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            entries => entries?.map(|entry| Ok(entry?.file_name().display().to_string())).collect(),
+        }
+    }
+
+    fn write(&self, name: &str, content: BackupContent) -> io::Result<()> {
+        if !self.0.is_dir() {
+            DirBuilder::new().mode(0o700).create(&self.0)?;
+            sync_dir(parent_dir(&self.0))?;
+        }
+
+        let partial = self.0.join(format!("{name}{PARTIAL_SUFFIX}"));
+        let mut out =
+            BufWriter::new(File::options().write(true).create_new(true).mode(0o600).open(&partial)?);
+        let written = content(&mut out).and_then(|()| {
+            out.into_inner()?.sync_all()?;
+            fs::rename(&partial, self.0.join(name))?;
+            sync_dir(&self.0)
+        });
+
+        if written.is_err() {
+            // If this fails too, the next backup removes it.
+            drop(fs::remove_file(&partial));
+        }
+        written
+    }
+
+    fn open(&self, name: &str) -> io::Result<Box<dyn Read>> {
+        Ok(Box::new(BufReader::new(File::open(self.0.join(name))?)))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        fs::remove_file(self.0.join(name))
+    }
+}
