@@ -9,6 +9,7 @@ use tepui_streaming::receiver::{RECEIVERS_KEY, list_receivers};
 use tepui_streaming::testing::Postgres;
 use tepui_testkit::run_command;
 use tepui_tests::harness::{self, TestCluster, eventually};
+use tepui_tls::{CA_LIFETIME, Ca, unix_now};
 
 use crate::harness::{TEPUI, User, https, task_user};
 
@@ -203,4 +204,20 @@ async fn a_store_that_fills_is_reported_and_a_retired_host_loses_its_key() -> Re
     let host = read_host().await?;
     cluster.run(&format!("agents gone {}", host["agent_id"].as_str().context("the agent")?)).await?;
     eventually("the removal of the host", || async { read_host().await.ok()?.is_null().then_some(()) }).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_certificate_of_a_receiver_is_reported_before_it_expires() -> Result<()> {
+    let cluster = Cluster::start("").await?;
+    let almost_a_lifetime_ago = unix_now() - CA_LIFETIME.as_secs() + 86_400;
+    let self_signed = Ca::generate(almost_a_lifetime_ago, CA_LIFETIME)?;
+    cluster.write("cert.pem", self_signed.certificate())?;
+    cluster.write("key.pem", &self_signed.key().to_pem())?;
+
+    let job = "name = 'a'\nexecutors.count = 1\nsink.kind = 'stdout'\n[source]\nkind = 'http'\ncopies = 1\n\
+               listen = '127.0.0.1:0'\ncolumns = [{ name = 'n' }]\n\
+               tls_cert_file = 'cert.pem'\ntls_key_file = 'key.pem'";
+    cluster.write("job.toml", job)?;
+    cluster.run("stream submit job.toml").await?;
+    cluster.wait_for_problem("The certificate in [source] of stream a expires soon", true).await
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::Object;
 use tepui_scheduler_core::registry::{SecurityState, TokenKind, TokenRecord};
 use tepui_std_ext::sync::lock;
@@ -18,6 +19,9 @@ use crate::monitor::object::{Right, Subject, shorten};
 pub(crate) const CERTIFICATE_QUERY: &[u8] = b"certificate";
 const QUERY_INTERVAL: Duration = Duration::from_secs(10);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The register in which a stream reports the [`Validity`] of its certificates, by section of its file.
+const CERTIFICATES_KEY: &str = "certificates";
+const STREAM_SECTIONS: [&str; 4] = ["source", "source.registry", "sink", "sink.registry"];
 
 pub(super) const DAY_MS: u64 = 24 * 3_600_000;
 /// How long before its expiry a credential is a problem. Every client has to get a new CA.
@@ -67,6 +71,34 @@ pub(super) fn list_expiries(state: &SecurityState, certificates: &CertificateVal
     let mut expiries = Vec::from_iter(describe_authority(state));
     expiries.extend(certificates.iter().map(|(node_id, validity)| describe_certificate(*node_id, *validity)));
     expiries.extend(list_needed_tokens(state).into_iter().map(describe_token));
+    expiries
+}
+
+pub(super) fn list_stream_certificates(registry: &Registry) -> Vec<Expiry> {
+    let mut expiries = Vec::new();
+    for driver in registry.drivers.values().filter(|driver| !driver.has_ended()) {
+        let name = driver.name();
+        let register = registry.register(name, CERTIFICATES_KEY);
+        let Some(register) = register.filter(|register| register.generation == driver.generation) else {
+            continue;
+        };
+        let reported: BTreeMap<String, Validity> =
+            serde_json::from_slice(&register.value).unwrap_or_default();
+
+        for section in STREAM_SECTIONS {
+            expiries.extend(reported.get(section).map(|validity| Expiry {
+                kind: "stream_certificate",
+                id: format!("{name}/{section}"),
+                subject: Subject::status(registry, driver),
+                title: format!("The certificate in [{section}] of stream {name}"),
+                validity: *validity,
+                notice_ms: NOTICE_MS,
+                consequence: "Its peers do not accept an expired certificate",
+                remedy: "Replace its file or secret. If it is a receiver's, stop the stream and submit it again.",
+                command: "tepui stream status",
+            }));
+        }
+    }
     expiries
 }
 

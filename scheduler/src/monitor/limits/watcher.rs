@@ -9,7 +9,7 @@ use tepui_http::prometheus::{MetricType, write_header, write_sample};
 use tepui_std_ext::duration::DurationStyle;
 use tepui_std_ext::sync::lock;
 
-use super::expiries::{Expiry, list_expiries};
+use super::expiries::{Expiry, list_expiries, list_stream_certificates};
 use super::usage::{self, Usage};
 use crate::http::App;
 use crate::monitor::detect::Inputs;
@@ -73,7 +73,8 @@ impl LimitWatcher {
             let mut usages = usage::measure_registry(inputs);
             usages.extend(usage::measure_checkpoints(app, inputs.registry));
             usages.extend(usage::measure_artifacts(app, inputs.registry));
-            let expiries = list_expiries(&inputs.registry.security, &lock(&monitor.certificates));
+            let mut expiries = list_expiries(&inputs.registry.security, &lock(&monitor.certificates));
+            expiries.extend(list_stream_certificates(inputs.registry));
 
             let report = LimitReport::new(usages, expiries);
             self.judge(&report, inputs.now_ms);

@@ -19,6 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use super::certificates::report_certificates;
 use super::engine::{Engine, EngineSetup};
 use super::error::EngineError;
 use super::framework::{self, FrameworkError, FrameworkScheduler};
@@ -144,7 +145,7 @@ pub(super) async fn run(
 
     let stalls = engine.stalls();
     let lease = Lease::from_environment(environment)?.fenced(connected.suspicion_timeout.clone());
-    let mut lease = pin!(keep_lease_and_report(lease, &stalls, store()?, environment.generation, probe));
+    let mut lease = pin!(keep_lease_and_report(job, lease, &stalls, store()?, environment.generation, probe));
 
     let register = store()?;
     let missing_dir = tokio::select! {
@@ -311,6 +312,7 @@ async fn wait_for_termination(job: &Job) {
 
 /// Renews the lease and reports stalls, both of which must continue while the engine is blocked. Returns an exit code.
 async fn keep_lease_and_report(
+    job: &Job,
     lease: Lease,
     stalls: &StallTracker,
     store: MastersRegister,
@@ -320,6 +322,7 @@ async fn keep_lease_and_report(
     tokio::select! {
         code = probe.suppress_if_paused(Box::pin(keep_lease(lease))) => code,
         never = stalls.run_reporter(&store, generation) => match never {},
+        never = Box::pin(report_certificates(job, &store)) => match never {},
     }
 }
 

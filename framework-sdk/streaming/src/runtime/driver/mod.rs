@@ -18,6 +18,7 @@
 //! error.rs             errors that stop the engine
 //! ```
 
+mod certificates;
 mod deduplication;
 mod demands;
 mod details;
