@@ -48,6 +48,11 @@ pub(super) fn read_alarms(registry: &Registry, name: &str) -> StreamAlarms {
     read(registry, name, REGISTER_KEY)
 }
 
+/// Returns the warning about a stream's WALs. Unlike its status, it is also updated during a stall.
+pub(super) fn read_wal_warning(registry: &Registry, name: &str) -> Option<String> {
+    read::<StreamAlarms>(registry, name, "receivers").warning
+}
+
 pub(super) fn read_details(registry: &Registry, name: &str) -> StreamDetails {
     read(registry, name, DETAILS_KEY)
 }

@@ -48,6 +48,7 @@ pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
             continue;
         }
         problems.extend(detector.check_failures(driver).or_else(|| detector.check_stream(driver)));
+        problems.extend(detector.check_wals(driver));
         problems.extend(detector.check_queued(driver));
     }
 
@@ -214,6 +215,17 @@ impl Detector<'_> {
         let cause =
             cause.unwrap_or_else(|| Cause::new(&format!("it is waiting for {reason}"), remedy, &command));
         Some(Problem::new(problem::STREAM_STALLED, subject, "is stalled", cause).since(since_ms))
+    }
+
+    /// Reports the WALs of a stalled stream. Any other stream has their warning in its status.
+    fn check_wals(&self, driver: &DriverRecord) -> Option<Problem> {
+        let registry = self.inputs.registry;
+        streams::find_stall(registry, driver)?;
+
+        let warning = streams::read_wal_warning(registry, driver.name())?;
+        let command = format!("tepui stream status {}", quote(driver.name()));
+        let cause = Cause::new(&warning, "Fix the cause, which puts received records at risk.", &command);
+        Some(Problem::new(problem::STREAM_WARNING, Subject::status(registry, driver), "is impaired", cause))
     }
 
     fn explain_executors(&self, driver: &DriverRecord) -> Option<Cause> {

@@ -91,7 +91,9 @@ impl ReceiverAgents {
         let mut vacated = custody.list_vacated(now);
 
         // Maintenance does not stop the input, so a receiver that is needed may start and stay.
-        let others = placement.disk_agents().filter(|agent| !vacated.contains_key(*agent)).count();
+        let roster = self.client.roster().borrow();
+        let live = roster.disks.iter().filter(|disk| roster.live.contains(&disk.address));
+        let others = live.filter(|disk| !vacated.contains_key(&disk.agent)).count();
         vacated.retain(|_, reason| *reason == VacateReason::Drain || others as u64 >= self.receiver.copies);
         vacated
             .into_keys()

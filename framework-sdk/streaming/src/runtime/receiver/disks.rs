@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use tepui_proto::fencing;
 use tepui_sdk::v1;
 
+use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
 use crate::language::job::{Input, Job};
 use crate::runtime::driver::EngineError;
 use crate::storage::register::RegisterStore;
@@ -28,6 +29,10 @@ pub(crate) async fn load_disks(
 
     let stored = Roster::decode(&store.read_note(RECEIVERS_KEY).await?)?;
     let mut roster = stored.unwrap_or_else(|| Roster { disks: saved.to_vec(), ..Roster::default() });
+    if roster.generation / GENERATIONS_PER_RESTORE < generation / GENERATIONS_PER_RESTORE {
+        roster.restored = roster.disks.iter().map(|disk| disk.id.clone()).collect();
+    }
+    roster.warning = None;
     roster.format = FORMAT;
     roster.revision = REVISION;
     roster.generation = generation;
@@ -113,10 +118,10 @@ pub(crate) fn describe_stopped_receiver(job: &Job) -> Option<String> {
     })
 }
 
-/// Returns the warnings about records that are missing or lack a replica.
-pub(crate) fn list_wal_warnings(job: &Job) -> Vec<String> {
-    let Input::Received(_) = &job.source.input else { return Vec::new() };
-    WalClient::of(job).custody().warnings.borrow().clone()
+/// Returns the warning about records that are missing or lack a replica.
+pub(crate) fn find_wal_warning(job: &Job) -> Option<String> {
+    let Input::Received(_) = &job.source.input else { return None };
+    WalClient::of(job).roster().borrow().warning.clone()
 }
 
 /// Where a job needs executors: on every agent with WALs, because no other process can read its disk.

@@ -59,10 +59,10 @@ pub(crate) fn on_agent_probe(job: &Job, status: &v1::TaskStatus) {
         roster.gone_agents.insert(0, agent.to_owned());
         roster.gone_agents.truncate(MAX_GONE_AGENTS);
         for disk in std::mem::take(&mut roster.disks) {
-            if roster.is_gone(&disk) {
-                roster.record_absence(disk, Absence::Gone);
-            } else {
+            if !roster.is_gone(&disk) {
                 roster.disks.push(disk);
+            } else if !roster.restored.contains(&disk.id) {
+                roster.record_absence(disk, Absence::Gone);
             }
         }
     });

@@ -174,7 +174,7 @@ async fn serve(
 
     tokio::select! {
         never = announcer.run() => match never {},
-        never = scrubber::run(&context.store) => match never {},
+        never = scrubber::run(&context.store, &context.endpoint) => match never {},
         reason = supervise_components(&context) => Ok(reason),
     }
 }

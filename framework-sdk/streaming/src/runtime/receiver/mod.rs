@@ -49,7 +49,7 @@ mod wal_writer;
 
 pub use crate::storage::wal::roster::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
 pub(crate) use disks::{
-    DiskPlacement, describe_stopped_receiver, list_wal_warnings, load_disks, read_disk_files, snapshot_disks,
+    DiskPlacement, describe_stopped_receiver, find_wal_warning, load_disks, read_disk_files, snapshot_disks,
 };
 pub(crate) use gone::{describe_gone_agents, is_agent_probe, list_agent_probes, on_agent_probe};
 pub(crate) use main::{ReceiverExit, ReceiverHost, run_receiver};

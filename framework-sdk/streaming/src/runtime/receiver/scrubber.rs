@@ -4,17 +4,27 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use tracing::warn;
 
+use crate::storage::wal::endpoint::WalEndpoint;
 use crate::storage::wal::store::WalStore;
 
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const PASS_INTERVAL: Duration = Duration::from_secs(10);
 const STEP_BYTES: u64 = 1 << 20;
 const STEP_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn run(store: &Arc<WalStore>) -> Infallible {
+/// Runs while polled. A removed WAL that cannot be written again becomes the `endpoint`'s error.
+pub(super) async fn run(store: &Arc<WalStore>, endpoint: &watch::Sender<WalEndpoint>) -> Infallible {
+    tokio::select! {
+        never = verify_blocks(store) => never,
+        never = restore_removed(store, endpoint) => never,
+    }
+}
+
+async fn verify_blocks(store: &Arc<WalStore>) -> Infallible {
     loop {
         sleep(PASS_INTERVAL).await;
 
@@ -23,20 +33,25 @@ pub(super) async fn run(store: &Arc<WalStore>) -> Infallible {
             for at in (0..log.size).step_by(STEP_BYTES as usize) {
                 let store = Arc::clone(store);
                 let name = log.name.clone();
-                drop(spawn_blocking(move || verify(&store, &name, at)).await);
+                // The store records the corrupt blocks, and the driver finds them in its listing.
+                drop(spawn_blocking(move || store.read(&name, at, at + STEP_BYTES)).await);
                 sleep(STEP_INTERVAL).await;
             }
         }
     }
 }
 
-fn verify(store: &WalStore, log: &str, at: u64) {
-    if at == 0
-        && let Err(error) = store.restore_if_removed(log)
-    {
-        warn!(%error, log, "failed to write a removed WAL again");
-    }
+async fn restore_removed(store: &Arc<WalStore>, endpoint: &watch::Sender<WalEndpoint>) -> Infallible {
+    let mut reported = None;
+    loop {
+        sleep(REMOVAL_CHECK_INTERVAL).await;
 
-    // The store records the corrupt blocks, and the driver finds them in its listing.
-    drop(store.read(log, at, at + STEP_BYTES));
+        let store = Arc::clone(store);
+        let Ok(result) = spawn_blocking(move || store.restore_removed()).await else { continue };
+        let error = result.err().map(|error| format!("its WAL files were removed: {error}"));
+        if error != reported && endpoint.borrow().error == reported {
+            endpoint.send_modify(|endpoint| endpoint.error.clone_from(&error));
+            reported = error;
+        }
+    }
 }

@@ -66,7 +66,10 @@ pub(super) async fn take_over_all(
 ) -> Result<Vec<String>, OpenStoreError> {
     let mut lacks = Vec::new();
     for predecessor in endpoint.find_predecessors(known) {
-        if !take_over(store, &predecessor, disk).await? {
+        // Its `id` file may be all that it has lost.
+        let was_renamed = predecessor.dir == endpoint.dir
+            && store.list().iter().any(|log| log.name.contains(&predecessor.id));
+        if !was_renamed && !take_over(store, &predecessor, disk).await? {
             lacks.push(predecessor.id);
         }
         lacks.extend(predecessor.lacks);

@@ -55,7 +55,8 @@ impl WalDirFault {
                  Unix user access to this one and any previous one"
             }
             Self::Denied => {
-                "permission denied; give the job's Unix user access to its previous WAL directory"
+                "permission denied; run the job as its previous Unix user, or give this one access to that \
+                 user's WAL directory"
             }
             Self::Full => "the disk is full; free some space",
             Self::NotProvided => "the agent provides none; upgrade it, or set `source.wal`",

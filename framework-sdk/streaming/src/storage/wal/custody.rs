@@ -28,8 +28,6 @@ pub(crate) struct WalCustody {
     pub(crate) stored_agents: watch::Sender<Option<BTreeSet<String>>>,
     /// Vacated agents whose receivers cannot seal their disks, and whose WALs have been copied.
     pub(crate) copied_agents: watch::Sender<BTreeSet<String>>,
-    /// What the keeper cannot fix.
-    pub(crate) warnings: watch::Sender<Vec<String>>,
     /// Wakes the keeper.
     pub(crate) notice_received: Notify,
     notices: Mutex<BTreeMap<String, (VacateReason, Instant)>>,

@@ -5,7 +5,7 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 
 use super::{MAX_APPEND_BYTES, block};
@@ -53,9 +53,7 @@ impl WalFile {
                 None if block::is_torn_write(rest) => break,
                 None => rest.len(),
             };
-            let range = log.size..log.size + corrupt_len as u64;
-            log.record_verification(&range, std::slice::from_ref(&range));
-            log.extend_to(range.end);
+            log.add_corrupt_tail(log.size + corrupt_len as u64);
 
             rest = &rest[corrupt_len..];
             rest = &rest[log.add_valid_blocks(rest)..];
@@ -74,13 +72,23 @@ impl WalFile {
         length
     }
 
-    fn extend_to(&mut self, end: u64) {
-        self.size = self.size.max(end);
+    /// Extends the WAL to `end`, if it is shorter, with data that another replica has to supply.
+    pub(super) fn add_corrupt_tail(&mut self, end: u64) {
+        let range = self.size..end;
+        if !range.is_empty() {
+            self.record_verification(&range, std::slice::from_ref(&range));
+            self.size = end;
+        }
+    }
+
+    /// Returns whether the file has lost its name, so that it lasts only as long as this process.
+    pub(super) fn is_removed(&self) -> bool {
+        self.file.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
     }
 
     /// Records that a durable block ends at `end`.
     pub(super) fn add_boundary(&mut self, end: u64) {
-        self.extend_to(end);
+        self.size = self.size.max(end);
         if end >= self.boundaries.last().unwrap_or(&0) + INDEX_SPACING_BYTES {
             self.boundaries.push(end);
         }

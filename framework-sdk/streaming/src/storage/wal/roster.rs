@@ -50,6 +50,12 @@ pub(crate) struct Roster {
     /// Oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) absent: Vec<AbsentDisk>,
+    /// IDs of the disks that come from a backup and have not responded since. A backup promises none of their records.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) restored: BTreeSet<String>,
+    /// What the replica keeper cannot fix. The masters read it, because a stalled job does not update its status.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) warning: Option<String>,
 }
 
 /// The order to seal a disk, so that its WALs can move. It outlasts the disk's entry, to keep the receiver from

@@ -4,7 +4,7 @@
 //! <wal>/<job>/id            disk ID, stable for the life of the directory
 //!             lock          held by the serving process
 //!             <log>.log     blocks
-//!             <log>.closed  marks a WAL that accepts no more appends
+//!             <log>.closed  marks a WAL that accepts no more appends; empty, or its minimum size, twice
 //!             <log>.part    copy from another disk in progress; ignored until complete
 //! ```
 //!
@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Seek};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -60,7 +60,7 @@ pub(crate) struct WalStore {
     /// Changes only while `logs` is locked.
     is_sealed: AtomicBool,
     /// Dropping it releases the lock.
-    _lock: Flock<File>,
+    dir_lock: Mutex<Flock<File>>,
 }
 
 impl WalStore {
@@ -70,15 +70,7 @@ impl WalStore {
     /// # Errors
     /// If the directory cannot be used.
     pub(crate) fn open(dir: &Path, disk: Disk) -> Result<Option<Self>, FileFault> {
-        disk.create_private_dir(dir)?;
-
-        let path = dir.join("lock");
-        let lock = File::create(&path).map_err(FileFault::io("create", &path))?;
-        let lock = match Flock::lock(lock, FlockArg::LockExclusiveNonblock) {
-            Ok(lock) => lock,
-            Err((_, Errno::EWOULDBLOCK)) => return Ok(None),
-            Err((_, error)) => return Err(FileFault::io("lock", &path)(error.into())),
-        };
+        let Some(dir_lock) = lock_dir(dir, disk)? else { return Ok(None) };
 
         let id = load_or_create_id(dir, disk)?;
         let mut logs = BTreeMap::new();
@@ -87,8 +79,16 @@ impl WalStore {
             if name.to_str().is_some_and(|name| name.ends_with(".part")) {
                 remove_if_present(&dir.join(&name))?;
             }
-            let Some(name) = name.to_str().and_then(|name| name.strip_suffix(".log")) else { continue };
-            logs.insert(name.to_owned(), open_log(dir, name, disk)?);
+
+            let name = match name.to_str().and_then(|name| name.rsplit_once('.')) {
+                Some((name, "log")) => name,
+                // The marker shows that the WAL existed, even if its file is gone.
+                Some((name, "closed")) if read_closed_size(dir, name)? > Some(0) => name,
+                _ => continue,
+            };
+            if !logs.contains_key(name) {
+                logs.insert(name.to_owned(), open_log(dir, name, disk)?);
+            }
         }
 
         Ok(Some(Self {
@@ -98,7 +98,7 @@ impl WalStore {
             logs: Mutex::new(logs),
             copying: Mutex::default(),
             is_sealed: AtomicBool::default(),
-            _lock: lock,
+            dir_lock: Mutex::new(dir_lock),
         }))
     }
 
@@ -130,7 +130,7 @@ impl WalStore {
     }
 
     pub(crate) fn is_closed(&self, name: &str) -> bool {
-        lock(&self.logs).get(name).is_some_and(|log| log.closed)
+        lock(&self.logs).get(name).is_some_and(|log| log.closed || log.is_removed())
     }
 
     /// Returns the total size of all WALs in bytes.
@@ -158,7 +158,7 @@ impl WalStore {
         }
 
         let log = logs.get_mut(name).ok_or_else(|| WalStoreError::NotFound(name.to_owned()))?;
-        if log.closed {
+        if log.closed || log.is_removed() {
             return Err(WalStoreError::Closed(name.to_owned()));
         }
         if log.size != at {
@@ -195,7 +195,9 @@ impl WalStore {
     /// Copies a WAL from a store on this host, with any corrupt blocks, which another replica may still repair.
     pub(crate) fn adopt(&self, source: &Self, name: &str) -> Result<(), WalStoreError> {
         let _copying = lock(&self.copying);
-        let Some(original) = lock(&source.logs).get(name).map(|log| Arc::clone(&log.file)) else {
+        let Some((original, size)) =
+            lock(&source.logs).get(name).map(|log| (Arc::clone(&log.file), log.size))
+        else {
             return Ok(());
         };
 
@@ -203,19 +205,32 @@ impl WalStore {
         let mut original = &*original;
         let copied = original.rewind().and_then(|()| io::copy(&mut original, &mut file));
         copied.map_err(FileFault::io("write", &part))?;
-        self.install(name, &part, self.load_part(&part, file)?)
+
+        let mut copy = self.load_part(&part, file)?;
+        copy.add_corrupt_tail(size);
+        self.install(name, &part, copy)
     }
 
-    /// Writes a WAL again from its open descriptor if its file has been removed.
-    pub(crate) fn restore_if_removed(&self, name: &str) -> Result<(), WalStoreError> {
-        let is_removed = |log: &WalFile| log.file.metadata().is_ok_and(|metadata| metadata.nlink() == 0);
-        if !lock(&self.logs).get(name).is_some_and(is_removed) {
-            return Ok(());
+    /// Writes the WALs whose files have been removed again, from their open descriptors, and their directory too.
+    pub(crate) fn restore_removed(&self) -> Result<(), WalStoreError> {
+        let logs = lock(&self.logs);
+        let removed =
+            Vec::from_iter(logs.iter().filter(|(_, log)| log.is_removed()).map(|(name, _)| name.clone()));
+        drop(logs);
+
+        // Without a removed file, a missing directory may be a missing mount.
+        if !removed.is_empty() && read_id(&self.dir)?.is_none() {
+            if let Some(dir_lock) = lock_dir(&self.dir, self.disk)? {
+                *lock(&self.dir_lock) = dir_lock;
+            }
+            write_id(&self.dir, &self.id, self.disk)?;
         }
 
-        tracing::warn!(log = name, "the file of a WAL has been removed; writing it again");
-        self.close(name)?;
-        self.adopt(self, name)
+        for name in removed {
+            tracing::warn!(log = name, "the file of a WAL has been removed; writing it again");
+            self.adopt(self, &name)?;
+        }
+        Ok(())
     }
 
     fn open_part(&self, name: &str, at: u64) -> Result<(PathBuf, File), WalStoreError> {
@@ -243,7 +258,7 @@ impl WalStore {
         }
 
         // The copy is marked closed before it gets its name, so a crash leaves no writable replica.
-        self.mark_closed(name)?;
+        self.mark_closed(name, logs.get(name).map_or(0, |log| log.size))?;
         copy.closed = true;
 
         // A stale driver's copy must not shorten a replica.
@@ -254,8 +269,9 @@ impl WalStore {
 
         fs::rename(part, self.path(name)?).map_err(FileFault::io("rename", part))?;
         self.disk.sync_dir(&self.dir)?;
+        let size = copy.size;
         logs.insert(name.to_owned(), copy);
-        Ok(())
+        Ok(self.mark_closed(name, size)?)
     }
 
     /// Closes a replica, and writes blocks of another one at its end or over its corrupt blocks.
@@ -334,15 +350,17 @@ impl WalStore {
         let mut logs = lock(&self.logs);
         let log = logs.get_mut(name).ok_or_else(|| WalStoreError::NotFound(name.to_owned()))?;
         if !log.closed {
-            self.mark_closed(name)?;
+            self.mark_closed(name, log.size)?;
             log.closed = true;
         }
         Ok(log.size)
     }
 
-    fn mark_closed(&self, name: &str) -> Result<(), FileFault> {
+    fn mark_closed(&self, name: &str, size: u64) -> Result<(), FileFault> {
         let path = self.dir.join(format!("{name}.closed"));
         let file = File::create(&path).map_err(FileFault::io("create", &path))?;
+        // On a full disk, the marker stays empty.
+        drop(file.write_all_at(format!("{size} {size}").as_bytes(), 0));
         self.disk.sync_file(&file).map_err(FileFault::io("fsync", &path))?;
         self.disk.sync_dir(&self.dir)
     }
@@ -357,6 +375,8 @@ impl WalStore {
         let _copying = lock(&self.copying);
         let mut logs = lock(&self.logs);
         if logs.remove(name).is_some() {
+            // A marker with a size would make the WAL look lost.
+            drop(self.mark_closed(name, 0));
             // Remove the `.closed` file last. Otherwise a crash could leave the WAL writable again.
             remove_if_present(&path)?;
             remove_if_present(&self.dir.join(format!("{name}.closed")))?;
@@ -385,27 +405,59 @@ pub(crate) fn read_id(dir: &Path) -> Result<Option<String>, FileFault> {
     }
 }
 
+/// Creates and locks a WAL directory. Returns `None` if it is already locked.
+fn lock_dir(dir: &Path, disk: Disk) -> Result<Option<Flock<File>>, FileFault> {
+    disk.create_private_dir(dir)?;
+
+    let path = dir.join("lock");
+    let file = File::create(&path).map_err(FileFault::io("create", &path))?;
+    match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+        Ok(lock) => Ok(Some(lock)),
+        Err((_, Errno::EWOULDBLOCK)) => Ok(None),
+        Err((_, error)) => Err(FileFault::io("lock", &path)(error.into())),
+    }
+}
+
 fn load_or_create_id(dir: &Path, disk: Disk) -> Result<String, FileFault> {
     if let Some(id) = read_id(dir)? {
         return Ok(id);
     }
 
-    let path = dir.join("id");
     let id = uuid::Uuid::new_v4().simple().to_string()[..12].to_owned();
-    let write = || -> io::Result<()> {
-        fs::write(&path, &id)?;
-        disk.sync_file(&File::open(&path)?)
+    write_id(dir, &id, disk)?;
+    Ok(id)
+}
+
+fn write_id(dir: &Path, id: &str, disk: Disk) -> Result<(), FileFault> {
+    let path = dir.join("id");
+    let written = fs::write(&path, id).and_then(|()| disk.sync_file(&File::open(&path)?));
+    written.map_err(FileFault::io("write", &path))?;
+    disk.sync_dir(dir)
+}
+
+/// Returns the size at which a WAL was closed, or `None` if it is open. An empty or corrupt marker counts as 0.
+fn read_closed_size(dir: &Path, name: &str) -> Result<Option<u64>, FileFault> {
+    let path = dir.join(format!("{name}.closed"));
+    let bytes = match fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        bytes => bytes.map_err(FileFault::io("read", &path))?,
     };
 
-    write().map_err(FileFault::io("write", &path))?;
-    disk.sync_dir(dir)?;
-    Ok(id)
+    let text = String::from_utf8_lossy(&bytes);
+    let sizes = text.split_once(' ').filter(|(first, second)| first == second);
+    Ok(Some(sizes.and_then(|(size, _)| size.parse().ok()).unwrap_or(0)))
 }
 
 fn open_log(dir: &Path, name: &str, disk: Disk) -> Result<WalFile, FileFault> {
     let path = dir.join(format!("{name}.log"));
-    let file = OpenOptions::new().read(true).write(true).open(&path).map_err(FileFault::io("open", &path))?;
+    let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
+    let file = file.map_err(FileFault::io("open", &path))?;
     let mut log = WalFile::load(file).map_err(FileFault::io("read", &path))?;
+    if let Some(size) = read_closed_size(dir, name)? {
+        log.closed = true;
+        log.add_corrupt_tail(size);
+    }
+
     if let Some(range) = log.corrupt.first() {
         tracing::warn!(log = name, at = range.start, "a WAL is corrupt and needs another replica");
     }
@@ -413,9 +465,6 @@ fn open_log(dir: &Path, name: &str, disk: Disk) -> Result<WalFile, FileFault> {
 
     // A killed process may have left blocks in the page cache only. From now on they count as a replica.
     disk.sync_file(&log.file).map_err(FileFault::io("fsync", &path))?;
-
-    let marker = dir.join(format!("{name}.closed"));
-    log.closed |= marker.try_exists().map_err(FileFault::io("stat", &marker))?;
     Ok(log)
 }
 
@@ -469,9 +518,45 @@ mod tests {
         store.complete("x", length, &block).unwrap();
         assert!(store.list()[0].corrupt.is_empty());
 
-        fs::remove_file(dir.path().join("x.log")).unwrap();
-        store.restore_if_removed("x").unwrap();
+        store.append("z", 0, &block).unwrap();
+        fs::remove_dir_all(dir.path()).unwrap();
+        assert!(matches!(store.append("z", length, &block), Err(WalStoreError::Closed(_))));
+        store.restore_removed().unwrap();
+        assert_eq!(read_id(dir.path()).unwrap().as_deref(), Some(store.id()));
         assert_eq!(fs::read(dir.path().join("x.log")).unwrap(), block.repeat(3));
+    }
+
+    #[test]
+    fn damage_sweep_of_the_only_replica_is_always_noticed() {
+        let dir = tempfile::tempdir().unwrap();
+        let blocks = block::encode(Some(("p".into(), 1)), b"a").unwrap().0.repeat(2);
+        let size = blocks.len() as u64;
+        open(dir.path()).copy("x", 0, size, &blocks).unwrap();
+
+        for file in ["x.log", "x.closed", "id"] {
+            let path = dir.path().join(file);
+            let intact = fs::read(&path).unwrap();
+            let check = || {
+                let store = open(dir.path());
+                let log = store.list().remove(0);
+                assert_eq!((log.size, log.corrupt.is_empty()), (size, file != "x.log"), "{file}");
+                assert!(blocks.starts_with(&store.read("x", 0, size).unwrap_or_default()), "{file}");
+                // A concurrent test may fork while the lock is held.
+                fs::remove_file(dir.path().join("lock")).unwrap();
+            };
+
+            for bit in (0..intact.len() * 8).step_by(tepui_testkit::scale(7, 1)) {
+                let mut flipped = intact.clone();
+                flipped[bit / 8] ^= 1 << (bit % 8);
+                for damaged in [&flipped[..], &intact[..bit / 8]] {
+                    fs::write(&path, damaged).unwrap();
+                    check();
+                }
+            }
+            fs::remove_file(&path).unwrap();
+            check();
+            fs::write(&path, &intact).unwrap();
+        }
     }
 
     #[test]

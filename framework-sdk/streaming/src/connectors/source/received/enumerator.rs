@@ -521,7 +521,10 @@ async fn delete_ended(client: &WalClient, position: &Position, listing: &mut Wal
         let Some(log) = entry.strip_prefix(ENDED_PREFIX) else { continue };
         let Some(replicas) = listing.wals.remove(log) else { continue };
 
-        if replicas.max_size() > end.offset && !replicas.is_corrupt() {
+        let size = replicas.max_size();
+        let has_torn_tail =
+            replicas.find_holes().iter().any(|hole| hole.start <= end.offset && hole.end == size);
+        if size > end.offset && !has_torn_tail {
             updates.extend(reopened_updates(log, end.offset));
         } else {
             deletions.push(delete_replicas(client, log, replicas));

@@ -21,6 +21,7 @@ use crate::storage::wal::custody::VacateReason;
 use crate::storage::wal::endpoint::WalEndpoint;
 use crate::storage::wal::roster::{Departure, Roster};
 
+const MAX_WARNING_CHARS: usize = 1000;
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 const BUSY_INTERVAL: Duration = Duration::from_millis(300);
 /// Time for a process to return, a write to reach its second disk, or a scan to delete a WAL that it has read.
@@ -28,7 +29,7 @@ const REPAIR_DELAY: Duration = Duration::from_secs(2);
 /// Time after which a receiver that found no replica in another zone has to try again.
 const ZONE_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Longest pause after rounds in which a repair failed.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// How long a drained receiver keeps accepting records while too few others run.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a repair may fail, or a departure may wait, before the job's status shows it.
@@ -86,9 +87,9 @@ impl ReplicaKeeper {
                 self.failing_since = None;
             }
 
-            let custody = self.client.custody();
-            custody.warnings.send_replace(report.warnings);
-            drop(timeout(pause, custody.notice_received.notified()).await);
+            let text = String::from_iter(report.warnings.join("; ").chars().take(MAX_WARNING_CHARS));
+            self.client.roster().send_modify(|roster| roster.warning = (!text.is_empty()).then_some(text));
+            drop(timeout(pause, self.client.custody().notice_received.notified()).await);
         }
     }
 
@@ -179,14 +180,17 @@ impl ReplicaKeeper {
     ) -> Result<(), RepairError> {
         let custody = self.client.custody();
         let Some(_claim) = custody.claim(name) else { return Ok(()) };
-        Box::pin(replicas.repair(&self.client, staying)).await?;
+        let result = Box::pin(replicas.repair(&self.client, staying)).await;
+        if !replicas.is_safe_on(staying) {
+            return result;
+        }
 
         // A disk that joined the job again with old WALs would have them read a second time.
         for disk in replicas.endpoints().filter(|disk| is_sealed(disk, roster)) {
             let _scanning = custody.scanning.lock().await;
             self.client.delete(disk, name).await?;
         }
-        Ok(())
+        result
     }
 
     /// Removes the disks from the roster that were sealed and then listed as empty.
@@ -247,5 +251,7 @@ fn find_repair_delay(replicas: &WalReplicas, staying: &[WalEndpoint], roster: &R
         let has_tried = replicas.writer().is_some_and(|writer| writer.needs_own_zone);
         return Some(if has_tried { ZONE_RETRY_DELAY } else { REPAIR_DELAY });
     }
-    (!replicas.is_safe_on(staying)).then_some(REPAIR_DELAY)
+
+    // Closing a WAL records its size, so that a later truncation is noticed.
+    (replicas.is_abandoned() || !replicas.is_safe_on(staying)).then_some(REPAIR_DELAY)
 }

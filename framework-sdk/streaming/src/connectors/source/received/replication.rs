@@ -113,10 +113,26 @@ impl WalReplicas {
 
         let replicated = self.replicated_size();
         let Some(tail) = self.find_holes().into_iter().find(|hole| hole.start >= replicated) else { return };
+
+        // Only the last append can be torn in this way, and the writer's own disk gets it second.
+        let writer = original_disks(&self.name).next();
+        let was_written = self
+            .holders
+            .iter()
+            .any(|(disk, info)| Some(disk.id.as_str()) == writer && info.size > tail.start);
+        if was_written || self.max_size() - tail.start > MAX_APPEND_BYTES {
+            return;
+        }
+
         for (_, info) in &mut self.holders {
             info.size = info.size.min(tail.start);
             info.corrupt.retain(|range| range.start < tail.start);
         }
+    }
+
+    /// Returns whether no receiver appends to the WAL any more, and no replica is closed yet.
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.holders.iter().all(|(_, info)| !info.writing && !info.closed)
     }
 
     /// Returns whether any replica is known to have a corrupt block.
@@ -160,7 +176,7 @@ impl WalReplicas {
     /// Closes the WAL, repairs its replicas on `disks`, and adds those that it lacks. The caller must hold its claim.
     ///
     /// # Errors
-    /// If `disks` still lack a required replica.
+    /// If a replica was not written, or `disks` still lack a required replica.
     pub(super) async fn repair(
         &mut self,
         client: &WalClient,
@@ -170,14 +186,14 @@ impl WalReplicas {
         let size = self.max_size();
         let complete = WalInfo { name: self.name.clone(), size, closed: true, ..WalInfo::default() };
 
-        let mut last_error = RepairError::NoTarget;
+        let mut result = Ok(());
         for (index, (holder, info)) in self.holders.clone().into_iter().enumerate() {
             if disks.iter().all(|disk| disk.id != holder.id) {
                 continue;
             }
             match self.complete_replica(client, &holder, &info).await {
                 Ok(()) => self.holders[index].1 = complete.clone(),
-                Err(error) => last_error = error,
+                Err(error) => result = Err(error),
             }
         }
         if let Some(hole) = self.find_holes().first() {
@@ -190,11 +206,11 @@ impl WalReplicas {
                 Ok(()) => self.add(target, complete.clone()),
                 Err(error) => {
                     failed.push(target);
-                    last_error = error;
+                    result = Err(error);
                 }
             }
         }
-        if self.is_safe_on(disks) { Ok(()) } else { Err(last_error) }
+        if self.is_safe_on(disks) { result } else { result.and(Err(RepairError::NoTarget)) }
     }
 
     /// Closes the replicas, so that the size is final. One is enough.

@@ -5,7 +5,7 @@ use super::{Engine, MAX_ERROR_CHARS, SlotExecutor};
 use crate::connectors::source::SplitEnumerator;
 use crate::runtime::driver::EngineError;
 use crate::runtime::probe::Probe;
-use crate::runtime::receiver::list_wal_warnings;
+use crate::runtime::receiver::find_wal_warning;
 use crate::storage::register::{EndOffsets, Register, RegisterStore};
 
 impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
@@ -54,7 +54,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
     fn combine_warnings(&self, of_mirror: Option<String>) -> Option<String> {
         let all =
-            list_wal_warnings(&self.setup.job).into_iter().chain(self.setup.slots.warning()).chain(of_mirror);
+            find_wal_warning(&self.setup.job).into_iter().chain(self.setup.slots.warning()).chain(of_mirror);
         let text = all.reduce(|first, second| format!("{first}; {second}"))?;
         Some(text.chars().take(MAX_ERROR_CHARS).collect())
     }
