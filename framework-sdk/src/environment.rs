@@ -66,14 +66,12 @@ impl DriverEnvironment {
         Self::from_lookup(|name| std::env::var(name).ok())
     }
 
-    /// Returns the masters that this process's clients know by now, followed by those of the launch. Give these to a
+    /// Returns the masters that this process's clients know by now, the last known leader first. Give these to a
     /// task that calls the masters.
     pub fn current_masters(&self) -> Vec<String> {
-        let mut masters = crate::MasterDetector::new(self.masters.clone()).masters();
-        // While nothing has changed, the caller's order is kept.
-        if masters.len() == self.masters.len() {
-            masters.clone_from(&self.masters);
-        }
+        let detector = crate::MasterDetector::new(self.masters.clone());
+        let mut masters = detector.masters();
+        detector.list().put_leader_first(&mut masters);
         masters
     }
 

@@ -109,6 +109,7 @@ impl MasterDetector {
 
     /// Records that `address` responded as the leader.
     pub fn confirmed(&self, address: &str) {
+        self.list.record_leader(address);
         self.state(|state| {
             state.leader = Some(address.to_owned());
             state.failed = None;
@@ -174,7 +175,8 @@ impl MasterDetector {
     }
 
     async fn query_staggered(&self, transport: &Transport) -> Result<String, LookupError> {
-        let masters = self.masters();
+        let mut masters = self.masters();
+        self.list.put_leader_first(&mut masters);
         let first = self.state(|state| state.first);
         let stale = self.state(|state| state.failed.clone());
         let stale = stale.filter(|(_, at)| at.elapsed() < STALE_LEADER_WINDOW).map(|(address, _)| address);
@@ -198,6 +200,7 @@ impl MasterDetector {
                     reason = format!("{master} still redirects to {leader}, which is not responding");
                 }
                 Some((master, Ok(leader))) => {
+                    self.list.record_leader(&leader);
                     debug!(%master, %leader, "found the leading master");
                     self.state(|state| state.leader = Some(leader.clone()));
                     return Ok(leader);

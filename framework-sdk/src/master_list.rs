@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use rand::seq::IteratorRandom;
 use tepui_std_ext::sync::lock;
 use tokio::task::JoinSet;
 
@@ -30,6 +31,8 @@ pub(crate) struct MasterList {
     configured: Vec<String>,
     /// The list most recently reported by a leader.
     learned: Mutex<Vec<String>>,
+    /// The master that last served any of the clients, which a new one asks first.
+    last_leader: Mutex<String>,
     follower: Mutex<JoinSet<()>>,
 }
 
@@ -48,6 +51,7 @@ impl MasterList {
         let list = Arc::new(Self {
             configured: configured.to_vec(),
             learned: Mutex::default(),
+            last_leader: Mutex::default(),
             follower: Mutex::default(),
         });
         *entry = Arc::downgrade(&list);
@@ -67,6 +71,15 @@ impl MasterList {
             }
         }
         all
+    }
+
+    pub(crate) fn record_leader(&self, address: &str) {
+        address.clone_into(&mut lock(&self.last_leader));
+    }
+
+    pub(crate) fn put_leader_first(&self, masters: &mut [String]) {
+        let leader = lock(&self.last_leader);
+        masters.sort_by_key(|master| *master != *leader);
     }
 
     /// Stores the list that a leader reported, and returns whether it has changed. An empty list is ignored.
@@ -113,26 +126,69 @@ async fn follow(list: Weak<MasterList>, transport: Transport) {
         }
         let Some(master) = named_leader.take().or_else(|| untried.pop()) else { return };
 
-        let mut watcher = LeaderWatcher::new(&transport, vec![master]);
-        let delay = loop {
-            match watcher.next().await.1 {
-                WatchEvent::Update(update) if update.serving() => {
-                    let Some(list) = list.upgrade() else { return };
-                    list.learn_through(&transport, &update.masters);
-                    untried.clear();
-                    backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-                }
-                WatchEvent::Update(update) => {
-                    named_leader = update.leader;
-                    break backoff.next(rand::random());
-                }
-                WatchEvent::Unsupported if untried.is_empty() => break UNSUPPORTED_DELAY,
-                WatchEvent::Unsupported | WatchEvent::Disconnected => break backoff.next(rand::random()),
+        let delay = match watch_leader(&list, &transport, master).await {
+            WatchEnd::Changed(leader) => {
+                named_leader = leader;
+                untried.clear();
+                backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+                MIN_RETRY_DELAY
             }
+            WatchEnd::NotLeading(leader) => {
+                named_leader = leader;
+                backoff.next(rand::random())
+            }
+            WatchEnd::Unsupported if untried.is_empty() => UNSUPPORTED_DELAY,
+            WatchEnd::Unsupported => backoff.next(rand::random()),
         };
-
-        drop(watcher);
         tokio::time::sleep(delay).await;
+    }
+}
+
+/// Why a master is no longer watched, and which one to try next.
+enum WatchEnd {
+    /// It was the leader, but the leader or the members have changed.
+    Changed(Option<String>),
+    NotLeading(Option<String>),
+    Unsupported,
+}
+
+/// Learns the members from `master` while it leads. A leader that loses power closes no stream, so one standby is
+/// watched too.
+async fn watch_leader(list: &Weak<MasterList>, transport: &Transport, master: String) -> WatchEnd {
+    let mut watcher = LeaderWatcher::new(transport, vec![master.clone()]);
+    let first = match watcher.next().await.1 {
+        WatchEvent::Update(update) if update.serving() => update,
+        WatchEvent::Update(update) => return WatchEnd::NotLeading(update.leader),
+        WatchEvent::Disconnected => return WatchEnd::NotLeading(None),
+        WatchEvent::Unsupported => return WatchEnd::Unsupported,
+    };
+    let learn = |masters: &[String]| {
+        if let Some(list) = list.upgrade() {
+            list.learn_through(transport, masters);
+        }
+    };
+    learn(&first.masters);
+
+    let standbys = first.masters.iter().filter(|other| Some(*other) != first.leader.as_ref());
+    let standby = standbys.choose(&mut rand::rng()).cloned();
+    if let Some(standby) = standby {
+        watcher.add(standby);
+    }
+
+    loop {
+        let (source, event) = watcher.next().await;
+        match event {
+            WatchEvent::Update(update) if update.serving() && update.masters != first.masters => {
+                learn(&update.masters);
+                return WatchEnd::Changed(Some(source));
+            }
+            WatchEvent::Update(update) if update.leader.is_some() && update.leader != first.leader => {
+                return WatchEnd::Changed(update.leader);
+            }
+            WatchEvent::Update(update) if update.serving() => {}
+            _ if source == master => return WatchEnd::Changed(None),
+            _ => {}
+        }
     }
 }
 

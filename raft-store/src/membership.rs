@@ -61,6 +61,8 @@ pub(crate) fn validate_initial_members(
 const MAX_PROMOTION_LAG: u64 = 256;
 /// How long a change waits for the one in progress, which usually takes milliseconds.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Limit of the time for which a member is watched before its replacement is refused.
+const MAX_OBSERVATION_PERIOD: Duration = Duration::from_secs(1);
 /// Poll interval for a learner's lag, in case the metrics do not change.
 const LAG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -177,7 +179,7 @@ impl MembershipChanger {
         incarnation: Incarnation,
         timeout: Duration,
     ) -> Result<Option<NodeId>, MembershipError> {
-        let _guard = self.lock().await?;
+        let guard = self.lock().await?;
         let latest = self.latest_membership()?;
         // The caller discards its files, so a repeated request must not be confirmed from an uncommitted entry.
         if self.view.watch().borrow().index != latest.log_id.map(|id| id.index) {
@@ -191,7 +193,8 @@ impl MembershipChanger {
             Some((id, _)) => *id,
         };
         if latest.reachable.contains(&former) {
-            return Err(MembershipError::Busy(format!("replica {former} still runs at {}", peer.peer_addr)));
+            drop(guard);
+            return Err(self.refuse_reachable(former).await);
         }
         if record::all_legacy(records.values()) {
             return Err(MembershipError::Busy(self.describe_unbound(&records)));
@@ -215,6 +218,17 @@ impl MembershipChanger {
         self.commit_change(&latest, change, timeout).await?;
         tracing::warn!(former, id, "replaced a member that had lost its state");
         Ok(Some(id))
+    }
+
+    /// Tells a member that has just stopped from one that still runs, of which the caller must be a copy.
+    async fn refuse_reachable(&self, id: NodeId) -> MembershipError {
+        let period = self.liveness_timeout.min(MAX_OBSERVATION_PERIOD);
+        tokio::time::sleep(period).await;
+
+        if reachable_members(&self.raft.metrics().borrow_watched(), self.me, period).contains(&id) {
+            return MembershipError::Refused(format!("replica {id} still runs at this address"));
+        }
+        MembershipError::Busy(format!("replica {id} has responded recently"))
     }
 
     /// Explains why the membership is still in the legacy format.

@@ -235,7 +235,7 @@ impl Node {
         )));
     }
 
-    fn spawn_survey(&self) {
+    fn spawn_history_tasks(&self) {
         let survey = StartupSurvey {
             raft: self.raft.clone(),
             log: self.log.clone(),
@@ -244,6 +244,7 @@ impl Node {
             request_timeout: self.config.liveness_timeout(),
         };
         self.spawn_until_cancelled(Box::pin(survey.run()));
+        self.spawn_until_cancelled(Box::pin(Arc::clone(&self.history).report_fence()));
     }
 
     /// Spawns the storage monitor and the task that takes snapshots.
@@ -408,7 +409,7 @@ async fn start_with_log(
     node.spawn_leadership_watcher();
     node.spawn_until_cancelled(Box::pin(batching));
     node.spawn_peer_server(serving, query_handler);
-    node.spawn_survey();
+    node.spawn_history_tasks();
     node.spawn_storage_tasks(snapshot_trigger);
     node.spawn_membership_tasks();
     Ok(node)

@@ -470,7 +470,7 @@ impl RaftStore {
         self.node.view.expelled()
     }
 
-    /// Returns the members that this process has found to have other committed entries than this replica.
+    /// Returns the members that are known to have other committed entries than this replica.
     pub fn diverged_members(&self) -> Vec<NodeId> {
         self.node.history.diverged_members().into_iter().collect()
     }

@@ -503,7 +503,7 @@ impl Config {
 
     /// Returns whether the work directory holds a Raft store.
     pub(crate) fn has_raft_data(&self) -> bool {
-        self.work_dir.join(RAFT_DIR).read_dir().is_ok_and(|mut files| files.next().is_some())
+        tepui_raft_store::RaftStore::has_files(&self.work_dir.join(RAFT_DIR))
     }
 
     /// Returns the host name that this master advertises to clients.

@@ -102,7 +102,8 @@ pub enum ServerError {
     #[error(
         "this master holds acknowledged writes that the other masters have lost, because one of them was started \
          from an older copy of its disk. To give these writes up, run `tepui raft rejoin --work-dir {dir}`. To keep \
-         them and give up what the others have written since, stop all masters and run `tepui raft recover {dir}`",
+         them and give up what the others have written since, stop all masters and run `tepui raft recover {dir}`. \
+         If the others have no leader, run `tepui raft recover` on the side that you keep",
         dir = work_dir.display()
     )]
     Diverged { work_dir: PathBuf },

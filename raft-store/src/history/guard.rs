@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Until it is active, a replica takes proof from any peer. Afterwards it takes it only from its leader or its
-//! followers, so that a replica that returns from the other side of a fork cannot stop a working majority.
+//! followers, so that a replica that restarts on the other side of a fork does not stop a working majority.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,9 +14,10 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use tepui_std_ext::sync::lock;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::fence::FenceReason;
+use super::fence::{self, FenceReason};
 use super::serials::SerialVector;
 use super::survey::{self, CommitPoint, SurveyResponse, are_forked};
 use crate::config::{Config, NodeId};
@@ -27,6 +28,8 @@ use crate::types::{LogId, Vote};
 
 /// How long a starting replica waits for all voters. It must not wait for ever, because a majority has to suffice.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long a diverged replica keeps refusing requests before it stops, so that the leader learns why.
+const DIVERGED_LINGER: Duration = Duration::from_millis(500);
 
 /// Why a message must not reach Raft, or leave this replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -59,6 +62,7 @@ pub(crate) struct HistoryGuard {
     /// Members whose committed entries conflict with this replica's.
     diverged: Mutex<BTreeSet<NodeId>>,
     fence: OnceLock<FenceReason>,
+    fenced: Notify,
 }
 
 impl HistoryGuard {
@@ -78,8 +82,9 @@ impl HistoryGuard {
             fatal,
             survey_deadline: OnceLock::new(),
             phase: Mutex::new(phase),
-            diverged: Mutex::default(),
+            diverged: Mutex::new(fence::read_conflicts(&config.dir)),
             fence: OnceLock::new(),
+            fenced: Notify::new(),
         })
     }
 
@@ -100,7 +105,8 @@ impl HistoryGuard {
 
     /// Checks the serials of any peer's request or response.
     pub(crate) fn admit_message(&self, from: NodeId, serials: &SerialVector) -> Result<(), HistoryRefusal> {
-        if *lock(&self.phase) == StartupPhase::Active {
+        let is_active = *lock(&self.phase) == StartupPhase::Active;
+        if is_active || lock(&self.diverged).contains(&from) {
             return self.ensure_unfenced();
         }
         self.check_own_serial(from, serials)
@@ -178,12 +184,25 @@ impl HistoryGuard {
     }
 
     pub(crate) fn record_conflict(&self, peer: NodeId) {
-        if lock(&self.diverged).insert(peer) {
-            tracing::error!(
-                peer,
-                "the log has forked: this replica and a peer have committed different entries"
-            );
+        if !lock(&self.diverged).insert(peer) {
+            return;
         }
+
+        tracing::error!(peer, "the log has forked: this replica and a peer have committed different entries");
+        if let Err(error) = fence::write_conflict(&self.dir, peer) {
+            tracing::error!(%error, dir = %self.dir.display(), "failed to record the fork");
+        }
+    }
+
+    /// Waits for a fence, and reports it as the replica's fatal error.
+    pub(crate) async fn report_fence(self: Arc<Self>) {
+        self.fenced.notified().await;
+        let Some(reason) = self.fence.get() else { return };
+
+        if *reason == FenceReason::Diverged {
+            tokio::time::sleep(DIVERGED_LINGER).await;
+        }
+        self.fatal.report(format!("replica {} is fenced: {reason}", self.node_id));
     }
 
     pub(super) fn is_surveying(&self) -> bool {
@@ -219,9 +238,8 @@ impl HistoryGuard {
             if let Err(error) = reason.write(&self.dir) {
                 tracing::error!(%error, dir = %self.dir.display(), "failed to record the fence");
             }
-            let id = self.node_id;
-            self.fatal
-                .report(format!("replica {id} is fenced after a message of replica {witness}: {reason}"));
+            tracing::warn!(witness, ?reason, "a peer has proved that this replica must stop");
+            self.fenced.notify_one();
         }
         HistoryRefusal::Fenced(reason)
     }

@@ -66,6 +66,14 @@ impl JoinHandler {
             return Err(MembershipError::Busy("the contact is not in this replica's cluster".to_owned()));
         };
 
+        // A fault that also keeps learners from catching up must not take the vote of one replica after another.
+        let members = self.view.watch().borrow().list.clone();
+        let (voters, learners): (Vec<_>, Vec<_>) = members.values().partition(|member| member.voter);
+        let is_voter = voters.iter().any(|member| member.peer.peer_addr == peer.peer_addr);
+        if member_of.is_some() && is_voter && voters.len() == 2 && !learners.is_empty() {
+            return Err(MembershipError::Busy("a single voter would remain beside a learner".to_owned()));
+        }
+
         let node_id = match self.changer.replace(peer.clone(), incarnation, HANDLER_TIMEOUT).await? {
             Some(id) => id,
             None if member_of.is_some() => {

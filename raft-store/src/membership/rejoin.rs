@@ -9,6 +9,7 @@
 //! incarnation                  replaced by the new identity, after which successor/ is deleted
 //! ```
 
+use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -62,6 +63,13 @@ impl RaftStore {
         Box::pin(rejoin(dir.to_owned(), options))
     }
 
+    /// Returns whether `dir` has any file of a replica. What a failed rejoin leaves does not count.
+    pub fn has_files(dir: &Path) -> bool {
+        fs::read_dir(dir).is_ok_and(|mut entries| {
+            entries.any(|entry| entry.ok().is_none_or(|entry| is_replica_file(&entry.file_name())))
+        })
+    }
+
     /// Returns whether `dir` has the identity file that every replica writes when it starts or joins.
     pub fn has_identity(dir: &Path) -> bool {
         !matches!(NodeIdentity::read(dir), Ok(None))
@@ -82,8 +90,7 @@ pub(crate) fn ensure_not_replaced(dir: &Path) -> Result<(), OpenError> {
 async fn rejoin(dir: PathBuf, options: RejoinOptions) -> Result<NodeId, JoinError> {
     let RejoinOptions { me, contacts, member_of, secret, tls, timeout } = options;
     let successor_dir = dir.join(SUCCESSOR_DIR);
-    let successor =
-        crate::recovery::run_blocking(move || NodeIdentity::read_or_create(&successor_dir)).await?;
+    let successor = crate::recovery::run_blocking(move || prepare_successor(&successor_dir)).await?;
 
     let node_id = match successor.node_id {
         Some(id) => id,
@@ -97,10 +104,25 @@ async fn rejoin(dir: PathBuf, options: RejoinOptions) -> Result<NodeId, JoinErro
     Ok(node_id)
 }
 
+fn prepare_successor(dir: &Path) -> Result<NodeIdentity, OpenError> {
+    // No log belongs to this identity yet, so another can take its place.
+    if let Err(OpenError::Damaged { file, .. }) = NodeIdentity::read(dir) {
+        fs::remove_file(&file)
+            .map_err(|source| OpenError::Io { what: file.display().to_string(), source })?;
+    }
+    NodeIdentity::read_or_create(dir)
+}
+
+fn is_replica_file(name: &OsStr) -> bool {
+    ![SUCCESSOR_DIR, DISCARDED_DIR, "lost+found"].iter().any(|other| name == *other)
+}
+
 fn install_successor(dir: &Path, successor: NodeIdentity, node_id: NodeId) -> Result<(), OpenError> {
     let io_error = |source| OpenError::Io { what: dir.display().to_string(), source };
     let discarded = dir.join(DISCARDED_DIR);
-    if successor.node_id.is_none() && discarded.exists() {
+    // If the last rejoin ended before a log was created, its discarded files are still the only ones.
+    let is_unused = matches!(NodeIdentity::read(dir), Ok(Some(NodeIdentity { node_id: None, .. })));
+    if successor.node_id.is_none() && !is_unused && discarded.exists() {
         fs::remove_dir_all(&discarded).map_err(io_error)?;
     }
 
@@ -118,7 +140,7 @@ fn move_files(dir: &Path, discarded: &Path) -> io::Result<()> {
     fs::create_dir_all(discarded)?;
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
-        if ![SUCCESSOR_DIR, DISCARDED_DIR, "lost+found"].iter().any(|kept| name == *kept) {
+        if is_replica_file(&name) {
             fs::rename(dir.join(&name), discarded.join(&name))?;
         }
     }
@@ -135,6 +157,7 @@ mod tests {
         let dir = temp.path();
         NodeIdentity::read_or_create(&dir.join(SUCCESSOR_DIR)).unwrap();
         ensure_not_replaced(dir).unwrap();
+        assert!(!RaftStore::has_files(dir));
 
         let incarnation = NodeIdentity::assign_node_id(&dir.join(SUCCESSOR_DIR), 4).unwrap();
         fs::create_dir(dir.join(DISCARDED_DIR)).unwrap();

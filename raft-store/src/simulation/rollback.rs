@@ -218,6 +218,11 @@ fn return_after_fork(world: &mut World, witness: u64, restarts: bool) -> Result<
         is_reported && world.replicas[&witness].start_error.is_some()
     })?;
     assert_eq!(world.replicas[&witness].disk.entries().1.pop_last(), last_entry);
+
+    let leader = *world.leading().keys().next().unwrap();
+    world.crash(leader, DOWN_MS);
+    world.start(leader)?;
+    assert_eq!(get_store(world, leader).diverged_members(), [witness]);
     Ok(())
 }
 

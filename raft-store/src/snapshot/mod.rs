@@ -179,7 +179,13 @@ impl SnapshotStore {
 
     fn verify_at_start(path: &Path) -> Result<SnapshotFile, OpenError> {
         let corrupt = |reason: String| OpenError::Damaged { file: path.to_owned(), reason };
-        let file = SnapshotFile::verify(path).map_err(|e| corrupt(e.to_string()))?;
+        let file = SnapshotFile::verify(path).map_err(|source| match source.raw_os_error() {
+            // A missing permission or descriptor is no reason to give up the replica.
+            Some(code) if code != rustix::io::Errno::IO.raw_os_error() => {
+                OpenError::Io { what: path.display().to_string(), source }
+            }
+            _ => corrupt(source.to_string()),
+        })?;
         if path.file_name().and_then(|n| n.to_str()) != Some(&file_name(file.header.last)) {
             return Err(corrupt(format!("its name does not match its last entry {:?}", file.header.last)));
         }

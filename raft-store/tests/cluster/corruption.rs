@@ -77,13 +77,17 @@ async fn a_removed_replica_keeps_its_files_and_rejoins_only_on_request() {
     let victim = cluster.others(leader)[0];
     cluster.await_voters(&[1, 2, 3]).await;
     cluster.await_all_applied(&expected).await;
-    cluster.shutdown(victim).await;
-    cluster.store(leader).remove_member(victim, TIMEOUT).await.unwrap();
 
     let peers = cluster.peers();
     let mut options =
         RejoinOptions::new(peers[&victim].clone(), vec![peers[&leader].peer_addr.clone()], TIMEOUT);
     options.member_of = cluster.store(leader).cluster_id();
+    let copy = tempfile::tempdir().unwrap();
+    let refused = RaftStore::rejoin(copy.path(), options.clone()).await;
+    assert!(matches!(refused, Err(JoinError::Refused(_))), "a copy of a live replica: {refused:?}");
+
+    cluster.shutdown(victim).await;
+    cluster.store(leader).remove_member(victim, TIMEOUT).await.unwrap();
     let refused = RaftStore::rejoin(&cluster.data_dir(victim), options).await;
     assert!(matches!(refused, Err(JoinError::Refused(_))), "{refused:?}");
     assert!(cluster.data_dir(victim).join("log.redb").exists());

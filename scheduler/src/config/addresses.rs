@@ -134,7 +134,11 @@ impl Config {
         let members: Vec<_> =
             ids.filter_map(|id| Some(format!("{id} at {}", store.member_address(id)?))).collect();
         let is_member = |master: &MasterAddress| {
-            store.member_address(master.node_id).is_some_and(|peer| master.matches(&peer))
+            match store.member_address(master.node_id) {
+                Some(peer) => master.matches(&peer),
+                // It may have rejoined under another node ID.
+                None => store.status().members.values().any(|(peer, _)| master.matches(peer)),
+            }
         };
         let finding = if self.masters.is_empty() {
             (store.member_address(self.node_id).as_ref() != Some(&me))

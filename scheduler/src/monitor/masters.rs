@@ -176,7 +176,8 @@ pub(super) fn check_forks(app: &App) -> Vec<Problem> {
     let diverged = app.replica.store().map(|store| store.diverged_members()).unwrap_or_default();
     let problems = diverged.into_iter().map(|node_id| {
         let why = "a master was started from an older copy of its disk, and formed a majority without these writes";
-        let remedy = "On its host, give them up with `tepui raft rejoin`, or return to them with `tepui raft recover`.";
+        let remedy = "Give them up with `tepui raft rejoin` on its host. To keep them, or without a leader, run \
+            `tepui raft recover`.";
         let cause = Cause::new(why, remedy, "tepui raft status");
         let predicate = "holds acknowledged writes that the cluster has lost";
         Problem::new(problem::MASTER_DIVERGED, Subject::master(node_id), predicate, cause)

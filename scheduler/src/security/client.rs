@@ -35,7 +35,12 @@ const MAX_RESPONSE_BYTES: usize = 256 << 10;
 pub(crate) async fn join(config: &Config, token_file: &Path) -> Result<CachedState, SecurityError> {
     let token = JoinToken::read(token_file)?;
     // The leader recognizes a repeated request by this key, after the token's only use is spent.
-    let key = PrivateKey::load_or_create(&config.work_dir.join(SECURITY_DIR).join("join.key"))?;
+    let key_file = config.work_dir.join(SECURITY_DIR).join("join.key");
+    let key = match PrivateKey::load_or_create(&key_file) {
+        // A master has no other use for the key, so a corrupt one is replaced.
+        Err(_) if std::fs::remove_file(&key_file).is_ok() => PrivateKey::load_or_create(&key_file)?,
+        loaded => loaded?,
+    };
     let request = to_json(&JoinRequest {
         token: Some(token.encode()),
         public_key: BASE64_STANDARD.encode(key.public_key().as_der()),
@@ -54,7 +59,16 @@ pub(crate) async fn join(config: &Config, token_file: &Path) -> Result<CachedSta
             "until the cluster is in mode strict, a master also needs --secret-file",
         ));
     }
-    grant.state.install(&config.work_dir, &KeyRing::parse(&grant.sealing_key)?)?;
+
+    let mut ring = KeyRing::parse(&grant.sealing_key)?;
+    // The log of a master that rejoins must stay readable, even if the token was for another cluster.
+    if let (Ok(Some(cached)), Ok(own)) =
+        (CachedState::read(&config.work_dir), state::read_key_ring(&config.work_dir))
+        && let Ok(signer) = cached.unseal(Arc::new(own))
+    {
+        ring = ring.merge(&signer.key_ring);
+    }
+    grant.state.install(&config.work_dir, &ring)?;
     Ok(grant.state)
 }
 
@@ -117,9 +131,9 @@ pub(super) async fn get_policy(tls: Option<&Tls>, address: &str) -> anyhow::Resu
     Ok((policy, join_header(&headers, KEY_ID_HEADER)))
 }
 
-/// Gives a master the keys of `ring`, and returns those that it has stored.
-pub(super) async fn exchange_keys(tls: &Tls, address: &str, ring: &KeyRing) -> anyhow::Result<KeyRing> {
-    let request = to_json(&ring.encode());
+/// Gives a master the keys of `ring`, or asks it to distribute its own.
+pub(super) async fn send_keys(tls: &Tls, address: &str, ring: Option<&KeyRing>) -> anyhow::Result<()> {
+    let request = to_json(&ring.map(KeyRing::encode));
     let exchange = send(Some(tls), address, KEYS_PATH, Some(&request));
     let (status, _, body) = tokio::time::timeout(POLICY_TIMEOUT, exchange).await??;
 
@@ -128,7 +142,7 @@ pub(super) async fn exchange_keys(tls: &Tls, address: &str, ring: &KeyRing) -> a
         "{status}: {}",
         escape_control(&String::from_utf8_lossy(&body))
     );
-    Ok(KeyRing::parse(&serde_json::from_slice::<String>(&body)?)?)
+    Ok(())
 }
 
 /// Sends an idempotent request to the leader, until it is served or rejected.

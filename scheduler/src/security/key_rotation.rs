@@ -5,7 +5,7 @@
 //! 3. The secrets are sealed again, in batches.
 //!
 //! Keys travel only over TLS and never through the log, so an old key and a new backup reveal nothing. A master that
-//! missed the first step, because it was joining or went back in time, fetches the key from another.
+//! missed the first step, because it was joining or went back in time, asks the others to repeat it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,25 +72,33 @@ pub(super) async fn rotate(app: &App, request: KeyRotation) -> Result<Response, 
     Ok(with_audit(json(&remaining), format!("sealed the CA or secrets with key {}", key.id())))
 }
 
-/// Stores the keys that another master sends, and responds with all of this master's.
+/// Stores the keys that another master sends. If it sends none, this master sends its own to all members.
+///
+/// A response never has a key, because a removed master still has a valid certificate.
 pub(super) async fn exchange(app: &App, request: Request) -> Result<Response, HttpError> {
     let host = request.extensions().get::<ConnectionInfo>().and_then(|connection| connection.host.as_deref());
     if !host.is_some_and(|host| host.identity.kind == HostKind::Master && app.security.tls.is_current(host)) {
         return Err(forbidden("this endpoint requires a master's certificate"));
     }
 
-    let text: String =
-        decode::json(&admission::read_body(request.into_body(), MAX_RING_BYTES).await?).await?;
+    let body = admission::read_body(request.into_body(), MAX_RING_BYTES).await?;
+    let Some(text) = decode::json::<Option<String>>(&body).await? else {
+        let ring = get_signer(app)?.key_ring;
+        return Ok(json(&exchange_with_all(app, Some(&ring)).await));
+    };
+
     let ring = KeyRing::parse(&text).map_err(|error| HttpError::bad_request(error.to_string()))?;
-    Ok(json(&store_keys(app, ring).await?.encode()))
+    Ok(json(&store_keys(app, ring).await?.ids()))
 }
 
 /// Asks the other masters for the key of the registry's CA, if this master lacks it.
 pub(super) async fn fetch_missing_key(app: &App) {
     let lacks_key = || app.security.lacks_key(&app.applied_state.latest().registry);
-    let Some(ring) = app.security.key_ring().filter(|_| lacks_key()) else { return };
+    if !lacks_key() {
+        return;
+    }
 
-    let errors = exchange_with_all(app, &ring).await;
+    let errors = exchange_with_all(app, None).await;
     if lacks_key() {
         tracing::warn!(?errors, "failed to fetch the current sealing key from the other masters");
         tokio::time::sleep(FETCH_RETRY_DELAY).await;
@@ -100,20 +108,18 @@ pub(super) async fn fetch_missing_key(app: &App) {
 /// Gives a key to all masters, and lists those that have not stored it.
 async fn distribute(app: &App, key: SealingKey) -> Result<Vec<String>, HttpError> {
     let ring = store_keys(app, key.into()).await?;
-    Ok(exchange_with_all(app, &ring).await)
+    Ok(exchange_with_all(app, Some(&ring)).await)
 }
 
 /// Returns a line for each master with which the exchange failed.
-async fn exchange_with_all(app: &App, ring: &KeyRing) -> Vec<String> {
+async fn exchange_with_all(app: &App, ring: Option<&KeyRing>) -> Vec<String> {
     let mut members = app.replica.status().members;
     members.remove(&app.info.node_id);
 
     let exchanges = members.into_iter().map(|(id, (peer, _))| async move {
         let address = peer.api_addr;
-        let reason = match client::exchange_keys(app.security.tls(), &address, ring).await {
-            Ok(theirs) => store_keys(app, theirs).await.err()?.reason().to_owned(),
-            Err(error) => error.root_cause().to_string(),
-        };
+let error = client::send_keys(app.security.tls(), &address, ring).await.err()?;
+let reason = error.root_cause();
         Some(format!(
             "cannot exchange keys with master {id} at {address} ({reason}); if it is lost, run `tepui raft remove {id}`"
         ))

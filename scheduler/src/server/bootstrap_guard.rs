@@ -27,8 +27,10 @@ pub(super) async fn ensure_no_existing_cluster(config: &Config) -> Result<(), Se
     }
 
     let path = config.work_dir.join(REFUSAL_FILE);
-    if path.exists() {
-        return Err(ServerError::ClusterExists { refusal_file: path });
+    for refusal_file in [path.clone(), config.work_dir.join(super::rejoin::REJOINED_FILE)] {
+        if refusal_file.exists() {
+            return Err(ServerError::ClusterExists { refusal_file });
+        }
     }
 
     // Local clusters start without the delay: no other host can know their masters.
@@ -69,6 +71,17 @@ mod tests {
     use tepui_raft_store::Timing;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_master_whose_rejoin_failed_creates_no_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = Config { bootstrap: true, ..Config::new(1, dir.path()) };
+        std::fs::create_dir_all(dir.path().join("raft/successor")).unwrap();
+        std::fs::write(dir.path().join(crate::server::rejoin::REJOINED_FILE), "").unwrap();
+
+        let result = ensure_no_existing_cluster(&config).await;
+        assert!(matches!(result, Err(ServerError::ClusterExists { .. })), "{result:?}");
+    }
 
     #[test]
     fn the_listen_period_outlasts_the_pause_of_a_leader_without_a_quorum() {

@@ -25,6 +25,12 @@ impl MembersFile {
         serde_json::from_slice(&std::fs::read(work_dir.join(MEMBERS_FILE)).ok()?).ok()
     }
 
+    pub(super) fn remove(work_dir: &Path) {
+        if let Err(error) = std::fs::remove_file(work_dir.join(MEMBERS_FILE)) {
+            tracing::warn!(%error, "failed to remove {MEMBERS_FILE}");
+        }
+    }
+
     fn write(mut self, work_dir: &Path) -> std::io::Result<()> {
         let stored = Self::read(work_dir);
         self.was_voter |= stored.as_ref().is_some_and(|stored| stored.was_voter);

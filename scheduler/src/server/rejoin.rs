@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tepui_proto::address;
-use tepui_raft_store::{FenceReason, OpenError, Peer, RaftStore, RejoinOptions};
+use tepui_raft_store::{FenceReason, JoinError, OpenError, Peer, RaftStore, RejoinOptions};
 use tepui_std_ext::fs::{AtomicWrite, sync_dir};
 
 use super::members_file::MembersFile;
@@ -21,7 +21,7 @@ use crate::security::{self, Security};
 
 const REQUEST_FILE: &str = "rejoin-request.json";
 /// Lists the contacts of the last rejoin. If it exists, the node ID in the Raft store overrides `--node-id`.
-const REJOINED_FILE: &str = "rejoined";
+pub(super) const REJOINED_FILE: &str = "rejoined";
 /// The master then exits with the reason, and its next start tries again.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -84,7 +84,7 @@ pub enum RejoinError {
     #[error("its --port or --peer-port is 0")]
     NoFixedPorts,
     #[error(transparent)]
-    Join(#[from] tepui_raft_store::JoinError),
+    Join(#[from] JoinError),
     #[error(transparent)]
     Security(#[from] security::SecurityError),
     #[error("failed to write to its --work-dir: {0}")]
@@ -139,6 +139,10 @@ pub(super) async fn rejoin_unaided(config: &Config, cause: OpenError) -> Result<
     let member_of = if is_new { None } else { Some(members.cluster_id) };
 
     let rejoined = rejoin(config, Vec::new(), member_of).await;
+    if matches!(rejoined, Err(RejoinError::Join(JoinError::Refused(_)))) {
+        // This may be a stray copy of a live master. A later attempt would evict that one during its restart.
+        MembersFile::remove(&config.work_dir);
+    }
     rejoined.map_err(|error| ServerError::UnaidedRejoin { cause, error: Box::new(error) })
 }
 
