@@ -71,11 +71,11 @@ groups:
           summary: "The masters' states differ"
           runbook: docs/operations/troubleshooting.md#a-masters-state-differs-from-the-majority
       - alert: TepuiBackupFailed
-        expr: max without (instance) (tepui_master_problems{kind="backup_failed"}) > 0
+        expr: max without (instance) (tepui_master_problems{kind=~"backup_failed|backup_incomplete"}) > 0
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Scheduled backups fail"
+          summary: "Scheduled backups fail or are incomplete"
           runbook: docs/operations/troubleshooting.md#a-backup-has-failed-or-is-incomplete
       - alert: TepuiAgentLost
         expr: max without (instance) (tepui_master_problems{kind=~"agent_unreachable|agent_disconnected"}) > 0

@@ -38,7 +38,8 @@ pub(crate) enum CaptureError {
     MissingArtifact(ArtifactId, ArtifactError),
 }
 
-const ADVICE: &str = "retry, select another master with --from, or omit the files with --no-files";
+const ADVICE: &str =
+    "retry, or give `tepui raft backup` another master with --from, or omit the files with --no-files";
 
 /// A snapshot and its files, which stay on disk while this exists.
 pub(crate) struct CapturedBackup {
@@ -63,6 +64,11 @@ impl CapturedBackup {
     /// Returns whether the snapshot alone is written, which earlier releases can restore too.
     pub(crate) fn is_bare(&self) -> bool {
         self.pause.is_none() && self.artifacts.is_empty()
+    }
+
+    /// Returns whether checkpoint files are or may be missing.
+    pub(super) fn omits_files(&self) -> bool {
+        !self.warnings.is_empty()
     }
 
     /// Writes the backup. Blocks.

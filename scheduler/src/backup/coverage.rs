@@ -57,7 +57,8 @@ impl Coverage {
         } else if needs_copies && waiting["is_copied"] != true {
             self.warnings.push(format!(
                 "stream {name} cannot resume from this backup once it has closed its next file, because its waiting \
-                 rows have no copy in the cluster; use `tepui stream savepoint`, or see `checkpoint.max_waiting_size`"
+                 rows have no copy in the cluster; use `tepui stream savepoint`. Only an endless job with a current \
+                 driver copies them, up to `checkpoint.max_waiting_size`"
             ));
         }
 

@@ -44,6 +44,8 @@ enum AttemptError {
     Capture(#[from] CaptureError),
     #[error(transparent)]
     Series(#[from] SeriesError),
+    #[error("the previous backup has vanished, so its file system may not be mounted: {0}")]
+    Vanished(String),
     #[error("the backup's thread has failed: {0}")]
     Thread(#[from] io::Error),
 }
@@ -121,10 +123,8 @@ async fn run_attempt(app: &App, schedule: &BackupSchedule, series: &BackupSeries
     let (result, delay) = match Box::pin(take_backup(app, series)).await {
         Ok(newest) => {
             tracing::info!(location = newest.location, warnings = ?newest.warnings, "took a backup");
-            lock(&app.stats.backups).newest = Some(newest.clone());
-
-            let keep = schedule.keep;
-            let pruned = run_detached(series, move |series| series.prune(&newest, keep)).await;
+            let previous = lock(&app.stats.backups).newest.replace(newest.clone());
+            let pruned = prune_series(series, previous, newest, schedule.keep).await;
             // This master deletes no checkpoint file during a backup, so slow ones must leave a gap.
             (pruned, schedule.interval.saturating_sub(started_at.elapsed()).max(schedule.interval / 2))
         }
@@ -140,10 +140,24 @@ async fn run_attempt(app: &App, schedule: &BackupSchedule, series: &BackupSeries
     delay
 }
 
+async fn prune_series(
+    series: &BackupSeries,
+    previous: Option<VerifiedBackup>,
+    newest: VerifiedBackup,
+    keep: usize,
+) -> Result<(), AttemptError> {
+    if let Some(VerifiedBackup { id, location, .. }) = previous
+        && !run_detached(series, move |series| series.contains(id)).await?
+    {
+        return Err(AttemptError::Vanished(location));
+    }
+    run_detached(series, move |series| series.prune(&newest, keep)).await
+}
+
 async fn take_backup(app: &App, series: &BackupSeries) -> Result<VerifiedBackup, AttemptError> {
     let backup = capture(app).await?;
     let index = backup.snapshot.info().last.map_or(0, |last| last.index);
-    let id = BackupId { index, unix_seconds: unix_time_ms() / 1000 };
+    let id = BackupId { index, unix_seconds: unix_time_ms() / 1000, omits_files: backup.omits_files() };
     let content = Box::new(move |out: &mut dyn Write| backup.write_archive(out));
     run_detached(series, move |series| series.add(id, content)).await
 }

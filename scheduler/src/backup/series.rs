@@ -12,6 +12,8 @@ use super::Coverage;
 use super::target::{BackupContent, BackupTarget, PARTIAL_SUFFIX};
 use crate::offline::read_archive;
 
+const INCOMPLETE_SUFFIX: &str = "-incomplete.backup";
+
 /// Calls block.
 #[derive(Clone)]
 pub(super) struct BackupSeries {
@@ -23,6 +25,8 @@ pub(super) struct BackupSeries {
 pub(super) struct BackupId {
     pub(super) index: u64,
     pub(super) unix_seconds: u64,
+    /// The masters lacked checkpoint files. Such a name ends with `-incomplete.backup`.
+    pub(super) omits_files: bool,
 }
 
 /// A backup that has been read back in full.
@@ -62,9 +66,16 @@ impl BackupSeries {
         self.verify(id).inspect_err(|_| drop(self.target.remove(&name)))
     }
 
-    /// Removes the backups before `newest`, so that `keep` remain with it.
+    pub(super) fn contains(&self, id: BackupId) -> Result<bool, SeriesError> {
+        Ok(self.list("")?.contains(&id))
+    }
+
+    /// Removes the backups before `newest`, so that `keep` remain with it. The last one with all files always stays.
     pub(super) fn prune(&self, newest: &VerifiedBackup, keep: usize) -> Result<(), SeriesError> {
-        for id in self.list("")?.into_iter().rev().filter(|id| *id < newest.id).skip(keep.saturating_sub(1)) {
+        let ids = self.list("")?;
+        let complete = ids.iter().copied().rfind(|id| *id <= newest.id && !id.omits_files);
+        let excess = ids.into_iter().rev().filter(|id| *id < newest.id).skip(keep.saturating_sub(1));
+        for id in excess.filter(|id| Some(*id) != complete) {
             self.target.remove(&self.format_name(id)).map_err(self.fail("remove an old backup"))?;
         }
         Ok(())
@@ -91,13 +102,18 @@ impl BackupSeries {
 
     pub(super) fn format_name(&self, id: BackupId) -> String {
         let time = Timestamp::from_second(id.unix_seconds.cast_signed()).unwrap_or(Timestamp::UNIX_EPOCH);
-        format!("tepui-{}-{}-{}.backup", time.to_string().replace(['-', ':'], ""), id.index, self.cluster_id)
+        let suffix = if id.omits_files { INCOMPLETE_SUFFIX } else { ".backup" };
+        format!("tepui-{}-{}-{}{suffix}", time.to_string().replace(['-', ':'], ""), id.index, self.cluster_id)
     }
 
     fn parse_name(&self, name: &str) -> Option<BackupId> {
         let mut parts = name.split('-').skip(1);
         let unix_seconds = parts.next()?.parse::<Timestamp>().ok()?.as_second().try_into().ok()?;
-        let id = BackupId { unix_seconds, index: parts.next()?.parse().ok()? };
+        let id = BackupId {
+            unix_seconds,
+            index: parts.next()?.parse().ok()?,
+            omits_files: name.ends_with(INCOMPLETE_SUFFIX),
+        };
         (self.format_name(id) == name).then_some(id)
     }
 

@@ -88,7 +88,7 @@ async fn only_verified_backups_displace_older_ones_of_their_cluster_whatever_the
     let series =
         BackupSeries { target: Arc::new(BackupDirectory(root.clone())), cluster_id: "a-1".to_owned() };
     let former = BackupSeries { cluster_id: "b-1".to_owned(), ..series.clone() };
-    let id = |index| BackupId { index, unix_seconds: 1_800_000_000 - index };
+    let id = |index| BackupId { index, unix_seconds: 1_800_000_000 - index, omits_files: index >= 20 };
 
     former.add(id(1), to_content(&archive)).unwrap();
     fs::write(root.join(format!("{}.partial", series.format_name(id(2)))), "torn").unwrap();
@@ -105,11 +105,16 @@ async fn only_verified_backups_displace_older_ones_of_their_cluster_whatever_the
     assert_eq!(names, [series.format_name(id(11)), series.format_name(id(10)), former.format_name(id(1))]);
     assert_eq!(names[0], "tepui-20270115T075949Z-11-a-1.backup");
     assert_eq!(series.verify_newest().unwrap().unwrap().id, id(11));
+
+    for index in [20, 21] {
+        series.prune(&series.add(id(index), to_content(&archive)).unwrap(), 1).unwrap();
+    }
+    assert_eq!([10, 11, 20, 21].map(|index| series.contains(id(index)).unwrap()), [false, true, false, true]);
 }
 
 #[test]
 fn a_new_leader_waits_for_the_rest_of_the_interval_unless_a_clock_is_wrong() {
-    let newest = Some(BackupId { index: 1, unix_seconds: 100 });
+    let newest = Some(BackupId { index: 1, unix_seconds: 100, omits_files: false });
     let delays =
         [99, 100, 140, 170].map(|now| find_delay(newest, Duration::from_secs(60), now * 1000).as_secs());
     assert_eq!(delays, [0, 60, 20, 0]);

@@ -12,7 +12,7 @@ pub(super) fn check(status: &ScheduleStatus, now: Instant) -> Option<Problem> {
     let (kind, what, cause) = match status.find_failure(now) {
         Some(why) => {
             let remedy =
-                "Make --backup-path usable on every master; the leader retries. Until then, back up by hand.";
+                "Fix that; the leader retries. Under systemd, a directory must be in ReadWritePaths=.";
             let cause = Cause::new(why, remedy, "tepui raft backup tepui.backup");
             (problem::BACKUP_FAILED, "The scheduled backup has failed", cause)
         }

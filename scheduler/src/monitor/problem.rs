@@ -45,6 +45,7 @@ kinds! {
     MASTER_DISK: "master_disk", Warning, 0, "a-masters-disk-is-full-or-slow";
     CHECKPOINT_COPIES: "checkpoint_copies", Warning, 10_000, "a-master-lacks-checkpoint-files";
     BACKUP_FAILED: "backup_failed", Warning, 0, "a-backup-has-failed-or-is-incomplete";
+    BACKUP_INCOMPLETE: "backup_incomplete", Warning, 0, "a-backup-has-failed-or-is-incomplete";
     AGENT_DUPLICATE: "agent_duplicate", Warning, 0, "two-agents-have-one-id";
     AGENT_DISCONNECTED: "agent_disconnected", Warning, 3_000, "an-agent-is-lost";
     VOLUME_UNCLAIMED: "volume_unclaimed", Warning, 0, "a-volume-is-missing-or-unclaimed";
@@ -73,7 +74,6 @@ kinds! {
     JOB_WAITING: "job_waiting", Warning, 2_000, "a-job-or-driver-waits";
     SCHEDULE_SUSPENDED: "schedule_suspended", Warning, 0, "a-schedule-is-suspended";
     FRAMEWORK_AT_QUOTA: "framework_at_quota", Warning, 5_000, "a-job-or-driver-waits";
-    BACKUP_INCOMPLETE: "backup_incomplete", Info, 0, "a-backup-has-failed-or-is-incomplete";
     SERVICE_NAME_TAKEN: "service_name_taken", Info, 0, "a-route-is-not-served";
 }
 

@@ -336,7 +336,6 @@ impl Job {
                 context.freed_slots.on_success(context.now_ms, &task);
             }
             self.on_attempt_ended(context, record, outcome);
-            self.abort_restored_run(context, record.run, outcome);
         }
 
         if outcome != TaskEnd::Succeeded {

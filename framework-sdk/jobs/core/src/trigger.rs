@@ -13,7 +13,7 @@ use crate::context::{Context, Deadlines};
 use crate::job::{Job, WaitingReason};
 use crate::schedule::{MissedPolicy, OverlapPolicy, Schedule};
 use crate::storage::store::LAUNCH_LIMIT_PERCENT;
-use crate::tasks::{RETRY_INTERVAL_MS, TaskEnd};
+use crate::tasks::RETRY_INTERVAL_MS;
 
 /// A run that is later than this was missed. An election or a restart of the driver takes less.
 const MISSED_AFTER_MS: u64 = 10_000;
@@ -61,30 +61,14 @@ impl Job {
         self.edit().queued = false;
         self.schedule_after(context.restored_at_ms);
 
-        for number in Vec::from_iter(self.active_runs().map(|run| run.status.run)) {
-            self.abort_restored_run(context, number, TaskEnd::NotStarted);
-        }
-    }
-
-    /// Starts no further task of a scheduled run from before a restore, once a task's `outcome` shows that the run may
-    /// have continued in the former cluster. Its running tasks may finish.
-    pub(crate) fn abort_restored_run(&mut self, context: &Context, number: u64, outcome: TaskEnd) {
-        let Some(position) = self.record.runs.iter().position(|run| run.status.run == number) else { return };
-        let run = &self.record.runs[position];
-        let is_restored =
-            run.status.scheduled_at_ms.is_some() && run.status.started_at_ms < context.restored_at_ms;
-        if !is_restored || run.aborted {
-            return;
-        }
-
-        let may_have_continued = match outcome {
-            TaskEnd::Lost => true,
-            TaskEnd::NotStarted => self.tasks.values().all(|task| task.record.run != number),
-            TaskEnd::Succeeded | TaskEnd::Failed | TaskEnd::Preempted => false,
-        };
-        if may_have_continued {
-            self.edit().runs[position].aborted = true;
-            self.log(context.now_ms, &format!("run {number} starts no more tasks: {RESTORE_REASON}"));
+        // Any waiting or lost task of such a run may have finished since. Those that still run may continue.
+        for position in 0..self.record.runs.len() {
+            let run = &mut self.edit().runs[position];
+            if run.is_active() && run.status.scheduled_at_ms.is_some() {
+                run.aborted = true;
+                let event = format!("run {} starts no more tasks: {RESTORE_REASON}", run.status.run);
+                self.log(context.now_ms, &event);
+            }
         }
     }
 

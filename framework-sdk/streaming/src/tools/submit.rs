@@ -28,7 +28,7 @@ use crate::runtime::driver::{EXIT_DATA, memory, scalars};
 use crate::runtime::environment;
 use crate::runtime::program::attach_program;
 use crate::runtime::savepoint::Savepoint;
-use crate::storage::register::REGISTER_KEY;
+use crate::storage::register::{REGISTER_KEY, RegisterSummary};
 
 /// Resources of a driver. It computes little, but holds the open windows in memory.
 const DRIVER_CPUS: f64 = 0.5;
@@ -132,9 +132,8 @@ pub async fn inherit_savepoint(client: &Client, spec: &mut DriverSpec) -> anyhow
     let name = spec.name().to_owned();
     let drivers = client.get_drivers(Some(&name)).await.context("look up the driver")?;
     let before = drivers.first().and_then(|driver| driver.spec.as_ref()?.command.as_ref());
-    // This has no further effect, but without it an unchanged job would count as changed.
     if let Some(request) = before.and_then(|command| environment::get(command, environment::REALIGNMENT)) {
-        environment::set(spec.command.get_or_insert_default(), environment::REALIGNMENT, request.to_owned());
+        inherit_realignment(client, spec, request).await?;
     }
 
     let Some(dir) = before.and_then(|command| environment::get(command, environment::SAVEPOINT)) else {
@@ -180,6 +179,16 @@ pub async fn inherit_memory(client: &Client, spec: &mut DriverSpec) -> anyhow::R
     let mut drivers = client.get_drivers(Some(&job.name)).await.context("look up the driver")?;
     if let Some(previous) = drivers.pop().and_then(|driver| driver.spec) {
         memory::inherit(spec, &previous, job.driver_max_mem_mib);
+    }
+    Ok(())
+}
+
+/// Keeps a request that a driver has accepted. It has no further effect, but an unchanged job would differ without it.
+async fn inherit_realignment(client: &Client, spec: &mut DriverSpec, request: &str) -> anyhow::Result<()> {
+    let stored = client.state_get(spec.name(), REGISTER_KEY).await.context("look up the job's position")?;
+    let accepted = RegisterSummary::parse(stored.value()).and_then(|register| register.realignment);
+    if let Some(generation) = accepted.filter(|generation| generation.to_string() == request) {
+        request_realignment(spec, generation);
     }
     Ok(())
 }

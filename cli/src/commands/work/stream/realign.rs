@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use tepui_sdk::artifacts;
 use tepui_sdk::tepui::operator::DriverState;
+use tepui_streaming::job::{Input, SinkTarget};
 use tepui_streaming::submit::request_realignment;
 
 use super::savepoint::find_job;
@@ -23,6 +24,9 @@ keep their later rows, and may get them again. Rows that a restored database lac
 pub(super) struct RealignArgs {
     /// Job name.
     name: String,
+    /// Confirm for a job from HTTP or TCP to files, whose later files may be the only copy of their records.
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -30,11 +34,19 @@ pub(super) struct RealignArgs {
 pub(super) async fn run(args: RealignArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let name = &args.name;
-    let (driver, _) = find_job(&client, name).await?;
+    let (driver, job) = find_job(&client, name).await?;
     anyhow::ensure!(
         driver.state() == DriverState::DriverFailed,
         "{name} is {}, and only a failed job can be realigned; see `tepui stream status {name}`",
         drivers::state_name(&driver)
+    );
+
+    let moves_only_copy =
+        matches!(job.source.input, Input::Received(_)) && matches!(job.sink.target, SinkTarget::Files);
+    anyhow::ensure!(
+        args.yes || !moves_only_copy,
+        "the records that {name} has received since the backup will be only in .superseded, unless their senders \
+         repeat them; add --yes to confirm"
     );
 
     let mut spec = driver.spec.clone().unwrap_or_default();

@@ -37,6 +37,11 @@ pub(crate) fn load_jobs(
             let parsed = String::from_utf8_lossy(&value).parse::<u64>();
             let time_ms = parsed.map_err(|error| RecordError { key, reason: error.to_string() })?;
             context.restored_at_ms = time_ms.min(context.now_ms);
+            if time_ms > context.now_ms {
+                // A clock that was ahead must not make every later driver skip runs.
+                let record = (RESTORED_AT_KEY.to_owned(), Some(Bytes::from(context.now_ms.to_string())));
+                context.store.enqueue(vec![record]);
+            }
         } else if let Some(page) = ExpiredKeys::parse_key(&key) {
             let loaded = context.expired_keys.load_page(page, &value, context.now_ms);
             loaded.map_err(|reason| RecordError { key, reason })?;

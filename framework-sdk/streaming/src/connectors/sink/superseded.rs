@@ -1,6 +1,6 @@
 //! Superseded output: the files that a sink got after the backup from which its job was restored.
 //!
-//! They move to `.superseded/<generation>/<path>.superseded`, where neither a table's reader nor a pattern such as
+//! They move to `.superseded/<unique name>/<path>.superseded`, where neither a table's reader nor a pattern such as
 //! `**/*.parquet` finds them. Nothing deletes them, because their input may be gone.
 
 use std::fs;
@@ -9,7 +9,7 @@ use tracing::warn;
 
 use super::rolling::list_rolled_files;
 use crate::storage::register::Register;
-use crate::storage::{Disk, FileFault, StorageLocation};
+use crate::storage::{Disk, FileFault, StorageLocation, names};
 
 pub(crate) const SUPERSEDED: &str = ".superseded";
 
@@ -35,8 +35,10 @@ pub(crate) fn supersede_later_files(
         paths.extend(root.join(dir).list()?.iter().map(|name| format!("{dir}/{name}")));
     }
 
+    // Restoring one backup twice repeats its batches and generations.
+    let dir = names::unique(register.committed.batch, register.generation, "later");
     for path in &paths {
-        move_file(root, disk, path, &format!("{SUPERSEDED}/{}/{path}{SUPERSEDED}", register.generation))?;
+        move_file(root, disk, path, &format!("{SUPERSEDED}/{dir}/{path}{SUPERSEDED}"))?;
     }
     if root.is_directory() {
         for dir in batch_dirs.iter().map(|dir| root.path.join(dir)) {

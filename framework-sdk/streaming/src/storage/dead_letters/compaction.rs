@@ -66,11 +66,14 @@ impl Compaction {
         index.segments.retain(|segment| batch_prefix(job, segment.last + 1) > start);
         index.merged_below = index.merged_below.max(index.expired_below);
 
-        let batches = self.list_batches(index)?;
-        if batches.values().map(Vec::len).sum::<usize>() < MIN_MERGED_FILES
-            || index.segments.len() >= MAX_SEGMENTS
-        {
+        let dir = self.job.checkpoint.dead_letter_dir().path;
+        let batches = self.select_batches(cluster.list_all(&dir)?, index);
+        if batches.values().map(Vec::len).sum::<usize>() < MIN_MERGED_FILES {
             return Ok(());
+        }
+        if index.segments.len() >= MAX_SEGMENTS {
+            let reason = "there are too many; purge them, or set `checkpoint.dead_letter_retention`";
+            return Err(FileFault::io("merge the files in", &dir)(std::io::Error::other(reason)));
         }
 
         let (mut segment, content) = self.read_batches(&batches)?;
@@ -84,17 +87,17 @@ impl Compaction {
     }
 
     /// Returns the names of the files to merge, by batch.
-    fn list_batches(&self, index: &DeadLetterIndex) -> Result<BTreeMap<u64, Vec<String>>, FileFault> {
+    fn select_batches(&self, names: Vec<String>, index: &DeadLetterIndex) -> BTreeMap<u64, Vec<String>> {
         let job = &self.job;
         let mut batches: BTreeMap<u64, Vec<String>> = BTreeMap::new();
-        for name in BTreeSet::from_iter(job.checkpoint.dead_letter_dir().list()?) {
+        for name in BTreeSet::from_iter(names) {
             let Some(batch) = parse_batch(&job.name, &name) else { continue };
             let counts = !self.moved_batches.contains(&batch) && !job.revisions.supersedes(&job.name, &name);
             if counts && (index.merged_below..self.committed).contains(&batch) {
                 batches.entry(batch).or_default().push(name);
             }
         }
-        Ok(batches)
+        batches
     }
 
     /// Reads as many batches as one file takes. If that is none, the segment keeps the first batch's own files.

@@ -25,6 +25,7 @@ pub(crate) struct RegisterSummary {
     pub(crate) paths: BTreeMap<String, PathBuf>,
     pub(crate) moved_batches: BTreeSet<u64>,
     pub(crate) rejections_counted: bool,
+    pub(crate) realignment: Option<u64>,
     pub(crate) revisions: Revisions,
 }
 

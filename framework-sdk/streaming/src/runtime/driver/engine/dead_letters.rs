@@ -16,6 +16,8 @@ use crate::storage::register::{RegisterStore, StoreError};
 /// The time between passes while dead letters arrive, and while they only age.
 const BUSY_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+/// Failures become a warning of the job once they have lasted this long.
+const WARNING_DELAY: Duration = Duration::from_secs(60);
 
 /// The state of the upkeep in one driver.
 pub(super) struct DeadLetterKeeper {
@@ -27,6 +29,8 @@ pub(super) struct DeadLetterKeeper {
     must_release: bool,
     /// The last pass has changed the files, so the next one follows at once.
     has_progressed: bool,
+    /// Since when passes have failed, and the last error.
+    failure: Option<(Instant, String)>,
 }
 
 struct PassOutcome {
@@ -55,7 +59,13 @@ impl DeadLetterKeeper {
             seen_records: Some(0),
             must_release: true,
             has_progressed: false,
+            failure: None,
         }
+    }
+
+    pub(super) fn find_warning(&self) -> Option<String> {
+        let (_, error) = self.failure.as_ref().filter(|(since, _)| since.elapsed() >= WARNING_DELAY)?;
+        Some(format!("dead letters accumulate: {error}"))
     }
 
     fn is_due(&self, job: &Job, records: u64, now: Instant) -> bool {
@@ -86,7 +96,12 @@ impl<S: RegisterStore, X, P> Engine<S, X, P> {
         };
 
         if let Err(error) = result {
-            warn!(%error, "failed to merge or expire dead letters; will retry");
+            let since = self.dead_letters.failure.take().map(|(since, _)| since);
+            if since.is_none() {
+                warn!(%error, "failed to merge or expire dead letters; will retry");
+            }
+
+            self.dead_letters.failure = Some((since.unwrap_or_else(Instant::now), error.to_string()));
             self.dead_letters.seen_records = None;
             self.dead_letters.must_release = true;
         }
@@ -132,6 +147,9 @@ impl<S: RegisterStore, X, P> Engine<S, X, P> {
         let has_progressed = next.segments != stored.segments || next.expired_below != stored.expired_below;
         self.dead_letters.has_progressed = has_progressed;
         self.dead_letters.must_release = has_progressed;
-        Ok(result?)
+        result?;
+
+        self.dead_letters.failure = None;
+        Ok(())
     }
 }

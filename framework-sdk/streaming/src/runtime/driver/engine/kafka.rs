@@ -38,7 +38,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     pub(super) async fn report_warnings(&mut self) -> Result<(), EngineError> {
         let has_mirror =
             matches!(&self.enumerator, SplitEnumerator::Kafka(kafka) if kafka.mirror().is_some());
-        if !has_mirror && !matches!(self.enumerator, SplitEnumerator::Received(_)) {
+        if !has_mirror
+            && !matches!(self.enumerator, SplitEnumerator::Received(_))
+            && self.register.warning.is_none()
+        {
             return Ok(());
         }
         self.store_warning(self.find_warning()).await
@@ -55,6 +58,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     fn combine_warnings(&self, of_mirror: Option<String>) -> Option<String> {
         let all =
             find_wal_warning(&self.setup.job).into_iter().chain(self.setup.slots.warning()).chain(of_mirror);
+        let all = all.chain(self.dead_letters.find_warning());
         let text = all.reduce(|first, second| format!("{first}; {second}"))?;
         Some(text.chars().take(MAX_ERROR_CHARS).collect())
     }

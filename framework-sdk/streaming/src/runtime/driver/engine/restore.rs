@@ -3,13 +3,14 @@
 use tracing::{info, warn};
 
 use super::{Engine, SlotExecutor, blocking};
+use crate::connectors::sink::Refused;
 use crate::connectors::sink::rolling::repair_from_copies;
 use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
 use crate::language::job::{Input, Job};
 use crate::runtime::driver::EngineError;
 use crate::runtime::probe::Probe;
-use crate::storage::Disk;
 use crate::storage::register::{Register, RegisterExtension, RegisterStore};
+use crate::storage::{Disk, FileFault, read_verified};
 
 /// Prepares a register that `generation` is about to claim, if a former cluster has written it.
 pub(super) async fn adopt_restored(
@@ -30,8 +31,10 @@ pub(super) async fn adopt_restored(
     if drops_plan {
         register.plan = None;
     }
-    // The batch gets other dead letters, or the same under other names.
-    if drops_plan || (job.checkpoint.is_in_cluster() && register.committed.batch > 0) {
+    // The batch gets other dead letters, or the same under other names. For a job without a batch, the revision also
+    // says that later files in its sink are its own, unless it had failed, possibly because they were not.
+    let has_started = register.committed.batch > 0 || register.trouble.is_none();
+    if drops_plan || (job.checkpoint.is_in_cluster() && has_started) {
         extension.revisions.insert(register.committed.batch + 1, generation);
     }
 
@@ -56,8 +59,44 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         // Sinks are not fenced, so only one driver may act on a request. If it dies, its successor stops as before.
         let extension = RegisterExtension { realignment: Some(request), ..self.extension.clone() };
         self.write_extended(self.register.clone(), extension).await?;
+
+        let job = self.setup.job.clone();
+        let disk = self.setup.disk;
+        let register = self.register.clone();
+        let extension = self.extension.clone();
+        match blocking(move || verify_files(&job, disk, &register, &extension)).await? {
+            Err(fault) if fault.is_absent() || fault.is_final() => {
+                let message = format!(
+                    "it was not realigned, because the job cannot resume from this backup: {fault}; restore that \
+                     file, or start another job from a savepoint"
+                );
+                return Err(Refused { key: "sink", message }.into());
+            }
+            verified => verified?,
+        }
+
         self.publisher.realign(&self.setup.job, self.setup.disk, &self.register, &self.stalls).await
     }
+}
+
+/// Checks that the job has its waiting rows and its state.
+fn verify_files(
+    job: &Job,
+    disk: Disk,
+    register: &Register,
+    extension: &RegisterExtension,
+) -> Result<(), FileFault> {
+    if let Some(waiting) = &extension.waiting_output {
+        repair_from_copies(job, disk, waiting)?;
+        for file in waiting.files().chain(&waiting.closed) {
+            read_verified(&job.staging_dir(), file)?;
+        }
+    }
+
+    for file in register.committed.state.files().chain(extension.state_files()) {
+        read_verified(&job.checkpoint.state_dir(), file)?;
+    }
+    Ok(())
 }
 
 fn is_same_cluster(generation: u64, other: u64) -> bool {

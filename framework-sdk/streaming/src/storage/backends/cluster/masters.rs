@@ -24,6 +24,11 @@ pub(super) trait CheckpointStore: Send + Sync {
     fn retain(&self, rules: &[RetentionRule]) -> Result<(), CheckpointError>;
     fn read_secret(&self) -> Result<String, CheckpointError>;
     fn is_throttled(&self) -> bool;
+
+    /// Like [`Self::list`], but fails unless every master responds.
+    fn list_all(&self, dir: &str) -> Result<Vec<String>, CheckpointError> {
+        self.list(dir)
+    }
 }
 
 /// As whom a process uses a job's store.
@@ -92,6 +97,18 @@ impl CheckpointStore for MastersStore {
         let dir = dir.to_owned();
         let listing = call(async move { client.list(&dir).await })?;
         Ok(listing.files.into_keys().collect())
+    }
+
+    fn list_all(&self, dir: &str) -> Result<Vec<String>, CheckpointError> {
+        let client = self.open()?;
+        let dir = dir.to_owned();
+        let listing = call(async move { client.list(&dir).await })?;
+        match listing.unreachable.first() {
+            Some(master) => Err(CheckpointError::Unavailable(format!(
+                "master {master} does not respond; start or remove it"
+            ))),
+            None => Ok(listing.files.into_keys().collect()),
+        }
     }
 
     fn retain(&self, rules: &[RetentionRule]) -> Result<(), CheckpointError> {

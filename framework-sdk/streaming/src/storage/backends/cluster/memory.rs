@@ -30,7 +30,11 @@ impl MemoryStore {
     /// Returns `job` with its checkpoint in this store, as a new process would have it.
     pub(crate) fn keep(&self, job: &Job) -> Job {
         let shards = i64::try_from(job.checkpoint.shards).unwrap();
-        let section = toml::Table::from_iter([("shards".to_owned(), shards.into())]);
+        let waiting_bytes = job.checkpoint.max_waiting_bytes.cast_signed();
+        let section = toml::Table::from_iter([
+            ("shards".to_owned(), shards.into()),
+            ("max_waiting_size".to_owned(), waiting_bytes.into()),
+        ]);
         let job =
             Job::from_toml_str(&edit(job.as_toml(), &[("checkpoint", section.into())]).unwrap()).unwrap();
         job.checkpoint.cluster().unwrap().connect_to(Arc::new(self.clone()), Duration::ZERO);

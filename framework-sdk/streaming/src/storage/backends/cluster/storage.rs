@@ -134,6 +134,11 @@ impl ClusterStorage {
         Ok(SealingKey::derive(self.read_secret(path)?.as_bytes(), &purpose))
     }
 
+    /// Lists `dir` on every master. Any one of them may have the only intact copy of a file.
+    pub(crate) fn list_all(&self, dir: &Path) -> Result<Vec<String>, FileFault> {
+        self.request("list", dir, OnOutage::Fail, |store| store.list_all(dir_of(dir)))
+    }
+
     /// Writes a file that the job can do without, so it fails if the store is full or unavailable.
     pub(crate) fn try_write(&self, path: &Path, content: Vec<u8>) -> Result<(), FileFault> {
         let content = Bytes::from(content);

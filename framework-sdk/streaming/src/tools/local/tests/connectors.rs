@@ -8,10 +8,11 @@ use serde_json::{Value, json};
 
 use crate::language::job::{Job, SinkTarget, SslMode};
 use crate::runtime::driver::NoProbe;
+use crate::runtime::environment::DriverOptions;
 use crate::storage::Disk;
 use crate::storage::register::Totals;
 use crate::testing::{Apache, Broker};
-use crate::tools::local::{MemoryRegister, run_generation};
+use crate::tools::local::{MemoryRegister, run_generation, run_with_options};
 
 /// A finite job that writes to the topic `name`.
 struct Fixture<'a> {
@@ -27,14 +28,24 @@ impl<'a> Fixture<'a> {
     }
 
     async fn run(&self, settings: &str) -> Result<Totals, String> {
+        self.run_with(settings, DriverOptions::default()).await
+    }
+
+    async fn run_with(&self, settings: &str, options: DriverOptions) -> Result<Totals, String> {
         let (name, root, brokers) = (self.name, self.dir.path().display(), self.broker.servers());
         let job = Job::from_toml_str(&format!(
             "name = '{name}'\nslots = 1\ncheckpoint.path = '{root}/state'\nbatch.interval_ms = 10\n\
              sink.kind = 'kafka'\nsink.brokers = '{brokers}'\nsink.topic = '{name}'\nsource.finite = true\n{settings}"
         )).unwrap();
-        let result =
-            run_generation(&job, &self.register, self.register.next_generation(), NoProbe, Disk::VOLATILE)
-                .await;
+        let result = run_with_options(
+            &job,
+            &self.register,
+            self.register.next_generation(),
+            NoProbe,
+            Disk::VOLATILE,
+            options,
+        )
+        .await;
         result.map(|register| register.totals).map_err(|error| error.to_string())
     }
 
@@ -125,9 +136,8 @@ async fn a_job_that_is_behind_its_marker_stops() {
     let error = fixture.run(&job).await.unwrap_err();
     assert!(error.contains("already has batch 9"), "{error}");
 
-    assert!(error.contains(topic), "{error}");
-    let rewound = error[error.find('{').unwrap()..=error.find('}').unwrap()].to_owned();
-    let _written = producer.send(Record::new(topic, rewound.into_bytes())).await.unwrap();
+    assert!(error.contains("`tepui stream realign rows`"), "{error}");
+    fixture.run_with(&job, DriverOptions { realignment: Some(2), ..DriverOptions::default() }).await.unwrap();
     fixture.run(&job).await.unwrap();
     assert_eq!(fixture.read_output().await.len(), 1);
 }

@@ -219,6 +219,38 @@ async fn a_database_from_before_at_or_after_the_backup_continues() {
 }
 
 #[tokio::test]
+async fn a_backup_from_before_the_first_batch_resumes_twice_and_no_later_file_is_lost() {
+    for sink in [ROLLED, BY_BATCH] {
+        let dir = tempfile::tempdir().unwrap();
+        let job = create_job(dir.path(), sink);
+        let masters = Masters::default();
+        masters.run_to(&job, Point::Recovered, 0).await;
+        let backups = [masters.back_up(), masters.back_up()];
+        masters.finish(&job, DriverOptions::default()).await.unwrap();
+
+        let files = published_files(&job.sink.path).unwrap().len();
+        for backup in backups {
+            backup.finish_with_realignment(&job).await;
+            assert_each_row_once(&job.sink.path, sink);
+        }
+        assert_eq!(list_files(&job.sink.path.join(".superseded")).len(), 2 * files);
+    }
+}
+
+#[tokio::test]
+async fn a_job_that_cannot_resume_leaves_its_sink_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = create_job(dir.path(), &format!("{ROLLED}\ncheckpoint.max_waiting_size = 0"));
+    let backup = run_past_backup(&job, Point::Published).await;
+
+    let options =
+        DriverOptions { realignment: Some(backup.register.next_generation()), ..DriverOptions::default() };
+    let error = backup.finish(&job, options).await.unwrap_err();
+    assert!(error.to_string().contains("was not realigned"), "{error}");
+    assert_each_row_once(&job.sink.path, "after the refusal");
+}
+
+#[tokio::test]
 async fn a_full_store_delays_the_copies_of_waiting_rows_and_no_commit() {
     let dir = tempfile::tempdir().unwrap();
     let job = create_job(dir.path(), ROLLED);
