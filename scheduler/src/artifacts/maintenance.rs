@@ -12,7 +12,7 @@ use tepui_proto::artifact::ArtifactId;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::retention::{References, find_references, find_resumable_references, select_garbage};
+use super::retention::{References, find_references, select_garbage};
 use super::{ArtifactError, ArtifactStore, run_blocking};
 use crate::runtime::applied_state::AppliedState;
 
@@ -59,13 +59,12 @@ impl ArtifactStore {
 
         let disk = self.disk.clone();
         let latest = state.latest();
-        let (absent, required, ids) = run_blocking(move || {
-            let required = find_references(&latest.registry);
-            let ids = &required | &find_resumable_references(&latest.registry);
-            Ok((disk.renew_all(&ids), required, ids))
+        let (absent, ids) = run_blocking(move || {
+            let ids = find_references(&latest.registry);
+            Ok((disk.renew_all(&ids), ids))
         })
         .await?;
-        self.missing.store(absent.iter().filter(|id| required.contains(id)).count(), Ordering::Relaxed);
+        self.missing.store(absent.len(), Ordering::Relaxed);
         missing.send_replace(absent);
 
         let disk = self.disk.clone();

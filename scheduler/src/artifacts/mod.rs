@@ -121,15 +121,6 @@ impl ArtifactStore {
         self.disk.limits
     }
 
-    /// Returns the artifacts of terminated drivers that can resume, as far as this master has them.
-    pub(crate) fn list_resumable(&self, registry: &Registry) -> Vec<ArtifactId> {
-        let stored = self.disk.list();
-        retention::find_resumable_references(registry)
-            .into_iter()
-            .filter(|id| stored.contains_key(id))
-            .collect()
-    }
-
     /// Returns the bounds of a top-level role on this master.
     pub(crate) fn find_role_bounds(&self, registry: &Registry, role: &str) -> RoleBounds {
         RoleBounds::new(registry, &self.disk.limits, role)

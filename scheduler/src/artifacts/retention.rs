@@ -39,15 +39,18 @@ pub(super) struct References {
     pub(super) current_at: Option<Instant>,
 }
 
-/// Returns the artifacts of active drivers, jobs, executors, framework labels, and tasks that have not reached their
-/// agent. The registry drops a task's command once the agent has it.
+/// Returns the artifacts of active and resumable drivers, jobs, executors, framework labels, and tasks that have not
+/// reached their agent. The registry drops a task's command once the agent has it.
 pub(crate) fn find_references(registry: &Registry) -> BTreeSet<ArtifactId> {
     let mut ids = BTreeSet::new();
     let mut add = |command: &v1::CommandInfo| {
         ids.extend(command.uris.iter().filter_map(|uri| ArtifactId::from_uri(uri.value())));
     };
 
-    let drivers = registry.drivers.values().filter(|driver| !driver.has_ended());
+    let drivers = registry
+        .drivers
+        .values()
+        .filter(|driver| !driver.has_ended() || registry.is_driver_resumable(driver));
     for command in drivers.filter_map(|driver| driver.spec.as_ref()?.command.as_ref()) {
         add(command);
     }
@@ -66,14 +69,6 @@ pub(crate) fn find_references(registry: &Registry) -> BTreeSet<ArtifactId> {
 
     add_job_references(registry, &mut ids);
     ids
-}
-
-/// Returns the artifacts of terminated drivers that can resume. They are kept and copied, but nothing waits for one
-/// that is missing, because releases before 0.4.0 deleted them.
-pub(super) fn find_resumable_references(registry: &Registry) -> BTreeSet<ArtifactId> {
-    let drivers = registry.drivers.values().filter(|driver| registry.is_driver_resumable(driver));
-    let commands = drivers.filter_map(|driver| driver.spec.as_ref()?.command.as_ref());
-    commands.flat_map(|command| &command.uris).filter_map(|uri| ArtifactId::from_uri(uri.value())).collect()
 }
 
 /// Adds the artifacts of every stored version of a job, and of every queued command, whatever the state of its driver.

@@ -159,7 +159,6 @@ async fn try_capture(app: &App) -> Result<CapturedBackup, CaptureError> {
 
     let mut ids = find_references(&before.registry);
     ids.extend(find_references(&after.registry));
-    ids.extend(app.artifacts.list_resumable(&after.registry));
     backup.artifacts = capture_artifacts(app, Vec::from_iter(ids)).await?;
     Ok(backup)
 }

@@ -8,15 +8,23 @@ use tepui_proto::tepui::operator::DriverState;
 
 use crate::registry::{DriverRecord, Registry};
 
-/// The registers that only describe runs that are over.
-const REPORT_KEYS: [&str; 4] = ["tepui.failure", "tepui.warnings", "tepui.spark.checkpoints", "flink.job"];
+const FLINK_KEY: &str = "flink.job";
+/// The registers that a driver may have without any state.
+const REPORT_KEYS: [&str; 4] = ["tepui.failure", "tepui.warnings", "tepui.spark.checkpoints", FLINK_KEY];
 
 impl Registry {
     /// Returns whether a driver has terminated before the end of its work, and has state to resume from.
     pub fn is_driver_resumable(&self, driver: &DriverRecord) -> bool {
+        if !driver.has_ended() {
+            return false;
+        }
+        if self.register(driver.name(), FLINK_KEY).is_some_and(|record| has_restore_point(&record.value)) {
+            return true;
+        }
+
         // A stream that is stopped exits as successfully as one whose input has ended.
         let has_succeeded = driver.state() == DriverState::DriverFinished;
-        if !driver.has_ended() || (has_succeeded && !has_variable(driver, PUBLISH_ONLY_VARIABLE)) {
+        if has_succeeded && !has_variable(driver, PUBLISH_ONLY_VARIABLE) {
             return false;
         }
 
@@ -34,6 +42,13 @@ impl Registry {
             progress != StreamProgress::NotStarted
         }
     }
+}
+
+/// Returns whether the record of a Flink job names a savepoint or checkpoint for its next submission. The plugin writes
+/// JSON without spaces, in which these sequences cannot be part of a string.
+fn has_restore_point(record: &[u8]) -> bool {
+    let json = String::from_utf8_lossy(record);
+    json.contains(r#""restore":""#) && !json.contains(r#""state":"FINISHED""#)
 }
 
 fn has_variable(driver: &DriverRecord, name: &str) -> bool {

@@ -58,6 +58,10 @@ fn only_a_driver_that_cannot_resume_is_evicted() {
         (DriverFailed, STREAM, "stream", position(0, false, "files"), false),
         (DriverFailed, STREAM, "waiting", String::new(), false),
         (DriverKilled, &[], "flink.run.1.checkpoints", String::new(), true),
+        (DriverFinished, &[], "flink.job", json!({"state": "STOPPED", "restore": "/s"}).to_string(), true),
+        (DriverFailed, &[], "flink.job", json!({"state": "CANCELED", "restore": "/c"}).to_string(), true),
+        (DriverFinished, &[], "flink.job", json!({"state": "FINISHED", "restore": "/s"}).to_string(), false),
+        (DriverFailed, &[], "flink.job", json!({"state": "FAILED", "restore": null}).to_string(), false),
         (DriverFailed, &[], "tepui.failure", String::new(), false),
         (DriverFinished, &[], "result", String::new(), false),
     ] {
