@@ -75,31 +75,69 @@ impl SecretResolver {
 
         Err(SecretError::Unavailable(last_error))
     }
+
+    /// Returns a client for background work, unless the cluster is not secure.
+    pub(super) fn open_poller(&self) -> Option<SecretPoller> {
+        let masters = self.0.as_deref().filter(|_| self.is_secure())?;
+        let mut addresses = merge_addresses(&masters.configured, &masters.reported.borrow().clone());
+        addresses.shuffle(&mut rand::rng());
+        Some(SecretPoller { client: masters.build_client().ok()?, addresses })
+    }
+}
+
+/// Sends all its requests over one connection. It does not retry, and takes no permit from the launches.
+pub(super) struct SecretPoller {
+    client: reqwest::Client,
+    /// The masters that have not failed yet.
+    addresses: Vec<String>,
+}
+
+impl SecretPoller {
+    pub(super) async fn fetch(&mut self, request: &ReleaseRequest) -> Result<Values, SecretError> {
+        while let Some(address) = self.addresses.last() {
+            let result = send(&self.client, address, request).await;
+            if !matches!(result, Err(SecretError::Unavailable(_))) {
+                return result;
+            }
+            self.addresses.pop();
+        }
+        Err(unavailable("none responds"))
+    }
 }
 
 impl Masters {
     async fn request(&self, address: &str, request: &ReleaseRequest) -> Result<Values, SecretError> {
         // A new connection presents the current certificate.
-        let timeouts = TimeoutPolicy::Total(REQUEST_TIMEOUT);
-        let client =
-            client_builder(ProxyPolicy::Direct, TlsPolicy::masters(&self.tls), timeouts).https_only(true);
-        let post = client.build().map_err(unavailable)?.post(format!("https://{address}{RELEASE_PATH}"));
-        let body = serde_json::to_vec(request).map_err(unavailable)?;
-        let response = post.header("content-type", "application/json").body(body).send().await;
-        let response = response.map_err(unavailable)?;
+        send(&self.build_client()?, address, request).await
+    }
 
-        let status = response.status();
-        let body = response.bytes().await.map_err(unavailable)?;
-        let reason = || String::from_utf8_lossy(&body).trim().to_owned();
-        match status {
-            StatusCode::OK => decode(&body).ok_or_else(|| unavailable("malformed response")),
-            StatusCode::BAD_REQUEST
-            | StatusCode::FORBIDDEN
-            | StatusCode::NOT_FOUND
-            | StatusCode::CONFLICT => Err(SecretError::Rejected(reason())),
-            // This includes 401: the certificate may be about to be renewed.
-            _ => Err(unavailable(format!("{status}: {}", reason()))),
+    fn build_client(&self) -> Result<reqwest::Client, SecretError> {
+        let timeouts = TimeoutPolicy::Total(REQUEST_TIMEOUT);
+        let builder = client_builder(ProxyPolicy::Direct, TlsPolicy::masters(&self.tls), timeouts);
+        builder.https_only(true).build().map_err(unavailable)
+    }
+}
+
+async fn send(
+    client: &reqwest::Client,
+    address: &str,
+    request: &ReleaseRequest,
+) -> Result<Values, SecretError> {
+    let post = client.post(format!("https://{address}{RELEASE_PATH}"));
+    let body = serde_json::to_vec(request).map_err(unavailable)?;
+    let response = post.header("content-type", "application/json").body(body).send().await;
+    let response = response.map_err(unavailable)?;
+
+    let status = response.status();
+    let body = response.bytes().await.map_err(unavailable)?;
+    let reason = || String::from_utf8_lossy(&body).trim().to_owned();
+    match status {
+        StatusCode::OK => decode(&body).ok_or_else(|| unavailable("malformed response")),
+        StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND | StatusCode::CONFLICT => {
+            Err(SecretError::Rejected(reason()))
         }
+        // This includes 401: the certificate may be about to be renewed.
+        _ => Err(unavailable(format!("{status}: {}", reason()))),
     }
 }
 

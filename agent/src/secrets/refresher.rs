@@ -3,6 +3,7 @@
 //! It has no state: the runtime directories say which files exist, also for the containers of an earlier agent process.
 //! A file keeps its value if the secret is deleted, or while no master responds.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,16 +13,18 @@ use tepui_http::secrets::ReleaseRequest;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
+use super::client::SecretPoller;
 use super::store::{self, RefreshableFile};
-use super::{SecretResolver, read_owner};
+use super::{SecretError, SecretResolver, read_owner};
 
-/// The pauses between two rounds and after each request. The second bounds the load on the masters.
+/// The pauses between two rounds and after each request. The second bounds this agent's rate of requests.
 const ROUND_DELAY: Duration = Duration::from_secs(5);
 const REQUEST_DELAY: Duration = Duration::from_millis(250);
 
 impl SecretResolver {
     /// Refreshes the containers whose runtime directories are in `containers`. Never completes.
     pub(crate) async fn refresh_periodically(self, containers: PathBuf) {
+        let mut rejections = BTreeSet::new();
         loop {
             sleep(ROUND_DELAY).await;
             if !self.is_secure() {
@@ -29,30 +32,56 @@ impl SecretResolver {
             }
 
             let containers = containers.clone();
-            for (request, file) in spawn_blocking(move || list_files(&containers)).await.unwrap_or_default() {
-                if let Err(error) = self.refresh(&request, file).await {
-                    tracing::warn!(task = request.executor_id, %error, "failed to update a secret file");
+            let files = spawn_blocking(move || list_files(&containers)).await.unwrap_or_default();
+            if !files.is_empty()
+                && let Some(poller) = self.open_poller()
+            {
+                let latest = refresh_all(poller, files).await;
+                for reason in latest.difference(&rejections) {
+                    tracing::info!(%reason, "a secret file keeps its value");
                 }
-                sleep(REQUEST_DELAY).await;
+                rejections = latest;
             }
         }
     }
+}
 
-    async fn refresh(&self, request: &ReleaseRequest, file: RefreshableFile) -> io::Result<()> {
-        // The masters report a deleted secret, and the master link reports their absence.
-        let mut values = self.fetch(request).await.unwrap_or_default();
-        let Some(value) = values.remove(&file.secret) else { return Ok(()) };
-
-        let secret = file.secret.clone();
-        match spawn_blocking(move || file.replace(&value)).await? {
-            Ok(true) => tracing::info!(task = request.executor_id, secret, "updated a secret file"),
-            Ok(false) => {}
-            // The container has terminated.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
+/// Returns the reasons of the requests that the masters have rejected.
+async fn refresh_all(
+    mut poller: SecretPoller,
+    files: Vec<(ReleaseRequest, RefreshableFile)>,
+) -> BTreeSet<String> {
+    let mut rejections = BTreeSet::new();
+    for (request, file) in files {
+        match poller.fetch(&request).await {
+            Ok(mut values) => {
+                if let Some(value) = values.remove(&file.secret)
+                    && let Err(error) = update(&request, file, value).await
+                {
+                    tracing::warn!(task = request.executor_id, %error, "failed to update a secret file");
+                }
+            }
+            Err(SecretError::Rejected(reason)) => {
+                rejections.insert(reason);
+            }
+            // The master link reports that no master responds.
+            Err(_) => break,
         }
-        Ok(())
+        sleep(REQUEST_DELAY).await;
     }
+    rejections
+}
+
+async fn update(request: &ReleaseRequest, file: RefreshableFile, value: Vec<u8>) -> io::Result<()> {
+    let secret = file.secret.clone();
+    match spawn_blocking(move || file.replace(&value)).await? {
+        Ok(true) => tracing::info!(task = request.executor_id, secret, "updated a secret file"),
+        Ok(false) => {}
+        // The container has terminated.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => return Err(error),
+    }
+    Ok(())
 }
 
 /// Each file gets its own request, because one deleted secret fails a whole request. Blocking.

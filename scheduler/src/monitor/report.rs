@@ -149,7 +149,8 @@ impl<'a> Report<'a> {
     /// Returns the work that needs a secret, as part of a sentence. What the viewer may not see is only counted.
     pub(crate) fn describe_secret_users(&self, key: &str) -> Option<String> {
         let jobs = lock(&self.app.stats.monitor.jobs).clone();
-        let uses = secrets::list_uses(&self.registry, &jobs, &|other| other == key);
+        let may_run = |driver: &DriverRecord| self.registry.is_driver_pinned(driver);
+        let uses = secrets::list_uses(&self.registry, &jobs, &may_run, &|other| other == key);
 
         let visible = uses.iter().filter(|used| self.sees(&used.subject)).take(MAX_NAMED_USERS);
         let objects = visible.map(|used| &used.subject.object);

@@ -21,8 +21,6 @@ pub(in crate::monitor) struct SecretUse {
     /// See [`secret_key`].
     key: String,
     pub(in crate::monitor) subject: Subject,
-    /// False if it needs the secret only when it is resumed.
-    is_active: bool,
 }
 
 pub(super) fn find_problems(Inputs { registry, jobs, .. }: Inputs<'_>) -> Vec<Problem> {
@@ -30,11 +28,13 @@ pub(super) fn find_problems(Inputs { registry, jobs, .. }: Inputs<'_>) -> Vec<Pr
         return Vec::new();
     }
 
-    let missing = list_uses(registry, jobs, &|key| !registry.security.secrets.contains_key(key));
-    missing.into_iter().filter(|used| used.is_active).filter_map(describe).collect()
+    let missing = list_uses(registry, jobs, &|driver| !driver.has_ended(), &|key| {
+        !registry.security.secrets.contains_key(key)
+    });
+    missing.into_iter().filter_map(describe).collect()
 }
 
-fn describe(SecretUse { key, subject, .. }: SecretUse) -> Option<Problem> {
+fn describe(SecretUse { key, subject }: SecretUse) -> Option<Problem> {
     let (role, name) = key.split_once(' ')?;
     let name = shorten(name);
     let why =
@@ -46,49 +46,43 @@ fn describe(SecretUse { key, subject, .. }: SecretUse) -> Option<Problem> {
     Some(Problem { key: format!("{}/{key}", problem.key), ..problem })
 }
 
-/// Lists the uses of the secrets whose keys are selected.
+/// Lists the uses of the secrets whose keys are selected, by live tasks and by the included drivers.
 pub(in crate::monitor) fn list_uses(
     registry: &Registry,
     jobs: &JobLists,
+    is_included: &dyn Fn(&DriverRecord) -> bool,
     is_selected: &dyn Fn(&str) -> bool,
 ) -> Vec<SecretUse> {
     let mut uses = BTreeMap::new();
-    let mut add = |key: &str, is_active, find_subject: &dyn Fn() -> Option<Subject>| {
+    let mut add = |key: &str, find_subject: &dyn Fn() -> Option<Subject>| {
         if uses.len() < MAX_USES
             && is_selected(key)
             && let Some(subject) = find_subject()
         {
             let key = key.to_owned();
-            uses.entry((key.clone(), subject.object.clone())).or_insert(SecretUse {
-                key,
-                subject,
-                is_active,
-            });
+            uses.entry((key.clone(), subject.object.clone())).or_insert(SecretUse { key, subject });
         }
     };
 
-    for driver in registry.drivers.values() {
-        let is_active = !driver.has_ended();
-        if is_active || registry.is_driver_resumable(driver) {
-            for key in list_driver_secrets(driver) {
-                add(&key, is_active, &|| Some(Subject::driver(registry, driver)));
-            }
+    for driver in registry.drivers.values().filter(|driver| is_included(driver)) {
+        for key in list_driver_secrets(driver) {
+            add(&key, &|| Some(Subject::driver(registry, driver)));
         }
     }
 
     // A schedule has no task between its runs.
-    for (driver, list) in with_drivers(registry, jobs) {
+    for (driver, list) in with_drivers(registry, jobs).filter(|(driver, _)| is_included(driver)) {
         for job in list.jobs.iter() {
             for name in &job.needed_secrets {
                 let key = secret_key(role_of(driver), name);
-                add(&key, !driver.has_ended(), &|| Some(Subject::job(registry, driver, &job.name)));
+                add(&key, &|| Some(Subject::job(registry, driver, &job.name)));
             }
         }
     }
 
     for row in registry.tasks.values().filter(|row| !row.state().is_terminal() && !row.kill_requested) {
         for key in row.secret_keys() {
-            add(key, true, &|| find_workload(registry, row));
+            add(key, &|| find_workload(registry, row));
         }
     }
     uses.into_values().collect()

@@ -172,7 +172,7 @@ fn describe_token(token: &TokenRecord) -> Expiry {
         validity: Validity { start_ms: token.created_ms, end_ms: token.expires_ms },
         notice_ms: NOTICE_MS,
         consequence: "The masters reject an expired token",
-        remedy: "Give its holder a new one from `tepui token create`, or revoke it if none is needed.",
+        remedy: "Give its holder a new one from `tepui token create`, or dismiss it with `tepui token revoke ID`.",
         command: "tepui token list",
     }
 }

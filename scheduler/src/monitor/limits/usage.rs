@@ -1,4 +1,4 @@
-//! Measures what counts against each bound. What is evicted to make room does not count.
+//! Measures what counts against each bound. What a write at the bound would evict does not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 
