@@ -98,7 +98,7 @@ pub(crate) struct SubmitFlags {
     /// Return to the defaults for the user, role, secrets and driver settings that this submission of a stream does not
     /// name. Otherwise it keeps those of the previous one.
     #[arg(long)]
-    pub(super) reset_settings: bool,
+    pub(crate) reset_settings: bool,
     /// Restart the driver when it fails. The same as --policy on-failure, which is the default.
     #[arg(long, conflicts_with = "policy")]
     supervise: bool,
@@ -310,8 +310,11 @@ impl SubmitFlags {
         }
         spec.lease_ms = milliseconds(self.lease).or(spec.lease_ms);
 
-        let label = final_exit::label(&self.final_exit);
-        if !self.final_exit.is_empty() && !spec.labels.contains(&label) {
+        if !self.final_exit.is_empty() {
+            // A stream's own codes come first. Any others are from its previous submission.
+            let label = final_exit::label(&self.final_exit);
+            let earlier: Vec<_> = spec.labels.extract_if(.., |other| other.key == label.key).collect();
+            spec.labels.extend(earlier.into_iter().next());
             spec.labels.push(label);
         }
 

@@ -33,6 +33,11 @@ pub(super) const REPLACE: Parameter = Parameter {
     description: "Restarts an active stream of this name if its file differs. It keeps its position and state.",
     kind: ValueKind::Boolean,
 };
+pub(super) const RESET_SETTINGS: Parameter = Parameter {
+    name: "reset_settings",
+    description: "Drops the user, role, secrets and driver settings of the previous submission that the file lacks.",
+    kind: ValueKind::Boolean,
+};
 pub(super) const CLEAR_FILES: Parameter = Parameter {
     name: "clear_files",
     description: "Drops the uploaded files of earlier submissions, which a file without `artifacts` otherwise keeps.",
@@ -128,6 +133,7 @@ pub(super) async fn submit(call: Call) -> Result<Reply, ApiError> {
     let document = call.document()?;
     let mut flags = SubmitFlags::default();
     flags.replace = call.flag(REPLACE.name);
+    flags.reset_settings = call.flag(RESET_SETTINGS.name);
     flags.clear_files = call.flag(CLEAR_FILES.name);
     worker::run(Box::new(move || Box::pin(submit_file(client, document, flags)))).await
 }

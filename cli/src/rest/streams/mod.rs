@@ -38,7 +38,7 @@ pub(super) const ROUTES: &[Route] = &[
         id: "submit_stream",
         summary: "Starts, resumes or replaces a stream.",
         effect: Effect::Change,
-        parameters: &[change::REPLACE, change::CLEAR_FILES],
+        parameters: &[change::REPLACE, change::CLEAR_FILES, change::RESET_SETTINGS],
         body: BodyKind::StreamFile,
         responses: &[
             (200, "The stream was replaced, or runs this file already."),

@@ -5,9 +5,11 @@
 
 use anyhow::Context;
 use tepui_proto::resources::Resources;
+use tepui_sdk::leader_call::Repeat;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::DriverSpec;
 use tepui_sdk::tepui::operator::supervise::Policy;
+use tepui_sdk::transport::Request;
 use tepui_sdk::v1;
 
 use super::files::set_key;
@@ -42,15 +44,33 @@ pub async fn prepare_update(
     settings: PreviousSettings,
 ) -> anyhow::Result<Vec<String>> {
     let mut drivers = client.get_drivers(Some(spec.name())).await.context("look up the driver")?;
-    match drivers.pop().and_then(|driver| driver.spec) {
-        Some(previous) => merge(spec, &previous, defaults, settings),
-        None => set_defaults(spec, defaults).map(|()| Vec::new()),
+    let Some(previous) = drivers.pop().and_then(|driver| driver.spec) else {
+        return set_defaults(spec, defaults).map(|()| Vec::new());
+    };
+
+    // If the secrets cannot be listed, all are kept.
+    let deleted = Box::pin(find_deleted_secrets(client, &previous)).await.unwrap_or_default();
+    merge(spec, &previous, &deleted, defaults, settings)
+}
+
+/// Returns the secrets of a driver that its role no longer has. Keeping one would prevent the next launch.
+async fn find_deleted_secrets<'a>(client: &Client, spec: &'a DriverSpec) -> Option<Vec<&'a str>> {
+    let mut names = list_secrets(spec);
+    if !names.is_empty() {
+        let request = Request::get("/tepui/v1/secrets");
+        let response = client.caller().call(&request, Repeat::Idempotent, client.deadline()).await.ok()?;
+        let stored: Vec<serde_json::Value> = serde_json::from_slice(&response.body).ok()?;
+        names.retain(|name| {
+            !stored.iter().any(|secret| secret["role"] == spec.role() && secret["name"] == *name)
+        });
     }
+    Some(names)
 }
 
 fn merge(
     spec: &mut DriverSpec,
     previous: &DriverSpec,
+    deleted_secrets: &[&str],
     defaults: SubmitterDefaults,
     settings: PreviousSettings,
 ) -> anyhow::Result<Vec<String>> {
@@ -59,7 +79,9 @@ fn merge(
 
     let mut warnings = Vec::new();
     if settings == PreviousSettings::Keep && is_stream(previous) {
-        warnings = keep_identity(spec, previous, previous_job.as_ref(), &defaults)?;
+        let mut secrets = previous_job.as_ref().map(|job| job.secrets.clone()).unwrap_or_default();
+        secrets.retain(|binding| deleted_secrets.iter().all(|name| binding.split(',').next() != Some(*name)));
+        warnings = keep_identity(spec, previous, secrets, &defaults)?;
         keep_driver_settings(spec, previous, previous_job.as_ref());
     }
     set_defaults(spec, defaults)?;
@@ -80,7 +102,7 @@ fn merge(
 fn keep_identity(
     spec: &mut DriverSpec,
     previous: &DriverSpec,
-    previous_job: Option<&Job>,
+    secrets: Vec<String>,
     defaults: &SubmitterDefaults,
 ) -> anyhow::Result<Vec<String>> {
     let job = job_of(spec)?.context("the driver does not run a streaming job")?;
@@ -97,19 +119,20 @@ fn keep_identity(
     {
         kept.push(("user", user.into()));
     }
-    if let Some(before) = previous_job.filter(|before| !before.secrets.is_empty())
-        && !named.contains_key("secrets")
-    {
+    if !secrets.is_empty() && !named.contains_key("secrets") {
         // They are added again in the order of the first submission, so that a repeated one changes nothing.
         let environment = spec.command.get_or_insert_default().environment.get_or_insert_default();
         environment.variables.retain(|variable| variable.secret.is_none());
-        kept.insert(0, ("secrets", before.secrets.clone().into()));
+        kept.insert(0, ("secrets", secrets.into()));
     }
 
     let mut warnings = Vec::new();
     for (key, value) in kept {
         let name = &job.name;
-        warnings.push(format!("{name} keeps `{key} = {value}`; to change that, set `{key}` in the file"));
+        warnings.push(format!(
+            "{name} keeps `{key} = {value}`; to change that, set `{key}` in the file, or use \
+             `tepui stream submit --replace --reset-settings`"
+        ));
         set_key(spec, key, value)?;
     }
     Ok(warnings)
@@ -209,10 +232,20 @@ mod tests {
             let defaults =
                 SubmitterDefaults { role: Some("other".to_owned()), user: Some("other".to_owned()) };
             let mut spec = build_spec("");
-            let warnings = merge(&mut spec, &previous, defaults, PreviousSettings::Keep).unwrap();
+            let warnings = merge(&mut spec, &previous, &[], defaults, PreviousSettings::Keep).unwrap();
             assert_eq!(spec, build_previous());
             assert_eq!(warnings.len(), 3, "{warnings:?}");
         }
+    }
+
+    #[test]
+    fn a_deleted_secret_is_not_kept() {
+        let mut spec = build_spec("");
+        let defaults = SubmitterDefaults::default();
+        let warnings =
+            merge(&mut spec, &build_previous(), &["db"], defaults, PreviousSettings::Keep).unwrap();
+        assert_eq!(list_secrets(&spec), ["hook"]);
+        assert_eq!(warnings.last().unwrap(), "a no longer gets the secret db");
     }
 
     #[test]
@@ -223,7 +256,7 @@ mod tests {
         ] {
             let mut spec = build_spec(keys);
             let warnings =
-                merge(&mut spec, &build_previous(), SubmitterDefaults::default(), settings).unwrap();
+                merge(&mut spec, &build_previous(), &[], SubmitterDefaults::default(), settings).unwrap();
             assert_eq!(
                 (find_user(&spec), spec.lease_ms(), list_secrets(&spec)),
                 (user, lease_ms, vec!["hook"])

@@ -8,6 +8,7 @@ use tepui_proto::resources::Resources;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{Driver, DriverSpec, DriverState};
 use tepui_streaming::Job;
+use tepui_streaming::infer::escape_controls;
 
 use super::select::{find_owner, is_stream};
 use crate::commands::work::job::change::ChangeArgs;
@@ -89,9 +90,17 @@ async fn wait_for_result(client: &Client, job: &Job, replaced_generation: u64) -
     let awaited = if job.source.finite { "the end of its input" } else { "a commit, which needs input" };
     print_status(&format!("waiting for {awaited}"));
 
+    let mut last_stall = None;
     loop {
         let driver = find_driver(client, name).await?;
         let report = fetch_stream(client, &driver).await?;
+        if let Some(reason) = &report.waits_for
+            && report.waits_for != last_stall
+        {
+            print_status(&format!("{name} is waiting for {}", escape_controls(reason)));
+        }
+        last_stall.clone_from(&report.waits_for);
+
         match goal.judge(&driver, &report, replaced_generation + 1) {
             Some(Ok(message)) => return Ok(message),
             Some(Err(message)) if driver.state() == DriverState::DriverFinished => bail!(message),
