@@ -53,7 +53,8 @@ impl Master {
             Pending::Supervisor(tag) => {
                 self.with_supervisor(|supervisor, cx| supervisor.on_outcome(cx, tag, &outcome));
             }
-            Pending::Tick | Pending::FeatureLevel | Pending::FrameworkDisconnect | Pending::Kill => {}
+            Pending::FeatureLevel => self.request_volume_confirmations(),
+            Pending::Tick | Pending::FrameworkDisconnect | Pending::Kill => {}
         }
     }
 

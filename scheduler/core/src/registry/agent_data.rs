@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tepui_proto::placement::find_resource_owner;
-use tepui_proto::stream_status::WalLocations;
+use tepui_proto::stream_status::{REGISTER_KEY, StreamProgress, WalLocations};
 use tepui_proto::tepui::agent_link::ConfirmedVolume;
 use tepui_proto::v1::Resource;
 
@@ -53,19 +53,26 @@ impl AgentRecord {
 }
 
 impl Registry {
-    /// Returns a stream that has ended with a WAL on this agent. It has no task that could hand the records over.
-    pub fn find_ended_stream_on(&self, agent: &AgentId) -> Option<&str> {
-        let mut ended = self.drivers.iter().filter(|(_, driver)| driver.has_ended()).map(|(name, _)| &**name);
-        ended.find(|name| {
+    /// Returns a stream that may still need a WAL on this agent. A handover takes the agent out of its register.
+    pub fn find_stream_with_wal_on(&self, agent: &AgentId) -> Option<&str> {
+        let has_wal = |name: &&str| {
             let register = self.register(name, WalLocations::KEY);
             register.is_some_and(|register| WalLocations::parse(&register.value).includes(agent.as_str()))
-        })
+        };
+        let is_unfinished = |name: &&str| {
+            let register = self.register(name, REGISTER_KEY);
+            !matches!(
+                register.map(|found| StreamProgress::from_register(&found.value)),
+                Some(StreamProgress::Finished)
+            )
+        };
+        self.drivers.keys().map(|name| &**name).filter(has_wal).find(is_unfinished)
     }
 
     /// Returns whether a drain must not mark its agent gone yet, because data would be lost with it.
     pub fn is_retirement_held(&self, id: &AgentId) -> bool {
         let Some(agent) = self.agents.get(id) else { return false };
         agent.drain.as_ref().is_some_and(|drain| drain.mark_gone)
-            && (agent.list_job_volumes().next().is_some() || self.find_ended_stream_on(id).is_some())
+            && (agent.list_job_volumes().next().is_some() || self.find_stream_with_wal_on(id).is_some())
     }
 }

@@ -59,10 +59,12 @@ pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<P
     let draining = registry.agent_index.draining.iter().filter_map(|id| registry.agents.get(id));
     for agent in draining {
         let is_held = registry.is_retirement_held(&agent.id());
-        if is_held {
+        let has_tasks = registry.rows_on(&agent.id()).next().is_some();
+        // A receiver hands its WAL over by itself.
+        if is_held && (!has_tasks || agent.list_job_volumes().next().is_some()) {
             problems.push(describe_retirement(registry, agent));
         }
-        if !is_held || registry.rows_on(&agent.id()).next().is_some() {
+        if has_tasks || !is_held {
             problems.push(describe_drain(registry, agent));
         }
     }
@@ -134,11 +136,12 @@ fn describe_lost(registry: &Registry, group: &[&AgentRecord]) -> Problem {
 fn describe_retirement(registry: &Registry, agent: &AgentRecord) -> Problem {
     let id = agent.id();
     let mut subject = Subject::agent(agent);
-    let cause = if let Some(stream) = registry.find_ended_stream_on(&id) {
+    let has_volumes = agent.list_job_volumes().next().is_some();
+    let cause = if !has_volumes && let Some(stream) = registry.find_stream_with_wal_on(&id) {
         subject = subject.requiring(Right::All, Object::ANY);
-        let why = format!("it has a WAL of stream {stream}, which is not running and cannot hand it over");
-        let remedy = "Reactivate the agent, resume the stream and repeat the drain. \
-                      `tepui agents gone` gives the records up instead.";
+        let why = format!("it has a WAL of stream {stream}, and no receiver that could hand it over");
+        let remedy = "Reactivate the agent, stop the stream and submit it again, and repeat the drain. \
+                      `tepui agents gone` gives this copy of the records up instead.";
         Cause::new(&why, remedy, &format!("tepui agents reactivate {}", quote(id.as_str())))
     } else {
         let why =

@@ -39,7 +39,7 @@ pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<P
 fn describe_missing(agent: &AgentRecord, alert: &VolumeAlert) -> Problem {
     let why = format!("the directory {} is gone or not mounted, so no task can start on it", alert.path());
     let remedy = "Mount its disk, or restore an export with `tepui volume import`. To start without the data, \
-                  create the directory with any file in it.";
+                  create the directory; for a mount point, do what the task's error says.";
     let cause =
         Cause::new(&why, remedy, &format!("tepui volume list --agent {}", quote(agent.id().as_str())));
 

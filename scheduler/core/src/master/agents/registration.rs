@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tepui_proto::placement::find_resource_owner;
 use tepui_proto::tepui::agent_link::{AgentTask, Call, Event, call::Register, event};
 use tepui_proto::v1::{DomainInfo, TaskState, task_status::Reason};
 
@@ -19,6 +20,8 @@ use crate::registry::{
     TaskRow,
 };
 use crate::validation::{self, Rejection};
+
+const RESTORE_SETTLING_MS: u64 = 10_000;
 
 /// Error for a REGISTER or ATTACH call that the master rejects.
 #[derive(Debug, thiserror::Error)]
@@ -193,6 +196,17 @@ impl Master {
         false
     }
 
+    fn is_of_former_cluster(&self, request: &Register) -> bool {
+        self.registry.former_clusters.iter().any(|former| former.cluster_id == request.cluster_id())
+    }
+
+    /// Returns whether a restored cluster's leader is so new that its level may still rise, and that agents which its
+    /// state lacks may still arrive.
+    pub(crate) fn is_settling_after_restore(&self) -> bool {
+        !self.registry.former_clusters.is_empty()
+            && self.now.cluster_ms < self.registry.lead_since_ms() + RESTORE_SETTLING_MS
+    }
+
     fn propose_registration(
         &mut self,
         id: &AgentId,
@@ -201,6 +215,14 @@ impl Master {
         accepted: u64,
         mut request: Register,
     ) {
+        // Only this registration can tell which volumes are newer than a backup of a lower level. The agent retries.
+        let awaits_level = self.registry.feature_level < DURABILITY_LEVEL && self.is_settling_after_restore();
+        let has_job_volumes = || request.resources.iter().any(|item| find_resource_owner(item).is_some());
+        if awaits_level && self.is_of_former_cluster(&request) && has_job_volumes() {
+            self.on_registration_failed(id, connection);
+            return;
+        }
+
         request.tasks.retain(|task| !self.is_completed(task));
         let unacknowledged = request.tasks.iter().filter(|task| task.unacknowledged.is_some());
         self.reconcile_queue.expect_resends(id, unacknowledged.map(task_key).collect());
@@ -252,8 +274,8 @@ impl Master {
         accepted: u64,
         request: Register,
     ) -> Result<Vec<Operation>, SplitError> {
-        let follows_restore = self.registry.feature_level >= DURABILITY_LEVEL
-            && self.registry.former_clusters.iter().any(|former| former.cluster_id == request.cluster_id());
+        let follows_restore =
+            self.registry.feature_level >= DURABILITY_LEVEL && self.is_of_former_cluster(&request);
 
         let mut info = request.agent_info.unwrap_or_default();
         info.id = Some(id.to_proto());

@@ -249,6 +249,17 @@ impl Master {
         );
     }
 
+    /// Has agents repeat the confirmations that a lower feature level could not record.
+    pub(crate) fn request_volume_confirmations(&mut self) {
+        let registered = self.agents.iter().filter(|(_, session)| session.registered().is_some());
+        let mut agents: Vec<AgentId> = registered.map(|(id, _)| id.clone()).collect();
+        agents
+            .retain(|id| self.registry.agents.get(id).is_some_and(|record| record.has_unconfirmed_volumes()));
+        for agent in agents {
+            self.send_resources(&agent);
+        }
+    }
+
     pub(crate) fn on_resources_accepted(&mut self, agent: &AgentId, version: u64) {
         let Some(record) = self.registry.agents.get(agent) else { return };
         let may_confirm = self.registry.feature_level >= registry::DURABILITY_LEVEL;

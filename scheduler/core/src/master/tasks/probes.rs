@@ -32,6 +32,7 @@ impl Master {
         let agent = task.agent_id.as_ref().map(AgentId::from);
         let volumes_of = key.task.as_str()[PROBE_PREFIX.len()..].strip_suffix(VOLUME_PROBE_SUFFIX);
         let state = match self.state_of_unknown_task(agent.as_ref()) {
+            _ if volumes_of.is_some() && self.is_settling_after_restore() => return true,
             Some(state) => state,
             None if volumes_of.is_some() && self.registry.former_clusters.is_empty() => {
                 TaskState::TaskUnknown

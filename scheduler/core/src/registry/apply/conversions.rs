@@ -292,6 +292,10 @@ impl ApplyContext<'_> {
         new.unclaimed_volumes = unclaimed.into_iter().map(str::to_owned).collect();
         new.confirmed_volumes.clone_from(&old.confirmed_volumes);
         new.prune_volume_notes();
+        if report.follows_restore && report.version >= old.resources_version {
+            // The agent has had each of them, so one that it lacks was destroyed after the backup.
+            new.confirm_volumes();
+        }
     }
 }
 
