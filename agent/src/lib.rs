@@ -50,7 +50,7 @@ pub use isolation::{CgroupMode, Isolation};
 pub use server::Server;
 pub use shim::shim_main;
 pub use tepui_agent_core::{ReconfigurationError, ReconfigurationPolicy};
-pub use volumes::archive::verify_volume_archive;
+pub use volumes::archive::{verify_volume_archive, write_volume_archive};
 
 /// The version reported to Mesos clients, some of which require a plain dotted number.
 const MESOS_VERSION: &str = "1.11.0";

@@ -19,6 +19,7 @@ use nix::errno::Errno;
 use nix::fcntl::{OFlag, open, openat, readlinkat, renameat};
 use nix::sys::stat::{Mode, mkdirat};
 use nix::unistd::symlinkat;
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use tepui_agent_core::{VolumeName, volume_of};
 use tepui_proto::v1::Resource;
 use tepui_std_ext::fs::{parent_dir, sync_dir, sync_parent_dir};
@@ -53,27 +54,32 @@ pub(crate) fn check_present(layout: &Layout, name: &VolumeName) -> io::Result<()
         return create(layout, name);
     }
 
-    let volume = layout.volume(name);
+    let enclosed = parent_dirs::find_enclosed_path(&layout.volume(name))?;
+    let volume = if enclosed.is_dir() { enclosed } else { layout.volume(name) };
     let missing = |problem: &str| {
-        let message = format!("persistent volume {} {problem}; see `tepui status`", volume.display());
-        Err(io::Error::new(io::ErrorKind::NotFound, message))
+        Err(io::Error::new(
+            io::ErrorKind::NotFound,
+            format!("persistent volume {} {problem}", volume.display()),
+        ))
     };
-    if parent_dirs::find_enclosed_path(&volume)?.is_dir() {
-        return Ok(());
-    }
     if !volume.try_exists()? {
-        return missing("is missing");
+        return missing("is missing; see `tepui status`");
     }
 
-    // A mount point stays behind as an empty directory.
+    // A mount point stays behind as a directory that is empty, or has older files.
     let marker = layout.mount_marker(name);
-    let is_mounted = fs::metadata(&volume)?.dev() != fs::metadata(parent_dir(&volume))?.dev();
-    match (is_mounted, marker.exists()) {
+    match (is_mount_point(&volume)?, marker.exists()) {
         (true, false) => create_durably(layout, &marker),
-        (false, true) if is_empty(&volume)? => missing("is not mounted"),
-        (false, true) => remove_marker(&marker),
+        (false, true) => missing(&format!("is not mounted; to use it as it is, remove {}", marker.display())),
         (true, true) | (false, false) => Ok(()),
     }
+}
+
+fn is_mount_point(dir: &Path) -> io::Result<bool> {
+    // Linux reports this from 5.8 on. The devices do not show a bind mount.
+    let stat = statx(CWD, dir, AtFlags::empty(), StatxFlags::empty());
+    Ok(stat.is_ok_and(|stat| stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+        || fs::metadata(dir)?.dev() != fs::metadata(parent_dir(dir))?.dev())
 }
 
 fn remove_marker(marker: &Path) -> io::Result<()> {
@@ -530,9 +536,10 @@ mod tests {
 
         create(&layout, &name).unwrap();
         fs::create_dir_all(layout.mount_marker(&name)).unwrap();
+        fs::write(volume.join("from before the mount"), "").unwrap();
         assert!(launch().unwrap_err().to_string().contains("is not mounted"));
 
-        fs::write(volume.join("file"), "").unwrap();
+        fs::remove_dir(layout.mount_marker(&name)).unwrap();
         launch().unwrap();
     }
 

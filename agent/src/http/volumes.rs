@@ -1,7 +1,7 @@
 //! `/tepui/v1/volumes?role=ROLE&id=ID&count=N`: the volumes `ID.0` to `ID.N-1` of one instance, as an archive.
 //!
-//! `GET` exports them, and `PUT` fills them if they are empty. Neither works while a task has them. The client needs the
-//! right to destroy the volumes, and to run tasks as the owner of each file or as root.
+//! `GET` exports them, and `PUT` fills them if they are empty. Neither works while a task has them. The client needs
+//! the right to destroy the volumes, and to run tasks as the owner of each file or as root.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
@@ -120,7 +120,8 @@ async fn export(app: &AppState, transfer: Transfer) -> Result<Response, HttpErro
     let dirs = run_blocking(find).await?;
 
     let (chunks, receiver) = mpsc::channel(QUEUED_CHUNKS);
-    let mut download = Download { chunks, stop: app.stop.child_token() };
+    let stop = app.stop.child_token();
+    let mut download = Download { chunks, stop: stop.clone() };
     app.tracker.spawn_blocking(move || {
         let _permit = permit;
         if let Err(error) = archive::pack(&dirs, &mut download, &mut |uid, gid| rights.allows(uid, gid)) {
@@ -128,7 +129,17 @@ async fn export(app: &AppState, transfer: Transfer) -> Result<Response, HttpErro
         }
     });
 
-    let body = Body::from_stream(ReceiverStream::new(receiver).map(io::Result::Ok));
+    // A broken connection makes the client try again.
+    let end = async move {
+        if stop.is_cancelled() {
+            Err(io::Error::other("the export was interrupted"))
+        } else {
+            Ok(Bytes::new())
+        }
+    };
+    let body = Body::from_stream(
+        ReceiverStream::new(receiver).map(io::Result::Ok).chain(futures::stream::once(end)),
+    );
     Ok(([(CONTENT_TYPE, "application/x-tar")], body).into_response())
 }
 

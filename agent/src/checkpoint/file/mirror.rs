@@ -111,7 +111,7 @@ pub(super) fn repair(path: &Path) -> Result<(), Error> {
 }
 
 fn read_format(bytes: &[u8]) -> Option<u32> {
-    read_u32(bytes, MAGIC.len()).filter(|_| bytes.starts_with(MAGIC))
+    read_u32(bytes.strip_prefix(MAGIC)?, 0)
 }
 
 /// Returns the length of the header and the batches up to the first that is not intact.

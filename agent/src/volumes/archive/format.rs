@@ -15,6 +15,8 @@ pub(super) const BUFFER_BYTES: usize = 256 << 10;
 pub(super) const MAX_DEPTH: usize = 256;
 /// For all extended attributes of one file.
 pub(super) const MAX_XATTR_BYTES: usize = 128 << 10;
+/// For the headers of one entry, which the library keeps in memory. It is enough for a file with 600,000 holes.
+const MAX_HEADER_BYTES: u64 = 16 << 20;
 const MAX_NOTE_BYTES: u64 = 8 << 10;
 
 /// Returns whether the client may read and create files with a UID and a GID.
@@ -56,15 +58,16 @@ pub(super) type Entry<'a, 'r> = tar::Entry<'a, MeteredReader<'r>>;
 /// # Errors
 /// It is no such export, is corrupt or incomplete, or cannot be read.
 pub fn verify_volume_archive(source: &mut dyn Read) -> io::Result<usize> {
-    read_entries(&mut BufReader::with_capacity(BUFFER_BYTES, source), u64::MAX, &mut |_, _| Ok(()))
+    read_entries(&mut BufReader::with_capacity(BUFFER_BYTES, source), &mut |entry, _| {
+        entry.header().entry_size()
+    })
 }
 
-/// Visits the entries of the volumes, verifies the checksum, and returns the number of volumes. The library keeps an
-/// entry's headers in memory, so at most `max_gap_bytes` are read between two visits.
+/// Visits the entries of the volumes, verifies the checksum, and returns the number of volumes. `visit` returns how
+/// many bytes of an entry it has left unread.
 pub(super) fn read_entries(
     source: &mut dyn Read,
-    max_gap_bytes: u64,
-    visit: &mut dyn FnMut(&mut Entry<'_, '_>, &Meter) -> io::Result<()>,
+    visit: &mut impl FnMut(&mut Entry<'_, '_>, &Meter) -> io::Result<u64>,
 ) -> io::Result<usize> {
     let meter = Meter::default();
     meter.allowed_bytes.set(MAX_NOTE_BYTES);
@@ -82,8 +85,9 @@ pub(super) fn read_entries(
         )));
     }
 
+    let mut unread_bytes = 0;
     loop {
-        meter.allowed_bytes.set(max_gap_bytes);
+        meter.allowed_bytes.set(MAX_HEADER_BYTES.saturating_add(unread_bytes));
         let next = entries.next().ok_or_else(|| invalid("the archive is incomplete"))?;
         let mut entry =
             next.map_err(|error| invalid(&format!("the archive is corrupt or incomplete: {error}")))?;
@@ -98,7 +102,7 @@ pub(super) fn read_entries(
             }
             return Ok(manifest.volumes);
         }
-        visit(&mut entry, &meter)?;
+        unread_bytes = visit(&mut entry, &meter)?;
     }
 }
 

@@ -17,4 +17,5 @@ mod unpack;
 pub(crate) use self::format::OwnerCheck;
 pub use self::format::verify_volume_archive;
 pub(crate) use self::pack::pack;
+pub use self::pack::write_volume_archive;
 pub(crate) use self::unpack::{Destination, unpack};

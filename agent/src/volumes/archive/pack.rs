@@ -52,6 +52,14 @@ struct Packer<'a> {
     scratch: Vec<u8>,
 }
 
+/// Writes directories as an export of volumes, with the rights of this process. Blocking.
+///
+/// # Errors
+/// A file cannot be read or copied, or the archive cannot be written.
+pub fn write_volume_archive(dirs: &[PathBuf], sink: &mut dyn Write) -> io::Result<()> {
+    pack(dirs, sink, &mut |_, _| Ok(true))
+}
+
 /// Writes an archive of these directories. After an error, it ends with the message instead of a checksum.
 pub(crate) fn pack(volumes: &[PathBuf], sink: &mut dyn Write, check_owner: OwnerCheck<'_>) -> io::Result<()> {
     let builder = Builder::new(BufWriter::with_capacity(BUFFER_BYTES, ChecksumWriter { sink, checksum: 0 }));
@@ -128,6 +136,13 @@ impl Packer<'_> {
             return Err(invalid("the directories are nested too deeply"));
         }
 
+        let reopened = PathBuf::from(format!("/proc/self/fd/{}", handle.as_raw_fd()));
+        let is_of_file_system =
+            depth == 1 && kind.is_dir() && metadata.uid() == 0 && path.ends_with("lost+found");
+        if is_of_file_system && reopened.read_dir().is_ok_and(|mut entries| entries.next().is_none()) {
+            return Ok(None);
+        }
+
         // A volume belongs to root until its first task starts.
         let is_unassigned = depth == 0 && metadata.uid() == 0;
         if !is_unassigned && !(self.check_owner)(metadata.uid(), metadata.gid())? {
@@ -145,7 +160,7 @@ impl Packer<'_> {
         } else if kind.is_fifo() {
             self.builder.append_data(&mut header, path, io::empty())?;
         } else {
-            let file = File::open(format!("/proc/self/fd/{}", handle.as_raw_fd()))?;
+            let file = File::open(reopened)?;
             self.add_xattrs(&file)?;
             if kind.is_dir() {
                 self.builder.append_data(&mut header, path, io::empty())?;
@@ -167,12 +182,13 @@ impl Packer<'_> {
         header.set_size(length);
         self.builder.append_data(header, path, io::empty())?;
         let writer = self.builder.get_mut();
-        if io::copy(&mut file.take(length), writer)? != length {
-            return Err(invalid("the file has changed while it was read"));
-        }
+        let mut content = file.take(length);
+        let copied = io::copy(&mut content, writer);
 
+        // The entry is completed in any case, so that a reader finds the error after it.
         let padding = length.next_multiple_of(BLOCK_BYTES as u64) - length;
-        writer.write_all(&[0; BLOCK_BYTES][..padding as usize])
+        io::copy(&mut io::repeat(0).take(content.limit() + padding), writer)?;
+        if copied? == length { Ok(()) } else { Err(invalid("the file has changed while it was read")) }
     }
 
     fn add_link(&mut self, header: &mut Header, path: &Path, target: &[u8]) -> io::Result<()> {

@@ -178,3 +178,15 @@ fn no_entry_reaches_outside_its_volume() {
         assert_eq!(describe(outside.path()), before, "{name}");
     }
 }
+
+#[test]
+fn an_export_of_format_1_is_imported() {
+    let package = std::env::var("CARGO_MANIFEST_DIR").unwrap();
+    let archive = fs::read(format!("{package}/../tests/fixtures/volume-export-1/export.tar")).unwrap();
+    let copy = unpack_one(&archive, SIZE_BYTES, true).unwrap();
+
+    assert_eq!(fs::read_to_string(copy.path().join("symlink")).unwrap(), "8000\n");
+    let rows = fs::metadata(copy.path().join("dir/rows")).unwrap();
+    assert_eq!((rows.mode(), rows.nlink()), (0o100_640, 2));
+    assert_eq!(fs::read(copy.path().join("sparse")).unwrap()[SIZE_BYTES as usize..], *b"end");
+}

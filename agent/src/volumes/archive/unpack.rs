@@ -18,8 +18,6 @@ use super::format::{
     is_portable_xattr, locate, read_entries,
 };
 
-/// For the headers of one entry, which is enough for a file with 600,000 holes.
-const MAX_HEADER_BYTES: u64 = 16 << 20;
 /// What each entry counts against a volume's size besides its content, so that empty files are limited too.
 const ENTRY_BYTES: u64 = 16;
 const DIRECTORY_BYTES: u64 = 512;
@@ -67,9 +65,9 @@ pub(crate) fn unpack(
         free_bytes: 0,
         open_dirs: Vec::new(),
     };
-    read_entries(source, MAX_HEADER_BYTES, &mut |entry, meter| {
+    read_entries(source, &mut |entry, meter| {
         let name = entry.path()?.into_owned();
-        unpacker.add(&name, entry, meter).map_err(|error| locate(&name, &error))
+        unpacker.add(&name, entry, meter).map(|()| 0).map_err(|error| locate(&name, &error))
     })?;
 
     if unpacker.volumes < destinations.len() {

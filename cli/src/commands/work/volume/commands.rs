@@ -1,4 +1,4 @@
-//! The subcommands of `tepui volume`, and the moves of a drain.
+//! The subcommands of `tepui volume`.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,6 @@ use serde_json::json;
 use tepui_jobs_core::{TransferKind, TransferStatus};
 use tepui_std_ext::fs::{parent_dir, sync_parent_dir};
 use tepui_std_ext::text::format_count;
-use tokio::time::Instant;
 
 use super::copy::Route;
 use super::inventory::{self, VolumeSet, VolumeState};
@@ -80,6 +79,14 @@ enum VolumeCommand {
         #[command(flatten)]
         args: DriverArgs,
     },
+    /// Write local directories as an archive for `import`, one for each of the job's volumes. Contacts no cluster.
+    Pack {
+        /// Archive to write. It must not exist.
+        file: PathBuf,
+        /// Directories, in the order of the job's volumes.
+        #[arg(required = true)]
+        dirs: Vec<PathBuf>,
+    },
     /// Give unused volumes back to the instance that they were created for. Its present ones become unused.
     Adopt {
         /// ID from `tepui volume list`.
@@ -109,7 +116,12 @@ struct InstanceArgs {
 
 impl InstanceArgs {
     async fn select(&self, args: &DriverArgs) -> anyhow::Result<Transfer> {
-        Ok(Transfer::new(args.client.client()?, Box::pin(args.find_job(&self.job)).await?, self.index))
+        Ok(Transfer::new(
+            &args.client,
+            args.client.client()?,
+            Box::pin(args.find_job(&self.job)).await?,
+            self.index,
+        ))
     }
 }
 
@@ -132,6 +144,7 @@ pub async fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
             let status = transfer.run(TransferKind::Move { to }, Some(Route::BetweenAgents), None).await?;
             report(&args, &transfer, "moved", &status)
         }
+        VolumeCommand::Pack { file, dirs } => pack(&file, &dirs),
         VolumeCommand::Adopt { id, args } => Box::pin(adopt(&id, &args)).await,
         VolumeCommand::Delete { id, yes, client } => Box::pin(delete(&id, yes, &client)).await,
     }?;
@@ -144,7 +157,9 @@ async fn find_agent(args: &ClientArgs, wanted: Option<String>) -> anyhow::Result
 }
 
 fn report(args: &DriverArgs, transfer: &Transfer, verb: &str, status: &TransferStatus) -> anyhow::Result<()> {
-    let result = json!({"job": transfer.job.name, "index": transfer.index, "source": status.source, "target": status.target});
+    let result = json!({
+        "job": transfer.job.name, "index": transfer.index, "source": status.source, "target": status.target,
+    });
     let place = status.target.as_ref().map(|target| format!(" to {}", target.host)).unwrap_or_default();
     output::confirm(args.client.output, &result, &format!("{verb} the volumes of {transfer}{place}"))
 }
@@ -190,6 +205,22 @@ async fn export(instance: &InstanceArgs, path: &Path, force: bool, args: &Driver
     persisted.with_context(failed)?;
     sync_parent_dir(path).with_context(failed)?;
     report(args, &transfer, "exported", &status)
+}
+
+fn pack(path: &Path, dirs: &[PathBuf]) -> anyhow::Result<()> {
+    let failed = || format!("write {}", path.display());
+    let parent = parent_dir(path).canonicalize().with_context(failed)?;
+    ensure!(path.symlink_metadata().is_err(), "{} exists", path.display());
+    for dir in dirs {
+        ensure!(dir.is_dir(), "{} is not a directory", dir.display());
+        ensure!(!parent.starts_with(dir.canonicalize()?), "the archive must be outside {}", dir.display());
+    }
+
+    let mut partial = tempfile::NamedTempFile::new_in(&parent).with_context(failed)?;
+    tepui_agent::write_volume_archive(dirs, &mut partial).with_context(failed)?;
+    partial.as_file().sync_all().with_context(failed)?;
+    partial.persist_noclobber(path).with_context(failed)?;
+    sync_parent_dir(path).with_context(failed)
 }
 
 async fn import(
@@ -253,38 +284,4 @@ async fn delete(id: &str, is_confirmed: bool, args: &ClientArgs) -> anyhow::Resu
     let set = find_unused(id, args).await?;
     removal::destroy(&args.client()?, &set.role, &set.location).await?;
     output::confirm(args.output, &json!(set.location), &format!("deleted {id}"))
-}
-
-/// Moves the volumes of all services off an agent, one instance at a time.
-pub(crate) async fn evacuate(
-    args: &ClientArgs,
-    agent: &str,
-    deadline: Option<Instant>,
-) -> anyhow::Result<()> {
-    let client = args.client()?;
-    loop {
-        let sets =
-            inventory::select(args, &|set| set.location.agent_id == agent && set.job.is_some()).await?;
-        // An instance that is down goes first, because the others may wait for it.
-        let Some(set) = sets.into_iter().min_by_key(|set| set.state) else { return Ok(()) };
-        let id = &set.location.id;
-
-        match (set.state, set.to_transfer(&client)) {
-            (VolumeState::Obsolete, Some(transfer)) => transfer.destroy_obsolete(&set.location).await?,
-            (VolumeState::Stopped | VolumeState::Running, Some(transfer)) => {
-                print_status(&format!("moving the volumes of {transfer}"));
-                let moving =
-                    transfer.run(TransferKind::Move { to: None }, Some(Route::BetweenAgents), deadline);
-                moving.await.with_context(|| format!("agent {agent} is not retired: move {id}"))?;
-            }
-            (VolumeState::Unused, _) => bail!(
-                "agent {agent} is not retired, because it has volumes that no instance uses; \
-                 run `tepui volume delete {id}` or `tepui volume adopt {id}`, and repeat this command"
-            ),
-            (state, _) => bail!(
-                "agent {agent} is not retired, because the state of {id} is {state}; \
-                 repeat this command once `tepui volume list` shows another"
-            ),
-        }
-    }
 }

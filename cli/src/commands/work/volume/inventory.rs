@@ -62,7 +62,8 @@ impl fmt::Display for VolumeState {
 
 impl VolumeSet {
     fn new(location: VolumeLocation, role: &str, state: VolumeState) -> Self {
-        let (job, index) = parse_volume_id(&location.id).filter(|_| state != VolumeState::Foreign).unzip();
+        let instance = if state == VolumeState::Foreign { None } else { parse_volume_id(&location.id) };
+        let (job, index) = instance.unzip();
         let job = job.map(str::to_owned);
         Self {
             job,
@@ -76,9 +77,9 @@ impl VolumeSet {
         }
     }
 
-    pub(super) fn to_transfer(&self, client: &Client) -> Option<Transfer> {
+    pub(super) fn to_transfer(&self, args: &ClientArgs, client: &Client) -> Option<Transfer> {
         let job = JobHandle { driver: self.driver.clone()?, name: self.job.clone()? };
-        Some(Transfer::new(client.clone(), job, self.index?))
+        Some(Transfer::new(args, client.clone(), job, self.index?))
     }
 }
 
@@ -153,6 +154,13 @@ pub(super) async fn ask_drivers(
                 silent_roles.insert(driver.role().to_owned());
             }
         }
+    }
+
+    // A silent driver may use what another calls obsolete.
+    for set in
+        sets.iter_mut().filter(|set| set.state == VolumeState::Obsolete && silent_roles.contains(&set.role))
+    {
+        set.state = VolumeState::Unknown;
     }
 
     // The driver of another principal may be hidden from the user.

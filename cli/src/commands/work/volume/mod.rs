@@ -8,10 +8,11 @@
 
 mod commands;
 mod copy;
+mod evacuation;
 mod inventory;
 mod removal;
 mod transfer;
 
-pub(crate) use self::commands::evacuate;
 pub use self::commands::{VolumeArgs, run};
+pub(crate) use self::evacuation::evacuate;
 pub(crate) use self::removal::{confirm_gone, confirm_purge, confirm_retirement};

@@ -8,7 +8,10 @@ use serde_json::json;
 use tepui_jobs_core::VolumeLocation;
 use tepui_proto::placement::find_owner;
 use tepui_proto::resources::Resources;
+use tepui_proto::stream_status::WalLocations;
 use tepui_sdk::operator::Client;
+use tepui_sdk::state_store::RegisterReader;
+use tepui_streaming::submit::is_stream;
 use tokio::time::Instant;
 
 use super::inventory::{self, VolumeSet, VolumeState};
@@ -37,6 +40,8 @@ pub(crate) async fn confirm_purge(client: &Client, job: &JobHandle) -> anyhow::R
 
 /// Asks on a terminal whether an agent's volumes may be given up with it. Elsewhere it warns.
 pub(crate) async fn confirm_gone(client: &Client, agent: &str) -> anyhow::Result<()> {
+    Box::pin(warn_of_wals(client, agent)).await;
+
     let sets = list_on(client, agent).await?;
     let action = "Unlike `tepui agents drain --mark-gone --wait`, this gives up";
     if can_ask() || sets.is_empty() {
@@ -45,6 +50,24 @@ pub(crate) async fn confirm_gone(client: &Client, agent: &str) -> anyhow::Result
 
     print_status(&format!("warning: {}", describe(action, &sets)));
     Ok(())
+}
+
+/// Names the streams with a WAL on the agent, as far as the user may read their registers.
+async fn warn_of_wals(client: &Client, agent: &str) {
+    let drivers = client.get_drivers(None).await.unwrap_or_default();
+    for spec in drivers.into_iter().filter_map(|driver| driver.spec).filter(is_stream) {
+        let entry = RegisterReader::new(client.clone(), spec.name()).lookup(WalLocations::KEY).await;
+        if entry
+            .ok()
+            .and_then(|entry| entry.value)
+            .is_some_and(|value| WalLocations::parse(&value).includes(agent))
+        {
+            print_status(&format!(
+                "warning: this gives up the agent's copy of the WALs of stream {}",
+                spec.name()
+            ));
+        }
+    }
 }
 
 /// Gets consent for the volumes that a drain cannot move. Returns whether the agent has others.

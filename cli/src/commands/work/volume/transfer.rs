@@ -10,7 +10,9 @@ use tepui_sdk::operator::Client;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::copy::{CopyAttempt, CopyError, Route};
-use super::{inventory, removal};
+use super::inventory::{self, VolumeSet, VolumeState};
+use super::removal;
+use crate::args::ClientArgs;
 use crate::commands::work::job::target::{JobHandle, UNEXPECTED_RESPONSE, describe_missing};
 use crate::output::print_status;
 use crate::signals::ShutdownSignals;
@@ -25,6 +27,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One transfer of an instance's volumes.
 pub(super) struct Transfer {
+    args: ClientArgs,
     pub(super) client: Client,
     pub(super) job: JobHandle,
     pub(super) index: u32,
@@ -38,8 +41,8 @@ impl fmt::Display for Transfer {
 }
 
 impl Transfer {
-    pub(super) fn new(client: Client, job: JobHandle, index: u32) -> Self {
-        Self { client, job, index, id: uuid::Uuid::new_v4().simple().to_string() }
+    pub(super) fn new(args: &ClientArgs, client: Client, job: JobHandle, index: u32) -> Self {
+        Self { args: args.clone(), client, job, index, id: uuid::Uuid::new_v4().simple().to_string() }
     }
 
     /// Completes the transfer, or cancels it after an error, a signal or the deadline.
@@ -64,7 +67,8 @@ impl Transfer {
             let status = result?;
             let replaces =
                 matches!(kind, TransferKind::Move { .. } | TransferKind::Import { keeps_old: false, .. });
-            if let Some(source) = status.source.as_ref().filter(|_| replaces)
+            if replaces
+                && let Some(source) = &status.source
                 && let Err(error) = self.destroy_obsolete(source).await
             {
                 print_status(&format!("warning: the old volumes remain for now: {error:#}"));
@@ -75,8 +79,10 @@ impl Transfer {
 
     pub(super) async fn destroy_obsolete(&self, location: &VolumeLocation) -> anyhow::Result<()> {
         // If the masters do not list them, the driver has destroyed them, or will when their agent returns.
-        let stored = inventory::list_stored(&self.client).await?;
-        if stored.iter().any(|set| set.location.id == location.id && set.role == self.job.driver.role()) {
+        let is_wanted =
+            |set: &VolumeSet| set.location.id == location.id && set.role == self.job.driver.role();
+        let stored = Box::pin(inventory::select(&self.args, &is_wanted)).await?;
+        if stored.iter().any(|set| set.state == VolumeState::Obsolete) {
             Box::pin(removal::destroy(&self.client, self.job.driver.role(), location)).await?;
             self.send(TransferStep::Forget { volumes: location.id.clone() }).await?;
         }
@@ -110,7 +116,9 @@ impl Transfer {
             };
 
             print_status(&format!("warning: the copy failed, and starts again: {error:#}"));
-            if let Some(target) = status.target.as_ref().filter(|_| attempt.has_used_target()) {
+            if attempt.has_used_target()
+                && let Some(target) = &status.target
+            {
                 self.send(TransferStep::Retry { target: target.id.clone() }).await?;
             }
             sleep(RETRY_DELAY).await;

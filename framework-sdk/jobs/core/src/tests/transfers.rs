@@ -169,6 +169,17 @@ fn a_job_that_is_newer_than_a_restore_adopts_its_volumes_unless_there_are_two_se
     }
 }
 
+#[test]
+fn a_record_of_transfers_in_format_1_is_read() {
+    use crate::storage::records::{decode, encode};
+
+    let stored = b"\x01\x01\0\x01t\x01\0\x01\x03old\x02S0\x02h0\x01\x03new\x02S1\x02h1\
+                   \x03new\x01\x0a\0\0\0\0\0\x01\x01\x01\x05\x01\x03bad\x02S2\x02h2\x06";
+    let transfers: crate::volumes::transfers::Transfers = decode(stored).unwrap();
+    assert!(transfers.holds(0) && transfers.target_agents().eq(["S1"]) && transfers.active[&0].kind == MOVE);
+    assert_eq!(encode(&transfers)[..], stored[..]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 

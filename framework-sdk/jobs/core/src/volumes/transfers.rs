@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 use tepui_proto::placement::parse_volume_id;
 
+use super::format_creator;
 use super::messages::{InstanceVolumes, TransferKind, TransferStatus, VolumeLocation, VolumeUse};
 use super::obsolete::ObsoleteVolumes;
 use crate::command::Rejection;
@@ -136,7 +137,7 @@ impl Job {
         if encode(&(id, &kind)).len() > MAX_REQUEST_BYTES {
             return Err(Rejection::Invalid("the IDs of the transfer are too long".to_owned()));
         }
-        if let Some(problem) = self.find_transfer_conflict(index, &kind) {
+        if let Some(problem) = self.find_transfer_conflict(context, index, &kind) {
             return Err(Rejection::Conflict(format!("instance {index} of job '{}' {problem}", self.name)));
         }
         if is_busy {
@@ -162,7 +163,12 @@ impl Job {
         self.renew_transfer(context, index, id)
     }
 
-    fn find_transfer_conflict(&self, index: u32, kind: &TransferKind) -> Option<&'static str> {
+    fn find_transfer_conflict(
+        &self,
+        context: &Context,
+        index: u32,
+        kind: &TransferKind,
+    ) -> Option<&'static str> {
         let spec = self.spec();
         let pin = self.pins.get(&index);
         let is_home = |agent: &str| pin.is_some_and(|pin| pin.agent == agent);
@@ -187,6 +193,9 @@ impl Job {
                 "belongs to its agent (`per_agent`); export its volumes, and give them up with `tepui agents gone`"
             }
             TransferKind::Move { to: Some(to) } if is_home(to) => "is on that agent already",
+            TransferKind::Adopt(location) if !location.id.ends_with(&format_creator(&context.config)) => {
+                "cannot adopt the volumes of another principal"
+            }
             TransferKind::Adopt(location) if parse_volume_id(&location.id) != Some((&*self.name, index)) => {
                 "can adopt only volumes that were created for it"
             }
