@@ -4,7 +4,9 @@ A request is repeated only if that is safe: it certainly had no effect, or it is
 is taken from the environment, and a redirect is followed only to a master.
 """
 
+import contextlib
 import enum
+import functools
 import json
 import logging
 import os
@@ -22,6 +24,7 @@ import httpx
 from . import _tls
 from ._config import DRIVER_TOKEN, Config, has_port, is_address
 from ._connections import REPEATABLE, new_http_client
+from ._master_list import shared_list
 from .errors import ConfigError, OutcomeUnknown, TepuiError, Unavailable, error_of
 
 log = logging.getLogger("tepui")
@@ -137,7 +140,7 @@ class Transport:
         self._lock = threading.Lock()
         self._http: httpx.Client | None = None
         self._pid = os.getpid()
-        self._learned: tuple[str, ...] = ()
+        self._list = shared_list(config.masters)
         self._current = config.masters[0]
         self._has_connected = False
         self._context: ssl.SSLContext | None = None
@@ -148,6 +151,7 @@ class Transport:
 
     def close(self) -> None:
         """Closes the connections. A later request opens new ones."""
+        self._list.detach(self)
         with self._lock:
             http = self._http
             self._http = None
@@ -156,7 +160,7 @@ class Transport:
 
     def masters(self) -> list[str]:
         """Returns the configured masters, followed by those that they have named."""
-        return list(dict.fromkeys((*self.config.masters, *self._learned)))
+        return list(dict.fromkeys((*self.config.masters, *self._list.learned)))
 
     def call(self, request: Request, timeout: float | None = None) -> httpx.Response:
         """Sends a request until a master accepts or refuses it, or the time is up."""
@@ -238,10 +242,12 @@ class Transport:
             log.warning("%s ignored part of a call: %s", address, warning)
         self._learn(response.headers.get("Tepui-Masters", "").split(","))
 
+        self._list.attach(self, functools.partial(_refresh_masters, self.config))
+
         is_first = not self._has_connected
         self._has_connected = True
         # A client file often lists only the first master, which must not be the only way to the others.
-        if is_first and not self._learned and len(self.config.masters) < 3:
+        if is_first and not self._list.learned and len(self.config.masters) < 3:
             self._learn(self.ask_for_leader(address).get("masters", ()))
         return response
 
@@ -288,7 +294,7 @@ class Transport:
     def _learn(self, masters: Iterable[str]) -> None:
         addresses = tuple(address for address in map(str.strip, masters) if is_address(address))
         if addresses:
-            self._learned = addresses[:MAX_LEARNED_MASTERS]
+            self._list.learned = addresses[:MAX_LEARNED_MASTERS]
 
     def _credentials(self, request: Request) -> dict[str, str]:
         if self.config.token is not None:
@@ -318,6 +324,16 @@ class Transport:
 def _redirect_target(response: httpx.Response) -> str:
     location: str = response.headers.get("Location", "")
     return location.partition("//")[2].partition("/")[0]
+
+
+def _refresh_masters(config: Config) -> None:
+    """Learns the leader's list, on connections of its own, so that a fork never copies a client's locks while held."""
+    with contextlib.suppress(TepuiError, OSError), contextlib.closing(Transport(config, CONNECT_TIMEOUT)) as transport:
+        for address in reversed(transport.masters()):
+            report = transport.ask_for_leader(address)
+            transport._learn(report.get("masters", ()))
+            if report.get("serving"):
+                return
 
 
 def _give_up(request: Request, is_uncertain: bool, reason: str) -> TepuiError:
