@@ -469,7 +469,11 @@ fn write_endpoint(
         .or_else(|error| {
             if is_disk_full(&error) {
                 // Overwriting the old file in place needs no free space, unless it is truncated first.
-                let mut file = std::fs::File::options().write(true).open(layout.endpoint())?;
+                let mut file = std::fs::File::options()
+                    .write(true)
+                    .create(true)
+                    .truncate(false)
+                    .open(layout.endpoint())?;
                 std::io::Write::write_all(&mut file, endpoint.as_bytes())?;
                 file.set_len(endpoint.len() as u64)
             } else {

@@ -8,26 +8,34 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use crc32c::Crc32cWriter;
+use rustix::io::Errno;
+use tepui_std_ext::fs::AtomicWrite;
 
 const FILE_NAME: &str = "checksum";
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// Stores the checksum in the image's directory.
 pub(super) fn record(image_dir: &Path) -> io::Result<()> {
-    fs::write(image_dir.join(FILE_NAME), compute(image_dir)?)
+    AtomicWrite::new(&image_dir.join(FILE_NAME)).write(compute(image_dir)?.as_bytes())
 }
 
-/// Returns whether the image differs from its checksum. An image that an earlier release unpacked has none.
+/// Returns whether the image differs from its checksum. An image that has none gets one.
 pub(super) fn is_corrupt(image_dir: &Path) -> io::Result<bool> {
-    let recorded = match fs::read(image_dir.join(FILE_NAME)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        recorded => recorded?,
+    let differs = match fs::read(image_dir.join(FILE_NAME)) {
+        Ok(recorded) => compute(image_dir).map(|computed| computed.as_bytes() != recorded),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Ok(record(image_dir).is_err_and(|error| shows_corruption(&error)));
+        }
+        Err(error) => Err(error),
     };
+    differs.or_else(|error| if shows_corruption(&error) { Ok(true) } else { Err(error) })
+}
 
-    match compute(image_dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
-        computed => Ok(computed?.as_bytes() != recorded),
-    }
+fn shows_corruption(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::NOENT | Errno::NOTDIR | Errno::IO | Errno::UCLEAN | Errno::BADMSG)
+    )
 }
 
 fn compute(image_dir: &Path) -> io::Result<String> {
