@@ -297,6 +297,8 @@ impl Campaign {
         let dir = self.cluster.master_dir(master).to_path_buf();
         let files = host_faults::snapshot_dir(&dir)?;
         let name = host_faults::truncate_largest(&files, "log")?;
+        // A master that knows its peers would rejoin under a new ID instead.
+        std::fs::remove_file(dir.join("members.json"))?;
         self.cluster.start_master(master)?;
         let cluster = std::cell::RefCell::new(&mut self.cluster);
         eventually(&format!("exit of the master with the corrupt {name}"), || async {

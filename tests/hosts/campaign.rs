@@ -13,7 +13,7 @@ use rand::{Rng, SeedableRng};
 
 use super::faults::{FAULT_MIX, Fault};
 use super::vault::Vault;
-use super::{Deployment, HostCluster, Pipeline, flights, oracles, run_in_site};
+use super::{Deployment, HostCluster, Pipeline, flights, oracles, run_in_site, wait_for};
 use crate::harness::MachineLock;
 
 /// Injects `count` faults whose names contain `only`, and passes a line for each and the verdict to `report`.
@@ -111,7 +111,9 @@ async fn inject_and_repair(
 
     let cluster = &mut pipeline.cluster;
     if fault.is_lasting() {
-        oracles::wait_for_problems(cluster, victim).await?;
+        for problem in oracles::wait_for_problems(cluster, victim).await? {
+            wait_for("the advice to work", async || problem.run_command(cluster)).await?;
+        }
     }
 
     fault.repair(cluster, victim).await?;

@@ -28,6 +28,10 @@ pub(super) enum Fault {
     FailedDisk,
     /// The host boots from a snapshot that lacks acknowledged writes.
     OldSnapshot,
+    /// The host boots without its drive.
+    MissingDisk,
+    /// The host boots with a flipped bit in its Raft guard, its agent's journal and each WAL.
+    FlippedBits,
 }
 
 /// The campaign repeats these, each time in a seeded order.
@@ -46,12 +50,17 @@ pub(super) const FAULT_MIX: &[Fault] = &[
     Fault::HungDisk,
     Fault::FailedDisk,
     Fault::OldSnapshot,
+    Fault::MissingDisk,
+    Fault::FlippedBits,
 ];
 
 impl Fault {
     /// Returns whether the fault stays in place until [`Self::repair`], so that the status must report it.
     pub(super) fn is_lasting(self) -> bool {
-        !matches!(self, Self::Reboot | Self::OneWayLink | Self::Blackout | Self::OldSnapshot)
+        !matches!(
+            self,
+            Self::Reboot | Self::OneWayLink | Self::Blackout | Self::OldSnapshot | Self::FlippedBits
+        )
     }
 
     pub(super) async fn inject(
@@ -97,6 +106,12 @@ impl Fault {
             Self::HungDisk => hosts[victim].drive()?.hang(),
             Self::FailedDisk => hosts[victim].drive()?.fail(),
             Self::OldSnapshot => roll_back(pipeline, victim).await,
+            Self::MissingDisk => {
+                hosts[victim].power_off()?;
+                hosts[victim].drive()?.detach()?;
+                hosts[victim].power_on()
+            }
+            Self::FlippedBits => flip_bits(&mut hosts[victim], random),
         }
     }
 
@@ -109,11 +124,14 @@ impl Fault {
             Self::WipedDisk => cluster.replace_host(victim).await,
             Self::FullDisk => host.drive()?.free_space(),
             Self::HungDisk => host.drive()?.resume(),
+            Self::MissingDisk => attach_drive(cluster, victim).await,
             Self::FailedDisk => {
                 host.power_off()?;
                 host.power_on()
             }
-            Self::Reboot | Self::OneWayLink | Self::Blackout | Self::OldSnapshot => Ok(()),
+            Self::Reboot | Self::OneWayLink | Self::Blackout | Self::OldSnapshot | Self::FlippedBits => {
+                Ok(())
+            }
         }
     }
 }
@@ -126,5 +144,37 @@ async fn roll_back(pipeline: &mut Pipeline, victim: usize) -> anyhow::Result<()>
     let host = &mut pipeline.cluster.hosts[victim];
     host.power_off()?;
     host.drive()?.restore(&snapshot)?;
+    host.power_on()
+}
+
+/// Without its drive, the host may have registered as another agent, which is then marked gone.
+async fn attach_drive(cluster: &mut HostCluster, victim: usize) -> anyhow::Result<()> {
+    let host = &mut cluster.hosts[victim];
+    host.power_off()?;
+    host.drive()?.attach()?;
+    host.power_on()?;
+
+    let agents = cluster.operator.get_agents().await?.agents;
+    for id in agents.into_iter().filter_map(|agent| agent.agent_info?.id) {
+        if !cluster.agent_ids.contains(&id) {
+            cluster.cli(&format!("agents gone {}", id.value()))?;
+        }
+    }
+    Ok(())
+}
+
+fn flip_bits(host: &mut Host, random: &mut StdRng) -> anyhow::Result<()> {
+    let files = host.run("cd /var/lib; ls tepui/master/raft/*guard* tepui/agent/meta/journal")?;
+    let wals = host.run("cd /var/lib; find tepui/received -name '*.log' || true")?;
+    host.power_off()?;
+
+    let position: u64 = random.random();
+    for path in files.lines().chain(wals.lines()) {
+        // A WAL may have been deleted since it was listed.
+        let size = host.path(&format!("/var/lib/{path}")).metadata().map_or(0, |metadata| metadata.len());
+        if size > 0 {
+            host.drive()?.flip_bit(path, position % size)?;
+        }
+    }
     host.power_on()
 }

@@ -60,13 +60,13 @@ pub async fn follow_advice(cluster: &HostCluster) -> anyhow::Result<()> {
     wait_for("a status without problems", check).await.context("the advice oracle failed")
 }
 
-/// Fails unless the exit code of `status --check` agrees with its report.
+/// Panics, so that no caller retries, unless the exit code of `status --check` agrees with its report.
 fn read_problems(cluster: &HostCluster) -> anyhow::Result<Vec<Problem>> {
     let output = cluster.cli("status --check --output json && echo passed || true")?;
     let report = output.strip_suffix("passed\n");
 
     let status: Status = serde_json::from_str(report.unwrap_or(&output)).context("read the status")?;
-    anyhow::ensure!(report.is_some() == status.problems.is_empty(), "the exit code is wrong: {output}");
+    assert_eq!(report.is_some(), status.problems.is_empty(), "the exit code is wrong: {output}");
     Ok(status.problems)
 }
 

@@ -13,6 +13,7 @@ const JOB: &str = "
     kind = 'service'
     role = 'vault'
     count = 3
+    max_per_agent = 1
     resources = { cpus = 0.1, mem = '32MiB' }
     persistent_volumes = [{ path = 'data', size = '16MiB' }]
     init = ['test -e data/content || { head -c 65536 /dev/urandom > data/content && sync data/content data; }']

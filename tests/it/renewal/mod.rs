@@ -1,4 +1,4 @@
-//! Every host of a secure cluster is replaced under load, and the cluster is then rebuilt from a backup.
+//! Every host of a secure cluster is replaced twice under load, and the cluster is then rebuilt from a backup.
 //!
 //! This module handles the hardware. The operator's commands and the recounts are in `steps/steps.sh`.
 
@@ -12,13 +12,6 @@ use tepui_tests::harness::MachineLock;
 use tepui_tests::hosts::{Deployment, HostCluster, copy, oracles, run_in_site, select_executable, wait_for};
 
 use crate::TEPUI;
-
-#[derive(Clone, Copy, Debug)]
-enum Disturbance {
-    PowerCutInMove,
-    SinkOutage,
-    None,
-}
 
 struct Scenario {
     site: Arc<Site>,
@@ -47,22 +40,32 @@ impl Scenario {
         self.start_work()?;
 
         let first = self.cluster.find_host(&self.step("find_database")?)?;
-        let disturbances = [Disturbance::PowerCutInMove, Disturbance::SinkOutage, Disturbance::None];
-        for (turn, disturbance) in (0_u8..).zip(disturbances) {
-            let index = (first + usize::from(turn)) % HostCluster::HOSTS;
-            self.replace_host(index, 4 + turn, disturbance)
-                .await
-                .with_context(|| format!("{disturbance:?}"))?;
+        for (turn, number) in (4..=6).enumerate() {
+            self.cluster.add_host(&self.site, number).await?;
+            if turn == 0 {
+                self.interrupt_move().await?;
+            }
+            self.retire((first + turn) % HostCluster::HOSTS).await?;
         }
-        self.steps(&["wake_idle_streams", "check_schedule", "back_up", "continue_after_backup"])?;
+        self.check_work().await?;
+
+        // No disk that has acknowledged the backlog is left when the sink returns.
+        self.steps(&["stop_database", "wait_for_requests"])?;
+        for (index, number) in (7..=9).enumerate() {
+            self.cluster.add_host(&self.site, number).await?;
+            self.retire(index).await?;
+        }
+        self.step("start_database")?;
+        self.check_work().await?;
+
+        self.steps(&["check_schedule", "back_up", "continue_after_backup"])?;
 
         self.cluster.hosts[0].run("cp /var/lib/tepui/master/security/sealing.key /run/shared")?;
         let arguments = "/run/shared/backup --key-file /run/shared/sealing.key";
-        self.cluster.rebuild(&self.site, [7, 8, 9], arguments).await?;
+        self.cluster.rebuild(&self.site, [12, 13, 14], arguments).await?;
 
-        self.steps(&["restore_database", "realign_rolled_files"])?;
-        oracles::follow_advice(&self.cluster).await?;
-        self.steps(&["check_input", "wake_idle_streams", "check_restored_schedule"])
+        self.steps(&["restore_database", "realign_rolled_files", "check_restored_schedule"])?;
+        self.check_work().await
     }
 
     fn start_work(&mut self) -> anyhow::Result<()> {
@@ -78,26 +81,13 @@ impl Scenario {
         self.steps(&["check_input", "wake_idle_streams"])
     }
 
-    async fn replace_host(
-        &mut self,
-        index: usize,
-        number: u8,
-        disturbance: Disturbance,
-    ) -> anyhow::Result<()> {
-        self.cluster.add_host(&self.site, number).await?;
+    async fn retire(&mut self, index: usize) -> anyhow::Result<()> {
+        self.step(&format!("retire {}", self.cluster.agent_ids[index].value()))?;
+        self.cluster.remove_host(index).await
+    }
 
-        let retire = format!("retire {}", self.cluster.agent_ids[index].value());
-        match disturbance {
-            Disturbance::PowerCutInMove => {
-                self.interrupt_move().await?;
-                self.steps(&[&retire])?;
-            }
-            Disturbance::SinkOutage => self.steps(&["stop_database", "wait_for_requests", &retire])?,
-            Disturbance::None => self.steps(&[&retire])?,
-        }
-
-        self.cluster.remove_host(index).await?;
-        self.steps(&["start_database", "check_input"])?;
+    async fn check_work(&self) -> anyhow::Result<()> {
+        self.steps(&["check_input", "wake_idle_streams"])?;
         oracles::follow_advice(&self.cluster).await
     }
 
@@ -107,7 +97,8 @@ impl Scenario {
         self.step(&format!("begin_move {agent}"))?;
 
         let target = &mut self.cluster.hosts[HostCluster::HOSTS];
-        wait_for("the copy", async || target.run("find /var/lib -name PG_VERSION | grep .")).await?;
+        wait_for("the copy", async || target.run("find /var/lib -name PG_VERSION -o -name padding | grep ."))
+            .await?;
         target.power_off()?;
         self.step("check_move_is_unfinished")?;
 

@@ -57,7 +57,7 @@ send_forever() {
             number=$(($(<requests) + 1))
             until curl -fsS --connect-timeout 0.5 -m 10 -H 'Tepui-Sender: test' -H "Tepui-Number: $number" \
                 -d "{\"n\": $number}" "http://192.0.2.$host:8088/records"; do
-                host=$((host % 9 + 1))
+                host=$((host % 14 + 1))
             done
             advance requests
             advance files
@@ -108,9 +108,11 @@ wake_idle_streams() {
 }
 
 check_schedule() {
-    sort -n $shared/ticks >ticks
+    # A task that loses power is attempted again.
+    sort -nu $shared/ticks >ticks
     seq "$(head -1 ticks)" 10 "$(tail -1 ticks)" | diff - ticks
-    echo "$(wc -l <ticks) scheduled runs, each once"
+    echo "$(wc -l <ticks) scheduled runs, none missing"
+    : >$shared/ticks
 }
 
 has_run_since() { [ "$(sort -n $shared/ticks | tail -1)" -gt "$1" ]; }
@@ -123,7 +125,7 @@ check_restored_schedule() {
 retire() { tepui agents drain "$1" --mark-gone --wait; }
 
 begin_move() { { as_team volume move postgres 0 --to "$1" && touch moved; touch move-ended; } >move.log 2>&1 & }
-check_move_is_unfinished() { [ ! -e moved ]; }
+check_move_is_unfinished() { [ ! -e move-ended ]; }
 
 finish_move() {
     eventually test -e move-ended
@@ -152,7 +154,7 @@ continue_after_backup() {
 }
 
 restore_database() {
-    as_team context refresh --masters 192.0.2.7:5050
+    as_team context refresh --masters 192.0.2.12:5050
     as_team volume import postgres 0 postgres.tar
     start_database
 
