@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use tepui_testkit::{Wait, run_command, scale};
 use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT};
@@ -28,7 +29,7 @@ impl FileFault {
         let mut bytes = fs::read(path).with_context(|| path.display().to_string())?;
         // Much of the log file is unused.
         let used: Vec<_> = (0..bytes.len()).filter(|index| bytes[*index] != 0).collect();
-        let position = used[rng.random_range(0..used.len())];
+        let position = used.choose(rng).copied().unwrap_or(0);
 
         match self {
             Self::FlipBit => bytes[position] ^= 1_u8 << rng.random_range(0..8_u8),
@@ -107,7 +108,7 @@ async fn damage_sweep_of_a_master_ends_in_a_repair_or_a_clear_stop() -> Result<(
         "security/sealing.key",
         "security/state.json",
     ];
-    let faults = [FileFault::Remove, FileFault::FlipBit, FileFault::Truncate];
+    let faults = [FileFault::FlipBit, FileFault::Truncate, FileFault::Remove];
     let cases = files.into_iter().flat_map(|file| faults.map(|fault| (file, fault)));
 
     let mut rng = StdRng::seed_from_u64(1);

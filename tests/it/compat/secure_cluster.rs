@@ -18,8 +18,10 @@ use super::interface::Interface;
 use super::power_loss::master_address;
 use super::{fixtures, previous_build};
 use crate::TEPUI;
+use crate::masters::membership::wait_for_voters;
 
 const FIXTURE: &str = "secure-cluster.gz";
+const REJOINED_FIXTURE: &str = "rejoined-master.gz";
 const KEYS_FIXTURE: &str = "secure-commands.txt";
 /// Commands whose JSON keys only a secure cluster shows.
 const JSON_COMMANDS: [&str; 7] = [
@@ -148,6 +150,60 @@ async fn secure_work_directories_of_every_earlier_build_open() -> anyhow::Result
             run(&test, &["kill-driver", name]).await?;
         }
         observe_commands(&test).await?.ensure_covers(&Interface::released(KEYS_FIXTURE)?)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "writes a fixture into the source tree"]
+async fn record_rejoined_master() -> anyhow::Result<()> {
+    let mut options = harness::stable_options(&previous_build(), 3, 1);
+    options.secure = true;
+    options.master_args.push("--certificate-lifetime=1mins".to_owned());
+    let mut test = harness::start(options).await?;
+    wait_for_voters(&test, &[1, 2, 3]).await?;
+
+    let dir = test.cluster.master_dir(0).display().to_string();
+    let [value, old, new] = ["value", "security/sealing.key", "new.key"].map(|name| format!("{dir}/{name}"));
+    fs::write(&value, "resealed")?;
+    run(&test, &["secret", "set", "early", "--from-file", &value]).await?;
+    run(&test, &["security", "rotate-key", "--key-file", &old, "--write-key-file", &new]).await?;
+
+    test.cluster.stop_master(0, WAIT_TIMEOUT).await?;
+    run(&test, &["raft", "rejoin", "--work-dir", &dir]).await?;
+    test.cluster.start_master(0)?;
+    wait_for_voters(&test, &[2, 3, 4]).await?;
+    for arguments in [["raft", "transfer", "4"], ["raft", "remove", "2"], ["raft", "remove", "3"]] {
+        run(&test, &arguments).await?;
+    }
+
+    test.cluster.stop_master(0, WAIT_TIMEOUT).await?;
+    test.cluster.kill_agent_host(0);
+    fs::remove_dir_all(format!("{dir}/raft/discarded"))?;
+    let parts = [
+        "master-1/raft",
+        "master-1/security",
+        "master-1/admin.toml",
+        "master-1/members.json",
+        "master-1/rejoined",
+        "agent-1/meta",
+        "agent-1/security",
+    ];
+    Ok(fs::write(super::recording_dir()?.join(REJOINED_FIXTURE), pack(test.cluster.dir(), &parts)?)?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rejoined_master_with_a_rotated_key_opens_with_its_first_flags() -> anyhow::Result<()> {
+    for archive in fixtures(REJOINED_FIXTURE)? {
+        let mut test = harness::prepare(options(TEPUI))?;
+        unpack(&archive, test.cluster.dir())?;
+        fs::set_permissions(test.cluster.client_file(), fs::Permissions::from_mode(0o600))?;
+
+        test.cluster.start_master(0)?;
+        run(&test, &["raft", "move", "4", &master_address(&test)?, "--timeout", "120secs"]).await?;
+        test.cluster.start_agent(0)?;
+        test.wait_for_agents(1).await?;
+        assert_eq!(run(&test, &["run", "--secret", "early", "echo $EARLY"]).await?, "resealed\n");
     }
     Ok(())
 }
