@@ -3,10 +3,10 @@
 use std::fmt;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
-use tepui_std_ext::fs::{parent_dir, sync_dir};
+use tepui_std_ext::fs::{AtomicWrite, ExistingTemp, parent_dir, sync_dir};
 
 /// The suffix of a file that is being written, or that a crash has left.
 pub(super) const PARTIAL_SUFFIX: &str = ".partial";
@@ -51,20 +51,17 @@ impl BackupTarget for BackupDirectory {
             sync_dir(parent_dir(&self.0))?;
         }
 
-        let partial = self.0.join(format!("{name}{PARTIAL_SUFFIX}"));
-        let mut out =
-            BufWriter::new(File::options().write(true).create_new(true).mode(0o600).open(&partial)?);
-        let written = content(&mut out).and_then(|()| {
-            out.into_inner()?.sync_all()?;
-            fs::rename(&partial, self.0.join(name))?;
-            sync_dir(&self.0)
-        });
-
-        if written.is_err() {
-            // If this fails too, the next backup removes it.
-            drop(fs::remove_file(&partial));
-        }
-        written
+        let fill = |file: &mut File| {
+            let mut out = BufWriter::new(file);
+            content(&mut out)?;
+            out.flush()
+        };
+        AtomicWrite::new(&self.0.join(name))
+            .temp_path(self.0.join(format!("{name}{PARTIAL_SUFFIX}")))
+            .existing_temp(ExistingTemp::Reject)
+            .mode(0o600)
+            .write_with(fill)
+            .map(drop)
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn Read>> {

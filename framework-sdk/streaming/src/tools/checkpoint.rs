@@ -113,7 +113,9 @@ impl DeadLetterFiles {
         for segment in &index.segments {
             let first = batch_prefix(&self.job, segment.first).max(start.to_owned());
             let end = batch_prefix(&self.job, segment.last + 1).min(self.end.clone());
-            if let Some(name) = segment.name(&self.job).filter(|_| first < end) {
+            if let Some(name) = segment.name(&self.job)
+                && first < end
+            {
                 self.in_store.insert(name, StoredLetters { last_batch: segment.last, names: first..end });
             }
         }

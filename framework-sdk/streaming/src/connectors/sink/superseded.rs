@@ -9,7 +9,7 @@ use tracing::warn;
 
 use super::rolling::list_rolled_files;
 use crate::storage::register::Register;
-use crate::storage::{Disk, FileFault, StorageLocation, names};
+use crate::storage::{Disk, FileFault, StorageLocation, names, remove_if_present};
 
 pub(crate) const SUPERSEDED: &str = ".superseded";
 
@@ -60,8 +60,12 @@ fn move_file(root: &StorageLocation, disk: Disk, from: &str, to: &str) -> Result
     let source = root.path.join(from);
     let target = root.path.join(to);
     disk.create_dir(target.parent().unwrap_or(&root.path))?;
-    fs::rename(&source, &target).map_err(FileFault::io("move", &source))?;
+    disk.link_new(&source, &target).map_err(FileFault::io("move", &source))?;
 
-    let levels = target.ancestors().skip(1).take(to.split('/').count());
-    levels.chain(source.parent()).try_for_each(|dir| disk.sync_dir(dir))
+    // The new name must be durable before the old one is removed.
+    for level in target.ancestors().skip(1).take(to.split('/').count()) {
+        disk.sync_dir(level)?;
+    }
+    remove_if_present(&source)?;
+    disk.sync_dir(source.parent().unwrap_or(&root.path))
 }

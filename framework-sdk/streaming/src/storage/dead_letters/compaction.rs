@@ -156,9 +156,10 @@ impl Compaction {
     ) -> Result<(), FileFault> {
         let job = &self.job.name;
         for previous in older.iter().rev() {
-            let Some(name) = previous.name(job).filter(|_| previous.bytes <= 2 * content.len() as u64) else {
+            if previous.bytes > 2 * content.len() as u64 {
                 break;
-            };
+            }
+            let Some(name) = previous.name(job) else { break };
             let Some(mut merged) = self.read_file(&name, MAX_MERGED_BYTES - content.len())? else { break };
 
             merged.drain(..measure_lines_below(job, &merged, start));
