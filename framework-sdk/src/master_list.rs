@@ -44,7 +44,9 @@ impl MasterList {
 
         let entry = lists.entry(configured.iter().cloned().collect()).or_default();
         // Clients without addresses have nothing in common.
-        if let Some(list) = entry.upgrade().filter(|_| !configured.is_empty()) {
+        if !configured.is_empty()
+            && let Some(list) = entry.upgrade()
+        {
             return list;
         }
 

@@ -20,7 +20,7 @@ const COPIES: [(&str, &str); 9] = [
 const RENAME: &str = "fs::rename(";
 
 /// The files that rename something which they have not just written in one step.
-const MAY_RENAME: [&str; 17] = [
+const MAY_RENAME: [&str; 18] = [
     // Directories and symlinks.
     "containerizer/cgroups/mod.rs",
     "isolators/posix.rs",
@@ -35,6 +35,7 @@ const MAY_RENAME: [&str; 17] = [
     "local/run_dir.rs",
     "access/audit.rs",
     "log/open.rs",
+    "membership/rejoin.rs",
     // Files that arrive in pieces, and are verified or locked before they get their name.
     "raft/backup.rs",
     "wal/store.rs",

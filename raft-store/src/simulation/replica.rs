@@ -42,6 +42,9 @@ pub(super) struct LogRetention {
 }
 
 impl LogRetention {
+    #[cfg(test)]
+    pub(super) const WHOLE_LOG: LogRetention = LogRetention { snapshot_every: 150, keep_entries: 50_000 };
+
     /// Every fourth seed keeps almost no log. A briefly absent replica then gets a snapshot, which may replace the end
     /// of its log. Also, a new leader's first message, which has at most eight entries, reaches the point where the old
     /// leader's log diverges.
@@ -122,7 +125,7 @@ pub(super) struct Replica {
     pub(super) id: u64,
     pub(super) disk: SimDisk,
     pub(super) dir: PathBuf,
-    retention: LogRetention,
+    pub(super) retention: LogRetention,
     /// Free disk space in bytes.
     pub(super) free_bytes: u64,
     pub(super) process: Option<Process>,

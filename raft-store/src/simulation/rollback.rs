@@ -198,6 +198,11 @@ fn run_forked(world: &mut World, is_reached: impl Fn(&World) -> bool) -> Result<
 }
 
 fn return_after_fork(world: &mut World, witness: u64, restarts: bool) -> Result<(), String> {
+    // A fork shows only while the leader's log reaches back to it. The usual retention lasts half a second here.
+    for replica in world.replicas.values_mut() {
+        replica.retention = LogRetention::WHOLE_LOG;
+    }
+
     start_outdated_majority(world, witness)?;
     if restarts {
         world.crash(witness, DOWN_MS);
