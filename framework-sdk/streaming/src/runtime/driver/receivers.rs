@@ -172,8 +172,8 @@ impl ReceiverAgents {
 
     /// Describes an unusable WAL directory if too few receivers run to acknowledge records.
     pub(super) fn describe_outage(&self) -> Option<String> {
-        self.describe_fault()
-            .filter(|_| (self.client.roster().borrow().live.len() as u64) < self.receiver.copies)
+        let live = self.client.roster().borrow().live.len() as u64;
+        if live < self.receiver.copies { self.describe_fault() } else { None }
     }
 }
 
