@@ -45,15 +45,18 @@ impl SecretResolver {
     }
 
     pub(super) fn is_secure(&self) -> bool {
-        self.0.as_ref().is_some_and(|masters| masters.tls.trusted_pem().is_some())
+        self.find_secure_masters().is_some()
+    }
+
+    fn find_secure_masters(&self) -> Option<&Masters> {
+        self.0.as_deref().filter(|masters| masters.tls.trusted_pem().is_some())
     }
 
     pub(super) async fn fetch(&self, request: &ReleaseRequest) -> Result<Values, SecretError> {
         if request.names.is_empty() {
             return Ok(Values::new());
         }
-        let masters = self.0.as_deref().filter(|_| self.is_secure());
-        let masters = masters.ok_or(SecretError::NotSecure)?;
+        let masters = self.find_secure_masters().ok_or(SecretError::NotSecure)?;
 
         let deadline = Instant::now() + FETCH_TIMEOUT;
         let _permit = masters.permits.acquire().await;
@@ -78,7 +81,7 @@ impl SecretResolver {
 
     /// Returns a client for background work, unless the cluster is not secure.
     pub(super) fn open_poller(&self) -> Option<SecretPoller> {
-        let masters = self.0.as_deref().filter(|_| self.is_secure())?;
+        let masters = self.find_secure_masters()?;
         let mut addresses = merge_addresses(&masters.configured, &masters.reported.borrow().clone());
         addresses.shuffle(&mut rand::rng());
         Some(SecretPoller { client: masters.build_client().ok()?, addresses })

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Mode, OFlags};
 use tepui_proto::secret::{FILE_PREFIX, STREAM_SECRETS_DIR, is_file_path};
 use tepui_proto::stream_status::JOB_VARIABLE;
+use tepui_std_ext::fs::{AtomicWrite, Durability};
 
 use crate::runtime_dir::records;
 use crate::runtime_dir::spec::{ContainerSpec, Mount, StdioMode};
@@ -133,12 +134,10 @@ impl RefreshableFile {
             return Ok(false);
         }
 
-        let temporary = self.path.with_extension("new");
-        let _absent = fs::remove_file(&temporary);
-        let mut file = File::options().write(true).create_new(true).mode(0o400).open(&temporary)?;
-        file.write_all(value)?;
-        fchown(&file, Some(old.uid()), Some(old.gid()))?;
-        fs::rename(&temporary, &self.path)?;
+        AtomicWrite::new(&self.path).mode(0o400).durability(Durability::Volatile).write_with(|file| {
+            file.write_all(value)?;
+            fchown(&*file, Some(old.uid()), Some(old.gid()))
+        })?;
         Ok(true)
     }
 }

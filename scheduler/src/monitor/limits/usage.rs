@@ -112,7 +112,9 @@ fn measure_driver(Inputs { registry, jobs, .. }: Inputs<'_>, driver: &DriverReco
     if let Some(files) = streams::read_alarms(registry, name).source_files {
         usages.push(measure(bounds::SOURCE_FILES, files, MAX_SOURCE_FILES));
     }
-    if let Some(table) = registry.register(name, TABLE_KEY).filter(|_| streams::is_stream(registry, name)) {
+    if let Some(table) = registry.register(name, TABLE_KEY)
+        && streams::is_stream(registry, name)
+    {
         usages.push(measure(bounds::TABLE_BYTES, table.value.len() as u64, MAX_REGISTER_BYTES));
     }
     usages
