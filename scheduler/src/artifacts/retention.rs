@@ -7,6 +7,7 @@ use tepui_proto::artifact::{ArtifactId, FRAMEWORK_LABEL, URI_PREFIX};
 use tepui_proto::registers::QUEUED_REQUEST_PREFIX;
 use tepui_proto::{job_driver, v1};
 use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::registry::DURABILITY_LEVEL;
 
 use super::ArtifactLimits;
 
@@ -47,10 +48,12 @@ pub(crate) fn find_references(registry: &Registry) -> BTreeSet<ArtifactId> {
         ids.extend(command.uris.iter().filter_map(|uri| ArtifactId::from_uri(uri.value())));
     };
 
+    // An artifact counts as lost only if all masters miss it, so they must agree on the references.
+    let keeps_resumable = registry.feature_level >= DURABILITY_LEVEL;
     let drivers = registry
         .drivers
         .values()
-        .filter(|driver| !driver.has_ended() || registry.is_driver_resumable(driver));
+        .filter(|driver| !driver.has_ended() || (keeps_resumable && registry.is_driver_resumable(driver)));
     for command in drivers.filter_map(|driver| driver.spec.as_ref()?.command.as_ref()) {
         add(command);
     }

@@ -35,9 +35,12 @@ impl FileSummary {
             }
         }
 
-        warnings.extend(
-            missing.iter().map(|id| format!("artifact {id} is in use but not included; upload it again")),
-        );
+        warnings.extend(missing.iter().map(|id| {
+            format!(
+                "artifact {id} is in use but not included; upload it again, or submit again or remove the \
+                 stopped or failed driver that names it"
+            )
+        }));
         Self { checkpoint_files: files.len() - artifacts, artifacts, warnings, not_covered: Vec::new() }
     }
 
