@@ -67,8 +67,7 @@ pub(super) async fn take_over_all(
     let mut lacks = Vec::new();
     for predecessor in endpoint.find_predecessors(known) {
         // Its `id` file may be all that it has lost.
-        let was_renamed = predecessor.dir == endpoint.dir
-            && store.list().iter().any(|log| log.name.contains(&predecessor.id));
+        let was_renamed = predecessor.dir == endpoint.dir && store.was_renamed_from(&predecessor.id);
         if !was_renamed && !take_over(store, &predecessor, disk).await? {
             lacks.push(predecessor.id);
         }

@@ -53,6 +53,8 @@ pub(crate) enum WalStoreError {
 pub(crate) struct WalStore {
     dir: PathBuf,
     id: String,
+    /// The directory had no valid `id` file when it was opened.
+    has_new_id: bool,
     disk: Disk,
     logs: Mutex<BTreeMap<String, WalFile>>,
     /// Held while a `.part` file is written, which must not delay appends. It is taken before `logs`.
@@ -72,6 +74,7 @@ impl WalStore {
     pub(crate) fn open(dir: &Path, disk: Disk) -> Result<Option<Self>, FileFault> {
         let Some(dir_lock) = lock_dir(dir, disk)? else { return Ok(None) };
 
+        let has_new_id = read_id(dir)?.is_none();
         let id = load_or_create_id(dir, disk)?;
         let mut logs = BTreeMap::new();
         for entry in fs::read_dir(dir).map_err(FileFault::io("read", dir))? {
@@ -94,6 +97,7 @@ impl WalStore {
         Ok(Some(Self {
             dir: dir.to_owned(),
             id,
+            has_new_id,
             disk,
             logs: Mutex::new(logs),
             copying: Mutex::default(),
@@ -105,6 +109,13 @@ impl WalStore {
     /// Returns the disk ID.
     pub(crate) fn id(&self) -> &str {
         &self.id
+    }
+
+    /// Returns whether this is the disk that had the ID `former` until its `id` file was lost or corrupted.
+    pub(crate) fn was_renamed_from(&self, former: &str) -> bool {
+        // Another disk may have copies of its WALs too.
+        let differences = self.id.bytes().zip(former.bytes()).filter(|(own, other)| own != other).count();
+        (self.has_new_id || differences == 1) && lock(&self.logs).keys().any(|name| name.contains(former))
     }
 
     /// Returns the status of each WAL. The store does not know which one is being written.
@@ -556,6 +567,16 @@ mod tests {
             fs::remove_file(&path).unwrap();
             check();
             fs::write(&path, &intact).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_copy_of_its_wal_does_not_make_another_disk_the_same_one() {
+        for (id, is_same) in [("", true), ("0123456789ac", true), ("ffffffffffff", false)] {
+            let dir = tempfile::tempdir().unwrap();
+            fs::write(dir.path().join("id"), id).unwrap();
+            fs::write(dir.path().join("1-0123456789ab-alone.log"), "").unwrap();
+            assert_eq!(open(dir.path()).was_renamed_from("0123456789ab"), is_same, "{id}");
         }
     }
 
