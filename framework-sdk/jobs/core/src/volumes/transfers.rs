@@ -194,7 +194,8 @@ impl Job {
             }
             TransferKind::Move { to: Some(to) } if is_home(to) => "is on that agent already",
             TransferKind::Adopt(location) if !location.id.ends_with(&format_creator(&context.config)) => {
-                "cannot adopt the volumes of another principal"
+                "cannot adopt volumes that another principal has created; run `tepui volume pack` on their host, \
+                 and `tepui volume import`"
             }
             TransferKind::Adopt(location) if parse_volume_id(&location.id) != Some((&*self.name, index)) => {
                 "can adopt only volumes that were created for it"
