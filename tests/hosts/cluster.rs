@@ -39,6 +39,7 @@ pub enum Security {
 #[derive(Clone, Debug, Default)]
 pub struct Deployment {
     pub security: Security,
+    pub master_flags: &'static str,
     pub agent_flags: &'static str,
     /// A released executable, which every host gets in place of the site's.
     pub release: Option<PathBuf>,
@@ -344,6 +345,8 @@ impl HostCluster {
     /// Starts the first master, with `--bootstrap` only this once.
     fn bootstrap(&mut self, flags: String) -> anyhow::Result<()> {
         self.start_with(0, Server::Master, format!("{flags} --bootstrap"))?;
+
+        let flags = format!("{flags} {}", self.deployment.master_flags);
         self.hosts[0].enable(Server::Master.name(), &Server::Master.script(&flags));
         self.server_flags.insert((0, Server::Master), flags);
         Ok(())
@@ -370,6 +373,10 @@ impl HostCluster {
     }
 
     fn start_with(&mut self, index: usize, server: Server, flags: String) -> anyhow::Result<()> {
+        let flags = match server {
+            Server::Master => format!("{flags} {}", self.deployment.master_flags),
+            Server::Agent => flags,
+        };
         self.server_flags.insert((index, server), flags);
         self.start_server(index, server)
     }

@@ -125,7 +125,7 @@ impl ImageCache {
         Ok(Image { root: dir.join("root"), runtime, lease })
     }
 
-    /// Returns the key of a corrupt image's replacement. Containers may still use the corrupt tree, so it keeps its own.
+    /// Returns the key of a corrupt image's replacement. Containers may still use the old tree, which keeps its key.
     pub(super) fn find_replacement(&self, key: &str) -> Option<String> {
         self.dir.join(key).join(CORRUPT).exists().then(|| hash_key(&[key]))
     }

@@ -19,7 +19,7 @@ struct Scenario {
 }
 
 #[test]
-#[ignore = "needs idle cores for the default timers; part of `.ci/full durability`"]
+#[ignore = "takes minutes of idle cores; part of `.ci/full durability`"]
 fn nothing_is_lost_when_every_host_is_replaced_and_a_backup_restored() -> anyhow::Result<()> {
     if ![Prerequisite::Drives, Prerequisite::Postgres, Prerequisite::Program("curl")].into_iter().all(require)
     {
@@ -28,7 +28,9 @@ fn nothing_is_lost_when_every_host_is_replaced_and_a_backup_restored() -> anyhow
     let _lock = MachineLock::shared()?;
 
     run_in_site(&select_executable(TEPUI), async |site| {
-        let deployment = Deployment { has_drives: true, ..Deployment::default() };
+        // Four hosts share the CPUs, so the default timers would depose healthy leaders.
+        let master_flags = "--raft-profile wan";
+        let deployment = Deployment { master_flags, has_drives: true, ..Deployment::default() };
         let cluster = HostCluster::deploy_with(&site, deployment).await?;
         let mut scenario = Scenario { site, cluster };
         Box::pin(scenario.run()).await.with_context(|| scenario.cluster.describe())

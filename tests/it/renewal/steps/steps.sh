@@ -20,7 +20,7 @@ start_work() {
     touch $shared/ticks
     echo 0 | tee requests files rounds >/dev/null
 
-    tepui token create --user team --preset submitter --role data --write-client-file team.toml
+    tepui token create --user team --preset submitter --role data --write-client-file team.toml >/dev/null
     printf sesame | as_team secret set password --role data
     start_database
 
@@ -33,7 +33,7 @@ start_work() {
 
 start_database() { as_team job run postgres.toml --wait; }
 stop_database() { as_team job stop postgres; }
-find_database() { as_team job endpoints postgres | grep -Eo '192\.0\.2\.[0-9]+:[0-9]+'; }
+find_database() { as_team job endpoints postgres | awk 'NR == 2 { print $1 ":" $2 }'; }
 
 # add_file STREAM NUMBER
 add_file() {
@@ -51,7 +51,7 @@ advance() {
 send_forever() {
     local host=1 number
     exec {gate}>gate
-    while sleep 1; do
+    while sleep 2; do
         flock $gate
         if [ ! -e paused ]; then
             number=$(($(<requests) + 1))
@@ -72,12 +72,12 @@ has_sent() { [ "$(<requests)" -ge "$1" ]; }
 
 wait_for_requests() {
     rm -f paused
-    eventually has_sent $(($(<requests) + 5))
+    eventually has_sent $(($(<requests) + 3))
 }
 
 is_table_exact() {
     local address
-    address=$(find_database) || return
+    address=$(find_database | grep :) || return
     PGPASSWORD=sesame $shared/postgres/psql "postgres://postgres@$address/postgres" -Atc 'select n from events order by n' |
         diff - <(seq "$(<requests)")
 }
