@@ -347,11 +347,14 @@ fn abridge(text: &str) -> String {
 #[serde(default)]
 pub struct WalLocations {
     disks: Vec<WalLocation>,
+    /// IDs of the disks without a receiver whose WALs have all their replicas elsewhere.
+    redundant: Vec<String>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct WalLocation {
+    id: String,
     agent: String,
 }
 
@@ -365,10 +368,10 @@ impl WalLocations {
         serde_json::from_slice(value).unwrap_or_default()
     }
 
-    /// Returns whether an agent has a WAL of the job.
+    /// Returns whether an agent has a WAL that the job may need.
     #[must_use]
     pub fn includes(&self, agent_id: &str) -> bool {
-        self.disks.iter().any(|disk| disk.agent == agent_id)
+        self.disks.iter().any(|disk| disk.agent == agent_id && !self.redundant.contains(&disk.id))
     }
 }
 

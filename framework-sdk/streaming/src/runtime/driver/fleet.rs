@@ -20,6 +20,8 @@ const FETCH_TIMEOUT_MS: u64 = 600_000;
 const CONNECT_TIMEOUT_MS: u64 = 20_000;
 /// Timeout for a running task to reconnect. Executors find a new driver within a second or two.
 const RECONNECT_TIMEOUT_MS: u64 = 5_000;
+/// How long an executor on a vacated agent may be disconnected. No successor could serve its WALs.
+const VACATED_TIMEOUT_MS: u64 = 120_000;
 /// A task that has not started or reconnected after this many suspicion timeouts is suspect.
 const ABSENCE_SUSPICION_TIMEOUTS: u64 = 3;
 /// An agent that lacks the shared directories gets no executor for this long, after which it may have been fixed.
@@ -67,6 +69,8 @@ pub(crate) struct Fleet {
     sharing_confirmed: bool,
     /// Agents whose last executor missed a shared directory: which directory, and when.
     unshared_agents: BTreeMap<String, (SharedDir, u64)>,
+    /// Agents whose receivers are handing over their WALs.
+    vacated_agents: BTreeSet<String>,
 }
 
 impl Fleet {
@@ -85,6 +89,7 @@ impl Fleet {
             driver_agent: None,
             sharing_confirmed: false,
             unshared_agents: BTreeMap::new(),
+            vacated_agents: BTreeSet::new(),
         }
     }
 
@@ -270,6 +275,13 @@ impl Fleet {
 
         let mut targets = Vec::new();
         for (task, executor) in &mut self.tasks {
+            let is_vacating =
+                executor.agent.as_ref().is_some_and(|agent| self.vacated_agents.contains(agent));
+            let is_recent = now_ms.saturating_sub(executor.since_ms) < VACATED_TIMEOUT_MS;
+            if is_vacating && (is_recent || self.connected.contains(task)) {
+                continue;
+            }
+
             let has_timed_out =
                 !self.connected.contains(task) && is_overdue(executor, now_ms, self.startup_timeout_ms);
             if !executor.killed && (excess_tasks.contains(task) || has_timed_out) {
@@ -333,6 +345,10 @@ impl Fleet {
     pub(super) fn count_on_agent(&self, agent: &str) -> u32 {
         let count = self.tasks.values().filter(|m| !m.killed && m.agent.as_deref() == Some(agent)).count();
         u32::try_from(count).unwrap_or(u32::MAX)
+    }
+
+    pub(super) fn set_vacated_agents(&mut self, agents: BTreeSet<String>) {
+        self.vacated_agents = agents;
     }
 
     /// Sets the desired number of executors.
@@ -550,6 +566,15 @@ mod tests {
             connect(&mut fleet, STARTUP_PERIOD_MS, &[&first, &third]);
             assert!(!fleet.has_no_usable_agent(STARTUP_PERIOD_MS), "the startup period is over");
         }
+    }
+
+    #[test]
+    fn a_slow_executor_gets_time_to_hand_over_its_wals() {
+        let mut fleet = Fleet::new("job", 1, 1);
+        fleet.on_status(0, "job-x0-1", Some("a1".into()), TaskRunning);
+        fleet.set_vacated_agents(BTreeSet::from(["a1".to_owned()]));
+        assert!(fleet.take_surplus(VACATED_TIMEOUT_MS - 1).is_empty());
+        assert_eq!(names(fleet.take_surplus(VACATED_TIMEOUT_MS)), ["job-x0-1"]);
     }
 
     #[test]

@@ -417,7 +417,7 @@ impl FrameworkScheduler {
         let now = Instant::now();
         let released = receivers.list_released(&placement, now);
         let targets = Vec::from_iter(released.iter().flat_map(|agent| self.fleet.take_on_agent(agent)));
-        receivers.adjust(&mut placement, &self.fleet, now);
+        receivers.adjust(&mut placement, &mut self.fleet, now);
 
         self.disks_counted_at = Some(now);
         self.fleet.set_desired(placement.desired_executors());

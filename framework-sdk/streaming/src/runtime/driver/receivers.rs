@@ -102,7 +102,7 @@ impl ReceiverAgents {
     }
 
     /// Makes the placement avoid and replace agents, and forgets what no longer applies.
-    pub(super) fn adjust(&mut self, placement: &mut DiskPlacement, fleet: &Fleet, now: Instant) {
+    pub(super) fn adjust(&mut self, placement: &mut DiskPlacement, fleet: &mut Fleet, now: Instant) {
         self.zones.retain(|agent, _| fleet.count_on_agent(agent) > 0);
 
         let roster = self.client.roster().borrow();
@@ -118,7 +118,9 @@ impl ReceiverAgents {
             placement.exclude(agent);
         }
 
-        for agent in self.client.custody().list_vacated(now).keys() {
+        let vacated = self.client.custody().list_vacated(now);
+        fleet.set_vacated_agents(vacated.keys().cloned().collect());
+        for agent in vacated.keys() {
             placement.replace(agent, fleet.count_on_agent(agent));
         }
     }

@@ -50,6 +50,9 @@ pub(crate) struct Roster {
     /// Oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) absent: Vec<AbsentDisk>,
+    /// IDs of the unreachable disks whose WALs have all their replicas elsewhere. The masters let their agents retire.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) redundant: BTreeSet<String>,
     /// IDs of the disks that come from a backup and have not responded since. A backup promises none of their records.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) restored: BTreeSet<String>,

@@ -41,22 +41,37 @@ pub(super) fn update_absent(roster: &mut Roster, listing: &WalListing, copies: u
         }
     }
 
-    let absent = || roster.absent.iter().map(|absent| &absent.disk);
     let is_listed = |disk: &WalEndpoint| {
         listing.reachable.iter().chain(&listing.unreachable).any(|listed| listed.id == disk.id)
     };
-    let is_restored =
-        |replicas: &WalReplicas| replicas.is_being_written() || replicas.is_safe_on(&listing.reachable);
 
     // A listing that still includes an absent disk is older than the roster.
-    let is_conclusive = !listing.reachable.is_empty()
-        && !absent().any(is_listed)
-        && !roster.may_hold_all_copies(absent().chain(&listing.unreachable), copies);
-    if is_conclusive && listing.wals.values().all(is_restored) {
+    let is_outdated = roster.absent.iter().any(|absent| is_listed(&absent.disk));
+    if !is_outdated && has_all_replicas(roster, listing, copies) {
         for absent in std::mem::take(&mut roster.absent) {
             roster.gone_agents.retain(|agent| *agent != absent.disk.agent);
         }
     }
+}
+
+/// Updates which unreachable disks the job can do without. They stay in the roster, because they may return with WALs
+/// that must not be read again.
+pub(super) fn update_redundant(roster: &mut Roster, listing: &WalListing, copies: u64) {
+    roster.redundant.clear();
+    if has_all_replicas(roster, listing, copies) {
+        roster.redundant.extend(listing.unreachable.iter().map(|disk| disk.id.clone()));
+    }
+}
+
+/// Returns whether the reachable disks have every WAL, each with all its replicas.
+fn has_all_replicas(roster: &Roster, listing: &WalListing, copies: u64) -> bool {
+    let absent = roster.absent.iter().map(|absent| &absent.disk);
+    let is_restored =
+        |replicas: &WalReplicas| replicas.is_being_written() || replicas.is_safe_on(&listing.reachable);
+
+    !listing.reachable.is_empty()
+        && !roster.may_hold_all_copies(absent.chain(&listing.unreachable), copies)
+        && listing.wals.values().all(is_restored)
 }
 
 /// Returns a warning if acknowledged records may have been only on absent disks.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, info, warn};
 
-use super::coverage::{describe_absent, update_absent, update_spread};
+use super::coverage::{describe_absent, update_absent, update_redundant, update_spread};
 use super::discovery::{WalListing, list_wals_on};
 use super::grace::GraceTimers;
 use super::replication::{RepairError, WalReplicas};
@@ -105,6 +105,7 @@ impl ReplicaKeeper {
             roster.departures = departures;
             update_spread(roster, &listing);
             update_absent(roster, &listing, self.copies);
+            update_redundant(roster, &listing, self.copies);
         });
         let roster = self.client.roster().borrow().clone();
         report.warnings.extend(describe_absent(&roster, self.copies));

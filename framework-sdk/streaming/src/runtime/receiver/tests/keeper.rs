@@ -1,5 +1,6 @@
 //! Tests of the replica keeper: handovers, zones and missing directories, mostly while no batch runs.
 
+use tepui_proto::stream_status::WalLocations;
 use tokio::time::Instant;
 
 use super::*;
@@ -123,4 +124,22 @@ async fn missing_directories_are_reported_only_if_they_may_have_held_both_replic
     let (client, _driver) = fixture.start_stalled_driver().await;
     assert_eq!(client.roster().borrow().absent, []);
     assert_eq!(client.endpoints().unwrap().len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_receiver_holds_a_retirement_only_while_its_disk_may_be_needed() {
+    let mut fixture = Fixture::new("kind = 'http'");
+    fixture.has_endpoint_files = false;
+    let (client, _driver) = fixture.start_stalled_driver().await;
+    let is_held = || WalLocations::parse(&client.roster().borrow().encode()).includes("a1");
+    ["a1", "a2"].into_iter().for_each(|agent| fixture.start(agent));
+    fixture.send_record("a1", 1).await;
+
+    fixture.kill("a1");
+    fixture.start("a3");
+    wait_until("the release", async || !is_held()).await;
+    assert_eq!(fixture.read_wals("a3"), fixture.read_wals("a1"));
+
+    fixture.kill("a2");
+    wait_until("the hold", async || is_held()).await;
 }
