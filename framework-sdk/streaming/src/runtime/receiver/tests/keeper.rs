@@ -112,6 +112,10 @@ async fn missing_directories_are_reported_only_if_they_may_have_held_both_replic
         fixture.read_wals("a1") == fixture.read_wals("a2") && client.roster().borrow().absent.is_empty()
     };
     wait_until("the second replica", is_restored).await;
+    let store = fixture.register.writer(0);
+    let is_stored =
+        async || store.read_note(RECEIVERS_KEY).await.unwrap() == client.roster().borrow().encode();
+    wait_until("the stored roster", is_stored).await;
     driver.shutdown().await;
 
     let ids = Vec::from_iter(fixture.endpoints().await.into_iter().map(|disk| disk.id));
