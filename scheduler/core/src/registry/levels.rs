@@ -22,7 +22,7 @@ use super::supervision::{ReplaceDriver, SubmitDriver};
 /// 8   atomic batches of register writes; larger and retained scopes
 /// 9   terminated drivers that can resume are evicted last; typed outcomes of drivers
 /// 10  preemption; teams; policies and usage of roles; silent agents; containers of drivers; child drivers
-/// 11  state that protects stored data from maintenance and age
+/// 11  resumable drivers are never evicted; volumes and WALs hold a retirement; rotation of the sealing key
 /// ```
 pub const FEATURE_LEVEL: u32 = 11;
 
