@@ -82,7 +82,7 @@ async fn a_stream_stops_and_resumes_under_another_name() -> anyhow::Result<()> {
     let again = write_renamed_job(&files, dir.path(), "again")?;
     // No agent can fit the driver, so the job is replaced before it has started.
     run_tepui(&masters, &["submit", &again, "--from", &last, "--resources", "cpus:1000;mem:64"]).await?;
-    run_tepui(&masters, &["submit", "--replace", &again]).await?;
+    run_tepui(&masters, &["submit", "--replace", "--reset-settings", &again]).await?;
     harness::eventually("the stream to finish", || async {
         let drivers = operator.get_drivers(Some("again")).await.ok()?;
         drivers.first().is_some_and(|driver| driver.state() == DriverState::DriverFinished).then_some(())
