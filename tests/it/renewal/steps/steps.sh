@@ -122,7 +122,11 @@ check_restored_schedule() {
     sort -n $shared/ticks | uniq -d | diff - /dev/null
 }
 
-retire() { tepui agents drain "$1" --mark-gone --wait; }
+retire() {
+    # A client file that no command uses cannot learn of the new masters.
+    as_team context refresh >/dev/null
+    tepui agents drain "$1" --mark-gone --wait
+}
 
 begin_move() { { as_team volume move postgres 0 --to "$1" && touch moved; touch move-ended; } >move.log 2>&1 & }
 check_move_is_unfinished() { [ ! -e move-ended ]; }
