@@ -164,7 +164,9 @@ fn a_job_that_is_newer_than_a_restore_adopts_its_volumes_unless_there_are_two_se
 
         cluster.roll_out(&database(1.0, 10));
         assert_eq!(cluster.volumes(), cluster.unclaimed);
-        assert_eq!(cluster.used_volume(), before.filter(|_| !is_ambiguous));
+
+        let adopted = if is_ambiguous { None } else { before };
+        assert_eq!(cluster.used_volume(), adopted);
         assert_eq!(cluster.reason("db").contains("tepui volume adopt"), is_ambiguous);
     }
 }
