@@ -31,11 +31,16 @@ pub const JOB_VARIABLE: &str = "TEPUI_JOB";
 pub const PUBLISH_ONLY_VARIABLE: &str = "TEPUI_RESTS";
 /// Maximum number of input files of a source.
 pub const MAX_SOURCE_FILES: usize = 1_000_000;
+/// Maximum number of problems of one stream.
+pub const MAX_PROBLEMS: usize = 16;
 
 /// Limits that keep [`StreamDetails`] within one register.
 const MAX_STEPS: usize = 48;
 const MAX_SAMPLES_PER_KIND: usize = 10;
 const MAX_TEXT_BYTES: usize = 300;
+/// Limits that keep a stream's problems within its register.
+const MAX_MESSAGE_BYTES: usize = 600;
+const MAX_REMEDY_BYTES: usize = 400;
 
 /// How far a streaming job has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,6 +85,39 @@ impl StreamProgress {
     }
 }
 
+/// A problem that a stream's driver has raised. A stream has at most one of each kind.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct StreamProblem {
+    /// A stable name in snake case. Newer drivers may have more kinds.
+    pub kind: String,
+    /// What is wrong, as a lowercase fragment.
+    pub message: String,
+    /// What to do about it, as a lowercase fragment.
+    pub remedy: String,
+}
+
+impl StreamProblem {
+    /// Returns a problem whose texts are redacted, escaped and truncated.
+    #[must_use]
+    pub fn new(kind: &str, message: &str, remedy: &str) -> Self {
+        let clean =
+            |text: &str, max_bytes| truncate(&escape_control(&redact_text(text)), max_bytes).into_owned();
+        Self {
+            kind: kind.to_owned(),
+            message: clean(message, MAX_MESSAGE_BYTES),
+            remedy: clean(remedy, MAX_REMEDY_BYTES),
+        }
+    }
+}
+
+impl std::fmt::Display for StreamProblem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: {}; {}", self.kind, self.message, self.remedy)
+    }
+}
+
 /// Progress and health of a streaming job, as of the last write of its register.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -94,6 +132,9 @@ pub struct StreamStatus {
     pub last_error: Option<String>,
     /// A problem that an operator should fix, although the job is still running.
     pub warning: Option<String>,
+    /// What makes the job's result wrong or incomplete, or is about to.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<StreamProblem>,
     /// Facts about the input or the driver that an operator should know, such as files that are not read.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,

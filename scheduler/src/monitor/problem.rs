@@ -1,5 +1,7 @@
 //! Problems: conditions that need an operator's attention, each with its cause and its remedy.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
 
 use super::object::{Subject, abridge, capitalize};
@@ -57,6 +59,7 @@ kinds! {
     TASK_UNHEALTHY: "task_unhealthy", Warning, 0, "a-task-is-unhealthy";
     DRIVER_FAILED: "driver_failed", Warning, 0, "a-task-or-driver-fails";
     DRIVER_UNRESPONSIVE: "driver_unresponsive", Warning, 15_000, "a-task-or-driver-fails";
+    STREAM_RESULT: "stream_result", Warning, 0, "a-streams-result-is-at-risk";
     STREAM_WARNING: "stream_warning", Warning, 0, "a-stream-is-stalled-or-has-failed";
     LIMIT_NEAR: "limit_near", Warning, 0, "a-limit-is-near";
     CREDENTIAL_EXPIRING: "credential_expiring", Warning, 0, "a-credential-expires";
@@ -93,7 +96,7 @@ pub(super) struct Problem {
 #[derive(Clone)]
 pub(super) struct Cause {
     pub(super) why: String,
-    pub(super) remedy: &'static str,
+    pub(super) remedy: Cow<'static, str>,
     pub(super) command: String,
     /// The role whose quota `why` and `command` disclose.
     pub(super) quota_role: Option<String>,
@@ -101,18 +104,26 @@ pub(super) struct Cause {
 
 impl Cause {
     pub(super) fn new(why: &str, remedy: &'static str, command: &str) -> Self {
-        let why = capitalize(abridge(why).trim_end());
-        let why = if why.ends_with('.') { why } else { why + "." };
-        Self { why, remedy, command: command.to_owned(), quota_role: None }
+        Self { why: to_sentence(why), remedy: remedy.into(), command: command.to_owned(), quota_role: None }
+    }
+
+    /// Returns a cause whose remedy is not a constant, such as one that a driver has reported.
+    pub(super) fn reported(why: &str, remedy: &str, command: &str) -> Self {
+        Self { remedy: to_sentence(remedy).into(), ..Self::new(why, "", command) }
     }
 
     /// Returns the cause for a viewer who may not see quotas.
     pub(super) fn without_quota(&self) -> Self {
         match self.quota_role {
-            Some(_) => Self::new("the role's quota does not allow it", self.remedy, "tepui quota"),
+            Some(_) => Self::reported("the role's quota does not allow it", &self.remedy, "tepui quota"),
             None => self.clone(),
         }
     }
+}
+
+fn to_sentence(text: &str) -> String {
+    let text = capitalize(abridge(text).trim_end());
+    if text.ends_with('.') { text } else { text + "." }
 }
 
 impl Problem {

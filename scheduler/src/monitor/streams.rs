@@ -6,8 +6,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tepui_proto::stream_status::{
-    DETAILS_KEY, HISTORY_KEY, LAGS_KEY, REGISTER_KEY, StallCause, StallNote, StreamDetails, StreamStatus,
-    WAITING_KEY,
+    DETAILS_KEY, HISTORY_KEY, LAGS_KEY, REGISTER_KEY, StallCause, StallNote, StreamDetails, StreamProblem,
+    StreamStatus, WAITING_KEY,
 };
 use tepui_proto::tepui::operator::DriverState;
 use tepui_scheduler_core::Registry;
@@ -29,6 +29,8 @@ const MAX_LISTED_POSITIONS: usize = 4;
 pub(super) struct StreamAlarms {
     pub(super) trouble: Option<String>,
     pub(super) warning: Option<String>,
+    #[serde(default)]
+    pub(super) problems: Vec<StreamProblem>,
     pub(super) source_files: Option<u64>,
 }
 

@@ -17,6 +17,7 @@
 //! wal/               the write-ahead logs of receivers
 //! job_key.rs         the secret that the job's processes share
 //! stall.rs           what the stream is waiting for
+//! problems.rs        what makes its result wrong or incomplete
 //! ```
 
 pub(crate) mod backends;
@@ -31,6 +32,7 @@ mod job_locations;
 mod location;
 pub(crate) mod names;
 pub(crate) mod position;
+pub(crate) mod problems;
 mod read_ahead;
 pub mod register;
 pub(crate) mod shared_dirs;

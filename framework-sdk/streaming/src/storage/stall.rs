@@ -15,6 +15,7 @@ use tepui_std_ext::sync::lock;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
+use crate::storage::problems::ProblemTracker;
 use crate::storage::register::{RegisterStore, WAITING_KEY};
 
 /// Shorter waits are normal and not worth a write to the masters' log.
@@ -71,9 +72,15 @@ struct Stall {
 pub(crate) struct StallTracker {
     stalls: Arc<Mutex<BTreeMap<StallReason, Stall>>>,
     published_batch: Arc<AtomicU64>,
+    problems: ProblemTracker,
 }
 
 impl StallTracker {
+    /// Returns the tracker of the problems that do not stall the stream.
+    pub(crate) fn problems(&self) -> &ProblemTracker {
+        &self.problems
+    }
+
     /// Starts a wait, unless one is in progress. Call it before a request, because a hanging request reports no error.
     pub(crate) fn begin(&self, reason: StallReason) {
         lock(&self.stalls).entry(reason).or_insert_with(|| Stall { since: Instant::now(), detail: None });

@@ -45,10 +45,10 @@ fn describe_guarantee(inputs: Inputs<'_>, role: &str, entries: &[&QueueEntry]) -
             "Stop work of other roles or make it preemptible, or add agents. \
              The role's own drivers count against its guarantee."
         }
-        _ => cause.remedy,
+        _ => &*cause.remedy,
     };
     let command = format!("tepui queue --role {}", quote(role));
-    let cause = Cause::new(&format!("{waiting} {}", cause.why), remedy, &command);
+    let cause = Cause::reported(&format!("{waiting} {}", cause.why), remedy, &command);
 
     let subject = Subject::role(role, Right::Quotas);
     Some(

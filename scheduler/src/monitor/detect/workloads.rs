@@ -3,7 +3,7 @@
 use tepui_jobs_status::{Blocked, BlockedAction, JobSummary, WaitingCause};
 use tepui_proto::failure::{self, Failure};
 use tepui_proto::resources::{Millis, Resources};
-use tepui_proto::stream_status::StallCause;
+use tepui_proto::stream_status::{MAX_PROBLEMS, StallCause, StreamProblem};
 use tepui_proto::tepui::operator::{Attempt, DriverState};
 use tepui_scheduler_core::ids::{self, AgentId, FrameworkId};
 use tepui_scheduler_core::master::{DemandState, QueueEntry, WaitReason};
@@ -14,7 +14,7 @@ use tepui_std_ext::text::format_count;
 use super::placement::{Need, PlacementExplainer};
 use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, has_returned_since, is_failure, is_recurring};
 use crate::monitor::jobs::{role_of, status_command, with_drivers};
-use crate::monitor::object::{ObjectRef, Subject, find_driver, quote};
+use crate::monitor::object::{ObjectRef, Subject, find_driver, quote, shorten};
 use crate::monitor::problem::{self, Cause, Problem};
 use crate::monitor::queue::{DemandIndex, advise_timeout, refine_cause};
 use crate::monitor::streams;
@@ -49,6 +49,7 @@ pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
         }
         problems.extend(detector.check_failures(driver).or_else(|| detector.check_stream(driver)));
         problems.extend(detector.check_wals(driver));
+        problems.extend(detector.list_raised_problems(driver));
         problems.extend(detector.check_queued(driver));
     }
 
@@ -215,6 +216,30 @@ impl Detector<'_> {
         let cause =
             cause.unwrap_or_else(|| Cause::new(&format!("it is waiting for {reason}"), remedy, &command));
         Some(Problem::new(problem::STREAM_STALLED, subject, "is stalled", cause).since(since_ms))
+    }
+
+    /// Reports the problems that a stream's driver has raised. Once it has ended, it can no longer clear them.
+    fn list_raised_problems(&self, driver: &DriverRecord) -> Vec<Problem> {
+        let Inputs { registry, now_ms, .. } = self.inputs;
+        let ended_ms = driver.attempts.last().map_or(0, |attempt| attempt.ended_at_ms());
+        if driver.has_ended() && now_ms.saturating_sub(ended_ms) >= FAILED_STREAM_TTL_MS {
+            return Vec::new();
+        }
+
+        let convert = |raised: &StreamProblem| {
+            let kind = shorten(&raised.kind);
+            let command = format!("tepui stream status {}", quote(driver.name()));
+            let cause = Cause::reported(&raised.message, &raised.remedy, &command);
+            let subject = Subject::status(registry, driver);
+            let problem = Problem::new(problem::STREAM_RESULT, subject, &format!("reports {kind}"), cause);
+            Problem { key: format!("{}/{kind}", problem.key), ..problem }
+        };
+        streams::read_alarms(registry, driver.name())
+            .problems
+            .iter()
+            .take(MAX_PROBLEMS)
+            .map(convert)
+            .collect()
     }
 
     /// Reports the WALs of a stalled stream. Any other stream has their warning in its status.

@@ -132,7 +132,10 @@ pub(in crate::monitor) fn advise_timeout(cause: Cause, entry: &QueueEntry, job: 
         return cause;
     }
 
-    Cause { remedy: "Wait, or give it a timeout so that it can run before that claim starts.", ..cause }
+    Cause {
+        remedy: "Wait, or give it a timeout so that it can run before that claim starts.".into(),
+        ..cause
+    }
 }
 
 /// Combines what a comparison with the agents has `found` with what the queue does about it.

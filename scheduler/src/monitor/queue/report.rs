@@ -118,7 +118,7 @@ impl<'a> QueueReport<'a> {
             "agents": listed_agents.collect::<Value>(),
             "agents_omitted": agents.len().saturating_sub(MAX_LISTED_AGENTS),
             "why": cause.why,
-            "remedy": (cause.remedy != JUST_WAIT).then_some(cause.remedy),
+            "remedy": (cause.remedy != JUST_WAIT).then_some(&cause.remedy),
         })
     }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use serde::Serialize;
-use tepui_proto::stream_status::{StreamStatus, StreamTotals};
+use tepui_proto::stream_status::{StreamProblem, StreamStatus, StreamTotals};
 use tepui_std_ext::duration::format_duration_ms;
 use tepui_std_ext::text::format_count;
 use tepui_streaming::Job;
@@ -62,6 +62,7 @@ struct RunReport<'a> {
     totals: &'a StreamTotals,
     skipped_files: u64,
     notes: &'a [String],
+    problems: &'a [StreamProblem],
     columns: Vec<String>,
     preview: Vec<Vec<Option<String>>>,
 }
@@ -111,13 +112,24 @@ pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let mut line = ProgressLine::new(prints_rows);
     let mut running = pin!(run.run_until(signals.next()));
     let mut closed = pin!(wait_for_closed_stdout());
+    let mut known: Vec<StreamProblem> = Vec::new();
     let result = loop {
         tokio::select! {
             result = &mut running => break result,
             // The sink would retry forever, as in `tepui stream run job.toml | head`.
             () = &mut closed, if prints_rows => return Ok(ExitCode::SUCCESS),
-            () = tokio::time::sleep(REFRESH_INTERVAL) => line.update(&run.progress(), started.elapsed()),
+            () = tokio::time::sleep(REFRESH_INTERVAL) => {}
         }
+
+        let progress = run.progress();
+        for problem in &progress.status.problems {
+            if known.iter().all(|known| known.kind != problem.kind) {
+                line.clear();
+                print_problem(problem);
+            }
+        }
+        known.clone_from(&progress.status.problems);
+        line.update(&progress, started.elapsed());
     };
     drop(line);
 
@@ -131,6 +143,7 @@ pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
         totals: &status.totals,
         skipped_files: status.skipped_files.unwrap_or(0),
         notes: &status.notes,
+        problems: &status.problems,
         columns: columns.iter().map(|column| column.name.clone()).collect(),
         preview: run.preview(),
     };
@@ -173,6 +186,10 @@ fn explain_failure(error: LocalRunError, job: &Job, status: &StreamStatus) -> an
     }))
 }
 
+fn print_problem(problem: &StreamProblem) {
+    print_status(&format!("warning: {}", escape_controls(&problem.to_string())));
+}
+
 fn print_summary(job: &Job, outcome: &str, status: &StreamStatus) {
     let totals = &status.totals;
     let target = match job.sink.target {
@@ -191,6 +208,7 @@ fn print_summary(job: &Job, outcome: &str, status: &StreamStatus) {
     for note in status.notes.iter().chain(&status.warning) {
         print_status(&format!("note: {}", escape_controls(note)));
     }
+    status.problems.iter().for_each(print_problem);
     if status.finished && totals.dropped_late > 0 {
         let records = format_count(totals.records, "record");
         print_status(&format!(

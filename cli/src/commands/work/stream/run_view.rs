@@ -39,6 +39,11 @@ impl ProgressLine {
         self.draw(&render_progress(progress, elapsed));
     }
 
+    /// Erases the line until the next update, to make room for a message.
+    pub(super) fn clear(&self) {
+        self.draw("");
+    }
+
     fn draw(&self, text: &str) {
         if self.is_drawn {
             // A line that wraps cannot be redrawn.

@@ -247,6 +247,9 @@ fn render_overview(streams: &[JobReport]) -> String {
         if let Some(warning) = &stream.summary.warning {
             text.push_str(&format!("\n{} is still running, but {}\n", stream.name, escape_controls(warning)));
         }
+        for problem in &stream.summary.problems {
+            text.push_str(&format!("\n{} reports {}\n", stream.name, escape_controls(&problem.to_string())));
+        }
         for note in &stream.summary.notes {
             text.push_str(&format!("\n{}: {}\n", stream.name, escape_controls(note)));
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Serialize, Serializer};
 use serde_json::Value;
-use tepui_proto::stream_status::{BatchStatus, StreamStatus};
+use tepui_proto::stream_status::{BatchStatus, StreamProblem, StreamStatus};
 
 /// Statistics of one stream. Times are in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -28,6 +28,8 @@ pub(crate) struct StreamSummary {
     /// A problem that needs attention although the stream is still running.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) warning: Option<String>,
+    /// What makes the result wrong or incomplete, or is about to.
+    pub(crate) problems: Vec<StreamProblem>,
     /// Facts that an operator should know, such as files that are not read.
     pub(crate) notes: Vec<String>,
     /// Number of entries in the source directory that are not read.
@@ -150,6 +152,7 @@ impl StreamSummary {
             state_bytes: status.state_bytes(),
             last_error: status.last_error.clone(),
             warning: status.warning.clone(),
+            problems: status.problems.clone(),
             notes: status.notes.clone(),
             skipped_files: status.skipped_files,
             records_per_second: rate,

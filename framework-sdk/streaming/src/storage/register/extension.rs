@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use tepui_proto::stream_status::StreamProblem;
 
 use super::{DriftFinding, EndOffsets, Register, WaitingOutput};
 use crate::language::job::{Input, Job, Revisions, Rules, Signature};
@@ -79,6 +80,9 @@ pub(crate) struct RegisterExtension {
     /// What an operator should know about the job.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) notes: Vec<String>,
+    /// Set by every write, from the driver's [`crate::storage::problems::ProblemTracker`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) problems: Vec<StreamProblem>,
     /// The disks that hold the job's WALs, so that a savepoint can find them without the other registers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) wal_disks: Vec<WalEndpoint>,

@@ -117,6 +117,7 @@ fn encode_full_register() -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let extension = super::RegisterExtension {
         notes: vec!["note".into()],
+        problems: vec![tepui_proto::stream_status::StreamProblem::new("kind", "message", "remedy")],
         skipped_files: Some(39),
         ..Default::default()
     };

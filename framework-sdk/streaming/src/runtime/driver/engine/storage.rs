@@ -93,6 +93,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             match self.setup.store.cas(version, bytes).await? {
                 CasOutcome::Ok { version } => {
                     info!(generation = own_generation, batch = register.committed.batch, "register claimed");
+                    self.stalls.problems().resume(&extension.problems);
                     self.set_register(register, extension, version, spilled);
                     self.set_job(resumption);
                     self.serve_embedded_output(&self.extension);
@@ -169,6 +170,14 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         Ok(Some(blocking(move || shared_dirs::write_sentinels(&job, disk, batch, generation)).await??))
     }
 
+    /// Keeps the stored problems current while no batch is committed.
+    pub(super) async fn report_problems(&mut self) -> Result<(), EngineError> {
+        if self.stalls.problems().needs_write(&self.extension.problems, Instant::now()) {
+            Box::pin(self.write_register(self.register.clone())).await?;
+        }
+        Ok(())
+    }
+
     /// Writes the register and returns the latency in milliseconds.
     pub(super) async fn write_register(&mut self, register: Register) -> Result<u64, EngineError> {
         self.write_extended(register, self.extension.clone()).await
@@ -177,8 +186,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     pub(super) async fn write_extended(
         &mut self,
         register: Register,
-        extension: RegisterExtension,
+        mut extension: RegisterExtension,
     ) -> Result<u64, EngineError> {
+        extension.problems = self.stalls.problems().list();
         let WriteReceipt { version, spilled, ms } = self.writer().write(&register, &extension).await?;
 
         // The engine adopts the register only once it is stored.

@@ -25,6 +25,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             self.take_turn(&mut schedule, started).await?;
             Box::pin(self.details.flush(&self.setup.store, self.register.finished)).await;
             self.report_warnings().await?;
+            self.report_problems().await?;
             Box::pin(self.maintain_dead_letters()).await;
 
             let ended = Instant::now();
