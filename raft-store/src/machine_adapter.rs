@@ -18,13 +18,14 @@ use crate::disk::snapshot_policy::{AppliedCounts, SnapshotTrigger};
 use crate::env::priority;
 use crate::error::OpenError;
 use crate::fatal::FatalReporter;
+use crate::log::LogStore;
 use crate::machine::{DynStateMachine, Entry, Frozen};
 use crate::membership::cluster_identity::ClusterIdentity;
 use crate::membership::view::MembershipView;
 use crate::mutants::{self, Mutant};
 use crate::network::QueryHandler;
 use crate::snapshot::{SnapshotFile, SnapshotHeader, SnapshotStore};
-use crate::types::{ApplyResult, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::types::{ApplyResult, LogId, RaftEntry, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// Maximum number of entries in one call of `apply`, so that responses are sent while a long log is being applied.
 const MAX_APPLY_BATCH: usize = 1024;
@@ -33,6 +34,9 @@ const MAX_APPLY_BATCH: usize = 1024;
 pub(crate) struct StateMachineAdapter {
     machine: Arc<Mutex<Box<dyn DynStateMachine>>>,
     last_applied: Option<LogId>,
+    /// The leader has changed since the last applied command.
+    is_new_term: bool,
+    log: LogStore,
     membership: StoredMembership,
     snapshots: SnapshotStore,
     cluster: ClusterIdentity,
@@ -45,6 +49,7 @@ impl StateMachineAdapter {
     /// Starts from the newest snapshot, if there is one.
     pub(crate) async fn open(
         machine: Box<dyn DynStateMachine>,
+        log: LogStore,
         snapshots: SnapshotStore,
         cluster: ClusterIdentity,
         view: MembershipView,
@@ -54,6 +59,8 @@ impl StateMachineAdapter {
         let mut adapter = StateMachineAdapter {
             machine: Arc::new(Mutex::new(machine)),
             last_applied: None,
+            is_new_term: false,
+            log,
             membership: StoredMembership::default(),
             snapshots,
             cluster,
@@ -106,6 +113,7 @@ impl StateMachineAdapter {
             Vec::with_capacity(batch.len());
         let mut bytes = 0;
         for (entry, responder) in batch {
+            self.record_term_boundary(&entry);
             self.last_applied = Some(entry.log_id);
             let outcome = match entry.payload {
                 EntryPayload::Blank => EntryOutcome::NoCommand,
@@ -148,6 +156,26 @@ impl StateMachineAdapter {
             }
         }
         Ok(())
+    }
+
+    fn record_term_boundary(&mut self, entry: &RaftEntry) {
+        if let Some(previous) = self.last_applied
+            && previous.leader_id != entry.log_id.leader_id
+        {
+            self.is_new_term = true;
+            self.log.update_term_boundaries(|boundaries| {
+                boundaries.insert(previous.into(), None);
+                boundaries.insert(entry.log_id.into(), None);
+            });
+        }
+
+        if let EntryPayload::Normal(command) = &entry.payload
+            && std::mem::take(&mut self.is_new_term)
+        {
+            let checksum = crc32c::crc32c(&command.bytes);
+            self.log
+                .update_term_boundaries(|boundaries| boundaries.insert(entry.log_id.into(), Some(checksum)));
+        }
     }
 
     /// Applies commands to the state machine, and returns exactly one response for each. This takes a blocking thread,
@@ -320,7 +348,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 mod tests {
     use super::*;
     use crate::testing::ListMachine;
-    use crate::types::{Command, RaftEntry, log_id};
+    use crate::types::{Command, log_id};
 
     #[tokio::test]
     async fn a_command_of_another_term_has_no_effect_anywhere() {
@@ -333,12 +361,13 @@ mod tests {
         )
         .unwrap();
         let snapshots = SnapshotStore::open(&dir.path().join("snapshots")).unwrap();
-        let cluster = ClusterIdentity::new(1, None, log);
+        let cluster = ClusterIdentity::new(1, None, log.clone());
         let snapshot_trigger = Arc::new(SnapshotTrigger::new(u64::MAX, u64::MAX));
         let list = ListMachine::default();
         let applied = list.shared();
         let mut adapter = StateMachineAdapter::open(
             Box::new(list),
+            log,
             snapshots,
             cluster,
             MembershipView::new(1, crate::membership::record::Incarnation::generate(), FatalReporter::new()),

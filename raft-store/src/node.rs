@@ -349,6 +349,7 @@ async fn start_with_log(
         Arc::new(SnapshotTrigger::new(config.snapshot_every_entries, config.snapshot_every_bytes));
     let adapter = StateMachineAdapter::open(
         machine,
+        log.clone(),
         snapshots.clone(),
         cluster.clone(),
         view.clone(),

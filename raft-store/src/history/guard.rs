@@ -17,6 +17,7 @@ use tepui_std_ext::sync::lock;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::boundaries::TermBoundaries;
 use super::fence::{self, FenceReason};
 use super::serials::SerialVector;
 use super::survey::{self, CommitPoint, SurveyResponse, are_forked};
@@ -93,6 +94,10 @@ impl HistoryGuard {
         self.log.peer_serials().with(self.view.incarnation(), self.log.commit_serial())
     }
 
+    pub(crate) fn term_boundaries(&self) -> TermBoundaries {
+        self.log.term_boundaries()
+    }
+
     pub(crate) fn diverged_members(&self) -> BTreeSet<NodeId> {
         let mut diverged = lock(&self.diverged);
         diverged.retain(|id| !self.view.is_removed(*id));
@@ -123,7 +128,7 @@ impl HistoryGuard {
         self.ensure_unfenced()
     }
 
-    /// Decides whether a leader's entries or snapshot may reach Raft. `ids` are entries of that leader's log.
+    /// Decides whether a leader's entries may reach Raft. `ids` are entries of that leader's log.
     pub(crate) fn admit_leader(
         &self,
         vote: Vote,
@@ -141,9 +146,8 @@ impl HistoryGuard {
         }
 
         // Raft rejects a deposed leader, whose log may rightly lack committed entries.
-        let (own_vote, committed) = self.log.vote_and_committed();
-        let latest = own_vote.map(|own| (own.term, own.node)).max(committed.map(|id| (id.term, id.node)));
-        if latest > Some((vote.leader_id.term, leader)) {
+        let (_, committed) = self.log.vote_and_committed();
+        if self.is_deposed(vote) {
             return Ok(());
         }
 
@@ -153,6 +157,29 @@ impl HistoryGuard {
             return Err(self.fence(FenceReason::Diverged, leader));
         }
         self.record_replication(leader, serials)
+    }
+
+    /// Decides whether a leader's snapshot, which ends with `last`, may replace this replica's state.
+    pub(crate) fn admit_snapshot(
+        &self,
+        vote: Vote,
+        last: LogId,
+        boundaries: &TermBoundaries,
+        serials: &SerialVector,
+    ) -> Result<(), HistoryRefusal> {
+        let mut own = self.log.term_boundaries();
+        if let (_, Some(committed)) = self.log.vote_and_committed() {
+            own.insert(committed, None);
+        }
+        if own.conflicts_with(boundaries) {
+            self.record_conflict(vote.leader_id.node_id);
+        }
+
+        self.admit_leader(vote, std::iter::once(last), serials)?;
+        if !self.is_deposed(vote) {
+            self.log.update_term_boundaries(|stored| stored.extend(boundaries));
+        }
+        Ok(())
     }
 
     /// Checks and remembers the serials from this replica's leader or follower.
@@ -218,6 +245,12 @@ impl HistoryGuard {
         if *phase != StartupPhase::Active {
             *phase = StartupPhase::Surveyed(awaited);
         }
+    }
+
+    fn is_deposed(&self, vote: Vote) -> bool {
+        let (own_vote, committed) = self.log.vote_and_committed();
+        let latest = own_vote.map(|own| (own.term, own.node)).max(committed.map(|id| (id.term, id.node)));
+        latest > Some((vote.leader_id.term, vote.leader_id.node_id))
     }
 
     fn is_survey_overdue(&self) -> bool {

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::latency::LatencyTracker;
 use crate::codec::{LogIdRecord, VoteRecord};
+use crate::history::boundaries::TermBoundaries;
 use crate::history::serials::SerialVector;
 use crate::types::RaftEntry;
 
@@ -34,6 +35,7 @@ pub(crate) enum LogChange {
     Committed(LogIdRecord),
     Identity(LogIdentity),
     PeerSerials(SerialVector),
+    TermBoundaries(TermBoundaries),
 }
 
 /// End of the log after a commit. It is written with the commit, so that a lost tail is detected.
@@ -61,6 +63,7 @@ pub(crate) struct RecoveredLog {
     pub(crate) purged: Option<LogIdRecord>,
     pub(crate) tail: LogTail,
     pub(crate) peer_serials: SerialVector,
+    pub(crate) term_boundaries: TermBoundaries,
     /// The latest entries, up to the requested number of bytes.
     pub(crate) recent: Vec<RaftEntry>,
 }

@@ -9,6 +9,7 @@ use std::ops::Range;
 
 use super::disk::{LogIdentity, RecoveredLog};
 use crate::codec::{LogIdRecord, VoteRecord, entry_weight};
+use crate::history::boundaries::TermBoundaries;
 use crate::history::serials::SerialVector;
 use crate::types::RaftEntry;
 
@@ -29,6 +30,8 @@ pub(super) struct LogMemory {
     /// Serial of the latest durable commit. Unlike those of writes, it continues across restarts.
     pub(super) commit_serial: u64,
     pub(super) peer_serials: SerialVector,
+    pub(super) term_boundaries: TermBoundaries,
+    pub(super) boundaries_unwritten: bool,
     /// Index of the oldest entry, or of the next entry if the log is empty.
     start: u64,
     committed_unwritten: bool,
@@ -59,6 +62,8 @@ impl LogMemory {
             start: recovered.purged.map_or(0, |id| id.index + 1),
             commit_serial: recovered.tail.serial,
             peer_serials: recovered.peer_serials,
+            term_boundaries: recovered.term_boundaries,
+            boundaries_unwritten: false,
             committed_unwritten: false,
             weight: cache.iter().map(|c| c.weight).sum(),
             cache,
@@ -135,6 +140,10 @@ impl LogMemory {
         let ready = self.committed.filter(|id| self.committed_unwritten && Some(*id) <= last);
         self.committed_unwritten &= ready.is_none();
         ready
+    }
+
+    pub(super) fn take_unwritten_boundaries(&mut self) -> Option<TermBoundaries> {
+        std::mem::take(&mut self.boundaries_unwritten).then(|| self.term_boundaries.clone())
     }
 
     /// Returns the index of the oldest cached entry, or of the next entry if the cache is empty.

@@ -37,6 +37,7 @@ pub(crate) use self::open::{open, open_existing};
 use self::writer::{Completion, WriteRequest, WriterJob};
 use crate::codec::{LogIdRecord, VoteRecord};
 use crate::fatal::FatalReporter;
+use crate::history::boundaries::TermBoundaries;
 use crate::history::serials::SerialVector;
 use crate::membership::record::Incarnation;
 use crate::mutants::{self, Mutant};
@@ -118,6 +119,17 @@ impl LogStore {
     pub(crate) fn merge_peer_serials(&self, reported: &SerialVector, peers: &[Incarnation]) {
         let mut memory = self.memory();
         memory.peer_serials = memory.peer_serials.merge(reported, peers);
+    }
+
+    pub(crate) fn term_boundaries(&self) -> TermBoundaries {
+        self.memory().term_boundaries.clone()
+    }
+
+    /// Changes the term boundaries. They become durable with the next commit, so no later than a purge.
+    pub(crate) fn update_term_boundaries(&self, change: impl FnOnce(&mut TermBoundaries)) {
+        let mut memory = self.memory();
+        change(&mut memory.term_boundaries);
+        memory.boundaries_unwritten = true;
     }
 
     /// Returns whether no entry and no vote was ever stored.

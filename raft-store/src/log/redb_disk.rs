@@ -38,6 +38,7 @@ mod key {
     pub(super) const COMMITTED: u64 = 4;
     pub(super) const PURGED: u64 = 5;
     pub(super) const PEER_SERIALS: u64 = 6;
+    pub(super) const TERM_BOUNDARIES: u64 = 7;
 }
 
 /// Size of redb's page cache. Recent entries have a separate cache in the log store.
@@ -234,6 +235,7 @@ impl LogDisk for RedbDisk {
                 key::COMMITTED => codec::from_bytes(body).map(|v| recovered.committed = Some(v)),
                 key::PURGED => codec::from_bytes(body).map(|v| recovered.purged = Some(v)),
                 key::PEER_SERIALS => codec::from_bytes(body).map(|v| recovered.peer_serials = v),
+                key::TERM_BOUNDARIES => codec::from_bytes(body).map(|v| recovered.term_boundaries = v),
                 other => return Err(Corruption(format!("unknown record {other}"))),
             };
             parsed.map_err(|e| Corruption(format!("record {key}: {e}")))?;
@@ -287,6 +289,10 @@ impl LogDisk for RedbDisk {
                         LogChange::Vote(vote) => put(key::VOTE, codec::to_bytes(vote))?,
                         LogChange::Committed(id) => put(key::COMMITTED, codec::to_bytes(id))?,
                         LogChange::Identity(identity) => put(key::IDENTITY, codec::to_bytes(identity))?,
+                        LogChange::TermBoundaries(boundaries) => {
+                            let record = codec::seal(key::TERM_BOUNDARIES, &codec::to_bytes(boundaries));
+                            txn.open_table(PEERS)?.insert(key::TERM_BOUNDARIES, record.as_slice())?;
+                        }
                         LogChange::PeerSerials(serials) => {
                             let record = codec::seal(key::PEER_SERIALS, &codec::to_bytes(serials));
                             txn.open_table(PEERS)?.insert(key::PEER_SERIALS, record.as_slice())?;

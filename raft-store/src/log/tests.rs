@@ -55,6 +55,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachineAdapter, TempDir> for OnDisk
         let snapshot_trigger = Arc::new(SnapshotTrigger::new(u64::MAX, u64::MAX));
         let adapter = StateMachineAdapter::open(
             Box::new(ListMachine::default()),
+            log.clone(),
             snapshots,
             cluster,
             crate::membership::view::MembershipView::new(

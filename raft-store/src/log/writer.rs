@@ -170,6 +170,7 @@ impl LogWriter {
             completions.push(request.completion);
         }
         changes.extend(committed.map(LogChange::Committed));
+        changes.extend(lock(&self.memory).take_unwritten_boundaries().map(LogChange::TermBoundaries));
 
         // The serials never cause a commit, or idle replicas would keep raising each other's.
         let peer_serials = lock(&self.memory).peer_serials.clone();

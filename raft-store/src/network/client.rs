@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::http::header::InvalidHeaderValue;
-use axum::http::{HeaderMap, Response, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, Response, StatusCode};
 use bytes::Bytes;
 use futures::Stream;
 use futures::future::BoxFuture;
@@ -359,7 +359,10 @@ impl PeerClient {
             SnapshotHead { vote: vote.into(), snapshot_id, offset: received.0.min(snapshot_id.length) };
         let progress = Arc::new(AtomicU64::new(0));
         let body = RequestBody::Streamed(Box::pin(snapshot_body(&head, file, Arc::clone(&progress))));
-        let request = self.build_request(Lane::Snapshots, path::SNAPSHOT, body, None)?;
+        let mut request = self.build_request(Lane::Snapshots, path::SNAPSHOT, body, None)?;
+        if let Ok(boundaries) = HeaderValue::try_from(self.shared.history.term_boundaries().to_header()) {
+            request.headers.insert(header::TERM_BOUNDARIES, boundaries);
+        }
 
         tokio::select! {
             biased;

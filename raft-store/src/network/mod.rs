@@ -55,6 +55,8 @@ mod header {
     pub(super) const EXPELLED: &str = "tepui-expelled";
     /// The commit serials that the sender knows, in requests and responses.
     pub(super) const SERIALS: &str = "tepui-serials";
+    /// In a snapshot request: the sender's term boundaries.
+    pub(super) const TERM_BOUNDARIES: &str = "tepui-term-boundaries";
 }
 
 /// Maximum request body size. A batch of entries is limited to 4 MiB, but a single entry can have 16 MiB.

@@ -31,6 +31,7 @@ use super::wire::{
 use super::{MAX_BODY_BYTES, MAX_JOIN_BYTES, header, path};
 use crate::config::{Config, NodeId};
 use crate::disk::space::{DiskLevel, is_full};
+use crate::history::boundaries::TermBoundaries;
 use crate::history::fence::FenceReason;
 use crate::history::guard::{HistoryGuard, HistoryRefusal};
 use crate::history::serials::SerialVector;
@@ -439,9 +440,13 @@ async fn receive_from_non_member<M: Message>(
 async fn snapshot(State(server): State<PeerServer>, request: Request) -> HandlerResult {
     let from = server.authenticate(request.headers()).await?;
     let serials = parse_serials(request.headers());
+    let boundaries = TermBoundaries::from_header(
+        header_value(request.headers(), header::TERM_BOUNDARIES).unwrap_or_default(),
+    );
+
     let (vote, file) = server.shared.receiver.receive(from, request.into_body()).await?;
     let path = file.path.clone();
-    let response = install_snapshot(&server, vote, file, &serials).await;
+    let response = install_snapshot(&server, vote, file, &boundaries, &serials).await;
     // An installed snapshot has been renamed; otherwise the file is no longer needed.
     drop(run_disk_io(move || std::fs::remove_file(path)).await);
     response
@@ -462,6 +467,7 @@ async fn install_snapshot(
     server: &PeerServer,
     vote: Vote,
     file: SnapshotFile,
+    boundaries: &TermBoundaries,
     serials: &SerialVector,
 ) -> HandlerResult {
     let here = server.shared.cluster.id().unwrap_or_default();
@@ -476,7 +482,7 @@ async fn install_snapshot(
         return Err(bad_request("the snapshot is newer than the sender's vote"));
     }
 
-    server.shared.history.admit_leader(vote, std::iter::once(last.into()), serials)?;
+    server.shared.history.admit_snapshot(vote, last.into(), boundaries, serials)?;
 
     let meta = file.meta().map_err(bad_request)?;
     let snapshot = Snapshot { meta, snapshot: file };

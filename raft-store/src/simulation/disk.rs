@@ -15,6 +15,7 @@ use tepui_std_ext::sync::lock;
 use super::machine::Command;
 use crate::codec::{self, LogIdRecord, VoteRecord};
 use crate::env::seeded_rng::Rng;
+use crate::history::boundaries::TermBoundaries;
 use crate::history::serials::SerialVector;
 use crate::log::simulated::{
     Commit, Corruption, LogChange, LogDisk, LogIdentity, LogTail, RecoveredLog, SimulatedDisk,
@@ -31,6 +32,7 @@ struct DiskContents {
     purged: Option<LogIdRecord>,
     tail: LogTail,
     peer_serials: SerialVector,
+    term_boundaries: TermBoundaries,
 }
 
 impl DiskContents {
@@ -80,6 +82,7 @@ impl DiskContents {
                 LogChange::Committed(id) => self.committed = Some(*id),
                 LogChange::Identity(identity) => self.identity = Some(identity.clone()),
                 LogChange::PeerSerials(serials) => self.peer_serials = serials.clone(),
+                LogChange::TermBoundaries(boundaries) => self.term_boundaries = boundaries.clone(),
             }
         }
         self.tail = commit.tail;
@@ -236,6 +239,7 @@ impl LogDisk for SimDisk {
             purged: contents.purged,
             tail: contents.tail,
             peer_serials: contents.peer_serials.clone(),
+            term_boundaries: contents.term_boundaries.clone(),
             recent,
         })
     }

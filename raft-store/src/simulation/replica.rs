@@ -42,6 +42,7 @@ pub(super) struct LogRetention {
 }
 
 impl LogRetention {
+    pub(super) const MINIMAL: LogRetention = LogRetention { snapshot_every: 10, keep_entries: 0 };
     #[cfg(test)]
     pub(super) const WHOLE_LOG: LogRetention = LogRetention { snapshot_every: 150, keep_entries: 50_000 };
 
@@ -50,7 +51,7 @@ impl LogRetention {
     /// leader's log diverges.
     pub(super) fn for_seed(seed: u64) -> LogRetention {
         if seed.is_multiple_of(4) {
-            LogRetention { snapshot_every: 10, keep_entries: 0 }
+            LogRetention::MINIMAL
         } else {
             LogRetention { snapshot_every: 150, keep_entries: 60 }
         }

@@ -198,7 +198,6 @@ fn run_forked(world: &mut World, is_reached: impl Fn(&World) -> bool) -> Result<
 }
 
 fn return_after_fork(world: &mut World, witness: u64, restarts: bool) -> Result<(), String> {
-    // A fork shows only while the leader's log reaches back to it. The usual retention lasts half a second here.
     for replica in world.replicas.values_mut() {
         replica.retention = LogRetention::WHOLE_LOG;
     }
@@ -209,7 +208,36 @@ fn return_after_fork(world: &mut World, witness: u64, restarts: bool) -> Result<
     }
     let target = world.report.acknowledged + world.rng.between(1, 50);
     run_forked(world, |world| world.report.acknowledged >= target)?;
+    expect_reported_fork(world, witness, restarts)
+}
 
+/// The other replicas purge the entries that contradict the witness, and restart, before it returns.
+fn return_after_purged_fork(world: &mut World, witness: u64, restarts: bool) -> Result<(), String> {
+    for id in list_followers(witness) {
+        world.replicas.get_mut(&id).unwrap().retention = LogRetention::MINIMAL;
+    }
+
+    start_outdated_majority(world, witness)?;
+    if restarts {
+        world.crash(witness, DOWN_MS);
+    }
+
+    let (purged, mut entries) = world.replicas[&witness].disk.entries();
+    let end = entries.pop_last().map(|(index, _)| index).or(purged).unwrap() + 50;
+    run_forked(world, |world| {
+        list_followers(witness).iter().all(|id| world.replicas[id].disk.entries().0 > Some(end))
+    })?;
+
+    for id in list_followers(witness) {
+        world.crash(id, DOWN_MS);
+        world.start(id)?;
+    }
+    let target = world.report.acknowledged + 20;
+    run_forked(world, |world| world.report.acknowledged >= target)?;
+    expect_reported_fork(world, witness, restarts)
+}
+
+fn expect_reported_fork(world: &mut World, witness: u64, restarts: bool) -> Result<(), String> {
     let last_entry = world.replicas[&witness].disk.entries().1.pop_last();
     world.replicas.get_mut(&witness).unwrap().expected_fence = Some(FenceReason::Diverged);
     world.network.faults.cut.clear();
@@ -239,4 +267,14 @@ fn the_holder_of_lost_entries_keeps_them_when_it_restarts() {
 #[test]
 fn the_holder_of_lost_entries_keeps_them_when_a_partition_ends() {
     run_seeds(|world, leader| return_after_fork(world, leader, false));
+}
+
+#[test]
+fn a_snapshot_does_not_replace_lost_entries_when_their_holder_restarts() {
+    run_seeds(|world, leader| return_after_purged_fork(world, leader, true));
+}
+
+#[test]
+fn a_snapshot_does_not_replace_lost_entries_when_a_partition_ends() {
+    run_seeds(|world, leader| return_after_purged_fork(world, leader, false));
 }
