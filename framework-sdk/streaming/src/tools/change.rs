@@ -39,6 +39,8 @@ pub struct ChangePlan {
     pub stored_rules: u32,
     /// The version that the job would run under.
     pub rules: u32,
+    /// The corrections of later versions that would make a difference to the job.
+    pub missing_corrections: Vec<String>,
     /// The keys that change what the job computes or writes. Empty if the position does not show them.
     pub changes: Vec<String>,
     pub conflicts: Vec<Conflict>,
@@ -129,7 +131,7 @@ impl ChangePlan {
                             does that";
                 notes.push(note.to_owned());
             }
-            notes.extend(job.rules.describe_outdated(signature.is_stateful));
+            notes.extend(job.describe_outdated_rules());
         }
 
         Self {
@@ -140,6 +142,7 @@ impl ChangePlan {
             has_state: old.unwrap_or(&signature).is_stateful,
             stored_rules: stored.rules.number(),
             rules: job.rules.number(),
+            missing_corrections: job.list_missing_corrections().into_iter().map(str::to_owned).collect(),
             changes: changes.into_iter().map(str::to_owned).collect(),
             conflicts,
             notes,

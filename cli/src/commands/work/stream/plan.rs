@@ -143,6 +143,7 @@ fn render_change(change: &ChangePlan) -> String {
         lines.push("  position  kept".to_owned());
         lines.push(format!("  state     {}", if change.has_state { "kept" } else { "none" }));
         lines.push(format!("  rules     {rules}"));
+        lines.extend(change.missing_corrections.iter().map(|summary| format!("  lacks     {summary}")));
         if !change.changes.is_empty() {
             lines.push(format!("  changes   {}", change.changes.join(", ")));
         }

@@ -19,7 +19,7 @@
 //! expr/        predicates, value expressions and their parser
 //! dataflow.rs  which columns are read later, and which have more digits than they hold
 //! file.rs      the text of a job file, in any Unicode encoding
-//! rules.rs     the version of the rules by which a job computes
+//! rules.rs     the versions of the rules by which a job computes, and their corrections
 //! topology.rs  the hash of the settings that committed state depends on
 //! signature/   those settings by their meaning, and the changes that they allow
 //! revisions.rs the batches that were planned before a change
@@ -57,7 +57,7 @@ pub use parse::inputs::Inputs;
 pub(crate) use parse::validate::{MAX_BATCH_RECORDS, MAX_COLUMNS};
 pub use pattern_budget::PatternBudget;
 pub(crate) use revisions::Revisions;
-pub(crate) use rules::Rules;
+pub(crate) use rules::{Correction, Rules};
 pub use signature::Conflict;
 pub(crate) use signature::Signature;
 pub(crate) use spec::artifact::JobArtifact;

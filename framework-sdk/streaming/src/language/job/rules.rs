@@ -1,8 +1,12 @@
-//! The version of the rules by which a job computes its results.
+//! The versions of the rules by which a job computes its results, and the corrections that each version brings.
+//!
+//! A correction that keeps the meaning of stored state applies to every job, and is not listed here. For the others,
+//! code asks [`Rules::applies`] and never compares versions.
 
 use serde::{Deserialize, Serialize};
 
 use super::parse::section::Section;
+use super::{FileFormat, Input, Job, SinkFormat, SinkTarget};
 
 /// The rules by which a job computes. A correction that would change the meaning of stored state, or of output that has
 /// begun, applies only from some version on. A job that has a position keeps the version that it began with.
@@ -11,10 +15,99 @@ use super::parse::section::Section;
 pub(crate) enum Rules {
     /// Those of a position that release 0.1.0 or 0.2.0 began.
     V2,
+    /// Those of a position that release 0.3.0 began.
+    V3,
     /// The current ones.
     #[default]
-    V3,
+    V4,
 }
+
+/// A change in behavior that a running job does not get by itself. Each has a row in `CORRECTIONS`, in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Correction {
+    ExactExpressions,
+    NullSums,
+    CompactState,
+    FinalRows,
+    BatchesOnArrival,
+    FileBacklog,
+    ParquetValues,
+    QuotedText,
+    PostgresDates,
+    JobZone,
+}
+
+struct CorrectionRow {
+    correction: Correction,
+    since: Rules,
+    /// What a job does with the correction, for `stream plan`.
+    summary: &'static str,
+    /// Whether the correction can make a difference to a job. If not, even a job with state can adopt it.
+    affects: fn(&Job) -> bool,
+}
+
+const CORRECTIONS: &[CorrectionRow] = &[
+    CorrectionRow {
+        correction: Correction::ExactExpressions,
+        since: Rules::V3,
+        summary: "expressions round only their result, and use the types `date` and `time_us`",
+        affects: |_| true,
+    },
+    CorrectionRow {
+        correction: Correction::NullSums,
+        since: Rules::V3,
+        summary: "the sum of no values is null",
+        affects: |job| job.aggregate.is_some(),
+    },
+    CorrectionRow {
+        correction: Correction::CompactState,
+        since: Rules::V3,
+        summary: "sliding windows, `first`, `last` and distinct counts use the current layout of the state",
+        affects: |job| job.aggregate.is_some(),
+    },
+    CorrectionRow {
+        correction: Correction::FinalRows,
+        since: Rules::V3,
+        summary: "a finite aggregation without windows writes only its final rows",
+        affects: |job| job.source.finite && job.aggregate.is_some(),
+    },
+    CorrectionRow {
+        correction: Correction::BatchesOnArrival,
+        since: Rules::V3,
+        summary: "batches start as soon as there is input",
+        affects: |job| !job.has_batch_interval() && !matches!(job.sink.target, SinkTarget::Files),
+    },
+    CorrectionRow {
+        correction: Correction::FileBacklog,
+        since: Rules::V3,
+        summary: "a backlog in several files holds the watermark back",
+        affects: |job| job.uses_watermark(),
+    },
+    CorrectionRow {
+        correction: Correction::ParquetValues,
+        since: Rules::V3,
+        summary: "Parquet files are read by row, and dates in Spark's legacy calendar are converted",
+        affects: |job| matches!(&job.source.input, Input::Files(dir) if dir.format == Some(FileFormat::Parquet)),
+    },
+    CorrectionRow {
+        correction: Correction::QuotedText,
+        since: Rules::V3,
+        summary: "CSV output quotes text that a reader would take for something else",
+        affects: |job| job.sink.format == SinkFormat::Csv,
+    },
+    CorrectionRow {
+        correction: Correction::PostgresDates,
+        since: Rules::V3,
+        summary: "a local time is not written to a `date` column as the day before",
+        affects: |job| matches!(job.sink.target, SinkTarget::Postgres(_)),
+    },
+    CorrectionRow {
+        correction: Correction::JobZone,
+        since: Rules::V4,
+        summary: "expressions use the time zone of the windows or the source instead of UTC",
+        affects: |job| job.source.notation.window_zone.is_some(),
+    },
+];
 
 impl Rules {
     /// Returns the rules of a stored position or a task that names none.
@@ -22,41 +115,88 @@ impl Rules {
         Self::V2
     }
 
+    /// Returns whether a job under these rules has `correction`.
+    #[inline]
+    pub(crate) fn applies(self, correction: Correction) -> bool {
+        let row = &CORRECTIONS[correction as usize];
+        debug_assert_eq!(row.correction, correction);
+        self >= row.since
+    }
+
     /// Returns the version as users see it.
     pub(crate) fn number(self) -> u32 {
         match self {
             Self::V2 => 2,
             Self::V3 => 3,
+            Self::V4 => 4,
         }
     }
 
-    /// Reads the key `rules`, and returns whether it is set. It names a version, so that a job file that adopts these
-    /// rules does not adopt later ones.
-    pub(super) fn read(root: &mut Section<'_>) -> bool {
-        let current = u64::from(Self::default().number());
+    fn last_release(self) -> &'static str {
+        match self {
+            Self::V2 => "0.2.0",
+            Self::V3 => "0.3.0",
+            Self::V4 => env!("CARGO_PKG_VERSION"),
+        }
+    }
+
+    /// Reads the key `rules`: the oldest rules that the job may continue under. It names a version, so that a job file
+    /// that adopts these rules does not adopt later ones.
+    pub(super) fn read(root: &mut Section<'_>) -> Option<Self> {
         let is_set = root.has("rules");
-        if root.integer("rules", current, 0, u64::from(u32::MAX)) != current {
-            root.report(
-                "rules",
-                format!("must be {current}; without the key, a job keeps the rules of its position"),
-            );
+        let number = root.integer("rules", Self::default().number().into(), 0, u64::from(u32::MAX));
+        let rules = [Self::V3, Self::V4].into_iter().find(|rules| u64::from(rules.number()) == number);
+        if rules.is_none() {
+            root.report("rules", "must be 3 or 4; without the key, a job keeps the rules of its position");
         }
-        is_set
+        rules.filter(|_| is_set)
     }
 
-    /// Returns the note on a job under these rules, unless they are the current ones.
-    pub(crate) fn describe_outdated(self, is_stateful: bool) -> Option<String> {
-        if self == Self::default() {
+    /// Returns the corrections that `job` would gain by moving from these rules to `newer`.
+    pub(crate) fn list_corrections(self, newer: Self, job: &Job) -> Vec<&'static str> {
+        let between = CORRECTIONS.iter().filter(|row| self < row.since && row.since <= newer);
+        between.filter(|row| (row.affects)(job)).map(|row| row.summary).collect()
+    }
+}
+
+impl Job {
+    /// Returns the corrections that the job lacks, because it keeps the rules of its position.
+    pub(crate) fn list_missing_corrections(&self) -> Vec<&'static str> {
+        self.rules.list_corrections(Rules::default(), self)
+    }
+
+    /// Returns the note on a job that lacks a correction.
+    pub(crate) fn describe_outdated_rules(&self) -> Option<String> {
+        if self.list_missing_corrections().is_empty() {
             return None;
         }
 
-        let remedy = if is_stateful {
+        let release = self.rules.last_release();
+        let current = Rules::default().number();
+        let remedy = if self.has_keyed_state() {
             "its state depends on them, so only a new job, or `stream run --fresh`, gets the current ones"
+                .to_owned()
         } else {
-            "it has no state, so `rules = 3` at the top of the job file adopts the current ones at its position"
+            format!(
+                "it has no state, so `rules = {current}` at the top of the job file adopts the current ones at its \
+                 position"
+            )
         };
         Some(format!(
-            "the job keeps the rules of release 0.2.0, without later corrections to results; {remedy}"
+            "the job keeps the rules of release {release}, without the corrections that `stream plan` names; {remedy}"
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_is_in_the_order_of_the_corrections() {
+        for (index, row) in CORRECTIONS.iter().enumerate() {
+            assert_eq!(row.correction as usize, index, "{}", row.summary);
+            assert!(Rules::default().applies(row.correction) && !Rules::released().applies(row.correction));
+        }
     }
 }

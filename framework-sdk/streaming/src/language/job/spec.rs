@@ -82,8 +82,8 @@ pub struct Job {
     pub(crate) wal_client: shared_client::SharedClient,
     /// The current rules after parsing. Drivers and executors replace them with those of the job's position.
     pub(crate) rules: Rules,
-    /// The job file sets `rules`, so it must not continue under older ones.
-    pub(crate) adopts_rules: bool,
+    /// The key `rules`. The job must not continue under older ones.
+    pub(crate) adopts_rules: Option<Rules>,
     /// Empty after parsing. Drivers and executors take them from the register.
     pub(crate) revisions: Revisions,
     /// The TOML source. It is passed to drivers and executors, which validate it again.

@@ -284,7 +284,7 @@ async fn take_a_slot(job: &Job, name: &str, log: &Mutex<MockRegister>) {
         job_hash: job.text_hash(),
         work_hash: None,
         reads_formats: true,
-        max_rules: 3,
+        max_rules: 4,
         executor: name.to_owned(),
         capacity: 1,
         highest_generation: 0,

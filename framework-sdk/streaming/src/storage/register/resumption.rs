@@ -155,16 +155,17 @@ impl StoredJob {
 
     /// Decides how `job` continues.
     pub(crate) fn resume(&self, job: &Job) -> Resumption {
-        let adopts = job.adopts_rules && self.rules < Rules::default() && !self.finished;
-        let rules = if adopts || !self.has_position() { job.rules } else { self.rules };
+        let adopted = job.adopts_rules.filter(|rules| self.rules < *rules && !self.finished);
+        let rules = if self.has_position() { adopted.unwrap_or(self.rules) } else { job.rules };
         let resumed = job.with_rules(rules);
         let signature = Signature::of(&resumed);
 
         let has_same_hash = job.with_rules(self.rules).can_resume(&self.topology_hash);
         let mut conflicts = if has_same_hash { Vec::new() } else { self.find_conflicts(job) };
-        if adopts && self.has_records() && signature.is_stateful {
+        if self.has_records() && signature.is_stateful && !self.rules.list_corrections(rules, job).is_empty()
+        {
             let reason = "the state was built under the old rules; remove the key to continue under them";
-            conflicts.push(Conflict { reason, ..Conflict::new("rules", "2", "3") });
+            conflicts.push(self.compare_rules(rules, reason));
         }
 
         let has_same_output = self.signature.as_ref().is_none_or(|old| old.output == signature.output);
@@ -172,8 +173,8 @@ impl StoredJob {
         if is_changed && !job.is_valid_under(rules) {
             // All its expressions would follow the current rules, although they hash as before.
             let reason = "an expression needs the types `date` or `time_us` where the old rules give `time`; cast \
-                          it, or in a job without state, set `rules = 3`";
-            conflicts.push(Conflict { reason, ..Conflict::new("rules", "2", "3") });
+                          it, or in a job without state, set `rules = 4`";
+            conflicts.push(self.compare_rules(Rules::default(), reason));
         }
         Resumption { job: resumed, signature, is_changed, conflicts }
     }
@@ -225,6 +226,11 @@ impl StoredJob {
         let reason = "the position holds only the hash of its job file; run that file once with this version, \
                       which stores what the state depends on, and then make the change";
         Some(self.compare_hashes(job, reason))
+    }
+
+    fn compare_rules(&self, new: Rules, reason: &'static str) -> Conflict {
+        let [old, new] = [self.rules, new].map(|rules| rules.number().to_string());
+        Conflict { reason, ..Conflict::new("rules", &old, &new) }
     }
 
     fn compare_hashes(&self, job: &Job, reason: &'static str) -> Conflict {

@@ -39,7 +39,7 @@ impl<S, X, P> Engine<S, X, P> {
         notes.extend(job.sink.warnings());
         notes.extend(job.change_stream_warnings().into_iter().take(1));
         notes.extend(list_output_notes(job, &register.totals, extension.waiting_output.as_ref()));
-        notes.extend(job.rules.describe_outdated(job.has_keyed_state()));
+        notes.extend(job.describe_outdated_rules());
         notes.extend(
             job.checkpoint.cluster().and_then(|cluster| cluster.find_delay()).map(|delay| delay.describe()),
         );

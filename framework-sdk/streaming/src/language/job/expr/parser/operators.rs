@@ -184,7 +184,7 @@ impl Parser<'_> {
         let right = Box::new(right.term);
         let term = match self.rules {
             Rules::V2 => Term::Compute { function, left, right },
-            Rules::V3 => Term::Exact { function, left, right, kind },
+            Rules::V3 | Rules::V4 => Term::Exact { function, left, right, kind },
         };
         Ok(TypedTerm { term, kind: Some(kind) })
     }
