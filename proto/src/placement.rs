@@ -14,6 +14,9 @@ pub const OWNER_LABEL: &str = "tepui.job_volume";
 pub const PROBE_PREFIX: &str = "tepui:probe:";
 /// Follows [`PROBE_PREFIX`] and the name of a job in a probe for the agents that have unclaimed volumes of that job.
 pub const VOLUME_PROBE_SUFFIX: &str = ":volumes";
+/// Ends the task ID with which a job driver asks about the agent of an instance, if that instance keeps waiting for its
+/// volumes when the agent is gone.
+pub const WAITS_SUFFIX: &str = ".waits";
 
 /// Returns the label with which a task claims these ports.
 pub fn format_fixed_ports(ports: impl Iterator<Item = u16>) -> v1::Label {

@@ -10,7 +10,7 @@ pub(crate) mod transfers;
 
 use std::collections::BTreeSet;
 
-use tepui_proto::placement::{OWNER_LABEL, find_owner};
+use tepui_proto::placement::{OWNER_LABEL, WAITS_SUFFIX, find_owner};
 use tepui_proto::resources::{Millis, Reservation, ReservationKind, Resources, without_volume};
 use tepui_proto::v1::offer::{Operation, operation};
 use tepui_proto::v1::resource::{DiskInfo, disk_info};
@@ -199,7 +199,7 @@ impl Job {
                     &self.name,
                     &TaskRecord { index, launch: PROBE_LAUNCH, ..Default::default() },
                 );
-                probes.push(calls::task_reference(id, &pin.agent));
+                probes.push(calls::task_reference(id + WAITS_SUFFIX, &pin.agent));
             }
         }
 
@@ -299,8 +299,12 @@ impl Job {
         }
     }
 
-    /// Ends the wait for an agent that is gone, or not in the registry.
+    /// Ends the wait for an agent that is gone, not in the registry, or away since a restore.
     pub(crate) fn abandon_volumes(&mut self, context: &mut Context, index: u32) -> Result<bool, Rejection> {
+        if self.waive_adoption(context, index) {
+            return Ok(true);
+        }
+
         let Some(pin) = self.pins.get(&index).filter(|pin| pin.agent_unknown) else {
             return Err(Rejection::Conflict(format!(
                 "instance {index} of job '{}' does not wait for volumes on a removed agent; \

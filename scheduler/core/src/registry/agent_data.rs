@@ -53,6 +53,13 @@ impl AgentRecord {
 }
 
 impl Registry {
+    /// Returns whether an agent of a restored state has not reported its volumes since.
+    pub fn is_away_since_restore(&self, agent: &AgentRecord) -> bool {
+        let seen_wall_ms = agent.registered_wall_ms.max(agent.reregistered_wall_ms);
+        !self.is_agent_connected(agent)
+            && self.former_clusters.back().is_some_and(|former| seen_wall_ms <= former.wall_ms)
+    }
+
     /// Returns a stream that may still need a WAL on this agent. A handover takes the agent out of its register.
     pub fn find_stream_with_wal_on(&self, agent: &AgentId) -> Option<&str> {
         let has_wal = |name: &&str| {

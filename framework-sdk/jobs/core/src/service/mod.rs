@@ -134,6 +134,11 @@ impl Job {
         }
         step.start.retain(|index| !self.transfers.holds(*index));
 
+        if let Some(text) = step.start.iter().find_map(|index| self.explain_away_agent(*index)) {
+            self.blocked_reason = Some(WaitingReason::other(text));
+            step.start.retain(|index| !self.may_adopt_volumes(*index));
+        }
+
         let missing = step.start.len();
         step.start.retain(|index| {
             self.service.backoffs.get(index).is_none_or(|(_, end_ms)| deadlines.is_due(*end_ms))

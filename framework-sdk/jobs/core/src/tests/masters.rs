@@ -103,6 +103,7 @@ impl TestCluster {
                 hostname: Some(id.to_owned()),
                 attributes: build_offer("", id, &Resources::new()).attributes,
                 offerable: Some(!self.closed.contains(id)),
+                away_since_restore: Some(self.is_restored && self.closed.contains(id)),
                 taken_ports: Some(to_ranges(taken).to_proto()),
                 unclaimed_volumes: self
                     .unclaimed

@@ -61,6 +61,8 @@ struct TestCluster {
     ignores_probes: bool,
     /// The agents and IDs of volumes that are newer than a restore.
     unclaimed: Vec<(String, String)>,
+    /// The closed agents have not registered since a restore.
+    is_restored: bool,
     suppressed: bool,
     loses_accepts: bool,
     loses_kills: bool,

@@ -172,6 +172,33 @@ fn a_job_that_is_newer_than_a_restore_adopts_its_volumes_unless_there_are_two_se
 }
 
 #[test]
+fn after_a_restore_a_job_waits_for_an_agent_that_is_away_until_it_returns_or_the_user_decides() {
+    for returns in [true, false] {
+        let mut cluster = start(2, 1);
+        let before = cluster.volumes();
+        cluster.registers.clear();
+        cluster.is_restored = true;
+        cluster.closed.insert(before[0].0.clone());
+        cluster.restart();
+
+        cluster.roll_out(&database(1.0, 10));
+        cluster.advance(70_000);
+        assert_eq!(cluster.volumes(), before);
+        assert!(cluster.reason("db").contains("tepui job abandon-volumes db 0"), "{}", cluster.reason("db"));
+
+        if returns {
+            cluster.closed.clear();
+            cluster.unclaimed = before.clone();
+        } else {
+            cluster.apply(Command::AbandonVolumes { name: "db".to_owned(), index: 0 });
+        }
+        cluster.advance(10_000);
+        assert_eq!(cluster.running().len(), 1);
+        assert_eq!(cluster.volumes() == before, returns);
+    }
+}
+
+#[test]
 fn a_record_of_transfers_in_format_1_is_read() {
     use crate::storage::records::{decode, encode};
 

@@ -4,7 +4,8 @@
 //! its successor in the same place, must tell them apart.
 
 use tepui_jobs_status::constraint::attributes_with_domain;
-use tepui_proto::placement::{PROBE_PREFIX, VOLUME_PROBE_SUFFIX, parse_volume_id};
+use tepui_proto::job_driver;
+use tepui_proto::placement::{PROBE_PREFIX, VOLUME_PROBE_SUFFIX, WAITS_SUFFIX, parse_volume_id};
 use tepui_proto::resources::Ranges;
 use tepui_proto::tepui::sharing::{AgentReport, agent_report};
 use tepui_proto::v1::TaskState;
@@ -12,7 +13,7 @@ use tepui_proto::v1::scheduler::call;
 use tepui_proto::v1::task_status::Reason;
 
 use crate::conversion::volume_name;
-use crate::ids::{self, AgentId, FrameworkId, TaskKey};
+use crate::ids::{self, AgentId, DRIVER_FRAMEWORK_PREFIX, FrameworkId, TaskKey};
 use crate::master::core::Master;
 use crate::registry::{AgentRecord, unallocated};
 
@@ -67,7 +68,7 @@ impl Master {
         })
     }
 
-    /// Returns the agents with unclaimed volumes of a job in one of the framework's roles.
+    /// Returns the agents that have, or may have, unclaimed volumes of a job in one of the framework's roles.
     fn report_unclaimed_volumes(&self, framework: &FrameworkId, job: &str) -> Vec<agent_report::Agent> {
         let roles = self.registry.frameworks.get(framework).map(|record| record.roles()).unwrap_or_default();
         let mut agents = Vec::new();
@@ -86,6 +87,15 @@ impl Master {
                 agents.push(agent_report::Agent { unclaimed_volumes, ..self.describe_for_probe(id, record) });
             }
         }
+
+        let away =
+            self.registry.agents.iter().filter(|(_, record)| self.registry.is_away_since_restore(record));
+        for (id, record) in away.take(MAX_REPORTED_AGENTS) {
+            agents.push(agent_report::Agent {
+                away_since_restore: Some(true),
+                ..self.describe_for_probe(id, record)
+            });
+        }
         agents
     }
 
@@ -103,7 +113,22 @@ impl Master {
             attributes: attributes.unwrap_or_default(),
             offerable: Some(self.allocator.is_offerable(id)),
             unclaimed_volumes: Vec::new(),
+            away_since_restore: None,
             taken_ports: None,
         }
     }
+}
+
+/// Returns the state to report for an unknown task.
+///
+/// A job driver asks about the agent of an instance with the task `JOB.0.INDEX.0`. Up to release 0.3.0, it starts the
+/// instance on empty volumes if that agent is gone, but waits for the user's decision if it is unknown.
+pub(super) fn adapt_to_old_job_driver(key: &TaskKey, state: TaskState) -> TaskState {
+    let driver = key.framework.as_str().strip_prefix(DRIVER_FRAMEWORK_PREFIX);
+    let task = key.task.as_str();
+    let would_drop_volumes = state == TaskState::TaskGoneByOperator
+        && driver.is_some_and(job_driver::is_reserved)
+        && task.split('.').nth(3) == Some("0")
+        && !task.ends_with(WAITS_SUFFIX);
+    if would_drop_volumes { TaskState::TaskUnknown } else { state }
 }

@@ -289,6 +289,7 @@ impl Master {
         }
 
         let Some(state) = self.state_of_unknown_task(agent.as_ref()) else { return false };
+        let state = super::probes::adapt_to_old_job_driver(key, state);
         let partition_aware =
             self.registry.frameworks.get(id).is_some_and(|record| record.is_partition_aware());
         let mut status = self.build_status(

@@ -7,6 +7,7 @@ use tepui_proto::v1::{self, TaskState, scheduler::event};
 
 use super::Fixture;
 use crate::ids::FrameworkId;
+use crate::master::{FleetCall, OperatorCall};
 use crate::registry::{Preset, SecurityMode};
 use crate::testing::{AgentPeer, FrameworkPeer, driver_spec, framework_info, task, uuid};
 
@@ -168,4 +169,30 @@ fn a_task_with_an_invalid_lease_is_rejected() {
     let status = family.fixture.harness.update(&family.parent);
     assert_eq!(status.state(), TaskState::TaskError);
     assert!(status.message().contains(LEASE_LABEL), "{}", status.message());
+}
+
+#[test]
+fn a_job_driver_that_would_drop_its_volumes_is_not_told_that_their_agent_is_gone() {
+    let mut fixture = Fixture::new();
+    let mut agent = fixture.harness.agent("cpus:4;mem:1024");
+    fixture.submit(driver_spec("tepui-jobs", "cpus:1;mem:32"));
+    fixture.harness.advance(50);
+
+    let variables = take_variables(&mut fixture, &mut agent);
+    let mut info = variables.describe_framework();
+    let r#type = Some(v1::framework_info::capability::Type::PartitionAware.into());
+    info.capabilities.push(v1::framework_info::Capability { r#type });
+    let driver = fixture.harness.subscribe(info, Some(variables.get("TEPUI_DRIVER_TOKEN")));
+
+    let gone = fixture.harness.agent("cpus:1;mem:64");
+    fixture.harness.operator(OperatorCall::Fleet(FleetCall::MarkGone(gone.id.clone())), None);
+    fixture.harness.events(&driver);
+    for (task, expected) in [
+        ("db.0.2.0", TaskState::TaskUnknown),
+        ("db.0.2.0.waits", TaskState::TaskGoneByOperator),
+        ("db.0.2.7", TaskState::TaskGoneByOperator),
+    ] {
+        fixture.harness.reconcile(&driver, &[(task, Some(gone.id.as_str()))]);
+        assert_eq!(fixture.harness.update(&driver).state(), expected, "{task}");
+    }
 }

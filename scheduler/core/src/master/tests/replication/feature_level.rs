@@ -15,7 +15,12 @@ use crate::testing::Harness;
 /// Bootstraps a new cluster with this ID from the current state and elects a master.
 fn bootstrap(harness: &mut Harness, cluster_id: &str) {
     let operation = Some(Operation::Bootstrap(Bootstrap { cluster_id: cluster_id.to_owned() }));
-    let envelope = Envelope { epoch: harness.registry.epoch, operation, ..Default::default() };
+    let envelope = Envelope {
+        epoch: harness.registry.epoch,
+        wall_ms: harness.registry.wall_ms,
+        operation,
+        ..Default::default()
+    };
     harness.registry.apply(&envelope);
     harness.elect();
 }
@@ -39,6 +44,26 @@ fn register(harness: &mut Harness, agent: &crate::testing::AgentPeer, cluster_id
     };
     harness.input(Input::AgentRegister { connection, stream_id: connection.to_string(), call });
     connection
+}
+
+#[test]
+fn a_probe_about_volumes_names_an_agent_until_it_has_returned_once() {
+    let mut harness = Harness::new();
+    let agent = harness.agent("cpus:1;mem:64");
+    let count_away = |harness: &mut Harness| {
+        harness.advance(700_000);
+        let peer = harness.framework("jobs");
+        harness.reconcile(&peer, &[("tepui:probe:db:volumes", None)]);
+        let report = harness.events(&peer).into_iter().find_map(|event| event.update?.status?.tepui_agents);
+        report.unwrap().agents.iter().filter(|agent| agent.away_since_restore()).count()
+    };
+
+    bootstrap(&mut harness, "new");
+    assert_eq!(count_away(&mut harness), 1);
+
+    let connection = register(&mut harness, &agent, "cluster", 1);
+    harness.break_stream(connection);
+    assert_eq!(count_away(&mut harness), 0);
 }
 
 #[test]
