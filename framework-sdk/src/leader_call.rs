@@ -270,7 +270,7 @@ impl LeaderCaller {
             let response = match self.detector.abandon_if_replaced(&self.transport, &address, opening).await {
                 Ok(Opened::Stream(stream)) => {
                     self.detector.confirmed(&address);
-                    self.detector.list().learn_through(&self.transport, &masters_of(&stream));
+                    self.detector.list().learn_through(&self.transport, &address, &masters_of(&stream));
                     return Attempt::Succeeded((address, stream));
                 }
                 Ok(Opened::Answer(response)) => response,
@@ -308,7 +308,7 @@ impl LeaderCaller {
         match response.status {
             200..300 => {
                 self.detector.confirmed(address);
-                self.detector.list().learn_through(&self.transport, &response.masters);
+                self.detector.list().learn_through(&self.transport, address, &response.masters);
                 ResponseKind::Done(Attempt::Succeeded(response))
             }
             307 | 308 => match response.location.as_deref().and_then(redirect_target) {

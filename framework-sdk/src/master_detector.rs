@@ -158,7 +158,7 @@ impl MasterDetector {
             match event {
                 WatchEvent::Update(update) if update.serving() => {
                     debug!(%master, epoch = update.epoch(), "a master reports being the leader");
-                    self.list.learn_through(transport, &update.masters);
+                    self.list.learn_through(transport, &master, &update.masters);
                     self.state(|state| state.leader = Some(master.clone()));
                     return Ok(master);
                 }
@@ -308,7 +308,7 @@ impl MasterDetector {
                 continue;
             }
 
-            self.list.learn_through(transport, &update.masters);
+            self.list.learn_through(transport, &master, &update.masters);
             if master == leader {
                 epoch = epoch.max(Some(update.epoch()));
                 if let Some(max_batch_calls) = max_batch_calls {

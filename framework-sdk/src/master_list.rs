@@ -95,9 +95,9 @@ impl MasterList {
     }
 
     /// Like `learn`, and also updates the client file that the addresses came from.
-    pub(crate) fn learn_through(&self, transport: &Transport, masters: &[String]) {
+    pub(crate) fn learn_through(&self, transport: &Transport, leader: &str, masters: &[String]) {
         if self.learn(masters) {
-            transport.config().store_masters(&self.configured, masters);
+            transport.config().store_masters(&self.configured, leader, masters);
         }
     }
 
@@ -164,12 +164,12 @@ async fn watch_leader(list: &Weak<MasterList>, transport: &Transport, master: St
         WatchEvent::Disconnected => return WatchEnd::NotLeading(None),
         WatchEvent::Unsupported => return WatchEnd::Unsupported,
     };
-    let learn = |masters: &[String]| {
+    let learn = |leader: &str, masters: &[String]| {
         if let Some(list) = list.upgrade() {
-            list.learn_through(transport, masters);
+            list.learn_through(transport, leader, masters);
         }
     };
-    learn(&first.masters);
+    learn(&master, &first.masters);
 
     let standbys = first.masters.iter().filter(|other| Some(*other) != first.leader.as_ref());
     let standby = standbys.choose(&mut rand::rng()).cloned();
@@ -181,7 +181,7 @@ async fn watch_leader(list: &Weak<MasterList>, transport: &Transport, master: St
         let (source, event) = watcher.next().await;
         match event {
             WatchEvent::Update(update) if update.serving() && update.masters != first.masters => {
-                learn(&update.masters);
+                learn(&source, &update.masters);
                 return WatchEnd::Changed(Some(source));
             }
             WatchEvent::Update(update) if update.leader.is_some() && update.leader != first.leader => {
