@@ -1,6 +1,8 @@
 //! Sandbox garbage collection: removes the sandboxes of tasks that terminated long ago, and parent directories that
 //! become empty. It never touches the sandbox of a task that the agent still tracks.
 
+mod wal_dirs;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
@@ -15,6 +17,7 @@ use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::wal_dirs::WalCollector;
 use crate::images::ImageStore;
 use crate::layout::Layout;
 use crate::runtime::{AgentStats, Counter, LoopHandle, container_metrics};

@@ -411,6 +411,16 @@ impl Startup {
     }
 
     fn start_garbage_collector(&self) {
+        let wals = gc::WalCollector {
+            root: self.layout.wal(),
+            delay: self.config.timers.gc_delay,
+            master: self.stats.watch_master(),
+            security: self.security.clone(),
+            secret: self.config.secret.clone(),
+        };
+        let collecting = Box::pin(wals.run(self.handle.clone()));
+        self.tracker.spawn(self.stop_external.clone().run_until_cancelled_owned(collecting));
+
         let collector = gc::GarbageCollector {
             layout: self.layout.clone(),
             images: self.images.clone(),

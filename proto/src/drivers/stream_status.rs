@@ -390,6 +390,13 @@ pub struct WalLocations {
     disks: Vec<WalLocation>,
     /// IDs of the disks without a receiver whose WALs have all their replicas elsewhere.
     redundant: Vec<String>,
+    absent: Vec<AbsentWalLocation>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AbsentWalLocation {
+    disk: WalLocation,
 }
 
 #[derive(Default, Deserialize)]
@@ -397,16 +404,28 @@ pub struct WalLocations {
 struct WalLocation {
     id: String,
     agent: String,
+    dir: Option<String>,
 }
 
 impl WalLocations {
     /// Key of the register.
     pub const KEY: &str = "receivers";
+    /// The route at which an agent asks the leader whether a WAL directory is obsolete.
+    pub const PATH: &str = "/tepui/v1/wal-directory";
 
     /// Reads the register. One that another kind of driver has written names no agent.
     #[must_use]
     pub fn parse(value: &[u8]) -> Self {
         serde_json::from_slice(value).unwrap_or_default()
+    }
+
+    /// Returns whether the job has WAL directories, and none of them has this file name on any agent.
+    #[must_use]
+    pub fn excludes_dir(&self, name: &str) -> bool {
+        let is_other =
+            |disk: &WalLocation| disk.dir.as_ref().is_some_and(|dir| dir.rsplit('/').next() != Some(name));
+        let absent = self.absent.iter().map(|absent| &absent.disk);
+        !self.disks.is_empty() && self.disks.iter().chain(absent).all(is_other)
     }
 
     /// Returns whether an agent has a WAL that the job may need.

@@ -85,6 +85,8 @@ pub(crate) enum Route {
     Endpoints(DiscoveryFormat),
     /// The DNS zone, for agents.
     DnsZone,
+    /// Whether a WAL directory is obsolete, for agents.
+    WalDirectory,
 }
 
 impl Route {
@@ -134,6 +136,7 @@ impl Route {
             | Route::Artifacts
             | Route::SecretRelease
             | Route::DnsZone
+            | Route::WalDirectory
             | Route::ApiDescription
             | Route::Auth(AuthEndpoint::Session | AuthEndpoint::Review | AuthEndpoint::ArtifactToken)
             | Route::Masters
@@ -286,6 +289,7 @@ const TABLE: &Table<Route> = &[
     ("tepui/v1/secrets/release", Tail::None, Route::SecretRelease),
     ("tepui/v1/streams", Tail::Any, Route::Gateway),
     ("tepui/v1/view", Tail::Any, Route::View),
+    ("tepui/v1/wal-directory", Tail::None, Route::WalDirectory),
     ("unreserve", Tail::Any, Route::Resources(ResourceEndpoint::Unreserve)),
     ("version", Tail::Any, Route::Version),
     ("weights", Tail::Any, Route::Setting(SettingEndpoint::Weights)),

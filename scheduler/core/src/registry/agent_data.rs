@@ -11,6 +11,9 @@ use super::{AgentRecord, Registry};
 use crate::conversion::{VolumeName, volume_name};
 use crate::ids::AgentId;
 
+/// The receivers of a former cluster write until their agents have joined the restored one.
+const RESTORE_MARGIN_MS: u64 = 24 * 3_600_000;
+
 /// Returns the ID that the volumes of a service's instance share, if the resource is one of them.
 pub(super) fn find_job_volume(resource: &Resource) -> Option<&str> {
     resource.disk.as_ref()?.persistence.as_ref()?;
@@ -74,6 +77,21 @@ impl Registry {
             )
         };
         self.drivers.keys().map(|name| &**name).filter(has_wal).find(is_unfinished)
+    }
+
+    /// Returns whether a WAL directory `JOB.SUFFIX` that an agent provides belongs to a job that has been removed.
+    pub fn is_wal_dir_obsolete(&self, agent: &AgentId, name: &str, modified_wall_ms: u64) -> bool {
+        let Some((agent, (job, _))) = self.agents.get(agent).zip(name.rsplit_once('.')) else { return false };
+
+        // Its job may be missing only because it is newer than a restored backup, or ran in another cluster.
+        let restored_wall_ms = self.former_clusters.back().map_or(0, |former| former.wall_ms);
+        if modified_wall_ms <= agent.registered_wall_ms.max(restored_wall_ms + RESTORE_MARGIN_MS) {
+            return false;
+        }
+
+        let roster = self.register(job, WalLocations::KEY);
+        self.driver(job).is_none()
+            || roster.is_some_and(|roster| WalLocations::parse(&roster.value).excludes_dir(name))
     }
 
     /// Returns whether a drain must not mark its agent gone yet, because data would be lost with it.

@@ -3,6 +3,8 @@
 //!
 //! Checks the agent's certificate or the cluster secret. The core validates and handles the calls.
 
+pub(crate) mod wal_directory;
+
 use std::time::Duration;
 
 use axum::extract::Request;

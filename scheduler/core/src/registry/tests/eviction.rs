@@ -99,3 +99,34 @@ fn finite_imports_evict_each_other_and_not_an_older_stopped_stream() {
         assert_eq!(fixture.registry.register("clicks", "stream").is_some(), is_kept);
     }
 }
+
+#[test]
+fn a_wal_directory_is_obsolete_only_if_this_cluster_has_removed_its_job() {
+    const LATER_MS: u64 = 200_000_000;
+    let fixture = &mut Fixture::new();
+    fixture.agent("a", "cpus:1");
+    put_driver(fixture, "st.opped", DriverFinished, STOPPED);
+    put_driver(fixture, "starting", DriverState::DriverQueued, STREAM);
+    let roster = json!({"disks": [{"dir": "/w/st.opped.3"}], "absent": [{"disk": {"dir": "/w/st.opped.2"}}]});
+    put_register(fixture, "st.opped", "receivers", roster.to_string());
+
+    for (agent, name, modified_ms, expected) in [
+        ("a", "removed.1", LATER_MS, true),
+        ("a", "st.opped.1", LATER_MS, true),
+        ("a", "st.opped.2", LATER_MS, false),
+        ("a", "st.opped.3", LATER_MS, false),
+        ("a", "starting.1", LATER_MS, false),
+        ("a", "removed.1", 1, false),
+        ("unknown", "removed.1", LATER_MS, false),
+    ] {
+        assert_eq!(
+            fixture.registry.is_wal_dir_obsolete(&agent.into(), name, modified_ms),
+            expected,
+            "{name}"
+        );
+    }
+
+    fixture.cluster_ms = LATER_MS;
+    fixture.apply(Operation::Bootstrap(crate::registry::Bootstrap { cluster_id: "new".to_owned() }));
+    assert!(!fixture.registry.is_wal_dir_obsolete(&"a".into(), "removed.1", LATER_MS));
+}
