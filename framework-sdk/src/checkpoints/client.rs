@@ -38,6 +38,8 @@ pub struct Listing {
     pub files: BTreeMap<String, u64>,
     /// The voters that did not respond, always a minority. A file that awaits repair may exist only on them.
     pub unreachable: Vec<String>,
+    /// The lowest bound on the size of the whole store, if the masters report it.
+    pub max_bytes: Option<u64>,
 }
 
 /// Client of one driver's checkpoint store. Clones share connections.
@@ -193,10 +195,12 @@ impl CheckpointClient {
             let listing: DirectoryListing = protocol::decode(&body)?;
             merged.files.extend(listing.files);
             merged.purged_below = merged.purged_below.max(listing.purged_below);
+            merged.max_bytes = merged.max_bytes.into_iter().chain(listing.max_bytes).min();
         }
         Ok(Listing {
             files: merged.files.split_off(&merged.purged_below),
             unreachable: fan_out.tally.list_outstanding(),
+            max_bytes: merged.max_bytes,
         })
     }
 

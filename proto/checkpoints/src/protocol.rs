@@ -91,6 +91,9 @@ pub struct DirectoryListing {
     pub files: BTreeMap<String, u64>,
     /// Names below this one are purged, even if another master still lists them.
     pub purged_below: String,
+    /// The lowest bound on the size of the store. Releases up to 0.3.0 do not send it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_bytes: Option<u64>,
 }
 
 /// A digest of the names of a master's intact copies, by directory.

@@ -136,6 +136,10 @@ impl CheckpointStore {
         (self.local.measure_role(role, &catalog), self.local.find_role_bound(role, &catalog))
     }
 
+    pub(crate) fn find_store_bound(&self, store: &StoreId) -> u64 {
+        self.local.find_store_bound(store.driver(), &RegistryCatalog(&self.state.latest().registry))
+    }
+
     pub(crate) fn path_of(&self, file: &FileId) -> PathBuf {
         self.local.disk().root.join(file.to_string())
     }

@@ -90,7 +90,15 @@ impl<D: Disk> LocalStore<D> {
                 .map(|(name, copy)| (name.clone(), copy.bytes))
                 .collect(),
             purged_below: index.find_purge_bound(&directory.store, &directory.name).to_owned(),
+            max_bytes: None,
         }
+    }
+
+    /// Returns the lowest bound on the size of a driver's files, if each of them is small.
+    pub fn find_store_bound(&self, driver: &str, catalog: &impl Catalog) -> u64 {
+        let role_bytes = self.find_role_bound(catalog.find_role(driver).unwrap_or_default(), catalog);
+        let small_file_bytes = MIN_FILE_BYTES.saturating_mul(self.limits.job_files);
+        self.limits.job_bytes.min(role_bytes).min(small_file_bytes)
     }
 
     /// Returns the files here that belong to a store of `catalog` and are not garbage.

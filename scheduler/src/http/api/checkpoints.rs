@@ -125,8 +125,13 @@ async fn dispatch(app: &App, request: Request, caller: &Caller) -> Result<Respon
 async fn list(app: &App, caller: &Caller, directory: DirectoryId) -> Result<Response, RequestError> {
     let record = open_store(app, caller, directory.store()).await?;
     let local = app.checkpoints.local.clone();
-    let listing =
-        run_blocking(move || Ok(protocol::encode(&local.list_directory(&directory, &record)))).await?;
+    let max_bytes = app.checkpoints.find_store_bound(directory.store());
+    let listing = run_blocking(move || {
+        let mut listing = local.list_directory(&directory, &record);
+        listing.max_bytes = Some(max_bytes);
+        Ok(protocol::encode(&listing))
+    })
+    .await?;
     Ok(response::body(JSON, listing))
 }
 
