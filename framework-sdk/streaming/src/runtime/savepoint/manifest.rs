@@ -12,7 +12,7 @@ use crate::storage::register::{Register, RegisterExtension};
 use crate::storage::{Disk, FileFault, FileRef, StorageLocation};
 
 /// Format version of the file. It increases with that of the register, which the file contains.
-const FORMAT: u32 = 4;
+const FORMAT: u32 = 5;
 pub(super) const FILE_NAME: &str = "savepoint.json";
 
 /// The on-disk envelope. The checksum covers the exact text of `savepoint`, so any modification is detected.

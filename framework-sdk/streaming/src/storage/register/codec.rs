@@ -11,8 +11,8 @@ use super::extension::RegisterExtension;
 use crate::storage::{FileFault, FileRef, StorageLocation, read_verified};
 
 /// Format version of the document. Older versions can still be read. Version 2 has sharded state, version 3 the
-/// fingerprints of files, and version 4 the rules and the signature.
-pub const FORMAT: u32 = 4;
+/// fingerprints of files, version 4 the rules and the signature, and version 5 the times of producers.
+pub const FORMAT: u32 = 5;
 /// The masters' limit for a register's value.
 pub const MAX_REGISTER_BYTES: usize = 64 * 1024;
 /// Above this size, parts are spilled to files.
