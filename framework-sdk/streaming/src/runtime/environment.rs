@@ -16,6 +16,7 @@ use tracing::warn;
 use crate::language::job::{Job, Signature};
 use crate::runtime::savepoint::SavepointUpload;
 use crate::storage::backends::cluster::ClusterAccess;
+use crate::storage::problems::Dismissal;
 
 /// The log filter of drivers and executors unless `TEPUI_LOG` is set.
 ///
@@ -31,6 +32,8 @@ pub(crate) const SAVEPOINT: &str = "TEPUI_SAVEPOINT";
 pub(crate) const SAVEPOINT_UPLOAD: &str = "TEPUI_SAVEPOINT_UPLOAD";
 /// The signature of the job that built the position, as JSON, if a release wrote the register.
 pub(crate) const PREVIOUS_SIGNATURE: &str = "TEPUI_PREVIOUS_SIGNATURE";
+/// A [`Dismissal`], as JSON.
+pub(crate) const DISMISSAL: &str = "TEPUI_DISMISSAL";
 /// If set, the driver only publishes committed output and runs no batch.
 pub(crate) const PUBLISH_ONLY: &str = PUBLISH_ONLY_VARIABLE;
 /// A request to realign the sink: the generation of the driver that had failed when an operator made it.
@@ -76,6 +79,7 @@ pub(crate) struct DriverOptions {
     pub(crate) savepoint_upload: Option<SavepointUpload>,
     /// Stands in for the signature that the register of a release lacks.
     pub(crate) previous_signature: Option<Signature>,
+    pub(crate) dismissal: Option<Dismissal>,
     /// Publish-only mode: publish committed output, then exit.
     pub(crate) publish_only: bool,
     /// See [`REALIGNMENT`].
@@ -95,6 +99,7 @@ pub(crate) fn driver_options() -> DriverOptions {
         previous_signature: std::env::var(PREVIOUS_SIGNATURE)
             .ok()
             .and_then(|text| serde_json::from_str(&text).ok()),
+        dismissal: std::env::var(DISMISSAL).ok().and_then(|text| serde_json::from_str(&text).ok()),
         publish_only: std::env::var_os(PUBLISH_ONLY).is_some(),
         realignment: std::env::var(REALIGNMENT).ok().and_then(|text| text.parse().ok()),
         ..DriverOptions::default()

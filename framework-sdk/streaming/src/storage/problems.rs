@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tepui_proto::stream_status::{MAX_PROBLEMS, StreamProblem};
 use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
@@ -18,6 +19,23 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// The name of a kind of problem, in snake case. It is part of the JSON output, so it never changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ProblemKind(pub(crate) &'static str);
+
+/// An operator's request to remove a problem. It applies once, when the next driver claims the register.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Dismissal {
+    pub(crate) kind: String,
+    /// The newest driver generation at the time of the request.
+    pub(crate) generation: u64,
+}
+
+impl Dismissal {
+    /// Removes the problem from those that generation `writer` has stored, unless that came after the request.
+    pub(crate) fn apply(&self, writer: u64, problems: &mut Vec<StreamProblem>) {
+        if writer <= self.generation {
+            problems.retain(|problem| problem.kind != self.kind);
+        }
+    }
+}
 
 /// The current problems of one driver. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -43,7 +61,9 @@ impl ProblemTracker {
     }
 
     pub(crate) fn clear(&self, kind: ProblemKind) {
-        self.dismiss(kind.0);
+        if lock(&self.state).problems.remove(kind.0).is_some() {
+            info!(kind = kind.0, "problem cleared");
+        }
     }
 
     /// Raises a problem if there is a `message`, and clears it otherwise.
@@ -51,13 +71,6 @@ impl ProblemTracker {
         match message {
             Some(message) => self.raise(kind, message, remedy),
             None => self.clear(kind),
-        }
-    }
-
-    /// Removes a problem by the name of its kind. It returns if it is raised again.
-    pub(crate) fn dismiss(&self, kind: &str) {
-        if lock(&self.state).problems.remove(kind).is_some() {
-            info!(kind, "problem cleared");
         }
     }
 
@@ -109,6 +122,18 @@ mod tests {
 
         second.set(KIND, None, "fix it");
         assert!(second.list().is_empty());
+    }
+
+    #[test]
+    fn a_dismissal_does_not_hide_what_a_later_driver_raises() {
+        let dismissal = Dismissal { kind: "a".to_owned(), generation: 3 };
+        let mut problems = vec![StreamProblem::new("a", "", ""), StreamProblem::new("b", "", "")];
+
+        dismissal.apply(4, &mut problems);
+        assert_eq!(problems.len(), 2);
+
+        dismissal.apply(3, &mut problems);
+        assert_eq!(problems, [StreamProblem::new("b", "", "")]);
     }
 
     #[test]

@@ -28,6 +28,7 @@ use crate::runtime::driver::{EXIT_DATA, memory, scalars};
 use crate::runtime::environment;
 use crate::runtime::program::attach_program;
 use crate::runtime::savepoint::Savepoint;
+use crate::storage::problems::Dismissal;
 use crate::storage::register::{REGISTER_KEY, RegisterSummary};
 
 /// Resources of a driver. It computes little, but holds the open windows in memory.
@@ -136,6 +137,11 @@ pub async fn inherit_savepoint(client: &Client, spec: &mut DriverSpec) -> anyhow
         inherit_realignment(client, spec, request).await?;
     }
 
+    // It applies only once, but an unchanged job would differ without it.
+    if let Some(request) = before.and_then(|command| environment::get(command, environment::DISMISSAL)) {
+        environment::set(spec.command.get_or_insert_default(), environment::DISMISSAL, request.to_owned());
+    }
+
     let Some(dir) = before.and_then(|command| environment::get(command, environment::SAVEPOINT)) else {
         return Ok(None);
     };
@@ -196,6 +202,12 @@ async fn inherit_realignment(client: &Client, spec: &mut DriverSpec, request: &s
 async fn has_position(client: &Client, name: &str) -> anyhow::Result<bool> {
     let position = client.state_get(name, REGISTER_KEY).await.context("look up the job's position")?;
     Ok(position.version() > 0)
+}
+
+/// Makes the next driver remove the job's problem of this `kind`, once. `generation` is that of the current driver.
+pub fn request_dismissal(spec: &mut DriverSpec, kind: &str, generation: u64) {
+    let request = serde_json::json!(Dismissal { kind: kind.to_owned(), generation });
+    environment::set(spec.command.get_or_insert_default(), environment::DISMISSAL, request.to_string());
 }
 
 /// Switches `spec` to publish-only mode: the driver publishes committed output, runs no batch, and finishes.

@@ -3,6 +3,7 @@
 
 pub(crate) mod control;
 mod dead_letters;
+mod dismiss;
 mod init;
 mod plan;
 pub(crate) mod process;
@@ -49,6 +50,8 @@ enum StreamCommand {
     Realign(realign::RealignArgs),
     /// Print the bad and late records that a stream has set aside.
     DeadLetters(dead_letters::DeadLettersArgs),
+    /// Remove a problem that you have dealt with, such as a past loss of records.
+    Dismiss(dismiss::DismissArgs),
     /// Delete the checkpoint that the masters keep for a stopped stream.
     Purge(purge::PurgeArgs),
     /// Print the JSON Schema of a stream file, for editors.
@@ -71,6 +74,7 @@ pub async fn run(args: StreamArgs) -> anyhow::Result<ExitCode> {
         StreamCommand::Stop(args) => stop::run(args).await,
         StreamCommand::Realign(args) => Box::pin(realign::run(args)).await,
         StreamCommand::DeadLetters(args) => Box::pin(dead_letters::run(args)).await,
+        StreamCommand::Dismiss(args) => Box::pin(dismiss::run(args)).await,
         StreamCommand::Purge(args) => Box::pin(purge::run(args)).await,
         StreamCommand::Schema => crate::output::print_text(crate::schema::STREAM).map(|()| ExitCode::SUCCESS),
     }

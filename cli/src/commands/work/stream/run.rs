@@ -209,6 +209,11 @@ fn print_summary(job: &Job, outcome: &str, status: &StreamStatus) {
         print_status(&format!("note: {}", escape_controls(note)));
     }
     status.problems.iter().for_each(print_problem);
+    if !status.problems.is_empty() {
+        print_status(
+            "note: a problem of a local run is dismissed with `tepui stream dismiss --local FILE KIND`",
+        );
+    }
     if status.finished && totals.dropped_late > 0 {
         let records = format_count(totals.records, "record");
         print_status(&format!(

@@ -20,6 +20,7 @@ use crate::language::job::{Input, Job, SinkTarget};
 use crate::language::value::Value;
 use crate::runtime::driver::{Engine, EngineError, EngineSetup, NoProbe, Point, Probe, Stopped};
 use crate::runtime::environment::DriverOptions;
+use crate::storage::problems::Dismissal;
 use crate::storage::register;
 use crate::storage::{Disk, FileFault};
 
@@ -98,6 +99,18 @@ impl LocalRun {
     pub fn delete(job: &Job) -> Result<bool, LocalRunError> {
         let job = &job.for_local_run();
         lock_dir(job)?.delete_run(job)
+    }
+
+    /// Removes the job's problem of this `kind`. Like a stop, it publishes all committed output and reads no input.
+    ///
+    /// # Errors
+    /// Any error that stops the engine.
+    pub async fn dismiss(&self, kind: &str) -> Result<(), LocalRunError> {
+        let generation = self.register.current().status.generation;
+        let dismissal = Some(Dismissal { kind: kind.to_owned(), generation });
+        Ok(self
+            .run_engine(DriverOptions { dismissal, publish_only: true, ..DriverOptions::default() })
+            .await?)
     }
 
     /// Runs the job until its input ends or `stop` completes. Returns whether it has finished.

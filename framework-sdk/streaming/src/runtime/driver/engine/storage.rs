@@ -63,6 +63,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 return Err(EngineError::Fenced { mine: own_generation, current: register.generation });
             }
 
+            if let Some(dismissal) = &self.setup.options.dismissal {
+                dismissal.apply(register.generation, &mut extension.problems);
+            }
+
             extension.resume(&self.setup.job, &register);
             let resumption = self.check_job(&mut register, &mut extension)?;
             Box::pin(adopt_restored(&self.setup.job, disk, own_generation, &mut register, &mut extension))
