@@ -86,3 +86,30 @@ async fn an_unusable_wal_directory_is_a_stall_that_names_it() -> anyhow::Result<
     let stream = SubmittedJob::new(&test, job, &[]).await?;
     stream.wait_for_stall(Some(&format!("cannot use its WAL directory in {path}"))).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sender_that_restarts_its_counter_is_a_problem_until_that_is_dismissed() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let job = Job::from_toml_str(&format!(
+        "name = 'events'\ncheckpoint.path = '{}/state'\nsink.kind = 'stdout'\n{SOURCE}",
+        dir.path().display()
+    ))?;
+    let test = harness::start(harness::stable_options(TEPUI, 1, 2)).await?;
+    let masters = test.cluster.masters();
+    let stream = SubmittedJob::new(&test, job, &[]).await?;
+
+    stream.send(Some(1), r#"{"n":1}"#).await?;
+    stream.send(Some(1), r#"{"n":2}"#).await?;
+    eventually("the problem", || async {
+        let status = run_tepui(&masters, &["status", "--output", "json"]).await.ok()?;
+        status.contains("`tepui stream dismiss events reused_numbers`").then_some(())
+    })
+    .await?;
+
+    stream.stop().await?;
+    assert!(stream.status(&[]).await?.contains("events reports reused_numbers: sender test"));
+
+    run_tepui(&masters, &["stream", "dismiss", "events", "reused_numbers"]).await?;
+    assert!(!stream.status(&[]).await?.contains("reused_numbers"));
+    Ok(())
+}

@@ -60,6 +60,11 @@ impl ProblemTracker {
         }
     }
 
+    /// Raises a problem of `job` that nothing clears, and adds to its remedy how to dismiss it.
+    pub(crate) fn raise_until_dismissed(&self, kind: ProblemKind, job: &str, message: &str, remedy: &str) {
+        self.raise(kind, message, &format!("{remedy}; then run `tepui stream dismiss {job} {}`", kind.0));
+    }
+
     pub(crate) fn clear(&self, kind: ProblemKind) {
         if lock(&self.state).problems.remove(kind.0).is_some() {
             info!(kind = kind.0, "problem cleared");

@@ -57,7 +57,7 @@ impl SplitEnumerator {
             }
             Self::Generator(generator) => Ok(generator.scan(position, limits)),
             Self::Kafka(kafka) => kafka.scan(position, limits).await,
-            Self::Received(logs) => logs.scan(position, limits).await,
+            Self::Received(logs) => logs.scan(position, limits, stalls.problems()).await,
         }?;
 
         stalls.set(StallReason::Source, scan.stall_reason.as_deref());

@@ -3,6 +3,9 @@
 //! A sender that numbers its requests sends them one at a time and retries each until it is acknowledged. So a request
 //! may be in several WALs, and is accepted where it is read first. No request is accepted before its predecessor,
 //! whichever WAL holds that.
+//!
+//! A sender that restarts its counter, or shares its name, sends other records under numbers that it has used. It
+//! passes number 1 or its last number on the way, so the checksums of these two requests are kept to detect that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,17 +13,63 @@ use super::{ENDED_PREFIX, LOST_PREFIX, SENDER_PREFIX, UNSEEN_KEY};
 use crate::connectors::source::SourceError;
 use crate::connectors::source::scan::{Chunk, ScanLimits};
 use crate::storage::position::{FilePosition, Position, TOMBSTONE};
+use crate::storage::problems::{ProblemKind, ProblemTracker};
 use crate::storage::wal::block::{InvalidBlockHeader, WalLine, parse_lines};
 
 /// Maximum number of senders whose sequence numbers are tracked.
 pub(super) const MAX_SENDERS: usize = 10_000;
+/// A sender may still retry a request for this long after it was accepted.
+const RETRY_HORIZON_MS: i64 = 10 * 60 * 1000;
+
+const REUSED_NUMBERS: ProblemKind = ProblemKind("reused_numbers");
+const TOO_MANY_SENDERS: ProblemKind = ProblemKind("too_many_senders");
+
+/// The CRC-32 of a sender's request 1 and of its last request, or 0 if it is unknown or the request was empty.
+#[derive(Clone, Copy, Debug, Default)]
+struct RequestChecksums {
+    first: u32,
+    last: u32,
+}
+
+impl RequestChecksums {
+    /// Reads `records` of a sender's position entry, which earlier releases set to 0 and never read.
+    fn from_stored(stored: u64) -> Self {
+        Self { first: (stored >> u32::BITS) as u32, last: stored as u32 }
+    }
+
+    fn to_stored(self) -> u64 {
+        (u64::from(self.first) << u32::BITS) | u64::from(self.last)
+    }
+}
+
+/// A sender's last accepted request.
+#[derive(Clone, Copy, Debug, Default)]
+struct SenderProgress {
+    number: u64,
+    accepted_ms: i64,
+    checksums: RequestChecksums,
+}
+
+impl SenderProgress {
+    /// Returns whether the request that was accepted under `number` is known to have had other records.
+    fn differs(&self, number: u64, crc: u32) -> bool {
+        let known = match number {
+            1 => self.checksums.first,
+            _ if number == self.number => self.checksums.last,
+            _ => 0,
+        };
+        known != 0 && known != crc
+    }
+}
 
 /// Each sender's last sequence number, and when it was accepted.
 #[derive(Debug, Default)]
 pub(super) struct SenderSequences {
-    last: BTreeMap<String, (u64, i64)>,
+    last: BTreeMap<String, SenderProgress>,
     /// Senders whose sequence number advanced in this scan.
     advanced: BTreeSet<String>,
+    /// A sender and a number under which it has sent different requests.
+    reused: Option<(String, u64)>,
     now_ms: i64,
 }
 
@@ -36,38 +85,72 @@ pub(super) struct SequenceGap {
 impl SenderSequences {
     pub(super) fn new(position: &Position, now_ms: i64) -> Self {
         let entries = position.iter().filter_map(|(name, at)| {
-            Some((name.strip_prefix(SENDER_PREFIX)?.to_owned(), (at.offset, at.event_ms.unwrap_or_default())))
+            let progress = SenderProgress {
+                number: at.offset,
+                accepted_ms: at.event_ms.unwrap_or_default(),
+                checksums: RequestChecksums::from_stored(at.records),
+            };
+            Some((name.strip_prefix(SENDER_PREFIX)?.to_owned(), progress))
         });
-        Self { last: entries.collect(), advanced: BTreeSet::new(), now_ms }
+        Self { last: entries.collect(), advanced: BTreeSet::new(), reused: None, now_ms }
     }
 
     /// Returns the number of a sender's last accepted request, or 0 for a new sender.
     pub(super) fn last_number(&self, sender: &str) -> u64 {
-        self.last.get(sender).map_or(0, |(last, _)| *last)
+        self.last.get(sender).map_or(0, |progress| progress.number)
     }
 
     /// Accepts a request if it is its sender's next one. Returns `false` for a duplicate.
-    fn accept(&mut self, sender: &str, number: u64) -> Result<bool, SequenceGap> {
+    fn accept(&mut self, sender: &str, number: u64, crc: u32) -> Result<bool, SequenceGap> {
         let last = self.last_number(sender);
         if number <= last {
+            if self.last.get(sender).is_some_and(|progress| progress.differs(number, crc)) {
+                self.reused.get_or_insert_with(|| (sender.to_owned(), number));
+            }
             return Ok(false);
         }
         if number > last + 1 {
             return Err(SequenceGap { sender: sender.to_owned(), missing: last + 1, found: number });
         }
 
-        self.set(sender, number);
+        self.set(sender, number, crc);
         Ok(true)
     }
 
     /// Skips the missing requests.
     pub(super) fn skip(&mut self, gap: &SequenceGap) {
-        self.set(&gap.sender, gap.found - 1);
+        self.set(&gap.sender, gap.found - 1, 0);
     }
 
-    fn set(&mut self, sender: &str, number: u64) {
-        self.last.insert(sender.to_owned(), (number, self.now_ms));
+    fn set(&mut self, sender: &str, number: u64, crc: u32) {
+        let progress = self.last.entry(sender.to_owned()).or_default();
+        let first = if number == 1 { crc } else { progress.checksums.first };
+        let checksums = RequestChecksums { first, last: crc };
+        *progress = SenderProgress { number, accepted_ms: self.now_ms, checksums };
         self.advanced.insert(sender.to_owned());
+    }
+
+    /// Raises the problems that this scan has found in the senders of `job`.
+    pub(super) fn report(&self, job: &str, problems: &ProblemTracker) {
+        if let Some((sender, number)) = &self.reused {
+            let message = format!(
+                "sender {sender} has sent other records under number {number} than before, so it has lost its counter \
+                 or shares its name; requests that repeat its numbers up to {} are dropped as duplicates",
+                self.last_number(sender)
+            );
+            let remedy = "send those records again under a new `Tepui-Sender`, numbered from 1";
+            problems.raise_until_dismissed(REUSED_NUMBERS, job, &message, remedy);
+        }
+
+        let may_retry = |progress: &&SenderProgress| progress.accepted_ms > self.now_ms - RETRY_HORIZON_MS;
+        if self.last.len() > MAX_SENDERS && self.last.values().filter(may_retry).count() > MAX_SENDERS {
+            let message = format!(
+                "more than {MAX_SENDERS} senders were active at once, so the retries of some may count twice"
+            );
+            let remedy =
+                "let each sender keep its name for all its requests, or divide the senders among jobs";
+            problems.raise_until_dismissed(TOO_MANY_SENDERS, job, &message, remedy);
+        }
     }
 
     /// Returns the position updates for senders. Above the limit, the longest-idle senders are evicted.
@@ -76,7 +159,7 @@ impl SenderSequences {
         let excess = self.last.len().saturating_sub(MAX_SENDERS);
         if excess > 0 {
             let mut all: Vec<(i64, String)> =
-                self.last.iter().map(|(name, (_, at))| (*at, name.clone())).collect();
+                self.last.iter().map(|(name, progress)| (progress.accepted_ms, name.clone())).collect();
             all.sort_unstable();
             for (_, name) in all.into_iter().take(excess) {
                 self.advanced.remove(&name);
@@ -85,8 +168,14 @@ impl SenderSequences {
         }
 
         for name in self.advanced {
-            let (number, at) = self.last.get(&name).copied().unwrap_or_default();
-            updates.push(position_update(format!("{SENDER_PREFIX}{name}"), number, Some(at)));
+            let progress = self.last.get(&name).copied().unwrap_or_default();
+            let mut update = position_update(
+                format!("{SENDER_PREFIX}{name}"),
+                progress.number,
+                Some(progress.accepted_ms),
+            );
+            update.after.records = progress.checksums.to_stored();
+            updates.push(update);
         }
         updates
     }
@@ -179,7 +268,7 @@ impl WalCursor {
                 Some(WalLine::Block(header, _)) => {
                     let accepted = match &header.sender {
                         None => Ok(true),
-                        Some((sender, number)) => senders.accept(sender, *number),
+                        Some((sender, number)) => senders.accept(sender, *number, header.crc),
                     };
                     match accepted {
                         Ok(true) => at += length,
@@ -326,6 +415,44 @@ mod tests {
         }
     }
 
+    fn list_problems(senders: &SenderSequences) -> Vec<String> {
+        let problems = ProblemTracker::default();
+        senders.report("job", &problems);
+        problems.list().into_iter().map(|problem| problem.kind).collect()
+    }
+
+    #[test]
+    fn other_records_under_a_used_number_are_a_problem_and_a_retry_is_not() {
+        let (_, position) = read(&[blocks(&[("p", 1, "a"), ("p", 2, "b"), ("p", 3, "c")])], 1);
+        let mut released = position.clone();
+        released.get_mut("sender/p").unwrap().records = 0;
+
+        for (position, number, body, is_reported) in [
+            (&position, 1, "a\n", false),
+            (&position, 2, "b\n", false),
+            (&position, 3, "c\n", false),
+            (&position, 1, "x\n", true),
+            (&position, 3, "x\n", true),
+            (&released, 3, "c\n", false),
+        ] {
+            let mut senders = SenderSequences::new(position, 5);
+            assert_eq!(senders.accept("p", number, crc32fast::hash(body.as_bytes())), Ok(false));
+            assert_eq!(list_problems(&senders) == ["reused_numbers"], is_reported, "{number} {body}");
+        }
+    }
+
+    #[test]
+    fn forgetting_a_sender_is_a_problem_while_it_may_retry() {
+        let mut senders = SenderSequences::default();
+        for sender in 0..=MAX_SENDERS {
+            senders.accept(&sender.to_string(), 1, 0).unwrap();
+        }
+        assert_eq!(list_problems(&senders), ["too_many_senders"]);
+
+        senders.now_ms += RETRY_HORIZON_MS;
+        assert!(list_problems(&senders).is_empty());
+    }
+
     #[test]
     fn the_longest_idle_senders_are_evicted() {
         let mut position = Position::new();
@@ -335,8 +462,8 @@ mod tests {
             position.insert(update.file, update.after);
         }
         let mut senders = SenderSequences::new(&position, 1 << 40);
-        assert_eq!(senders.accept("0", 4), Ok(true));
-        assert_eq!(senders.accept("new", 1), Ok(true));
+        assert_eq!(senders.accept("0", 4, 0), Ok(true));
+        assert_eq!(senders.accept("new", 1, 0), Ok(true));
         let updates = senders.into_updates();
         let offsets: Vec<_> = updates.iter().map(|update| (&*update.file, update.after.offset)).collect();
         let tombstone = TOMBSTONE;

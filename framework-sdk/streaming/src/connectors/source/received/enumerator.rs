@@ -24,6 +24,7 @@ use crate::connectors::source::SourceError;
 use crate::connectors::source::scan::{Chunk, Scan, ScanLimits, Wakeup};
 use crate::language::job::{Job, OnGap, Receiver};
 use crate::storage::position::Position;
+use crate::storage::problems::ProblemTracker;
 use crate::storage::wal::client::WalClient;
 use crate::storage::wal::endpoint::WalEndpoint;
 use crate::storage::wal::{MAX_READ_BYTES, MAX_REQUEST_BYTES};
@@ -82,6 +83,7 @@ impl WalEnumerator {
         &mut self,
         position: &Position,
         limits: ScanLimits,
+        problems: &ProblemTracker,
     ) -> Result<Scan, SourceError> {
         let wal_error = |error: String| SourceError::io("the receiver WALs")(std::io::Error::other(error));
         let client = self.client.clone();
@@ -151,6 +153,7 @@ impl WalEnumerator {
         let must_commit = moved || !updates.is_empty();
         let unread = logs.iter().zip(&before).map(|((log, _), before)| log.end.saturating_sub(*before)).sum();
         chunks.extend(updates);
+        senders.report(&self.job.name, problems);
         chunks.extend(senders.into_updates());
         let has_backlog = left.records == 0 || left.bytes == 0;
         Ok(Scan {

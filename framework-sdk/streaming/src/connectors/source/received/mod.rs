@@ -6,7 +6,7 @@
 //! | `<log>` | how far this WAL has been read |
 //! | `ended/<log>` | the WAL is closed and fully read, so its replicas may be deleted |
 //! | `lost/<log>` | how far a WAL was read before all its replicas disappeared, in case one returns |
-//! | `sender/<name>` | the offset is the sequence number of the sender's last accepted request |
+//! | `sender/<name>` | the offset is the number of the sender's last accepted request; `records` holds checksums |
 //! | `unseen/` | acknowledged records may be unreadable at the moment, so the watermark is held |
 //!
 //! ```text
