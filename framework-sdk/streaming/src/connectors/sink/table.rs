@@ -66,11 +66,17 @@ impl TablePublisher {
         table.format = 1;
         table.run = register.run().to_owned();
         table.batch = committed.batch;
+
+        let mut new_rows = BTreeMap::new();
         for file in &committed.outputs {
             for row in read_rows(&self.staging, file).await? {
-                table.rows.insert(self.key_of(&row), row);
+                new_rows.insert(self.key_of(&row), row);
             }
         }
+
+        // A row from before a change of `sink.key` is stored under its old key.
+        table.rows.retain(|_, row| !(new_rows.contains_key(&self.key_of(row)) && self.has_key(row)));
+        table.rows.append(&mut new_rows);
 
         let text = serde_json::to_vec(&table).expect("plain data with string keys always serializes to JSON");
         if text.len() > MAX_REGISTER_BYTES {
@@ -81,6 +87,11 @@ impl TablePublisher {
             return Err(PublishError::permanent("sink.key", message));
         }
         store.note(TABLE_KEY, text).await.map_err(transient)
+    }
+
+    fn has_key(&self, row: &RawValue) -> bool {
+        let columns: BTreeMap<String, &RawValue> = serde_json::from_str(row.get()).unwrap_or_default();
+        self.key.iter().all(|name| columns.contains_key(name))
     }
 
     /// Returns a row's key: a single value as is, several as a JSON array.

@@ -15,6 +15,7 @@ mod cut_digits;
 mod dead_letters;
 mod drift;
 mod early_merge;
+mod hazards;
 mod kafka;
 mod notes;
 mod output;
@@ -270,6 +271,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             self.remove_superseded_letters(batch).await;
         }
         self.resume_end_offsets();
+        Box::pin(self.check_moved_dirs()).await?;
         self.check_rolled_output().await?;
         self.load_state().await?;
         self.stalls.set(StallReason::Checkpoint, None);

@@ -232,6 +232,7 @@ impl Savepoint {
 
         if moved.is_none() {
             extension.moved_batches.clear();
+            extension.problems.clear();
             extension.revisions = Revisions::default();
         } else if job.checkpoint.is_in_cluster() {
             extension.moved_batches.remove(&(batch + 1));

@@ -17,6 +17,7 @@ impl<S, X, P> Engine<S, X, P> {
     pub(super) fn update_notes(&self, register: &Register, extension: &mut RegisterExtension) {
         let job = &self.setup.job;
         let files = self.enumerator.files();
+        self.check_batch_hazards(extension);
 
         let mut notes = Vec::from_iter(late_note(job, register.totals.dropped_late));
         notes.extend(drift::describe(&extension.drift));

@@ -1,5 +1,6 @@
 //! Tests of changed job files and of stored rules: by resubmission, by savepoint and in a local run.
 
+mod hazards;
 mod stored_formats;
 
 use std::fs;

@@ -1,0 +1,122 @@
+//! Hazards: changes and values that the job accepts, but after which readers of its output may get a wrong result.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use super::{Engine, blocking};
+use crate::language::job::{Job, SinkFormat, SinkTarget};
+use crate::language::value::Column;
+use crate::runtime::driver::EngineError;
+use crate::storage::problems::{ProblemKind, ProblemTracker};
+use crate::storage::register::{Register, RegisterExtension};
+use crate::storage::{StorageLocation, shared_dirs};
+
+const MIXED_OUTPUT: ProblemKind = ProblemKind("mixed_output");
+const EMPTY_PARTITION_VALUES: ProblemKind = ProblemKind("empty_partition_values");
+const INPUT_DRIFT: ProblemKind = ProblemKind("input_drift");
+const FILES_LEFT_BEHIND: ProblemKind = ProblemKind("files_left_behind");
+
+impl<S, X, P> Engine<S, X, P> {
+    /// Checks the output columns of a changed job against the `old` ones, which its earlier files have.
+    pub(super) fn check_output_columns(&self, old: &[Column]) {
+        let job = &self.setup.job;
+        if !matches!(job.sink.target, SinkTarget::Files) || !has_output(&self.register, &self.extension) {
+            return;
+        }
+
+        let is_positional = !matches!(job.sink.format, SinkFormat::Parquet | SinkFormat::Jsonl);
+        if let Some(column) = find_misread_column(old, &job.output_columns(), is_positional) {
+            let message = format!(
+                "column `{column}` has another type or position than in the earlier files in `sink.path`, so a reader \
+                 that takes the columns from one file misreads the others"
+            );
+            let remedy = "match columns by name, as with `union_by_name = true` in DuckDB, or move the earlier files \
+                          away once later ones are published";
+            self.stalls.problems().raise_until_dismissed(MIXED_OUTPUT, &job.name, &message, remedy);
+        }
+    }
+
+    /// Checks the batch that is about to be committed with `next`.
+    pub(super) fn check_batch_hazards(&self, next: &RegisterExtension) {
+        let problems = self.stalls.problems();
+        let name = &self.setup.job.name;
+
+        let drift = next.drift.first().map(|finding| {
+            format!("the output drops or changes values of the input, such as those of `{}`", finding.column)
+        });
+        problems.set(INPUT_DRIFT, drift.as_deref(), "change `source.columns` as the job's notes say");
+
+        let Some(waiting) = &next.waiting_output else { return };
+        let before = self.extension.waiting_output.as_ref();
+        let old_layout = before.and_then(|before| before.partition_by.as_ref());
+        if waiting.partition_by.as_ref() != old_layout && has_output(&self.register, &self.extension) {
+            let message =
+                "`sink.path` has files in two layouts, which readers may refuse or read only in part";
+            let remedy = "move the files of the earlier layout to another directory";
+            problems.raise_until_dismissed(MIXED_OUTPUT, name, message, remedy);
+        }
+
+        if waiting.empty_values > before.map_or(0, |before| before.empty_values) {
+            let message = "a column of `sink.partition_by` has empty texts, which readers see as null";
+            let remedy =
+                "replace them in a `map` with another text, or with null as in `nullif(country, '')`";
+            problems.raise_until_dismissed(EMPTY_PARTITION_VALUES, name, message, remedy);
+        }
+    }
+
+    /// Checks that the contents of the source and sink directories have moved along with their paths.
+    pub(super) async fn check_moved_dirs(&mut self) -> Result<(), EngineError> {
+        let paths = shared_dirs::list_paths(&self.setup.job);
+        for key in ["source.path", "sink.path"] {
+            let old = self.extension.paths.get(key).cloned();
+            let Some((old, new)) = old.zip(paths.get(key).cloned()).filter(|(old, new)| old != new) else {
+                continue;
+            };
+
+            // The other sinks only stage their output there.
+            if key == "sink.path" && !matches!(self.setup.job.sink.target, SinkTarget::Files) {
+                continue;
+            }
+
+            // An idle job commits nothing, and must not raise a dismissed problem again at its next start.
+            self.extension.paths.insert(key.to_owned(), new.clone());
+            let job = self.setup.job.clone();
+            let problems = self.stalls.problems().clone();
+            blocking(move || report_left_files(&job, key, &old, &new, &problems)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// A job that starts from a savepoint has the totals of the saved one, but an empty sink.
+fn has_output(register: &Register, extension: &RegisterExtension) -> bool {
+    let has_waiting_rows = extension.waiting_output.as_ref().is_some_and(|waiting| waiting.rows > 0);
+    has_waiting_rows || (register.committed.batch > 0 && register.totals.output_files > 0)
+}
+
+/// Returns a column that a reader would cast to its old type, or take from another column's position.
+fn find_misread_column<'a>(old: &'a [Column], new: &[Column], is_positional: bool) -> Option<&'a str> {
+    old.iter().enumerate().find_map(|(old_index, column)| {
+        let index = new.iter().position(|other| other.name == column.name)?;
+        let is_misread = new[index].kind != column.kind || (is_positional && index != old_index);
+        is_misread.then_some(column.name.as_str())
+    })
+}
+
+fn report_left_files(job: &Job, key: &str, old: &Path, new: &Path, problems: &ProblemTracker) {
+    // An old directory that is gone has been moved. The source and the sink report a missing new one.
+    let list = |dir: &Path| BTreeSet::from_iter(StorageLocation::local(dir).list().unwrap_or_default());
+    let moved = list(new);
+    let is_left = |name: &String| {
+        !name.starts_with(['.', '_']) && !moved.contains(name) && !new.starts_with(old.join(name))
+    };
+
+    if let Some(name) = list(old).into_iter().find(is_left) {
+        let message = format!(
+            "`{key}` has changed, but the new directory lacks files of the old one, such as {}",
+            old.join(name).display()
+        );
+        let remedy = "move the files that belong in the result to the new directory";
+        problems.raise_until_dismissed(FILES_LEFT_BEHIND, &job.name, &message, remedy);
+    }
+}
