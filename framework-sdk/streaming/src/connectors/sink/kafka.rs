@@ -26,6 +26,7 @@ use crate::connectors::kafka::{Connection, KafkaFault, PartitionCursor, connect,
 use crate::connectors::registry::AvroEncoder;
 use crate::language::job::{Job, KafkaTarget};
 use crate::language::value::Column;
+use crate::storage::problems::{ProblemKind, ProblemTracker};
 use crate::storage::register::{OutputFile, Register};
 use crate::storage::{StorageLocation, fetch_verified};
 
@@ -51,10 +52,14 @@ const MARKER_TAIL_OFFSETS: u64 = 16;
 /// Timeout for reading the last marker.
 const MARKER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
+const UNSAFE_MARKER: ProblemKind = ProblemKind("unsafe_marker");
+
 /// Publishes committed batches to one topic.
 pub(crate) struct KafkaPublisher {
     job: String,
     marker_topic: String,
+    /// Why that topic may lose the marker, as of the last connect.
+    marker_risk: Option<String>,
     target: KafkaTarget,
     columns: Vec<Column>,
     /// Set once the registry has given the IDs of the job's Avro schemas.
@@ -84,6 +89,7 @@ impl KafkaPublisher {
         Self {
             job: job.name.clone(),
             marker_topic: format!("{MARKER_TOPIC_PREFIX}{}", job.name),
+            marker_risk: None,
             target: target.clone(),
             columns: job.output_columns(),
             avro: None,
@@ -186,6 +192,18 @@ impl KafkaPublisher {
         Ok(self.published_batch)
     }
 
+    pub(crate) fn report_marker_risk(&self, problems: &ProblemTracker) {
+        let message = self
+            .marker_risk
+            .as_ref()
+            .map(|risk| format!("{risk}; without its marker, the job repeats a batch"));
+        let remedy = format!(
+            "give that topic `cleanup.policy=compact` and the target's replicas, and run `tepui restart-driver {}`",
+            self.job
+        );
+        problems.set(UNSAFE_MARKER, message.as_deref(), &remedy);
+    }
+
     /// Sets a marker that is ahead back to the last committed batch, unless it has changed since `first_read`.
     pub(crate) async fn realign(
         &mut self,
@@ -270,7 +288,8 @@ impl KafkaPublisher {
     async fn open(&mut self, register: &Register) -> Result<SinkProducer, PublishError> {
         let kafka = connect(&self.target.cluster, &self.job).await?;
         let config = TopicConfig::read(&kafka, &self.target.topic).await?;
-        create_marker_topic(&kafka, &self.marker_topic, &self.target.topic, &config).await?;
+        self.marker_risk =
+            create_marker_topic(&kafka, &self.marker_topic, &self.target.topic, &config).await?;
 
         let producer = kafka
             .producer()

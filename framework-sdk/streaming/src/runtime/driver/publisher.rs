@@ -100,6 +100,7 @@ impl Publisher {
                     }
                 };
                 retry.finish();
+                sink.report_marker_risk(stalls.problems());
                 marked
             }
             // Listing a large sink would delay every failover.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use krafka::admin::{ConfigResource, CreateTopicsOptions, DescribeConfigsOptions, NewTopic};
 use krafka::error::{ErrorCode, KrafkaError};
 use krafka::{Compression, Kafka};
-use tracing::{debug, warn};
+use tracing::debug;
 
 use super::MessageLimits;
 use crate::connectors::kafka::{KafkaFault, describe_topic};
@@ -37,6 +37,11 @@ impl TopicConfig {
                 Ok(Self::default())
             }
         }
+    }
+
+    fn deletes_by_age(&self) -> bool {
+        self.0.get("cleanup.policy").is_some_and(|policy| policy.contains("delete"))
+            && self.0.get("retention.ms").is_none_or(|ms| ms != "-1")
     }
 
     /// Returns the limits of the topic, combined with those of the job.
@@ -89,13 +94,14 @@ async fn define_marker_topic(
     })
 }
 
-/// Creates the marker topic `name` if it does not exist. `config` is that of the topic `target`.
+/// Creates the marker topic `name` if it does not exist. `config` is that of the topic `target`. Returns why an
+/// existing one may lose its marker.
 pub(super) async fn create_marker_topic(
     kafka: &Kafka,
     name: &str,
     target: &str,
     config: &TopicConfig,
-) -> Result<(), KafkaFault> {
+) -> Result<Option<String>, KafkaFault> {
     let topic = define_marker_topic(kafka, name, target, config).await?;
     let wanted = topic.replication_factor;
     let replicas =
@@ -110,16 +116,16 @@ pub(super) async fn create_marker_topic(
                 ..
             })) => count_replicas(kafka, name).await?,
             Some(Err(error)) => return Err(error.into()),
-            _ => wanted,
+            _ => return Ok(None),
         };
 
     if replicas < wanted {
-        warn!(
-            topic = name,
-            replicas, wanted, "the marker topic has fewer replicas than the target; add more"
-        );
+        return Ok(Some(format!("marker topic {name} has {replicas} of the target's {wanted} replicas")));
     }
-    Ok(())
+
+    // Writing does not depend on this configuration.
+    let expires = TopicConfig::read(kafka, name).await.is_ok_and(|config| config.deletes_by_age());
+    Ok(expires.then(|| format!("marker topic {name} deletes old messages")))
 }
 
 #[cfg(test)]
@@ -127,6 +133,21 @@ mod tests {
     use krafka::testing::FakeBroker;
 
     use super::*;
+
+    #[test]
+    fn a_marker_expires_unless_its_topic_is_only_compacted_or_kept_forever() {
+        for (policy, retention, expires) in [
+            ("compact", "1", false),
+            ("compact,delete", "1", true),
+            ("delete", "1", true),
+            ("delete", "-1", false),
+        ] {
+            let entries = [("cleanup.policy", policy), ("retention.ms", retention)];
+            let config = TopicConfig(entries.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
+            assert_eq!(config.deletes_by_age(), expires, "{policy} {retention}");
+        }
+        assert!(!TopicConfig::default().deletes_by_age());
+    }
 
     #[tokio::test]
     async fn the_marker_topic_is_as_replicated_as_the_target() {
@@ -138,5 +159,10 @@ mod tests {
         let config = TopicConfig([(MIN_INSYNC_REPLICAS.to_owned(), "2".to_owned())].into());
         let topic = define_marker_topic(&kafka, "marker", "rows", &config).await.unwrap();
         assert_eq!((topic.replication_factor, topic.configs[MIN_INSYNC_REPLICAS].as_str()), (3, "2"));
+
+        broker.create_topic("marker", 1);
+        broker.with_state(|state| state.topics.get_mut("marker").unwrap().partitions[0].replicas = vec![0]);
+        let risk = create_marker_topic(&kafka, "marker", "rows", &config).await.unwrap();
+        assert_eq!(risk.unwrap(), "marker topic marker has 1 of the target's 3 replicas");
     }
 }

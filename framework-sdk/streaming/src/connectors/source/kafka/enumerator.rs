@@ -175,6 +175,8 @@ impl KafkaEnumerator {
     async fn look_up_start(&mut self) -> Result<Offsets, KafkaFault> {
         let Some(start) = &self.topic.start else { return Ok(Offsets::new()) };
         let kafka = Connection::ensure(&mut self.connection, &self.topic.cluster, &self.job).await?;
+        Box::pin(start::ensure_group_is_stopped(kafka, &self.topic)).await?;
+
         let (_, offsets) = fetch_offsets(kafka, &self.topic.topic).await?;
         start::look_up(kafka, &self.topic.topic, &start.point, &offsets, unix_time_ms().cast_signed()).await
     }

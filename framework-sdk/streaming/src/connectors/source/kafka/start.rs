@@ -8,7 +8,7 @@ use krafka::__private::protocol::{
     ApiKey, ListOffsetsRequest, ListOffsetsRequestPartition, ListOffsetsRequestTopic, ListOffsetsResponse,
 };
 use krafka::Kafka;
-use krafka::admin::{ListConsumerGroupOffsetsOptions, TopicPartition};
+use krafka::admin::{DescribeConsumerGroupsOptions, ListConsumerGroupOffsetsOptions, TopicPartition};
 use krafka::error::KrafkaError;
 
 use super::MAX_CONCURRENT_PARTITIONS;
@@ -106,6 +106,28 @@ fn invalid(reason: &str) -> KafkaFault {
     KafkaFault::permanent(format!("source.from: {reason}"))
 }
 
+/// Fails transiently while the group that a job takes over still has consumers, because its offsets are not final.
+pub(super) async fn ensure_group_is_stopped(kafka: &Kafka, topic: &KafkaTopic) -> Result<(), KafkaFault> {
+    let Some(StartPoint::Group(group)) = topic.start.as_ref().map(|start| &start.point) else {
+        return Ok(());
+    };
+    if topic.mirror_group.as_ref() != Some(group) {
+        return Ok(());
+    }
+
+    let options = DescribeConsumerGroupsOptions::default();
+    let mut groups = kafka.admin().describe_consumer_groups([group.clone()], options).await?;
+    match groups.remove(group).transpose().map_err(KafkaFault::from) {
+        Ok(Some(found)) if !found.members.is_empty() => Err(KafkaFault::transient(format!(
+            "consumer group `{group}` still has members, so messages would be processed twice; stop them, or give the \
+             job another `source.mirror_group` to run beside them"
+        ))),
+        Err(fault) if fault.is_outage() => Err(fault),
+        // Fetching its offsets reports a group that is unknown or forbidden.
+        _ => Ok(()),
+    }
+}
+
 async fn fetch_group_offsets(
     kafka: &Kafka,
     topic: &str,
@@ -194,6 +216,23 @@ mod tests {
         ]);
         let starts = choose(&topic(settings), &found.iter().copied().collect(), &offsets);
         starts.map(|starts| starts.into_values().collect()).map_err(|fault| fault.message)
+    }
+
+    #[tokio::test]
+    async fn a_job_takes_over_a_group_only_without_its_consumers() {
+        let broker = krafka::testing::FakeBroker::start_cluster(1).await.unwrap();
+        broker.create_topic("t", 1);
+        let kafka = broker.kafka().connect().await.unwrap();
+        let takeover = topic("from.group = 'g'\nmirror_group = 'g'");
+        ensure_group_is_stopped(&kafka, &takeover).await.unwrap();
+
+        let consumer = kafka.consumer("g").build().await.unwrap();
+        consumer.subscribe(["t"]).await.unwrap();
+        assert!(broker.wait_for_requests(ApiKey::SyncGroup, 1, std::time::Duration::from_secs(60)).await);
+        let fault = ensure_group_is_stopped(&kafka, &takeover).await.unwrap_err();
+        assert!(fault.transient && fault.message.contains("still has members"), "{fault}");
+
+        ensure_group_is_stopped(&kafka, &topic("from.group = 'g'")).await.unwrap();
     }
 
     #[test]
