@@ -62,8 +62,8 @@ pub(crate) struct RecordDecoder<'a> {
     is_legacy: bool,
     /// By first byte, a bit set of the lengths of header names and total labels. Spares most records the checks.
     special_lengths: [u32; 256],
-    /// Offset of the file's total row; searched when a record has its label.
-    total_offset: OnceCell<Option<u64>>,
+    /// The file's total rows; searched when a record has the label of one.
+    total_rows: OnceCell<totals::TotalRows>,
     json: Option<JsonDecoder>,
     groups: Option<CaptureLocations>,
     drift: Option<Box<RefCell<DriftDetector<'a>>>>,
@@ -96,7 +96,7 @@ impl<'a> RecordDecoder<'a> {
             trims_start: layout.syntax.is_padded,
             is_legacy: false,
             special_lengths,
-            total_offset: OnceCell::new(),
+            total_rows: OnceCell::new(),
             json: is_json.then(|| JsonDecoder::new(source.columns.iter().map(|column| &*column.name))),
             groups: layout.pattern.as_ref().map(|pattern| pattern.0.capture_locations()),
             drift: DriftDetector::new(source, name).map(|drift| Box::new(RefCell::new(drift))),
@@ -116,7 +116,7 @@ impl<'a> RecordDecoder<'a> {
 
     /// Sets whether a total row is a bad record in a job that does not set `total_rows`.
     pub(crate) fn with_total_check(self, is_checked: bool) -> Self {
-        if is_checked { self } else { Self { total_offset: OnceCell::from(None), ..self } }
+        if is_checked { self } else { Self { total_rows: OnceCell::from(totals::TotalRows::new()), ..self } }
     }
 
     /// Takes back the values of a row, in any state, so that the next CSV or JSON record needs no allocation.
@@ -238,14 +238,17 @@ impl<'a> RecordDecoder<'a> {
             return None;
         }
 
-        if self.total_offset.get().is_none() {
-            match totals::find_total_row(self.source, self.name, self.layout) {
-                Ok(found) => self.total_offset.get_or_init(|| found),
+        if self.total_rows.get().is_none() {
+            match totals::find_total_rows(self.source, self.name, self.layout) {
+                Ok(found) => self.total_rows.get_or_init(|| found),
                 Err(error) => return Some(Decoded::Unreadable(Box::new(error))),
             };
         }
-        let is_total = self.total_offset.get() == Some(&Some(offset));
-        is_total.then(|| Decoded::Bad(FormatError::TotalRow.into()))
+        let error = match self.total_rows.get()?.get(&offset)? {
+            totals::TotalKind::Records => FormatError::TotalRow,
+            totals::TotalKind::UnknownSubtotals => FormatError::Subtotals,
+        };
+        Some(Decoded::Bad(error.into()))
     }
 
     fn classify_header(&self, record: &[u8]) -> Option<Decoded> {

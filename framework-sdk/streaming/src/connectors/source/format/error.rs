@@ -86,6 +86,8 @@ pub(crate) enum FormatError {
     HeadTooLong(usize),
     #[error("the row is the total of the rows above it; set `total_rows` to \"skip\" or \"keep\"")]
     TotalRow,
+    #[error("the row is a total, and the rows above it include subtotals; remove both with a `filter`")]
+    Subtotals,
     #[error("the line is not one JSON object: {0}")]
     NotJsonLine(String),
     #[error("the line does not match `source.pattern`")]

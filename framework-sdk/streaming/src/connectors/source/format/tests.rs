@@ -214,6 +214,16 @@ fn a_malformed_line_is_one_bad_record() {
 }
 
 #[test]
+fn subtotals_are_not_taken_for_records() {
+    let report = "shop,amount\na,1\nb,2\nSubtotal,3\nc,4\nSubtotal,4\nTotal,7\n";
+    assert_eq!(read("a.csv", "", report).matches("`total_rows`").count(), 3);
+    assert_eq!(read("a.csv", "total_rows = 'skip'", report), "a|1 / b|2 / c|4");
+
+    let excel = "shop,amount\na,1\na,2\na Total,3\nb,4\nb Total,4\nGrand Total,7\n";
+    assert_mentions(&read("a.csv", "", excel), &["include subtotals"]);
+}
+
+#[test]
 fn an_unclosed_quote_never_swallows_rows() {
     let many = "c,3,fine\n".repeat(130_000);
     for rest in ["c,3,fine\n", "c,3,\"fine\"\nd,4,fine\n", "c 5\",3,fine\n", &many] {
