@@ -30,6 +30,8 @@ pub(crate) const JOB: &str = JOB_VARIABLE;
 pub(crate) const SAVEPOINT: &str = "TEPUI_SAVEPOINT";
 /// SHA-256 of that savepoint's manifest, if the savepoint was uploaded to the masters.
 pub(crate) const SAVEPOINT_UPLOAD: &str = "TEPUI_SAVEPOINT_UPLOAD";
+/// Describes the rows that the start from that savepoint repeats in the sink, if there are any.
+pub(crate) const REPEATED_OUTPUT: &str = "TEPUI_REPEATED_OUTPUT";
 /// The signature of the job that built the position, as JSON, if a release wrote the register.
 pub(crate) const PREVIOUS_SIGNATURE: &str = "TEPUI_PREVIOUS_SIGNATURE";
 /// A [`Dismissal`], as JSON.
@@ -77,6 +79,8 @@ pub(crate) struct DriverOptions {
     pub(crate) savepoint: Option<PathBuf>,
     /// The source of the savepoint's files that this host lacks.
     pub(crate) savepoint_upload: Option<SavepointUpload>,
+    /// See [`REPEATED_OUTPUT`].
+    pub(crate) repeated_output: Option<String>,
     /// Stands in for the signature that the register of a release lacks.
     pub(crate) previous_signature: Option<Signature>,
     pub(crate) dismissal: Option<Dismissal>,
@@ -96,6 +100,7 @@ pub(crate) fn driver_options() -> DriverOptions {
     DriverOptions {
         savepoint_upload: upload.map(|(manifest_sha256, driver)| SavepointUpload { manifest_sha256, driver }),
         savepoint: std::env::var_os(SAVEPOINT).map(PathBuf::from),
+        repeated_output: std::env::var(REPEATED_OUTPUT).ok(),
         previous_signature: std::env::var(PREVIOUS_SIGNATURE)
             .ok()
             .and_then(|text| serde_json::from_str(&text).ok()),

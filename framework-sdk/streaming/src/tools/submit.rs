@@ -5,6 +5,7 @@ mod change;
 mod conflict;
 mod defaults;
 mod files;
+mod overlap;
 mod storage;
 mod update;
 
@@ -150,13 +151,10 @@ pub async fn inherit_savepoint(client: &Client, spec: &mut DriverSpec) -> anyhow
     }
 
     environment::set(spec.command.get_or_insert_default(), environment::SAVEPOINT, dir.to_owned());
-    if let Some(sha256) = before.and_then(|command| environment::get(command, environment::SAVEPOINT_UPLOAD))
-    {
-        environment::set(
-            spec.command.get_or_insert_default(),
-            environment::SAVEPOINT_UPLOAD,
-            sha256.to_owned(),
-        );
+    for variable in [environment::SAVEPOINT_UPLOAD, environment::REPEATED_OUTPUT] {
+        if let Some(value) = before.and_then(|command| environment::get(command, variable)) {
+            environment::set(spec.command.get_or_insert_default(), variable, value.to_owned());
+        }
     }
     Ok(Some(dir.to_owned()))
 }

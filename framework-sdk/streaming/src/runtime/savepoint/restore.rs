@@ -116,6 +116,12 @@ impl Savepoint {
         }
     }
 
+    /// Returns the saved job, and the number of rows that it had written.
+    pub(crate) fn saved_output(&self) -> Option<(Job, u64)> {
+        let job = Job::from_toml_str(&self.manifest.description).ok()?;
+        Some((job, self.manifest.register.totals.output_rows))
+    }
+
     /// Returns the saved position. The savepoint of a release has no signature, but it has the job file.
     pub(crate) fn stored_job(&self) -> StoredJob {
         let mut stored = StoredJob::new(&self.manifest.register, &self.manifest.extension);

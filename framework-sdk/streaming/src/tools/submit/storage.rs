@@ -9,6 +9,7 @@ use tepui_sdk::checkpoints::{CheckpointClient, CheckpointError};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::DriverSpec;
 
+use super::overlap::{describe_repeated_output, describe_shared_port};
 use super::{SubmitConflict, ensure_not_started, job_of};
 use crate::language::job::{CLUSTER_SCHEME, Job};
 use crate::runtime::environment;
@@ -64,6 +65,11 @@ pub async fn attach_savepoint(
             ));
         }
         Err(error) => return Err(error).context("upload the savepoint"),
+    }
+
+    if let Some(message) = Box::pin(describe_repeated_output(client, job, &savepoint)).await {
+        environment::set(command, environment::REPEATED_OUTPUT, message.clone());
+        warnings.push(message);
     }
 
     Ok((!warnings.is_empty()).then(|| warnings.join("; also, ")))
@@ -153,7 +159,10 @@ pub async fn check_storage(client: &Client, spec: &DriverSpec) -> anyhow::Result
         }
         hosts.insert(host);
     }
-    Ok(if hosts.len() == 1 { Vec::new() } else { list_sharing_warnings(&job, &[]) })
+
+    let mut warnings = if hosts.len() == 1 { Vec::new() } else { list_sharing_warnings(&job, &[]) };
+    warnings.extend(Box::pin(describe_shared_port(client, &job)).await);
+    Ok(warnings)
 }
 
 /// Files can be copied between directories and buckets by hand, but not to or from the cluster. A driver would find

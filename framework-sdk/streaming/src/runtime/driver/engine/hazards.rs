@@ -15,8 +15,19 @@ const MIXED_OUTPUT: ProblemKind = ProblemKind("mixed_output");
 const EMPTY_PARTITION_VALUES: ProblemKind = ProblemKind("empty_partition_values");
 const INPUT_DRIFT: ProblemKind = ProblemKind("input_drift");
 const FILES_LEFT_BEHIND: ProblemKind = ProblemKind("files_left_behind");
+const REPEATED_OUTPUT: ProblemKind = ProblemKind("repeated_output");
 
 impl<S, X, P> Engine<S, X, P> {
+    /// Adds to the register that is `restored` from a savepoint what the submitting client has found in the saved job.
+    pub(super) fn report_repeated_output(&self, restored: &mut RegisterExtension) {
+        let Some(message) = &self.setup.options.repeated_output else { return };
+
+        let problems = self.stalls.problems();
+        let remedy = "stop one of the jobs, and remove the repeated rows";
+        problems.raise_until_dismissed(REPEATED_OUTPUT, &self.setup.job.name, message, remedy);
+        restored.problems = problems.list();
+    }
+
     /// Checks the output columns of a changed job against the `old` ones, which its earlier files have.
     pub(super) fn check_output_columns(&self, old: &[Column]) {
         let job = &self.setup.job;

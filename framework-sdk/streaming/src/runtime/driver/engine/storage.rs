@@ -158,7 +158,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let disk = self.setup.disk;
         let restore =
             move || Savepoint::locate(&dir, upload)?.restore(&job, moved.as_ref(), generation, disk);
-        Ok(blocking(restore).await??)
+        let (register, mut extension) = blocking(restore).await??;
+
+        self.report_repeated_output(&mut extension);
+        Ok((register, extension))
     }
 
     /// Writes the sentinel files by which executors verify the shared directories. A driver that runs no batches needs

@@ -106,3 +106,18 @@ async fn a_register_table_has_one_row_for_each_value_of_its_changed_key() {
     let table: serde_json::Value = serde_json::from_slice(&table).unwrap();
     assert_eq!(table["rows"], serde_json::json!({"0": {"n": 28, "odd": 0}, "1": {"n": 29, "odd": 1}}));
 }
+
+#[tokio::test]
+async fn a_start_from_a_savepoint_that_repeats_output_is_a_problem() {
+    let mut fixture = Fixture::new();
+    fixture.run_until(&[], Point::Published, 1).await;
+
+    let options = DriverOptions {
+        savepoint: Some(fixture.stop_with_savepoint(&[]).await),
+        repeated_output: Some("t has continued".to_owned()),
+        ..DriverOptions::default()
+    };
+    let copy = ["name = 'u'", "sink.path = 'out2'", "checkpoint.path = 'state2'", DECIMAL];
+    fixture.run_with(&copy, options, None).await.unwrap();
+    assert_eq!(list_problems(&fixture).await, "repeated_output");
+}
