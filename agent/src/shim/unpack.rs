@@ -1,7 +1,7 @@
 //! Extracts a task's fetched archives. The file extension selects the format. Libraries do the extraction and keep
 //! entries from escaping the target directory.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -53,26 +53,48 @@ impl ArchiveFormat {
 /// The archive is corrupt, or its contents cannot be written.
 pub(super) fn unpack(path: &Path, format: &ArchiveFormat, dir: &Path) -> io::Result<()> {
     let file = File::open(path)?;
+    let volumes = list_volumes(dir);
+    let read_link = |volume: &OsString| dir.join(volume).read_link().ok();
+    let targets: Vec<_> = volumes.iter().map(read_link).collect();
+
     match format {
-        ArchiveFormat::Zip => zip::ZipArchive::new(file)?.extract(dir)?,
+        ArchiveFormat::Zip => {
+            let mut archive = zip::ZipArchive::new(file)?;
+            if let Some(volume) =
+                archive.file_names().flatten().find_map(|name| match_volume(Path::new(&*name), &volumes))
+            {
+                return Err(io::Error::other(describe_collision(volume)));
+            }
+            archive.extract(dir)?;
+        }
         ArchiveFormat::Gzip(name) => {
             let mut reader = flate2::read::MultiGzDecoder::new(file);
             io::copy(&mut reader, &mut File::create(dir.join(name))?)?;
         }
         ArchiveFormat::Tar(compression) => {
-            let volumes = list_volumes(dir);
             let mut archive = open_tar(file, *compression)?;
             archive.set_preserve_permissions(true);
             archive.unpack(dir).map_err(|error| match find_volume(path, *compression, &volumes) {
-                Some(volume) => io::Error::other(format!(
-                    "its entry `{}` collides with the volume of that name; rename one of them ({error})",
-                    volume.display()
-                )),
+                Some(volume) => io::Error::other(format!("{} ({error})", describe_collision(&volume))),
                 None => error,
             })?;
         }
     }
-    Ok(())
+
+    // A file or symlink in a tar file replaces the link, and the task would then write its data into the sandbox.
+    match volumes.iter().zip(&targets).find(|(volume, target)| read_link(volume) != **target) {
+        Some((volume, _)) => Err(io::Error::other(describe_collision(volume))),
+        None => Ok(()),
+    }
+}
+
+fn describe_collision(volume: &OsStr) -> String {
+    format!("its entry `{}` collides with the volume of that name; rename one of them", volume.display())
+}
+
+fn match_volume<'a>(entry: &Path, volumes: &'a [OsString]) -> Option<&'a OsString> {
+    let entry = entry.strip_prefix(".").unwrap_or(entry);
+    volumes.iter().find(|volume| entry.starts_with(volume))
 }
 
 fn open_tar(file: File, compression: Compression) -> io::Result<tar::Archive<impl io::Read>> {
@@ -89,7 +111,7 @@ fn open_tar(file: File, compression: Compression) -> io::Result<tar::Archive<imp
 fn list_volumes(sandbox: &Path) -> Vec<OsString> {
     let entries = sandbox.read_dir().into_iter().flatten().flatten();
     let links = entries.filter(|entry| entry.path().read_link().is_ok_and(|target| target.is_absolute()));
-    links.map(|entry| entry.file_name()).collect()
+    links.filter(|entry| entry.path().is_dir()).map(|entry| entry.file_name()).collect()
 }
 
 /// Returns the first of `volumes` in which a tar file has an entry.
@@ -101,8 +123,7 @@ fn find_volume(path: &Path, compression: Compression, volumes: &[OsString]) -> O
     let mut archive = open_tar(File::open(path).ok()?, compression).ok()?;
     for entry in archive.entries().ok()? {
         let name = entry.ok()?.path().ok()?.into_owned();
-        let name = name.strip_prefix(".").unwrap_or(&name);
-        if let Some(volume) = volumes.iter().find(|volume| name.starts_with(volume)) {
+        if let Some(volume) = match_volume(&name, volumes) {
             return Some(volume.clone());
         }
     }
@@ -143,6 +164,34 @@ mod tests {
         let error = unpack(&path, &ArchiveFormat::Tar(Compression::None), sandbox.path()).unwrap_err();
         assert!(error.to_string().starts_with("its entry `data` collides with the volume"), "{error}");
         assert!(!volume.path().join("seed").exists());
+    }
+
+    #[test]
+    fn an_archive_neither_replaces_a_volume_nor_writes_into_it() {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(0);
+        header.set_entry_type(tar::EntryType::Symlink);
+        let mut tar = tar::Builder::new(Vec::new());
+        tar.append_link(&mut header, "data", ".").unwrap();
+
+        let mut zip = zip::ZipWriter::new(io::Cursor::new(Vec::new()));
+        let options =
+            zip::write::SimpleFileOptions::default().compression_method(zip::CompressionMethod::Stored);
+        zip.start_file("data/seed", options).unwrap();
+
+        for (name, content) in
+            [("a.tar", tar.into_inner().unwrap()), ("a.zip", zip.finish().unwrap().into_inner())]
+        {
+            let volume = tempfile::tempdir().unwrap();
+            let sandbox = tempfile::tempdir().unwrap();
+            std::os::unix::fs::symlink(volume.path(), sandbox.path().join("data")).unwrap();
+            let path = sandbox.path().join(name);
+            fs::write(&path, content).unwrap();
+
+            let error = unpack(&path, &ArchiveFormat::from_name(name).unwrap(), sandbox.path()).unwrap_err();
+            assert!(error.to_string().starts_with("its entry `data` collides with the volume"), "{error}");
+            assert!(!volume.path().join("seed").exists());
+        }
     }
 
     /// Archives created by the tools installed on this host can be extracted.
