@@ -94,6 +94,7 @@ pub(crate) fn store_config(config: &Config, me: Peer) -> tepui_raft_store::Confi
 /// Returns the configuration as name-value pairs for operators, without secrets.
 pub(crate) fn flags(config: &Config) -> Vec<(String, String)> {
     let timers = &config.timers;
+    let backups = config.backups.as_ref();
     let masters: Vec<String> = config.masters.iter().map(ToString::to_string).collect();
     let text = |value: &dyn std::fmt::Display| value.to_string();
     let secs = |value: Duration| format!("{}secs", value.as_secs_f64());
@@ -162,6 +163,9 @@ pub(crate) fn flags(config: &Config) -> Vec<(String, String)> {
         ("checkpoint_role_size", text(&config.checkpoints.role_bytes)),
         ("checkpoint_max_files", text(&config.checkpoints.job_files)),
         ("checkpoint_write_rate", text(&config.checkpoints.job_bytes_per_second)),
+        ("backup_path", backups.map(|schedule| schedule.target.location()).unwrap_or_default()),
+        ("backup_interval", backups.map(|schedule| secs(schedule.interval)).unwrap_or_default()),
+        ("backup_keep", backups.map(|schedule| text(&schedule.keep)).unwrap_or_default()),
         ("disk_low", text(&config.disk.low_bytes)),
         ("disk_full", text(&config.disk.full_bytes)),
         ("slow_sync", secs(config.disk.slow_sync)),

@@ -19,7 +19,7 @@ use super::history::{self, Event, History};
 use super::jobs::{self, JobLists};
 use super::limits::{self, LimitWatcher};
 use super::problem::{KINDS, Problem, Severity};
-use super::{backups, events, masters};
+use super::{backups, events, master_setup, masters};
 use crate::http::App;
 use crate::runtime::read_view::ReadView;
 
@@ -41,6 +41,7 @@ pub(crate) async fn run(app: Arc<App>, work_dir: PathBuf) {
             }
         }
         () = masters::watch_leader(&app) => {}
+        () = master_setup::poll_reports(&app) => {}
         () = jobs::poll_drivers(&app) => {}
         () = limits::poll_certificates(&app) => {}
     }
@@ -120,6 +121,7 @@ impl Analyzer {
         let inputs = Inputs { registry, local: view.local.as_deref(), jobs: &jobs, now_ms };
         found.extend(masters::check_leader(app, &status));
         found.extend(masters::check_forks(app));
+        found.extend(master_setup::check(app.info.node_id, &lock(&monitor.setups)));
         found.extend(masters::check_copies(app.checkpoints.list_missing()));
         found.extend(masters::check_members(
             &masters::list(&status, masters::find_leader(app, &status)),

@@ -15,6 +15,7 @@ mod events;
 mod history;
 mod jobs;
 mod limits;
+mod master_setup;
 mod masters;
 mod object;
 mod problem;
@@ -32,6 +33,7 @@ pub(crate) use analyzer::run;
 pub(crate) use detect::tasks::task_health;
 pub(crate) use history::EventQuery;
 pub(crate) use limits::CERTIFICATE_QUERY;
+pub(crate) use master_setup::SETUP_QUERY;
 pub(crate) use masters::DISK_QUERY;
 pub(crate) use object::ObjectFilter;
 pub(crate) use queue::{DEMAND_STATES, QueueReport, QueuedDemand, get_state_name};
@@ -47,6 +49,7 @@ pub(crate) struct Monitor {
     jobs: Mutex<jobs::JobLists>,
     limits: ArcSwap<limits::LimitReport>,
     certificates: Mutex<limits::CertificateValidities>,
+    setups: Mutex<master_setup::SetupReports>,
     contact: Mutex<masters::LeaderContact>,
 }
 

@@ -45,6 +45,9 @@ kinds! {
     DRIVER_CRASH_LOOP: "driver_crash_loop", Critical, 0, "a-task-or-driver-fails";
     MASTER_LAGGING: "master_lagging", Warning, 5_000, "a-master-is-down-or-lagging";
     MASTER_DISK: "master_disk", Warning, 0, "a-masters-disk-is-full-or-slow";
+    MASTER_FLAGS: "master_flags", Warning, 60_000, "a-master-has-unsafe-flags";
+    MASTER_BOOTSTRAP: "master_bootstrap", Warning, 3_600_000, "a-master-has-unsafe-flags";
+    ARTIFACT_COPIES: "artifact_copies", Warning, 30_000, "a-master-lacks-uploaded-files";
     CHECKPOINT_COPIES: "checkpoint_copies", Warning, 10_000, "a-master-lacks-checkpoint-files";
     BACKUP_FAILED: "backup_failed", Warning, 0, "a-backup-has-failed-or-is-incomplete";
     BACKUP_INCOMPLETE: "backup_incomplete", Warning, 0, "a-backup-has-failed-or-is-incomplete";

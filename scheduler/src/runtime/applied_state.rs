@@ -62,6 +62,8 @@ pub(crate) struct AppliedState {
     pub(crate) disk_report: ArcSwap<Vec<u8>>,
     /// This master's response to `monitor::CERTIFICATE_QUERY`.
     pub(crate) certificate_report: ArcSwap<Vec<u8>>,
+    /// This master's response to `monitor::SETUP_QUERY`.
+    pub(crate) setup_report: ArcSwap<Vec<u8>>,
     pub(crate) copy_reporter: CopyReporter,
     fatal: watch::Sender<Option<String>>,
     security_version: watch::Sender<u64>,
@@ -103,6 +105,7 @@ impl AppliedState {
             launch_gate: Arc::default(),
             disk_report: ArcSwap::default(),
             certificate_report: ArcSwap::default(),
+            setup_report: ArcSwap::default(),
             copy_reporter: CopyReporter::default(),
             fatal: watch::Sender::new(None),
             security_version: watch::Sender::new(0),

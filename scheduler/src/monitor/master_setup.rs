@@ -1,0 +1,188 @@
+//! Setup of the masters: flags that must be the same on all, a leftover `--bootstrap`, and missing uploaded files.
+//!
+//! None of these shows until a failover or a lost disk, so the leader collects a report from every master.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use tepui_std_ext::sync::lock;
+
+use super::object::Subject;
+use super::problem::{self, Cause, Problem};
+use crate::http::App;
+
+/// The peer query for a master's [`SetupReport`]. Older masters send an empty response.
+pub(crate) const SETUP_QUERY: &[u8] = b"setup";
+const QUERY_INTERVAL: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Prefixes of the flags that decide what a master stores, deletes, gives up or allows.
+const SHARED_FLAGS: [&str; 14] = [
+    "agent_failover_grace",
+    "agent_ping_timeout",
+    "agent_removal_rate_limit",
+    "artifact_",
+    "authenticate_",
+    "backup_",
+    "checkpoint_",
+    "driver_lease",
+    "framework_failover_grace",
+    "max_agent_ping_timeouts",
+    "recovery_agent_removal_limit",
+    "registry_max_",
+    "roles",
+    "root_submissions",
+];
+
+/// The latest report of each master, by node ID.
+pub(super) type SetupReports = BTreeMap<u64, SetupReport>;
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct SetupReport {
+    flags: BTreeMap<String, String>,
+    /// It has `--bootstrap`, and other hosts can reach it.
+    would_bootstrap: bool,
+    missing_artifacts: usize,
+}
+
+impl SetupReport {
+    fn of(app: &App) -> Self {
+        let is_shared = |name: &str| SHARED_FLAGS.iter().any(|prefix| name.starts_with(prefix));
+        let mut flags: BTreeMap<_, _> =
+            app.info.flags.iter().filter(|(name, _)| is_shared(name)).cloned().collect();
+        let acls = Sha256::digest(format!("{:?}", app.security.acls()));
+        flags.insert("acls".to_owned(), format!("{:?}", acls.to_vec()));
+
+        let has_bootstrap = app.info.flags.iter().any(|(name, value)| name == "bootstrap" && value == "true");
+        let is_local = app.info.ip.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
+        Self {
+            flags,
+            would_bootstrap: has_bootstrap && !is_local,
+            missing_artifacts: app.artifacts.missing.load(Ordering::Relaxed),
+        }
+    }
+}
+
+/// Publishes this master's report. The leader also collects those of the others.
+pub(super) async fn poll_reports(app: &App) {
+    loop {
+        let own = SetupReport::of(app);
+        app.applied_state.setup_report.store(Arc::new(serde_json::to_vec(&own).unwrap_or_default()));
+        let mut reports = SetupReports::from([(app.info.node_id, own)]);
+
+        let is_leader = app.role.borrow().is_leader();
+        for (node_id, (peer, _)) in app.replica.status().members {
+            if !is_leader || node_id == app.info.node_id {
+                continue;
+            }
+
+            let query = app.replica.query_peer(node_id, peer, Bytes::from_static(SETUP_QUERY), QUERY_TIMEOUT);
+            let report = match query.await {
+                Some(response) => serde_json::from_slice(&response).ok(),
+                None => lock(&app.stats.monitor.setups).get(&node_id).cloned(),
+            };
+            reports.extend(report.map(|report| (node_id, report)));
+        }
+
+        *lock(&app.stats.monitor.setups) = reports;
+        tokio::time::sleep(QUERY_INTERVAL).await;
+    }
+}
+
+/// Finds the problems in the reports that master `own_id` has collected.
+pub(super) fn check(own_id: u64, reports: &SetupReports) -> Vec<Problem> {
+    let Some(own) = reports.get(&own_id) else { return Vec::new() };
+
+    let mut problems = Vec::new();
+    for (node_id, report) in reports {
+        let mut raise = |kind, predicate: &str, why: &str, remedy| {
+            let cause = Cause::new(why, remedy, "tepui raft status");
+            problems.push(Problem::new(kind, Subject::master(*node_id), predicate, cause));
+        };
+
+        let different = list_different_flags(own, report);
+        if !different.is_empty() {
+            let why = format!("it differs from master {own_id} in {}", different.join(", "));
+            let remedy = "Give all masters the same values, and restart or reload those that you change.";
+            raise(problem::MASTER_FLAGS, "has other flags than the leader", &why, remedy);
+        }
+
+        if report.would_bootstrap && reports.len() > 1 {
+            let why = "if it loses its disk while the others are unreachable, it creates a second cluster";
+            let remedy = "Remove --bootstrap from its flags or settings, and restart it.";
+            raise(problem::MASTER_BOOTSTRAP, "still has --bootstrap", why, remedy);
+        }
+
+        if report.missing_artifacts > 0 {
+            let why =
+                format!("it has no intact copy of {} of the uploaded files in use", report.missing_artifacts);
+            let remedy = "Unless the number falls, read its log. If no master has a file, upload it again.";
+            raise(problem::ARTIFACT_COPIES, "lacks uploaded files", &why, remedy);
+        }
+    }
+    problems
+}
+
+/// A flag that only one release has is no difference.
+fn list_different_flags(own: &SetupReport, other: &SetupReport) -> Vec<String> {
+    let different = own
+        .flags
+        .iter()
+        .filter(|(name, value)| other.flags.get(*name).is_some_and(|theirs| theirs != *value));
+    different.map(|(name, _)| format!("--{}", name.replace('_', "-"))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_flag(name: &str, value: &str) -> SetupReport {
+        SetupReport { flags: [(name.to_owned(), value.to_owned())].into(), ..SetupReport::default() }
+    }
+
+    fn list_kinds(reports: &SetupReports) -> Vec<&'static str> {
+        check(1, reports).iter().map(|problem| problem.kind.name).collect()
+    }
+
+    #[test]
+    fn a_standby_that_would_take_no_backups_is_reported() {
+        let reports = SetupReports::from([
+            (1, with_flag("backup_path", "/b")),
+            (2, with_flag("backup_path", "/b")),
+            (3, with_flag("backup_path", "")),
+            (4, with_flag("of_another_release", "")),
+        ]);
+        assert_eq!(list_kinds(&reports), ["master_flags"]);
+        assert_eq!(check(1, &reports)[0].cause.why, "It differs from master 1 in --backup-path.");
+    }
+
+    #[test]
+    fn bootstrap_is_reported_once_there_are_other_masters() {
+        let mut reports =
+            SetupReports::from([(1, SetupReport { would_bootstrap: true, ..SetupReport::default() })]);
+        assert!(list_kinds(&reports).is_empty());
+
+        reports.insert(2, SetupReport::default());
+        assert_eq!(list_kinds(&reports), ["master_bootstrap"]);
+    }
+
+    #[test]
+    fn missing_uploads_are_reported() {
+        let reports =
+            SetupReports::from([(1, SetupReport { missing_artifacts: 1, ..SetupReport::default() })]);
+        assert_eq!(list_kinds(&reports), ["artifact_copies"]);
+    }
+
+    #[test]
+    fn every_shared_flag_exists() {
+        let flags = crate::settings::flags(&crate::Config::new(1, "unused"));
+        for prefix in SHARED_FLAGS {
+            assert!(flags.iter().any(|(name, _)| name.starts_with(prefix)), "{prefix}");
+        }
+    }
+}
