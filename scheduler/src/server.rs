@@ -494,6 +494,7 @@ fn assemble(
         dns: Arc::default(),
         masters: updates_rx,
         leader_subscribers: Arc::new(Semaphore::new(limits.connections)),
+        role_changes: tokio::sync::Mutex::default(),
         metrics: metrics.clone(),
         stats: stats.clone(),
         consistency_checks: check_results.clone(),

@@ -46,6 +46,8 @@ pub(crate) struct App {
     pub(crate) masters: watch::Receiver<Arc<EncodedLeaderUpdate>>,
     /// Limits the number of subscribers to `masters`.
     pub(crate) leader_subscribers: Arc<Semaphore>,
+    /// Held while a part of a role's quota or policy is changed.
+    pub(crate) role_changes: tokio::sync::Mutex<()>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) stats: Arc<Stats>,
     /// Results of the consistency checks.

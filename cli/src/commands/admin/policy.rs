@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use tepui_proto::size;
 use tepui_proto::tepui::operator::{RolePolicy, RolePolicyStatus};
 
+use super::roles::change_on_leader;
 use crate::args::ClientArgs;
 use crate::output::{self, Table};
 
@@ -95,6 +96,21 @@ fn parse_size(text: &str) -> anyhow::Result<Bound> {
 }
 
 impl PolicyChanges {
+    /// Returns only the named parts, with null for a default.
+    fn to_json(&self) -> Value {
+        let bound = |bound: Option<Bound>| bound.map(|bound| json!(bound.0));
+        let parts = [
+            ("preemptible", self.preemptible.map(Value::from)),
+            ("shared_routes", self.shared_routes.map(Value::from)),
+            ("max_drivers", bound(self.drivers)),
+            ("max_register_bytes", bound(self.register_size)),
+            ("max_artifacts", bound(self.artifacts)),
+            ("max_artifact_bytes", bound(self.artifact_size)),
+            ("max_checkpoint_bytes", bound(self.checkpoint_size)),
+        ];
+        Value::Object(parts.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect())
+    }
+
     fn apply(&self, old: RolePolicy) -> RolePolicy {
         let change = |new: Option<Bound>, old| new.map_or(old, |bound| bound.0);
         RolePolicy {
@@ -116,15 +132,22 @@ pub(crate) async fn run(args: PolicyArgs) -> anyhow::Result<ExitCode> {
         action;
     let client = flags.client()?;
 
+    let describe_failure = || format!("set the policy of {role}");
+    let mut is_set = false;
     let mut policy = RolePolicy { role: Some(role.clone()), ..RolePolicy::default() };
     if let PolicyAction::Set { changes, .. } = action {
         let statuses = client.get_role_policies().await.context("get the current policy")?;
         let current = statuses.into_iter().filter_map(|status| status.policy).find(|old| old.role() == role);
         policy = changes.apply(current.unwrap_or(policy));
+        is_set = change_on_leader(flags, role, "policy", changes.to_json())
+            .await
+            .with_context(describe_failure)?;
     }
 
     let result = to_json(&policy);
-    client.set_role_policy(policy).await.with_context(|| format!("set the policy of {role}"))?;
+    if !is_set {
+        client.set_role_policy(policy).await.with_context(describe_failure)?;
+    }
     output::confirm(flags.output, &result, &format!("role {role}: policy updated"))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -212,7 +212,17 @@ pub(crate) async fn run_quota(args: QuotaArgs) -> anyhow::Result<ExitCode> {
 
     let force = matches!(action, QuotaAction::Set { force: true, .. });
     let call = json!({"type": "UPDATE_QUOTA", "update_quota": {"force": force, "quota_configs": [config]}});
-    api::post::<Value>(client, "/api/v1", &call)
+    let update = async {
+        if let QuotaAction::Set { guarantee, limit, .. } = action {
+            let [guarantees, limits] = [guarantee, limit].map(|changes| changes.clone().unwrap_or_default());
+            let changes = json!({"guarantees": guarantees, "limits": limits, "force": force});
+            if change_on_leader(client, role, "quota", changes).await? {
+                return Ok(());
+            }
+        }
+        api::post::<Value>(client, "/api/v1", &call).await.map(drop)
+    };
+    update
         .await
         .map_err(|error| match error.to_string() {
             // The masters name the field of the call.
@@ -226,6 +236,23 @@ pub(crate) async fn run_quota(args: QuotaArgs) -> anyhow::Result<ExitCode> {
     let [guarantee, limit] = ["guarantee", "limit"].map(|key| format_amounts(&result[key], true));
     output::confirm(client.output, &result, &format!("role {role}: guarantee {guarantee}, limit {limit}"))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Has the leader merge `changes` into a role's `quota` or `policy`, so that no simultaneous change is lost. Returns
+/// `false` if the caller has to replace the whole setting instead.
+pub(super) async fn change_on_leader(
+    client: &ClientArgs,
+    role: &str,
+    setting: &str,
+    changes: Value,
+) -> anyhow::Result<bool> {
+    let request = json!({"kind": "role", "action": format!("set_{setting}"), "id": role, setting: changes});
+    match api::post::<Value>(client, "/tepui/v1/actions", &request).await {
+        Ok(_) => Ok(true),
+        // The masters lack the action, or the leader has failed. An invalid change is refused either way.
+        Err(error) if matches!(api::rejection_status(&error), Some(400 | 404 | 504)) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 pub(crate) async fn run_weights(args: WeightsArgs) -> anyhow::Result<ExitCode> {

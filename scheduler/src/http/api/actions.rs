@@ -3,6 +3,8 @@
 //! A standby forwards an action to the leader. There it becomes an operator call or a request to a driver, and is
 //! authorized like one. Objects are named by their exact IDs.
 
+mod roles;
+
 use std::time::Duration;
 
 use axum::extract::Request;
@@ -16,7 +18,7 @@ use tepui_proto::tepui::operator::{Call, DriverState, call};
 use tepui_proto::{job_driver, v1};
 use tepui_scheduler_core::authorization::Action;
 use tepui_scheduler_core::ids::{DRIVERS_FRAMEWORK, TaskKey};
-use tepui_scheduler_core::{FleetCall, OperatorCall, Reply};
+use tepui_scheduler_core::{FleetCall, OperatorCall, Registry, Reply};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::http::access::{Caller, endpoints};
@@ -53,6 +55,8 @@ struct ActionRequest {
     count: Option<u32>,
     path: Option<String>,
     grace_ms: Option<u64>,
+    quota: Option<roles::QuotaChanges>,
+    policy: Option<serde_json::Map<String, Value>>,
     /// Idempotency key of a request to a driver.
     key: Option<String>,
 }
@@ -100,7 +104,14 @@ fn refuse_action(kind: &str, action: &str) -> HttpError {
         "job" => &["scale", "rollback", "stop"],
         "agent" => &["drain", "reactivate"],
         "master" => &["transfer"],
-        _ => return refuse_value("kind", kind, &["task", "driver", "stream", "job", "agent", "master"]),
+        "role" => &["set_quota", "set_policy"],
+        _ => {
+            return refuse_value(
+                "kind",
+                kind,
+                &["task", "driver", "stream", "job", "agent", "master", "role"],
+            );
+        }
     };
     refuse_value("action", action, actions)
 }
@@ -143,6 +154,14 @@ impl ActionExecutor<'_> {
             ("agent", "reactivate") => {
                 (OperatorCall::Fleet(FleetCall::Reactivate(id.as_str().into())), "reactivated")
             }
+            ("role", "set_quota") => {
+                let changes = require(&self.request.quota, "quota")?;
+                return self.change_role(|registry| Ok(roles::change_quota(registry, id, changes))).await;
+            }
+            ("role", "set_policy") => {
+                let changes = require(&self.request.policy, "policy")?;
+                return self.change_role(|registry| roles::change_policy(registry, id, changes)).await;
+            }
             ("task", "kill") => return self.kill_task().await,
             ("master", "transfer") => return self.transfer_leadership().await,
             ("job", "scale") => {
@@ -184,6 +203,17 @@ impl ActionExecutor<'_> {
         } else {
             error
         })
+    }
+
+    async fn change_role(
+        &self,
+        change: impl FnOnce(&Registry) -> Result<OperatorCall, HttpError>,
+    ) -> Result<String, HttpError> {
+        // The reply follows the commit, so the next holder reads this change.
+        let _changing = self.app.role_changes.lock().await;
+        let call = change(&self.app.applied_state.latest().registry)?;
+        self.submit(call).await?;
+        Ok(format!("updated role {}", self.request.id))
     }
 
     async fn kill_task(&self) -> Result<String, HttpError> {

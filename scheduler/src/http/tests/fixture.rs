@@ -223,6 +223,7 @@ impl Fixture {
             dns: dns.clone(),
             masters: masters_receiver,
             leader_subscribers: Arc::new(Semaphore::new(2)),
+            role_changes: tokio::sync::Mutex::default(),
             metrics: Arc::new(Metrics::new()),
             stats: stats.clone(),
             consistency_checks: Arc::default(),
