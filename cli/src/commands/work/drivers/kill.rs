@@ -4,6 +4,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use serde_json::Value;
+use tepui_proto::stream_status::REGISTER_KEY;
 use tepui_sdk::leader_call::CallError;
 use tepui_sdk::operator::{Client, OperatorError};
 
@@ -71,7 +73,22 @@ pub async fn run(args: KillDriverArgs) -> anyhow::Result<ExitCode> {
 
     let result = serde_json::json!({"action": "kill", "name": args.name});
     output::confirm(args.client.output, &result, &message)?;
+
+    let name = &args.name;
+    let stored = client.state_get(name, REGISTER_KEY).await.unwrap_or_default();
+    if serde_json::from_slice(stored.value()).is_ok_and(|register| has_unpublished_rows(&register)) {
+        output::print_status(&format!(
+            "warning: the sink may lack rows that {name} has committed; `tepui stream stop {name}` publishes them"
+        ));
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns whether a stream's register has rows that are not known to be in its sink.
+fn has_unpublished_rows(register: &Value) -> bool {
+    let is_published = register["published"] == true || register["finished"] == true;
+    let has_output = register["committed"]["outputs"].get(0).is_some();
+    (has_output && !is_published) || register["waiting_output"]["rows"].as_u64() > Some(0)
 }
 
 /// Removes a killed driver as soon as it and its framework have ended.
@@ -85,6 +102,25 @@ async fn remove(client: &Client, name: &str, timeout: Duration) -> Result<(), Op
             // The kill has found the driver, so this is the retry of a removal whose response was lost.
             Err(OperatorError::Call(CallError::Refused { status: 404, .. })) => return Ok(()),
             result => return result,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn staged_and_waiting_rows_are_unpublished() {
+        for (register, expected) in [
+            (json!({"committed": {"outputs": [{}]}}), true),
+            (json!({"committed": {"outputs": [{}]}, "published": true}), false),
+            (json!({"published": true, "waiting_output": {"rows": 1}}), true),
+            (json!("of another framework"), false),
+        ] {
+            assert_eq!(has_unpublished_rows(&register), expected, "{register}");
         }
     }
 }
