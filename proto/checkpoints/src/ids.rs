@@ -81,6 +81,14 @@ impl FileId {
         &self.directory.store
     }
 
+    pub fn directory(&self) -> &DirectoryId {
+        &self.directory
+    }
+
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Returns the directory that this file purges, if it is a purge marker.
     pub fn purged_directory(&self) -> Option<&str> {
         let (directory, _) = self.name.split_once('.')?;

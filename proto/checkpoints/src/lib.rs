@@ -8,13 +8,14 @@
 //! The SDK and the masters are the shells around this crate. It has no network and no clock, and its disk is a trait.
 //!
 //! ```text
-//! ids         names of stores and files
-//! retention   the driver's register, and what it calls garbage
-//! protocol    paths, headers and messages
-//! quorum      what a client may conclude from the masters' responses
-//! format      a copy on disk
-//! local       one master's copies: writes, reads, collection and repair
-//! rate        the bound on a job's write rate
+//! ids           names of stores and files
+//! retention     the driver's register, and what it calls garbage
+//! protocol      paths, headers and messages
+//! quorum        what a client may conclude from the masters' responses
+//! format        a copy on disk
+//! local         one master's copies: writes, reads, collection and repair
+//! rate          the bound on a job's write rate
+//! dead_letters  which files of dead letters count, and the lines of merged ones
 //! ```
 
 /// Returns whether the simulation has enabled this known bug.
@@ -32,6 +33,7 @@ macro_rules! mutant {
     };
 }
 
+pub mod dead_letters;
 mod format;
 mod ids;
 pub mod local;

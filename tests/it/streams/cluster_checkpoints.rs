@@ -135,9 +135,17 @@ async fn dead_letters_are_merged_without_disturbing_a_purge_and_expire() -> anyh
     assert_eq!(Vec::from_iter(letters.iter().map(|letter| letter["record"].clone())), records);
     assert!(letters.iter().all(|letter| letter.get("part").is_none()), "{printed}");
 
+    // Release 0.3.0 prints every file. A driver that dies in a merge leaves one like this.
+    let store = tepui_sdk::checkpoints::CheckpointClient::open(client.clone(), "sums", None).await?;
+    store.put("dead-letters", "sums-b0000000099-t1-g1.jsonl", printed.clone().into()).await?;
+    let mut count = 0;
+    for name in store.list("dead-letters").await?.files.keys() {
+        count += str::from_utf8(&store.get("dead-letters", name).await?)?.lines().count();
+    }
+    assert_eq!(count, records.len());
+
     fs::write(fixture.dir.join("cluster.toml"), format!("{text}[checkpoint]\ndead_letter_retention = '1s'"))?;
     fixture.run("submit --replace ./cluster.toml").await?;
-    let store = tepui_sdk::checkpoints::CheckpointClient::open(client.clone(), "sums", None).await?;
     harness::eventually("the expiry", || async {
         store.list("dead-letters").await.ok()?.files.is_empty().then_some(())
     })

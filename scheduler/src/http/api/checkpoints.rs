@@ -3,6 +3,8 @@
 //! A store is open to its driver, to that driver's tasks, and to operators who may manage the driver. Only operators
 //! may purge. Other masters may only read.
 
+mod dead_letters;
+
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
@@ -21,6 +23,7 @@ use tepui_scheduler_core::authorization::Action;
 use tepui_scheduler_core::registry::SecurityMode;
 use tepui_tls::{ConnectionInfo, HostKind, constant_time_eq};
 
+use self::dead_letters::DeadLetterView;
 use crate::checkpoints::{PEER_HEADER, derive_peer_token, drain, run_blocking};
 use crate::http::App;
 use crate::http::access::{Caller, guard};
@@ -110,8 +113,12 @@ async fn dispatch(app: &App, request: Request, caller: &Caller) -> Result<Respon
             caller.pass(app, guard::VIEW, protocol::PATH)?;
             Ok(response::empty(StatusCode::OK))
         }
-        Method::GET if path.matches('/').count() == 1 => list(app, caller, path.parse()?).await,
-        Method::GET => read(app, caller, path.parse()?, head.uri.query() == Some("length")).await,
+        Method::GET if path.matches('/').count() == 1 => {
+            list(app, caller, &head.headers, path.parse()?).await
+        }
+        Method::GET => {
+            read(app, caller, &head.headers, path.parse()?, head.uri.query() == Some("length")).await
+        }
         Method::POST if path.is_empty() => take_inventory(app, caller, body).await,
         Method::POST => {
             let result = write(app, caller, path.parse()?, &head.headers, &mut body).await;
@@ -122,30 +129,57 @@ async fn dispatch(app: &App, request: Request, caller: &Caller) -> Result<Respon
     }
 }
 
-async fn list(app: &App, caller: &Caller, directory: DirectoryId) -> Result<Response, RequestError> {
+async fn list(
+    app: &App,
+    caller: &Caller,
+    headers: &HeaderMap,
+    directory: DirectoryId,
+) -> Result<Response, RequestError> {
     let record = open_store(app, caller, directory.store()).await?;
     let local = app.checkpoints.local.clone();
     let max_bytes = app.checkpoints.find_store_bound(directory.store());
+    let view = open_view(app, caller, headers, &directory).await?;
     let listing = run_blocking(move || {
         let mut listing = local.list_directory(&directory, &record);
         listing.max_bytes = Some(max_bytes);
+        listing.files.retain(|name, _| view.as_ref().is_none_or(|view| !view.hides(name)));
         Ok(protocol::encode(&listing))
-    })
-    .await?;
-    Ok(response::body(JSON, listing))
+    });
+    Ok(response::body(JSON, listing.await?))
+}
+
+/// The job and the other masters get the files as they are stored.
+async fn open_view(
+    app: &App,
+    caller: &Caller,
+    headers: &HeaderMap,
+    directory: &DirectoryId,
+) -> Result<Option<DeadLetterView>, Refusal> {
+    if !caller.is_client() || headers.contains_key(PEER_HEADER) || is_from_job(headers) {
+        return Ok(None);
+    }
+    DeadLetterView::open(app, directory).await
+}
+
+/// The headers are checked because a cluster without security identifies no caller.
+fn is_from_job(headers: &HeaderMap) -> bool {
+    ["tepui-driver-token", "tepui-register-token"].iter().any(|name| headers.contains_key(*name))
 }
 
 async fn read(
     app: &App,
     caller: &Caller,
+    headers: &HeaderMap,
     file: FileId,
     wants_length: bool,
 ) -> Result<Response, RequestError> {
     let record = open_store(app, caller, file.store()).await?;
     let result = if wants_length {
         read_length(app, file.clone()).await
+    } else if let Some(view) = open_view(app, caller, headers, file.directory()).await? {
+        view.download(app, file.clone(), record.clone()).await.map(respond_with_content)
     } else {
-        read_content(app, file.clone()).await
+        app.checkpoints.download(file.clone()).await.map(respond_with_content)
     };
     if result.is_err() {
         app.checkpoints.local.ensure_live(&file, &record)?;
@@ -159,15 +193,13 @@ async fn read_length(app: &App, file: FileId) -> Result<Response, Refusal> {
     Ok(response::body(JSON, bytes.to_string()))
 }
 
-async fn read_content(app: &App, file: FileId) -> Result<Response, Refusal> {
-    let (checksum, body) = app.checkpoints.download(file).await?;
-
+fn respond_with_content((checksum, body): (Checksum, Body)) -> Response {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     headers.insert(CONTENT_LENGTH, checksum.bytes.into());
     headers.insert(CHECKSUM_HEADER, checksum.crc32c.into());
-    Ok(response)
+    response
 }
 
 async fn write(
@@ -209,8 +241,8 @@ async fn check_purge(
     driver: &str,
     directory: &str,
 ) -> Result<(), RequestError> {
-    // A purge is not fenced. The headers are checked because a cluster without security identifies no caller.
-    if ["tepui-driver-token", "tepui-register-token"].iter().any(|name| headers.contains_key(*name)) {
+    // A purge is not fenced.
+    if is_from_job(headers) {
         return Err(caller.deny(app, protocol::PATH, "only an operator may purge checkpoint files").into());
     }
     if directory == DEAD_LETTERS {

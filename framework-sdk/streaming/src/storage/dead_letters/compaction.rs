@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tepui_checkpoints::dead_letters::{measure_lines_below, tag_lines};
 use tepui_sdk::checkpoints::DEAD_LETTERS;
 use tracing::warn;
 
-use super::lines::{measure_lines_below, tag_lines};
 use super::{DeadLetterIndex, Segment, batch_prefix, find_purge_bound, parse_batch};
 use crate::language::job::Job;
 use crate::storage::FileFault;
@@ -25,7 +25,7 @@ const MAX_SEGMENTS: usize = 320;
 pub(crate) struct Compaction {
     pub(crate) job: Job,
     pub(crate) generation: u64,
-    /// The last committed batch. Its files stay as they are.
+    /// A committed batch. Its files and later ones stay as they are.
     pub(crate) committed: u64,
     /// Batches whose files in the cluster do not count.
     pub(crate) moved_batches: BTreeSet<u64>,

@@ -11,17 +11,14 @@
 //! merged file at the bound of a purge, and can find the lines of a file that was merged after it was listed.
 //!
 //! ```text
-//! index.rs        which files count, and which batches have expired (pure)
-//! lines.rs        the names of files, and the lines of merged ones (pure)
 //! compaction.rs   one pass of a driver
 //! ```
 
 mod compaction;
-mod index;
-mod lines;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use compaction::Compaction;
-pub(crate) use index::{DeadLetterIndex, INDEX_KEY, Segment};
-pub(crate) use lines::{batch_prefix, extract_lines, find_purge_bound, parse_batch};
+pub(crate) use tepui_checkpoints::dead_letters::{
+    DeadLetterIndex, INDEX_KEY, Segment, batch_prefix, extract_lines, find_purge_bound, parse_batch,
+};

@@ -28,9 +28,7 @@ fn read_letters(job: &Job, index: &DeadLetterIndex) -> String {
     let dir = job.checkpoint.dead_letter_dir();
     let live = batch_prefix(&job.name, index.expired_below)..;
     let mut names = BTreeSet::from_iter(dir.list().unwrap());
-    names.retain(|name| live.contains(name));
-    names.retain(|name| parse_batch(&job.name, name).is_some_and(|batch| index.keeps_slot_files(batch)));
-    names.extend(index.segments.iter().filter_map(|segment| segment.name(&job.name)));
+    names.retain(|name| live.contains(name) && !index.excludes(&job.name, name));
 
     let read = |name: &String| match parse_batch(&job.name, name) {
         Some(_) => String::from_utf8(dir.read(name).unwrap()).unwrap(),

@@ -16,6 +16,8 @@ use crate::storage::register::{RegisterStore, StoreError};
 /// The time between passes while dead letters arrive, and while they only age.
 const BUSY_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+/// The minimum age of merged letters.
+const SETTLING_TIME: Duration = Duration::from_secs(3);
 /// Failures become a warning of the job once they have lasted this long.
 const WARNING_DELAY: Duration = Duration::from_secs(60);
 
@@ -31,6 +33,18 @@ pub(super) struct DeadLetterKeeper {
     has_progressed: bool,
     /// Since when passes have failed, and the last error.
     failure: Option<(Instant, String)>,
+    /// What may be merged. A reader of release 0.3.0 skips a file that reaches past the batch that it has just looked
+    /// up, and might purge it unread.
+    settled: Progress,
+    /// What becomes settled next, and since when it is known.
+    settling: (Instant, Progress),
+}
+
+/// A committed batch, and the job's bad and late records up to it.
+#[derive(Clone, Copy, Default)]
+struct Progress {
+    batch: u64,
+    records: u64,
 }
 
 struct PassOutcome {
@@ -60,6 +74,8 @@ impl DeadLetterKeeper {
             must_release: true,
             has_progressed: false,
             failure: None,
+            settled: Progress::default(),
+            settling: (now, Progress::default()),
         }
     }
 
@@ -68,10 +84,20 @@ impl DeadLetterKeeper {
         Some(format!("dead letters accumulate: {error}"))
     }
 
+    fn observe(&mut self, progress: Progress, now: Instant) {
+        let (since, settling) = self.settling;
+        if now >= since + SETTLING_TIME {
+            self.settled = settling;
+            self.settling = (now, progress);
+        }
+    }
+
     fn is_due(&self, job: &Job, records: u64, now: Instant) -> bool {
         let keeps_records = job.source.on_bad_record == OnBadRecord::DeadLetter
             || job.source.event_time.as_ref().is_some_and(|time| time.on_late == OnLate::DeadLetter);
-        let may_merge = keeps_records && job.checkpoint.is_in_cluster() && self.seen_records != Some(records);
+        let may_merge = keeps_records
+            && job.checkpoint.is_in_cluster()
+            && self.seen_records != Some(self.settled.records);
 
         let interval = match job.checkpoint.dead_letter_retention {
             _ if self.has_progressed => Duration::ZERO,
@@ -87,10 +113,12 @@ impl<S: RegisterStore, X, P> Engine<S, X, P> {
     /// Call it only when the last commit is published, because that may add dead letters.
     pub(super) async fn maintain_dead_letters(&mut self) {
         let records = self.register.totals.bad_records + self.register.totals.dropped_late;
+        self.dead_letters.observe(Progress { batch: self.register.committed.batch, records }, Instant::now());
+
         let result = match self.dead_letters.running.take_if(|pass| pass.is_finished()) {
             Some(pass) => self.finish_pass(pass).await,
             None if self.dead_letters.is_due(&self.setup.job, records, Instant::now()) => {
-                self.start_pass(records).await
+                self.start_pass().await
             }
             None => Ok(()),
         };
@@ -107,12 +135,12 @@ impl<S: RegisterStore, X, P> Engine<S, X, P> {
         }
     }
 
-    async fn start_pass(&mut self, records: u64) -> Result<(), UpkeepError> {
+    async fn start_pass(&mut self) -> Result<(), UpkeepError> {
         let keeper = &mut self.dead_letters;
         let elapsed = keeper.started_at.elapsed();
         let must_release = keeper.must_release;
         keeper.started_at += elapsed;
-        keeper.seen_records = Some(records);
+        keeper.seen_records = Some(keeper.settled.records);
         keeper.has_progressed = false;
 
         // It is read each time, because a write that has failed may still have been applied.
@@ -126,7 +154,7 @@ impl<S: RegisterStore, X, P> Engine<S, X, P> {
         let compaction = Compaction {
             job: self.setup.job.clone(),
             generation: self.setup.generation,
-            committed,
+            committed: keeper.settled.batch,
             moved_batches: self.extension.moved_batches.clone(),
         };
         let pass = thread::Builder::new().name("dead-letters".to_owned()).spawn(move || {

@@ -4,35 +4,35 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::lines::batch_prefix;
+use super::lines::{batch_prefix, is_merged_file, parse_batch};
 
 /// Key of the register.
-pub(crate) const INDEX_KEY: &str = "dead-letters";
+pub const INDEX_KEY: &str = "dead-letters";
 const FORMAT: u32 = 1;
 /// Dead letters outlive their retention by up to this fraction of it.
 const MARKS_PER_RETENTION: u64 = 16;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DeadLetterIndex {
+pub struct DeadLetterIndex {
     format: u32,
     /// In the cluster, the dead letters of earlier batches are exactly those of `segments`.
-    pub(crate) merged_below: u64,
+    pub merged_below: u64,
     /// In the order of their batches.
-    pub(crate) segments: Vec<Segment>,
+    pub segments: Vec<Segment>,
     /// The dead letters of earlier batches have expired.
-    pub(crate) expired_below: u64,
+    pub expired_below: u64,
     /// Oldest first.
     marks: Vec<AgeMark>,
 }
 
 /// The dead letters of consecutive batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Segment {
-    pub(crate) first: u64,
-    pub(crate) last: u64,
-    pub(crate) bytes: u64,
+pub struct Segment {
+    pub first: u64,
+    pub last: u64,
+    pub bytes: u64,
     /// The generation that merged them. `None` for a single batch whose files stay, being too large or corrupt.
-    pub(crate) generation: Option<u64>,
+    pub generation: Option<u64>,
 }
 
 /// The batches up to `batch` have at least this age. It counts the time that drivers have run, so no wall clock can
@@ -50,7 +50,7 @@ impl Default for DeadLetterIndex {
 }
 
 impl DeadLetterIndex {
-    pub(crate) fn decode(value: &[u8]) -> Result<Self, serde_json::Error> {
+    pub fn decode(value: &[u8]) -> Result<Self, serde_json::Error> {
         let index = if value.is_empty() { Self::default() } else { serde_json::from_slice(value)? };
         if index.format != FORMAT {
             return Err(serde::de::Error::custom(format!(
@@ -61,22 +61,30 @@ impl DeadLetterIndex {
         Ok(index)
     }
 
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("plain data always serializes to JSON")
     }
 
-    pub(crate) fn find_segment(&self, batch: u64) -> Option<&Segment> {
+    pub fn find_segment(&self, batch: u64) -> Option<&Segment> {
         self.segments.iter().find(|segment| (segment.first..=segment.last).contains(&batch))
     }
 
     /// Returns whether the files that the slots of `batch` wrote to the cluster still count.
-    pub(crate) fn keeps_slot_files(&self, batch: u64) -> bool {
+    pub fn keeps_slot_files(&self, batch: u64) -> bool {
         batch >= self.merged_below
             || self.find_segment(batch).is_some_and(|segment| segment.generation.is_none())
     }
 
+    /// Returns whether a file in the cluster has expired, or only repeats the letters of others.
+    pub fn excludes(&self, job: &str, name: &str) -> bool {
+        if is_merged_file(job, name) {
+            return self.segments.iter().all(|segment| segment.name(job).as_deref() != Some(name));
+        }
+        parse_batch(job, name).is_some_and(|batch| !self.keeps_slot_files(batch))
+    }
+
     /// Ages the batches by `elapsed`, and expires the old ones. `committed` is the last batch.
-    pub(crate) fn advance_time(&mut self, elapsed: Duration, retention: Duration, committed: u64) {
+    pub fn advance_time(&mut self, elapsed: Duration, retention: Duration, committed: u64) {
         let retention_ms = retention.as_millis() as u64;
         for mark in &mut self.marks {
             mark.age_ms += elapsed.as_millis() as u64;
@@ -99,12 +107,12 @@ impl DeadLetterIndex {
 impl Segment {
     /// Returns the name of the merged file. It sorts after the files of its last batch, so a purge deletes it only as a
     /// whole.
-    pub(crate) fn name(&self, job: &str) -> Option<String> {
+    pub fn name(&self, job: &str) -> Option<String> {
         Some(format!("{}-t{}-g{}.jsonl", batch_prefix(job, self.last), self.first, self.generation?))
     }
 
     /// Returns a prefix of the names of its files, and of no others.
-    pub(super) fn prefix(&self, job: &str) -> String {
+    pub fn prefix(&self, job: &str) -> String {
         self.name(job).unwrap_or_else(|| format!("{}-s", batch_prefix(job, self.last)))
     }
 }
