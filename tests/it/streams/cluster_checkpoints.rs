@@ -176,6 +176,11 @@ async fn a_job_moves_out_of_the_cluster_and_back_with_uploaded_savepoints() -> a
     assert_eq!(letters.lines().count(), 2, "{letters}");
     assert!(letters.contains("one\\u009b") && !letters.contains('\u{9b}'), "{letters}");
 
+    let file = fs::read_dir(fixture.dir.join("state/dead-letters"))?.next().unwrap()?.path();
+    fs::write(&file, fs::read_to_string(&file)?.replace("two", "twn"))?;
+    let error = fixture.run("stream dead-letters sums --purge --yes").await.unwrap_err().to_string();
+    assert!(error.contains("does not match its checksum") && file.exists(), "{error}");
+
     fixture.run("stream stop sums --savepoint ./saved").await?;
     let error = fixture.run("submit ./cluster.toml").await.unwrap_err().to_string();
     assert!(error.contains("previous `checkpoint.path`"), "{error}");

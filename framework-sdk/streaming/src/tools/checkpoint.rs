@@ -12,7 +12,8 @@ use crate::language::job::{Job, SinkTarget};
 use crate::runtime::batch::FIRST_REJECTION_SLOT;
 use crate::storage::backends::cluster::{OUTPUT_DIR, PURGE_MARKERS, STATE_DIR};
 use crate::storage::dead_letters::{
-    DeadLetterIndex, INDEX_KEY, batch_prefix, extract_lines, find_purge_bound, parse_batch,
+    DeadLetterDirectory, DeadLetterIndex, INDEX_KEY, batch_prefix, extract_lines, find_purge_bound,
+    parse_batch,
 };
 use crate::storage::register::{REGISTER_KEY, RegisterSummary};
 use crate::storage::{StorageLocation, names};
@@ -29,6 +30,8 @@ pub struct DeadLetterFiles {
     job: String,
     in_store: BTreeMap<String, StoredLetters>,
     in_dir: BTreeSet<String>,
+    outside: DeadLetterDirectory,
+    checksums: BTreeMap<String, BTreeSet<String>>,
     /// The names of later batches start here.
     end: String,
     unreachable: Vec<String>,
@@ -65,6 +68,8 @@ impl DeadLetterFiles {
             job: job.name.clone(),
             in_store: BTreeMap::new(),
             in_dir: BTreeSet::new(),
+            outside: DeadLetterDirectory::of(job),
+            checksums: BTreeMap::new(),
             end,
             unreachable: Vec::new(),
         };
@@ -80,6 +85,8 @@ impl DeadLetterFiles {
         let index = files.read_index().await?;
 
         if !job.checkpoint.is_in_cluster() {
+            let outside = files.outside.clone();
+            files.checksums = files.dir.run_blocking(move |_| outside.list_checksums()).await?;
             match files.dir.run_blocking(StorageLocation::list).await {
                 Err(error) if error.is_absent() => anyhow::ensure!(
                     job.checkpoint.state_dir().path.is_dir(),
@@ -93,6 +100,7 @@ impl DeadLetterFiles {
         let live = batch_prefix(&job.name, index.expired_below)..files.end.clone();
         let counts = |name: &String| live.contains(name) && !register.revisions.supersedes(&job.name, name);
         files.in_dir.retain(counts);
+        files.checksums.retain(|name, _| counts(name));
         for name in listed.into_keys().filter(counts) {
             let Some(batch) = parse_batch(&job.name, &name) else { continue };
             if index.keeps_slot_files(batch) && !register.moved_batches.contains(&batch) {
@@ -126,6 +134,11 @@ impl DeadLetterFiles {
         self.in_store.keys().chain(&self.in_dir).map(String::as_str).collect()
     }
 
+    /// Returns the files that have vanished from `checkpoint.path` without a purge by this release.
+    pub fn missing(&self) -> Vec<&str> {
+        self.checksums.keys().filter(|name| !self.in_dir.contains(*name)).map(String::as_str).collect()
+    }
+
     /// Returns the masters that did not respond. If another has lost its disk, the list may be incomplete.
     pub fn unreachable_masters(&self) -> &[String] {
         &self.unreachable
@@ -134,7 +147,7 @@ impl DeadLetterFiles {
     /// Returns the JSON lines of one file.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// If it cannot be read, or is corrupt.
     pub async fn read(&self, name: &str) -> anyhow::Result<Bytes> {
         if let Some(store) = &self.store
             && let Some(letters) = self.in_store.get(name)
@@ -144,7 +157,9 @@ impl DeadLetterFiles {
         }
 
         let name = name.to_owned();
-        Ok(self.dir.run_blocking(move |dir| dir.read(&name)).await?.into())
+        let outside = self.outside.clone();
+        let checksums = self.checksums.get(&name).cloned().unwrap_or_default();
+        Ok(self.dir.run_blocking(move |_| outside.read(&name, &checksums)).await?.into())
     }
 
     /// Follows the letters through the merges since the listing, each of which makes their file larger.
@@ -189,9 +204,11 @@ impl DeadLetterFiles {
         if let Some(store) = &self.store {
             store.purge(DEAD_LETTERS, &self.end).await?;
         }
-        if !self.in_dir.is_empty() {
-            let names = Vec::from_iter(self.in_dir);
-            self.dir.run_blocking(move |dir| dir.remove(&names)).await?;
+
+        let names = BTreeSet::from_iter(self.in_dir.into_iter().chain(self.checksums.into_keys()));
+        if !names.is_empty() {
+            let outside = self.outside;
+            self.dir.run_blocking(move |_| outside.remove(|name| names.contains(name))).await?;
         }
         Ok(())
     }

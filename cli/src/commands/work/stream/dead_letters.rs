@@ -49,6 +49,14 @@ pub(super) async fn run(args: DeadLettersArgs) -> anyhow::Result<ExitCode> {
         print_status(&format!("warning: master {master} did not respond, so the list may be incomplete"));
     }
 
+    let missing = files.missing();
+    if let Some(first) = missing.first() {
+        print_status(&format!(
+            "warning: `checkpoint.path` lacks {} of dead letters, from {first} on; --purge forgets what was deleted",
+            format_count(missing.len() as u64, "file")
+        ));
+    }
+
     let mut count = 0;
     for name in files.names() {
         let content = files.read(name).await.with_context(|| format!("read {name}"))?;
@@ -57,7 +65,7 @@ pub(super) async fn run(args: DeadLettersArgs) -> anyhow::Result<ExitCode> {
         count += text.lines().count() as u64;
     }
 
-    if count == 0 {
+    if count == 0 && missing.is_empty() {
         print_status(&format!("{} has no dead letters", job.name));
     } else if args.purge {
         sync_stdout().context("write the dead letters; none was deleted")?;

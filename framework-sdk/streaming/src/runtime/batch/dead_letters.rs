@@ -16,6 +16,7 @@ use super::bad_record::{FatalRecordError, RecordError};
 use super::task::SlotTask;
 use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
 use crate::language::job::Job;
+use crate::storage::dead_letters::DeadLetterDirectory;
 use crate::storage::{Disk, FileFault, names, remove_if_present};
 
 /// Maximum number of bad records per slot. With more, the input is probably not what the job expects.
@@ -148,9 +149,6 @@ impl DeadLetters {
             return Ok(());
         }
 
-        let dir = job.checkpoint.dead_letter_dir();
-        let staging = job.checkpoint.state_dir();
-
         // A backup can hold the files of batches after its register, which the restored job plans differently.
         let restores = task.generation / GENERATIONS_PER_RESTORE;
         let suffix = if restores > 0 && job.checkpoint.is_in_cluster() {
@@ -160,8 +158,21 @@ impl DeadLetters {
         };
         let revision = job.revisions.suffix(task.batch);
         let name = format!("{}-b{:010}-s{:05}{suffix}{revision}.jsonl", job.name, task.batch, task.slot);
+        let is_own = self.write_file(job, task, disk, &name)?;
+
+        // The masters checksum their own files.
+        if !job.checkpoint.is_in_cluster() {
+            DeadLetterDirectory::of(job).record_checksum(disk, &name, is_own.then_some(&self.lines[..]))?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether this attempt is known to have created the file.
+    fn write_file(&self, job: &Job, task: &SlotTask, disk: Disk, name: &str) -> Result<bool, FileFault> {
+        let dir = job.checkpoint.dead_letter_dir();
+        let staging = job.checkpoint.state_dir();
         if !dir.is_directory() {
-            return disk.write_if_absent(&dir, &name, &self.lines);
+            return disk.write_if_absent(&dir, name, &self.lines).map(|()| false);
         }
 
         let target = dir.path.join(name);
@@ -173,13 +184,15 @@ impl DeadLetters {
         let staged = staging.path.join(name);
 
         // The first attempt of a slot wins.
-        match disk.link_new(&staged, &target) {
+        let is_own = match disk.link_new(&staged, &target) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 return Err(FileFault::io("publish", &target)(error));
             }
-            _ => disk.sync_dir(&dir.path)?,
-        }
-        remove_if_present(&staged)
+            linked => linked.is_ok(),
+        };
+        disk.sync_dir(&dir.path)?;
+        remove_if_present(&staged)?;
+        Ok(is_own)
     }
 }
 

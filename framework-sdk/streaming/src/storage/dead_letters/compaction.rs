@@ -7,7 +7,7 @@ use tepui_checkpoints::dead_letters::{measure_lines_below, tag_lines};
 use tepui_sdk::checkpoints::DEAD_LETTERS;
 use tracing::warn;
 
-use super::{DeadLetterIndex, Segment, batch_prefix, find_purge_bound, parse_batch};
+use super::{DeadLetterDirectory, DeadLetterIndex, Segment, batch_prefix, find_purge_bound, parse_batch};
 use crate::language::job::Job;
 use crate::storage::FileFault;
 use crate::storage::backends::cluster::{ClusterStorage, PURGE_MARKERS, RetentionRule};
@@ -44,14 +44,8 @@ impl Compaction {
                     &[RetentionRule::below(DEAD_LETTERS, batch_prefix(job, index.merged_below), keep)],
                 )
             }
-            None if index.expired_below > 0 => {
-                let mut names = match dir.list() {
-                    Err(error) if error.is_absent() => return Ok(()),
-                    names => names?,
-                };
-                names.retain(|name| parse_batch(job, name).is_some_and(|batch| batch < index.expired_below));
-                dir.remove(&names)
-            }
+            None if index.expired_below > 0 => DeadLetterDirectory::of(&self.job)
+                .remove(|name| parse_batch(job, name).is_some_and(|batch| batch < index.expired_below)),
             _ => Ok(()),
         }
     }

@@ -12,13 +12,16 @@
 //!
 //! ```text
 //! compaction.rs   one pass of a driver
+//! directory.rs    the files outside the cluster, and their checksums
 //! ```
 
 mod compaction;
+mod directory;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use compaction::Compaction;
+pub(crate) use directory::DeadLetterDirectory;
 pub(crate) use tepui_checkpoints::dead_letters::{
     DeadLetterIndex, INDEX_KEY, Segment, batch_prefix, extract_lines, find_purge_bound, parse_batch,
 };

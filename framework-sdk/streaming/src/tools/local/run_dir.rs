@@ -22,6 +22,7 @@ use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::rolling::list_rolled_files;
 use crate::language::job::{Job, SinkTarget};
 use crate::runtime::driver::EngineError;
+use crate::storage::dead_letters::DeadLetterDirectory;
 use crate::storage::register::{self, StoredJob, Totals};
 use crate::storage::{Disk, FileFault, StorageLocation, names, remove_if_present, shared_dirs};
 
@@ -189,7 +190,7 @@ impl RunDir {
         }
 
         remove_matching(&job.checkpoint.state_dir(), &is_batch_file)?;
-        remove_matching(&job.checkpoint.dead_letter_dir(), &|name| name.starts_with(&job.name))?;
+        DeadLetterDirectory::of(job).remove(|name| name.starts_with(&job.name))?;
 
         // The marker goes last, so that an interrupted deletion is resumed.
         for name in [TABLE_FILE, ID_FILE, DELETING_FILE] {

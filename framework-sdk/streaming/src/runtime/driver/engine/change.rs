@@ -20,6 +20,7 @@ use crate::language::job::{Conflict, FileFormat, Input, Job, SinkTarget};
 use crate::runtime::driver::EngineError;
 use crate::runtime::driver::publisher::Publisher;
 use crate::runtime::probe::Probe;
+use crate::storage::dead_letters::DeadLetterDirectory;
 use crate::storage::names;
 use crate::storage::register::{Register, RegisterExtension, RegisterStore, Resumption, StoredJob};
 
@@ -178,10 +179,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
         let job = job.clone();
         let removed = blocking(move || {
-            let dir = job.checkpoint.dead_letter_dir();
-            let mut names = dir.list()?;
-            names.retain(|name| job.revisions.supersedes(&job.name, name));
-            dir.remove(&names)
+            DeadLetterDirectory::of(&job).remove(|name| job.revisions.supersedes(&job.name, name))
         });
         match removed.await {
             Ok(Err(error)) if !error.is_absent() => warn!(%error, "failed to remove superseded dead letters"),

@@ -14,6 +14,7 @@ use crate::runtime::environment::DriverOptions;
 use crate::runtime::savepoint;
 use crate::storage::Disk;
 use crate::storage::backends::cluster::memory::MemoryStore;
+use crate::storage::dead_letters::DeadLetterDirectory;
 use crate::storage::register::{Register, RegisterStore};
 use crate::testing::{Broker, Minio, Postgres, seeds};
 use crate::tools::local::{MemoryRegister, published_files, run_with_options};
@@ -312,6 +313,29 @@ async fn damage_sweep_of_files_without_a_copy_stops_the_job_or_changes_nothing()
             }
         }
         assert!(stops > 0, "{place}");
+    }
+}
+
+#[tokio::test]
+async fn damage_sweep_of_dead_letters_in_a_directory_names_the_file() {
+    for seed in seeds(scale(6, 120)) {
+        let dir = tempfile::tempdir().unwrap();
+        let job = create_job(dir.path(), &format!("{BY_BATCH}\ncheckpoint.path = 'state'"));
+        let text = edit(job.as_toml(), &[("source.on_bad_record", "dead_letter".into())]).unwrap();
+        let job = Job::from_toml_str(&text).unwrap();
+        fs::write(dir.path().join("in/a.csv"), format!("k,n\n{}", "k,1\nk,x\n".repeat(10))).unwrap();
+        Masters::default().finish(&job, DriverOptions::default()).await.unwrap();
+
+        let letters = DeadLetterDirectory::of(&job);
+        let damaged = damage(&job.checkpoint.dead_letter_dir().path, seed);
+        let checksums = letters.list_checksums().unwrap();
+        let errors = checksums.iter().filter_map(|(name, checksums)| letters.read(name, checksums).err());
+        let errors = Vec::from_iter(errors.map(|error| error.to_string()));
+        assert!(checksums.len() > 1 && errors.len() == 1, "seed {seed}: {errors:?}");
+        assert!(errors[0].contains(damaged.to_str().unwrap()), "seed {seed}: {errors:?}");
+
+        letters.remove(|_| true).unwrap();
+        assert!(letters.list_checksums().unwrap().is_empty());
     }
 }
 
