@@ -5,20 +5,47 @@
 
 use std::fs;
 
+use tepui_std_ext::text::format_count;
 use tracing::warn;
 
-use super::rolling::list_rolled_files;
+use super::rolling::{high_water, list_rolled_files};
+use crate::language::job::Job;
+use crate::storage::problems::{ProblemKind, ProblemTracker};
 use crate::storage::register::Register;
 use crate::storage::{Disk, FileFault, StorageLocation, names, remove_if_present};
 
 pub(crate) const SUPERSEDED: &str = ".superseded";
+const ROWS_REPEATED: ProblemKind = ProblemKind("rows_repeated");
 
-/// Moves the files of both layouts that `register` has not committed.
-pub(crate) fn supersede_later_files(
-    root: &StorageLocation,
+/// Takes a sink back to `register`, and reports the later files that are no longer there to be moved.
+pub(crate) fn realign_files(
+    job: &Job,
     disk: Disk,
     register: &Register,
+    problems: &ProblemTracker,
 ) -> Result<(), FileFault> {
+    let next_number = register.totals.output_files;
+    let moved_away = high_water::count_later_files(job, next_number)?.moved_away;
+    if moved_away > 0 {
+        let files = format_count(moved_away, "file");
+        let message = format!(
+            "the job repeats the rows of {files} from after the backup that `sink.path` no longer had"
+        );
+        let remedy = format!(
+            "discard what readers took before the restore from part-{next_number:010} on, then run \
+             `tepui stream dismiss {} {}`",
+            job.name, ROWS_REPEATED.0
+        );
+        problems.raise(ROWS_REPEATED, &message, &remedy);
+    }
+
+    // The mark goes first, or another attempt would take the superseded files for moved away.
+    high_water::reset(job, disk, next_number)?;
+    supersede_later_files(&job.output_dir(), disk, register)
+}
+
+/// Moves the files of both layouts that `register` has not committed.
+fn supersede_later_files(root: &StorageLocation, disk: Disk, register: &Register) -> Result<(), FileFault> {
     let mut batch_dirs = root.list()?;
     batch_dirs.retain(|name| {
         let digits = name.strip_prefix("batch=").filter(|digits| digits.len() >= 10);

@@ -263,6 +263,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             if let Some(dir) = blocking(move || shared_dirs::find_used_dir(&job)).await?? {
                 return Err(EngineError::Used(dir));
             }
+            self.reset_high_water().await?;
         }
 
         Box::pin(self.realign_sink()).await?;

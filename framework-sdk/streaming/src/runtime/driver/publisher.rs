@@ -9,7 +9,7 @@ use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::kafka::KafkaPublisher;
 use crate::connectors::sink::postgres::PostgresPublisher;
 use crate::connectors::sink::stdout::StdoutPublisher;
-use crate::connectors::sink::superseded::{SUPERSEDED, supersede_later_files};
+use crate::connectors::sink::superseded::{SUPERSEDED, realign_files};
 use crate::connectors::sink::table::TablePublisher;
 use crate::connectors::sink::webhook::{GENERATIONS_PER_RESTORE, WebhookPublisher};
 use crate::connectors::sink::{PublishRetry, Refused};
@@ -136,9 +136,10 @@ impl Publisher {
         let mut first_read = None;
         match self {
             Self::Files(_) => {
-                let root = job.output_dir();
+                let job = job.clone();
                 let register = register.clone();
-                blocking(move || supersede_later_files(&root, disk, &register)).await??;
+                let problems = stalls.problems().clone();
+                blocking(move || realign_files(&job, disk, &register, &problems)).await??;
             }
             Self::Postgres(sink) => {
                 while let Err(error) = Box::pin(sink.realign(register, &mut first_read)).await {

@@ -16,9 +16,11 @@
 //! roller.rs     one commit's work: adds spools, closes files, merges spools
 //! copies.rs     copies of the waiting rows in the cluster, for backups and repairs
 //! listing.rs    the names of published files
+//! high_water.rs how many of them the sink has got
 //! ```
 
 mod copies;
+pub(crate) mod high_water;
 mod index;
 mod listing;
 mod partition;

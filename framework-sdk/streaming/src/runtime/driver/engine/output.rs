@@ -9,7 +9,7 @@ use tepui_std_ext::text::format_count;
 
 use super::{Engine, SlotExecutor, blocking, millis};
 use crate::connectors::sink::rolling::{
-    has_due_files, list_rolled_files, read_closed_files, repair_from_copies, update_copies,
+    has_due_files, high_water, read_closed_files, repair_from_copies, update_copies,
 };
 use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
 use crate::connectors::sink::{PublishRetry, Refused};
@@ -49,6 +49,16 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             if may_be_behind { check_newest_file(&job, next_number) } else { Ok(()) }
         })
         .await?
+    }
+
+    /// Makes a new job forget how many files an earlier one has rolled in its sink.
+    pub(super) async fn reset_high_water(&mut self) -> Result<(), EngineError> {
+        let job = self.setup.job.clone();
+        let disk = self.setup.disk;
+        if job.sink.rolling.is_some() {
+            blocking(move || high_water::reset(&job, disk, 0)).await??;
+        }
+        Ok(())
     }
 
     /// Until its first commit, checks that no other job rolls files in the job's sink.
@@ -174,8 +184,12 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let job = self.setup.job.clone();
         let disk = self.setup.disk;
         let waiting = waiting.clone();
+        let count = self.register.totals.output_files;
         let read = move || {
-            run_with_repair(&job, disk, &waiting, || Ok(read_closed_files(&job.staging_dir(), &list)?))
+            let files =
+                run_with_repair(&job, disk, &waiting, || Ok(read_closed_files(&job.staging_dir(), &list)?))?;
+            high_water::raise(&job, disk, count)?;
+            Ok::<_, EngineError>(files)
         };
         let files = blocking(read).await??;
         publish_files(&self.sink, &files, &self.setup.probe, &self.register).await?;
@@ -239,12 +253,19 @@ fn check_source_is_elsewhere(job: &Job) -> Result<(), Refused> {
 
 /// Fails if the sink has files that the register does not know, whose rows the job would write again.
 fn check_newest_file(job: &Job, next_number: u64) -> Result<(), EngineError> {
-    if list_rolled_files(&job.output_dir())?.iter().all(|(_, number)| *number < next_number) {
+    let later = high_water::count_later_files(job, next_number)?;
+    if later.present + later.moved_away == 0 {
         return Ok(());
     }
 
-    let message =
-        format!("it already has files from part-{next_number:010} on, {}", describe_later_files(&job.name));
+    let moved = match later.moved_away {
+        0 => String::new(),
+        count => format!(" (a reader may have taken {count} of them, and would get their rows twice)"),
+    };
+    let message = format!(
+        "it already has files from part-{next_number:010} on{moved}, {}",
+        describe_later_files(&job.name)
+    );
     Err(Refused { key: "sink.path", message }.into())
 }
 

@@ -239,6 +239,23 @@ async fn a_backup_from_before_the_first_batch_resumes_twice_and_no_later_file_is
 }
 
 #[tokio::test]
+async fn later_files_that_a_reader_has_taken_stop_the_job_and_become_a_problem() {
+    for taken in 0..=2 {
+        let dir = tempfile::tempdir().unwrap();
+        let job = create_job(dir.path(), ROLLED);
+        let backup = run_past_backup(&job, Point::Published).await;
+        for file in &published_files(&job.sink.path).unwrap()[..taken] {
+            fs::remove_file(file).unwrap();
+        }
+
+        backup.finish_with_realignment(&job).await;
+        assert_each_row_once(&job.sink.path, "after the realignment");
+        let register = backup.read_register().await.to_string();
+        assert_eq!(register.contains(&format!("repeats the rows of {taken} file")), taken > 0, "{register}");
+    }
+}
+
+#[tokio::test]
 async fn a_job_that_cannot_resume_leaves_its_sink_alone() {
     let dir = tempfile::tempdir().unwrap();
     let job = create_job(dir.path(), &format!("{ROLLED}\ncheckpoint.max_waiting_size = 0"));
