@@ -21,6 +21,8 @@ pub(super) struct WalFile {
     pub(super) file: Arc<File>,
     pub(super) size: u64,
     pub(super) closed: bool,
+    /// Open once this process has appended, until the WAL is closed.
+    pub(super) size_mark: Option<File>,
     /// The ranges that failed their last verification, in order.
     pub(super) corrupt: Vec<Range<u64>>,
     /// Some of the block boundaries, in order.
@@ -29,7 +31,14 @@ pub(super) struct WalFile {
 
 impl WalFile {
     pub(super) fn empty(file: File) -> Self {
-        Self { file: Arc::new(file), size: 0, closed: false, corrupt: Vec::new(), boundaries: Vec::new() }
+        Self {
+            file: Arc::new(file),
+            size: 0,
+            closed: false,
+            size_mark: None,
+            corrupt: Vec::new(),
+            boundaries: Vec::new(),
+        }
     }
 
     /// Verifies and indexes a file. Its size excludes a torn write.

@@ -3,6 +3,7 @@
 //! ```text
 //! block.rs      WAL block format: one block per request
 //! store.rs      WAL store: the WALs on one disk; file.rs is one of them, with verified reads
+//! size_mark.rs  the minimum size of a WAL, which reveals its truncation
 //! client.rs     client of all WAL servers; failure_detector.rs keeps it from waiting for dead ones
 //! endpoint.rs   the record of a disk; roster.rs is the register that lists them
 //! custody.rs    what the parts of a driver share about its WALs
@@ -15,6 +16,7 @@ pub(crate) mod endpoint;
 mod failure_detector;
 mod file;
 pub(crate) mod roster;
+mod size_mark;
 pub(crate) mod store;
 
 /// Maximum size of one request from a sender, in bytes.

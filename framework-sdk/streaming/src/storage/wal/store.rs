@@ -1,11 +1,12 @@
 //! WAL store: the write-ahead logs on one agent's disk, locked by one process at a time.
 //!
 //! ```text
-//! <wal>/<job>/id            disk ID, stable for the life of the directory
-//!             lock          held by the serving process
-//!             <log>.log     blocks
-//!             <log>.closed  marks a WAL that accepts no more appends; empty, or its minimum size, twice
-//!             <log>.part    copy from another disk in progress; ignored until complete
+//! <wal>/<job>/id               disk ID, stable for the life of the directory
+//!             lock             held by the serving process
+//!             <log>.log        blocks
+//!             <log>.size.part  size mark of the appends
+//!             <log>.closed     size mark of a WAL that accepts no more appends
+//!             <log>.part       copy from another disk in progress; ignored until complete
 //! ```
 //!
 //! Every read and every copy verifies the checksums of its blocks.
@@ -25,6 +26,7 @@ use tepui_std_ext::sync::lock;
 use super::block;
 use super::client::WalInfo;
 use super::file::{WalFile, read_window};
+use super::size_mark::{self, CLOSED_SUFFIX, OPEN_SUFFIX};
 use crate::storage::{Disk, FileFault, is_plain_name, remove_if_present};
 
 /// A failed WAL operation.
@@ -79,14 +81,16 @@ impl WalStore {
         let mut logs = BTreeMap::new();
         for entry in fs::read_dir(dir).map_err(FileFault::io("read", dir))? {
             let name = entry.map_err(FileFault::io("read", dir))?.file_name();
-            if name.to_str().is_some_and(|name| name.ends_with(".part")) {
-                remove_if_present(&dir.join(&name))?;
+            let Some(file) = name.to_str() else { continue };
+            if file.ends_with(".part") && !file.ends_with(OPEN_SUFFIX) {
+                remove_if_present(&dir.join(file))?;
             }
 
-            let name = match name.to_str().and_then(|name| name.rsplit_once('.')) {
-                Some((name, "log")) => name,
-                // The marker shows that the WAL existed, even if its file is gone.
-                Some((name, "closed")) if read_closed_size(dir, name)? > Some(0) => name,
+            let marked = file.strip_suffix(OPEN_SUFFIX).or_else(|| file.strip_suffix(CLOSED_SUFFIX));
+            let name = match (file.strip_suffix(".log"), marked) {
+                (Some(name), _) => name,
+                // The mark shows that the WAL existed, even if its file is gone.
+                (_, Some(name)) if size_mark::read(&dir.join(file))? > Some(0) => name,
                 _ => continue,
             };
             if !logs.contains_key(name) {
@@ -175,7 +179,16 @@ impl WalStore {
         if log.size != at {
             return Err(WalStoreError::SizeMismatch { log: name.to_owned(), actual: log.size, expected: at });
         }
-        Ok(self.write_blocks(log, at, blocks).map_err(FileFault::io("write", &path))?)
+        self.write_blocks(log, at, blocks).map_err(FileFault::io("write", &path))?;
+
+        // The blocks are durable, so a failure here must not make their sender repeat them.
+        if log.size_mark.is_none() {
+            log.size_mark = File::create(self.dir.join(format!("{name}{OPEN_SUFFIX}"))).ok();
+        }
+        if let Some(mark) = &log.size_mark {
+            size_mark::write(mark, log.size);
+        }
+        Ok(())
     }
 
     /// Writes one piece of a full copy of a closed WAL of `size` bytes. The copy replaces any local replica only with
@@ -363,15 +376,15 @@ impl WalStore {
         if !log.closed {
             self.mark_closed(name, log.size)?;
             log.closed = true;
+            log.size_mark = None;
         }
         Ok(log.size)
     }
 
     fn mark_closed(&self, name: &str, size: u64) -> Result<(), FileFault> {
-        let path = self.dir.join(format!("{name}.closed"));
+        let path = self.dir.join(format!("{name}{CLOSED_SUFFIX}"));
         let file = File::create(&path).map_err(FileFault::io("create", &path))?;
-        // On a full disk, the marker stays empty.
-        drop(file.write_all_at(format!("{size} {size}").as_bytes(), 0));
+        size_mark::write(&file, size);
         self.disk.sync_file(&file).map_err(FileFault::io("fsync", &path))?;
         self.disk.sync_dir(&self.dir)
     }
@@ -387,10 +400,11 @@ impl WalStore {
         let mut logs = lock(&self.logs);
         if logs.remove(name).is_some() {
             // A marker with a size would make the WAL look lost.
+            remove_if_present(&self.dir.join(format!("{name}{OPEN_SUFFIX}")))?;
             drop(self.mark_closed(name, 0));
             // Remove the `.closed` file last. Otherwise a crash could leave the WAL writable again.
             remove_if_present(&path)?;
-            remove_if_present(&self.dir.join(format!("{name}.closed")))?;
+            remove_if_present(&self.dir.join(format!("{name}{CLOSED_SUFFIX}")))?;
         }
         Ok(())
     }
@@ -446,25 +460,13 @@ fn write_id(dir: &Path, id: &str, disk: Disk) -> Result<(), FileFault> {
     disk.sync_dir(dir)
 }
 
-/// Returns the size at which a WAL was closed, or `None` if it is open. An empty or corrupt marker counts as 0.
-fn read_closed_size(dir: &Path, name: &str) -> Result<Option<u64>, FileFault> {
-    let path = dir.join(format!("{name}.closed"));
-    let bytes = match fs::read(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        bytes => bytes.map_err(FileFault::io("read", &path))?,
-    };
-
-    let text = String::from_utf8_lossy(&bytes);
-    let sizes = text.split_once(' ').filter(|(first, second)| first == second);
-    Ok(Some(sizes.and_then(|(size, _)| size.parse().ok()).unwrap_or(0)))
-}
-
 fn open_log(dir: &Path, name: &str, disk: Disk) -> Result<WalFile, FileFault> {
     let path = dir.join(format!("{name}.log"));
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
     let file = file.map_err(FileFault::io("open", &path))?;
     let mut log = WalFile::load(file).map_err(FileFault::io("read", &path))?;
-    if let Some(size) = read_closed_size(dir, name)? {
+    log.add_corrupt_tail(size_mark::read(&dir.join(format!("{name}{OPEN_SUFFIX}")))?.unwrap_or(0));
+    if let Some(size) = size_mark::read(&dir.join(format!("{name}{CLOSED_SUFFIX}")))? {
         log.closed = true;
         log.add_corrupt_tail(size);
     }
@@ -542,16 +544,25 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let blocks = block::encode(Some(("p".into(), 1)), b"a").unwrap().0.repeat(2);
         let size = blocks.len() as u64;
-        open(dir.path()).copy("x", 0, size, &blocks).unwrap();
+        let store = open(dir.path());
+        store.copy("x", 0, size, &blocks).unwrap();
+        store.append("y", 0, &blocks).unwrap();
+        drop(store);
 
-        for file in ["x.log", "x.closed", "id"] {
+        for file in ["x.log", "x.closed", "y.log", "y.size.part", "id"] {
             let path = dir.path().join(file);
             let intact = fs::read(&path).unwrap();
             let check = || {
                 let store = open(dir.path());
-                let log = store.list().remove(0);
-                assert_eq!((log.size, log.corrupt.is_empty()), (size, file != "x.log"), "{file}");
-                assert!(blocks.starts_with(&store.read("x", 0, size).unwrap_or_default()), "{file}");
+                assert_eq!(store.list().len(), 2, "{file}");
+                for log in store.list() {
+                    let is_intact = file != format!("{}.log", log.name);
+                    assert_eq!((log.size, log.corrupt.is_empty()), (size, is_intact), "{file}");
+                    assert!(
+                        blocks.starts_with(&store.read(&log.name, 0, size).unwrap_or_default()),
+                        "{file}"
+                    );
+                }
                 // A concurrent test may fork while the lock is held.
                 fs::remove_file(dir.path().join("lock")).unwrap();
             };
@@ -588,12 +599,11 @@ mod tests {
         let size = block.len() as u64;
         assert!(WalStore::open(dir.path(), Disk::VOLATILE).unwrap().is_none(), "one process at a time");
         store.append("x", 0, &block).unwrap();
-        store.append("x", size, &block).unwrap();
-        assert!(matches!(store.append("x", size, &block), Err(WalStoreError::SizeMismatch { .. })));
+        assert!(matches!(store.append("x", 0, &block), Err(WalStoreError::SizeMismatch { .. })));
         assert!(matches!(store.append("../x", 0, &block), Err(WalStoreError::NotFound(_))));
         drop(store);
         let file = OpenOptions::new().write(true).open(dir.path().join("x.log")).unwrap();
-        file.set_len(2 * size - 1).unwrap();
+        file.write_all_at(&block[..block.len() - 1], size).unwrap();
 
         let store = open(dir.path());
         assert_eq!((store.id(), store.bytes()), (id.as_str(), size));

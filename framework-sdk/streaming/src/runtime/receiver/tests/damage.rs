@@ -5,7 +5,9 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use super::*;
+use crate::storage::Disk;
 use crate::storage::wal::block::encode;
+use crate::storage::wal::store::WalStore;
 
 const DISKS: [&str; 2] = ["a1", "a2"];
 const REQUESTS: u64 = 4;
@@ -130,4 +132,23 @@ async fn a_block_that_is_corrupt_on_both_disks_stops_the_job_and_only_it_is_skip
     fixture.edit("source.on_gap", "skip");
     assert_eq!(fixture.run_driver(3, TIMEOUT).await, 3);
     assert_eq!(Vec::from_iter(fixture.output().into_keys()), ["s0-1", "s0-3", "s0-4"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_open_wal_that_is_truncated_on_both_disks_while_no_receiver_runs_stops_the_job() {
+    if !tepui_testkit::require_ci_tier() {
+        return;
+    }
+
+    let mut fixture = Fixture::new("kind = 'http'");
+    let block = encode(None, b"{\"sender\":\"s\",\"n\":1}").unwrap().0;
+    for dir in DISKS.map(|agent| fixture.wal_dir(agent)) {
+        let store = WalStore::open(&dir, Disk::VOLATILE).unwrap().unwrap();
+        store.append("0-x-y", 0, &block.repeat(2)).unwrap();
+        fs::write(dir.join("0-x-y.log"), &block).unwrap();
+    }
+
+    start_both(&mut fixture).await;
+    let error = fixture.with_driver(sleep(TIMEOUT)).await.unwrap_err().to_string();
+    assert!(error.contains("of WAL 0-x-y were acknowledged"), "{error}");
 }
