@@ -44,6 +44,13 @@ groups:
         annotations:
           summary: "A master is behind the log"
           runbook: docs/operations/troubleshooting.md#a-master-is-down-or-lagging
+      - alert: TepuiMasterFlagsUnsafe
+        expr: max without (instance) (tepui_master_problems{kind=~"master_flags|master_bootstrap"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "A master has flags that are unsafe in a failure"
+          runbook: docs/operations/troubleshooting.md#a-master-has-unsafe-flags
       - alert: TepuiMasterDiskLow
         expr: tepui_master_disk_level == 1
         for: 5m
@@ -174,6 +181,13 @@ groups:
         annotations:
           summary: "A stream has failed"
           runbook: docs/operations/troubleshooting.md#a-stream-is-stalled-or-has-failed
+      - alert: TepuiStreamResultAtRisk
+        expr: max without (instance) (tepui_master_problems{kind="stream_result"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "A stream reports that its result is wrong or incomplete"
+          runbook: docs/operations/troubleshooting.md#a-streams-result-is-at-risk
       - alert: TepuiStreamDropsRecords
         # Each master is compared with itself, because the counters of a standby jump when it catches up.
         expr: >-

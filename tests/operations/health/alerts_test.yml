@@ -27,6 +27,8 @@ tests:
       - { series: 'tepui_master_problems{kind="secret_missing",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="job_waiting",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_stream_waiting{stream="s",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="stream_result",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="master_flags",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="stream_failed",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_stream_bad_records_total{stream="s",instance="a"}', values: 0+1x29 100+100x29 3000x29 }
       - { series: 'tepui_master_leader{instance="b"}', values: 0x89 }
@@ -66,6 +68,8 @@ tests:
           - { labels: '{alertname="TepuiCredentialExpiring"}', value: 1 }
           - { labels: '{alertname="TepuiSecretMissing"}', value: 1 }
           - { labels: '{alertname="TepuiWorkWaiting"}', value: 1 }
+          - { labels: '{alertname="TepuiStreamResultAtRisk"}', value: 1 }
+          - { labels: '{alertname="TepuiMasterFlagsUnsafe"}', value: 1 }
           - { labels: '{alertname="TepuiStreamStalled"}', value: 1 }
           - { labels: '{alertname="TepuiStreamFailed"}', value: 1 }
           - { labels: '{alertname="TepuiStreamDropsRecords"}', value: 1 }

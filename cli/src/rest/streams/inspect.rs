@@ -75,6 +75,8 @@ pub(super) struct Stream {
     waits_for: Option<String>,
     /// A problem that needs attention although the stream runs.
     warning: Option<String>,
+    /// What makes the result wrong or incomplete, or is about to.
+    problems: Vec<ResultProblem>,
     notes: Vec<String>,
     /// The delivery guarantee, once the driver has reported it.
     guarantee: Option<String>,
@@ -114,6 +116,14 @@ enum StreamState {
     Finished,
     Failed,
     Killed,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct ResultProblem {
+    /// A stable name, such as `mixed_output`.
+    kind: String,
+    message: String,
+    remedy: String,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -215,6 +225,15 @@ impl Stream {
             last_error: summary.last_error,
             waits_for: report.waits_for,
             warning: summary.warning,
+            problems: summary
+                .problems
+                .into_iter()
+                .map(|raised| ResultProblem {
+                    kind: raised.kind,
+                    message: raised.message,
+                    remedy: raised.remedy,
+                })
+                .collect(),
             notes: summary.notes,
             guarantee: summary.guarantee,
             receivers: receivers
