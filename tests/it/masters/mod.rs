@@ -7,5 +7,6 @@ pub(super) mod membership;
 pub(super) mod membership_changes;
 mod memory_corruption;
 mod recovery;
+mod role_changes;
 pub(super) mod rolling_restart;
 pub(super) mod runbook;
